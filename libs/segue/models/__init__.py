@@ -1,6 +1,5 @@
-"""Get a model's files: all of them for a worker, and only those that concern text for the ingress.
+"""The part of a model that the worker, the catalog and the ingress all handle.
 
-`reference` parses `OWNER/NAME@REVISION` and `s3://BUCKET/PREFIX`. `hub` and `bucket` download their files for a worker,
-behind the interface in `repository`, and `atomic` keeps an interrupted write from being used. `bundle` packs the files
-that a worker publishes for the ingress. Failures are `errors.ModelError`s.
+`bundle` packs the files that a worker publishes for the ingress, and `template_variables` checks the defaults that it
+adds for the chat template. Failures are `errors.ModelError`s. Downloads are in `segue_worker.models`.
 """

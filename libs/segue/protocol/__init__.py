@@ -1,13 +1,8 @@
-"""The controller: all decisions about where and how a request runs, without I/O, clocks or randomness.
+"""The values that the services exchange, and the parts that their state machines share. Nothing here does I/O.
 
-The router and worker services feed events to these state machines and carry out the effects they return. The code that
-does so is called the interpreter. The simulator (`tests.simulator`) interprets the same machines under logical time.
+- `messages` and `catalog_facts` are immutable values that mirror the protos. `wire/` encodes them.
+- `fences` ignores and counts late or duplicate events, and `inbox` passes events to a machine one at a time.
+- `errors` has the exceptions.
 
-- `router/`: the state machine that offers a request to workers, retries, and resumes interrupted streams.
-- `worker/`: the state machine that admits an offer and takes it through restore, prefill and decode.
-- `routing/`: the ranking of workers by predicted time to first token.
-- `discovery`: the router's registry of live worker processes.
-- `feedback`: load and latency reports from the router machine to `routing/`.
-- `protocol` and `catalog_facts`: immutable values that mirror the protos. `wire/` encodes them.
-- `fences`, `inbox`, `errors` and `knobs`: guards, event ordering, exceptions and tuning parameters.
+The machines themselves are `segue_router.controller` and `segue_worker.controller`.
 """

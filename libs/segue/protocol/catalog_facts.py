@@ -159,7 +159,7 @@ class ChunkEntry:
 
 @dataclass(frozen=True, slots=True)
 class CrashReport:
-    """The prompts that one router had on a worker process when it crashed. See `router.quarantine`."""
+    """The prompts that one router had on a worker process when it crashed. See `segue_router.controller.quarantine`."""
 
     router: str
     worker: str

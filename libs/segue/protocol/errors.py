@@ -1,4 +1,4 @@
-"""Exceptions of the controller.
+"""Exceptions of the protocol and of the state machines that speak it.
 
 `ControllerBugError` and `EncodingError` indicate a bug in this process. `WireError` indicates invalid bytes from a
 peer. A valid message that is late or duplicated raises nothing: the machines ignore and count it (see `fences`).

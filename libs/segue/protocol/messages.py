@@ -18,11 +18,11 @@ from segue.protocol.catalog_facts import ChunkEntry
 from segue.token_ids import TokenIds
 
 FORGIVING_TOKENS = 256
-"""Output without a crash after which a request is no longer blamed for earlier ones; see `router.quarantine`."""
+"""Output without a crash after which a request is no longer blamed for earlier ones; see the router's `quarantine`."""
 MAX_PROMPT_LOGPROBS = 1 << 19
 """Limit on prompt tokens times `Sampling.prompt_logprobs`. At up to 7 bytes each, the values fit one tunnel frame."""
 GROWTH_TOKENS = 64
-"""Output tokens for which a worker reserves KV cache ahead of an answer; see `worker.machine`."""
+"""Output tokens for which a worker reserves KV cache ahead of an answer; see `segue_worker.controller.machine`."""
 TURN_TOKENS = 1_024
 """Output after which an attempt has had its *turn*, and yields to requests that have waited too long."""
 
@@ -340,10 +340,10 @@ class Offer:
     candidate: Candidate
     chain: tuple[ChunkEntry, ...] = ()
     tenant_weight: float = 0.0  # 0 means 1.
-    suspect: int = 0  # The prompt's key if it may have crashed a worker; see `router.quarantine`.
+    suspect: int = 0  # The prompt's key if it may have crashed a worker; see `segue_router.controller.quarantine`.
     shared_tokens: int = 0  # Where to store sliding windows or recurrent state; see worker.proto.
     overdue_ms: int = 0
-    save_room: bool = False  # See `worker.saved_room`.
+    save_room: bool = False  # See `segue_worker.controller.saved_room`.
 
 
 @dataclass(frozen=True, slots=True)
@@ -377,7 +377,7 @@ class Pages:
 
 @dataclass(frozen=True, slots=True)
 class SavedRoom:
-    """Room that a worker keeps for an overdue request (`worker.saved_room`). `tenant` is a `tenant_tag`."""
+    """Room that a worker keeps for an overdue request (see its `saved_room`). `tenant` is a `tenant_tag`."""
 
     request_id: str
     tenant: str

@@ -22,7 +22,7 @@ from minio.error import InvalidResponseError, S3Error, ServerError
 from segue.backoff import Backoff
 from segue.redaction import redact
 from segue.s3 import minio_private
-from segue.s3.connections import DeadlinePool
+from segue.s3.connections import DeadlineConnections
 from segue.s3.credentials import AwsCredentialChain
 from segue.s3.errors import (
     BucketMissingError,
@@ -134,7 +134,7 @@ class S3Client:
 
     def __init__(self, config: S3Config, *, connections: int, timeout_s: float) -> None:
         self._endpoint, self._bucket = config.endpoint, config.bucket
-        self._http = DeadlinePool(connections, timeout_s, config.ca_file)
+        self._http = DeadlineConnections(connections, timeout_s, config.ca_file)
         self._write_headers = _encryption_headers(config)
         self._minio = minio_private.Client(
             config.endpoint,

@@ -17,7 +17,7 @@ from urllib3.connection import HTTPConnection, HTTPSConnection
 _SEND_BLOCK_BYTES = 1 << 20
 
 
-class DeadlinePool(urllib3.PoolManager):
+class DeadlineConnections(urllib3.PoolManager):
     """A connection pool that derives timeouts from the calling thread's deadline."""
 
     def __init__(self, connections: int, timeout_s: float, ca_file: str | None) -> None:
@@ -80,7 +80,7 @@ class DeadlinePool(urllib3.PoolManager):
 
 
 class _Connection(HTTPConnection):
-    def __init__(self, owner: DeadlinePool, **options: Any) -> None:
+    def __init__(self, owner: DeadlineConnections, **options: Any) -> None:
         super().__init__(**options)
         self._owner = owner
 

@@ -8,9 +8,10 @@ The ingress turns text into token ids, submits them to a router and streams the 
 - `images` checks images and uploads them.
 - `tenants` checks API keys and rate limits.
 - `limits`, `sharing` and `child_process` bound the memory and time of requests, and divide them among tenants.
-- `text` applies chat templates, tokenizes and detokenizes.
-- `tools` builds grammars and parses tool calls and reasoning.
 - `upstream` holds the clients of the routers and the catalog.
+- `templates` renders a conversation as text, and `tokenizing` converts between text and token ids.
+- `grammars` builds the grammar of an answer, and `parsing` finds its reasoning and tool calls.
+- `conversation` has the values that these four share.
 
 `server` starts and stops all of these. The other top-level modules are shared by the packages.
 """

@@ -1,12 +1,17 @@
 """The router service, which assigns each request to the worker with the lowest predicted time to first token.
 
-The decisions are made by the I/O-free state machine in `segue_router.controller`. This package provides its I/O.
+Two packages make the decisions, without I/O, clocks or randomness:
+
+- `controller` is the state machine that offers a request to workers, retries, and resumes interrupted streams.
+- `routing` ranks the workers.
+
+The others provide the I/O:
 
 - `api` receives requests from ingresses and operators.
 - `interpreter` feeds events to the state machine and applies the effects that it returns.
-- `planner` ranks the workers for a request, with model and chunk metadata from `catalog`.
+- `planner` runs `routing` for a request, with model and chunk metadata from `catalog`.
 - `decisions` records where requests went.
-- `workers` sends offers, receives tokens and tracks heartbeats, over the tunnels that `pool` keeps open.
+- `workers` sends offers, receives tokens and tracks heartbeats, over the tunnels that `tunnel_pool` keeps open.
 
 `server` builds these components and shuts them down.
 """

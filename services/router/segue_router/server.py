@@ -48,7 +48,7 @@ from segue_router.settings import RouterSettings
 from segue_router.tracing import RequestSpans
 from segue_router.tunnel_pool.admin import PoolAdmin
 from segue_router.tunnel_pool.metrics import export_pool_metrics
-from segue_router.tunnel_pool.worker_tunnels import WorkerPool
+from segue_router.tunnel_pool.worker_tunnels import WorkerTunnels
 from segue_router.workers.assignments import Assignments
 from segue_router.workers.direct_calls import DirectCalls
 from segue_router.workers.monitor import WorkerMonitor
@@ -88,7 +88,7 @@ class Router:
         fleet, codec = Fleet(settings.routing_knobs(), _log_suspension), TunnelCodec()
         self.worker_routes = Registry()
         self.monitor = WorkerMonitor(settings.discovery_knobs(), fleet, codec, self.machine, feed)
-        self.workers = WorkerPool(
+        self.workers = WorkerTunnels(
             service.transport,
             self.worker_routes,
             self.monitor,

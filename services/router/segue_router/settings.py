@@ -7,9 +7,9 @@ from typing import Annotated, ClassVar
 
 from pydantic import Field, field_validator
 
-from segue.protocol.knobs import DiscoveryKnobs, RouterKnobs
 from segue.service.settings import Address, Group, ServiceSettings
-from segue_router.routing.knobs import ROUTING_KNOBS, FactKnobs, RoutingKnobs
+from segue_router.controller.knobs import RouterKnobs
+from segue_router.routing.knobs import ROUTING_KNOBS, DiscoveryKnobs, FactKnobs, RoutingKnobs
 from segue_router.tunnel_pool.core.policy import PoolPolicy
 
 QUEUEING = Group("Admission and queueing")

@@ -8,7 +8,7 @@ from contextlib import AsyncExitStack
 from typing import Self
 
 from segue.protocol.fences import Fence
-from segue.protocol.knobs import WorkerKnobs
+from segue_worker.controller.knobs import WorkerKnobs
 from segue_worker.controller.machine import WorkerMachine
 from segue_worker.endpoint.attach import AttachServer
 from segue_worker.endpoint.drain import Drainer

@@ -17,7 +17,7 @@ from minio.deleteobjects import DeleteError
 
 from segue.s3.async_client import AsyncS3Client
 from segue.s3.client import MAX_ATTEMPTS, ObjectStat, S3Client, Upload
-from segue.s3.connections import DeadlinePool
+from segue.s3.connections import DeadlineConnections
 from segue.s3.errors import (
     BucketMissingError,
     StoreDeniedError,
@@ -228,7 +228,7 @@ async def test_every_request_survives_slow_down(config: S3Config, client: S3Clie
 async def test_a_hung_store_gets_two_short_attempts_and_a_full_one(config: S3Config) -> None:
     now_s, timeouts = 0.0, []
 
-    def hang(pool: DeadlinePool, *_: Any, **__: Any) -> None:
+    def hang(pool: DeadlineConnections, *_: Any, **__: Any) -> None:
         nonlocal now_s
         timeouts.append(pool.remaining_s())
         now_s += timeouts[-1] + 0.01
@@ -237,7 +237,7 @@ async def test_a_hung_store_gets_two_short_attempts_and_a_full_one(config: S3Con
     client = AsyncS3Client(config, timeout_s=4)
     with (
         patch("segue.s3.async_client.time", SimpleNamespace(monotonic=lambda: now_s)),
-        patch.object(DeadlinePool, "urlopen", hang),
+        patch.object(DeadlineConnections, "urlopen", hang),
         pytest.raises(StoreTimeoutError),
     ):
         await client.read("key")

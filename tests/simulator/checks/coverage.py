@@ -8,16 +8,18 @@ from __future__ import annotations
 import typing
 from collections import Counter
 
-from segue.protocol.fences import Fence, RouterFence, WorkerFence
+from segue.protocol.fences import Fence
 from segue.protocol.messages import DeclineReason
 from segue_router.controller import machine as router
 from segue_router.controller.effects import RouterEffect
 from segue_router.controller.events import RouterEvent
+from segue_router.controller.fences import RouterFence
 from segue_router.controller.state import Phase
 from segue_router.routing.discovery import DiscoveryEffect, Rejection
 from segue_worker.controller import machine as worker
 from segue_worker.controller.effects import WorkerEffect
 from segue_worker.controller.events import WorkerEvent
+from segue_worker.controller.fences import WorkerFence
 from segue_worker.controller.state import Phase as WorkerPhase
 
 

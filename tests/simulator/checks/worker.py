@@ -11,7 +11,6 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import dataclass, replace
 
-from segue.protocol.knobs import WORKER_KNOBS
 from segue.protocol.messages import (
     FORGIVING_TOKENS,
     AssignmentId,
@@ -36,6 +35,7 @@ from segue_worker.controller.effects import (
     Stop,
     WorkerEffect,
 )
+from segue_worker.controller.knobs import WORKER_KNOBS
 from segue_worker.controller.saved_room import TICKET_MS
 from segue_worker.controller.shares import PREFILL_STEPS_AHEAD
 from segue_worker.controller.state import ACCOUNTING_TOKENS

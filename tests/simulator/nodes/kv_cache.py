@@ -1,4 +1,4 @@
-"""A simulated worker's KV cache: the production page pool (`segue_worker.paging`) over a checked model of device memory."""
+"""A simulated worker's KV cache: the production page pool over a checked model of device memory."""
 
 from __future__ import annotations
 

@@ -8,7 +8,6 @@ from dataclasses import replace
 
 from segue.protocol.catalog_facts import CrashReport
 from segue.protocol.inbox import Inbox
-from segue.protocol.knobs import DiscoveryKnobs, RouterKnobs
 from segue.protocol.messages import (
     AssignmentId,
     Candidate,
@@ -40,13 +39,14 @@ from segue_router.controller.effects import (
     ShareCrash,
     TimerId,
 )
+from segue_router.controller.knobs import RouterKnobs
 from segue_router.controller.machine import RouterMachine
 from segue_router.controller.output import Output
 from segue_router.routing import discovery
 from segue_router.routing.feedback import AttemptJudged, AttemptMeasured, LoadAssumed, LoadReleased, OfferAccepted
 from segue_router.routing.fleet import Fleet
 from segue_router.routing.handover import fitting_elsewhere
-from segue_router.routing.knobs import RoutingKnobs
+from segue_router.routing.knobs import DiscoveryKnobs, RoutingKnobs
 from segue_router.routing.plan import Plan
 from tests.simulator.checks.crashes import CrashChecker
 from tests.simulator.checks.heartbeats import HeartbeatChecker

@@ -8,7 +8,6 @@ from dataclasses import replace
 
 from segue.protocol.catalog_facts import Chunk
 from segue.protocol.inbox import Inbox
-from segue.protocol.knobs import WorkerKnobs
 from segue.protocol.messages import (
     AssignmentId,
     Cancel,
@@ -35,6 +34,7 @@ from segue_worker.controller.effects import (
     Stop,
     WorkerEffect,
 )
+from segue_worker.controller.knobs import WorkerKnobs
 from segue_worker.controller.machine import WorkerMachine
 from segue_worker.controller.state import Phase
 from segue_worker.paging.errors import InsufficientPagesError, PrefixGoneError

@@ -13,29 +13,29 @@ from typing import Any, cast
 from google.protobuf.message import DecodeError, Message
 
 from segue.contracts.v1 import common_pb2, router_pb2, worker_pb2
-from segue.protocol import messages as protocol
+from segue.protocol import messages
 from segue.protocol.errors import LocalOnlyError, UnknownFieldError, WireError
 from segue.protocol.messages import AttachValue, Delivery, TunnelValue
 from segue.protocol.wire.convert import fill_proto, from_proto, unknown_field
 
 # The name of each type's field in the envelope's oneof.
 _TUNNEL_FIELDS: dict[type, str] = {
-    protocol.Offer: "offer",
-    protocol.Cancel: "cancel",
-    protocol.HandOver: "hand_over",
-    protocol.OfferReply: "offer_reply",
-    protocol.Delta: "delta",
-    protocol.TokenRun: "run",
-    protocol.Result: "result",
-    protocol.Heartbeat: "heartbeat",
-    protocol.SnapshotRequest: "snapshot_request",
-    protocol.ElectTunnel: "elect",
+    messages.Offer: "offer",
+    messages.Cancel: "cancel",
+    messages.HandOver: "hand_over",
+    messages.OfferReply: "offer_reply",
+    messages.Delta: "delta",
+    messages.TokenRun: "run",
+    messages.Result: "result",
+    messages.Heartbeat: "heartbeat",
+    messages.SnapshotRequest: "snapshot_request",
+    messages.ElectTunnel: "elect",
 }
 _DELIVERY_FIELDS: dict[type, str] = {
-    protocol.TokensDelivery: "tokens",
-    protocol.CompletedDelivery: "completed",
-    protocol.ErrorDelivery: "error",
-    protocol.CancelledDelivery: "cancelled",
+    messages.TokensDelivery: "tokens",
+    messages.CompletedDelivery: "completed",
+    messages.ErrorDelivery: "error",
+    messages.CancelledDelivery: "cancelled",
 }
 _TUNNEL_TYPES = {name: kind for kind, name in _TUNNEL_FIELDS.items()}
 _DELIVERY_TYPES = {name: kind for kind, name in _DELIVERY_FIELDS.items()}
@@ -90,9 +90,9 @@ class TunnelCodec:
 
     def encode(self, value: TunnelValue) -> bytes:
         """Serialize `value` as a `TunnelMessage`. Raises `EncodingError` with the path of the offending field."""
-        if type(value) is protocol.TokenRun and not value.logprobs:  # Nearly every message, so skip the generic loop.
+        if type(value) is messages.TokenRun and not value.logprobs:  # Nearly every message, so skip the generic loop.
             return worker_pb2.TunnelMessage(run={"index": value.index, "tokens": value.tokens}).SerializeToString()
-        if type(value) is protocol.UnknownMessage:
+        if type(value) is messages.UnknownMessage:
             return value.data
         name = _TUNNEL_FIELDS.get(type(value))
         if name is None:
@@ -115,7 +115,7 @@ class TunnelCodec:
         name = message.WhichOneof("message")
         if name is None:
             self.counts["unknown-type"] += 1
-            return protocol.UnknownMessage(bytes(data))
+            return messages.UnknownMessage(bytes(data))
         body: Any = from_proto(_TUNNEL_TYPES[name], getattr(message, name))
         if hasattr(body, "assignment") and not (body.assignment.request_id and body.assignment.attempt):
             raise WireError("no-assignment", name)
@@ -143,13 +143,13 @@ class AttachCodec:
         """Serialize `value` as an `AttachMessage`. Raises `EncodingError` with the path of the offending field."""
         message = router_pb2.AttachMessage()
         match value:
-            case protocol.UnknownMessage():
+            case messages.UnknownMessage():
                 return value.data
-            case protocol.Submission():
+            case messages.Submission():
                 fill_proto(message.submit, value)
-            case protocol.CancelRequest():
+            case messages.CancelRequest():
                 fill_proto(message.cancel, value)
-            case protocol.TokenRun():
+            case messages.TokenRun():
                 fill_proto(message.run, value)
             case _:
                 _fill_delivery(message.delivery, value)
@@ -170,19 +170,19 @@ class AttachCodec:
             case "submit":
                 if not message.submit.request.request_id:
                     raise WireError("no-request-id")
-                submission = from_proto(protocol.Submission, message.submit)
+                submission = from_proto(messages.Submission, message.submit)
                 if unknown := unknown_field(message):
                     raise UnknownFieldError(unknown, submission)
                 return submission
             case "cancel":
-                return from_proto(protocol.CancelRequest, message.cancel)
+                return from_proto(messages.CancelRequest, message.cancel)
             case "run":
-                return from_proto(protocol.TokenRun, message.run)
+                return from_proto(messages.TokenRun, message.run)
             case "delivery":
                 return delivery_from_proto(message.delivery)
             case _:
                 self.counts["unknown-type"] += 1
-                return protocol.UnknownMessage(bytes(data))
+                return messages.UnknownMessage(bytes(data))
 
 
 def _parse(message: Message, data: bytes) -> None:

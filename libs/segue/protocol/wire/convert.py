@@ -1,4 +1,4 @@
-"""Converts the controller's frozen dataclasses to and from the protobuf messages that they mirror.
+"""Converts the protocol's frozen dataclasses to and from the protobuf messages that they mirror.
 
 A dataclass and its message have the same field names, so one loop over the fields converts every type. A field that
 exists on only one side fails at import.
@@ -21,8 +21,7 @@ from google.protobuf.message import Message
 from google.protobuf.unknown_fields import UnknownFieldSet
 
 from segue.contracts.v1 import chunks_pb2, common_pb2, crashes_pb2, registration_pb2, router_pb2, worker_pb2
-from segue.protocol import catalog_facts
-from segue.protocol import messages as protocol
+from segue.protocol import catalog_facts, messages
 from segue.protocol.errors import EncodingError, LocalOnlyError
 from segue.protocol.wire.packed import append_tokens, read_tokens
 from segue.token_ids import TokenIds
@@ -31,44 +30,44 @@ T = TypeVar("T")
 
 
 PROTOS: dict[type, type[Message]] = {
-    protocol.Sampling: common_pb2.Sampling,
-    protocol.TraceContext: common_pb2.TraceContext,
-    protocol.GenerationRequest: common_pb2.GenerationRequest,
-    protocol.AssignmentId: common_pb2.AssignmentId,
-    protocol.TierTokens: common_pb2.TierTokens,
-    protocol.Usage: common_pb2.Usage,
-    protocol.Timings: common_pb2.Timings,
-    protocol.TokenLogprobs: common_pb2.TokenLogprobs,
-    protocol.PromptLogprobs: common_pb2.PromptLogprobs,
-    protocol.Candidate: common_pb2.Candidate,
-    protocol.Offer: worker_pb2.Offer,
-    protocol.Cancel: worker_pb2.Cancel,
-    protocol.HandOver: worker_pb2.HandOver,
-    protocol.Pages: worker_pb2.Pages,
-    protocol.SavedRoom: worker_pb2.SavedRoom,
-    protocol.Load: worker_pb2.Load,
-    protocol.OfferReply: worker_pb2.OfferReply,
-    protocol.Delta: worker_pb2.Delta,
-    protocol.TokenRun: common_pb2.TokenRun,
-    protocol.Result: worker_pb2.Result,
-    protocol.Resident: worker_pb2.Resident,
-    protocol.Gone: worker_pb2.Gone,
-    protocol.HeldObjects: worker_pb2.HeldObjects,
-    protocol.PrefillCost: worker_pb2.PrefillCost,
-    protocol.DecodeCost: worker_pb2.DecodeCost,
-    protocol.TierCost: worker_pb2.TierCost,
-    protocol.Heartbeat: worker_pb2.Heartbeat,
-    protocol.SnapshotRequest: worker_pb2.SnapshotRequest,
-    protocol.ElectTunnel: worker_pb2.ElectTunnel,
-    protocol.Pruned: router_pb2.Pruned,
-    protocol.Submission: router_pb2.GenerateRequest,
-    protocol.CancelRequest: router_pb2.CancelRequest,
-    protocol.TokensDelivery: router_pb2.TokensDelivery,
-    protocol.AttemptReport: router_pb2.AttemptReport,
-    protocol.Served: router_pb2.Served,
-    protocol.CompletedDelivery: router_pb2.CompletedDelivery,
-    protocol.ErrorDelivery: router_pb2.ErrorDelivery,
-    protocol.CancelledDelivery: router_pb2.CancelledDelivery,
+    messages.Sampling: common_pb2.Sampling,
+    messages.TraceContext: common_pb2.TraceContext,
+    messages.GenerationRequest: common_pb2.GenerationRequest,
+    messages.AssignmentId: common_pb2.AssignmentId,
+    messages.TierTokens: common_pb2.TierTokens,
+    messages.Usage: common_pb2.Usage,
+    messages.Timings: common_pb2.Timings,
+    messages.TokenLogprobs: common_pb2.TokenLogprobs,
+    messages.PromptLogprobs: common_pb2.PromptLogprobs,
+    messages.Candidate: common_pb2.Candidate,
+    messages.Offer: worker_pb2.Offer,
+    messages.Cancel: worker_pb2.Cancel,
+    messages.HandOver: worker_pb2.HandOver,
+    messages.Pages: worker_pb2.Pages,
+    messages.SavedRoom: worker_pb2.SavedRoom,
+    messages.Load: worker_pb2.Load,
+    messages.OfferReply: worker_pb2.OfferReply,
+    messages.Delta: worker_pb2.Delta,
+    messages.TokenRun: common_pb2.TokenRun,
+    messages.Result: worker_pb2.Result,
+    messages.Resident: worker_pb2.Resident,
+    messages.Gone: worker_pb2.Gone,
+    messages.HeldObjects: worker_pb2.HeldObjects,
+    messages.PrefillCost: worker_pb2.PrefillCost,
+    messages.DecodeCost: worker_pb2.DecodeCost,
+    messages.TierCost: worker_pb2.TierCost,
+    messages.Heartbeat: worker_pb2.Heartbeat,
+    messages.SnapshotRequest: worker_pb2.SnapshotRequest,
+    messages.ElectTunnel: worker_pb2.ElectTunnel,
+    messages.Pruned: router_pb2.Pruned,
+    messages.Submission: router_pb2.GenerateRequest,
+    messages.CancelRequest: router_pb2.CancelRequest,
+    messages.TokensDelivery: router_pb2.TokensDelivery,
+    messages.AttemptReport: router_pb2.AttemptReport,
+    messages.Served: router_pb2.Served,
+    messages.CompletedDelivery: router_pb2.CompletedDelivery,
+    messages.ErrorDelivery: router_pb2.ErrorDelivery,
+    messages.CancelledDelivery: router_pb2.CancelledDelivery,
     catalog_facts.LayerGroup: registration_pb2.LayerGroup,
     catalog_facts.Model: registration_pb2.Model,
     catalog_facts.Endpoint: registration_pb2.Endpoint,
@@ -124,13 +123,13 @@ def from_proto(kind: type[T], message: Message, **envelope: Any) -> T:
     return kind(**values)
 
 
-def _from_protos(kind: Any, messages: list[Message]) -> tuple[Any, ...]:
+def _from_protos(kind: Any, protos: list[Message]) -> tuple[Any, ...]:
     """Convert the items of a repeated field. A snapshot has thousands of flat ones, which are read field by field."""
     if kind not in _FLAT_KINDS:
-        return tuple([from_proto(kind, message) for message in messages])
+        return tuple([from_proto(kind, message) for message in protos])
     columns: list[Iterable[Any]] = []
     for name, (layout, item_type) in _FIELDS[kind].items():
-        column = map(attrgetter(name), messages)
+        column = map(attrgetter(name), protos)
         columns.append(map(partial(_enum_member, item_type), column) if layout == "enum" else column)
     return tuple(map(kind, *columns))
 
@@ -158,7 +157,7 @@ def _enum_member(kind: type[IntEnum], number: int) -> IntEnum:
     try:
         return kind(number)
     except ValueError:
-        return protocol.StatusCode.INTERNAL if kind is protocol.StatusCode else kind(0)
+        return messages.StatusCode.INTERNAL if kind is messages.StatusCode else kind(0)
 
 
 def _fill(message: Message, source: object, kind: type, path: str) -> None:
@@ -211,7 +210,7 @@ def _fill_repeated(target: Any, items: tuple[Any, ...], layout: _Layout, item_ty
 def _describe_fields(kind: type) -> dict[str, tuple[_Layout, Any]]:
     """Return the layout and item type of each field, after checking that the proto has the same fields."""
     hints = typing.get_type_hints(kind)
-    if kind in typing.get_args(protocol.Delivery):
+    if kind in typing.get_args(messages.Delivery):
         del hints["request_id"]  # Stored in the `Delivery` envelope.
     if mismatched := set(hints) ^ set(PROTOS[kind].DESCRIPTOR.fields_by_name):
         raise TypeError(f"{kind.__name__} and its proto differ in {sorted(mismatched)}; add the fields to both")

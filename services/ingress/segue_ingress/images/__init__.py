@@ -1,5 +1,5 @@
-"""Turn the images in a request into identities that a prompt can hold, and put their files in the bucket.
+"""Check the images of requests, and put their files in the bucket. `inference.image_intake` uses this package.
 
-`intake` decides what the model gets for each image. `store` remembers each tenant's images and calls the catalog.
-`decoding` has a file checked by Pillow, in `decoder_process`.
+`store` remembers each tenant's images and calls the catalog. `decoding` has a file checked by Pillow, in
+`decoder_process`.
 """

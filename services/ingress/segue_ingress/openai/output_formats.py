@@ -55,7 +55,7 @@ class StructuredOutputs(Body):
     grammar: _Source | None = None
     json_object: bool = False
     disable_any_whitespace: Metadata = None
-    disable_additional_properties: Metadata = None  # tools/schemas.py does this by default.
+    disable_additional_properties: Metadata = None  # grammars/schemas.py does this by default.
     whitespace_pattern: Annotated[Any, _FIXED_WHITESPACE] = None
     structural_tag: Annotated[Any, _NO_STRUCTURAL_TAGS] = None
 

@@ -1,6 +1,6 @@
 """Render a conversation with a model's chat template (docs/api/prompts.md).
 
-`template_probes` finds the template's call format and abilities when it is loaded, and `template_fallbacks` supplies
+`probes` finds the template's call format and abilities when it is loaded, and `fallbacks` supplies
 the abilities that turn out to be missing.
 """
 
@@ -12,7 +12,7 @@ from typing import Any, Literal
 from segue.models.template_variables import SHOW_SCHEMA
 from segue_ingress.conversation.formats import CALL_FORMATS
 from segue_ingress.conversation.messages import Conversation
-from segue_ingress.templates import fallbacks as fallbacks
+from segue_ingress.templates import fallbacks
 from segue_ingress.templates.control_tokens import ControlTokens
 from segue_ingress.templates.images import images_of, render_parts, with_references, with_slots
 from segue_ingress.templates.jinja import JinjaTemplate, TemplateRenderError

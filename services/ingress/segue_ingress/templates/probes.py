@@ -24,7 +24,7 @@ _IMAGE_PROBES = {"system": "SU", "user": "UAU", "assistant": "UAUAU", "tool": "U
 
 @dataclass(frozen=True, kw_only=True)
 class Abilities:
-    """What a template renders without failing, losing text or reordering it. `template_fallbacks` supplies the rest.
+    """What a template renders without failing, losing text or reordering it. `fallbacks` supplies the rest.
 
     Attributes:
         calls: Tool calls, in every round of a tool loop.

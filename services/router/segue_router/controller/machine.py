@@ -29,7 +29,7 @@ The deadline bounds the wait for the next token. Tokens bypass the machine, so i
 `PROGRESS_CHECK_MS`, and may notice a stall that much too late.
 
 Passing the slot on could starve a large request. Each tenant's oldest blocked request therefore becomes *overdue* after
-`overdue_ms`. It is then offered once a second to a worker that saves room for it (see `worker.saved_room`).
+`overdue_ms`. It is then offered once a second to a worker that saves room for it (see the worker's `saved_room`).
 
 A draining worker is asked to pause a request only when another worker has room for it (a *handover*). The draining
 worker is then the last candidate of each plan, so that the request returns there if the room has gone.
@@ -51,8 +51,7 @@ from enum import StrEnum
 
 from segue.protocol.catalog_facts import CrashReport
 from segue.protocol.errors import ControllerBugError
-from segue.protocol.fences import Fence, RouterFence
-from segue.protocol.knobs import ROUTER_KNOBS, RouterKnobs
+from segue.protocol.fences import Fence
 from segue.protocol.messages import (
     MAX_PROMPT_LOGPROBS,
     TURN_TOKENS,
@@ -114,6 +113,8 @@ from segue_router.controller.events import (
     WorkerConnected,
 )
 from segue_router.controller.fair_queue import FairQueue, FlowKey, Waiter, WaitReason
+from segue_router.controller.fences import RouterFence
+from segue_router.controller.knobs import ROUTER_KNOBS, RouterKnobs
 from segue_router.controller.offer_windows import OfferWindows
 from segue_router.controller.output import UNBOUND, Output
 from segue_router.controller.quarantine import CrashHistory, Quarantine, prompt_key

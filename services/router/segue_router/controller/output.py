@@ -13,7 +13,8 @@ from collections.abc import Sequence, Sized
 from dataclasses import dataclass, field
 from typing import Protocol
 
-from segue.protocol.fences import Fence, RouterFence
+from segue.protocol.fences import Fence
+from segue_router.controller.fences import RouterFence
 
 UNBOUND = 0
 """No attempt has this number."""

@@ -27,8 +27,8 @@ from itertools import islice, pairwise
 from blake3 import blake3
 
 from segue.protocol.catalog_facts import CLEARED, MAX_CRASH_REPORTS, MAX_PROMPTS_PER_CRASH, CrashReport
-from segue.protocol.knobs import RouterKnobs
 from segue.protocol.messages import FORGIVING_TOKENS, GenerationRequest, Process
+from segue_router.controller.knobs import RouterKnobs
 from segue_router.controller.output import Output
 
 GROWTH = 4

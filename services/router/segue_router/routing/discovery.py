@@ -18,8 +18,8 @@ from collections import Counter
 from dataclasses import dataclass
 from enum import Enum
 
-from segue.protocol.knobs import DISCOVERY_KNOBS, DiscoveryKnobs
 from segue.protocol.messages import Heartbeat
+from segue_router.routing.knobs import DISCOVERY_KNOBS, DiscoveryKnobs
 
 
 class Loss(Enum):

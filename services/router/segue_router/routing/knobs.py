@@ -1,4 +1,4 @@
-"""Tunable parameters of routing and of the router's cache of catalog lookups."""
+"""Tunable parameters of routing, of the router's cache of catalog lookups, and of worker discovery."""
 
 from __future__ import annotations
 
@@ -41,5 +41,19 @@ class FactKnobs:
     ttl_ms: float = 5_000.0
 
 
+@dataclass(frozen=True, slots=True)
+class DiscoveryKnobs:
+    """Parameters of the router's registry of live workers.
+
+    Attributes:
+        expiry_ms: Time without a heartbeat or any other frame after which a worker is unavailable.
+        workers_remembered: Departed workers whose last epoch is kept to reject delayed heartbeats.
+    """
+
+    expiry_ms: float = 5_000.0
+    workers_remembered: int = 65_536
+
+
 ROUTING_KNOBS = RoutingKnobs()
 FACT_KNOBS = FactKnobs()
+DISCOVERY_KNOBS = DiscoveryKnobs()

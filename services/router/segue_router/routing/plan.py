@@ -64,7 +64,7 @@ DEFAULT_TIEBREAK = TieBreak()
 
 @dataclass(frozen=True, slots=True)
 class Demand:
-    """The device time that a request needs, and the capacity that this router has for it (`router.backlog`).
+    """The device time that a request needs, and the capacity that this router has for it (`controller.backlog`).
 
     Attributes:
         prefill_ms: Time to restore and prefill its input.

@@ -1,7 +1,8 @@
 """An inverted index from prefix hash to the workers that have that prefix on their device, built from heartbeats.
 
-GPU means the whole prefix is in device pages; `segue_worker.paging.advertised` says where workers report that. INFLIGHT means
-a running prefill will reach that point. Copies in RAM and on SSD are in `tier_index`, and the catalog tracks S3.
+GPU means the whole prefix is in device pages; `segue_worker.paging.advertised` says where workers report that.
+INFLIGHT means a running prefill will reach that point. Copies in RAM and on SSD are in `tier_index`, and the catalog
+tracks S3.
 """
 
 from __future__ import annotations

@@ -13,7 +13,7 @@ from segue.service.errors import ServiceError
 from segue.service.logs import get_logger
 from segue_router.tunnel_pool.core.policy import PoolPolicy
 from segue_router.tunnel_pool.status import policy_to_strings, status_to_proto
-from segue_router.tunnel_pool.worker_tunnels import WorkerPool
+from segue_router.tunnel_pool.worker_tunnels import WorkerTunnels
 from segue_router.workers.monitor import WorkerMonitor
 
 log = get_logger(__name__)
@@ -40,7 +40,7 @@ class InvalidPolicyError(ServiceError):
 class PoolAdmin:
     """Implements GetPool, DrainEndpoint, SwapGeneration and SetPoolPolicy."""
 
-    def __init__(self, workers: WorkerPool, monitor: WorkerMonitor, replan_waiting: Callable[[], None]) -> None:
+    def __init__(self, workers: WorkerTunnels, monitor: WorkerMonitor, replan_waiting: Callable[[], None]) -> None:
         self._pool = workers.pool
         self._monitor = monitor
         self._replan_waiting = replan_waiting

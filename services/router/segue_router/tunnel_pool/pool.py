@@ -1,7 +1,7 @@
 """`TunnelPool`: the tunnel pool's public interface and all of its I/O.
 
 The pool keeps a few writers open to each worker endpoint, and `bind` opens a route for one request on one of them. All
-decisions are made by `core.PoolCore`. This module sends it events and applies the effects that it returns. Dials,
+decisions are made by `PoolCore`. This module sends it events and applies the effects that it returns. Dials,
 probes and generation commits run in their own tasks and report back with further events.
 
 Everything runs on one event loop. `bind` selects a writer and opens the route in one synchronous step under the

@@ -1,4 +1,4 @@
-"""Connect the generic tunnel pool (`segue_router.tunnel_pool`) to the router's catalog, gRPC transport and worker monitor.
+"""Connect the generic tunnel pool to the router's catalog, gRPC transport and worker monitor.
 
 The catalog's endpoint map tells the pool which workers to dial. Tunnel connects, losses and heartbeats are forwarded to
 the worker monitor. Routing chooses the worker for a request, and the pool only chooses among that worker's tunnels.
@@ -40,7 +40,7 @@ _WARNINGS = frozenset(
 log = get_logger(__name__)
 
 
-class WorkerPool:
+class WorkerTunnels:
     """The router's tunnels to its workers. The owner must enter `pool` as an async context manager."""
 
     def __init__(

@@ -14,7 +14,6 @@ from dataclasses import dataclass
 from cachetools import LRUCache
 
 from segue.protocol.errors import WireError
-from segue.protocol.knobs import DiscoveryKnobs
 from segue.protocol.messages import ElectTunnel, Heartbeat, SnapshotRequest
 from segue.protocol.wire.codec import TunnelCodec
 from segue.service.logs import get_logger
@@ -37,6 +36,7 @@ from segue_router.routing.discovery import (
 )
 from segue_router.routing.fleet import Fleet
 from segue_router.routing.handover import fitting_elsewhere
+from segue_router.routing.knobs import DiscoveryKnobs
 from segue_router.tunnel_pool.core.model import WorkerTarget
 from segue_router.tunnel_pool.pool import TunnelPool
 from segue_router.workers.heartbeat_order import HeartbeatOrder

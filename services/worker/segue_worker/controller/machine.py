@@ -46,8 +46,7 @@ from collections import Counter
 from enum import StrEnum
 
 from segue.protocol.errors import ControllerBugError
-from segue.protocol.fences import Fence, WorkerFence
-from segue.protocol.knobs import WORKER_KNOBS, WorkerKnobs
+from segue.protocol.fences import Fence
 from segue.protocol.messages import (
     FORGIVING_TOKENS,
     AssignmentId,
@@ -104,6 +103,8 @@ from segue_worker.controller.events import (
     TunnelLost,
     WorkerEvent,
 )
+from segue_worker.controller.fences import WorkerFence
+from segue_worker.controller.knobs import WORKER_KNOBS, WorkerKnobs
 from segue_worker.controller.saved_room import Tickets
 from segue_worker.controller.shares import MIN_RUN_TOKENS, Resource, TenantShares
 from segue_worker.controller.state import AssignmentState, Phase

@@ -31,8 +31,8 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from itertools import count
 
-from segue.protocol.knobs import WorkerKnobs
 from segue.protocol.messages import SavedRoom
+from segue_worker.controller.knobs import WorkerKnobs
 from segue_worker.controller.state import ACCOUNTING_TOKENS, AssignmentState, Phase
 
 MIN_RUN_TOKENS = 32

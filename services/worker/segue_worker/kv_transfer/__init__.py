@@ -7,7 +7,7 @@ in rounding, and thus in content id. Any of them is valid for a restore.
   implements it without storing anything.
 - `restore` loads stored chunks into the engine, and `checkpoint` saves newly computed ones.
 - `cleanup` applies purges and retention.
-- `tiers` opens the tiers and decides where an object is read from. New tiers are added there.
+- `tiers` implements the tiers and decides where an object is read from. New tiers are added there.
 - `catalog` makes the calls to the catalog service.
 
 The engine is reached only through `engines.base.KVConnector`.

@@ -25,7 +25,7 @@ from segue_worker.kv_transfer.restore.costs import RestoreCosts
 from segue_worker.kv_transfer.restore.restorer import ChunkRestorer
 from segue_worker.kv_transfer.settings import StorageSettings
 from segue_worker.kv_transfer.tiers.errors import TierError
-from segue_worker.kv_transfer.tiers.hedged_read import ReadPool
+from segue_worker.kv_transfer.tiers.hedged_read import SharedReads
 from segue_worker.kv_transfer.tiers.local.journal import TierJournal
 from segue_worker.kv_transfer.tiers.peer.server import PeerServer
 from segue_worker.kv_transfer.tiers.tier_set import TierSet, open_tiers
@@ -58,7 +58,7 @@ class Storage:
         self.journal = tiers.local.journal
         self.usage = UsageReporter(catalog)
         self._costs = RestoreCosts(layout, tiers.meters(), engine.load_meter, prefill)
-        self._reads = ReadPool(tiers.local.ram, settings.restore, counts.restore)
+        self._reads = SharedReads(tiers.local.ram, settings.restore, counts.restore)
         self.checkpointer = ChunkCheckpointer(
             engine, layout, tiers, self._reads, catalog, self.usage, prefill, settings.checkpoint, counts.checkpoint
         )

@@ -14,7 +14,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from segue.contracts.v1 import common_pb2, router_pb2, worker_pb2
-from segue.protocol import messages as protocol
+from segue.protocol import messages
 from segue.protocol.catalog_facts import Chunk, ChunkEntry
 from segue.protocol.errors import EncodingError, LocalOnlyError, UnknownFieldError, WireError
 from segue.protocol.messages import AssignmentId, Delta, Heartbeat, Offer, Tier, TierCost, UnknownMessage
@@ -36,7 +36,7 @@ def values(kind: type) -> st.SearchStrategy[Any]:
     for field in fields(kind):
         if field.name not in descriptors:  # a delivery's request id
             parts[field.name] = TEXT
-        elif (kind, field.name) == (protocol.Sampling, "logit_bias"):
+        elif (kind, field.name) == (messages.Sampling, "logit_bias"):
             pairs = st.dictionaries(st.integers(0, 2**32 - 1), FLOAT, max_size=3)
             parts[field.name] = pairs.map(lambda biases: tuple(sorted(biases.items())))
         else:
@@ -81,8 +81,8 @@ def valid(value: Any) -> bool:
     return assignment is None or (assignment.request_id != "" and assignment.attempt > 0)
 
 
-TUNNEL = [kind for kind in typing.get_args(protocol.TunnelValue) if kind is not UnknownMessage]
-ATTACH = [kind for kind in typing.get_args(protocol.AttachValue) if kind is not UnknownMessage]
+TUNNEL = [kind for kind in typing.get_args(messages.TunnelValue) if kind is not UnknownMessage]
+ATTACH = [kind for kind in typing.get_args(messages.AttachValue) if kind is not UnknownMessage]
 RELAXED = settings(max_examples=25, deadline=None, suppress_health_check=list(HealthCheck))
 
 
@@ -128,7 +128,7 @@ def test_tunnel_messages_round_trip(kind: type, data: st.DataObject) -> None:
 def test_attach_messages_round_trip(kind: type, data: st.DataObject) -> None:
     value = data.draw(values(kind))
     codec = AttachCodec()
-    if kind is protocol.Submission and not value.request.request_id:
+    if kind is messages.Submission and not value.request.request_id:
         with pytest.raises(WireError):
             codec.decode(codec.encode(value))
     else:
@@ -139,8 +139,8 @@ def make_node(start: Any) -> ChunkEntry:
     return ChunkEntry(Chunk("ab" * 32, "cd" * 32, start, 256))
 
 
-def request_with_bias(*pairs: Any) -> protocol.GenerationRequest:
-    return replace(make_offer().request, sampling=protocol.Sampling(logit_bias=pairs))
+def request_with_bias(*pairs: Any) -> messages.GenerationRequest:
+    return replace(make_offer().request, sampling=messages.Sampling(logit_bias=pairs))
 
 
 class Handle(int):
@@ -168,7 +168,7 @@ class Handle(int):
         (replace(make_offer(), chain=(make_node(start="0"),)), "Offer.chain[0].chunk.start"),
         (replace(make_offer(), request=request_with_bias((1, 2.0), (3, "x"))), "Offer.request.sampling.logit_bias[1]"),
         (TimerId(TimerKind.OFFER, "r", 1), "TunnelMessage.TimerId"),
-        (protocol.CancelRequest("r"), "TunnelMessage.CancelRequest"),
+        (messages.CancelRequest("r"), "TunnelMessage.CancelRequest"),
         (bytearray(b"tensor"), "TunnelMessage.bytearray"),
     ],
     ids=lambda value: value if isinstance(value, str) else "",
@@ -211,10 +211,10 @@ def test_integers_are_accepted_in_float_fields() -> None:
     assert isinstance(decoded, Heartbeat) and type(decoded.tiers[0].latency_ms) is float and decoded == heartbeat
 
 
-@pytest.mark.parametrize("code", protocol.StatusCode)
-def test_status_codes_keep_their_numbers(code: protocol.StatusCode) -> None:
+@pytest.mark.parametrize("code", messages.StatusCode)
+def test_status_codes_keep_their_numbers(code: messages.StatusCode) -> None:
     """A round trip would not notice a missing INTERNAL, because an unset code also decodes to it."""
-    assert to_proto(protocol.ErrorDelivery("request", code, "")) == router_pb2.ErrorDelivery(code=code)
+    assert to_proto(messages.ErrorDelivery("request", code, "")) == router_pb2.ErrorDelivery(code=code)
 
 
 def test_unknown_messages_are_preserved_and_counted() -> None:
@@ -244,12 +244,12 @@ def test_unknown_fields_and_enum_numbers_are_tolerated() -> None:
     message.offer_reply.assignment.attempt = 1
     message.offer_reply.reason = 99  # type: ignore[assignment]
     reply = codec.decode(message.SerializeToString() + b"\xfa\x07\x01x")
-    assert isinstance(reply, protocol.OfferReply) and reply.reason is protocol.DeclineReason.UNSPECIFIED
+    assert isinstance(reply, messages.OfferReply) and reply.reason is messages.DeclineReason.UNSPECIFIED
     error = router_pb2.AttachMessage()
     error.delivery.request_id = "r"
     error.delivery.error.code = 77
     delivery = AttachCodec().decode(error.SerializeToString())
-    assert isinstance(delivery, protocol.ErrorDelivery) and delivery.code is protocol.StatusCode.INTERNAL
+    assert isinstance(delivery, messages.ErrorDelivery) and delivery.code is messages.StatusCode.INTERNAL
 
 
 @pytest.mark.parametrize(
@@ -286,7 +286,7 @@ def test_arbitrary_bytes_raise_only_wire_errors(noise: bytes, position: int, byt
 
 def test_encoding_is_deterministic() -> None:
     bias = tuple((token, 0.5) for token in range(40))
-    request = replace(make_offer().request, sampling=protocol.Sampling(logit_bias=bias))
+    request = replace(make_offer().request, sampling=messages.Sampling(logit_bias=bias))
     offer = replace(make_offer(), request=request)
     assert len({TunnelCodec().encode(offer) for _ in range(5)}) == 1
     assert TunnelCodec().decode(TunnelCodec().encode(offer)) == offer

@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 from typing import TypeVar
 
-from segue.protocol.knobs import RouterKnobs
 from segue.protocol.messages import (
     Candidate,
     DeclineReason,
@@ -26,6 +25,7 @@ from segue.protocol.messages import (
 )
 from segue_router.controller import effects, events
 from segue_router.controller.fair_queue import WaitReason
+from segue_router.controller.knobs import RouterKnobs
 from segue_router.controller.machine import RouterMachine
 from segue_router.routing.discovery import Loss, WorkerUnavailable
 from segue_router.routing.plan import Demand, Obstacle, ObstacleKind, Plan

@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
-from segue.protocol.knobs import RouterKnobs
 from segue.protocol.messages import ErrorDelivery, StatusCode, Submission
 from segue_router.controller import effects, events
 from segue_router.controller.backlog import Backlog
+from segue_router.controller.knobs import RouterKnobs
 from segue_router.controller.machine import MIN_REQUESTS_AHEAD
 from segue_router.controller.state import Phase
 from segue_router.routing.plan import Demand, ObstacleKind

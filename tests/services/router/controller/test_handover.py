@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from segue.protocol.knobs import RouterKnobs
 from segue.protocol.messages import CompletedDelivery, DeclineReason, GenerationRequest, HandOver, Result, ResultStatus
 from segue_router.controller import effects, events
+from segue_router.controller.knobs import RouterKnobs
 from segue_router.routing.plan import ObstacleKind
 from tests.services.router.controller.driver import Driver, candidate_on
 

@@ -6,7 +6,6 @@ from dataclasses import replace
 
 import pytest
 
-from segue.protocol.knobs import RouterKnobs
 from segue.protocol.messages import (
     TURN_TOKENS,
     DeclineReason,
@@ -18,6 +17,7 @@ from segue.protocol.messages import (
     TokenRun,
 )
 from segue_router.controller import effects, events
+from segue_router.controller.knobs import RouterKnobs
 from segue_router.controller.state import Phase
 from segue_router.routing.feedback import AttemptJudged
 from segue_router.routing.plan import ObstacleKind

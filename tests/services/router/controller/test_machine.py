@@ -7,8 +7,6 @@ from dataclasses import replace
 import pytest
 
 from segue.protocol.errors import ControllerBugError
-from segue.protocol.fences import RouterFence
-from segue.protocol.knobs import RouterKnobs
 from segue.protocol.messages import (
     AssignmentId,
     AttemptReport,
@@ -32,6 +30,8 @@ from segue.protocol.messages import (
 )
 from segue_router.controller import effects, events
 from segue_router.controller.fair_queue import WaitReason
+from segue_router.controller.fences import RouterFence
+from segue_router.controller.knobs import RouterKnobs
 from segue_router.controller.state import Phase
 from segue_router.routing.discovery import Loss, WorkerUnavailable
 from segue_router.routing.feedback import AttemptMeasured

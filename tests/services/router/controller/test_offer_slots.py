@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from segue.protocol.knobs import RouterKnobs
 from segue.protocol.messages import AssignmentId, DeclineReason, ErrorDelivery, OfferReply, RankedCandidate, StatusCode
 from segue_router.controller import effects, events
 from segue_router.controller.fair_queue import WaitReason
+from segue_router.controller.knobs import RouterKnobs
 from segue_router.controller.state import Phase
 from segue_router.routing.plan import Plan
 from tests.libs.protocol.builders import request

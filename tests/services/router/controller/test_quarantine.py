@@ -7,7 +7,6 @@ from dataclasses import replace
 import pytest
 
 from segue.protocol.catalog_facts import MAX_CRASH_REPORTS, CrashReport
-from segue.protocol.knobs import RouterKnobs
 from segue.protocol.messages import (
     FORGIVING_TOKENS,
     DeclineReason,
@@ -19,6 +18,7 @@ from segue.protocol.messages import (
     Submission,
 )
 from segue_router.controller import effects, events
+from segue_router.controller.knobs import RouterKnobs
 from segue_router.controller.quarantine import REMEMBERED_MS, SETTLE_MS, SUSPECT_BACKOFF_MS, prompt_key
 from segue_router.controller.state import Phase
 from segue_router.routing.discovery import Loss, WorkerUnavailable

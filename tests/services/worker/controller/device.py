@@ -8,9 +8,9 @@ from dataclasses import replace
 from typing import Any
 
 from segue.protocol.inbox import Inbox
-from segue.protocol.knobs import WorkerKnobs
 from segue.protocol.messages import AssignmentId, DeclineReason, FinishReason, Load, Offer, Pages, ResultStatus
 from segue_worker.controller import effects, events
+from segue_worker.controller.knobs import WorkerKnobs
 from segue_worker.controller.machine import WorkerMachine
 from segue_worker.controller.state import Phase
 from tests.libs.protocol.builders import make_offer, request

@@ -8,8 +8,6 @@ import pytest
 
 from segue.protocol.catalog_facts import Chunk, ChunkEntry
 from segue.protocol.errors import ControllerBugError
-from segue.protocol.fences import WorkerFence
-from segue.protocol.knobs import WorkerKnobs
 from segue.protocol.messages import (
     AssignmentId,
     Cancel,
@@ -27,6 +25,8 @@ from segue.protocol.messages import (
     Usage,
 )
 from segue_worker.controller import effects, events
+from segue_worker.controller.fences import WorkerFence
+from segue_worker.controller.knobs import WorkerKnobs
 from segue_worker.controller.machine import WorkerMachine
 from segue_worker.controller.state import Phase
 from tests.libs.protocol.builders import make_offer, request

@@ -10,8 +10,8 @@ from functools import partial
 
 import pytest
 
-from segue.protocol.knobs import WorkerKnobs
 from segue.protocol.messages import DeclineReason, ResultStatus
+from segue_worker.controller.knobs import WorkerKnobs
 from segue_worker.engines.vllm.factory import load_vllm_engine
 from segue_worker.settings import WorkerSettings
 from tests.services.worker.exactness.model_worker import DEFAULT_SETTINGS, serve

@@ -9,11 +9,13 @@ from itertools import product
 from typing import Any
 from unittest.mock import patch
 
-from segue.protocol.fences import Fence, FenceName, RouterFence, WorkerFence
+from segue.protocol.fences import Fence
 from segue.protocol.messages import DeclineReason
 from segue_router.controller import machine as router
+from segue_router.controller.fences import RouterFence
 from segue_router.routing.discovery import Rejection, WorkerRegistry
 from segue_worker.controller import machine as worker
+from segue_worker.controller.fences import WorkerFence
 from tests.simulator.fuzz.runner import run_seed
 
 _MACHINES = {"router": router, "worker": worker}
@@ -50,10 +52,10 @@ _ILLEGAL = {
 }
 
 
-def _without_fence(disabled: FenceName) -> AbstractContextManager[Any]:
+def _without_fence(disabled: RouterFence | WorkerFence) -> AbstractContextManager[Any]:
     original = Fence.stops
 
-    def stops(self: Fence, name: FenceName, condition: bool, event: object) -> bool:
+    def stops(self: Fence, name: RouterFence | WorkerFence, condition: bool, event: object) -> bool:
         return name is not disabled and original(self, name, condition, event)
 
     return patch.object(Fence, "stops", stops)

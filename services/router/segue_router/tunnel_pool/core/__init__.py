@@ -1,7 +1,16 @@
-"""The router's use of the tunnel pool (`segue_router.tunnel_pool`), which carries all traffic to workers.
+"""The tunnel pool's state machine, which uses no I/O, clock or global randomness.
 
-- `worker_pool`: gives the pool the catalog's endpoint map and dials workers over gRPC.
-- `admin`: the operator RPCs GetPool, DrainEndpoint, SwapGeneration and SetPoolPolicy.
-- `status`: converts the pool's telemetry to the protobuf message that GetPool returns.
-- `metrics`: exports the same telemetry to Prometheus.
+`machine.PoolCore` takes `events` and returns effects. It combines these components, each of which owns one part of the
+state:
+
+- `endpoints`: the endpoints that should be connected.
+- `floor`: the target number of writers for each endpoint.
+- `refill`: dials, backoff, quarantine and probes.
+- `inventory`: the existing writers, their contour (Warm, Active or Draining) and the coverage they provide.
+- `replacement`: replacing a single writer.
+- `generation`: replacing the whole set of writers atomically.
+- `selection`: choosing the writer for a new route.
+- `readiness`: readiness and the shutdown stages.
+
+`model` holds shared value types, `policy` the settings, and `telemetry` a read-only snapshot of the core.
 """

@@ -1,4 +1,4 @@
-"""The inputs (`PoolEvent`) and outputs (`Effects`) of the tunnel pool's state machine, `core.PoolCore`.
+"""The inputs (`PoolEvent`) and outputs (`Effects`) of the tunnel pool's state machine, `machine.PoolCore`.
 
 The *publication guard* is the set of locks that `TunnelPool` holds while it adds a writer or commits a new generation
 of writers.

@@ -89,7 +89,7 @@ class PoolPolicy(BaseModel):
         default=900.0, ge=0, description="Interval at which all tunnels are replaced; 0 means never"
     )
 
-    # Readiness (readiness.py) and requests without a tunnel (controller/routing/coverage.py)
+    # Readiness (readiness.py) and requests without a tunnel (routing/coverage.py)
     serve_partial: bool = Field(default=True, description="Report ready while only some cells have tunnels")
     no_coverage: NoCoverage = Field(
         default=NoCoverage.HOLD, description="Action for a request without a tunnel: hold, direct (own RPC) or fail"

@@ -4,7 +4,7 @@ A failing endpoint is first retried quickly, then with exponential backoff, and 
 quarantined if it *flaps*, that is, if its tunnels repeatedly break soon after connecting. An endpoint that its cell
 cannot do without is in *outage mode* instead: it gets a short backoff and no quarantine.
 
-This module only keeps state; `pool.py` performs the dials. Times are the caller's monotonic seconds.
+This module only keeps state; `TunnelPool` performs the dials. Times are the caller's monotonic seconds.
 """
 
 from __future__ import annotations

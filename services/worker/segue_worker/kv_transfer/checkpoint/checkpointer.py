@@ -66,7 +66,7 @@ from segue_worker.kv_transfer.retry import RetryDelay
 from segue_worker.kv_transfer.settings import CheckpointSettings
 from segue_worker.kv_transfer.threads import background_executor
 from segue_worker.kv_transfer.tiers.errors import TierError
-from segue_worker.kv_transfer.tiers.hedged_read import FetchedObject, HedgedRead, ReadPool
+from segue_worker.kv_transfer.tiers.hedged_read import FetchedObject, HedgedRead, SharedReads
 from segue_worker.kv_transfer.tiers.local.ram import BorrowedObject
 from segue_worker.kv_transfer.tiers.tier_set import ObjectRequest, TierSet
 
@@ -103,7 +103,7 @@ class ChunkCheckpointer:
         engine: KVConnector,
         layout: Layout,
         tiers: TierSet,
-        reads: ReadPool,
+        reads: SharedReads,
         catalog: CatalogClient,
         usage: UsageReporter,
         prefill: Callable[[], Sequence[PrefillCost]],

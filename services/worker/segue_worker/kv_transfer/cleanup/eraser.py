@@ -15,7 +15,7 @@ from segue.service.logs import get_logger
 from segue.supervision import wait_until_set
 from segue_worker.daemon_executor import DaemonExecutor
 from segue_worker.kv_transfer.checkpoint.checkpointer import ChunkCheckpointer
-from segue_worker.kv_transfer.tiers.hedged_read import ReadPool
+from segue_worker.kv_transfer.tiers.hedged_read import SharedReads
 from segue_worker.kv_transfer.tiers.local.cache import LocalCache
 from segue_worker.kv_transfer.tiers.ssd import erasure as ssd_erasure
 
@@ -32,7 +32,7 @@ class Eraser:
     """Deletes from the storage of one worker. `ssd_path` is its chunk directory. Use it on the event loop only."""
 
     def __init__(
-        self, cache: LocalCache, ssd_path: Path | None, checkpointer: ChunkCheckpointer, reads: ReadPool
+        self, cache: LocalCache, ssd_path: Path | None, checkpointer: ChunkCheckpointer, reads: SharedReads
     ) -> None:
         self._cache = cache
         self._ssd_path = ssd_path

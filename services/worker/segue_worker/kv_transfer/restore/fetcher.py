@@ -29,7 +29,7 @@ from segue_worker.kv_transfer.tiers.hedged_read import (
     FetchFailure,
     FetchResult,
     HedgedRead,
-    ReadPool,
+    SharedReads,
 )
 from segue_worker.kv_transfer.tiers.local.cache import ObjectId
 from segue_worker.kv_transfer.tiers.tier_set import ObjectRequest, TierSet
@@ -74,11 +74,11 @@ class SharedFetch:
 class ObjectFetcher:
     """Starts, shares and frees fetches. Use it on the event loop only."""
 
-    def __init__(self, tiers: TierSet, pool: ReadPool) -> None:
+    def __init__(self, tiers: TierSet, shared_reads: SharedReads) -> None:
         self._tiers = tiers
-        self._counts = pool.counts
-        self._pool = pool
-        self._gates = {kind: ByteGate(pool.settings.fetch_bytes) for kind in _NEAREST_FIRST}
+        self._counts = shared_reads.counts
+        self._shared_reads = shared_reads
+        self._gates = {kind: ByteGate(shared_reads.settings.fetch_bytes) for kind in _NEAREST_FIRST}
         self._joinable: dict[ObjectId, SharedFetch] = {}
         self._running: set[SharedFetch] = set()
 
@@ -148,7 +148,7 @@ class ObjectFetcher:
         return fetch
 
     def _start(self, request: ObjectRequest, gate: ByteGate) -> SharedFetch:
-        read = HedgedRead(self._pool, request, self._tiers.candidates(request))
+        read = HedgedRead(self._shared_reads, request, self._tiers.candidates(request))
         # An error in this task reaches the restores that await it, which fall back to prefill.
         task = asyncio.create_task(read.run(), name=f"fetch {request.metadata.hash[:12]}")
         fetch = self._joinable[request.id] = SharedFetch(request.id, task, read, gate, request.size, users=1)

@@ -25,7 +25,7 @@ from segue_worker.kv_transfer.restore.budget import RestoreBudget, resumable_pos
 from segue_worker.kv_transfer.restore.costs import RestoreCosts
 from segue_worker.kv_transfer.restore.fetcher import ObjectFetcher, SharedFetch
 from segue_worker.kv_transfer.tiers.base import Arrived, TierKind
-from segue_worker.kv_transfer.tiers.hedged_read import FetchedObject, FetchFailure, ReadPool
+from segue_worker.kv_transfer.tiers.hedged_read import FetchedObject, FetchFailure, SharedReads
 from segue_worker.kv_transfer.tiers.tier_set import ObjectRequest, TierSet
 
 _SKIPPED = "prefill is predicted to be faster"
@@ -42,7 +42,7 @@ class ChunkRestorer:
         engine: KVConnector,
         layout: Layout,
         tiers: TierSet,
-        reads: ReadPool,
+        reads: SharedReads,
         costs: RestoreCosts,
         on_restored: Callable[[RestorePlan, ChunkLoad], None],
     ) -> None:

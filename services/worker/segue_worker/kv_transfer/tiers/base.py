@@ -8,7 +8,7 @@ following, which tests/services/worker/kv_transfer/tiers/test_conformance.py che
 - Writes are atomic: a concurrent read sees the whole object or none of it.
 - A read reports its bytes to its `Transfer` as they arrive.
 - Nothing writes to a buffer after its read has returned or raised.
-- Reads deliver unchecked bytes. Use `segue_worker.kv_transfer.tiers.verification.read_into_ram` to get bytes that are safe to use.
+- Reads deliver unchecked bytes. Use `verification.read_into_ram` to get bytes that are safe to use.
 """
 
 from __future__ import annotations

@@ -109,7 +109,7 @@ class _Attempt:
         return read_into_ram(source, expected, ram, timeout_s=self.timeout_s, abort=self.transfer)
 
 
-class ReadPool:
+class SharedReads:
     """The threads, cooldowns and hedge limit that all reads of a worker share. Use it on the event loop only."""
 
     def __init__(self, ram: RamTier, settings: RestoreSettings, counts: RestoreCounts) -> None:
@@ -178,11 +178,11 @@ class ReadPool:
 class HedgedRead:
     """The read of one object into RAM from `candidates`, which are ordered best first."""
 
-    def __init__(self, pool: ReadPool, request: ObjectRequest, candidates: Iterable[ReadCandidate]) -> None:
-        self._pool = pool
-        self._counts = pool.counts
+    def __init__(self, shared_reads: SharedReads, request: ObjectRequest, candidates: Iterable[ReadCandidate]) -> None:
+        self._shared_reads = shared_reads
+        self._counts = shared_reads.counts
         self._request = request
-        self._untried = deque(sorted(candidates, key=lambda candidate: pool.in_cooldown(candidate.source)))
+        self._untried = deque(sorted(candidates, key=lambda candidate: shared_reads.in_cooldown(candidate.source)))
         self._attempts: dict[asyncio.Future[BorrowedObject], _Attempt] = {}
         self._transfers: list[Transfer] = []  # Also those of attempts that have ended.
         self._hedge_slots = 0
@@ -215,11 +215,11 @@ class HedgedRead:
         """Start reading from the next source that is not skipped, and return whether there was one."""
         while self._untried:
             candidate = self._untried.popleft()
-            if is_remote(candidate.source.kind) and self._pool.in_cooldown(candidate.source):
+            if is_remote(candidate.source.kind) and self._shared_reads.in_cooldown(candidate.source):
                 self._record_failure(RestoreEnd.UNAVAILABLE, candidate.source, "skipped after a recent failure")
                 continue
             is_hedge = bool(self._attempts)
-            future, attempt = self._pool.submit(candidate, self._request.size, is_hedge=is_hedge)
+            future, attempt = self._shared_reads.submit(candidate, self._request.size, is_hedge=is_hedge)
             self._attempts[future] = attempt
             self._transfers.append(attempt.transfer)
             self._counts.hedged += is_hedge
@@ -233,9 +233,9 @@ class HedgedRead:
         wait_s = min(attempt.deadline for attempt in self._attempts.values()) - now
         if self._untried:
             newest = next(reversed(self._attempts.values()))
-            delay_ms = self._pool.hedge_delays[newest.candidate.source.kind].delay_ms(newest.predicted_ms)
+            delay_ms = self._shared_reads.hedge_delays[newest.candidate.source.kind].delay_ms(newest.predicted_ms)
             until_hedge_s = newest.waiting_since + delay_ms / 1e3 - now
-            if until_hedge_s <= 0 and self._pool.can_hedge():
+            if until_hedge_s <= 0 and self._shared_reads.can_hedge():
                 self._start_next()
                 return None
             wait_s = min(wait_s, until_hedge_s if until_hedge_s > 0 else _HEDGE_POLL_S)
@@ -253,7 +253,7 @@ class HedgedRead:
         for future, attempt in list(self._attempts.items()):
             if now >= attempt.deadline and not future.done():
                 self._record_failure(RestoreEnd.UNAVAILABLE, attempt.candidate.source, "timed out")
-                self._pool.start_cooldown(attempt.candidate.source)
+                self._shared_reads.start_cooldown(attempt.candidate.source)
                 self._abandon(future)
 
     def _take_result(self, future: asyncio.Future[BorrowedObject], attempt: _Attempt) -> BorrowedObject | None:
@@ -268,17 +268,17 @@ class HedgedRead:
         except TierError as error:
             self._record_failure(RestoreEnd.GONE if error.absent else RestoreEnd.UNAVAILABLE, source, str(error))
             if not error.absent and not isinstance(error, _NO_COOLDOWN_ERRORS):
-                self._pool.start_cooldown(source)
+                self._shared_reads.start_cooldown(source)
             return None
-        self._pool.end_cooldown(source)
+        self._shared_reads.end_cooldown(source)
         elapsed_ms = (time.monotonic() - attempt.started) * 1e3
-        self._pool.hedge_delays[source.kind].observe(attempt.predicted_ms, elapsed_ms)
+        self._shared_reads.hedge_delays[source.kind].observe(attempt.predicted_ms, elapsed_ms)
         return cached
 
     def _cool_down_overtaken(self, winner: _Attempt) -> None:
         for attempt in self._attempts.values():
             if attempt.queued < winner.queued:
-                self._pool.start_cooldown(attempt.candidate.source)
+                self._shared_reads.start_cooldown(attempt.candidate.source)
 
     def _record_failure(self, reason: RestoreEnd, source: Source, detail: str) -> None:
         self._failures.append(FetchFailure(reason, f"{_source_name(source)}: {detail}"))
@@ -297,17 +297,17 @@ class HedgedRead:
         attempt = self._attempts.pop(future)
         attempt.transfer.set()
         slots = int(is_remote(attempt.candidate.source.kind))
-        self._pool.take_hedge_slots(slots)
+        self._shared_reads.take_hedge_slots(slots)
         future.add_done_callback(partial(self._on_abandoned_attempt_done, slots))
 
     def _on_abandoned_attempt_done(self, slots: int, future: asyncio.Future[BorrowedObject]) -> None:
         if not future.cancelled() and future.exception() is None:
             future.result().release()
-        self._pool.take_hedge_slots(-slots)
+        self._shared_reads.take_hedge_slots(-slots)
 
     def _hold_hedge_slots(self, count: int) -> None:
         """Set this read's share of the worker-wide hedge limit."""
-        self._pool.take_hedge_slots(count - self._hedge_slots)
+        self._shared_reads.take_hedge_slots(count - self._hedge_slots)
         self._hedge_slots = count
 
 

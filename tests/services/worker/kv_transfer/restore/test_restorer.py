@@ -115,7 +115,7 @@ async def test_fetched_bytes_stay_within_the_limit_or_one_chunk(start_worker, st
     chunk_bytes = sum(receipt.size for receipt in stored[0].chunk.receipts)
     limit = int(chunk_bytes * limit_in_chunks)
     worker = await start_worker(restore=replace(RESTORE, fetch_bytes=limit))
-    with sampled(hedged_read.ReadPool, "submit", lambda: worker.counts.restore.fetch_bytes) as held_bytes:
+    with sampled(hedged_read.SharedReads, "submit", lambda: worker.counts.restore.fetch_bytes) as held_bytes:
         assert await asyncio.gather(*(worker.try_restore(stored) for _ in range(4))) == [COMPLETE] * 4
     assert 0 < max(held_bytes) <= max(chunk_bytes, limit)
 
@@ -211,7 +211,7 @@ async def test_an_ssd_in_cooldown_is_read_only_for_objects_that_no_other_source_
     entries = await worker.save()
     entries[1] = replace(entries[1], chunk=replace(entries[1].chunk, receipts=()))
     worker.storage.restorer._fetcher._pool.start_cooldown(worker.ssd)
-    with patch.object(hedged_read.ReadPool, "end_cooldown"):
+    with patch.object(hedged_read.SharedReads, "end_cooldown"):
         assert await worker.restore(entries) == [Tier.OBJECT, Tier.SSD, Tier.OBJECT, Tier.OBJECT, Tier.OBJECT]
 
 

@@ -16,7 +16,7 @@ from tests.services.worker.kv_transfer.tiers.support.peers import ServedPeer
 
 
 @pytest.fixture
-def bucket(s3_server) -> S3Config:
+def store_config(s3_server) -> S3Config:
     return S3Config(s3_server.endpoint, s3_server.bucket, s3_server.access_key, s3_server.secret_key)
 
 
@@ -26,8 +26,8 @@ def raw_client(s3_server):
 
 
 @pytest.fixture
-def store(bucket: S3Config) -> Iterator[ObjectStoreTier]:
-    instance = ObjectStoreTier(bucket, stall_timeout_s=60)
+def store(store_config: S3Config) -> Iterator[ObjectStoreTier]:
+    instance = ObjectStoreTier(store_config, stall_timeout_s=60)
     yield instance
     instance.close()
 

@@ -17,7 +17,7 @@ from segue_worker.kv_transfer.metrics import RestoreCounts
 from segue_worker.kv_transfer.tiers import hedged_read
 from segue_worker.kv_transfer.tiers.base import TierKind
 from segue_worker.kv_transfer.tiers.errors import AbortedError, MissingObjectError, UnreachableError
-from segue_worker.kv_transfer.tiers.hedged_read import FetchedObject, HedgedRead, ReadPool
+from segue_worker.kv_transfer.tiers.hedged_read import FetchedObject, HedgedRead, SharedReads
 from segue_worker.kv_transfer.tiers.local.ram import RamTier
 from segue_worker.kv_transfer.tiers.peer.client import Peer
 from segue_worker.kv_transfer.tiers.tier_set import ObjectRequest, ReadCandidate
@@ -64,9 +64,9 @@ class FakeSource:
         pass
 
 
-def make_pool(**overrides) -> ReadPool:
+def make_pool(**overrides) -> SharedReads:
     ram = RamTier(memoryview(mmap.mmap(-1, 16 << 20)), cap=0)
-    return ReadPool(ram, replace(RESTORE, min_hedge_delay_ms=5.0, **overrides), RestoreCounts())
+    return SharedReads(ram, replace(RESTORE, min_hedge_delay_ms=5.0, **overrides), RestoreCounts())
 
 
 def make_read(pool, sources) -> HedgedRead:

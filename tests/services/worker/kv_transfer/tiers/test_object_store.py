@@ -53,10 +53,10 @@ def link(s3_server) -> Iterator[FaultyLink]:
 
 
 @pytest.fixture
-def proxied(link: FaultyLink, bucket: S3Config) -> Iterator[ObjectStoreTier]:
+def proxied(link: FaultyLink, store_config: S3Config) -> Iterator[ObjectStoreTier]:
     """A tier behind the proxy. Its stall timeout never fires, so only a call's deadline can end a wait."""
     instance = ObjectStoreTier(
-        replace(bucket, endpoint=link.proxy.address), range_bytes=256 << 10, stall_timeout_s=NEVER_S
+        replace(store_config, endpoint=link.proxy.address), range_bytes=256 << 10, stall_timeout_s=NEVER_S
     )
     yield instance
     instance.close()
@@ -74,9 +74,9 @@ def test_parallel_ranges_form_the_object(proxied: ObjectStoreTier, large) -> Non
     assert delivers(proxied, encoded, expected)
 
 
-def test_a_larger_object_gets_larger_ranges(bucket: S3Config, large) -> None:
+def test_a_larger_object_gets_larger_ranges(store_config: S3Config, large) -> None:
     with (
-        closing(ObjectStoreTier(bucket, range_bytes=64 << 10, stall_timeout_s=NEVER_S)) as store,
+        closing(ObjectStoreTier(store_config, range_bytes=64 << 10, stall_timeout_s=NEVER_S)) as store,
         patch.object(S3Client, "download", autospec=True, side_effect=S3Client.download) as download,
     ):
         read(store, large[1])
@@ -90,8 +90,8 @@ def test_connections_reset_on_accept(link: FaultyLink, proxied: ObjectStoreTier,
         read(proxied, large[1])
 
 
-def test_connection_refused(bucket: S3Config, large) -> None:
-    store = ObjectStoreTier(replace(bucket, endpoint="127.0.0.1:9"), stall_timeout_s=NEVER_S)
+def test_connection_refused(store_config: S3Config, large) -> None:
+    store = ObjectStoreTier(replace(store_config, endpoint="127.0.0.1:9"), stall_timeout_s=NEVER_S)
     assert not store.check()
     with pytest.raises(UnreachableError):
         read(store, large[1])
@@ -190,10 +190,10 @@ def test_failed_read_returns_only_after_its_other_ranges(proxied: ObjectStoreTie
 
 
 @pytest.mark.parametrize("call", ["read", "put", "multipart"])
-def test_abort_ends_calls_to_a_frozen_store(bucket: S3Config, large, huge, call: str) -> None:
+def test_abort_ends_calls_to_a_frozen_store(store_config: S3Config, large, huge, call: str) -> None:
     """Like a stopped process, the server has an open port but reads nothing, so a large upload blocks in `send`."""
     with socket.create_server(("127.0.0.1", 0)) as frozen, ThreadPoolExecutor(1) as caller:
-        config = replace(bucket, endpoint=f"127.0.0.1:{frozen.getsockname()[1]}")
+        config = replace(store_config, endpoint=f"127.0.0.1:{frozen.getsockname()[1]}")
         max_put_bytes = 5 << 20 if call == "multipart" else MAX_PUT_BYTES
         with closing(ObjectStoreTier(config, max_put_bytes=max_put_bytes, stall_timeout_s=NEVER_S)) as store:
             if call == "read":
@@ -223,16 +223,16 @@ def test_object_that_was_damaged_in_transit_is_kept(store: ObjectStoreTier, larg
     assert delivers(store, encoded, expected) and not store.take_lost(encoded.key.text)
 
 
-def test_stalled_read_fails_before_the_deadline(link: FaultyLink, bucket: S3Config, large) -> None:
+def test_stalled_read_fails_before_the_deadline(link: FaultyLink, store_config: S3Config, large) -> None:
     link.apply(lambda proxy: proxy.blackhole(directions=DOWN))
-    store = ObjectStoreTier(replace(bucket, endpoint=link.proxy.address), stall_timeout_s=0.1)
+    store = ObjectStoreTier(replace(store_config, endpoint=link.proxy.address), stall_timeout_s=0.1)
     with closing(store), pytest.raises(TierTimeoutError):
         read(store, large[1], timeout_s=NEVER_S)
     assert (store.counts.errors["retried"], store.counts.errors["timeout"]) == (MAX_ATTEMPTS - 1, 1)
 
 
-def test_wrong_secret(bucket: S3Config, large) -> None:
-    store = ObjectStoreTier(replace(bucket, secret_key="wrong" * 8))
+def test_wrong_secret(store_config: S3Config, large) -> None:
+    store = ObjectStoreTier(replace(store_config, secret_key="wrong" * 8))
     for work in (
         store.check,
         lambda: read(store, large[1]),
@@ -256,15 +256,15 @@ def test_a_chunk_of_a_70b_model_is_one_request(store: ObjectStoreTier) -> None:
     assert [name for name, _, _ in client.method_calls if name != "deadline"] == ["put"]
 
 
-def test_missing_bucket(bucket: S3Config) -> None:
-    store = ObjectStoreTier(replace(bucket, bucket="no-such-bucket"))
+def test_missing_bucket(store_config: S3Config) -> None:
+    store = ObjectStoreTier(replace(store_config, bucket="no-such-bucket"))
     with pytest.raises(MissingBucketError, match="no-such-bucket"):
         store.check()
     store.close()
 
 
-def test_secrets_are_not_shown(bucket: S3Config) -> None:
-    assert bucket.secret_key not in repr(bucket)
+def test_secrets_are_not_shown(store_config: S3Config) -> None:
+    assert store_config.secret_key not in repr(store_config)
 
 
 def test_read_of_a_wrong_sized_object_fails(store: ObjectStoreTier, raw_client) -> None:
@@ -321,21 +321,26 @@ def huge():
 
 
 @pytest.fixture
-def multipart(link: FaultyLink, bucket: S3Config) -> Iterator[ObjectStoreTier]:
+def multipart(link: FaultyLink, store_config: S3Config) -> Iterator[ObjectStoreTier]:
     """A tier behind the proxy that writes in parts of 5 MiB."""
     instance = ObjectStoreTier(
-        replace(bucket, endpoint=link.proxy.address), max_put_bytes=5 << 20, part_bytes=5 << 20, stall_timeout_s=NEVER_S
+        replace(store_config, endpoint=link.proxy.address),
+        max_put_bytes=5 << 20,
+        part_bytes=5 << 20,
+        stall_timeout_s=NEVER_S,
     )
     yield instance
     instance.close()
 
 
-def unfinished_uploads(bucket: S3Config, key: ObjectKey) -> int:
-    with closing(S3Client(bucket, connections=1, timeout_s=TIMEOUT_S)) as client:
+def unfinished_uploads(store_config: S3Config, key: ObjectKey) -> int:
+    with closing(S3Client(store_config, connections=1, timeout_s=TIMEOUT_S)) as client:
         return len(client.list_uploads(key.text)[0])
 
 
-def test_multipart_put_is_skipped_if_the_object_exists(multipart: ObjectStoreTier, raw_client, bucket, huge) -> None:
+def test_multipart_put_is_skipped_if_the_object_exists(
+    multipart: ObjectStoreTier, raw_client, store_config, huge
+) -> None:
     encoded, expected = huge
     multipart.remove(encoded.key, timeout_s=TIMEOUT_S)
     with patch.object(S3Client, "upload_part", autospec=True, side_effect=S3Client.upload_part) as upload_part:
@@ -343,19 +348,21 @@ def test_multipart_put_is_skipped_if_the_object_exists(multipart: ObjectStoreTie
         again = multipart.put(encoded.key, encoded.parts, timeout_s=TIMEOUT_S)
     assert first.created and not again.created and upload_part.call_count == 3
     assert delivers(multipart, encoded, expected)
-    assert unfinished_uploads(bucket, encoded.key) == 0
+    assert unfinished_uploads(store_config, encoded.key) == 0
 
 
-def test_multipart_put_overwrites_a_wrong_sized_object(multipart: ObjectStoreTier, raw_client, bucket, huge) -> None:
+def test_multipart_put_overwrites_a_wrong_sized_object(
+    multipart: ObjectStoreTier, raw_client, store_config, huge
+) -> None:
     encoded, expected = huge
     raw_client.put_object(multipart.bucket, encoded.key.text, io.BytesIO(b""), 0)
     assert multipart.put(encoded.key, encoded.parts, timeout_s=TIMEOUT_S).size == encoded.size
     read(multipart, expected)
-    assert unfinished_uploads(bucket, encoded.key) == 0
+    assert unfinished_uploads(store_config, encoded.key) == 0
 
 
 def test_exactly_one_concurrent_multipart_put_creates_the_object(
-    multipart: ObjectStoreTier, raw_client, bucket, huge
+    multipart: ObjectStoreTier, raw_client, store_config, huge
 ) -> None:
     encoded, expected = huge
     multipart.remove(encoded.key, timeout_s=TIMEOUT_S)
@@ -370,11 +377,11 @@ def test_exactly_one_concurrent_multipart_put_creates_the_object(
         thread.join(60)
     assert [result.created for result in results].count(True) == 1 and len(results) == 3
     read(multipart, expected)
-    assert unfinished_uploads(bucket, encoded.key) == 0
+    assert unfinished_uploads(store_config, encoded.key) == 0
 
 
 def test_failed_multipart_put_leaves_no_object(
-    link: FaultyLink, multipart: ObjectStoreTier, raw_client, bucket, huge
+    link: FaultyLink, multipart: ObjectStoreTier, raw_client, store_config, huge
 ) -> None:
     encoded, _ = huge
     multipart.remove(encoded.key, timeout_s=TIMEOUT_S)

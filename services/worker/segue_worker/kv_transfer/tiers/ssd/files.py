@@ -2,7 +2,7 @@
 
     <directory>/node         the volume id, a UUID that identifies this directory in the catalog
     <directory>/lock         locked with flock by the process that uses the directory
-    <directory>/purges       the purges that have been applied; see `ssd_erasure`
+    <directory>/purges       the purges that have been applied; see `erasure`
     <directory>/tmp/         files being written; emptied at startup
     <directory>/quarantine/  the most recent corrupt files, kept for inspection
     <directory>/v1/...       the objects; each relative path is an object key

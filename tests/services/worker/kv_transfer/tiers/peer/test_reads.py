@@ -10,7 +10,7 @@ from segue.protocol.catalog_facts import Replica
 from segue.protocol.messages import Tier
 from segue.service.grpc_server import GrpcServer
 from segue.service.transport import Transport
-from segue_worker.kv_transfer.tiers.hedged_read import ReadPool
+from segue_worker.kv_transfer.tiers.hedged_read import SharedReads
 from segue_worker.kv_transfer.tiers.peer.client import Peer, PeerClient
 from segue_worker.kv_transfer.tiers.peer.directory import KEEP_VANISHED_S, PeerDirectory
 from tests.services.catalog.support.server import until
@@ -153,7 +153,7 @@ async def test_a_stalled_peer_loses_to_s3_and_is_then_skipped(origin, link, star
     counts = worker.counts.restore
     await worker.peers.client.probe(worker.peers.find("origin"), TIMEOUT_S)
     break_link(link, "blackhole")
-    with sampled(ReadPool, "can_hedge", lambda: counts.hedging) as hedges_in_flight:
+    with sampled(SharedReads, "can_hedge", lambda: counts.hedging) as hedges_in_flight:
         assert set(await worker.restore(entries)) == {Tier.OBJECT}
     assert max(hedges_in_flight) <= max_hedges
     await until(lambda: counts.hedging == 0)

@@ -1,0 +1,45 @@
+"""Parameters of the router machine. The router fills some of them from its settings."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+
+@dataclass(frozen=True, slots=True)
+class RouterKnobs:
+    """Parameters of the router state machine.
+
+    Attributes:
+        offer_timeout_ms: Time after which an unanswered offer is cancelled and the next candidate is tried.
+        default_deadline_ms: The longest wait for a token, if a request does not set it.
+        max_inflight_offers: Unanswered offers allowed per worker process. Further requests for it are queued.
+        max_attempts: Failed attempts after which a request fails. Declines for load and offer timeouts do not count.
+        drop_window_ms: An attempt that broke off this shortly before its worker crashed is attributed to that crash.
+        max_queue_size: A new request is refused if this many would be ahead of it in the queue.
+        prompt_quarantine_ms: The quarantine of a prompt after its second crash. Each further crash multiplies it.
+        max_queue_wait_ms: A new request is shed if it is predicted to wait longer than this.
+        overdue_ms: How long a request is its tenant's oldest blocked one before a worker is asked to save room for it.
+        coverage_check_ms: How often a stream without a worker is planned again, as its limit depends on other workers.
+        wake_passes: Queued requests that may try one freed slot before the wake-up is dropped.
+        retry_after_ms: Retry hint for a request that is refused because of overload or a lack of workers.
+        tenant_weights: Fair-queue weight by tenant. Unlisted tenants have weight 1.
+        ranked_recorded: Maximum number of a plan's candidates that are tried and recorded.
+    """
+
+    offer_timeout_ms: float = 500.0
+    default_deadline_ms: float = 600_000.0
+    max_inflight_offers: int = 8
+    max_attempts: int = 6
+    drop_window_ms: float = 2_000.0
+    prompt_quarantine_ms: float = 2_000.0
+    max_queue_size: int = 1_024
+    max_queue_wait_ms: float = 15_000.0
+    overdue_ms: float = 2_000.0
+    coverage_check_ms: float = 5_000.0
+    wake_passes: int = 16
+    retry_after_ms: int = 1_000
+    tenant_weights: tuple[tuple[str, float], ...] = ()
+    ranked_recorded: int = 64
+
+
+ROUTER_KNOBS = RouterKnobs()

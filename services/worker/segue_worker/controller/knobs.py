@@ -1,0 +1,41 @@
+"""Parameters of the worker machine. The worker fills some of them from its settings."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from segue.protocol.messages import GROWTH_TOKENS, TURN_TOKENS
+
+
+@dataclass(frozen=True, slots=True)
+class WorkerKnobs:
+    """Parameters of the worker state machine.
+
+    Attributes:
+        max_requests: Concurrent assignments. Further offers are declined with QUEUE_FULL.
+        lanes: The engine's maximum sequences in one batch.
+        step_tokens: The engine's maximum tokens in one step.
+        page_tokens: The engine's tokens per KV cache page.
+        queue_margin_ratio: An offer is declined with QUEUE_LONGER if the real queue exceeds the router's prediction
+            by more than this fraction, by more than `queue_margin_ms`, and by more than the prefill time that
+            the worker's own copy of the prefix saves.
+        queue_margin_ms: The absolute part of that margin.
+        attempts_remembered: Finished requests whose last attempt number is kept to detect duplicate offers.
+        growth_tokens: Output tokens that are reserved ahead of an answer, again whenever half of them are used.
+        turn_tokens: Output after which an attempt yields to requests that have waited too long.
+        max_lane_wait_ms: The wait for a lane after which a request gets one from its own tenant's long answers.
+    """
+
+    max_requests: int = 64
+    lanes: int = 8
+    step_tokens: int = 512
+    page_tokens: int = 16
+    queue_margin_ratio: float = 0.5
+    queue_margin_ms: float = 200.0
+    attempts_remembered: int = 8_192
+    growth_tokens: int = GROWTH_TOKENS
+    turn_tokens: int = TURN_TOKENS
+    max_lane_wait_ms: float = 30_000.0
+
+
+WORKER_KNOBS = WorkerKnobs()
