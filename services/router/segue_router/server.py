@@ -26,6 +26,7 @@ from segue.tunnel import Registry
 from segue.tunnel.grpc_carrier import with_attach
 from segue_router.api import views
 from segue_router.api.attach import AttachServer
+from segue_router.api.pool_admin import PoolAdmin
 from segue_router.api.requests import ActiveRequests
 from segue_router.api.servicer import RouterServicer
 from segue_router.catalog.chunk_lookup import ChunkLookup
@@ -46,12 +47,11 @@ from segue_router.routing.fact_cache import FactCache
 from segue_router.routing.fleet import Fleet
 from segue_router.settings import RouterSettings
 from segue_router.tracing import RequestSpans
-from segue_router.tunnel_pool.admin import PoolAdmin
 from segue_router.tunnel_pool.metrics import export_pool_metrics
-from segue_router.tunnel_pool.worker_tunnels import WorkerTunnels
 from segue_router.workers.assignments import Assignments
 from segue_router.workers.direct_calls import DirectCalls
 from segue_router.workers.monitor import WorkerMonitor
+from segue_router.workers.tunnels import WorkerTunnels
 
 SERVICE = "segue.v1.Router"
 

@@ -25,13 +25,13 @@ from segue.protocol.wire.merging import extend_run
 from segue.service.errors import ServiceError
 from segue.token_ids import TokenIds
 from segue_router.api import views
+from segue_router.api.pool_admin import PoolAdmin
 from segue_router.api.requests import DEFAULT_TENANT_SALT, ActiveRequests
 from segue_router.catalog.model_resolver import ModelUnresolvedError
 from segue_router.controller.events import RequestCancelled, RouterEvent
 from segue_router.controller.machine import RouterMachine
 from segue_router.controller.state import Phase
 from segue_router.planner import Planner
-from segue_router.tunnel_pool.admin import PoolAdmin
 
 _MAX_DEADLINE_MS = 86_400_000
 _STATUS_CODES = {code.value[0]: code for code in grpc.StatusCode}

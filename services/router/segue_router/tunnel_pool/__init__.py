@@ -5,7 +5,7 @@ endpoints that serve one model in one zone. The pool treats payloads as opaque b
 
 - `core/` is the state machine that decides which tunnels to open, use and close.
 - `pool.TunnelPool` feeds it events and does the I/O that it asks for.
-- `worker_tunnels` gives the pool the catalog's endpoint map and dials workers over gRPC.
-- `admin` serves the operator RPCs GetPool, DrainEndpoint, SwapGeneration and SetPoolPolicy.
 - `status` converts the pool's telemetry to the message that GetPool returns, and `metrics` exports it to Prometheus.
+
+`segue_router.workers.tunnels` gives the pool the catalog's endpoint map, and dials the workers over gRPC.
 """

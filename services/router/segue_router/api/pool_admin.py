@@ -13,8 +13,8 @@ from segue.service.errors import ServiceError
 from segue.service.logs import get_logger
 from segue_router.tunnel_pool.core.policy import PoolPolicy
 from segue_router.tunnel_pool.status import policy_to_strings, status_to_proto
-from segue_router.tunnel_pool.worker_tunnels import WorkerTunnels
 from segue_router.workers.monitor import WorkerMonitor
+from segue_router.workers.tunnels import WorkerTunnels
 
 log = get_logger(__name__)
 
