@@ -69,9 +69,13 @@ def pytest_collection() -> Generator[None, object, object]:
         gc.enable()
 
 
+@pytest.hookimpl(tryfirst=True)  # `-m` must see the marks that this adds.
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     from tests.support.engines import VLLM_INSTALLED
+    from tests.support.sampling import outside_sample
 
+    for item in outside_sample(items):
+        item.add_marker(pytest.mark.slow)
     for item in items:
         if item.get_closest_marker("vllm"):
             item.add_marker(pytest.mark.timeout(900))
