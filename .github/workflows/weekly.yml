@@ -1,5 +1,5 @@
-# A failure here means that Segue needs work before it can support the newest release of vLLM, SeaweedFS or a dependency,
-# or that a model family no longer starts or restores on the stand-in for a GPU.
+# Early warnings. A failure on the newest vLLM or dependencies means that Segue needs work before it can support them, and
+# blocks no release. The other jobs are steps of the release's suites that CI leaves out.
 name: Weekly
 
 on:
@@ -18,9 +18,10 @@ jobs:
       fail-fast: false
       matrix:
         include:
-          - {target: test-vllm-newest, python: "3.11"}
-          - {target: test-paper-gpu, python: "3.11"}
           - {target: test-newest, python: "3.14"}
+          - {target: test-vllm-newest, python: "3.11"}
+          - {target: test-long, python: "3.11"}
+          - {target: test-paper-gpu, python: "3.11"}
           - {target: test-seaweedfs, python: "3.11"}
     container:
       image: python:${{ matrix.python }}-bookworm

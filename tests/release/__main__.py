@@ -1,6 +1,6 @@
-"""Run the project's suites one at a time, on Linux, and keep a table of each suite's latest result.
+"""Run the steps of the release's suites one at a time, on Linux, and keep a table of each step's latest result.
 
-Without names, this runs the suites that have not passed at any commit. Delete the output folder to start over.
+Without names, this runs the steps that have not passed at any commit. Delete the output folder to start over.
 """
 
 from __future__ import annotations
@@ -18,23 +18,22 @@ import time
 from contextlib import suppress
 from dataclasses import asdict, astuple, dataclass, fields
 from datetime import UTC, datetime, timedelta
-from fnmatch import fnmatch
 from pathlib import Path
 
-from tests.release.suites import SUITES
+from tests.release.suites import STEPS, SUITES
 from tests.support.processes import descendants
 
 PASSED, FAILED, COULD_NOT_RUN, NOT_RUN = "passed", "failed", "could not run", "not run yet"
-_SUITE_TIMEOUT_S = 4 * 3_600
+_STEP_TIMEOUT_S = 4 * 3_600
 _CLEANUP_TIMEOUT_S = 120
 _PR_SET_CHILD_SUBREAPER = 36
-# Make would pass the variables of `make test-release` on to every suite.
+# Make would pass the variables of `make test-release` on to every step.
 _MAKE_VARIABLES = ("MAKEFLAGS", "MAKEOVERRIDES", "MAKELEVEL", "MFLAGS", "ARGS")
 
 
 @dataclass
 class Result:
-    """One row of the table. The date is that of the suite's start, in UTC."""
+    """One row of the table. The date is that of the step's start, in UTC."""
 
     result: str = NOT_RUN
     tests: str = ""
@@ -45,12 +44,12 @@ class Result:
 
 
 def load(folder: Path) -> dict[str, Result]:
-    paths = {name: folder / f"{name}.json" for name in SUITES}
+    paths = {name: folder / f"{name}.json" for name in STEPS}
     return {name: Result(**json.loads(path.read_text())) if path.exists() else Result() for name, path in paths.items()}
 
 
 def save(folder: Path, name: str, result: Result) -> None:
-    """Give each result a file of its own, so that runs of different suites can share the folder."""
+    """Give each result a file of its own, so that runs of different steps can share the folder."""
     partial = folder / f"{name}.partial"
     partial.write_text(json.dumps(asdict(result)))
     partial.replace(folder / f"{name}.json")
@@ -58,8 +57,11 @@ def save(folder: Path, name: str, result: Result) -> None:
 
 
 def write_table(folder: Path) -> str:
-    header = ["Suite", *(field.name.capitalize() for field in fields(Result))]
-    rows = [header, ["---"] * len(header), *((name, *astuple(result)) for name, result in load(folder).items())]
+    header = ["Suite", "Step", *(field.name.capitalize() for field in fields(Result))]
+    rows = [header, ["---"] * len(header)]
+    results = load(folder)
+    for suite, steps in SUITES.items():
+        rows += [[suite, step.name, *astuple(results[step.name])] for step in steps]
     table = "".join(f"| {' | '.join(row)} |\n" for row in rows)
     (folder / "results.md").write_text(table)
     return table
@@ -69,14 +71,17 @@ def git(*arguments: str) -> str:
     return subprocess.check_output(["git", "--no-optional-locks", *arguments], text=True).strip()
 
 
-def run_suite(name: str, options: argparse.Namespace) -> Result:
-    suite, start, now = SUITES[name], time.monotonic(), datetime.now(UTC)
-    commit, dirty = git("rev-parse", "--short", "HEAD"), git("status", "--porcelain")
-    if obstacle := suite.obstacle(options.context):
+def run_step(name: str, options: argparse.Namespace) -> Result:
+    step = STEPS[name]
+    start = time.monotonic()
+    now = datetime.now(UTC)
+    commit = git("rev-parse", "--short", "HEAD")
+    dirty = git("status", "--porcelain")
+    if obstacle := step.obstacle(options.context):
         result = Result(COULD_NOT_RUN, notes=obstacle)
     else:
-        cluster = (f"CONTEXT={options.context}", f"VALUES={options.values}") if suite.needs == "cluster" else ()
-        command = ["make", suite.target, *suite.variables, *cluster]
+        cluster = (f"CONTEXT={options.context}", f"VALUES={options.values}") if step.needs == "cluster" else ()
+        command = [*step.command, *cluster]
         log = options.output / f"{name}-{now:%Y%m%d-%H%M%S}.log"
         print(f"{now:%H:%M} {shlex.join(command)} > {log}", flush=True)
         result = judge(run_command(command, log), log.read_text(errors="replace"))
@@ -88,15 +93,14 @@ def run_suite(name: str, options: argparse.Namespace) -> Result:
 
 
 def judge(code: int | None, log: str) -> Result:
-    """Return the result for an exit code, which is None after a timeout, and for pytest's summary in the log."""
+    """Return the result for an exit code, which is None after a timeout, and for pytest's summaries in the log."""
     summaries = re.findall(r"^[= ]*(\d+ \w+(?:, \d+ \w+)*) in [\d.]+s", log, re.MULTILINE)
-    counts = summaries[-1].split(", ") if summaries else []
-    tests = ", ".join(count for count in counts if not re.search("deselected|warning", count))
+    tests = "; ".join(re.sub(r", \d+ (deselected|warnings?)", "", summary) for summary in summaries)
     notes = re.findall(r"unsupported here: ([^|\n]+)$", log, re.MULTILINE)
     if code is None:
-        return Result(FAILED, tests, notes=f"timed out after {_SUITE_TIMEOUT_S} s")
+        return Result(FAILED, tests, notes=f"timed out after {_STEP_TIMEOUT_S} s")
     # pytest also exits with 0 if a missing program made it skip every test.
-    passed = code == 0 and (not summaries or "passed" in tests)
+    passed = code == 0 and all("passed" in summary for summary in summaries)
     return Result(PASSED if passed else FAILED, tests, notes=". ".join(f"Skipped: {note}" for note in notes))
 
 
@@ -108,7 +112,7 @@ def run_command(command: list[str], log: Path) -> int | None:
             command, stdin=subprocess.DEVNULL, stdout=file, stderr=file, env=env, start_new_session=True
         )
     try:
-        deadline = time.monotonic() + _SUITE_TIMEOUT_S
+        deadline = time.monotonic() + _STEP_TIMEOUT_S
         while process.returncode is None and time.monotonic() < deadline:
             reap(process)
         return process.returncode
@@ -128,10 +132,10 @@ def reap(process: subprocess.Popen[bytes]) -> None:
 
 
 def stop(process: subprocess.Popen[bytes]) -> None:
-    """Interrupt a running suite so that its fixtures clean up, and then kill whatever is left."""
+    """Interrupt a running step so that its fixtures clean up, and then kill whatever is left."""
     try:
         if process.returncode is None:
-            print("stopping the suite; press Ctrl-C again to kill it", flush=True)
+            print("stopping the step; press Ctrl-C again to kill it", flush=True)
             os.killpg(process.pid, signal.SIGINT)
             deadline = time.monotonic() + _CLEANUP_TIMEOUT_S
             while process.returncode is None and time.monotonic() < deadline:
@@ -146,20 +150,25 @@ def stop(process: subprocess.Popen[bytes]) -> None:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser("python -m tests.release", description=__doc__, epilog=" ".join(SUITES))
-    parser.add_argument("names", nargs="*", help="run these suites even if they have passed; `*` matches any text")
+    parser = argparse.ArgumentParser("python -m tests.release", description=__doc__)
+    parser.add_argument("names", nargs="*", help="run these suites or steps, even if they have passed")
     parser.add_argument("--table", action="store_true", help="only print the table")
-    parser.add_argument("--context", default="", help="the kubectl context for the suite k8s")
+    parser.add_argument("--context", default="", help="the kubectl context for test-k8s")
     parser.add_argument("--values", default="", help="a file of chart values for that cluster")
     parser.add_argument("--output", type=Path, default=Path("reports/release"), help="folder for results and logs")
     options = parser.parse_args()
-    if unknown := [pattern for pattern in options.names if not any(fnmatch(name, pattern) for name in SUITES)]:
-        parser.error(f"there is no suite {unknown[0]!r}; choose from {', '.join(SUITES)}")
+    named = []
+    for name in options.names:
+        if name in SUITES:
+            named += [step.name for step in SUITES[name]]
+        elif name in STEPS:
+            named.append(name)
+        else:
+            parser.error(f"{name!r} is neither a suite ({', '.join(SUITES)}) nor a step ({', '.join(STEPS)})")
     options.output.mkdir(parents=True, exist_ok=True)
     earlier = load(options.output)
     # A resumed run continues where it stopped, before it repeats a failure.
-    pending = [name for result in (NOT_RUN, COULD_NOT_RUN, FAILED) for name in SUITES if earlier[name].result == result]
-    named = dict.fromkeys(name for pattern in options.names for name in SUITES if fnmatch(name, pattern))
+    pending = [name for result in (NOT_RUN, COULD_NOT_RUN, FAILED) for name in STEPS if earlier[name].result == result]
 
     # The tests' servers lead sessions of their own. As their subreaper, this process finds them once they are orphans.
     ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
@@ -169,13 +178,13 @@ def main() -> int:
     failed = False
     try:
         for name in [] if options.table else named or pending:
-            result = run_suite(name, options)
+            result = run_step(name, options)
             print(f"{name}: {result.result} {result.tests or result.notes}", flush=True)
             failed |= result.result == FAILED
             if result.result != COULD_NOT_RUN or load(options.output)[name].result not in (PASSED, FAILED):
                 save(options.output, name, result)
     except KeyboardInterrupt:
-        print("interrupted; the finished suites are saved, so run this again to resume")
+        print("interrupted; the finished steps are saved, so run this again to resume")
         return 130
     print(f"\n{write_table(options.output)}\nThis table is in {options.output / 'results.md'}.")
     return int(failed)

@@ -1,7 +1,7 @@
-"""Every suite of the project, in the order in which `make test-release` runs them.
+"""The six suites of a release, in the order in which `make test-release` runs them.
 
-A test appears in two suites only if they differ in what it runs on: a service's own dependencies, another store, or
-newer releases. `make test` is the exception, because it runs exactly as users run it.
+The runs on the newest dependencies (`make test-newest`, `make test-vllm-newest`) are weekly warnings, and do not decide
+a release. Nor do the targets of the single services, whose tests CI runs and whose images `test-images` starts.
 """
 
 from __future__ import annotations
@@ -13,15 +13,21 @@ from typing import Literal
 
 
 @dataclass(frozen=True)
-class Suite:
-    """A make target with its variables, and the hardware or privilege without which it cannot run."""
+class Step:
+    """One command of a suite. A resumed run skips the steps that have passed.
 
-    target: str
-    variables: tuple[str, ...] = ()
+    Attributes:
+        name: Identifies the step on the command line, in the table and in the names of its files.
+        command: Runs in the repository's root.
+        needs: The hardware or privilege without which the step cannot run.
+    """
+
+    name: str
+    command: tuple[str, ...]
     needs: Literal["gpu", "root", "cluster"] | None = None
 
     def obstacle(self, context: str) -> str:
-        """Return why the suite cannot run on this machine with this kubectl context, or nothing if it can."""
+        """Return why the step cannot run on this machine with this kubectl context, or nothing if it can."""
         if self.needs == "gpu" and subprocess.call("nvidia-smi --list-gpus 2>&1 | grep -q ^GPU", shell=True):
             return "no GPU"
         if self.needs == "root" and os.geteuid() != 0:
@@ -31,31 +37,23 @@ class Suite:
         return ""
 
 
-def _in_parts(name: str) -> dict[str, Suite]:
-    """Split a suite on vLLM, which takes over an hour, into parts that can be repeated separately."""
-    folders = {folder: f"tests/services/worker/{folder}" for folder in ("engines", "exactness")} | {"e2e": "tests/e2e"}
-    parts = folders | {"rest": " ".join(f"--ignore={path}" for path in folders.values())}
-    return {f"{name}-{part}": Suite(f"test-{name}", (f"ARGS={arguments}",)) for part, arguments in parts.items()}
+def _make(target: str, needs: Literal["gpu", "root", "cluster"] | None = None) -> Step:
+    return Step(target, ("make", target), needs)
 
 
 SUITES = {
-    "lint": Suite("lint"),
-    "site": Suite("site"),
-    "test": Suite("test"),
-    "chart": Suite("test-chart"),
-    "slow": Suite("test-slow", ('ARGS=-m "slow and not long and not vllm" --ignore=tests/k8s',)),
-    "long": Suite("test-long", ('ARGS=-m "long and not vllm"',)),
-    "demo": Suite("demo"),
-    **{name: Suite(f"test-{name}") for name in ("router", "catalog", "ingress", "worker")},
-    **{name: Suite(f"test-{name}") for name in ("seaweedfs", "clients", "agents")},
-    **_in_parts("vllm"),
-    "paper-gpu": Suite("test-paper-gpu"),
-    "gpu": Suite("test-gpu", needs="gpu"),
-    "images": Suite("test-images", needs="root"),
-    "k8s": Suite("test-k8s", needs="cluster"),
-    "chaos-native": Suite("chaos"),
-    "chaos-vllm": Suite("chaos", ("ENGINE=vllm",)),
-    "soak": Suite("soak"),
-    "newest": Suite("test-newest"),
-    **_in_parts("vllm-newest"),
+    "ci": [Step("ci", ("bash", ".ci/run"))],
+    "vllm": [_make("test-vllm"), _make("test-paper-gpu")],
+    "compat": [_make("test-clients"), _make("test-agents"), _make("test-seaweedfs")],
+    "k8s": [_make("test-images", needs="root"), _make("test-k8s", needs="cluster")],
+    "soak": [
+        _make("test-long"),
+        _make("demo"),
+        Step("chaos-native", ("make", "chaos")),
+        Step("chaos-vllm", ("make", "chaos", "ENGINE=vllm")),
+        Step("soak-native", ("make", "soak")),
+    ],
+    "gpu": [_make("test-gpu", needs="gpu")],
 }
+
+STEPS = {step.name: step for steps in SUITES.values() for step in steps}
