@@ -13,21 +13,44 @@ export PIP_DISABLE_PIP_VERSION_CHECK := 1
 # A virtual environment refuses pip's setting `user`.
 export PIP_USER := 0
 # tests/conftest.py chooses the number of processes from the cores and the memory. ARGS="-n 2" overrides it.
-PYTEST := $(BIN)/python -m pytest --numprocesses auto --dist loadfile
-# The ingress's tests read chat templates and reference renderers from trl and renderers, which import the rest.
-# Their remaining dependencies are large and unused.
-REFERENCES := --no-deps trl==1.20.0 renderers==0.1.12 prime-pydantic-config==0.4.3 httpx==0.28.1
+IN_PARALLEL := --numprocesses auto --dist loadfile
+PYTEST := $(BIN)/python -m pytest $(IN_PARALLEL)
 
-include services/worker/vllm.mk benchmarks/benchmarks.mk k8s/k8s.mk
+include tests/environments/environments.mk services/worker/vllm.mk benchmarks/benchmarks.mk k8s/k8s.mk
+
+define HELP
+Every day (ARGS passes options on, as in make up ARGS="--workers 3")
+  up                 Run a local cluster with a real model (ENGINE=vllm or remote).
+  demo               Show a conversation and an answer surviving killed processes.
+  test               Run the fast tests, on real etcd and MinIO.
+  test-NAME          Test router, worker, catalog or ingress with only its own dependencies,
+                     or one folder of tests, such as test-routing or test-e2e.
+  lint, format       Check or fix style. Lint also checks types, imports and protos.
+  sim                Run the fault simulator (ARGS="run router-loss").
+  bench              Compare Segue with vLLM and llama.cpp, or run one benchmark (NAME=...).
+Build
+  images, dist       Build the container images, or a release's wheel, chart and manifests.
+  site, serve-site   Build the documentation site, or build and serve it.
+  protos, docs, manifests, lock, recording
+                     Regenerate the gRPC code, docs/settings.md, the chart's files,
+                     requirements.lock, or the README's animation.
+  setup, clean       Install everything into .venv, or delete all that make has created.
+Before a release, test-release runs six suites, and resumes where it stopped (CONTRIBUTING.md)
+  ci                 lint, site, test, test-slow
+  vllm               test-vllm, test-paper-gpu
+  compat             test-clients, test-agents, test-seaweedfs
+  k8s                test-images, test-k8s
+  soak               test-long, demo, chaos, soak
+  gpu                test-gpu
+endef
 
 .DEFAULT_GOAL := help
-.PHONY: help setup up demo test test-slow test-long test-full test-newest test-seaweedfs test-clients test-agents $(addprefix test-,$(SERVICES)) lint format protos docs site serve-site recording lock clean
+.PHONY: help setup up demo test test-slow test-long test-full $(addprefix test-,$(SERVICES))
+.PHONY: test-newest test-seaweedfs test-clients test-agents test-release
+.PHONY: sim chaos soak lint format protos docs site serve-site recording lock clean
 
-help:  ## List the targets.
-	@grep -hE '^[a-z0-9%-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | awk -F'\t' '{printf "  %-12s %s\n", $$1, $$2}'
-	@echo "  test-NAME    Test one service with only its own dependencies ($(SERVICES)),"
-	@echo "               or one folder of tests, such as test-pool, test-cache or test-e2e."
-	@echo "The benchmarks are: $(sort $(BENCHMARKS))" | fold -s -w 110
+help:
+	@: $(info $(HELP))
 
 # A first installation that did not finish starts over, because pip takes a half-written package for a complete one.
 $(VENV)/.runtime: pyproject.toml requirements.lock
@@ -36,99 +59,83 @@ $(VENV)/.runtime: pyproject.toml requirements.lock
 	@$(BIN)/python -m pip install --constraint requirements.lock --editable '.[embedded]'
 	@$(MARK_INSTALLED)
 
-$(VENV)/.installed: $(VENV)/.runtime
+$(VENV)/.installed: $(VENV)/.runtime $(REQUIREMENTS)/ingress.lock
 	@echo "adding the linters and test tools to $(VENV)"
 	@$(BIN)/python -m pip install --constraint requirements.lock --editable '.[dev]'
-	@$(BIN)/python -m pip install $(REFERENCES)
+	@$(BIN)/python -m pip install --no-deps --requirement $(REQUIREMENTS)/ingress.lock
 	@$(MARK_INSTALLED)
 
-setup: $(VENV)/.installed  ## Install everything into .venv, including the linters and test tools.
+setup: $(VENV)/.installed
 
-up: $(ENGINE_SETUP) $(VENV)/.runtime  ## Run a local cluster with a real model (ENGINE=vllm or remote, ARGS="--workers 3 --port 8080").
+up: $(ENGINE_SETUP) $(VENV)/.runtime
 	@$(BIN)/segue up $(ENGINE_ARGS) $(ARGS)
 
-demo: $(ENGINE_SETUP) $(VENV)/.runtime  ## Show a conversation surviving killed workers, and an answer surviving a killed cluster.
+demo: $(ENGINE_SETUP) $(VENV)/.runtime
 	@$(BIN)/segue demo $(ENGINE_ARGS) $(ARGS)
 
 # The tests start hundreds of Python processes. Without cached bytecode, each would compile the sources again.
 unexport PYTHONDONTWRITEBYTECODE
 
-test: setup  ## Run the fast tests, on real etcd and MinIO.
+test: setup
 	@$(PYTEST) -m "not slow and not vllm" $(ARGS)
 
-test-slow: setup  ## Run only the slow tests.
-	@$(PYTEST) -m "slow and not vllm" $(ARGS)
+# Run the slow tests that CI runs.
+test-slow: setup
+	@$(PYTEST) -m "slow and not long and not vllm" $(ARGS)
 
-test-long: setup  ## Run only those of them that CI leaves out.
-	@$(PYTEST) -m "long" $(ARGS)
+# Run the slow tests that CI leaves out.
+test-long: setup
+	@$(PYTEST) -m "long and not vllm" $(ARGS)
 
-test-full: setup  ## Run all of these (ARGS=--soak for their full sizes).
+# Run all three kinds (ARGS=--soak for their full sizes).
+test-full: setup
 	@$(PYTEST) -m "not vllm" $(ARGS)
 
-STORAGE_TESTS := tests/libs/s3/test_clients.py tests/services/worker/kv_transfer/tiers/test_object_store.py \
-	tests/services/worker/kv_transfer/tiers/test_conformance.py tests/services/catalog tests/services/worker/kv_transfer
+$(addprefix test-,$(SERVICES)): test-%: .venvs/%/.installed
+	@.venvs/$*/bin/python -m pytest $(IN_PARALLEL) -m "not vllm" $(ARGS) tests/services/$*
 
-# SeaweedFS is installed first, so that its download does not count against a test's timeout.
-test-seaweedfs: setup  ## Run the storage tests on SeaweedFS instead of MinIO.
+TEST_FOLDERS = $(patsubst %/,%,$(filter %/,$(wildcard tests/$*/ tests/libs/$*/ tests/cli/$*/ tests/services/*/$*/)))
+
+test-%: setup
+	@$(BIN)/python -m pytest -m "not vllm" $(ARGS) $(or $(TEST_FOLDERS),$(error There is no test folder named "$*"))
+
+STORAGE_TESTS := tests/libs/s3/test_clients.py tests/services/catalog tests/services/worker/kv_transfer
+
+# Run the storage tests on SeaweedFS. It is installed first, so that its download does not count against a test's timeout.
+test-seaweedfs: setup
 	@$(BIN)/python -m tests.support.seaweedfs
 	@$(PYTEST) --seaweedfs -m "not vllm" $(ARGS) $(STORAGE_TESTS)
 
-# The upgrades go into an environment of their own, so that .venv keeps the locked versions.
-test-newest:  ## Run CI's tests on the newest dependencies, apart from torch, aetcd and the protos' generator.
-	@$(MAKE) --no-print-directory setup VENV=.venv-newest
-	@.venv-newest/bin/python -m pip install --upgrade --upgrade-strategy eager --editable '.[dev]'
-	@.venv-newest/bin/python -m pip install --upgrade --no-warn-conflicts minio uvicorn
-	@$(subst $(VENV)/,.venv-newest/,$(PYTEST)) -m "not long and not vllm" $(ARGS)
+# Run third-party SDKs and benchmark tools against a live cluster.
+test-clients: $(VENV)/.runtime $(call environment,clients)
+	@.venvs/clients/bin/python -m pytest tests/clients --segue=$(BIN)/segue $(ARGS)
 
-.PHONY: test-release
-test-release: setup  ## Run every suite that has not passed yet, or the named ones (ARGS="lint chaos-*"), and write a table.
-	@set -f; exec $(BIN)/python -m tests.release --context='$(CONTEXT)' --values='$(VALUES)' $(ARGS)
-
-.venv-clients/.installed: tests/clients/requirements.txt
-.venv-aider/.installed: tests/agents/requirements.txt
-.venv-clients/.installed .venv-aider/.installed:
-	@echo "setting up $(@D) (once; a few minutes)"
-	@$(CREATE_VENV) --clear $(if $(filter .venv-clients,$(@D)),--torch $<) $(@D)
-	@$(@D)/bin/python -m pip install --requirement $<
-	@$(MARK_INSTALLED)
-
-test-clients: $(VENV)/.runtime .venv-clients/.installed  ## Run third-party SDKs and benchmark tools against a live cluster.
-	@.venv-clients/bin/python -m pytest tests/clients --segue=$(BIN)/segue $(ARGS)
-
-.venv-agents/.installed: tests/agents/package.json | setup
-	@echo "installing the coding agents from npm into $(@D) (once; about 1 GB)"
-	@$(BIN)/python -m tests.agents.install
-	@$(MARK_INSTALLED)
-
-test-agents: setup .venv-aider/.installed .venv-agents/.installed  ## Run Codex, Claude Code, opencode, aider, the AI SDK and the tutorial against a live cluster.
+# Run Codex, Claude Code, opencode, aider, the AI SDK and the tutorial against a live cluster.
+test-agents: setup $(call environment,agents)
 	@$(BIN)/python -m pytest tests/agents $(ARGS)
 
-$(addprefix .venv-,$(SERVICES)): .venv-%: pyproject.toml requirements.lock
-	@$(CREATE_VENV) $(if $(filter worker,$*),--torch requirements.lock) $@
-	@$@/bin/python -m pip install --constraint requirements.lock --editable '.[$*,test$(MORE_EXTRAS)]'
-	@$(if $(filter ingress,$*),$@/bin/python -m pip install $(REFERENCES))
-	@$(MARK_INSTALLED)
+# Run CI's tests on the newest dependencies, apart from torch, aetcd and the protos' generator.
+test-newest: $(call environment,newest)
+	@.venvs/newest/bin/python -m pip install --upgrade --upgrade-strategy eager --editable '.[dev]'
+	@.venvs/newest/bin/python -m pip install --upgrade --no-warn-conflicts minio uvicorn
+	@.venvs/newest/bin/python -m pytest $(IN_PARALLEL) -m "not long and not vllm" $(ARGS)
 
-# The tests of the worker's KV transfer and of the ingress's background responses use a real catalog.
-.venv-worker .venv-ingress: MORE_EXTRAS := ,catalog
+# Run every step of the six suites that has not passed yet, or the named ones (ARGS="compat chaos").
+test-release: setup
+	@$(BIN)/python -m tests.release --context='$(CONTEXT)' --values='$(VALUES)' $(ARGS)
 
-$(addprefix test-,$(SERVICES)): test-%: .venv-%
-	@.venv-$*/bin/python -m pytest -m "not vllm" $(ARGS) tests/services/$*
-
-test-%: setup
-	@$(BIN)/python -m pytest -m "not vllm" $(ARGS) $(or $(wildcard tests/$* tests/libs/$* tests/cli/$*),$(error There is no test folder named "$*"))
-
-.PHONY: sim chaos soak
-sim: setup  ## Run the fault simulator (ARGS="run router-loss" or ARGS="fuzz --seeds 2000").
+sim: setup
 	@$(BIN)/python -m tests.simulator $(or $(ARGS),--help)
 
-chaos: setup $(if $(filter vllm,$(ENGINE)),$(VLLM_CPU))  ## Inject faults into a loaded cluster for 15 minutes (ENGINE=vllm, ARGS="--seed 2 --rounds 1").
+# Inject faults into a loaded cluster for 15 minutes (ENGINE=vllm, ARGS="--seed 2 --rounds 1").
+chaos: setup $(if $(filter vllm,$(ENGINE)),$(VLLM_CPU))
 	@$(BIN)/python -m tests.chaos $(if $(ENGINE),--engine $(ENGINE)) $(ARGS)
 
-soak: setup  ## Run one cluster under faults for 90 minutes, and look for growth (ARGS="--minutes 20").
+# Run one cluster under faults for 90 minutes, and look for growth (ARGS="--minutes 20").
+soak: setup
 	@$(BIN)/python -m tests.chaos.soak $(ARGS)
 
-lint: setup  ## Check style, types, imports and protos.
+lint: setup
 	@$(BIN)/ruff check .
 	@$(BIN)/ruff format --check .
 	@$(BIN)/mypy
@@ -139,45 +146,40 @@ lint: setup  ## Check style, types, imports and protos.
 		if [ -n "$$tag" ]; then $(BIN)/buf breaking --against ".git#tag=$$tag"; else echo "buf breaking: no release to compare with"; fi
 	@$(BIN)/python protos/generate.py --check
 
-format: setup  ## Format the Python code and the protos.
+format: setup
 	@$(BIN)/ruff check --fix --quiet .
 	@$(BIN)/ruff format .
 	@$(BIN)/buf format --write
 
-protos: setup  ## Regenerate libs/segue/contracts from the protos.
+# Regenerate libs/segue/contracts from the protos.
+protos: setup
 	@$(BIN)/python protos/generate.py
 
-docs: setup  ## Regenerate docs/settings.md from the settings classes.
+# Regenerate docs/settings.md from the settings classes.
+docs: setup
 	@$(BIN)/python -m docs.generate_settings
 
-.venv-site/.installed: requirements.lock
-	@$(CREATE_VENV) $(@D)
-	@$(@D)/bin/python -m pip install --quiet --constraint requirements.lock zensical
-	@$(MARK_INSTALLED)
+# Build the documentation site into build/site/html. A broken link or anchor fails it.
+site: $(call environment,site)
+	@.venvs/site/bin/python -m docs.stage_site
+	@.venvs/site/bin/zensical build --strict --config-file build/site/zensical.toml
 
-site: .venv-site/.installed  ## Build the documentation site into build/site/html. A broken link or anchor fails it.
-	@.venv-site/bin/python -m docs.stage_site
-	@.venv-site/bin/zensical build --strict --config-file build/site/zensical.toml
+# Build the site, and serve it at http://127.0.0.1:8100.
+serve-site: site
+	@.venvs/site/bin/python -m http.server --bind 127.0.0.1 --directory build/site/html 8100
 
-serve-site: site  ## Build the site, and serve it at http://127.0.0.1:8100.
-	@.venv-site/bin/python -m http.server --bind 127.0.0.1 --directory build/site/html 8100
+# Record the README's animation of a killed worker again.
+recording: $(VENV)/.runtime $(call environment,recording)
+	@$(BIN)/python -m docs.record .venvs/recording/bin/termtosvg
 
-.venv-recording/bin/termtosvg:
-	@$(CREATE_VENV) --clear .venv-recording
-	@.venv-recording/bin/python -m pip install termtosvg-ng==1.4.1
-
-recording: $(VENV)/.runtime .venv-recording/bin/termtosvg  ## Record the README's animation of a killed worker again.
-	@$(BIN)/python -m docs.record .venv-recording/bin/termtosvg
-
+# Update requirements.lock after a change of dependencies (ARGS=--upgrade for newer versions).
 # pip resolves only for the machine that it runs on, and would leave out the CUDA packages beside a CPU build of torch.
 # uv resolves for every platform and adds markers. pip still does all installing.
-lock:  ## Update requirements.lock after a change of dependencies (ARGS=--upgrade for newer versions).
-	@$(CREATE_VENV) --clear .venv-lock
-	@.venv-lock/bin/python -m pip install uv
-	@.venv-lock/bin/uv pip compile pyproject.toml --extra dev --extra site --universal --python-version 3.11 --quiet --no-annotate \
+lock: $(call environment,uv)
+	@.venvs/uv/bin/uv pip compile pyproject.toml --extra dev --extra site --universal --python-version 3.11 --quiet --no-annotate \
 		--custom-compile-command 'make lock' --output-file requirements.lock $(ARGS)
-	@rm -rf .venv-lock
 
-clean:  ## Delete the environments, caches, reports and the local cluster's state.
-	@rm -rf .venv .venv-* build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis .import_linter_cache reports .segue
+# Delete the environments, caches, reports and the local cluster's state.
+clean:
+	@rm -rf .venv .venvs .venv-tutorial build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis .import_linter_cache reports .segue
 	@find . -name __pycache__ -type d -prune -exec rm -rf {} +

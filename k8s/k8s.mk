@@ -12,7 +12,8 @@ image_name = $(REGISTRY)/segue-$(1):$(VERSION)
 build_image = $(or $(BUILDER),$(error Install docker, podman or buildah, or set BUILDER)) build -f $(1) -t $(call image_name,$(@:image-%=%)) $(ARGS) $(2)
 
 .PHONY: images image-names version manifests dist test-chart test-images test-k8s
-images: $(addprefix image-,$(IMAGES))  ## Build the images with docker, podman or buildah (IMAGES=worker-vllm for GPUs).
+# Build the images with docker, podman or buildah (IMAGES=worker-vllm for GPUs).
+images: $(addprefix image-,$(IMAGES))
 
 $(addprefix image-,$(SERVICES)): image-%:
 	$(call build_image,services/Dockerfile,--build-arg SERVICE=$* .)
@@ -23,28 +24,34 @@ image-worker-cuda:
 image-etcd image-minio: image-%:
 	$(call build_image,k8s/images/$*.Dockerfile,k8s/images)
 
-image-names:  ## Print the names of those images, for pushing or loading them.
+# Print the names of those images, for pushing or loading them.
+image-names:
 	@printf '%s\n' $(foreach image,$(IMAGES),$(call image_name,$(image)))
 
 version:
 	@echo $(VERSION)
 
-manifests: setup  ## Regenerate the chart's version and schema, and k8s/manifests.
+# Regenerate the chart's version and schema, and k8s/manifests.
+manifests: setup
 	@$(BIN)/python -m k8s.render
 
 # setuptools would also pack whatever an earlier run left in build/.
-dist: setup  ## Write a release's wheel, chart and manifests to dist/ (REGISTRY=where its images are).
+# Write a release's wheel, chart and manifests to dist/ (REGISTRY=where its images are).
+dist: setup
 	$(if $(filter file,$(origin REGISTRY)),$(error Name the registry of the images: make dist REGISTRY=NAME))
 	@rm -rf build dist
 	@$(BIN)/python -m pip wheel --quiet --no-deps --no-build-isolation --wheel-dir dist .
 	@$(BIN)/python -m k8s.render --release dist --registry $(REGISTRY)
 
-test-chart: setup  ## Check the chart, and apply its presets to a temporary API server.
+# Check the chart, and apply its presets to a temporary API server.
+test-chart: setup
 	@$(BIN)/python -m pytest tests/k8s $(ARGS)
 
-test-images: setup  ## Build the images on stand-ins for their base images, without a registry (needs root).
+# Build the images on stand-ins for their base images, without a registry (needs root).
+test-images: setup
 	@$(BIN)/python -m pytest --capture=no tests/images $(ARGS)
 
-test-k8s: $(if $(CONTEXT),setup)  ## Install Segue into a cluster and disrupt it (CONTEXT=a kubectl context, VALUES=a values file).
+# Install Segue into a cluster and disrupt it (CONTEXT=a kubectl context, VALUES=a values file).
+test-k8s: $(if $(CONTEXT),setup)
 	$(if $(CONTEXT),,$(error Name the cluster's kubectl context: make test-k8s CONTEXT=NAME))
 	@$(BIN)/python -m pytest tests/cluster --context='$(CONTEXT)' $(if $(VALUES),--values='$(VALUES)') $(ARGS)

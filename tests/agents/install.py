@@ -10,8 +10,8 @@ from pathlib import Path
 from segue_cli.embedded.binaries import Program, find
 from tests.support.paths import REPO_ROOT
 
-NPM_FOLDER = REPO_ROOT / ".venv-agents"
-AIDER = REPO_ROOT / ".venv-aider/bin/aider"
+NPM_FOLDER = REPO_ROOT / ".venvs/agents/npm"
+AIDER = REPO_ROOT / ".venvs/agents/bin/aider"
 _NODE_VERSION = 22  # The AI SDK's minimum.
 
 
@@ -25,7 +25,7 @@ NODE = Program("node", f"nodejs>={_NODE_VERSION}", _is_recent_and_has_npm)
 
 def main() -> None:
     node = find(NODE)
-    NPM_FOLDER.mkdir(exist_ok=True)
+    NPM_FOLDER.mkdir(parents=True, exist_ok=True)
     shutil.copy(Path(__file__).with_name("package.json"), NPM_FOLDER)
     subprocess.run(
         [node.with_name("npm"), "install", "--no-package-lock", "--no-audit", "--no-fund", "--loglevel=error"],

@@ -42,8 +42,9 @@ def make(*arguments: str, gpu: bool = False) -> subprocess.CompletedProcess[str]
     ("path", "expected"),
     [
         ("services/worker/vllm.Dockerfile", {VLLM_VERSION}),
-        ("tests/support/vllm-cpu.lock", {VLLM_CPU_VERSION}),
-        ("tests/support/vllm-shim.lock", {VLLM_VERSION}),
+        ("tests/environments/vllm-cuda.txt", {VLLM_VERSION}),
+        ("tests/environments/vllm-cpu.lock", {VLLM_CPU_VERSION}),
+        ("tests/environments/vllm-shim.lock", {VLLM_VERSION}),
         ("docs/vllm.md", set(VLLM_VERSIONS)),
     ],
 )
@@ -52,7 +53,7 @@ def test_only_the_supported_versions_are_named(path: str, expected: set[str]) ->
     assert set(versions) == expected
 
 
-@pytest.mark.parametrize("lock", ["tests/support/vllm-cpu.lock", "tests/support/vllm-shim.lock"])
+@pytest.mark.parametrize("lock", ["tests/environments/vllm-cpu.lock", "tests/environments/vllm-shim.lock"])
 def test_the_test_environments_are_pinned_and_separate(lock: str) -> None:
     lines = (REPO_ROOT / lock).read_text().splitlines()
     assert all(line.startswith("#") or "==" in line for line in lines)
@@ -63,8 +64,8 @@ def test_the_test_environments_are_pinned_and_separate(lock: str) -> None:
 def test_make_up_installs_the_makers_package_if_there_is_a_gpu() -> None:
     assert "installing vLLM" in make("up", "ENGINE=vllm", gpu=True).stdout
     commands = make("--dry-run", "up", "ENGINE=vllm").stdout
-    assert f" vllm=={VLLM_VERSION}\n" in commands and "vllm-cpu" not in commands
-    assert "segue up --engine vllm --vllm-python .venv-vllm-cuda/bin/python" in commands
+    assert "--requirement tests/environments/vllm-cuda.txt\n" in commands and "vllm-cpu" not in commands
+    assert "segue up --engine vllm --vllm-python .venvs/vllm-cuda/bin/python" in commands
 
 
 def test_make_up_starts_over_only_if_the_first_installation_did_not_finish() -> None:
@@ -83,7 +84,7 @@ def test_make_runs_a_python_whose_path_has_a_space() -> None:
 @pytest.mark.parametrize("choice", ["ARGS=--vllm-python mine", "SEGUE_WORKER_VLLM_PYTHON=mine"])
 def test_make_up_uses_the_users_own_vllm(choice: str) -> None:
     commands = make("--dry-run", "up", "ENGINE=vllm", choice).stdout
-    assert "segue up --engine vllm" in commands and ".venv-vllm" not in commands
+    assert "segue up --engine vllm" in commands and ".venvs/vllm" not in commands
 
 
 @pytest.mark.parametrize(("goal", "advice"), [("up ENGINE=vllm", "--vllm-python"), ("test-gpu", "nothing was tested")])

@@ -22,7 +22,7 @@ from tests.support.paths import REPO_ROOT
 DEVICE = os.environ.get("SEGUE_TEST_DEVICE", "cpu")
 """`cpu` or `cuda`. Outside `tests/gpu`, tests run in float32 on both, because they compare tokens exactly."""
 
-VLLM_PYTHON = os.environ.get("SEGUE_TEST_VLLM_PYTHON", str(REPO_ROOT / f".venv-vllm-{DEVICE}/bin/python"))
+VLLM_PYTHON = os.environ.get("SEGUE_TEST_VLLM_PYTHON", str(REPO_ROOT / f".venvs/vllm-{DEVICE}/bin/python"))
 """The interpreter of the compiled build."""
 
 
@@ -48,7 +48,7 @@ if DEVICE == "cuda" or "SEGUE_TEST_VLLM_PYTHON" in os.environ:
     VLLM_036 = VLLM_032_V1 = VLLM_032_V2 = VllmBuild("0.36", "v2", VLLM_PYTHON)
 else:
     # That environment needs the compiled build's.
-    VLLM_INSTALLED = (REPO_ROOT / os.environ.get("SHIM_ENV", ".venv-vllm-shim")).exists()
+    VLLM_INSTALLED = (REPO_ROOT / os.environ.get("SHIM_ENV", ".venvs/vllm-shim")).exists()
     _SHIM = Path(__file__).with_name("vllm_shim")
     VLLM_036 = VllmBuild("0.36", "v2", str(_SHIM / "python-0.36"))
     VLLM_032_V1 = VllmBuild("0.32", "v1", VLLM_PYTHON)
