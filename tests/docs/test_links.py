@@ -1,6 +1,7 @@
 """The relative links and repository paths in Markdown files exist."""
 
 import re
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -12,6 +13,9 @@ PAGES = sorted([*ROOT.glob("*.md"), *(page for folder in FOLDERS for page in (RO
 RELATIVE_LINK = re.compile(r"\]\(([^):\s]+)\)")
 # A match stops before a placeholder, such as NAME or $service.
 REPOSITORY_PATH = re.compile(rf"(?<![\w./-])(?:{'|'.join(FOLDERS)})(?:/[a-z_0-9][\w.-]*)+")
+# A file or folder in code format, which may be named by the end of its path, such as `routing/score.py`.
+PARTIAL_PATH = re.compile(r"`([a-z_]+(?:/[a-z_]+)*(?:\.py|/))`")
+GENERATED_FOLDERS = {"reports/"}
 
 pytestmark = pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
 
@@ -34,3 +38,14 @@ def test_relative_links_resolve(page: Path) -> None:
 def test_repository_paths_exist(page: Path) -> None:
     paths = [path.rstrip(".") for path in REPOSITORY_PATH.findall(page.read_text())]
     assert [path for path in paths if not (ROOT / path).exists()] == []
+
+
+@cache
+def source_paths() -> list[str]:
+    """Return the path of every Python file in the repository, with a leading slash."""
+    return [f"/{path.relative_to(ROOT)}" for folder in FOLDERS for path in (ROOT / folder).rglob("*.py")]
+
+
+def test_partial_paths_exist(page: Path) -> None:
+    names = set(PARTIAL_PATH.findall(page.read_text())) - GENERATED_FOLDERS
+    assert [name for name in names if not any(f"/{name}" in path for path in source_paths())] == []
