@@ -54,6 +54,7 @@ from segue_worker.kv_transfer.null import NullStorage
 from segue_worker.server import SERVICE
 from segue_worker.settings import WorkerSettings
 from segue_worker.worker import Worker
+from tests.simulator.checks.pool_integrity import check_integrity
 
 SALT = "ab" * 32
 EPOCH = 1_000
@@ -194,7 +195,7 @@ class RunningWorker(Worker):
     async def wait_idle(self) -> None:
         """Wait until all assignments have ended, and check that they leaked no pages."""
         await until(lambda: self.interpreter.idle)
-        self.engine.pool.check_integrity()
+        check_integrity(self.engine.pool)
         assert_no_pages_in_use(self.engine)
 
 

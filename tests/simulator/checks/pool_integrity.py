@@ -1,32 +1,99 @@
-"""Check the page pool's invariants by recounting its state from scratch. Tests and the fault simulator use this."""
+"""Check a page pool's invariants by recounting its private state from scratch. This visits every page."""
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
+from itertools import islice
 
 from segue_worker.paging.accounting import PageAccounting
-from segue_worker.paging.allocator import PageState
+from segue_worker.paging.allocator import PageAllocator, PageState
+from segue_worker.paging.pool import PagePool
+from segue_worker.paging.prefix_cache import PrefixCache
 from segue_worker.paging.sequence import UNMAPPED, CachedSequence
 
+_MAX_REPORTED_PROBLEMS = 20
 
-def find_inconsistencies(accounting: PageAccounting) -> Iterator[str]:
-    """Describe each disagreement between the allocators, page tables, reservations and prefix cache."""
-    yield from accounting.prefix_cache.find_inconsistencies(accounting.sequences.values())
+
+class IntegrityError(AssertionError):
+    """A page pool's state is inconsistent."""
+
+
+def check_integrity(pool: PagePool) -> None:
+    """Raise `IntegrityError` if the allocators, page tables, reservations and prefix cache disagree."""
+    with pool._lock:
+        problems = list(islice(_find_problems(pool._accounting), _MAX_REPORTED_PROBLEMS))
+    if problems:
+        raise IntegrityError("; ".join(problems))
+
+
+def find_allocator_problems(allocator: PageAllocator) -> list[str]:
+    """Recount the pages and describe each difference from the running totals and the free list."""
+    states = allocator.states
+    recorded = allocator._count_by_state
+    by_state = [states.count(state) for state in PageState]
+    evictable = sum(allocator._is_evictable(page) for page, state in enumerate(states) if state is PageState.RESIDENT)
+    free = [page for page, state in enumerate(states) if state is PageState.FREE]
+    problems = []
+    if recorded != by_state:
+        problems.append(f"the state counts are {recorded}, expected {by_state}")
+    if allocator.num_evictable != evictable:
+        problems.append(f"the evictable count is {allocator.num_evictable}, expected {evictable}")
+    if sorted(allocator._free) != free:
+        problems.append("the free list differs from the free pages")
+    if any(allocator.refs[page] or allocator.pins[page] for page in free):
+        problems.append("a free page is referenced or pinned")
+    return [f"{allocator.group}: {problem}" for problem in problems]
+
+
+def _find_problems(accounting: PageAccounting) -> Iterator[str]:
+    yield from _check_prefix_cache(accounting.prefix_cache, accounting.sequences.values())
     for group_id, allocator in enumerate(accounting.allocators):
-        yield from allocator.find_inconsistencies()
+        yield from find_allocator_problems(allocator)
         yield from _check_pages(accounting, group_id)
     for sequence in accounting.sequences.values():
         yield from (f"sequence {sequence.id} {problem}" for problem in _check_sequence(accounting, sequence))
 
 
+def _check_prefix_cache(cache: PrefixCache, sequences: Collection[CachedSequence]) -> Iterator[str]:
+    """Describe each difference between the index and the sequences."""
+    expected_pages: dict[str, dict[int, CachedSequence]] = {}
+    expected_turn_ends: dict[str, dict[tuple[int, int], CachedSequence]] = {}
+    for sequence in sequences:
+        for index in sequence.indexed_pages:
+            prefix_hash = sequence.page_hashes[index]
+            end = (index + 1) * cache._sizes.page
+            expected_pages.setdefault(prefix_hash, {})[sequence.id] = sequence
+            wrong_hash = end % cache._sizes.chunk == 0 and cache._last_chunk_hash(sequence, end) != prefix_hash
+            if wrong_hash or not cache._can_start_at(sequence, end):
+                yield f"sequence {sequence.id} is indexed at {end} but cannot be continued there"
+        for end in sequence.turn_ends:
+            expected_turn_ends.setdefault(cache._last_chunk_hash(sequence, end), {})[sequence.id, end] = sequence
+            if not cache._can_start_at(sequence, end):
+                yield f"sequence {sequence.id} has a turn end at {end} but cannot be continued there"
+    pages = {
+        prefix_hash: {number: sequence for run in runs for number, sequence in cache._runs.get(run, {}).items()}
+        for prefix_hash, runs in cache._pages.items()
+    }
+    if pages != expected_pages or cache._turn_ends != expected_turn_ends:
+        yield "the prefix cache and the sequences list different positions"
+    if cache._runs.keys() != {run for runs in cache._pages.values() for run in runs} or not all(cache._runs.values()):
+        yield "the prefix cache has a run without pages or sequences"
+    for prefix in cache.advertised.changes_since(None).added:
+        if prefix.hash not in cache._pages and prefix.hash not in cache._turn_end_hashes:
+            yield f"a prefix of {prefix.end} tokens is advertised but not cached"
+
+
 def _check_pages(accounting: PageAccounting, group_id: int) -> Iterator[str]:
     """Compare each page's counts and state with its actual users."""
-    allocator, sequences = accounting.allocators[group_id], accounting.sequences.values()
-    refs = Counter(page for sequence in sequences for page in sequence.mapped_pages(group_id))
-    protected_refs = Counter(
-        page for sequence in sequences if sequence.protected for page in sequence.mapped_pages(group_id)
-    )
+    allocator = accounting.allocators[group_id]
+    refs: Counter[int] = Counter()
+    protected_refs: Counter[int] = Counter()
+    for sequence in accounting.sequences.values():
+        mapped = [page for page in sequence.tables[group_id] if page != UNMAPPED]
+        refs.update(mapped)
+        if sequence.protected:
+            protected_refs.update(mapped)
     captured = [part for capture in accounting.captures for part in capture.groups if part.group == allocator.group]
     pins = Counter(page for part in captured for page in part.pages)
     spares: Counter[int] = Counter()

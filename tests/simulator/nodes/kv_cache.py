@@ -8,7 +8,6 @@ from segue.protocol.catalog_facts import ChunkEntry
 from segue.protocol.messages import AssignmentId, Offer, Pages, Tier
 from segue.token_ids import TokenIds
 from segue_worker.paging.admission import AllocationRequest
-from segue_worker.paging.errors import IntegrityError
 from segue_worker.paging.pool import PagePool
 from segue_worker.paging.ranges import CheckpointRange
 from segue_worker.paging.sequence import Namespace
@@ -16,6 +15,7 @@ from segue_worker.paging.sizing import GroupSpec, PageSizes
 from segue_worker.paging.tables import ChunkPages
 from tests.simulator.checks.invariants import Invariant
 from tests.simulator.checks.pages import PageChecker
+from tests.simulator.checks.pool_integrity import IntegrityError, check_integrity
 from tests.simulator.core.event_queue import EventQueue
 from tests.simulator.core.schedule import WorkerSpec
 from tests.simulator.core.workload import CHAIN_ROOT, FINGERPRINT, GROUP
@@ -171,7 +171,7 @@ class KVCache:
     def _check_accounting(self) -> None:
         self._checker.check_counts(self.pages())
         try:
-            self._pool.check_integrity()
+            check_integrity(self._pool)
         except IntegrityError as error:
             raise Invariant.PAGE_ACCOUNTING.violated(str(error)) from error
 

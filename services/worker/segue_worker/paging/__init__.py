@@ -10,7 +10,6 @@ one `sequence.CachedSequence`. The sequence outlives the requests that computed 
     allocator: The free list, states and reference counts of one layer group's pages.
     prefix_cache: Finds sequences by prefix hash.
     advertised: The prefixes that heartbeats report. The other engines use it too.
-    integrity: Recounts all of that state, for tests and the simulator.
 
 `tables`, `ranges` and `errors` hold the values that the pool returns and raises.
 """

@@ -155,21 +155,6 @@ class PageAllocator:
             raise self._error(page, "was unpinned more often than it was pinned")
         self.pins[page] -= 1
 
-    def find_inconsistencies(self) -> list[str]:
-        """Recount the pages and describe each difference from the running totals and the free list."""
-        by_state = [self.states.count(state) for state in PageState]
-        evictable = sum(
-            self._is_evictable(page) for page, state in enumerate(self.states) if state is PageState.RESIDENT
-        )
-        free = [page for page, state in enumerate(self.states) if state is PageState.FREE]
-        checks = {
-            f"the state counts are {self._count_by_state}, expected {by_state}": self._count_by_state == by_state,
-            f"the evictable count is {self.num_evictable}, expected {evictable}": self.num_evictable == evictable,
-            "the free list differs from the free pages": sorted(self._free) == free,
-            "a free page is referenced or pinned": not any(self.refs[page] or self.pins[page] for page in free),
-        }
-        return [f"{self.group}: {problem}" for problem, passed in checks.items() if not passed]
-
     def _is_evictable(self, page: int) -> bool:
         """Return whether only idle sequences map a page. All their pages are resident."""
         return self.refs[page] > 0 and not self.protected_refs[page]

@@ -34,7 +34,3 @@ class UnknownReservationError(KeyError):
 
 class PageStateError(AssertionError):
     """An operation is not allowed in the current state of a page, reservation or capture."""
-
-
-class IntegrityError(AssertionError):
-    """`PagePool.check_integrity` found inconsistent state."""

@@ -21,7 +21,6 @@ from __future__ import annotations
 import threading
 from collections.abc import Collection, Container, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import islice
 
 from segue.continuation.chain import chunk_hashes, node_hash
 from segue.continuation.chunking import TAIL_TOKENS
@@ -32,16 +31,13 @@ from segue_worker.paging.accounting import PageAccounting
 from segue_worker.paging.admission import Admission, Allocation, AllocationRequest, PendingPrefix
 from segue_worker.paging.advertised import ResidencyUpdate
 from segue_worker.paging.allocator import PageState
-from segue_worker.paging.errors import IntegrityError, PageStateError, UnknownReservationError
+from segue_worker.paging.errors import PageStateError, UnknownReservationError
 from segue_worker.paging.eviction import EvictionReason, ReloadCostFunction, default_reload_cost
-from segue_worker.paging.integrity import find_inconsistencies
 from segue_worker.paging.ranges import CheckpointRange
 from segue_worker.paging.restore import RestoreTracker
 from segue_worker.paging.sequence import CachedSequence, Capture, Reservation
 from segue_worker.paging.sizing import GroupSpec, PageSizes
 from segue_worker.paging.tables import ChunkPages, GroupPages, JobStart
-
-_MAX_REPORTED_PROBLEMS = 20
 
 
 @dataclass(frozen=True, slots=True)
@@ -394,12 +390,6 @@ class PagePool:
                             prefix_hash, end, sequence.namespace.fingerprint, remaining
                         )
         return list(prefixes.values())
-
-    def check_integrity(self) -> None:
-        """Raise `IntegrityError` if the pool's state is inconsistent. This visits every page, so it is for tests."""
-        with self._lock:
-            if problems := list(islice(find_inconsistencies(self._accounting), _MAX_REPORTED_PROBLEMS)):
-                raise IntegrityError("; ".join(problems))
 
 
 class ReservedPages:

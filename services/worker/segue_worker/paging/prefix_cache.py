@@ -19,7 +19,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import Counter
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 from segue.continuation.chain import node_hash
@@ -225,35 +225,6 @@ class PrefixCache:
     def _prefix_hash(self, sequence: CachedSequence, end: int) -> str:
         start = self._sizes.chunk_start(end - 1)
         return node_hash(self._last_chunk_hash(sequence, start), sequence.tokens[start:end])
-
-    # --- Integrity ---
-
-    def find_inconsistencies(self, sequences: Collection[CachedSequence]) -> Iterator[str]:
-        """Describe each difference between the index and the sequences."""
-        expected_pages: dict[str, dict[int, CachedSequence]] = {}
-        expected_turn_ends: dict[str, dict[tuple[int, int], CachedSequence]] = {}
-        for sequence in sequences:
-            for index in sequence.indexed_pages:
-                prefix_hash, end = sequence.page_hashes[index], (index + 1) * self._sizes.page
-                expected_pages.setdefault(prefix_hash, {})[sequence.id] = sequence
-                wrong_hash = end % self._sizes.chunk == 0 and self._last_chunk_hash(sequence, end) != prefix_hash
-                if wrong_hash or not self._can_start_at(sequence, end):
-                    yield f"sequence {sequence.id} is indexed at {end} but cannot be continued there"
-            for end in sequence.turn_ends:
-                expected_turn_ends.setdefault(self._last_chunk_hash(sequence, end), {})[sequence.id, end] = sequence
-                if not self._can_start_at(sequence, end):
-                    yield f"sequence {sequence.id} has a turn end at {end} but cannot be continued there"
-        pages = {
-            prefix_hash: {number: sequence for run in runs for number, sequence in self._runs.get(run, {}).items()}
-            for prefix_hash, runs in self._pages.items()
-        }
-        if (pages, self._turn_ends) != (expected_pages, expected_turn_ends):
-            yield "the prefix cache and the sequences list different positions"
-        if self._runs.keys() != {run for runs in self._pages.values() for run in runs} or not all(self._runs.values()):
-            yield "the prefix cache has a run without pages or sequences"
-        for prefix in self.advertised.changes_since(None).added:
-            if prefix.hash not in self._pages and prefix.hash not in self._turn_end_hashes:
-                yield f"a prefix of {prefix.end} tokens is advertised but not cached"
 
 
 def _run_key(sequence: CachedSequence, run: range) -> _RunKey:

@@ -97,9 +97,6 @@ class CachedSequence:
         """Return the hash of the prefix that precedes a chunk."""
         return self.chunk_hashes[chunk_index - 1] if chunk_index else self.namespace.root
 
-    def mapped_pages(self, group_id: int) -> list[int]:
-        return [page for page in self.tables[group_id] if page != UNMAPPED]
-
 
 @dataclass(slots=True, eq=False)
 class Reservation:

@@ -46,6 +46,7 @@ from segue_worker.settings import WorkerSettings
 from segue_worker.worker import Worker
 from tests.services.worker.harness import FakeRegistration, assert_no_pages_in_use, until
 from tests.services.worker.kv_transfer.support.harness import fix_tier_order
+from tests.simulator.checks.pool_integrity import check_integrity
 from tests.support.engines import DEVICE
 
 TIMEOUT_S = 600.0
@@ -178,7 +179,7 @@ class ModelWorker(Worker):
         """Wait for all requests and checkpoints, and check that they leaked no pages."""
         await until(lambda: self.interpreter.idle and not self.storage.checkpointer.pending)
         await until(lambda: all(pages.evictable == pages.resident for pages in self.engine.stats().pages.values()))
-        self.engine.pool.check_integrity()
+        check_integrity(self.engine.pool)
         assert_no_pages_in_use(self.engine)
 
 

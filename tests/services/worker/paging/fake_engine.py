@@ -21,6 +21,7 @@ from segue_worker.paging.ranges import CheckpointRange
 from segue_worker.paging.sequence import UNMAPPED, Namespace
 from segue_worker.paging.sizing import GroupSpec, PageSizes
 from segue_worker.paging.tables import ChunkPages
+from tests.simulator.checks.pool_integrity import check_integrity
 
 TENANT = Namespace("ff" * 32, "11" * 32, "aa" * 16)
 OTHER_TENANT = Namespace("ff" * 32, "22" * 32, "bb" * 16)
@@ -176,7 +177,7 @@ class FakeEngine:
         self.release(job)
         if settle:
             self.settle_all()
-        self.pool.check_integrity()
+        check_integrity(self.pool)
         return cached_tokens
 
     def read(self, group: str, table: Sequence[int], start: int, end: int) -> list[Slot]:

@@ -16,6 +16,7 @@ import pytest
 from segue_worker.paging.errors import InsufficientPagesError
 from segue_worker.paging.sequence import Namespace
 from tests.services.worker.paging.fake_engine import OTHER_TENANT, TENANT, FakeEngine, Job
+from tests.simulator.checks.pool_integrity import check_integrity
 
 PAGE = 16
 
@@ -137,7 +138,7 @@ def test_the_pool_agrees_with_the_model(seed: int) -> None:
             engine.release(job)
             model.release(sequences.pop(job), engine.now_s)
         engine.settle_all(durable=False)
-        engine.pool.check_integrity()
+        check_integrity(engine.pool)
         assert engine.pool.pages()["w0"].free == model.free_pages()
     assert admitted > 20
     assert cache_hits > 5

@@ -9,6 +9,7 @@ import pytest
 from segue_worker.paging.allocator import PageAllocator, PageState
 from segue_worker.paging.errors import PageStateError
 from tests.services.worker.paging.fake_engine import FakeEngine, stored_chain
+from tests.simulator.checks.pool_integrity import find_allocator_problems
 
 
 def test_pages_freed_in_any_order_are_allocated_in_ascending_order() -> None:
@@ -45,4 +46,4 @@ def test_invalid_operations_raise_and_change_nothing() -> None:
     allocator.pin(page)
     with pytest.raises(PageStateError, match="1 pins"):
         allocator.free(page)
-    assert not allocator.find_inconsistencies()
+    assert not find_allocator_problems(allocator)

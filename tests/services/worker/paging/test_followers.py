@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from segue_worker.paging.sequence import UNMAPPED
 from tests.services.worker.paging.fake_engine import FakeEngine, ids
+from tests.simulator.checks.pool_integrity import check_integrity
 
 
 def test_a_leader_keeps_its_window_until_its_follower_has_started() -> None:
@@ -22,7 +23,7 @@ def test_a_leader_keeps_its_window_until_its_follower_has_started() -> None:
     engine.run_until(follower, 420)
     engine.run_until(leader, 1_421)
     assert leader.pages.tables["w64"][512 // 16] == UNMAPPED
-    engine.pool.check_integrity()
+    check_integrity(engine.pool)
 
 
 def test_a_follower_is_released_when_the_leader_recycles_the_window_of_their_prefix() -> None:

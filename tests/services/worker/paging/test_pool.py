@@ -12,13 +12,13 @@ from segue.token_ids import TokenIds
 from segue_worker.paging.admission import AllocationRequest, common_chunks
 from segue_worker.paging.errors import (
     InsufficientPagesError,
-    IntegrityError,
     PageStateError,
     PrefixGoneError,
     UnknownReservationError,
 )
 from segue_worker.paging.eviction import default_reload_cost
 from tests.services.worker.paging.fake_engine import OTHER_TENANT, TENANT, FakeEngine, ids, stored_chain
+from tests.simulator.checks.pool_integrity import IntegrityError, check_integrity
 
 # --- Eviction ---
 
@@ -48,7 +48,7 @@ def test_pending_checkpoints_protect_only_the_pages_that_are_being_copied() -> N
     assert engine.reserve(ids(256), namespace=OTHER_TENANT).end == 0
     assert pool.evicted_pages() == {"pressure": 25}
     assert (pool.pages()["w0"].evicting, pool.pages()["w0"].free) == (16, 0)
-    pool.check_integrity()
+    check_integrity(pool)
     pool.end_capture(chunk)
     assert pool.pages()["w0"].free == 16
     assert pool.begin_capture(ranges[1]) is None
@@ -69,7 +69,7 @@ def test_surplus_window_pages_are_freed_before_a_long_request_ends() -> None:
     while job.end < job.max_end:
         engine.step(job, 64)
         engine.settle_all()
-        engine.pool.check_integrity()
+        check_integrity(engine.pool)
         free_pages.append(engine.pool.pages()["w32"].free)
     assert max(free_pages[:-16]) == free_pages[0], "pages are kept while the request can still need them"
     assert free_pages[-1] > free_pages[0] + 10
@@ -87,7 +87,7 @@ def test_an_incomplete_restore_falls_back_to_the_cached_prefix(windows: tuple[in
     for chunk in engine.pool.plan_restore(job.assignment, job.chunks_to_restore)[1:]:
         engine.load(job, chunk)
     assert engine.pool.finish_restore(job.assignment, 1_024) == 256
-    engine.pool.check_integrity()
+    check_integrity(engine.pool)
     engine.run_until(job, job.max_end)
 
 
@@ -106,7 +106,7 @@ def test_restored_chunks_are_not_checkpointed_after_a_switch_to_a_longer_prefix(
     leader.pages.computed(800)  # Without `append_tokens`, the leader has not announced any chunk yet.
     assert follower.pages.begin().start == 800
     assert [(part.start, part.end) for part in engine.pool.append_tokens(follower.assignment)] == [(512, 768)]
-    engine.pool.check_integrity()
+    check_integrity(engine.pool)
 
 
 # --- Concurrent requests ---
@@ -146,7 +146,7 @@ def test_calls_out_of_order_are_rejected() -> None:
     engine.release(job)
     with pytest.raises(UnknownReservationError):
         pool.release(job.assignment, 0.0)
-    pool.check_integrity()
+    check_integrity(pool)
 
 
 def test_the_integrity_check_reports_a_corrupt_page_table() -> None:
@@ -155,4 +155,4 @@ def test_the_integrity_check_reports_a_corrupt_page_table() -> None:
     engine.run_until(job, 40)
     job.pages.tables["w0"][0] = 9
     with pytest.raises(IntegrityError, match=r"page 0 of w0 is RESIDENT.*page 9 of w0 is FREE.*not resident"):
-        engine.pool.check_integrity()
+        check_integrity(engine.pool)

@@ -18,6 +18,7 @@ from segue_worker.paging.errors import InsufficientPagesError
 from segue_worker.paging.sequence import Capture, Namespace
 from segue_worker.paging.tables import ChunkPages
 from tests.services.worker.paging.fake_engine import OTHER_TENANT, TENANT, FakeEngine, Job, Slot, ids, stored_chain
+from tests.simulator.checks.pool_integrity import check_integrity
 
 STEP_TOKENS = 96
 WINDOWS = [(0,), (0, 32), (0, 300), (40, 0, 600)]
@@ -59,7 +60,7 @@ class Workload:
                 (self.settle, 6, checkpoints),
             ]
             self.rng.choice([action for action, weight, possible in actions if possible for _ in range(weight)])()
-            self.pool.check_integrity()
+            check_integrity(self.pool)
 
     def assert_no_leaks(self) -> None:
         while self.engine.jobs:
@@ -67,7 +68,7 @@ class Workload:
         while self._captures:
             self.end_capture()
         self.engine.settle_all()
-        self.pool.check_integrity()
+        check_integrity(self.pool)
         for pages in self.pool.pages().values():
             assert pages.free + pages.evictable == pages.total
 
@@ -157,7 +158,7 @@ class Workload:
         use_running = running and self.rng.random() < 0.5
         if other := running[-1] if use_running else self.try_reserve([*job.tokens, 9], 40, job.namespace):
             self.engine.run_until(other, min(job.end + self.rng.randint(200, 800), len(other.tokens)))
-        self.pool.check_integrity()
+        check_integrity(self.pool)
         self.engine.step(job, self.rng.choice([1, STEP_TOKENS]))
 
     def replay_old_events(self) -> None:
@@ -269,7 +270,7 @@ def test_every_admitted_request_completes_in_a_nearly_full_pool(soak: bool, grow
                     workload.engine.release(job)
                     conversations.append(job.tokens[: job.end])
                 workload.checkpoint()
-            workload.pool.check_integrity()
+            check_integrity(workload.pool)
         workload.assert_no_leaks()
         counts += workload.counts
     paths = ("growths", "refused growths") if grows else ("rejections", "partial page matches")

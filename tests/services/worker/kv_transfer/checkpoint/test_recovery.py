@@ -28,6 +28,7 @@ from tests.services.worker.kv_transfer.support.harness import (
     failing_uploads,
     fix_latency,
 )
+from tests.simulator.checks.pool_integrity import check_integrity
 
 PAGES = 256
 CHAT = random_tokens(1_600, seed=1)
@@ -76,7 +77,7 @@ async def serve(worker, tokens) -> int:
     await until(lambda: any(isinstance(event, JobEnded) for event in engine.events))
     worker.enqueue([event.range for event in engine.events if isinstance(event, RangeCompleted)])
     worker.enqueue(engine.release(assignment))
-    engine.pool.check_integrity()
+    check_integrity(engine.pool)
     return reservation.cached_tokens
 
 
