@@ -273,10 +273,11 @@ class RouterNode(SimulatedProcess):
 
     def _send_offer(self, effect: SendOffer) -> None:
         offer = effect.offer
-        tunnel_id = self.registry.tunnel_to(effect.worker, offer.epoch)
-        if tunnel_id is None:
+        record = self.registry.record(effect.worker)
+        if record is None or record.epoch != offer.epoch or not record.tunnels:
             self.feed(events.RouteDropped(offer.assignment, effect.worker, offer.epoch, "no tunnel to this process"))
             return
+        tunnel_id = record.elected if record.elected is not None else record.tunnels[0]
         self._routes[offer.assignment] = (tunnel_id, offer.candidate)
         self._cancel_tunnels[offer.assignment] = tunnel_id
         self._outputs[tunnel_id, offer.assignment] = effect.output

@@ -143,13 +143,6 @@ class WorkerRegistry:
         """Return all records, sorted by worker id."""
         return tuple(self._workers[name] for name in sorted(self._workers))
 
-    def tunnel_to(self, worker: str, epoch: int) -> int | None:
-        """Return the elected tunnel to a process, else its oldest tunnel, else None."""
-        record = self._workers.get(worker)
-        if record is None or record.epoch != epoch or not record.tunnels:
-            return None
-        return record.elected if record.elected is not None else record.tunnels[0]
-
     # --- Events ---
 
     def tunnel_opened(self, tunnel: int, worker: str, now_ms: float, epoch: int = 0) -> list[DiscoveryEffect]:

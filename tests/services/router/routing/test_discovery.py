@@ -93,9 +93,10 @@ def test_losing_one_of_two_tunnels_ends_its_routes_and_elects_the_other() -> Non
     assert registry.tunnel_opened(2, "w", 0, epoch=1) == []
     registry.heartbeat_received(1, heartbeat(1, snapshot=True), 1)
     assert registry.tunnel_closed(1, 2) == [RoutesEnded(1), Elect(2, 2, sequence=1)]
-    assert registry.tunnel_to("w", 1) == 2
+    record = registry.record("w")
+    assert record is not None and record.elected == 2
     assert registry.tunnel_closed(2, 3) == [WorkerRemoved("w", 1), WorkerUnavailable("w", 1, Loss.PROCESS)]
-    assert registry.record("w") is None and registry.tunnel_to("w", 1) is None
+    assert registry.record("w") is None
 
 
 def test_graceful_close_retires_the_worker() -> None:
