@@ -309,8 +309,7 @@ app.add_typer(cache_commands, name="cache", rich_help_panel=_MANAGE)
 
 
 def _bypass_proxy_for_loopback() -> None:
-    """Keep the local cluster's traffic away from the user's HTTP proxy, which gRPC and HTTP clients would use."""
-    os.environ["no_grpc_proxy"] = "127.0.0.1"  # noqa: SIM112 - gRPC's own spelling
+    """Keep HTTP requests to the local cluster away from the user's proxy. The gRPC channels ignore it anyway."""
     exempt = os.environ.get("no_proxy") or os.environ.get("NO_PROXY")
     if exempt != "*":  # HTTP clients accept the wildcard only on its own.
         exempt = f"{exempt},127.0.0.1" if exempt else "127.0.0.1"

@@ -28,6 +28,7 @@ from segue.protocol.catalog_facts import Model
 from segue.protocol.messages import short_hash
 from segue.protocol.wire.convert import from_proto
 from segue.service.access import Role
+from segue.service.transport import IGNORE_PROXY
 from segue_cli.embedded.cluster import Cluster, WorkerHandle
 from segue_cli.embedded.polling import poll
 
@@ -151,7 +152,7 @@ def is_routable(status: router_pb2.WorkerStatus) -> bool:
 
 async def drain(target: str, grace_ms: int = 20_000) -> worker_pb2.DrainResponse:
     """Make the worker at HOST:PORT refuse new requests, finish its running ones and publish its KV cache."""
-    async with grpc.aio.insecure_channel(target) as channel:
+    async with _plain_channel(target) as channel:
         response: worker_pb2.DrainResponse = await worker_pb2_grpc.WorkerStub(channel).Drain(
             worker_pb2.DrainRequest(grace_ms=grace_ms), timeout=grace_ms / 1e3 + _RPC_TIMEOUT_S
         )
@@ -160,11 +161,15 @@ async def drain(target: str, grace_ms: int = 20_000) -> worker_pb2.DrainResponse
 
 async def describe(target: str, cluster: Cluster | None = None) -> worker_pb2.DescribeResponse:
     """Return the identity, running requests and KV cache usage of the worker at HOST:PORT. TLS needs `cluster`."""
-    async with cluster.open_channel(target, Role.WORKER) if cluster else grpc.aio.insecure_channel(target) as channel:
+    async with cluster.open_channel(target, Role.WORKER) if cluster else _plain_channel(target) as channel:
         response: worker_pb2.DescribeResponse = await worker_pb2_grpc.WorkerStub(channel).Describe(
             worker_pb2.DescribeRequest(), timeout=_RPC_TIMEOUT_S
         )
         return response
+
+
+def _plain_channel(target: str) -> grpc.aio.Channel:
+    return grpc.aio.insecure_channel(target, [IGNORE_PROXY])
 
 
 async def read_metric(http: httpx2.AsyncClient, url: str, name: str, **labels: str) -> float:

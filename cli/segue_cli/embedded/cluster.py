@@ -22,7 +22,7 @@ from segue.contracts.v1 import catalog_pb2_grpc, registration_pb2, router_pb2, r
 from segue.service import machine
 from segue.service.access import Role
 from segue.service.channel import open_channel
-from segue.service.transport import Transport
+from segue.service.transport import IGNORE_PROXY, Transport
 from segue_cli.embedded.binaries import BinaryNotFoundError, ensure
 from segue_cli.embedded.children import Child, ChildFailedError, Sink, Supervisor
 from segue_cli.embedded.etcd import ETCD, EtcdServer
@@ -70,8 +70,12 @@ _SSD_SHARE = 0.35
 _BUCKET_SHARES = {"cache_budget_bytes": 0.45, "unstored_image_bytes": 0.1, "decision_bytes": 0.02}
 """Fractions of the disk budget, by catalog setting. The rest allows for metadata, and for eviction lagging behind."""
 _CALL_TIMEOUT_S = 30.0
-# Services restart at the same address, and gRPC's default backoff would delay reconnecting by many seconds.
-_CHANNEL_OPTIONS = [("grpc.initial_reconnect_backoff_ms", 100), ("grpc.max_reconnect_backoff_ms", 200)]
+_CHANNEL_OPTIONS = [
+    IGNORE_PROXY,
+    # Services restart at the same address, and gRPC's default backoff would delay reconnecting by many seconds.
+    ("grpc.initial_reconnect_backoff_ms", 100),
+    ("grpc.max_reconnect_backoff_ms", 200),
+]
 
 
 @dataclass(frozen=True)
