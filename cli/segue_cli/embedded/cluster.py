@@ -165,8 +165,6 @@ class Cluster:
         memory = machine.memory_below_limit() or machine.physical_memory()
         workers = len(spec.servers) or spec.workers * len(self._models)
         self._ram_bytes = int(_RAM_SHARE * memory / max(1, workers))
-        self._disk_bytes = cache_budget_bytes(spec.state)
-        self._ssd_bytes = int(_SSD_SHARE * self._disk_bytes / max(1, workers))
         self._worker_names = [f"worker-{index}" for index in range(workers)]
         self._supervisor = supervisor
         self._progress = progress
@@ -238,6 +236,8 @@ class Cluster:
 
     async def start(self) -> None:
         """Start all processes in dependency order, and wait until requests can reach every worker."""
+        disk_bytes = await asyncio.to_thread(cache_budget_bytes, self.spec.state)
+        ssd_bytes = int(_SSD_SHARE * disk_bytes / max(1, len(self._worker_names)))
         workers_with_ssd = self._worker_names if self.spec.engine in ("native", "vllm") else []
         await asyncio.to_thread(empty_unused_ssd_tiers, self.spec.state, workers_with_ssd)
         await self._start_stores_and_fetch_models()
@@ -245,7 +245,7 @@ class Cluster:
         self._progress("starting the catalog and the router", 0.4)
         settings = {"etcd_endpoint": self.etcd_server.endpoint, **self.s3_server.service_settings}
         for setting, share in _BUCKET_SHARES.items():
-            settings[setting] = os.environ.get(f"SEGUE_CATALOG_{setting.upper()}") or str(int(share * self._disk_bytes))
+            settings[setting] = os.environ.get(f"SEGUE_CATALOG_{setting.upper()}") or str(int(share * disk_bytes))
         self.catalog = self._spawn("catalog", self._catalog_address, settings)
         await self.catalog.wait_started()
         await self._remove_earlier_names()
@@ -256,7 +256,7 @@ class Cluster:
         self._progress("starting the ingress, loading the workers", 0.5)
         for model, settings in self._planned_workers():
             name = self._worker_names[len(self.workers)]
-            self._spawn_worker(name, model, settings)
+            self._spawn_worker(name, model, ssd_bytes, settings)
             if self.workers_start_in_turn:
                 self._progress(f"{name} is starting vLLM, which can take minutes", 0.5)
                 await self.workers[name].child.wait_started()
@@ -337,7 +337,7 @@ class Cluster:
             return [(s.name, {"engine_url": s.url, "engine_model": s.engine_model}) for s in self.spec.servers]
         return [(model, {}) for model in self.model_folders for _ in range(self.spec.workers)]
 
-    def _spawn_worker(self, name: str, model: str, own_settings: Mapping[str, str]) -> None:
+    def _spawn_worker(self, name: str, model: str, ssd_bytes: int, own_settings: Mapping[str, str]) -> None:
         spec, address = self.spec, ServiceAddress.allocate()
         chunk_dir = spec.state / "workers" / name
         # vLLM may run code from the user's own folder, so its worker must be able to tell that from a download.
@@ -351,7 +351,7 @@ class Cluster:
             "cache_dir": str(spec.model_cache),
             "catalog": self.catalog_target,
             "chunk_dir": str(chunk_dir),
-            "chunk_dir_cap": os.environ.get("SEGUE_WORKER_CHUNK_DIR_CAP") or str(self._ssd_bytes),
+            "chunk_dir_cap": os.environ.get("SEGUE_WORKER_CHUNK_DIR_CAP") or str(ssd_bytes),
             "min_tail_prefill_ms": os.environ.get("SEGUE_WORKER_MIN_TAIL_PREFILL_MS") or "0",  # MinIO bills no PUT.
             "ram_bytes": os.environ.get("SEGUE_WORKER_RAM_BYTES") or str(self._ram_bytes),
             **self.s3_server.service_settings,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from pathlib import Path
 from unittest.mock import AsyncMock, Mock
 
@@ -41,6 +42,18 @@ async def test_the_caches_share_one_limit(
     bucket_bytes = BUCKET_OVERSHOOT * catalog.cache_budget_bytes + catalog.unstored_image_bytes + catalog.decision_bytes
     ssd_bytes = sum(worker.chunk_dir_cap for worker in started)
     assert 0.9 * limit_gib < (bucket_bytes + ssd_bytes) / GIB < limit_gib
+
+
+async def test_the_disk_is_not_measured_on_the_event_loop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    threads = []
+
+    def measure(_folder: Path) -> int:
+        threads.append(threading.current_thread())
+        return GIB
+
+    monkeypatch.setattr("segue_cli.embedded.cluster.cache_budget_bytes", measure)
+    await settings_at_start(ClusterSpec(tmp_path))
+    assert threads and threading.current_thread() not in threads
 
 
 async def test_the_users_own_limits_apply(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
