@@ -238,9 +238,10 @@ class Cluster:
         """Start all processes in dependency order, and wait until requests can reach every worker."""
         disk_bytes = await asyncio.to_thread(cache_budget_bytes, self.spec.state)
         ssd_bytes = int(_SSD_SHARE * disk_bytes / max(1, len(self._worker_names)))
+        await self._start_stores_and_fetch_models()
+        # The models have been checked by now, so a mistyped name does not cost any worker its SSD tier.
         workers_with_ssd = self._worker_names if self.spec.engine in ("native", "vllm") else []
         await asyncio.to_thread(empty_unused_ssd_tiers, self.spec.state, workers_with_ssd)
-        await self._start_stores_and_fetch_models()
 
         self._progress("starting the catalog and the router", 0.4)
         settings = {"etcd_endpoint": self.etcd_server.endpoint, **self.s3_server.service_settings}

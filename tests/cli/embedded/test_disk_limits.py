@@ -11,6 +11,7 @@ import pytest
 from segue.service.settings import load
 from segue_catalog.settings import CatalogSettings
 from segue_cli.embedded.cluster import Cluster, ClusterSpec, EngineName
+from segue_cli.embedded.models import ModelUnavailableError
 from segue_worker.settings import WorkerSettings
 
 GIB = 1 << 30
@@ -72,6 +73,19 @@ async def test_ssd_tiers_that_no_worker_opens_are_emptied(tmp_path: Path, engine
     await settings_at_start(ClusterSpec(tmp_path, workers=1, engine=engine))
     assert [chunks.parent.name for chunks in (tmp_path / "workers").glob("*/v1")] == kept
     assert (tmp_path / "workers/worker-1/node").exists()
+
+
+async def test_a_start_with_a_mistyped_model_keeps_all_ssd_tiers(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    chunks = tmp_path / "workers/worker-1/v1/model"
+    chunks.mkdir(parents=True)
+    (tmp_path / "workers/worker-1/node").touch()
+    monkeypatch.setattr("segue_cli.embedded.cluster.prepare", AsyncMock(side_effect=ModelUnavailableError))
+    cluster = Cluster(ClusterSpec(tmp_path, ("mistyped",), workers=1), AsyncMock(), lambda *_: None)
+    with pytest.raises(ModelUnavailableError):
+        await cluster.start()
+    assert chunks.exists()
 
 
 async def test_folders_that_no_worker_made_are_kept(tmp_path: Path) -> None:
