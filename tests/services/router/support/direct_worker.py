@@ -8,7 +8,7 @@ from typing import Any
 
 import grpc
 
-from segue.contracts.v1 import worker_pb2, worker_pb2_grpc
+from segue.contracts.v1 import common_pb2, worker_pb2, worker_pb2_grpc
 from segue.service.transport import Transport
 from segue.service.version import VersionInterceptor
 from tests.services.router.support.fake_worker import token
@@ -46,7 +46,7 @@ class DirectOnlyWorker(worker_pb2_grpc.WorkerServicer):
         response = worker_pb2.WorkerGenerateResponse()
         response.result.assignment.MergeFrom(type(response.result.assignment)(**assignment))
         response.result.epoch = 1
-        response.result.status = worker_pb2.ResultStatus.RESULT_STATUS_COMPLETED
+        response.result.status = common_pb2.RESULT_STATUS_COMPLETED
         response.result.usage.generated_tokens = request.max_new_tokens
         response.result.usage.prompt_tokens = request.output_start
         yield response

@@ -62,7 +62,7 @@ async def test_a_silent_hub_delays_neither_probes_nor_sigterm(tmp_path: Path, mo
     python.chmod(0o755)
     settings = {"engine": "vllm", "vllm_python": str(python), "model": MODEL, "cache_dir": str(tmp_path)}
     # A lookup that outlives the test stands for a long download.
-    (tmp_path / "sitecustomize.py").write_text("from segue.models import hub\nhub._LOOKUP_TIMEOUT_S = 3_600\n")
+    (tmp_path / "sitecustomize.py").write_text("from segue_worker.models import hub\nhub._LOOKUP_TIMEOUT_S = 3_600\n")
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=":")
     monkeypatch.delenv("HF_HUB_OFFLINE", raising=False)
     with socket.create_server(("127.0.0.1", 0)) as hub:
