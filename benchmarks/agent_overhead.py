@@ -128,8 +128,13 @@ class System:
         }
 
     def _total_ms(self) -> dict[str, float]:
+        def pids(child: Child) -> list[int]:
+            if child.pid is None:
+                raise RuntimeError(f"{child.spec.name} has exited")
+            return [child.pid, *descendants(child.pid)]
+
         return {
-            name: 1_000 * sum(cpu_seconds(pid) for child in children for pid in (child.pid, *descendants(child.pid)))
+            name: 1_000 * sum(cpu_seconds(pid) for child in children for pid in pids(child))
             for name, children in self.services.items()
         }
 
@@ -207,9 +212,11 @@ async def start(name: str, state: Path) -> AsyncIterator[System]:
             state, engine="echo", restart=False, worker_settings={k: str(v) for k, v in settings.items()}
         )
         if name == "segue-tls":
-            spec, authority = replace(spec, tls_dir=state.with_name("tls")), Authority.create()
+            tls_dir = state.with_name("tls")
+            spec = replace(spec, tls_dir=tls_dir)
+            authority = Authority.create()
             for role in Role:
-                authority.issue_role(role).write(spec.tls_dir / role)
+                authority.issue_role(role).write(tls_dir / role)
         if name == "segue-traced":
             collector = await stack.enter_async_context(otlp_receiver())
             spec = replace(spec, otlp_endpoint=collector.endpoint)
@@ -395,7 +402,8 @@ async def measure_tokens(system: System, rng: random.Random) -> dict[str, float]
 
 async def measure(system: System, history: Json, cases: list[str], seed: int) -> dict[str, float]:
     """Run one round on a system. Equal seeds give equal requests, apart from the system's own answers."""
-    rng, results = random.Random(seed), {}
+    rng = random.Random(seed)
+    results: dict[str, float] = {}
     if system.image_log:  # Its template would otherwise make the whole answer reasoning.
         history = history | {"chat_template_kwargs": {"enable_thinking": False}}
     await system.measure_idle()

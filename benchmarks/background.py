@@ -133,7 +133,8 @@ class Bench:
         reply = await self.http.post(self.cluster.base_urls[index] + path, json=body)
         if reply.is_error:
             raise RuntimeError(f"POST {path} failed: {reply.text}")
-        return reply.json()
+        answer: Json = reply.json()
+        return answer
 
     @asynccontextmanager
     async def running(self, count: int, min_tokens: int) -> AsyncIterator[list[Stream]]:

@@ -48,7 +48,8 @@ class Model:
     gpus: int
 
     def prefill_gpu_s(self, tokens: np.ndarray) -> np.ndarray:
-        return (2 * self.parameters * tokens + 2 * self.layers * self.hidden_size * tokens**2) / FLOPS
+        operations = 2 * self.parameters * tokens + 2 * self.layers * self.hidden_size * tokens**2
+        return np.asarray(operations / FLOPS)
 
     def decode_gpu_s(self, request: TraceRequest) -> float:
         """Each step reads the request's KV cache, and its share of the weights in a batch that fills the memory."""
@@ -86,7 +87,7 @@ class Traffic:
         """
 
         def stored_bytes(history_s: int) -> float:
-            return np.minimum(self._pauses_s, history_s).sum() / self._busy_s * self._block_bytes
+            return float(np.minimum(self._pauses_s, history_s).sum() / self._busy_s * self._block_bytes)
 
         return bisect.bisect(range(30 * DAY_S), budget_bytes * TARGET_RATIO, key=stored_bytes)
 

@@ -15,13 +15,13 @@ import time
 import urllib.request
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any
 
 import grpc
 
 from benchmarks.support.cpu import cpu_seconds
 from benchmarks.support.report import progress, spread, write_report
-from segue.contracts.v1 import catalog_pb2_grpc, chunks_pb2, maintenance_pb2
+from segue.contracts.v1 import chunks_pb2, maintenance_pb2
+from segue.contracts.v1.catalog_pb2_grpc import CatalogStub
 from segue_catalog.chunks.budget import Usage
 from segue_catalog.chunks.records import RECORDS_PER_TRANSACTION, Record
 from segue_catalog.gc.eviction import PLAN_FRACTION, TARGET_RATIO
@@ -71,7 +71,7 @@ def peak_mib(pid: int | None) -> int:
     return int(re.findall(r"VmHWM:\s*(\d+)", Path(f"/proc/{pid}/status").read_text())[0]) >> 10
 
 
-async def lookup_ms(setup: RunningCatalog, stub: Any, fingerprint: str) -> float:
+async def lookup_ms(setup: RunningCatalog, stub: CatalogStub, fingerprint: str) -> float:
     """Time the first lookup of a new chain."""
     tenant, tokens = Tenant(fingerprint), make_tokens(range(LOOKUP_CHUNKS))
     chunks = tenant.chain(tokens)
@@ -85,7 +85,7 @@ async def lookup_ms(setup: RunningCatalog, stub: Any, fingerprint: str) -> float
 
 
 async def publish_round(
-    setup: RunningCatalog, stub: Any, fingerprint: str, chunks_per_call: int, pids: Mapping[str, int | None]
+    setup: RunningCatalog, stub: CatalogStub, fingerprint: str, chunks_per_call: int, pids: Mapping[str, int | None]
 ) -> dict[str, float]:
     """Time workers that each look up and publish a long prompt's chunks. Each has one object, already uploaded."""
     tenant = Tenant(fingerprint, bucket=setup.settings.s3_bucket)
@@ -121,7 +121,7 @@ async def publish_round(
     }
 
 
-async def collection_round(stub: Any, pids: Mapping[str, int | None], records: int) -> dict[str, float]:
+async def collection_round(stub: CatalogStub, pids: Mapping[str, int | None], records: int) -> dict[str, float]:
     """Time a collection that reads every record and finds nothing due."""
     before, started = {name: cpu_seconds(pid) for name, pid in pids.items()}, time.perf_counter()
     totals = (await job_result(stub.CollectGarbage(maintenance_pb2.CollectGarbageRequest()))).totals
@@ -181,7 +181,7 @@ async def measure(folder: Path, records: int, rounds: int) -> dict[str, object]:
             running_catalog(catalog_settings(etcd.endpoint, s3, "segue/", lease_ttl_s=3_600)) as setup,
             grpc.aio.insecure_channel(address.target) as channel,
         ):
-            stub = catalog_pb2_grpc.CatalogStub(channel)
+            stub = CatalogStub(channel)
             fingerprint = (await setup.register_tenant()).fingerprint
             await fill(setup, fingerprint, records, setup.clock() - HOUR_MS, with_objects=False)
             progress("the records are written")

@@ -21,6 +21,7 @@ from benchmarks.support.report import spread, write_report
 from segue_cli.embedded.etcd import EtcdServer
 from segue_cli.embedded.minio import MinioServer
 from segue_cli.embedded.models import DEMO_MODEL, default_cache
+from segue_worker.engines.base import CheckpointRange
 from segue_worker.models.source import resolve
 from tests.services.worker.exactness.model_worker import ModelWorker, run_worker
 from tests.services.worker.harness import until
@@ -30,7 +31,8 @@ from tests.support.servers import BackgroundSupervisor
 
 
 async def token_gaps_ms(worker: ModelWorker, prompts: list[list[int]], steps: int) -> list[float]:
-    checkpointer, held_back = worker.storage.checkpointer, []
+    checkpointer = worker.storage.checkpointer
+    held_back: list[CheckpointRange] = []
     with patch.object(checkpointer, "enqueue", held_back.append):
         turns = [worker.submit(prompt, steps) for prompt in prompts]
         await until(lambda: all(turn.output for turn in turns))

@@ -13,7 +13,6 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from typing import Any
 from unittest.mock import patch
 
 from benchmarks.support.report import spread, write_report
@@ -69,7 +68,7 @@ class _Handler(BaseHTTPRequestHandler):
         self.end_headers()
         self.wfile.write(body)
 
-    def log_message(self, *_: Any) -> None:
+    def log_message(self, *_: object) -> None:
         pass
 
 
@@ -79,7 +78,7 @@ def policies(size_mib: int) -> dict[str, tuple[int, dict[str, int]]]:
     layers = range(32 if is_window else size_mib)  # A layer adds 1 MiB to a chunk.
     layout = Layout.from_layers([LayerSpec(index, None, 8, 128, "bfloat16") for index in layers])
     with patch("segue.service.machine.usable_cores", return_value=8):
-        settings = storage_settings(WorkerSettings(), layout).checkpoint
+        settings = storage_settings(WorkerSettings.model_validate({}), layout).checkpoint
     uploads, few = (_STATES_AT_ONCE,) * 2 if is_window else (settings.upload_concurrency, settings.capture_threads)
     return {
         "parts": (few, {"part_threads": 4 * few, "max_put_bytes": 16 * MIB, "part_bytes": 16 * MIB}),

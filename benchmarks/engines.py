@@ -146,7 +146,7 @@ async def start(
     (port,), batch = free_ports(1), str(settings.peer_batch_tokens)
     if system == "vllm":
         worker = vllm_settings(settings.vllm_args) | worker | {"max_num_batched_tokens": batch}
-        spec = plain_vllm(http, folder, model, WorkerSettings(**worker), port)
+        spec = plain_vllm(http, folder, model, WorkerSettings.model_validate(worker), port)
     else:
         arguments = (
             *("--threads", str(settings.threads), "--batch-size", batch, "--ubatch-size", batch),

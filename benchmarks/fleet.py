@@ -25,7 +25,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any, cast
+from typing import cast
 
 from prometheus_client.parser import text_string_to_metric_families
 
@@ -55,7 +55,7 @@ TIMEOUT_S = 300.0
 class RouterProcess:
     """Reads the figures of a running router."""
 
-    def __init__(self, pid: int, address: ServiceAddress, stub: Any) -> None:
+    def __init__(self, pid: int, address: ServiceAddress, stub: router_pb2_grpc.RouterStub) -> None:
         self._pid, self._address, self._stub = pid, address, stub
 
     def cpu_s(self) -> float:

@@ -13,7 +13,7 @@ import os
 import random
 import tempfile
 from collections.abc import Awaitable, Callable
-from contextlib import AsyncExitStack
+from contextlib import AbstractAsyncContextManager, AsyncExitStack
 from pathlib import Path
 from typing import Any
 
@@ -24,8 +24,9 @@ from tests.support.paper_gpu.families import Family
 from tests.support.paper_gpu.servers import Server, Step
 
 Figures = dict[str, Any]
+StartServer = Callable[[Path, str, str], AbstractAsyncContextManager[Server]]
 
-SIDES = {"segue": servers.segue, "stock": servers.stock}
+SIDES: dict[str, StartServer] = {"segue": servers.segue, "stock": servers.stock}
 CONVERSATIONS = 20
 TURNS, TURN_TOKENS = 4, 8_000
 STORED_PROMPT_TOKENS = 8_200

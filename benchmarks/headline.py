@@ -96,7 +96,8 @@ class Step:
     @property
     def attempts(self) -> Sequence[dict[str, Any]]:
         """Segue's attempts. There are several if it continued the stream on another worker."""
-        return self.stream.served.get("attempt_details", [])
+        attempts: Sequence[dict[str, Any]] = self.stream.served.get("attempt_details", [])
+        return attempts
 
     @property
     def ttft_ms(self) -> float:
@@ -226,7 +227,9 @@ def summarize(steps: Sequence[Step], paths: Counter[str]) -> Summary:
 
 def failed_checks(system: str, condition: str, summary: Summary) -> list[str]:
     """Return the claims about a round that its counters do not support."""
-    paths, steps, is_segue = Counter(summary["paths"]), summary["steps"], system.startswith("segue")
+    paths = Counter[str](summary["paths"])
+    steps = summary["steps"]
+    is_segue = system.startswith("segue")
     recomputed = summary["recomputed_tokens"] / summary["prompt_tokens"]
     if condition == "steady":
         claims = {"the histories hit the prefix cache": recomputed < 0.1}

@@ -51,6 +51,7 @@ from segue.service.channel import open_channel
 from segue.service.event_loop import EventLoop
 from segue.service.malloc import TRANSFER_BUFFER_BYTES, keep_freed_memory
 from segue.service.transport import Transport
+from segue.token_ids import TokenIds
 from segue_cli.embedded.children import Supervisor
 from segue_cli.embedded.etcd import EtcdServer
 from segue_cli.embedded.minio import MinioServer
@@ -62,6 +63,7 @@ from segue_worker.engines.vllm.engine import VllmEngine
 from segue_worker.engines.vllm.factory import load_vllm_engine
 from segue_worker.engines.vllm.host.links import COPY_THREADS
 from segue_worker.kv_transfer.base import LoadedChunk, RestoreEnd, RestorePlan
+from segue_worker.kv_transfer.catalog.client import CatalogClient
 from segue_worker.kv_transfer.checkpoint.checkpointer import ChunkCheckpointer
 from segue_worker.kv_transfer.settings import StorageSettings, storage_settings
 from segue_worker.kv_transfer.storage import Storage, open_storage
@@ -75,7 +77,7 @@ from tests.support.random_models import write_random_model
 LAYOUT = Layout.from_layers([LayerSpec(index, None, 8, 128, "bfloat16") for index in range(32)])
 VLLM_MODEL = {"num_hidden_layers": 16, "num_attention_heads": 8, "num_key_value_heads": 8, "head_dim": 128}
 CHUNK_BYTES = CHUNK_TOKENS * LAYOUT.bytes_per_token
-LMCACHE = REPO_ROOT / ".venv-lmcache/bin/lmcache"
+LMCACHE = REPO_ROOT / ".venvs/lmcache/bin/lmcache"
 PEER = "peer"
 TIMEOUT_S = 600.0
 
@@ -161,10 +163,13 @@ def after_calls(target: object, method: str, count: int) -> Iterator[Awaitable[N
         yield asyncio.wait_for(asyncio.wrap_future(done), TIMEOUT_S)
 
 
-class SilentCatalog:
+class SilentCatalog(CatalogClient):
     """Never answers, so that a checkpoint goes no further than its capture."""
 
-    async def stored_groups(self, ranges: object) -> None:
+    def __init__(self) -> None:
+        """Open no stub, because no call is sent."""
+
+    async def stored_groups(self, chain: Sequence[CheckpointRange]) -> None:
         await asyncio.Event().wait()
 
 
@@ -181,7 +186,7 @@ class Rig:
 
     async def prefill(self) -> None:
         events: list[EngineEvent] = []
-        prompt = tuple(np.random.default_rng(0).integers(20, 500, self.chunks * CHUNK_TOKENS + 1).tolist())
+        prompt = TokenIds(np.random.default_rng(0).integers(20, 500, self.chunks * CHUNK_TOKENS + 1).tolist())
         self._request = GenerationRequest("bench", "", prompt, len(prompt), 1, tenant_salt=os.urandom(32).hex())
         self._assignments = (AssignmentId("bench", attempt) for attempt in itertools.count(1))
         assignment = next(self._assignments)
@@ -318,9 +323,11 @@ async def native_engine(tokens: int, scratch: Path) -> Engine:
 
 
 async def vllm_engine(tokens: int, scratch: Path) -> Engine:
-    folder = write_random_model(scratch / "model", hidden_size=64, max_position_embeddings=tokens, **VLLM_MODEL)
+    folder = write_random_model(
+        scratch / "model", "llama", hidden_size=64, max_position_embeddings=tokens, **VLLM_MODEL
+    )
     sizes = {"kv_cache_bytes": (tokens + CHUNK_TOKENS) * LAYOUT.bytes_per_token, "lanes": 1}
-    return await load_vllm_engine(WorkerSettings(**vllm_settings() | sizes, model=str(folder)))
+    return await load_vllm_engine(WorkerSettings.model_validate(vllm_settings() | sizes | {"model": str(folder)}))
 
 
 ENGINES = {"native": native_engine, "vllm": vllm_engine}
@@ -343,7 +350,7 @@ async def open_rig(name: str, chunks: int, scratch: Path, services: Services, st
     assert info.layout.groups[0].stored_bytes(CHUNK_TOKENS) == CHUNK_BYTES, info.layout
     # Half of the RAM tier may wait for the SSD. A row has one source, so there is nothing to hedge with.
     tiers = {"ram_bytes": 2 * (chunks + 1) * CHUNK_BYTES, "chunk_dir": scratch / "ssd", "chunk_dir_free": 0}
-    settings = storage_settings(WorkerSettings(**services.settings | tiers), info.layout)
+    settings = storage_settings(WorkerSettings.model_validate(services.settings | tiers), info.layout)
     storage = await open_storage(
         settings,
         engine=engine,
@@ -378,6 +385,7 @@ async def start_peer(rig: Rig, folder: Path, services: Services, stack: AsyncExi
     stack.push_async_callback(services.supervisor.stop, peer)
     await asyncio.to_thread(shutil.rmtree, folder)
     await until(lambda: rig.storage.tiers.peers.find(PEER))
+    assert peer.pid is not None
     rig.meter.pids["peer"] = [peer.pid]
 
 
@@ -464,6 +472,7 @@ async def measure(args: argparse.Namespace, scratch: Path) -> dict[str, dict[str
         _, minio_process = await asyncio.gather(*(supervisor.start(server.spec()) for server in (etcd, minio)))
         stores = {"etcd_endpoint": etcd.endpoint, **minio.service_settings}
         await supervisor.start(service_spec("catalog", catalog, stores))
+        assert minio_process.pid is not None
         services = Services(supervisor, minio, minio_process.pid, {"catalog": catalog.target, **minio.service_settings})
         for name in args.engines:
             with tempfile.TemporaryDirectory(dir=scratch) as folder:

@@ -72,7 +72,7 @@ async def serve() -> None:
 class BareClient:
     """Receives payloads as individual gRPC messages."""
 
-    def __init__(self, channel: Any) -> None:
+    def __init__(self, channel: Any) -> None:  # The type stubs of gRPC require arguments that are optional.
         self.call = channel.stream_stream("/segue.Bench/Bare")()
 
     async def fetch(self, count: int, batch: int) -> None:

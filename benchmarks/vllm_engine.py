@@ -131,7 +131,8 @@ async def measure(args: argparse.Namespace) -> dict[str, object]:
     print("starting Segue and vllm serve", file=sys.stderr)
     async with deploy(args.model, engine="vllm", workers=1, worker_settings=settings) as segue, Supervisor() as plain:
         (port,) = free_ports(1)
-        await plain.start(plain_vllm(segue.http, segue.model_folder, segue.model, WorkerSettings(**settings), port))
+        worker_settings = WorkerSettings.model_validate(settings)
+        await plain.start(plain_vllm(segue.http, segue.model_folder, segue.model, worker_settings, port))
         comparison = Comparison(segue, f"http://127.0.0.1:{port}/v1", args.rounds)
         return {
             "device": DEVICE,

@@ -187,7 +187,7 @@ async def vllm_fleet(
     http: httpx2.AsyncClient, folder: Path, model: str, settings: Mapping[str, str], sink: Sink, *, lmcache: bool
 ) -> AsyncIterator[Fleet]:
     """Run vLLM with a worker's settings. With `lmcache`, each node has a cache of `ram_bytes`, and they share MinIO."""
-    worker = WorkerSettings(**{**settings, "vllm_python": LMCACHE_PYTHON} if lmcache else settings)
+    worker = WorkerSettings.model_validate({**settings, "vllm_python": LMCACHE_PYTHON} if lmcache else settings)
     fleet, nodes = VllmFleet(http, sink), {}
     with tempfile.TemporaryDirectory(prefix="segue-bench-") as state:
         async with fleet.supervisor:

@@ -26,6 +26,7 @@ from segue.service.transport import Transport
 from segue.token_ids import TokenIds
 from segue.tunnel.grpc_carrier import with_attach
 from segue_worker.endpoint.observer import ResidencyCursor
+from segue_worker.endpoint.registration import Registration
 from segue_worker.endpoint.sinks import StreamSink
 from segue_worker.engines.base import CheckpointRange
 from segue_worker.engines.echo.engine import EchoEngine
@@ -122,19 +123,21 @@ async def keep_busy(worker: Worker) -> None:
 async def light_worker(name: str, sent: Counter[str]) -> AsyncIterator[Worker]:
     """Run a worker with full caches on a loopback port. `sent` counts its heartbeats and snapshots."""
     # With this context, any running request leaves too little room for the largest one, as on a saturated GPU.
-    settings = WorkerSettings(
-        engine="echo",
-        max_context=DEVICE_TOKENS,
-        max_num_batched_tokens=65_536,
-        page_size=64,  # Filling pages of 16 tokens would take most of the benchmark's time.
-        lanes=64,
-        echo_prefill_ms=0.0001,
-        echo_decode_ms=DECODE_MS,
+    settings = WorkerSettings.model_validate(
+        {
+            "engine": "echo",
+            "max_context": DEVICE_TOKENS,
+            "max_num_batched_tokens": 65_536,
+            "page_size": 64,  # Filling pages of 16 tokens would take most of the benchmark's time.
+            "lanes": 64,
+            "echo_prefill_ms": 0.0001,
+            "echo_decode_ms": DECODE_MS,
+        }
     )
     engine, registration = _Engine(settings), FakeRegistration()
     storage = _Storage(engine)
     storage.journal, registration.worker_id = engine.journal, name
-    async with Worker(settings, engine, storage, registration) as worker:
+    async with Worker(settings, engine, storage, cast(Registration, registration)) as worker:
         server = GrpcServer("127.0.0.1:0", Transport())
         add_to_server = with_attach(worker_pb2_grpc.add_WorkerServicer_to_server, SERVICE, worker.attach.serve)
         server.add(worker.servicer, add_to_server, SERVICE)

@@ -36,8 +36,8 @@ def convert(folder: Path, precision: str) -> Path:
         if precision == "F32":
             _write_gguf(folder, partial)
         else:
-            command = [find(_SERVER).with_name("llama-quantize"), convert(folder, "F32"), partial, precision]
-            subprocess.run(command, check=True, capture_output=True)
+            quantize = find(_SERVER).with_name("llama-quantize")
+            subprocess.run([quantize, convert(folder, "F32"), partial, precision], check=True, capture_output=True)
         partial.replace(path)
     return path
 
@@ -82,7 +82,10 @@ def _write_gguf(folder: Path, path: Path) -> None:
             if count := heads.get(name.split(".")[-2]):
                 # RoPE pairs a head's two halves in transformers, but adjacent rows in llama.cpp.
                 weight = weight.reshape(count, 2, -1, weight.shape[1]).swapaxes(1, 2).reshape(weight.shape)
-            writer.add_tensor(names.get_name(name, try_suffixes=(".weight",)), weight)
+            gguf_name = names.get_name(name, try_suffixes=(".weight",))
+            if gguf_name is None:
+                raise SystemExit(f"llama.cpp has no tensor for {name}: use a SmolLM2 model, or leave out its --systems")
+            writer.add_tensor(gguf_name, weight)
     writer.write_header_to_file()
     writer.write_kv_data_to_file()
     writer.write_tensors_to_file()

@@ -49,7 +49,8 @@ def earlier_systems(name: str, settings: Mapping[str, object]) -> dict[str, Any]
         return {}
     report = json.loads(path.read_text())
     if report["machine"] == machine() and report["results"].get("settings") == settings:
-        return report["results"]["systems"]
+        systems: dict[str, Any] = report["results"]["systems"]
+        return systems
     progress(f"{path} has other settings, so it is kept as {name}.previous.json")
     path.replace(path.with_suffix(".previous.json"))
     return {}

@@ -24,9 +24,9 @@ from segue_worker.settings import WorkerSettings
 from tests.support.engines import VLLM_BLOCK_SIZE
 from tests.support.paths import REPO_ROOT
 
-LMCACHE_PYTHON = str(REPO_ROOT / ".venv-vllm-lmcache/bin/python")
+LMCACHE_PYTHON = str(REPO_ROOT / ".venvs/vllm-lmcache/bin/python")
 """An interpreter that has LMCache in addition to the CPU build of vLLM."""
-_VLLM_ROUTER = str(REPO_ROOT / ".venv-vllm-router/bin/vllm-router")
+_VLLM_ROUTER = str(REPO_ROOT / ".venvs/vllm-router/bin/vllm-router")
 _READY_TIMEOUT_S = 900.0
 _NO_USAGE_REPORTS = {"VLLM_NO_USAGE_STATS": "1", "DO_NOT_TRACK": "1"}
 
@@ -42,7 +42,8 @@ def log_file(name: str) -> Iterator[Sink]:
 @asynccontextmanager
 async def segue_cluster(model: str, workers: int, settings: Mapping[str, str], sink: Sink) -> AsyncIterator[Cluster]:
     """Run a cluster on the CPU as `segue up` does, with these worker settings and an empty store."""
-    engine = WorkerSettings(**settings).engine  # This also rejects unknown settings, which a worker would ignore.
+    # This also rejects unknown settings, which a worker would ignore.
+    engine = WorkerSettings.model_validate(settings).engine
     with tempfile.TemporaryDirectory(prefix="segue-bench-") as state:
         spec = ClusterSpec(Path(state), (model,), workers, device="cpu", engine=engine, worker_settings=settings)
         async with run_cluster(spec, sink) as cluster:

@@ -11,7 +11,6 @@ import os
 import sys
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 
 def _give_rule(folder: Path) -> None:
@@ -24,6 +23,7 @@ def _give_rule(folder: Path) -> None:
 
 
 def _log_events(folder: Path) -> None:
+    from segue.contracts.v1.images_pb2 import KeepImagesRequest
     from segue_ingress.images.decoding import read_file
     from segue_ingress.images.store import ImageStore
     from segue_ingress.inference import image_intake as intake
@@ -34,7 +34,7 @@ def _log_events(folder: Path) -> None:
         events.write("decode\n")
         return read_file(text)
 
-    async def logged_keep(self: ImageStore, request: Any, timeout_s: float) -> set[str]:
+    async def logged_keep(self: ImageStore, request: KeepImagesRequest, timeout_s: float) -> set[str]:
         events.writelines("upload\n" for image in request.images if image.data)
         return await keep(self, request, timeout_s)
 

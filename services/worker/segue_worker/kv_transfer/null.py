@@ -16,6 +16,7 @@ from segue_worker.kv_transfer.base import (
     RestoreEnd,
     RestoreOutcome,
     RestorePlan,
+    TierContents,
 )
 
 
@@ -29,7 +30,7 @@ class NullStorage:
         self.restorer = _NullRestorer()
         self.checkpointer = _NullCheckpointer(engine)
         self.peer_server = _NullChunkServer()
-        self.journal = _NullTierContents()
+        self.journal: TierContents = _NullTierContents()
 
     def disk_usage(self) -> DiskUsage:
         return DiskUsage(used=0, cap=0)
