@@ -15,7 +15,7 @@ from segue_cli.embedded.children import Child, Sink, Supervisor
 from segue_cli.embedded.services import ServiceAddress
 from tests.support.paths import REPO_ROOT
 
-_PYTHON = str(REPO_ROOT / ".venv-dynamo/bin/python")
+_PYTHON = str(REPO_ROOT / ".venvs/dynamo/bin/python")
 _PLANES = ("--discovery-backend", "file", "--request-plane", "tcp", "--event-plane", "zmq")
 
 
