@@ -237,30 +237,27 @@ class TaggedReader:
         call_format: A format with `TaggedArguments`.
 
     Attributes:
-        start: The markup that begins a parameter.
-        imitable: Whether plain text can imitate the tags, but not the marker that ends the block.
+        finder: Knows the format's tags, and finds the end of each value.
     """
 
     def __init__(self, scanner: Scanner, call_format: CallFormat) -> None:
         tags = call_format.arguments
         assert isinstance(tags, TaggedArguments)
         self._scanner = scanner
-        self._finder = ValueEndFinder(scanner, call_format)
+        self.finder = ValueEndFinder(scanner, call_format)
         self._after_key = scanner.pattern(tags.head.partition("%s")[2])
         self._after_string_key = scanner.pattern(tags.string_head.partition("%s")[2])
-        self._json = JsonReader(scanner, call_format, self._finder.ends, python=True)
-        self.start = self._finder.start
-        self.imitable = self._finder.imitable
+        self._json = JsonReader(scanner, call_format, self.finder.ends, python=True)
 
-    def nesting(self) -> Nesting:
-        """Return a new count of this format's tags."""
-        return self._finder.nesting()
+    def at_parameter(self) -> Reading[bool]:
+        """Return whether a parameter comes next, with or without its opening tag."""
+        return (yield from self._scanner.at(self.finder.start)) or (yield from self._at_bare_key())
 
-    def at_bare_key(self) -> Reading[bool]:
+    def _at_bare_key(self) -> Reading[bool]:
         """Return whether a key comes next whose opening tag the model left out."""
         key = yield from self._scanner.look(TAG_KEY)
         is_closed = bool(key.strip()) and (yield from self._scanner.match(self._after_key, len(key))) is not None
-        return is_closed and self._finder.closer_is_token
+        return is_closed and self.finder.closer_is_token
 
     def copy_arguments(self, arguments: Arguments, *, exact: bool) -> Reading[bool]:
         """Copy the parameters that come next as members of an object, and return whether they were complete.
@@ -274,19 +271,19 @@ class TaggedReader:
         """
         scanner = self._scanner
         is_indented = scanner.follows_space
-        while (yield from scanner.accept(self.start)) or (yield from self.at_bare_key()):
-            yield from scanner.accept(self.start)  # The model may have doubled it.
+        while (yield from scanner.accept(self.finder.start)) or (yield from self._at_bare_key()):
+            yield from scanner.accept(self.finder.start)  # The model may have doubled it.
             key = scanner.symbols.spell((yield from scanner.take(TAG_KEY))).strip().removesuffix("'")
             types = yield from self._read_head_end(parameter_types(key, arguments.schema))
             if not (yield from self._copy_member(arguments, key, types, exact=exact, is_indented=is_indented)):
                 return False
-            yield from scanner.accept(self._finder.closer)
+            yield from scanner.accept(self.finder.closer)
         return not (yield from scanner.accept_cut())
 
     def _read_head_end(self, types: frozenset[str]) -> Reading[frozenset[str]]:
         """Consume the rest of a parameter's head, and narrow `types` by it. The schema wins a contradiction."""
         scanner, first = self._scanner, self._after_key[:1]
-        while self._finder.closer_is_token and (yield from scanner.at(first * 2)) and first != ('"',):
+        while self.finder.closer_is_token and (yield from scanner.at(first * 2)) and first != ('"',):
             yield from scanner.accept(first)
         if (yield from scanner.accept(self._after_string_key)):
             types = types & _STRING or types
@@ -294,7 +291,7 @@ class TaggedReader:
             yield from scanner.accept(('"', ">"), first, self._after_key[1:])  # The model left out a part of the head.
         elif self._after_string_key:
             types = types - _STRING or types
-        if self._finder.padded and (yield from scanner.peek()) == "\n":
+        if self.finder.padded and (yield from scanner.peek()) == "\n":
             scanner.advance(1)
         return types
 
@@ -303,7 +300,7 @@ class TaggedReader:
     ) -> Reading[bool]:
         """Copy a value together with its key, and return whether it was complete."""
         scanner = self._scanner
-        finder = self._finder
+        finder = self.finder
         sink = arguments.sink
         raw = _RawValue(sink, types)
         is_wrapper = not exact and arguments.is_wrapper(key) and (yield from scanner.at(("{",)))

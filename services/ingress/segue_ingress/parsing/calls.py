@@ -204,7 +204,7 @@ class CallReader:
         if self._trial or self._plan.fully_constrained or not (self._end and (yield from scanner.peek())):
             return False
         if self._tagged:
-            nesting = self._tagged.nesting()
+            nesting = self._tagged.finder.nesting()
         else:
             closer = ("}", *(self._tail or self._end)) if self.is_enclosed else self._end
             nesting = Nesting(scanner, self.head_start or self.start, closer, [closer])
@@ -217,7 +217,7 @@ class CallReader:
         yield from self._forgiving(self._read_call(marked) if has_head else self._read_first_calls(marked))
         while (yield from scanner.accept(self.head_start)):
             # A value can imitate this head. Only a format that needs it for parallel calls must take that risk.
-            is_imitable = self._tagged and self._tagged.imitable and self._call is not None and self._call.keys
+            is_imitable = self._tagged and self._tagged.finder.imitable and self._call is not None and self._call.keys
             if is_imitable and not (self._format.separator or "").isspace():
                 raise DoubtfulCallError
             self._announce(self.head_is_token)
@@ -303,7 +303,7 @@ class CallReader:
         following = yield from scanner.skip_whitespace()
         if following == "{" or (following == "(" and self._name_position is not None):
             self._end_arguments((yield from self._json.copy_arguments(self._start_call(), exact=self._exact)))
-        elif tagged and ((yield from scanner.at(tagged.start)) or (yield from tagged.at_bare_key())):
+        elif tagged and (yield from tagged.at_parameter()):
             self._end_arguments((yield from tagged.copy_arguments(self._start_call(), exact=self._exact)))
         elif (yield from scanner.at(self._tail, self._end)) or (is_named and (yield from self._at_block_end())):
             self._start_call()
@@ -318,7 +318,7 @@ class CallReader:
             pass
         has_tail = yield from scanner.accept(self._tail)
         # Where a limit ends the text, what looks like the call's end may be a part of the value.
-        if has_tail and self._tagged and self._tagged.imitable and (yield from scanner.accept_cut()):
+        if has_tail and self._tagged and self._tagged.finder.imitable and (yield from scanner.accept_cut()):
             self._end_arguments(complete=False)
         self._calls_end = scanner.position
 
