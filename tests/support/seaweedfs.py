@@ -36,14 +36,14 @@ class SeaweedServer(MinioServer):
             await asyncio.to_thread(client.remove_object, bucket, "ready")
         return True
 
-    def spec(self, *, name: str = "s3", restart: bool = True) -> ChildSpec:
+    def spec(self, *, restart: bool = True) -> ChildSpec:
         keys = {"accessKey": self.access_key, "secretKey": self.secret_key}
         identity = {"name": "segue", "credentials": [keys], "actions": ["Admin", "Read", "Write", "List"]}
         config = self.data_dir / "s3.json"
         config.write_text(json.dumps({"identities": [identity]}))
         ports = _PORTS.split()
         return ChildSpec(
-            name=name,
+            name="s3",
             argv=(
                 str(self.binary),
                 "server",

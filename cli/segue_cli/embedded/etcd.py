@@ -125,10 +125,10 @@ class EtcdServer:
             # An etcd without a leader leaves the field out.
             return bool(json.load(reply).get("leader"))
 
-    def spec(self, *, name: str = "etcd", restart: bool = True) -> ChildSpec:
+    def spec(self, *, restart: bool = True) -> ChildSpec:
         client, peer = f"http://{self.endpoint}", f"http://127.0.0.1:{self.peer_port}"
         return ChildSpec(
-            name=name,
+            name="etcd",
             argv=(
                 str(self.binary.path),
                 "--name=segue",

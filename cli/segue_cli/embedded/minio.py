@@ -87,9 +87,9 @@ class MinioServer:
             http.clear()
         return True
 
-    def spec(self, *, name: str = "s3", restart: bool = True) -> ChildSpec:
+    def spec(self, *, restart: bool = True) -> ChildSpec:
         return ChildSpec(
-            name=name,
+            name="s3",
             argv=(
                 str(self.binary),
                 "server",

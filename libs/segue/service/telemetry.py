@@ -50,13 +50,12 @@ class _State:
     tracer: Tracer = NoOpTracer()
 
 
-def configure(service: str, endpoint: str | None, *, instance: str | None = None) -> bool:
+def configure(service: str, endpoint: str | None) -> bool:
     """Enable tracing if `endpoint` is set, and return whether it is enabled.
 
     Args:
         service: The service's name, such as "router".
         endpoint: The collector, as http://HOST:PORT or https://HOST:PORT.
-        instance: Identifies this replica. The default is the host name.
 
     Raises:
         StartError: If the endpoint is malformed.
@@ -78,7 +77,7 @@ def configure(service: str, endpoint: str | None, *, instance: str | None = None
         {
             "service.name": f"segue-{service}",
             "service.namespace": "segue",
-            "service.instance.id": instance or platform.node(),
+            "service.instance.id": platform.node(),
         }
     )
     exporter = OTLPSpanExporter(
@@ -151,7 +150,7 @@ def begin(
     )
 
 
-def finish(span: Span, error: BaseException | None = None, *, ended_ns: int | None = None) -> None:
+def finish(span: Span, error: BaseException | None = None) -> None:
     """End a span. Any error marks it as failed, including cancellation, which OpenTelemetry would ignore."""
     if isinstance(error, asyncio.CancelledError | GeneratorExit):
         span.set_attribute("segue.cancelled", True)
@@ -159,7 +158,7 @@ def finish(span: Span, error: BaseException | None = None, *, ended_ns: int | No
     elif error is not None:
         span.record_exception(error)
         span.set_status(Status(StatusCode.ERROR, f"{type(error).__name__}: {error}"))
-    span.end(ended_ns)
+    span.end()
 
 
 def record(
