@@ -47,7 +47,7 @@ def _section(settings: type[ServiceSettings]) -> Iterator[str]:
     inherited = {_row(ServiceSettings, name) for name in ServiceSettings.model_fields} if settings.service else set()
     for group, names in settings.groups().items():
         rows = [row for name in names if (row := _row(settings, name)) not in inherited]
-        if rows and not group.hidden:
+        if rows:
             yield f"### {group.title}"
             yield _table(rows)
     for name, field in settings.model_fields.items():

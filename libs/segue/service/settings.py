@@ -75,13 +75,9 @@ _KUBERNETES_LINK = re.compile(r"_(SERVICE_HOST|SERVICE_PORT(_\w+)?|PORT(_\d+_(TC
 
 @dataclasses.dataclass(frozen=True)
 class Group:
-    """A heading in `--help` and docs/settings.md. A field joins it with `Annotated[int, GROUP]`.
-
-    Settings in a hidden group work like any other, but are listed in neither place.
-    """
+    """A heading in `--help` and docs/settings.md. A field joins it with `Annotated[int, GROUP]`."""
 
     title: str
-    hidden: bool = False
 
 
 GENERAL = Group("General")
@@ -89,7 +85,6 @@ GENERAL = Group("General")
 OBSERVABILITY = Group("Logs, metrics and traces")
 TRANSPORT = Group("gRPC and TLS")
 LIFECYCLE = Group("Startup and shutdown")
-TEST_ONLY = Group("Testing", hidden=True)
 
 
 def refuse_login(address: str) -> str:
@@ -365,11 +360,10 @@ def _read_flags(settings: type[ServiceSettings], argv: Sequence[str]) -> tuple[d
         field = settings.model_fields[name]
         if is_secret(field) or is_table(field):
             return
-        group = _group_of(field)
-        options["help"] = argparse.SUPPRESS if group.hidden else _help_text(settings, name).replace("%", "%%")
+        options["help"] = _help_text(settings, name).replace("%", "%%")
         if _is_list(field):
             options["metavar"] = "A,B,..."
-        sections[group].add_argument(flag, **options)
+        sections[_group_of(field)].add_argument(flag, **options)
 
     source: CliSettingsSource[argparse.ArgumentParser] = CliSettingsSource(
         settings,

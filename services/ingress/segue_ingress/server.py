@@ -113,7 +113,7 @@ async def build(settings: IngressSettings, service: Service) -> Ingress:
         background_store=BackgroundStoreClient(catalog, response_store),
         image_store=ImageStore(catalog, response_store),
         image_decoder=await service.enter(aclosing(ImageDecoder())),
-        token_cache=TokenCache(int(settings.token_cache_bytes), settings.token_cache_max_tenants),
+        token_cache=TokenCache(int(settings.token_cache_bytes)),
         grammars=await service.enter(aclosing(GrammarCompiler())),
         tenants=tenants,
     )

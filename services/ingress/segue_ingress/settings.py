@@ -56,9 +56,6 @@ class IngressSettings(ServiceSettings):
         description="Memory per tenant and model for the token ids of earlier prompts and answers; "
         "all tenants share twice as much, and 0 disables it",
     )
-    token_cache_max_tenants: int = Field(
-        256, ge=1, description="Maximum (tenant, model) pairs in that cache; the least recently used pair is evicted"
-    )
 
     request_deadline_s: Annotated[float, LIMITS] = Field(
         600.0, gt=0, le=86_400, description="Maximum seconds that a request waits for its first or its next token"
@@ -91,9 +88,6 @@ class IngressSettings(ServiceSettings):
     )
     background_deadline_s: Annotated[float, LIMITS] = Field(
         7_200.0, gt=0, le=604_800, description="Maximum seconds from accepting a background response to its end"
-    )
-    background_batch_s: Annotated[float, LIMITS] = Field(
-        0.2, ge=0.01, le=60, description="Seconds between the writes that store all background responses' new tokens"
     )
 
     @property

@@ -128,11 +128,11 @@ class Router:
             lookup_budget_s,
             self.coverage,
         )
-        self.decision_writer = DecisionWriter(catalog, router_id, settings.decisions_queue)
+        self.decision_writer = DecisionWriter(catalog, router_id)
         self.decisions = DecisionRecorder(self.metrics, self.decision_writer)
 
         # The gRPC API.
-        self.ingress_routes = Registry(max_connections=settings.max_requests)
+        self.ingress_routes = Registry()
         self.requests = ActiveRequests(feed, self.spans, self.metrics)
         self.attach = AttachServer(self.ingress_routes, self.requests, spawn)
         self.servicer = RouterServicer(

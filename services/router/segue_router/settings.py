@@ -38,13 +38,7 @@ class RouterSettings(ServiceSettings):
 
     listen: Address = Field("127.0.0.1:7000", description="Address of the gRPC API; port 0 picks a free port")
     catalog: Address = Field(description="Address of the catalog")
-    decisions_queue: int = Field(
-        10_000, ge=0, description="Decision records buffered before the oldest is dropped; 0 disables recording"
-    )
 
-    max_requests: Annotated[int, QUEUEING] = Field(
-        0, ge=0, description="Maximum concurrent requests from all ingresses; 0 means no limit"
-    )
     max_queue_wait_s: Annotated[float, QUEUEING] = Field(
         15.0, ge=0, le=86_400, description="Predicted queue wait above which a new request gets 429 at once"
     )

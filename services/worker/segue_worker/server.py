@@ -56,8 +56,6 @@ async def build(settings: WorkerSettings, service: Service) -> None:
     Raises:
         StartError: If the model, the object store or the catalog cannot be used.
     """
-    if settings.crash_on:
-        log.warning("test hook enabled: prompts with this sequence kill the process", crash_on=settings.crash_on)
     if settings.engine == "vllm":
         settings = adopt_serve_command(settings)
     catalog = open_channel(settings.catalog, service.transport, Role.CATALOG)

@@ -16,12 +16,13 @@ from segue.models.bundle import MAX_ALIASES, ToolCallParser
 from segue.models.template_variables import check_defaults
 from segue.s3.settings import Encryption, check_s3_settings
 from segue.service import machine
-from segue.service.settings import TEST_ONLY, Address, Group, HttpEndpoint, ServiceSettings, refuse_login
+from segue.service.settings import Address, Group, HttpEndpoint, ServiceSettings, refuse_login
 from segue_worker.models.reference import BucketModel
 
 MODEL = Group("Model")
 VLLM = Group("vLLM engine")
 REMOTE = Group("Remote engine")
+ECHO = Group("Echo engine")
 BATCHING = Group("Batching and admission")
 KV_CACHE = Group("KV cache on the device")
 LOCAL_TIERS = Group("RAM and SSD tiers")
@@ -134,6 +135,13 @@ class WorkerSettings(ServiceSettings):
         None, description="PEM file of the vLLM server's private CA"
     )
 
+    echo_prefill_ms: Annotated[float, ECHO] = Field(
+        0.05, ge=0, le=1_000, description="Simulated prefill time per prompt token, in milliseconds"
+    )
+    echo_decode_ms: Annotated[float, ECHO] = Field(
+        5.0, ge=0, le=60_000, description="Simulated time per decode step, in milliseconds"
+    )
+
     lanes: Annotated[int, BATCHING] = Field(
         8,
         ge=1,
@@ -161,11 +169,6 @@ class WorkerSettings(ServiceSettings):
     )
     page_size: Annotated[Literal[16, 32, 64, 128, 256], KV_CACHE] = Field(
         16, description="Tokens per KV cache page (vLLM's block size)"
-    )
-    typical_sequence_tokens: Annotated[int, KV_CACHE] = Field(
-        4_096,
-        ge=256,
-        description="Sequence length in tokens used to divide the KV cache between full and sliding-window layers",
     )
 
     ram_bytes: Annotated[ByteSize | None, LOCAL_TIERS] = Field(
@@ -244,16 +247,6 @@ class WorkerSettings(ServiceSettings):
         ge=0,
         le=600_000,
         description="Milliseconds that a restore may lag both its prediction and prefill; at least 10% of prefill",
-    )
-
-    echo_prefill_ms: Annotated[float, TEST_ONLY] = Field(
-        0.05, ge=0, le=1_000, description="Echo engine: milliseconds per prompt token"
-    )
-    echo_decode_ms: Annotated[float, TEST_ONLY] = Field(
-        5.0, ge=0, le=60_000, description="Echo engine: milliseconds per decode step"
-    )
-    crash_on: Annotated[tuple[int, ...], TEST_ONLY] = Field(
-        (), description="Fault injection: a prompt that contains this token sequence kills the process"
     )
 
     @property

@@ -61,7 +61,7 @@ class Worker:
         self.restores = RestoreManager(engine, storage.restorer, info.layout.sparse_groups)
         self.watchdog = EngineWatchdog(engine, timeout_s, allow_slow_steps=settings.engine_timeout_s is None)
         self.interpreter = Interpreter(
-            self.machine, engine, self.restores, storage.checkpointer, self.heartbeats, self.watchdog, settings.crash_on
+            self.machine, engine, self.restores, storage.checkpointer, self.heartbeats, self.watchdog
         )
         self.drainer = Drainer(
             self.interpreter, storage.checkpointer, registration, settings.shutdown_grace_s, on_drain

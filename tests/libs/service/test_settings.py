@@ -12,7 +12,7 @@ from hypothesis import settings as hypothesis_settings
 from hypothesis import strategies as st
 from pydantic import BaseModel, ByteSize, Field, SecretStr
 
-from segue.service.settings import TEST_ONLY, Group, ServiceSettings, SettingsError, load
+from segue.service.settings import Group, ServiceSettings, SettingsError, load
 
 
 class Limits(BaseModel, extra="forbid"):
@@ -38,7 +38,6 @@ class RouterSettings(ServiceSettings):
     budget_bytes: ByteSize = Field(ByteSize(1 << 20), description="Memory limit")
     api_key: SecretStr = Field(SecretStr("default-secret"), description="Key of the upstream")
     eager: bool = Field(False, description="Connect at startup")
-    crash_after: Annotated[int, TEST_ONLY] = Field(0, description="Requests to serve before crashing")
     limits: Limits = Field(Limits(), description="Rate limits")
     pool: Policy = Field(Policy(), description="Pool policy")
 
@@ -92,10 +91,6 @@ def test_size_may_have_a_unit(text: str, size: int) -> None:
 
 def test_list_flag_is_not_parsed_as_json() -> None:
     assert load(RouterSettings, ["--models=[::1]:70,a=b", "--models=7"], {}).models == ("[::1]:70", "a=b", "7")
-
-
-def test_hidden_setting_has_a_flag() -> None:
-    assert load(RouterSettings, ["--crash-after=2"], {}).crash_after == 2
 
 
 def test_nested_tables_come_from_the_config_file(tmp_path: Path) -> None:
@@ -213,12 +208,10 @@ def test_help_shows_variable_default_and_description(capsys: pytest.CaptureFixtu
     assert exited.value.code == 0
     shown = " ".join(capsys.readouterr().out.split())
     for name, info in RouterSettings.model_fields.items():
-        hidden = name == "crash_after"
-        assert (str(info.description) in shown) == (not hidden)
-        assert (f"SEGUE_ROUTER_{name.upper()}" in shown) == (not hidden and name not in ("limits", "pool"))
+        assert str(info.description) in shown
+        assert (f"SEGUE_ROUTER_{name.upper()}" in shown) == (name not in ("limits", "pool"))
     assert shown.index("General:") < shown.index("Retries: --attempts") < shown.index("Startup and shutdown:")
     assert "[router.pool]" in shown
-    assert "Testing" not in shown
     assert "--no-eager" in shown
     assert "default: 1.0MiB" in shown
     assert "default-secret" not in shown

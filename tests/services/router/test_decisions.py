@@ -187,13 +187,6 @@ async def test_draining_writes_the_queued_decisions(monkeypatch: pytest.MonkeyPa
         assert len(harness.catalog.decisions) == 1 and harness.metric("decisions_total", result="dropped") == 0
 
 
-async def test_a_queue_size_of_zero_disables_writing() -> None:
-    async with running(Job.run, decisions_queue=0) as harness:
-        await (await harness.ingress.submit()).completed(4)
-        await harness.router.drain(60)
-        assert harness.catalog.appends == 0 and len(harness.decisions) == 1
-
-
 @given(seed=st.integers(0, 10_000))
 def test_any_plan_converts_to_a_complete_record(seed: int) -> None:
     case = random_case(seed)

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import signal
 import socket
 import subprocess
 import sys
+from pathlib import Path
 
 import grpc
 import pytest
@@ -53,19 +55,25 @@ async def test_a_drained_worker_is_unready_and_keeps_running(catalog: Process, l
 
 
 @pytest.mark.slow
-async def test_a_worker_killed_by_a_prompt_restarts_with_a_larger_epoch(catalog: Process, launch) -> None:
-    worker = await launch(worker_process(catalog, worker_id="crashing", crash_on="7,8,9"))
+async def test_a_worker_killed_by_a_prompt_restarts_with_a_larger_epoch(
+    catalog: Process, launch, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    crash_log = tmp_path / "crashes"
+    monkeypatch.setenv("PYTHONPATH", str(REPO_ROOT / "tests/support/poison"), prepend=os.pathsep)
+    monkeypatch.setenv("POISON_LOG", str(crash_log))
+    kills_in_prefill = [400, 1, 0]
+    worker = await launch(worker_process(catalog, worker_id="crashing"))
     first_epoch = (await wait_for_endpoint(catalog, "crashing")).epoch
     async with grpc.aio.insecure_channel(worker.target) as channel:
         stub = worker_pb2_grpc.WorkerStub(channel)
         harmless = [response async for response in stub.Generate(generate_request([7, 8, 1, 9]))]
         assert harmless[-1].result.usage.generated_tokens == 6
         with pytest.raises(grpc.aio.AioRpcError) as failure:
-            async for response in stub.Generate(generate_request([1, 7, 8, 9, 3])):
+            async for response in stub.Generate(generate_request(kills_in_prefill)):
                 assert not response.delta.tokens
     assert failure.value.code() is grpc.StatusCode.UNAVAILABLE
     assert await worker.exit_code() == -signal.SIGKILL
-    assert "test hook" in worker.output
+    assert len(crash_log.read_text().splitlines()) == 1
     await launch(worker)
     await wait_for_endpoint(catalog, "crashing", min_epoch=first_epoch + 1)
 

@@ -16,6 +16,7 @@ from segue_ingress.tokenizing.tokenizer import Piece
 Entry = TypeVar("Entry", Piece, TurnTokens)
 
 _ENTRY_OVERHEAD_BYTES = 384  # An estimate for the key, the objects and the dictionary slot.
+_MAX_SCOPES = 256
 _FULL_SCOPES = 2  # The whole cache is as large as this many full scopes.
 
 
@@ -56,7 +57,7 @@ class TokenCache:
         size_bytes: The size of all entries.
     """
 
-    def __init__(self, bytes_per_scope: int, max_scopes: int) -> None:
+    def __init__(self, bytes_per_scope: int, max_scopes: int = _MAX_SCOPES) -> None:
         self.size_bytes = 0
         self._bytes_per_scope = bytes_per_scope
         self._max_scopes = max_scopes

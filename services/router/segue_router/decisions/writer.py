@@ -27,6 +27,7 @@ from segue_router.decisions.records import to_record
 _MAX_DELAY_S = 5.0  # How long a decision may be buffered. Each batch becomes an object in the bucket.
 _MAX_BATCH_RECORDS = 500
 _MAX_BATCH_BYTES = 1 << 20  # The last record of a batch may exceed this.
+_MAX_QUEUED_DECISIONS = 10_000
 _MAX_QUEUED_CANDIDATES = 64_000  # About 50 MiB.
 _RPC_TIMEOUT_S = 5.0
 _BACKOFF = Backoff(initial_s=0.2, max_s=30.0)
@@ -59,10 +60,10 @@ class DecisionWriter:
     Args:
         channel: The connection to the catalog.
         router_id: Stored in each record.
-        max_queued: Capacity of the queue; 0 disables writing.
+        max_queued: Capacity of the queue.
     """
 
-    def __init__(self, channel: grpc.aio.Channel, router_id: str, max_queued: int) -> None:
+    def __init__(self, channel: grpc.aio.Channel, router_id: str, max_queued: int = _MAX_QUEUED_DECISIONS) -> None:
         self.counters = WriterCounters()
         self._stub = catalog_pb2_grpc.CatalogStub(channel)  # type: ignore[no-untyped-call, unused-ignore]
         self._router_id = router_id
@@ -76,8 +77,6 @@ class DecisionWriter:
 
     def add(self, decision: Decision) -> None:
         """Queue a decision. Serializing it is left to the writer's task."""
-        if not self._max_queued:
-            return
         decided_unix_ms = round(time.time() * 1_000 - (now_ms() - decision.decided_ms))
         due_s = asyncio.get_running_loop().time() + _MAX_DELAY_S
         self._queue.append(_QueuedDecision(decision, due_s, decided_unix_ms))

@@ -5,6 +5,5 @@ Requests arrive on a router's tunnel (`attach`) or as direct gRPC calls (`servic
 chunks to peers, and `errors` defines the gRPC errors.
 
 `observer` collects the worker's state and `heartbeats` sends it to routers. `registration` keeps the worker listed in
-the catalog, and `drain` takes it out of service. `watchdog` detects a hung engine or stream. `fault_injection` is a
-hook for crash tests.
+the catalog, and `drain` takes it out of service. `watchdog` detects a hung engine or stream.
 """

@@ -67,7 +67,6 @@ from segue_worker.controller.events import (
 )
 from segue_worker.controller.machine import WorkerMachine
 from segue_worker.controller.state import Phase
-from segue_worker.endpoint.fault_injection import crash_if_triggered
 from segue_worker.endpoint.heartbeats import HeartbeatSender
 from segue_worker.endpoint.sinks import ResponseSink
 from segue_worker.endpoint.tracing import AssignmentTrace
@@ -79,7 +78,6 @@ from segue_worker.engines.base import (
     JobEnded,
     JobStarted,
     PrefillFinished,
-    PrefillProgress,
     RangeCompleted,
     Reservation,
     TokensGenerated,
@@ -118,7 +116,6 @@ class Interpreter:
         checkpointer: Checkpointer,
         heartbeats: HeartbeatSender,
         watchdog: EngineWatchdog,
-        crash_on: tuple[int, ...] = (),
     ) -> None:
         self.machine = machine
         self.results = {status.name.lower(): 0 for status in ResultStatus if status}
@@ -130,7 +127,6 @@ class Interpreter:
         self._heartbeats = heartbeats
         self._watchdog = watchdog
         watchdog.on_stall = self._fail_stalled
-        self._crash_on = crash_on
         self._admitted: dict[AssignmentId, _Admitted] = {}
         self._sinks: dict[AssignmentId, ResponseSink] = {}
         self._duplicate_sink: ResponseSink | None = None  # Set while an offer with a known id is being declined.
@@ -246,8 +242,6 @@ class Interpreter:
                 self._inbox.feed(TokensSampled(assignment, event.tokens, event.logprobs, event.prompt_logprobs, pages))
             return
         admitted = self._admitted[assignment]
-        if isinstance(event, PrefillProgress | PrefillFinished):
-            crash_if_triggered(admitted.offer.request, self._crash_on)
         match event:
             case JobStarted():
                 admitted.trace.start_prefill()

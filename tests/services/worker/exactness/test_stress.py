@@ -95,11 +95,12 @@ class MixedTraffic:
             self._recent.append(turn)
 
 
-async def test_mixed_traffic_with_restarts(tiny_folder, stores, tmp_path, soak: bool) -> None:
+async def test_mixed_traffic_with_restarts(tiny_folder, stores, tmp_path, monkeypatch, soak: bool) -> None:
+    monkeypatch.setattr("segue_worker.engines.native.factory._TYPICAL_SEQUENCE_TOKENS", 512)
     traffic, memory = MixedTraffic(PromptGenerator(tiny_folder, seed=40)), []
     goal = Counter(dict.fromkeys(("forks", "cancels", "restores", "evictions", "restarts"), 500 if soak else 2))
     goal["requests"] = 20_000 if soak else 100
-    settings = {"chunk_dir": tmp_path, "chunk_dir_cap": "256MiB", "typical_sequence_tokens": 512}
+    settings = {"chunk_dir": tmp_path, "chunk_dir_cap": "256MiB"}
     while not traffic.counts >= goal:
         async with run_worker(tiny_folder, stores, cache_tokens=2_048, **settings) as worker:
             await asyncio.gather(*(traffic.run_client(worker) for _ in range(8)))

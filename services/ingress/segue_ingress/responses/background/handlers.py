@@ -41,7 +41,7 @@ class ResponsesContext(ApiContext):
     holder: Holder = field(init=False)
 
     def __post_init__(self) -> None:
-        self.feeds = Feeds(self.background_store, self.settings.background_batch_s)
+        self.feeds = Feeds(self.background_store)
         self.holder = Holder(self, self.feeds)
 
 

@@ -33,6 +33,7 @@ from segue_ingress.sharing import Budget
 from segue_ingress.tenants import Tenant
 from segue_ingress.upstream.background_store import StoreCallError
 
+_WRITE_INTERVAL_S = 0.2  # One write stores the new tokens of all responses.
 _RENEWALS_PER_LEASE = 4
 _LEASE_RETRY_S = 0.25
 _LEASE_WAIT_S = 2.0  # A new request waits this long for the lease that replaces a lost one.
@@ -180,9 +181,9 @@ class Holder:
                 await self._store.release_lease(holder)
 
     async def sync_periodically(self) -> None:
-        """Write at most once in each `background_batch_s`, until cancelled."""
+        """Write at most once in each `_WRITE_INTERVAL_S`, until cancelled."""
         while True:
-            next_at = time.monotonic() + self._api.settings.background_batch_s
+            next_at = time.monotonic() + _WRITE_INTERVAL_S
             if self._id:
                 await self._sync(self._id)
             await asyncio.sleep(next_at - time.monotonic())

@@ -27,6 +27,9 @@ from segue_worker.models.startup import fetch_metadata, fetch_weights
 from segue_worker.paging.sizing import PageSizes
 from segue_worker.settings import WorkerSettings
 
+_TYPICAL_SEQUENCE_TOKENS = 4_096
+"""The sequence length for which the KV cache is divided between full and sliding-window layers."""
+
 log = get_logger(__name__)
 
 
@@ -96,7 +99,7 @@ def _count_pages(settings: WorkerSettings, model: LoadedModel) -> dict[str, int]
             model.identity.layout,
             choose_kv_cache_bytes(settings, model.device),
             settings.page_size,
-            sequence_tokens=settings.typical_sequence_tokens,
+            sequence_tokens=_TYPICAL_SEQUENCE_TOKENS,
             # Beyond its window, a sequence holds an unfinished chunk, a chunk being captured and one step's tokens.
             window_slack=2 * CHUNK_TOKENS + settings.max_num_batched_tokens,
         )

@@ -21,7 +21,7 @@ from segue.models.bundle import read_bundle
 from segue_catalog.metrics import CatalogMetrics
 from segue_catalog.server import create_servicer, unix_ms
 from segue_catalog.settings import CatalogSettings
-from segue_ingress.responses.background import holder, run
+from segue_ingress.responses.background import feeds, holder, run
 from tests.services.catalog.support.memory_stores import EtcdState, MemoryEtcd, MemoryStore
 from tests.services.ingress.responses.support import Api, check_response, parse_stream, spelt_out
 from tests.services.ingress.support.fakes import FakeCatalog, RouterCall, generates, stalls_after
@@ -197,7 +197,7 @@ class Cluster:
 
     async def add_ingress(self, reply: str = "hello there", **settings: Any) -> BackgroundApi:
         # Without the token cache, a turn's ids can only come from the response store.
-        settings = {"background_batch_s": 0.01, "token_cache_bytes": 0, "shutdown_delay_s": 0, **settings}
+        settings = {"token_cache_bytes": 0, "shutdown_delay_s": 0, **settings}
         ingress = running(self._folder, generates([]), shared_catalog=self.catalog, **settings)
         api = BackgroundApi(await self._stack.enter_async_context(ingress))
         api.reply_with(reply)
@@ -215,7 +215,8 @@ async def running_cluster(folder: Path, **catalog_settings: Any) -> AsyncIterato
         stack.enter_context(
             patch.multiple(holder, _RENEWALS_PER_LEASE=20 * LEASE_S, _LEASE_RETRY_S=0.01, _IDLE_SYNC_S=0.02)
         )
-        stack.enter_context(patch.object(holder, "_LEASE_WAIT_S", TIMEOUT_S))
+        stack.enter_context(patch.multiple(holder, _LEASE_WAIT_S=TIMEOUT_S, _WRITE_INTERVAL_S=0.01))
+        stack.enter_context(patch.object(feeds, "_POLL_INTERVAL_S", 0.01))
         catalog = StoringCatalog(folder, **catalog_settings)
         await catalog.start()
         stack.push_async_callback(catalog.stop)
