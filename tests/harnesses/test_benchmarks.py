@@ -17,9 +17,15 @@ from tests.support.processes import run_command
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(660)]
 
-
 # `gpu_parity` needs the CUDA wheel of vLLM, so its small run is in tests/paper_gpu.
-@pytest.mark.parametrize("name", sorted({path.stem for path in REPO_ROOT.glob("benchmarks/[!_]*.py")} - {"gpu_parity"}))
+BENCHMARKS = sorted({path.stem for path in REPO_ROOT.glob("benchmarks/[!_]*.py")} - {"gpu_parity"})
+IN_CI = {"bucket_budget", "routing_decision", "trace_replay", "tunnel"}
+"""These take a second or two. CI only checks the types of the others."""
+
+
+@pytest.mark.parametrize(
+    "name", [name if name in IN_CI else pytest.param(name, marks=pytest.mark.long) for name in BENCHMARKS]
+)
 async def test_a_small_run_writes_its_report(name: str, tmp_path: Path) -> None:
     command = [sys.executable, "-m", "tests.harnesses.small_benchmarks", name, str(tmp_path)]
     result = await run_command(command, 600, cwd=REPO_ROOT, show_stderr=True)

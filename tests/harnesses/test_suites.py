@@ -1,4 +1,7 @@
-"""The suites that CI leaves out still fit the product. Each test runs a small part of one suite's own harness."""
+"""The suites that CI leaves out still fit the product. Each test runs a small part of one suite's own harness.
+
+Those that need a model or a scripted cluster are `long`.
+"""
 
 from __future__ import annotations
 
@@ -52,6 +55,7 @@ def test_agents_have_their_commands_in_the_docs() -> None:
         assert "URL" in snippet(agent.name)
 
 
+@pytest.mark.long
 async def test_agents_get_a_scripted_call_that_pauses_and_is_recorded(tmp_path: Path) -> None:
     arguments = {"text": "one two three four"}
     tool = {"name": "write", "parameters": {"type": "object", "properties": {"text": {"type": "string"}}}}
@@ -76,6 +80,7 @@ async def test_agents_get_a_scripted_call_that_pauses_and_is_recorded(tmp_path: 
     assert cluster.tokens(exchange.served["request_id"])[: len(tokens)] == tokens
 
 
+@pytest.mark.long
 def test_clients_start_their_server_and_get_an_answer(tmp_path: Path) -> None:
     with (
         segue_up(Path(sys.executable).with_name("segue"), "tiny", tmp_path) as url,
@@ -85,6 +90,7 @@ def test_clients_start_their_server_and_get_an_answer(tmp_path: Path) -> None:
     assert answer.usage.completion_tokens == 1
 
 
+@pytest.mark.long
 async def test_chaos_injects_faults_and_finds_no_problem(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     kinds = [Kind("worker", "reset"), Kind("router", "SIGKILL"), Kind("catalog", "busy")]
     monkeypatch.setattr(chaos, "supported_kinds", lambda *_: kinds)
