@@ -68,6 +68,11 @@ class ChildSpec:
     restart_delay_s: float = 0.5
     max_restart_delay_s: float = 10.0
 
+    def environment(self) -> dict[str, str]:
+        """Return all variables of the child, including the inherited ones."""
+        inherited = {name: value for name, value in os.environ.items() if not name.startswith(self.drop_env_prefixes)}
+        return inherited | dict(self.env)
+
 
 class State(enum.Enum):
     """The lifecycle of a child. Only ENDED is final."""
@@ -188,20 +193,8 @@ class Child:
 
     async def _run_process(self) -> None:
         await self._set_state(State.STARTING)
-        inherited = {
-            name: value for name, value in os.environ.items() if not name.startswith(self.spec.drop_env_prefixes)
-        }
         try:
-            process = await asyncio.create_subprocess_exec(
-                *self.spec.argv,
-                env=inherited | dict(self.spec.env),
-                cwd=self.spec.cwd,
-                stdin=asyncio.subprocess.DEVNULL,
-                stdout=asyncio.subprocess.PIPE,
-                stderr=asyncio.subprocess.STDOUT,
-                start_new_session=True,
-                preexec_fn=partial(portability.die_with_parent, os.getpid()),
-            )
+            process = await _start_process(self.spec)
         except OSError as error:
             self.exit_code = 127
             self._emit(f"supervisor: cannot be started: {error}")
@@ -354,6 +347,19 @@ class Supervisor:
                 for task in self._tasks.values():
                     task.cancel()
                 await asyncio.wait(self._tasks.values(), timeout=_REAP_TIMEOUT_S)
+
+
+async def _start_process(spec: ChildSpec) -> asyncio.subprocess.Process:
+    return await asyncio.create_subprocess_exec(
+        *spec.argv,
+        env=spec.environment(),
+        cwd=spec.cwd,
+        stdin=asyncio.subprocess.DEVNULL,
+        stdout=asyncio.subprocess.PIPE,
+        stderr=asyncio.subprocess.STDOUT,
+        start_new_session=True,
+        preexec_fn=partial(portability.die_with_parent, os.getpid()),
+    )
 
 
 def _describe_exit(code: int | None) -> str:
