@@ -21,7 +21,7 @@ from segue_ingress.conversation.formats import CALL_FORMATS, CallFormat, find_ma
 from segue_ingress.conversation.plan import OutputPlan
 from segue_ingress.grammars.grammar import build_grammar
 from segue_ingress.grammars.schemas import STRING_FORMATS
-from tests.services.ingress.grammars.test_grammar import OWNER, ZOD, ZOD_VALUE, Owner
+from tests.services.ingress.grammars.test_grammar import OWNER, ZOD, ZOD_VALUE, Owner, matcher_factory
 from tests.services.ingress.support.models import EOS, byte_level
 from tests.services.ingress.support.parsing import PLAIN_TAG, parse_tokens
 from tests.services.ingress.support.real_templates import FAMILIES
@@ -46,6 +46,7 @@ class Model:
         self.tokenizer.add_tokens([AddedToken(marker, special=kind == "special") for marker in tokens])
         self.marker_ids = {marker: self.tokenizer.token_to_id(marker) for marker in tokens}
         self.vocabulary = LLTokenizer(self.tokenizer.to_str(), eos_token=EOS)
+        self._new_matcher = matcher_factory(self.vocabulary)
 
     def plan(self, tools: dict[str, Json], *, strict: bool = False) -> OutputPlan:
         schemas = {name: JsonSchema(schema, strict) for name, schema in tools.items()}
@@ -54,9 +55,7 @@ class Model:
         return replace(plan, textual_markers=tuple(textual))
 
     def matcher(self, plan: OutputPlan) -> LLMatcher:
-        matcher = LLMatcher(self.vocabulary, build_grammar(plan), log_level=0)
-        assert not matcher.get_error()
-        return matcher
+        return self._new_matcher(build_grammar(plan))
 
     def encode(self, text: str) -> list[int]:
         """Return the ids of a text, in which whatever stands between « and » is spelt out."""
@@ -176,6 +175,7 @@ def test_the_grammar_allows_what_the_template_writes(family: str) -> None:
         assert not model.accepts(plan, written_by(family, misfit)), misfit
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("kind", MARKER_KINDS)
 @pytest.mark.parametrize("call_format", CALL_FORMATS)
 def test_random_answers_parse_and_fit_their_schema(call_format: str, kind: str, soak: bool) -> None:
@@ -211,6 +211,7 @@ VALUES: dict[str, tuple[object, list[object], list[object]]] = {
 }  # fmt: skip
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("family", RAW_FAMILIES)
 @pytest.mark.parametrize(("schema", "valid", "invalid"), VALUES.values(), ids=VALUES)
 def test_values(family: str, schema: object, valid: list[object], invalid: list[object]) -> None:
@@ -237,6 +238,7 @@ PARAMETERS: dict[str, tuple[Json, list[str], list[str]]] = {
 }
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("family", RAW_FAMILIES)
 @pytest.mark.parametrize(("schema", "valid", "invalid"), PARAMETERS.values(), ids=PARAMETERS)
 def test_parameters(family: str, schema: Json, valid: list[str], invalid: list[str]) -> None:
@@ -259,6 +261,7 @@ FILES = [
 ]
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(("forced", "string"), [(True, STRING | {"minLength": 1}), (False, STRING)])
 @pytest.mark.parametrize("family", [*RAW_FAMILIES, "mimo", "minimax_m2", "glm45"])
 def test_a_string_holds_xml_and_examples_of_calls(family: str, forced: bool, string: Json) -> None:
@@ -272,6 +275,7 @@ def test_a_string_holds_xml_and_examples_of_calls(family: str, forced: bool, str
         assert not model.accepts(plan, written_by(family, ("f", {"v": f"«{file}»", "w": 10})))
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("family", ["qwen3_coder", "mimo", "minimax_m2"])
 @pytest.mark.parametrize("string", [STRING, STRING | {"minLength": 1, "maxLength": 100_000}], ids=["free", "bounded"])
 def test_the_parser_ends_a_string_where_the_grammar_does(family: str, string: Json, soak: bool) -> None:
@@ -283,6 +287,7 @@ def test_the_parser_ends_a_string_where_the_grammar_does(family: str, string: Js
     assert fits(family, schema, {"v": "<b>x</p> <para </para", "w": 1})
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("kind", MARKER_KINDS)
 @pytest.mark.parametrize("call_format", CALL_FORMATS)
 def test_a_strict_tool_follows_its_schema_amid_free_text(call_format: str, kind: str) -> None:
@@ -313,6 +318,7 @@ def test_the_grammar_of_a_strict_tool_lets_a_quotation_end(call_format: str) -> 
         assert parse_tokens(plan, text) == ("", text, [])
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("kind", MARKER_KINDS)
 @pytest.mark.parametrize("call_format", CALL_FORMATS)
 def test_no_random_answer_in_free_text_breaks_a_strict_schema(call_format: str, kind: str, soak: bool) -> None:

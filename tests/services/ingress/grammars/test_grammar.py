@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from datetime import date
 from decimal import Decimal
+from functools import lru_cache
 from pathlib import Path
 from typing import Any, Literal
 
@@ -26,8 +27,8 @@ from segue_ingress.conversation.formats import (
     TaggedArguments,
 )
 from segue_ingress.conversation.plan import OutputPlan
-from segue_ingress.grammars.compiler import GrammarCompiler
 from segue_ingress.grammars.grammar import MAX_CALLS
+from tests.services.ingress.support.child_processes import SharedGrammarCompiler
 from tests.services.ingress.support.models import EOS, byte_level
 
 Accepts = Callable[[OutputPlan, str], Awaitable[bool]]
@@ -60,26 +61,38 @@ def spell_arguments(notation: JsonArguments | TaggedArguments, text: str) -> str
     return "{" + ",".join(map(":".join, members)) + "}" if notation.raw_quote else text
 
 
+def matcher_factory(vocabulary: LLTokenizer) -> Callable[[str], LLMatcher]:
+    """Return a function that creates a matcher for a grammar. Copying one is far cheaper than compiling it again."""
+
+    @lru_cache(maxsize=4)
+    def compiled(grammar: str) -> LLMatcher:
+        matcher = LLMatcher(vocabulary, grammar, log_level=0)
+        assert not matcher.get_error()
+        return matcher
+
+    return lambda grammar: compiled(grammar).deep_copy()
+
+
 @pytest.fixture(scope="module", params=["text markers", "added markers", "special markers"])
-async def accepts(request: pytest.FixtureRequest) -> AsyncIterator[Accepts]:
-    tokenizer, compiler, marker_ids = byte_level(), GrammarCompiler(), {}
+def accepts(request: pytest.FixtureRequest) -> Accepts:
+    tokenizer, compiler, marker_ids = byte_level(), SharedGrammarCompiler(), {}
     if request.param != "text markers":
         tokenizer.add_tokens([AddedToken(marker, special=request.param == "special markers") for marker in MARKERS])
         marker_ids = {marker: tokenizer.token_to_id(marker) for marker in MARKERS}
     vocabulary = LLTokenizer(tokenizer.to_str(), eos_token=EOS)
+    new_matcher = matcher_factory(vocabulary)
 
     async def check(plan: OutputPlan, text: str) -> bool:
         textual = tuple(marker for marker, token in marker_ids.items() if not vocabulary.is_special_token(token))
         plan = replace(plan, marker_ids=marker_ids, textual_markers=textual)
-        matcher = LLMatcher(vocabulary, await compiler.compile(plan, "t"), log_level=0)
-        assert not matcher.get_error()
+        matcher = new_matcher(await compiler.compile(plan, "t"))
         tokens = [*tokenizer.encode(text, add_special_tokens=False).ids, EOS]
         return all(matcher.compute_logit_bias()[token] and matcher.consume_token(token) for token in tokens)
 
-    yield check
-    await compiler.aclose()
+    return check
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("spelling", CALL_FORMATS.values(), ids=CALL_FORMATS)
 async def test_forced_calls(accepts: Accepts, spelling: CallFormat) -> None:
     plan = OutputPlan(tools=TOOLS, forced=True, call_format=spelling, constraint=Regex("ignored"))
@@ -96,6 +109,7 @@ async def test_forced_calls(accepts: Accepts, spelling: CallFormat) -> None:
     assert not await accepts(plan, "ignored")
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("spelling", CALL_FORMATS.values(), ids=CALL_FORMATS)
 @pytest.mark.parametrize("key", ["name", "city"])
 async def test_tools_together_with_an_output_format(accepts: Accepts, spelling: CallFormat, key: str) -> None:
@@ -132,6 +146,7 @@ async def test_reasoning_markers_of_several_tokens(accepts: Accepts, name: str) 
         assert not await accepts(plan, f"{start}a{end}b{end}{answer}")
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(
     ("constraint", "valid", "invalid"),
     [
@@ -190,6 +205,7 @@ ZOD = {"$schema": "http://json-schema.org/draft-07/schema#"} | record(
 ZOD_VALUE = dict(count=-5, again=7, email="a@b.org", map={"a": None}, maybe="x", pair=["a", True])
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(
     ("schema", "valid", "mistakes"),
     [

@@ -35,7 +35,7 @@ async def test_four_bodies_of_100_screenshots_proceed_at_once(
     messages = [USER, CALL[CHAT], result(CHAT, text("😀"), *[screenshot] * MAX_IMAGES)]
     body = ENCODERS[encoder]({"model": "m", "messages": messages, "user": "a" * 500_000})
     folder = write_folder(tmp_path, byte_level(), chat_template=TEMPLATE)
-    async with running_cluster(folder) as cluster:
+    async with running_cluster(folder, quick_takeovers=False) as cluster:
         cluster.catalog.bundles = {"m": [read_bundle(folder, images=RULE)]}
         harness = (await cluster.add_ingress()).harness
         api, port, reserved = harness.ingress.api, harness.ingress.server.port, [0]

@@ -143,7 +143,7 @@ class Served:
 @pytest.fixture(scope="module")
 async def shared(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[tuple[Cluster, BackgroundApi]]:
     folder = write_folder(tmp_path_factory.mktemp("vision"), byte_level(), chat_template=TEMPLATE)
-    async with running_cluster(folder) as cluster:
+    async with running_cluster(folder, quick_takeovers=False) as cluster:
         cluster.catalog.bundles = {
             "m": [read_bundle(folder, images=RULE)],
             "blind": [read_bundle(folder, images="why")],
@@ -153,7 +153,7 @@ async def shared(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[tupl
 
 @pytest.fixture
 async def served(shared: tuple[Cluster, BackgroundApi], monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Served]:
-    served = Served(*shared)
+    cluster, api = shared
     measure = ImageDecoder.measure
 
     async def record(self: ImageDecoder, file: bytes, tenant_id: str, *, decode: bool) -> tuple[int, int]:
@@ -162,10 +162,12 @@ async def served(shared: tuple[Cluster, BackgroundApi], monkeypatch: pytest.Monk
 
     monkeypatch.setattr(ImageDecoder, "measure", record)
     monkeypatch.setattr(store, "_RETRY", Backoff(0, 0))
-    served.api.harness.router.script = served.work
-    served.calls.clear()
-    yield served
-    await served.api.wait_idle()
+    async with cluster.temporary_ingresses() as own_cluster:
+        served = Served(own_cluster, api)
+        api.harness.router.script = served.work
+        served.calls.clear()
+        yield served
+        await api.wait_idle()
 
 
 @pytest.mark.parametrize("api", APIS)
@@ -221,6 +223,7 @@ async def test_tenants_share_nothing(served: Served, tmp_path: Path) -> None:
     assert len(seen) == len(other.calls) == len(served.decoded) == 2
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("api", APIS)
 @pytest.mark.parametrize("reason", ["damaged", "aspect ratio", "fetches nothing", "only text (why)"])
 async def test_a_bad_image_never_ends_a_conversation(served: Served, api: str, reason: str) -> None:
@@ -286,6 +289,7 @@ async def test_older_images_never_cost_the_new_message_any_of_its_own(served: Se
     assert served.images == [new.image] * MAX_IMAGES
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(
     ("size", "mode", "options"),
     [
@@ -357,6 +361,7 @@ async def test_a_failed_call_is_repeated(served: Served, monkeypatch: pytest.Mon
     assert next(calls) == 4
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("api", APIS)
 @pytest.mark.parametrize("corrupt", [False, True], ids=["purged", "corrupt"])
 async def test_lost_bytes_are_uploaded_again_within_the_request(served: Served, api: str, corrupt: bool) -> None:

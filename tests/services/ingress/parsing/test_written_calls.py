@@ -7,7 +7,9 @@ The writers are the makers' chat templates, from `trl`. For the families that it
 from __future__ import annotations
 
 import json
+import operator
 import re
+import string
 from collections.abc import Callable
 from dataclasses import replace
 from functools import cache, partial
@@ -47,7 +49,9 @@ CODE = [
     *("<div>", "</div>", "<tool_call>", "<think>", "<|im_start|>", "{", "}", "[1]", "null", "True", "12", " ", "é日🙂"),
 ]
 TEXTS = st.lists(st.sampled_from(CODE) | st.text(max_size=3), max_size=6).map("".join)
-KEYS = st.from_regex(r"[a-zA-Z_][\w-]{0,5}", fullmatch=True)
+# These keys match `[a-zA-Z_][\w-]{0,5}`. `st.from_regex` takes several times as long to generate them.
+KEY_CHARACTERS = st.characters(categories=("L", "N"), include_characters="_-")
+KEYS = st.builds(operator.add, st.sampled_from(string.ascii_letters + "_"), st.text(KEY_CHARACTERS, max_size=5))
 SCALARS = st.none() | st.booleans() | st.integers() | st.floats(allow_nan=False, allow_infinity=False) | TEXTS
 VALUES = st.recursive(SCALARS, lambda v: st.lists(v, max_size=3) | st.dictionaries(KEYS, v, max_size=3), max_leaves=5)
 NAMES = st.sampled_from(["write", "Read", "mcp__files__list", "fs.stat", "get-weather"])
@@ -133,6 +137,13 @@ def own_markup(spelling: CallFormat) -> list[str]:
     return [*filter(None, parts), *reasoning, *runs]
 
 
+@cache
+def texts_with_markup(name: str) -> st.SearchStrategy[str]:
+    markup = own_markup(CALL_FORMATS[WRITERS[name].call_format])
+    fragments = st.sampled_from(markup) | st.sampled_from(["x", "\n", "`", "\n```\n", '"', "}"])
+    return st.lists(fragments, max_size=5).map("".join)
+
+
 def plain_values(name: str, calls: list[Call]) -> str:
     """Write calls whose string values `tokenize` keeps in plain tokens."""
     return write(name, [(tool, {key: f"«{text}»" for key, text in values.items()}) for tool, values in calls])
@@ -144,8 +155,7 @@ def plain_values(name: str, calls: list[Call]) -> str:
 @given(st.data())
 def test_markup_in_a_value_never_changes_what_runs(name: str, data: st.DataObject) -> None:
     spelling = CALL_FORMATS[WRITERS[name].call_format]
-    fragments = st.sampled_from(own_markup(spelling)) | st.sampled_from(["x", "\n", "`", "\n```\n", '"', "}"])
-    text = "".join(data.draw(st.lists(fragments, max_size=5)))
+    text = data.draw(texts_with_markup(name))
     first = {"path": "notes.md", "text": text} | data.draw(st.sampled_from([{}, {"mode": "w"}]))
     calls: list[Call] = [("write", first), ("stat", {"path": "b"})][
         : 1 if name in ONE_CALL else data.draw(st.integers(1, 2))

@@ -6,7 +6,7 @@ It also demands the keys that Open Responses requires and that package treats as
 from __future__ import annotations
 
 import json
-from functools import cache
+from functools import cache, cached_property
 from typing import Any, get_args
 
 import httpx2
@@ -98,7 +98,11 @@ class Api:
     def __init__(self, harness: Harness) -> None:
         self.harness = harness
         self.http = harness.http
-        self.sdk = openai.AsyncOpenAI(base_url=f"{harness.base_url}/v1", api_key="none", max_retries=0).responses
+
+    @cached_property
+    def sdk(self) -> Any:
+        """The package's own client. Few tests need it, and creating it takes longer than starting an ingress."""
+        return openai.AsyncOpenAI(base_url=f"{self.harness.base_url}/v1", api_key="none", max_retries=0).responses
 
     def reply_with(self, text: str) -> None:
         self.harness.router.script = generates([*spelt_out(text), END], batch=7)

@@ -9,11 +9,14 @@ import time
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
+from functools import lru_cache
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 from unittest.mock import patch
 
 import httpx2
+import uvicorn.server
 
 from segue.models.bundle import unpack
 from segue.service.lifecycle import Service
@@ -21,6 +24,7 @@ from segue_ingress.limits import offload
 from segue_ingress.server import Ingress, build
 from segue_ingress.settings import IngressSettings
 from segue_ingress.templates.model_files import parse_model_files
+from segue_ingress.tokenizing.isolated_tokenizer import IsolatedTokenizer
 from segue_ingress.tokenizing.tokenizer import LocalTokenizer
 from segue_ingress.upstream import model_directory, tokenizer_cache
 from tests.services.ingress.support.fakes import FakeCatalog, FakeRouter, Script, fake_catalog, fake_router
@@ -97,18 +101,24 @@ def streamed_text(events: Sequence[Any], index: int = 0) -> str:
     )
 
 
+@lru_cache(maxsize=32)
+def _load_tokenizer(bundle: bytes) -> LocalTokenizer:
+    """Load a bundle once for all ingresses. No request changes a tokenizer."""
+    return LocalTokenizer(parse_model_files(unpack(bundle)))
+
+
 class InProcessTokenizer:
     """Stands in for `IsolatedTokenizer`, whose start would take longer than most tests. Steps are still pickled."""
 
     memory_bytes = 1
     is_lost = False
 
-    def __init__(self, bundle: bytes) -> None:
-        self._tokenizer = LocalTokenizer(parse_model_files(unpack(bundle)))
+    def __init__(self, bundle: bytes | bytearray) -> None:
+        self._tokenizer = _load_tokenizer(bytes(bundle))
         self.facts = self._tokenizer.facts()
 
     @classmethod
-    async def start(cls, bundle: bytes) -> InProcessTokenizer:
+    async def start(cls, bundle: bytes | bytearray) -> InProcessTokenizer:
         return cls(bundle)
 
     async def run(self, step: Callable[..., Any], arguments: tuple[object, ...], small: bool) -> Any:
@@ -116,6 +126,14 @@ class InProcessTokenizer:
 
     async def aclose(self) -> None:
         pass
+
+
+async def _sleep_briefly(seconds: float) -> None:
+    await asyncio.sleep(seconds / 10)
+
+
+# uvicorn checks every 0.1 s whether it should stop, and then sleeps for another 0.1 s. Most tests take less than that.
+_ASYNCIO_FOR_UVICORN = SimpleNamespace(**{**vars(asyncio), "sleep": _sleep_briefly})
 
 
 @asynccontextmanager
@@ -129,8 +147,9 @@ async def running(
     """
     async with AsyncExitStack() as stack:
         stack.enter_context(patch.object(model_directory, "_REFRESH_INTERVAL_S", 0.1))
-        if not isolated:
-            stack.enter_context(patch.object(tokenizer_cache, "IsolatedTokenizer", InProcessTokenizer))
+        stack.enter_context(patch.object(uvicorn.server, "asyncio", _ASYNCIO_FOR_UVICORN))
+        tokenizer_class = IsolatedTokenizer if isolated else InProcessTokenizer
+        stack.enter_context(patch.object(tokenizer_cache, "IsolatedTokenizer", tokenizer_class))
         catalog = shared_catalog or await stack.enter_async_context(fake_catalog(folder))
         routers = [await stack.enter_async_context(fake_router(script)) for script in scripts]
         settings = IngressSettings(

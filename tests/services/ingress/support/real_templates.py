@@ -10,6 +10,7 @@ import json
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import cache
 from importlib.metadata import distribution
 from pathlib import Path
 from typing import Any
@@ -95,6 +96,7 @@ class Family:
         return folder
 
 
+@cache
 def trl_template(name: str) -> str:
     return (TRL_TEMPLATES / f"{name}.jinja").read_text(encoding="utf-8")
 

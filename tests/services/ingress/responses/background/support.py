@@ -206,15 +206,33 @@ class Cluster:
             await api.harness.ingress.api.holder._has_lease.wait()
         return api
 
+    @asynccontextmanager
+    async def temporary_ingresses(self) -> AsyncIterator[Cluster]:
+        """Return a cluster with the same catalog, whose ingresses stop at the end of the block."""
+        async with AsyncExitStack() as stack:
+            cluster = Cluster(self._folder, self.catalog, stack)
+            yield cluster
+            await cluster.wait_idle()
+
+    async def wait_idle(self) -> None:
+        for api in self.apis:
+            await api.wait_idle()
+
 
 @asynccontextmanager
-async def running_cluster(folder: Path, **catalog_settings: Any) -> AsyncIterator[Cluster]:
-    """Start a catalog. At the end, check that every ingress has released all its resources."""
+async def running_cluster(
+    folder: Path, *, quick_takeovers: bool = True, **catalog_settings: Any
+) -> AsyncIterator[Cluster]:
+    """Start a catalog. At the end, check that every ingress has released all its resources.
+
+    With `quick_takeovers`, even an idle ingress calls the catalog 70 times a second.
+    """
     async with AsyncExitStack() as stack:
         stack.enter_context(patch.object(run, "_RETRY", Backoff(initial_s=0.01, max_s=0.02)))
-        stack.enter_context(
-            patch.multiple(holder, _RENEWALS_PER_LEASE=20 * LEASE_S, _LEASE_RETRY_S=0.01, _IDLE_SYNC_S=0.02)
-        )
+        if quick_takeovers:
+            stack.enter_context(
+                patch.multiple(holder, _RENEWALS_PER_LEASE=20 * LEASE_S, _LEASE_RETRY_S=0.01, _IDLE_SYNC_S=0.02)
+            )
         stack.enter_context(patch.multiple(holder, _LEASE_WAIT_S=TIMEOUT_S, _WRITE_INTERVAL_S=0.01))
         stack.enter_context(patch.object(feeds, "_POLL_INTERVAL_S", 0.01))
         catalog = StoringCatalog(folder, **catalog_settings)
@@ -222,5 +240,4 @@ async def running_cluster(folder: Path, **catalog_settings: Any) -> AsyncIterato
         stack.push_async_callback(catalog.stop)
         cluster = Cluster(folder, catalog, stack)
         yield cluster
-        for api in cluster.apis:
-            await api.wait_idle()
+        await cluster.wait_idle()
