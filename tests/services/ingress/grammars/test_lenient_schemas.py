@@ -56,6 +56,7 @@ FAULTS = {  # A schema, a value that it must allow, and one that its other keywo
 }
 
 
+@pytest.mark.matrix
 @NOTATIONS
 @pytest.mark.parametrize(("schema", "valid", "invalid"), FAULTS.values(), ids=FAULTS)
 async def test_only_the_faulty_keyword_is_dropped(

@@ -52,6 +52,7 @@ async def read_until(client: socket.socket, marker: bytes, times: int = 1) -> No
         received += more
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("attack", UNREAD)
 async def test_unread_connections_are_evicted_at_the_limit(
     folder: Path, monkeypatch: pytest.MonkeyPatch, attack: str

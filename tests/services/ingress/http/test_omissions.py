@@ -158,6 +158,7 @@ async def test_earlier_uses_of_hosted_tools_are_left_out(harness: Harness) -> No
     assert await served(harness, MESSAGES, USER, answer, USER) == (prompt, names)
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(
     ("api", "part"),
     [
@@ -197,6 +198,7 @@ async def test_the_messages_api_refuses_no_image(harness: Harness) -> None:
     assert header == "system[].image, messages[].content[].image"
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("api", APIS)
 @pytest.mark.parametrize("role", ["user", "system", "assistant"])
 async def test_media_in_a_history_becomes_a_note(harness: Harness, api: str, role: str) -> None:
@@ -210,6 +212,7 @@ RUNNING = {"type": "tool_result", "tool_use_id": "c", "content": "shown", "statu
 CUSTOM_CALL = {"id": "c", "type": "custom", "custom": {"name": "patch", "input": "shown"}}
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(
     ("api", "entry", "shown", "named"),
     [
@@ -306,6 +309,7 @@ async def test_screenshots_fit_the_default_limits_and_hold_no_memory(harness: Ha
     assert reserved[0] < 1 << 20
 
 
+@pytest.mark.slow
 async def test_text_cannot_pass_as_a_screenshot(harness: Harness) -> None:
     body = {"messages": [USER, CALL[CHAT], result(CHAT, text("A" * (32 << 20)))]}
     assert (await harness.http.post(CHAT, content=json.dumps(body))).status_code == 413

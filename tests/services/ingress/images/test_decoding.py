@@ -64,6 +64,7 @@ BOMBS = {
     "scans": (jpeg_with_scans(500_000), "too much time"),
     "another format": (saved("TIFF"), "format"),
 }
+USE_ALL_CPU_TIME = ("profiles", "scans")
 
 
 @pytest.fixture(scope="module")
@@ -118,7 +119,9 @@ async def test_a_webp_that_would_exceed_the_memory_is_refused_by_its_size(decode
         await decoder.measure(bytes(file), "", decode=False)
 
 
-@pytest.mark.parametrize("name", BOMBS)
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=pytest.mark.slow) if name in USE_ALL_CPU_TIME else name for name in BOMBS]
+)
 async def test_a_bomb_is_refused_and_the_next_image_is_not(decoder: ImageDecoder, name: str) -> None:
     file, reason = BOMBS[name]
     with pytest.raises(BadImageError, match=reason):

@@ -88,6 +88,7 @@ async def test_calls_follow_each_other_and_text_follows_them(api: Api, stream: b
     await continue_response(api, response)
 
 
+@pytest.mark.matrix
 @streamed_or_not
 @pytest.mark.parametrize("end", CUTS)
 async def test_a_cut_call_is_reported_as_such(api: Api, stream: bool, end: str) -> None:

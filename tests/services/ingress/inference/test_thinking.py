@@ -119,6 +119,7 @@ def cut_after(tokens: int, answer: str = "ok") -> tuple[str, str]:
     return f"<think>{ENDLESS}", f"<think>{'x' * tokens}</think>{answer}"
 
 
+@pytest.mark.matrix
 @family(*SPELLINGS)
 @pytest.mark.parametrize("budget", [0, 1, 20])
 @pytest.mark.parametrize("fields", [{}, {"response_format": JSON_OBJECT}], ids=["free", "constrained"])

@@ -52,6 +52,7 @@ BAD_VALUES: list[tuple[str, Any]] = [
 ]  # fmt: skip
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(("name", "value"), BAD_VALUES)
 async def test_invalid_value_is_named(harness: Harness, name: str, value: Any) -> None:
     for path, body in (("/v1/chat/completions", CHAT), ("/v1/completions", COMPLETION)):
@@ -208,6 +209,7 @@ async def test_requests_beyond_max_requests_get_429(folder: Path) -> None:
 Code = grpc.StatusCode
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(
     ("code", "status", "name"),
     [

@@ -210,6 +210,7 @@ def assert_valid(response: httpx2.Response) -> None:
         models.get(body["object"], types.Completion).model_validate(body, strict=True)
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(("api", "path"), cases("honoured"))
 async def test_honoured_field_has_an_effect(harness: Harness, api: str, path: str) -> None:
     sample = samples(api, "honoured")[path]
@@ -218,6 +219,7 @@ async def test_honoured_field_has_an_effect(harness: Harness, api: str, path: st
     assert seen != (await observe(harness, api, without(sample, path)))[1]
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(("api", "path"), cases("neutral"))
 async def test_neutral_field_has_no_effect(harness: Harness, api: str, path: str) -> None:
     sample = samples(api, "neutral")[path]
@@ -226,6 +228,7 @@ async def test_neutral_field_has_no_effect(harness: Harness, api: str, path: str
     assert seen == (await observe(harness, api, without(sample, path)))[1]
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(("api", "path"), cases("refused"))
 async def test_refused_field_is_named(harness: Harness, api: str, path: str) -> None:
     response, _ = await observe(harness, api, samples(api, "refused")[path])

@@ -35,6 +35,7 @@ async def answering(
         yield harness
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case["name"])
 async def test_reported_output_is_parsed(tmp_path: Path, case: dict[str, Any]) -> None:
     fields, expected = case["request"] | ({"tools": case["tools"]} if case["tools"] else {}), case["expected"]

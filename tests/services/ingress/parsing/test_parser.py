@@ -80,6 +80,7 @@ def test_calls_are_recognised(spelling: CallFormat, text: str, content: str, cal
     assert parse(replace(plan, parallel=False), text).calls == calls[:1]
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("spelling", [spelling for spelling in CALL_FORMATS.values() if not spelling.channels])
 @pytest.mark.parametrize(
     "body", ["[]", "print(1)", " tags hold calls.", '{"name": ["f"]}', '{"name": "f", "arguments": [1]}', '{"a": 1}']

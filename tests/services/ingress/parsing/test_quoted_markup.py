@@ -51,6 +51,7 @@ def plain(text: str) -> str:
     return text.replace("«", "").replace("»", "")
 
 
+@pytest.mark.matrix
 @each_format
 @pytest.mark.parametrize(
     "frame",
@@ -78,6 +79,7 @@ def test_a_quoted_call_is_text(name: str, frame: str) -> None:
     assert parse_tokens(plan_of(name), text) == ("", plain(text), [])
 
 
+@pytest.mark.matrix
 @each_format
 @pytest.mark.parametrize(
     "before",
@@ -135,6 +137,7 @@ def test_a_quoted_end_of_reasoning_does_not_end_it(name: str, frame: str) -> Non
     )
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("thought", ["A stray ` here.", "```py\nx = 1", "```py\nx = 1\n```"])
 @pytest.mark.parametrize("name", ["glm47", "harmony"])
 def test_a_quotation_in_reasoning_does_not_swallow_the_answer(name: str, thought: str) -> None:
@@ -188,6 +191,7 @@ XML = [
 ]
 
 
+@pytest.mark.matrix
 @each_raw_format
 @pytest.mark.parametrize("has_tokens", [True, False], ids=["tokens", "text"])
 @pytest.mark.parametrize("tokens", ["«%s»", "%s"], ids=["spelt", "real"])

@@ -104,6 +104,7 @@ def test_every_template_of_trl_is_classified_and_renders_histories(template: str
     assert_renders_histories(model)
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("name", MODELS)
 def test_the_format_is_detected_and_no_history_loses_text(name: str) -> None:
     model, family = load(name), MODELS[name]
@@ -177,6 +178,7 @@ def test_the_operator_can_choose_the_format(name: str, parser: str, expected: st
     assert absent not in text
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("name", MODELS)
 def test_broken_arguments_stay_in_the_history(name: str) -> None:
     user, call, result = history("UCR")
@@ -290,6 +292,7 @@ def test_thinking_options_reach_the_template(name: str, effort: str | None, thin
     assert re.search(expected, render(load(name), history("U"), template_kwargs=variables))
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("special_markers", [True, False])
 @pytest.mark.parametrize("name", MODELS)
 def test_no_field_adds_or_destroys_a_control_token(name: str, special_markers: bool) -> None:

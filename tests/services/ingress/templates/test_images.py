@@ -74,6 +74,7 @@ def shown(prompt: ChatPrompt) -> list[Image]:
     return [run.image for run in find_runs(prompt.ids)]
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("template", CURRENT)
 async def test_the_prompt_is_that_of_transformers_with_a_run_for_each_marker(template: str) -> None:
     render = pytest.importorskip("transformers.utils.chat_template_utils").render_jinja_template

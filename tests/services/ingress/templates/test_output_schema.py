@@ -27,6 +27,7 @@ def without_schema(text: str) -> str:
     return before.removesuffix("\n\n").removesuffix(r"\n\n") + rest.partition("}}}")[2]
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("name", MODELS)
 def test_the_schema_changes_nothing_else_and_stays_in_place_during_a_tool_loop(name: str) -> None:
     for letters in ("SUAU", "SUAUTR", "SUAUTRPRR"):

@@ -42,6 +42,7 @@ async def prompt_of(family: str, *messages: Message) -> ChatPrompt:
     return await build_chat_prompt(model_of(family), TokenCache(0, 1), CacheScope("a", "m"), conversation)
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("family", sorted(FAMILIES.keys() - WITHOUT_REASONING))
 async def test_a_thought_in_content_gives_the_same_prompt_as_in_its_field(family: str) -> None:
     thought = OTHER_SPELLINGS.get(family, THOUGHT)

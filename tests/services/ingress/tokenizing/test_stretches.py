@@ -129,6 +129,7 @@ async def test_tokens_that_depend_on_their_neighbours_keep_their_ids(kind: str, 
         assert joined.ids == model.control_tokens.encode(text)
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("rewritten", [False, True])
 @pytest.mark.parametrize("family", FAMILIES)
 async def test_a_step_renders_once_and_tokenizes_its_new_text_in_one_call(

@@ -52,6 +52,7 @@ class Replica:
         return following.spliced_tokens > 0
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("name", TEMPLATES)
 @pytest.mark.parametrize("resent", [ARGUMENTS, '{"a": 1, "z": "\\u00e9"}', '{\n"z": "é", "a": 1.00}'])
 async def test_a_call_hits_however_it_is_serialized(name: str, resent: str) -> None:

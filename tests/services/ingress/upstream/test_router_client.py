@@ -19,6 +19,7 @@ TEXT = "the quick brown fox jumps over the lazy dog"
 TOKENS = byte_level(()).encode(TEXT, add_special_tokens=False).ids
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("count", [0, 1, 20, len(TOKENS) - 1])
 @pytest.mark.parametrize("graceful", [False, True])
 async def test_stream_resumes_on_another_router(folder: Path, count: int, graceful: bool) -> None:

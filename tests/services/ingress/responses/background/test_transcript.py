@@ -119,6 +119,7 @@ def test_every_call_format_and_constraint_survives_storage() -> None:
         assert _FORMAT.validate_json(_FORMAT.dump_json(replace(stored, plan=plan))) == replace(stored, plan=plan)
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(
     ("value", "status"),
     [
