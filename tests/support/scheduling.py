@@ -6,11 +6,13 @@ import re
 from functools import cache
 
 from xdist.scheduler import LoadFileScheduling
+from xdist.workermanage import WorkerController
 
 from segue.service import machine
 from tests.support.paths import REPO_ROOT
 
 _DEPLOYMENT_USER = re.compile(r"(def test_|@pytest\.fixture.*\n.*def )\w+\([^)]*deployment: Deployment")
+_SHARED_CLUSTER = "shared cluster"
 # A test process and its clusters. This gives two processes to a machine that is sold with 8 GB.
 _PROCESS_BYTES = 3_500 << 20
 # Every process imports all tests, and beyond this number the longest file decides the duration.
@@ -31,7 +33,13 @@ class SharedClusterScheduling(LoadFileScheduling):
 
     def _split_scope(self, nodeid: str) -> str:
         path = super()._split_scope(nodeid)
-        return "shared cluster" if _uses_shared_cluster(path) else path
+        return _SHARED_CLUSTER if _uses_shared_cluster(path) else path
+
+    def _assign_work_unit(self, node: WorkerController) -> None:
+        # xdist starts with the files that have the most tests. This group has few for the time that it takes.
+        if _SHARED_CLUSTER in self.workqueue:
+            self.workqueue.move_to_end(_SHARED_CLUSTER, last=False)
+        super()._assign_work_unit(node)
 
 
 @cache
