@@ -6,15 +6,19 @@ that changes a setting must restore it. Killed processes are restarted before th
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
+from segue_cli.embedded import children
 from segue_cli.embedded.models import default_cache, prepare
 from segue_cli.exactness import ReferenceModel, reference_model
 from tests.e2e.support import deploy_tiny
 from tests.support.deployment import Deployment
+from tests.support.fork_server import ForkServer
+from tests.support.short_intervals import with_short_intervals
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
@@ -25,7 +29,30 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 @pytest.fixture(scope="session")
+def fork_server() -> Iterator[ForkServer]:
+    with closing(ForkServer()) as server:
+        yield server
+
+
+@pytest.fixture(scope="package", autouse=True)
+def quick_services(fork_server: ForkServer) -> Iterator[None]:
+    """Fork native workers, and shorten the services' intervals. The tests of `segue up` cover the unchanged start."""
+    start_process = children._start_process
+
+    async def start_quickly(spec: children.ChildSpec) -> object:
+        spec = with_short_intervals(spec)
+        if fork_server.can_run(spec.environment()):
+            return await fork_server.run(spec.argv, spec.environment())
+        return await start_process(spec)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(children, "_start_process", start_quickly)
+        yield
+
+
+@pytest.fixture(scope="package")
 async def shared_deployment() -> AsyncIterator[Deployment]:
+    """The cluster stops when the process turns to another folder, because even an idle one uses CPU time."""
     # Streams must outlast the restart of the only router, however busy the machine is.
     async with deploy_tiny(ingress_settings={"router_wait_s": "120"}) as deployment:
         yield deployment

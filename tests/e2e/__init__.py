@@ -1,0 +1,1 @@
+"""Tests that span services, most of them on a real local cluster."""
