@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import random
+import signal
 import sys
 from collections.abc import Callable, Mapping
 from contextlib import AbstractAsyncContextManager
@@ -14,7 +15,7 @@ import grpc
 from segue.contracts.v1 import decisions_pb2, pool_pb2, router_pb2
 from segue.service.access import Role
 from segue_cli.demo.api_client import Answer
-from segue_cli.embedded.children import Sink
+from segue_cli.embedded.children import Child, Sink
 from segue_cli.embedded.polling import poll
 from tests.support.deployment import RELAXED_ROUTER_SETTINGS, RELAXED_WORKER_SETTINGS, Deployment, deploy
 from tests.support.processes import CommandResult, run_command
@@ -61,6 +62,13 @@ def assert_history_reused(previous: Answer, answer: Answer) -> None:
     served = answer.served
     assert served.cached_tokens >= len(previous.processed) - PAGE_SIZE, served.attempt_details
     assert served.cached_tokens + served.computed_tokens == served.prompt_tokens
+
+
+async def kill(child: Child) -> None:
+    """Send SIGKILL to a process, and wait until it has died of that."""
+    child.kill()
+    await child.wait_crashed()
+    assert child.exit_code == -signal.SIGKILL
 
 
 async def run_segue(deployment: Deployment, *arguments: str, role: Role = Role.OPERATOR) -> CommandResult:

@@ -63,6 +63,16 @@ def request(prompt: str, form: Json = AS_ANSWER) -> Json:
     return {"model": "tiny", "input": prompt, "temperature": 0.75, "extra_body": {"seed": 11}, **form}
 
 
+def call_and_answer(victim: str) -> list[Json]:
+    """Return two requests with prompts of their own, so that only their own checkpoints can be reused."""
+    return [request(f"Call: the {victim} dies.", AS_CALL), request(f"JSON: the {victim} dies.", AS_ANSWER)]
+
+
+VICTIMS = ["ingress", "worker", "cluster"]
+PLAIN_REQUEST = request("This answer is disturbed.")
+"""The request of the tests that do not check its KV cache."""
+
+
 @dataclass
 class Site:
     """A cluster with one gated worker and two ingresses.
@@ -86,13 +96,6 @@ class Site:
     async def metric(self, ingress: int, name: str) -> float:
         url = self.deployment.cluster.ingress_metrics_urls[ingress]
         return await read_metric(self.deployment.http, url, f"segue_ingress_background_{name}")
-
-    async def uninterrupted(self, fields: Json) -> Any:
-        """Return the foreground answer to a request."""
-        self.gate.open()
-        response = await self.other.responses.create(**fields, store=False)
-        assert response.status == "completed" and response.segue["attempts"] == 1
-        return response
 
     async def start(self, fields: Json, tenant: str = DEFAULT_TENANT) -> Any:
         """Start a background response that will pause. Return it, or its stream."""
@@ -163,6 +166,24 @@ async def shared_site(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator
                     yield Site(deployment, gate, bucket, first, second, second.with_options(api_key=OTHER_TENANT))
             finally:
                 await bucket.close()
+
+
+@pytest.fixture(scope="module")
+async def uninterrupted(shared_site: Site) -> dict[str, Any]:
+    """The foreground answer to each prompt. One batch of them takes hardly longer than a single answer."""
+    requests = [PLAIN_REQUEST]
+    for victim in VICTIMS:
+        requests += call_and_answer(victim)
+    answers = await asyncio.gather(*(shared_site.other.responses.create(**fields, store=False) for fields in requests))
+    for answer in answers:
+        assert answer.status == "completed" and answer.segue["attempts"] == 1
+    return {fields["input"]: answer for fields, answer in zip(requests, answers, strict=True)}
+
+
+@pytest.fixture
+def expected(uninterrupted: dict[str, Any]) -> Any:
+    """The foreground answer to `PLAIN_REQUEST`."""
+    return uninterrupted[PLAIN_REQUEST["input"]]
 
 
 @pytest.fixture
@@ -250,14 +271,16 @@ async def test_a_response_that_advances_between_them_survives_five_worker_kills(
     await site.wait_until_idle()
 
 
-@pytest.mark.parametrize("victim", ["ingress", "worker", "cluster"])
-async def test_tool_call_and_json_answer_are_unchanged_by_kill(site: Site, victim: str) -> None:
+@pytest.mark.parametrize("victim", VICTIMS)
+async def test_tool_call_and_json_answer_are_unchanged_by_kill(
+    site: Site, uninterrupted: dict[str, Any], victim: str
+) -> None:
     cluster, worker = site.deployment.cluster, site.deployment.cluster.workers["worker-0"]
     if victim == "cluster" and not cluster.etcd_server.safe_to_kill:
         pytest.skip(f"unsupported here: etcd {cluster.etcd_server.version} can lose data under SIGKILL")
     children = {"ingress": [cluster.ingress], "worker": [worker.child], "cluster": cluster.children}[victim]
-    requests = [request(f"{name}: the {victim} dies.", form) for name, form in (("Call", AS_CALL), ("JSON", AS_ANSWER))]
-    expected = await asyncio.gather(*map(site.uninterrupted, requests))
+    requests = call_and_answer(victim)
+    expected = [uninterrupted[fields["input"]] for fields in requests]
     assert [answer.output[0].type for answer in expected] == ["function_call", "message"]
 
     streams = [await site.start(fields | {"stream": True}) for fields in requests]
@@ -298,9 +321,9 @@ async def test_tool_call_and_json_answer_are_unchanged_by_kill(site: Site, victi
         assert resumed["cached_tokens"] >= cached_tokens > answer.usage.input_tokens, attempts
 
 
-async def test_response_finishes_without_a_client_after_its_holder_is_killed(site: Site) -> None:
-    fields, ingress = request("No client is connected."), site.deployment.cluster.ingress
-    expected, queued = await site.uninterrupted(fields), await site.start(fields)
+async def test_response_finishes_without_a_client_after_its_holder_is_killed(site: Site, expected: Any) -> None:
+    ingress = site.deployment.cluster.ingress
+    queued = await site.start(PLAIN_REQUEST)
     assert queued.status == "queued"
     await site.wait_until_stored(queued.id)
     ingress.kill()
@@ -323,9 +346,9 @@ async def test_response_finishes_without_a_client_after_its_holder_is_killed(sit
         assert (await stream.get_final_response()).output_text == expected.output_text
 
 
-async def test_draining_holder_releases_its_lease(site: Site) -> None:
-    fields, ingress = request("The holder drains."), site.deployment.cluster.ingress
-    expected, queued = await site.uninterrupted(fields), await site.start(fields)
+async def test_draining_holder_releases_its_lease(site: Site, expected: Any) -> None:
+    ingress = site.deployment.cluster.ingress
+    queued = await site.start(PLAIN_REQUEST)
     await site.wait_until_stored(queued.id)
     renewal = background_pb2.RenewBackgroundLeaseRequest(holder=await site.holder_of(queued.id))
     restarts = ingress.restarts
@@ -344,11 +367,9 @@ async def test_draining_holder_releases_its_lease(site: Site) -> None:
     assert ingress.exit_code == 0
 
 
-async def test_holder_that_was_frozen_past_its_lease_cannot_write(site: Site) -> None:
-    fields = request("The holder is frozen.")
-    expected = await site.uninterrupted(fields)
+async def test_holder_that_was_frozen_past_its_lease_cannot_write(site: Site, expected: Any) -> None:
     leases_lost, claims = await site.metric(0, "leases_lost_total"), await site.metric(1, "claims_total")
-    response_id = (await site.start(fields)).id
+    response_id = (await site.start(PLAIN_REQUEST)).id
     await site.wait_until_stored(response_id)
     former_holder, stream = (
         await site.holder_of(response_id),
@@ -400,13 +421,12 @@ async def test_only_its_tenant_can_cancel_a_response_and_that_frees_the_worker(s
     await assert_whole_stream(site.second, events)
 
 
-async def test_bucket_outage_refuses_new_responses_and_delays_running_ones(site: Site) -> None:
+async def test_bucket_outage_refuses_new_responses_and_delays_running_ones(site: Site, expected: Any) -> None:
     async def write_failures() -> float:
         return await site.metric(0, "write_failures_total") + await site.metric(1, "write_failures_total")
 
-    fields, events = request("The bucket is down."), list[Any]()
-    expected, stream = await site.uninterrupted(fields), await site.start(fields | {"stream": True})
-    events.append(await anext(stream))
+    stream = await site.start(PLAIN_REQUEST | {"stream": True})
+    events = [await anext(stream)]
     await site.wait_until_stored(events[0].response.id)
     tokenizer = Tokenizer.from_file(str(site.deployment.model_folder / "tokenizer.json"))
     stored_text, failures = tokenizer.decode(expected.segue["token_ids"][:PAUSED_AT]), await write_failures()
@@ -419,7 +439,7 @@ async def test_bucket_outage_refuses_new_responses_and_delays_running_ones(site:
         with frozen(site.deployment.cluster.s3):
             site.gate.open()
             with pytest.raises(openai.InternalServerError) as refusal:
-                await site.second.responses.create(**fields, background=True)
+                await site.second.responses.create(**PLAIN_REQUEST, background=True)
             assert refusal.value.status_code == 503
             async for _ in poll("the holder has failed to store tokens"):
                 if await write_failures() > failures:

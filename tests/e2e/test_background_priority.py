@@ -12,8 +12,9 @@ from segue_cli.demo.admin_client import read_metric
 from segue_cli.embedded.children import ChildSpec
 from segue_cli.embedded.polling import poll
 from segue_cli.embedded.services import service_spec
-from tests.e2e.support import deploy_tiny
+from tests.e2e.support import print_log
 from tests.e2e.test_responses import client
+from tests.support.deployment import RELAXED_ROUTER_SETTINGS, deploy
 from tests.support.output_gate import OutputGate
 
 pytestmark = pytest.mark.slow
@@ -21,7 +22,7 @@ pytestmark = pytest.mark.slow
 LANES, BACKGROUND, INTERACTIVE, QUEUE_SIZE = 16, 150, 20, 64
 SETTINGS = {
     # The worker must not take a closed gate for a hung engine.
-    "worker": {"lanes": str(LANES), "max_num_batched_tokens": "512", "engine_timeout_s": "600"},
+    "worker": {"lanes": str(LANES), "echo_decode_ms": "1", "engine_timeout_s": "600"},
     # Background responses overflow this queue.
     "router": {"max_queue_size": str(QUEUE_SIZE)},
     "catalog": {"background_lease_s": "60"},
@@ -40,11 +41,14 @@ async def test_interactive_requests_are_served_before_queued_background_response
         return gate.wrap(child) if service == "worker" else child
 
     monkeypatch.setattr("segue_cli.embedded.cluster.service_spec", spec)
-    async with deploy_tiny(workers=1) as deployment, client(deployment.cluster.base_urls[0]) as api:
+    async with (
+        deploy(engine="echo", workers=1, router_settings=RELAXED_ROUTER_SETTINGS, sink=print_log) as deployment,
+        client(deployment.cluster.base_url) as api,
+    ):
 
         async def create(tokens: int, *, background: bool) -> Any:
             return await api.responses.create(
-                model="tiny",
+                model=deployment.model,
                 input="hi",
                 max_output_tokens=tokens,
                 background=background,

@@ -43,7 +43,8 @@ async def test_a_flood_stays_within_the_budget_and_spares_a_conversation_on_the_
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setenv("SEGUE_CATALOG_CACHE_BUDGET_BYTES", str(BUDGET_BYTES))
-    async with deploy_tiny(workers=1) as deployment:
+    # Nothing is restored, so prefill need not be slowed down.
+    async with deploy_tiny(workers=1, worker_settings={"max_num_batched_tokens": "512"}) as deployment:
         chat = random_prompt(513, seed=0)
         await deployment.api.complete(chat, 1)
         await deployment.admin.wait_until_durable(chat)

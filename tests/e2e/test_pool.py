@@ -85,7 +85,7 @@ async def test_drained_endpoint_finishes_its_streams_and_gets_no_new_ones(
     router = deployment.admin.router
     closed_routes = (await pool_status(deployment)).counters.route_ends["retired"]
     try:
-        async with run_workload(deployment, reference, seed=300):
+        async with run_workload(deployment, reference):
             name = (await deployment.admin.busiest_worker()).name
             await router.DrainEndpoint(router_pb2.DrainEndpointRequest(worker=name), timeout=TIMEOUT_S)
         assert (await pool_status(deployment)).counters.route_ends["retired"] == closed_routes

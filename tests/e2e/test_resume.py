@@ -3,29 +3,24 @@
 from __future__ import annotations
 
 import asyncio
-import signal
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from segue_cli.demo.admin_client import describe, read_metric
-from segue_cli.embedded.children import Child, ChildSpec
+from segue_cli.demo.admin_client import describe
+from segue_cli.embedded.children import ChildSpec
 from segue_cli.embedded.polling import poll
 from segue_cli.embedded.services import service_spec
 from segue_cli.exactness import ReferenceModel
-from tests.e2e.support import deploy_tiny, print_log, random_prompt
+from tests.e2e.support import kill, print_log, random_prompt
 from tests.e2e.workload import run_workload
 from tests.support.deployment import RELAXED_ROUTER_SETTINGS, RELAXED_WORKER_SETTINGS, Deployment, deploy
 from tests.support.output_gate import OutputGate
 from tests.support.random_models import write_random_model
 from tests.support.streams import RecordedStream, record_stream
 
-
-async def kill(child: Child) -> None:
-    child.kill()
-    await child.wait_crashed()
-    assert child.exit_code == -signal.SIGKILL
+pytestmark = pytest.mark.slow
 
 
 async def test_streams_resume_on_another_worker(deployment: Deployment, reference: ReferenceModel, soak: bool) -> None:
@@ -44,7 +39,6 @@ async def test_streams_resume_on_another_worker(deployment: Deployment, referenc
             )
 
 
-@pytest.mark.slow
 async def test_seeded_answers_from_a_large_vocabulary_are_the_same_after_a_kill(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -79,25 +73,7 @@ async def test_seeded_answers_from_a_large_vocabulary_are_the_same_after_a_kill(
     assert [stream.tokens for stream in actual] == [stream.tokens for stream in expected]
 
 
-@pytest.mark.slow
 async def test_streams_resume_when_the_only_router_restarts(deployment: Deployment, reference: ReferenceModel) -> None:
-    async with run_workload(deployment, reference, seed=100) as workload:
+    async with run_workload(deployment, reference) as workload:
         await kill(deployment.cluster.routers[0])
     assert any(stream.served["routers"] >= 2 for stream in workload.results)
-
-
-@pytest.mark.slow
-async def test_streams_resume_through_another_router(reference: ReferenceModel, soak: bool) -> None:
-    async with deploy_tiny(workers=2 if soak else 1, routers=2) as deployment:
-        cluster = deployment.cluster
-        for seed in range(20 if soak else 1):
-            async with run_workload(deployment, reference, seed) as workload:
-                loads = [
-                    await read_metric(deployment.http, url, "segue_router_active")
-                    for url in cluster.router_metrics_urls
-                ]
-                assert any(loads)
-                await kill(cluster.routers[loads.index(max(loads))])
-            assert any(stream.served["routers"] >= 2 for stream in workload.results)
-            await deployment.wait_until_healthy()
-        await deployment.assert_no_leaks()

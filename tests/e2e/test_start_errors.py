@@ -43,7 +43,6 @@ async def run_service(deployment: Deployment, service: str, overrides: dict[str,
     ("service", "setting", "value", "phrase"),
     [
         ("worker", "model", MISSING_MODEL, "no such file or folder"),
-        ("worker", "catalog", CLOSED_ADDRESS, "catalog"),
         ("catalog", "etcd_endpoint", CLOSED_ADDRESS, "etcd"),
     ],
 )
@@ -51,6 +50,11 @@ async def test_service_with_a_missing_dependency(
     deployment: Deployment, service: str, setting: str, value: str, phrase: str
 ) -> None:
     assert_clear_error(await run_service(deployment, service, {setting: value}), value, phrase)
+
+
+async def test_worker_without_a_catalog(deployment: Deployment) -> None:
+    result = await run_service(deployment, "worker", {"engine": "echo", "catalog": CLOSED_ADDRESS})
+    assert_clear_error(result, CLOSED_ADDRESS, "catalog")
 
 
 @pytest.mark.parametrize("service", ["worker", "catalog"])

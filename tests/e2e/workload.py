@@ -6,8 +6,10 @@ import asyncio
 import random
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from weakref import WeakKeyDictionary
 
+from segue_cli.embedded.cluster import Cluster
 from segue_cli.embedded.polling import poll
 from segue_cli.exactness import Generation, ReferenceModel
 from tests.e2e.support import SAMPLED, Sampling, random_prompt
@@ -66,14 +68,22 @@ class Workload:
                 return
 
 
+_PLANS: WeakKeyDictionary[Cluster, dict[tuple[int, int], list[WorkloadStream]]] = WeakKeyDictionary()
+"""The undisturbed runs on each cluster, by seed and `max_tokens`. They cost more than the run under faults."""
+
+
 @asynccontextmanager
 async def run_workload(
-    deployment: Deployment, reference: ReferenceModel, seed: int, max_tokens: int = 300
+    deployment: Deployment, reference: ReferenceModel, seed: int = 0, max_tokens: int = 300
 ) -> AsyncIterator[Workload]:
     """Enter the context while all streams are decoding. On exit, assert that they end as if nothing had happened."""
     rng = random.Random(seed)
-    plans = [_plan_stream(deployment, sampling, stops, max_tokens, rng.getrandbits(32)) for sampling, stops in _KINDS]
-    workload = Workload(await asyncio.gather(*plans))
+    kinds = [(sampling, stops, rng.getrandbits(32)) for sampling, stops in _KINDS]
+    plans = _PLANS.setdefault(deployment.cluster, {})
+    if (seed, max_tokens) not in plans:
+        runs = [_plan_stream(deployment, sampling, stops, max_tokens, own_seed) for sampling, stops, own_seed in kinds]
+        plans[seed, max_tokens] = await asyncio.gather(*runs)
+    workload = Workload([replace(stream) for stream in plans[seed, max_tokens]])
     async with asyncio.TaskGroup() as tasks:
         for stream in workload.streams:
             tasks.create_task(stream.run(deployment))

@@ -56,6 +56,33 @@ def _gate_native() -> None:
     Lane.ready = property(is_ready)
 
 
+def _gate_echo() -> None:
+    from segue_worker.engines.echo.engine import EchoEngine
+
+    path = Path(os.environ[_PATH_VARIABLE])
+    has_room = EchoEngine._has_room
+    start_loop = EchoEngine._start_loop
+
+    def may_decode(engine: EchoEngine, index: int) -> bool:
+        lane = engine._lanes.get(index)
+        if lane is not None:
+            request = lane.job.request
+            if len(request.tokens) + lane.generated - request.output_start >= int(path.read_text()):
+                return False
+        return has_room(engine, index)
+
+    def follow_gate(engine: EchoEngine) -> None:
+        engine._wake()
+        asyncio.get_running_loop().call_later(_PAUSE_S, follow_gate, engine)
+
+    def start_and_follow_gate(engine: EchoEngine) -> None:
+        start_loop(engine)
+        follow_gate(engine)
+
+    EchoEngine._has_room = may_decode
+    EchoEngine._start_loop = start_and_follow_gate
+
+
 def _gate_vllm() -> None:
     """Tell the host of no more reserved tokens than the gate allows."""
     from segue_worker.engines.vllm.engine import VllmEngine
@@ -89,5 +116,6 @@ def _gate_vllm() -> None:
 
 
 if __name__ == "__main__":
-    (_gate_vllm if os.environ.get("SEGUE_WORKER_ENGINE") == "vllm" else _gate_native)()
+    gates = {"native": _gate_native, "echo": _gate_echo, "vllm": _gate_vllm}
+    gates[os.environ.get("SEGUE_WORKER_ENGINE", "native")]()
     run_wrapped_module()
