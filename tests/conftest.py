@@ -16,6 +16,7 @@ import gc
 from collections import Counter
 from collections.abc import Generator, Iterable, Iterator
 from contextlib import nullcontext
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 import pytest
@@ -61,11 +62,16 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: Producer) -> Schedul
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Generator[None, object, object]:
-    """Import the tests without garbage collection, which would take a fifth of that time and free little."""
+    """Import the tests without garbage collection, which would take a fifth of that time and free little.
+
+    Afterwards, no collection visits the imported objects, and collections are as rare as in a router.
+    """
     gc.disable()
     try:
         return (yield)
     finally:
+        gc.freeze()
+        gc.set_threshold(10_000)
         gc.enable()
 
 
@@ -137,7 +143,9 @@ def s3_server(
     server = (SeaweedServer if pytestconfig.getoption("--seaweedfs") else MinioServer).in_dir(
         tmp_path_factory.mktemp("s3")
     )
-    background_servers.start(server.spec())
+    spec = server.spec()
+    # By default, MinIO would scan the hundreds of buckets that tests leave behind once a minute.
+    background_servers.start(replace(spec, env={**spec.env, "MINIO_SCANNER_SPEED": "slowest"}))
     return server
 
 
