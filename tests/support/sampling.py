@@ -13,14 +13,15 @@ _SAMPLE_FRACTION = 0.25
 
 
 def outside_sample(items: Iterable[pytest.Item]) -> list[pytest.Item]:
-    """Return all but a quarter of the cases of each test that is marked `matrix`.
+    """Return all but a quarter of the fast cases of each test that is marked `matrix`.
 
     The choice depends only on the cases' names, so it is the same in every process and every run. It uses their hashes,
     because taking every fourth case would always miss the same values of a parameter that has two or four.
     """
     cases_by_test: dict[str, list[pytest.Item]] = defaultdict(list)
     for item in items:
-        if item.get_closest_marker("matrix"):
+        is_fast = not item.get_closest_marker("slow") and not item.get_closest_marker("vllm")
+        if is_fast and item.get_closest_marker("matrix"):
             test, _, _parameters = item.nodeid.partition("[")
             cases_by_test[test].append(item)
 
