@@ -198,7 +198,7 @@ async def empty_catalog(etcd: str, s3: MinioServer, name: str) -> AsyncIterator[
     """Serve a catalog that owns a new bucket and a new etcd prefix, both called `name`."""
     async with running_catalog(catalog_settings(etcd, s3, f"{name}/", s3_bucket=name)) as running:
         await running.store.ensure_bucket(create=True)
-        await running.servicer.upkeep.refresh_ownership()
+        await running.servicer.upkeep.ownership.adopt()  # This takes far fewer requests than a claim.
         yield running
 
 

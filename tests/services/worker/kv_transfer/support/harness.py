@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Awaitable, Callable, Sequence
-from contextlib import AbstractContextManager
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -27,6 +27,8 @@ from segue_worker.kv_transfer.base import LoadedChunk, RestoreEnd, RestoreOutcom
 from segue_worker.kv_transfer.settings import RestoreSettings, SsdSettings, StorageSettings
 from segue_worker.kv_transfer.storage import Storage, open_storage
 from segue_worker.kv_transfer.tiers.errors import UnreachableError
+from segue_worker.kv_transfer.tiers.object_store import ObjectStoreTier
+from segue_worker.kv_transfer.tiers.ssd.tier import SsdTier
 from segue_worker.read_cost import CostMeter, ReadCost
 from tests.services.catalog.support.server import until
 from tests.services.worker.kv_transfer.support.fake_engine import PROMPT, FakeEngine, Model
@@ -208,18 +210,26 @@ async def open_worker(
     prefill = [PrefillCost(1 << 20, prefill_ms_per_token)] if prefill_ms_per_token else []
     connect = partial(open_channel, transport=Transport())
     channel = connect(catalog)
-    storage = await open_storage(
-        settings,
-        engine=engine,
-        fingerprint=model.fingerprint,
-        layout=model.layout,
-        catalog=channel,
-        prefill=prefill.copy,
-        open_peer=connect,
-    )
+    with nullcontext() if measure_costs else without_tier_probes():
+        storage = await open_storage(
+            settings,
+            engine=engine,
+            fingerprint=model.fingerprint,
+            layout=model.layout,
+            catalog=channel,
+            prefill=prefill.copy,
+            open_peer=connect,
+        )
     if not measure_costs:
         fix_tier_order(storage)
     return StorageWorker(model, engine, storage, channel, folder)
+
+
+@contextmanager
+def without_tier_probes() -> Iterator[None]:
+    """Skip the first measurement of the SSD and S3, which transfers more bytes than most tests do."""
+    with patch.object(SsdTier, "probe"), patch.object(ObjectStoreTier, "probe"):
+        yield
 
 
 def fix_tier_order(storage: Storage) -> None:

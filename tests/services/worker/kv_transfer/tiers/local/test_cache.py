@@ -19,7 +19,7 @@ from segue_worker.kv_transfer.tiers.ssd.tier import SsdTier
 from tests.services.catalog.support.server import until
 from tests.services.worker.kv_transfer.support.fake_engine import FULL, RESTORED_OBJECTS, random_tokens
 from tests.services.worker.kv_transfer.support.faults import stalled
-from tests.services.worker.kv_transfer.support.harness import RAM_BYTES, RESTORE, TIMEOUT_S
+from tests.services.worker.kv_transfer.support.harness import RAM_BYTES, RESTORE, TIMEOUT_S, fix_tier_order
 
 OBJECTS = 10
 
@@ -161,7 +161,8 @@ async def test_a_worker_starts_although_its_disk_hangs(start_worker, monkeypatch
     await (await start_worker("origin")).aclose()
     monkeypatch.setattr(*((ssd_module, "START_STALL_S") if call == "scandir" else (local_cache, "STALL_S")), 0.01)
     with stalled(os, call, lambda target, *_: isinstance(target, int) or str(tmp_path) in str(target)) as hung:
-        worker = await start_worker("origin", ram_bytes=RAM_BYTES)
+        worker = await start_worker("origin", ram_bytes=RAM_BYTES, measure_costs=True)
+        fix_tier_order(worker.storage)
         await until(hung.is_set)
         worker.prefill()
         await until(lambda: worker.counts.checkpoint.durable["published"] == 5)
@@ -175,7 +176,7 @@ HUNG_PROCESS = """
 import os, sys, threading
 from pathlib import Path
 from segue_worker.kv_transfer.tiers.errors import TierTimeoutError
-from segue_worker.kv_transfer.tiers import ssd
+from segue_worker.kv_transfer.tiers.ssd import tier as ssd
 
 def scandir(path, original=os.scandir):
     if path.endswith("chunk"):
