@@ -22,6 +22,7 @@ from segue_worker.settings import WorkerSettings
 SECRET = "opensesame"
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(
     ("service", "flags"),
     [
@@ -83,6 +84,7 @@ def test_a_models_url_is_quoted_without_its_secret(tmp_path: Path, url: str) -> 
     assert SECRET not in str(raised.value)
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(
     "command",
     [
@@ -107,6 +109,7 @@ def test_a_header_that_an_http_client_refuses_is_not_quoted(problem: str) -> Non
     assert SECRET not in redact(problem.replace("SECRET", SECRET))
 
 
+@pytest.mark.slow
 def test_a_malformed_proxy_is_reported_without_its_password(tmp_path: Path) -> None:
     environment = {"https_proxy": f"http://user:{SECRET}#x@127.0.0.1:9", "HOME": str(tmp_path), "PATH": os.defpath}
     program = "import pathlib, segue_worker.models.source as s; s.resolve('a/b', pathlib.Path.home(), print)"

@@ -25,10 +25,16 @@ def cli_variables(command: Any) -> set[str]:
     return own.union(*map(cli_variables, getattr(command, "commands", {}).values()))
 
 
+@pytest.fixture(scope="module")
+def variables() -> set[str]:
+    """The environment variables that the services and the CLI read."""
+    return known_variables(*SERVICES) | cli_variables(get_command(app))
+
+
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
-def test_variables_are_settings(page: Path) -> None:
+def test_variables_are_settings(page: Path, variables: set[str]) -> None:
     named = set(re.findall(r"\bSEGUE_[A-Z0-9_]*[A-Z0-9]\b", page.read_text()))
-    assert named <= known_variables(*SERVICES) | cli_variables(get_command(app))
+    assert named <= variables
 
 
 def test_tuned_settings_exist() -> None:

@@ -26,6 +26,7 @@ def size(quantity: str) -> int:
     return TypeAdapter(ByteSize).validate_python(quantity + "B")
 
 
+@pytest.mark.slow
 def test_the_generated_files_are_current() -> None:
     stale = [path.name for path, text in generated_files() if path.read_text() != text]
     assert not stale, "run `make manifests`"
@@ -33,6 +34,7 @@ def test_the_generated_files_are_current() -> None:
 
 @pytest.mark.parametrize("name", PRESETS)
 class TestEveryPreset:
+    @pytest.mark.slow
     def test_passes_helm_lint(self, name: str) -> None:
         helm("lint", "--strict", CHART, f"--values={PRESETS[name]}")
 

@@ -13,6 +13,8 @@ from segue_worker.engines.vllm.serve_command import adopt_serve_command
 from tests.k8s.rendering import Object, Pod, Rendering, allows, environment, preset, selects
 from tests.support.paths import REPO_ROOT
 
+pytestmark = pytest.mark.slow
+
 
 def rendered(values: str, base: str = "evaluation") -> Rendering:
     return Rendering(render(base, yaml.safe_load(values)))
@@ -226,7 +228,6 @@ def test_a_mistake_is_refused(values: str, message: str) -> None:
         rendered(values)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("page", ["docs/deploy.md", "docs/remote.md"])
 def test_documented_values_render_valid_settings(page: str) -> None:
     examples = re.findall(r"(?s)```yaml\n(.*?)```", (REPO_ROOT / page).read_text())

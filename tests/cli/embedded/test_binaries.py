@@ -134,11 +134,13 @@ async def test_install_killed_during_the_download_is_redone(channel: Channel) ->
     assert not (cache_dir() / "sample.partial").exists()
 
 
+@pytest.mark.slow
 async def test_deleted_program_is_reinstalled(channel: Channel) -> None:
     (await ensure(channel.program)).unlink()
     assert (await ensure(channel.program)).read_bytes() == SCRIPT
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("fault", ["no channel", "no package", "wrong checksum", "unwritable cache"])
 async def test_failed_install_is_one_line_with_the_remedy(channel: Channel, tmp_path: Path, fault: str) -> None:
     program = channel.program

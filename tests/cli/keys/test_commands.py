@@ -89,6 +89,7 @@ def test_a_symlink_is_followed() -> None:
     assert FILE.is_symlink() and load().keys
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(
     ("command", "message"),
     [

@@ -87,6 +87,7 @@ def scene() -> Scene:
     return Scene()
 
 
+@pytest.mark.slow
 async def test_an_image_is_stored_once_for_its_tenant_and_can_be_replaced_without_etcd(catalog: RunningCatalog) -> None:
     async with catalog.second_instance(etcd_endpoint="127.0.0.1:1") as without_etcd:
         keep = without_etcd.stub.KeepImages

@@ -53,8 +53,9 @@ def offers(world: World) -> list[tuple[float, SendOffer]]:
     return [(at_ms, each) for at_ms, _, _, effects in world.env.log for each in effects if isinstance(each, SendOffer)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("poison", POISONS)
-@pytest.mark.parametrize(("routers", "choices"), [pytest.param(1, 1, marks=pytest.mark.slow), (3, 2)])
+@pytest.mark.parametrize(("routers", "choices"), [(1, 1), (3, 2)])
 def test_a_poison_prompt_that_is_resent_for_an_hour_kills_about_ten_workers(
     poison: str, routers: int, choices: int
 ) -> None:
@@ -73,6 +74,7 @@ def test_a_poison_prompt_that_is_resent_for_an_hour_kills_about_ten_workers(
     assert outcomes(world, "p") == {"FAILED_PRECONDITION"} and outcomes(world, "i") == {"completed"}
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("poison", POISONS)
 @pytest.mark.parametrize("workers", [1, 2, 3])
 def test_requests_that_share_workers_with_a_poison_prompt_complete(poison: str, workers: int) -> None:
@@ -85,6 +87,7 @@ def test_requests_that_share_workers_with_a_poison_prompt_complete(poison: str, 
     assert len(suspects) > 1 or workers > 1
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("seed", range(10))
 def test_killing_four_of_six_busy_workers_fails_no_request(seed: int) -> None:
     rng = random.Random(seed)

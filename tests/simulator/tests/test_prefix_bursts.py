@@ -23,20 +23,29 @@ def simulate(schedule: Schedule) -> Metrics:
     return collect_metrics(world, None)
 
 
+@pytest.fixture(scope="module")
 def leaders() -> list[str]:
-    """Return the workers that prefill the prefix when nothing fails."""
+    """The workers that prefill the prefix when nothing fails."""
     metrics = simulate(burst(2))
     return [str(metrics[f"request.q{index}.workers"]) for index in range(2)]
 
 
+@pytest.fixture(scope="module")
+def prefills_without_faults() -> float:
+    return float(simulate(burst(12))["computed.system"])
+
+
+@pytest.mark.matrix
 @pytest.mark.parametrize("kind", [FaultKind.CRASH, FaultKind.DEVICE_ERROR, FaultKind.CANCEL, FaultKind.DRAIN])
-def test_losing_one_leader_costs_at_most_one_more_prefill(kind: FaultKind) -> None:
+def test_losing_one_leader_costs_at_most_one_more_prefill(
+    kind: FaultKind, leaders: list[str], prefills_without_faults: float
+) -> None:
     cancelled = kind is FaultKind.CANCEL
-    metrics = simulate(burst(12, Fault(900.0, kind, "q0" if cancelled else leaders()[0], duration_ms=2_000.0)))
+    metrics = simulate(burst(12, Fault(900.0, kind, "q0" if cancelled else leaders[0], duration_ms=2_000.0)))
     assert {metrics[f"request.q{index}.outcome"] for index in range(int(cancelled), 12)} == {"completed"}
-    assert float(metrics["computed.system"]) <= float(simulate(burst(12))["computed.system"]) + 1
+    assert float(metrics["computed.system"]) <= prefills_without_faults + 1
 
 
-def test_a_burst_survives_the_loss_of_all_leaders() -> None:
-    metrics = simulate(burst(8, *(Fault(900.0, FaultKind.CRASH, name, duration_ms=100.0) for name in leaders())))
+def test_a_burst_survives_the_loss_of_all_leaders(leaders: list[str]) -> None:
+    metrics = simulate(burst(8, *(Fault(900.0, FaultKind.CRASH, name, duration_ms=100.0) for name in leaders)))
     assert {metrics[f"request.q{index}.outcome"] for index in range(8)} == {"completed"}

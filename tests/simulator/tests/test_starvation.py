@@ -19,7 +19,6 @@ WORKER = WorkerSpec(
     "w0", lanes=32, pages=CAPACITY // 16, context=CAPACITY, max_requests=64, prefill_ms=0.01, decode_ms=ANSWER_MS / 8
 )
 START_MS = 500.0
-SLOW = pytest.mark.slow
 
 
 def small(tenants: int, routers: int, gap_ms: float, until_ms: float) -> list[RequestSpec]:
@@ -56,10 +55,8 @@ def saving_workers(world: World) -> set[str]:
     }
 
 
-@pytest.mark.parametrize(
-    ("tenants", "routers", "workers"),
-    [(1, 1, 1), (4, 2, 1), pytest.param(1, 3, 2, marks=SLOW), pytest.param(20, 3, 2, marks=SLOW)],
-)
+@pytest.mark.slow
+@pytest.mark.parametrize(("tenants", "routers", "workers"), [(1, 1, 1), (4, 2, 1), (1, 3, 2), (20, 3, 2)])
 def test_a_large_request_gets_room_on_one_worker_while_small_ones_keep_passing(
     tenants: int, routers: int, workers: int
 ) -> None:
@@ -107,6 +104,7 @@ def test_a_router_gets_an_assignment_on_a_worker_that_another_router_keeps_full(
     assert world.env.accepted_at_ms["late"] - late.at_ms < 2_000 + 2.5 * ANSWER_MS
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("routers", [1, 2])
 @pytest.mark.parametrize("max_requests", [2, 64], ids=["max-requests", "kv-cache"])
 def test_interactive_requests_do_not_wait_for_their_tenants_background_work(routers: int, max_requests: int) -> None:

@@ -6,6 +6,7 @@ import threading
 import typing
 from dataclasses import fields, is_dataclass, replace
 from enum import IntEnum
+from functools import cache
 from operator import attrgetter
 from typing import Any
 
@@ -28,6 +29,7 @@ TEXT = st.text(alphabet=st.characters(codec="utf-8", exclude_categories=["Cs"]),
 FLOAT = st.floats(width=32, allow_nan=False)
 
 
+@cache
 def values(kind: type) -> st.SearchStrategy[Any]:
     """Return a strategy for instances of a protocol class whose numbers fit the protobuf fields."""
     hints = typing.get_type_hints(kind)

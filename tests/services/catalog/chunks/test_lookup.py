@@ -122,6 +122,7 @@ async def test_long_prefix_takes_two_round_trips() -> None:
     assert read.await_count == 2
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(
     ("overrides", "field"),
     [

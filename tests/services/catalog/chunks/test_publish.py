@@ -217,6 +217,7 @@ async def test_unregistered_model_is_rejected(catalog: RunningCatalog) -> None:
     assert await rejection(catalog, tenant, tenant.chain(TOKENS)) == "UNKNOWN_MODEL"
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(
     ("field", "overrides"),
     [
@@ -238,6 +239,7 @@ async def test_invalid_chunk_names_the_field(
     assert await invalid_field(catalog.publish(tenant, [chunk])) == field
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("field", ["bucket", "key", "group", "content_id"])
 async def test_invalid_receipt_names_the_field(catalog: RunningCatalog, tenant: Tenant, field: str) -> None:
     (chunk,) = tenant.chain(ONE_CHUNK)

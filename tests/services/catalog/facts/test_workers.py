@@ -152,6 +152,7 @@ async def test_worker_can_use_any_catalog_instance(catalog: RunningCatalog) -> N
         assert maps[0].endpoints == maps[1].endpoints
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(
     ("field", "invalid"),
     [

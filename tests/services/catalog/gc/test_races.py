@@ -111,6 +111,7 @@ RACES = {
 }
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("race", RACES.values(), ids=RACES.keys())
 async def test_transaction_conditions_make_every_interleaving_safe(race: Race) -> None:
     await race.run_all_interleavings()

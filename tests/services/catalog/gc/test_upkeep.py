@@ -222,6 +222,7 @@ async def test_eviction_waits_for_the_lock_and_starts_when_its_holder_has_gone()
     cluster.assert_clean()
 
 
+@pytest.mark.slow
 async def test_periodic_collection_runs_while_chunks_are_being_published(
     catalog: RunningCatalog, tenant: Tenant
 ) -> None:

@@ -123,6 +123,7 @@ async def test_claims_are_limited_and_keep_tokens_and_cancellations(calls: Calls
     assert not calls.keys(f"journals/{former}") and not any(former.encode() in key for key in calls.catalog.etcd.keys)
 
 
+@pytest.mark.slow
 async def test_an_expired_lease_passes_the_response_on_and_fences_its_holder(catalog: RunningCatalog) -> None:
     stub, renewal = catalog.stub, pb.RenewBackgroundLeaseRequest()
     async with catalog.second_instance(background_lease_s=3_600) as patient:

@@ -120,6 +120,7 @@ async def interleavings(first: Action, second: Action, crash_after: int = 0) -> 
 WRITES = (append, spill, claim)
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(
     ("first", "second", "crash_after"),
     [*itertools.product(WRITES, (*WRITES, rival_claim, collect), (0, 1)), (collect, spill, 0), (collect, claim, 0)],
@@ -201,6 +202,7 @@ async def test_of_two_starts_with_one_id_only_one_gets_the_response() -> None:
         assert sum(3 in held for held in (await scene.settle()).values()) == 1
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("crash_after", [1, 2, 3])
 async def test_the_next_holder_completes_a_finish_that_crashed(crash_after: int) -> None:
     async for scene in interleavings(finish, claim, crash_after):
@@ -213,6 +215,7 @@ async def test_the_next_holder_completes_a_finish_that_crashed(crash_after: int)
         await calls.assert_bytes_are_counted()
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("removal", [delete, purge])
 @pytest.mark.parametrize("write", [spill, claim, finish])
 @pytest.mark.parametrize(("write_first", "crash_after"), [(True, 0), (True, 1), (True, 2), (False, 0)])
@@ -262,6 +265,7 @@ async def test_a_stalled_finish_does_not_restore_what_the_next_holder_finished(r
         assert not scene.calls.keys("responses/") & scene.calls.traces_of(1)
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("seed", range(6))
 async def test_random_interleavings_and_crashes_never_change_output(seed: int) -> None:
     """Each holder generates different tokens, as workers can in bf16, and has two overlapping syncs."""

@@ -99,6 +99,7 @@ async def test_an_expired_response_is_hidden_at_once_and_then_collected(catalog:
     assert await catalog.objects() == {"responses/notes.txt"}
 
 
+@pytest.mark.slow
 async def test_periodic_collections_list_many_responses_less_often(catalog: RunningCatalog) -> None:
     await put(catalog)
     await put(catalog, OTHER_OWNER)

@@ -293,6 +293,7 @@ async def test_a_declined_stale_prefix_falls_back_to_a_lower_tier_of_the_same_wo
         assert end.usage.cached_tokens == 512
 
 
+@pytest.mark.slow
 async def test_a_model_that_was_never_requested_is_served_during_an_outage(monkeypatch: pytest.MonkeyPatch) -> None:
     async with running(Job.run) as harness:
         harness.catalog.names["idle"] = [model("ef" * 32), *harness.catalog.names["m"]]

@@ -145,6 +145,7 @@ async def test_heartbeats_continue_without_duplicates_after_reelection() -> None
         assert harness.metric("worker_losses_total", loss="process") == 0 and harness.metric("workers") == 1
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(
     "event", ["the heartbeat", "the loss of its tunnel", "another election", "the loss of the process", "nothing"]
 )

@@ -121,6 +121,7 @@ async def test_decline_reasons_of_a_busy_worker() -> None:
         assert (await router.offer(PROMPT)).reply.reason is DeclineReason.DRAINING
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("phase", [Phase.QUEUED, Phase.PREFILLING, Phase.DECODING])
 @pytest.mark.parametrize("cause", ["cancel", "route closed", "tunnel closed", "malformed message"])
 async def test_pages_are_released_after_the_current_step_when_a_request_is_abandoned(phase: Phase, cause: str) -> None:

@@ -218,6 +218,7 @@ async def test_min_tokens_counts_the_output_of_all_attempts(driver: Driver) -> N
     assert resumed.tokens == whole.tokens[4:]
 
 
+@pytest.mark.matrix
 @needs_model
 @pytest.mark.parametrize("stop", [1, 5, 4])
 @pytest.mark.parametrize(("min_tokens", "length"), [(0, 3), (5, 5), (20, 7)])
@@ -372,6 +373,7 @@ async def test_close_cancels_all_jobs_and_fails_later_ones(driver: Driver) -> No
     assert ended.error and not ended.invalid
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(("available_chunks", "restored_tokens"), [(4, 896), (2, 512), (0, 0)])
 async def test_captured_chunks_replace_prefill_on_another_engine(
     driver: Driver, new_driver, available_chunks: int, restored_tokens: int

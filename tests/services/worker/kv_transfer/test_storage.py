@@ -22,6 +22,7 @@ from tests.services.worker.kv_transfer.support.harness import RAM_BYTES
 from tests.support.crashes import recorded_crashes
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("length", [256, 257, 3 * 256, 3 * 256 + 16, 5 * 256 + 255])
 async def test_another_worker_restores_from_s3_and_after_a_restart_from_its_ssd(start_worker, length):
     tokens = random_tokens(length)

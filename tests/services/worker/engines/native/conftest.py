@@ -17,6 +17,9 @@ from segue_worker.models.tiny import write_tiny
 from tests.services.worker.engines.native.harness import Harness, ModelPair
 from tests.services.worker.engines.native.toy_models import write_toy_model
 
+# Another test may have imported torch before the variable was set. On models this small, more threads only spin.
+torch.set_num_threads(1)
+
 
 @pytest.fixture(scope="session")
 def folders(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
@@ -29,7 +32,6 @@ def folders(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
 
 @pytest.fixture(scope="session")
 def pairs(folders: dict[str, Path]) -> dict[str, ModelPair]:
-    torch.set_num_threads(1)
     return {name: ModelPair.load(folder) for name, folder in folders.items()}
 
 

@@ -61,6 +61,7 @@ def assert_holds_only(kv: KVCache, target: GroupPages, view: ObjectView) -> None
             assert np.array_equal(actual, expected)
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16", "float16"])
 @pytest.mark.parametrize("scratch_bytes", [0, 70_000, 1 << 20], ids=["no fake", "in pieces", "at once"])
 @pytest.mark.parametrize(("page_size", "length"), [(16, 256), (8, 208), (32, 208)])

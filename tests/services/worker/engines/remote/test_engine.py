@@ -78,6 +78,7 @@ async def test_every_lane_gets_a_connection_and_cancelling_closes_it(driver: Dri
         await call.closed.wait()
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("turns", range(0, 24, 2))
 async def test_a_job_can_be_cancelled_while_it_connects(driver: Driver, turns: int) -> None:
     run = driver.submit(driver.reserve(prompt(10)))
@@ -145,6 +146,7 @@ async def test_an_idle_worker_stops_when_its_server_is_down(driver: Driver, serv
     assert f"{server.url} is down" in str(crashes[0])
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(("answer", "allowed"), [((10, 11, 1), 3), ((10, 1), 1), ((12, 11, 1), 0), ((10, 11, 600), 2)])
 async def test_an_unresumable_answer_fails_before_a_token_that_breaks_its_grammar(
     driver: Driver, server: ScriptedServer, answer: tuple[int, ...], allowed: int
@@ -183,6 +185,7 @@ async def test_a_resumed_answer_that_follows_its_grammar_is_one_request(driver: 
     assert run.tokens == (10, 12, 5, 51, 1) and "structured_outputs" not in call.body and server.calls.empty()
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("forbidden", [13, 1, 4, 600])
 async def test_a_forbidden_token_is_drawn_again(driver: Driver, server: ScriptedServer, forbidden: int) -> None:
     run, first = await resume_in_call(driver, server, logprobs=1, min_tokens=6)
@@ -224,6 +227,7 @@ async def test_a_server_that_ignores_the_mask_fails_the_answer(driver: Driver, s
     assert ended.invalid and "enable_in_reasoning" in ended.error and not run.events_of(TokensGenerated)
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("turns", range(8))
 async def test_a_job_can_be_cancelled_at_a_forbidden_token(driver: Driver, server: ScriptedServer, turns: int) -> None:
     run, call = await resume_in_call(driver, server)

@@ -18,6 +18,8 @@ from tests.services.worker.kv_transfer.support.fake_engine import FULL, PROMPT, 
 from tests.services.worker.kv_transfer.support.faults import break_link, corrupt, sampled, stalled
 from tests.services.worker.kv_transfer.support.harness import RAM_BYTES, expire_all, failing_uploads
 
+pytestmark = pytest.mark.matrix
+
 # --- Deduplication ---
 
 
@@ -198,6 +200,7 @@ async def test_a_refused_chunk_does_not_fail_the_rest_of_its_batch(start_worker,
     assert worker.counts.checkpoint.dropped["missing_parent"] == 1
 
 
+@pytest.mark.slow
 async def test_checkpoints_time_out_while_s3_is_silent(start_worker, s3_proxy):
     worker = await start_worker(s3_proxy=s3_proxy, checkpoint=CheckpointSettings(timeout_s=0.3, put_timeout_s=0.2))
     break_link(s3_proxy, "blackhole")

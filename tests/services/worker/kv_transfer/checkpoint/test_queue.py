@@ -148,7 +148,7 @@ class QueueMachine(RuleBasedStateMachine):
         assert len(self.settled) == len(self.enqueued) and not self.queue
 
 
-TestQueue = QueueMachine.TestCase
+TestQueue = pytest.mark.slow(QueueMachine.TestCase)
 
 
 def add(queue: CheckpointQueue, *paths: str, owner: str = "owner") -> list[Settlement]:

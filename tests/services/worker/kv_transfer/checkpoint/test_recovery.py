@@ -30,6 +30,8 @@ from tests.services.worker.kv_transfer.support.harness import (
 )
 from tests.simulator.checks.pool_integrity import check_integrity
 
+pytestmark = pytest.mark.matrix
+
 PAGES = 256
 CHAT = random_tokens(1_600, seed=1)
 
@@ -294,6 +296,7 @@ async def test_an_evicted_prefix_is_stored_again_from_a_local_tier(start, catalo
     await assert_durable(worker, bucket, CHAT)
 
 
+@pytest.mark.slow
 async def test_a_conversation_that_exceeds_the_budget_causes_no_upload_loop(start, catalog):
     worker = await start(checkpoint=CheckpointSettings(upload_concurrency=1))
     client = worker.checkpointer._catalog

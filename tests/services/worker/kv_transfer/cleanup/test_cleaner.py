@@ -41,6 +41,8 @@ from tests.services.worker.kv_transfer.support.harness import (
 )
 from tests.support.files import files_under, read_if_present
 
+pytestmark = pytest.mark.matrix
+
 SECRET, KEPT, NEWER = (random_tokens(256, seed) for seed in range(3))
 REQUEST = AssignmentId("request", 1)
 HOUR_S = 3_600

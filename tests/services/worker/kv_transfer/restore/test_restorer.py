@@ -29,6 +29,8 @@ from tests.services.worker.kv_transfer.support.faults import (
 )
 from tests.services.worker.kv_transfer.support.harness import RAM_BYTES, RESTORE, fix_latency
 
+pytestmark = pytest.mark.matrix
+
 COMPLETE = (RestoreEnd.DONE, len(PROMPT))
 
 # --- Bad data ---
@@ -187,10 +189,10 @@ async def test_a_failed_load_reaches_the_caller_and_no_later_chunk_is_reported(s
 @pytest.mark.parametrize("fault", LINK_FAULTS)
 async def test_a_failing_s3_is_skipped_until_its_cooldown_ends(start_worker, stored, s3_proxy, fault):
     worker = await start_worker(s3_proxy=s3_proxy, restore=replace(RESTORE, read_timeout_s=0.5))
-    pool = worker.storage.restorer._fetcher._pool
+    shared_reads = worker.storage.restorer._fetcher._shared_reads
     break_link(s3_proxy, fault)
     # On a busy machine, the tier may report its first timeout only after the read has been abandoned.
-    while not pool.in_cooldown(worker.store):
+    while not shared_reads.in_cooldown(worker.store):
         assert await worker.try_restore(stored) == (RestoreEnd.UNAVAILABLE, 0)
     await until(lambda: worker.counts.restore.fetch_bytes == worker.counts.restore.hedging == 0)
 
@@ -201,7 +203,7 @@ async def test_a_failing_s3_is_skipped_until_its_cooldown_ends(start_worker, sto
 
     s3_proxy.heal()
     s3_proxy.reset()
-    pool.settings = RESTORE
+    shared_reads.settings = RESTORE
     with patch.object(hedged_read, "time", Mock(monotonic=lambda: time.monotonic() + RESTORE.cooldown_s)):
         await worker.restore(stored)
 
@@ -210,7 +212,7 @@ async def test_an_ssd_in_cooldown_is_read_only_for_objects_that_no_other_source_
     worker = await start_worker("origin")
     entries = await worker.save()
     entries[1] = replace(entries[1], chunk=replace(entries[1].chunk, receipts=()))
-    worker.storage.restorer._fetcher._pool.start_cooldown(worker.ssd)
+    worker.storage.restorer._fetcher._shared_reads.start_cooldown(worker.ssd)
     with patch.object(hedged_read.SharedReads, "end_cooldown"):
         assert await worker.restore(entries) == [Tier.OBJECT, Tier.SSD, Tier.OBJECT, Tier.OBJECT, Tier.OBJECT]
 
@@ -241,6 +243,7 @@ async def test_a_restore_that_keeps_to_its_prediction_is_not_abandoned(start_wor
     assert worker.store.counts.transfers["read"] == RESTORED_OBJECTS
 
 
+@pytest.mark.slow
 async def test_a_restore_far_behind_its_prediction_goes_on_while_it_beats_prefill(start_worker, stored, monkeypatch):
     monkeypatch.setattr(budget, "_SLACK_FRACTION", 0)
     worker = await start_worker(prefill_ms_per_token=10_000.0, restore=replace(RESTORE, slack_ms=1_000))

@@ -145,6 +145,7 @@ def test_removal_is_idempotent(harness, chunk):
     assert put(harness, encoded).created
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("damage", ["flip", "truncate", "empty", "swap", "grow", "garbage"])
 def test_corruption_is_detected_and_counted(harness, chunk, damage):
     encoded, expected = chunk

@@ -380,6 +380,7 @@ def test_exactly_one_concurrent_multipart_put_creates_the_object(
     assert unfinished_uploads(store_config, encoded.key) == 0
 
 
+@pytest.mark.slow
 def test_failed_multipart_put_leaves_no_object(
     link: FaultyLink, multipart: ObjectStoreTier, raw_client, store_config, huge
 ) -> None:

@@ -63,8 +63,8 @@ def test_prefill_from_a_cached_prefix_needs_only_its_window(tiny: ModelPair, har
     again = harness.run(harness.job("again", prompt, 20, pages=holes, computed=boundary))
     (prefill,) = (event for event in harness.events("again") if isinstance(event, PrefillFinished))
     assert prefill.computed_tokens == 1200 - boundary
-    assert tiny.max_logit_gap(prompt, first) < TOLERANCE
-    assert tiny.max_logit_gap(prompt, again) < TOLERANCE
+    for output in {tuple(first), tuple(again)}:
+        assert tiny.max_logit_gap(prompt, output) < TOLERANCE
 
 
 @pytest.mark.slow

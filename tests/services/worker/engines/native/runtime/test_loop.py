@@ -303,6 +303,7 @@ def test_a_forward_pass_error_fails_only_its_batch(
     assert len(harness.run(harness.job("b", tiny.prompt(20, seed=13), 5))) == 5
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(
     ("change", "reason"),
     [

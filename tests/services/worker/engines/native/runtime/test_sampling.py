@@ -94,6 +94,7 @@ def test_a_token_without_weight_is_never_sampled() -> None:
     assert {sampler.sample(torch.zeros(32), position, allowed) for position in range(100)} == {3, 11, 19, 27}
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("limits", [{}, {"top_p": 0.95}, {"top_k": 100_000}, {"min_p": 0.1}], ids=str)
 def test_rounding_does_not_change_the_draws_from_a_large_vocabulary(limits: dict[str, Any]) -> None:
     rng = np.random.default_rng(0)

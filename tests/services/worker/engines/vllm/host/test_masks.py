@@ -78,6 +78,7 @@ def set_mask_cost(monkeypatch: pytest.MonkeyPatch, cpu_s: float) -> None:
     monkeypatch.setattr(grammar_module, "time", SimpleNamespace(thread_time=count(0, cpu_s).__next__))
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("drafts", [(), (11,)])
 @pytest.mark.parametrize(("cpu_s", "in_step"), [(0.00009, 100), (0.4 * MASK_WAIT_S, 3), (1.0, 1)])
 def test_a_step_computes_cheap_masks_itself_and_hands_the_others_to_threads(

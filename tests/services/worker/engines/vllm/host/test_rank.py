@@ -101,6 +101,7 @@ def round_trip(ranks: list[list[Layer]], written=WRITTEN, loaded=LOADED, link=No
     return caches[0]
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("kernel_block", [BLOCK, 16])
 @pytest.mark.parametrize("order", ORDERS)
 def test_every_layout(order: str, kernel_block: int) -> None:
@@ -261,6 +262,7 @@ def cuda_link() -> CudaLink:
     return CudaLink(torch.device("cpu"))
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("ranks", [1, 2])
 @pytest.mark.parametrize(
     "limits",

@@ -218,6 +218,7 @@ def test_connection_refused(served: ServedPeer, large) -> None:
     assert served.client.counts.errors["failed"] + served.client.counts.errors["timeout"] == 1
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(
     ("fault", "error"),
     [

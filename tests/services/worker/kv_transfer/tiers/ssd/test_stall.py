@@ -40,6 +40,7 @@ OPERATIONS = {
 }
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(
     ("operation", "call"),
     [

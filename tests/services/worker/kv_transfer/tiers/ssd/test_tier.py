@@ -304,7 +304,7 @@ class SsdMachine(RuleBasedStateMachine):
             self.folder.cleanup()
 
 
-TestSsdMachine = SsdMachine.TestCase
+TestSsdMachine = pytest.mark.slow(SsdMachine.TestCase)
 TestSsdMachine.settings = settings(max_examples=30, stateful_step_count=40, deadline=None)
 
 
