@@ -1,1 +1,1 @@
-"""Tests that span services, most of them on a real local cluster."""
+"""Tests of whole clusters. This file makes the folder a package, so that its fixtures end before other tests begin."""
