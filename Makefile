@@ -1,4 +1,4 @@
-# `make help` lists the targets. They need Python 3.11 to 3.14 and make, but not root.
+# `make help` lists the main targets. They need Python 3.11 to 3.14 and make, but not root.
 PYTHON ?= python3
 ARGS ?=
 ENGINE =
@@ -35,7 +35,7 @@ Build
                      Regenerate the gRPC code, docs/settings.md, the chart's files,
                      requirements.lock, or the README's animation.
   setup, clean       Install everything into .venv, or delete all that make has created.
-Before a release, test-release runs six suites, and resumes where it stopped (CONTRIBUTING.md)
+Six suites (make test-release runs them all and resumes; ARGS=SUITE runs one), and their targets
   ci                 lint, site, test, test-slow
   vllm               test-vllm, test-paper-gpu
   compat             test-clients, test-agents, test-seaweedfs
@@ -94,7 +94,7 @@ test-full: setup
 $(addprefix test-,$(SERVICES)): test-%: .venvs/%/.installed
 	@.venvs/$*/bin/python -m pytest $(IN_PARALLEL) -m "not vllm" $(ARGS) tests/services/$*
 
-TEST_FOLDERS = $(patsubst %/,%,$(filter %/,$(wildcard tests/$*/ tests/libs/$*/ tests/cli/$*/ tests/services/*/$*/)))
+TEST_FOLDERS = $(patsubst %/,%,$(filter %/,$(wildcard tests/$*/ tests/libs/$*/ tests/cli/$*/ tests/services/*/$*/ tests/services/*/*/$*/)))
 
 test-%: setup
 	@$(BIN)/python -m pytest -m "not vllm" $(ARGS) $(or $(TEST_FOLDERS),$(error There is no test folder named "$*"))
@@ -181,5 +181,5 @@ lock: $(call environment,uv)
 
 # Delete the environments, caches, reports and the local cluster's state.
 clean:
-	@rm -rf .venv .venvs .venv-tutorial build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis .import_linter_cache reports .segue
+	@rm -rf .venv .venvs .venv-* build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis .import_linter_cache reports .segue
 	@find . -name __pycache__ -type d -prune -exec rm -rf {} +

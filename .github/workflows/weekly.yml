@@ -1,5 +1,6 @@
 # Early warnings. A failure on the newest vLLM or dependencies means that Segue needs work before it can support them, and
-# blocks no release. The other jobs are steps of the release's suites that CI leaves out.
+# blocks no release. The other jobs run what CI leaves out: steps of the release's suites, and each service's tests with
+# only its own dependencies.
 name: Weekly
 
 on:
@@ -23,6 +24,10 @@ jobs:
           - {target: test-long, python: "3.11"}
           - {target: test-paper-gpu, python: "3.11"}
           - {target: test-seaweedfs, python: "3.11"}
+          - {target: test-router, python: "3.11"}
+          - {target: test-worker, python: "3.11"}
+          - {target: test-catalog, python: "3.11"}
+          - {target: test-ingress, python: "3.11"}
     container:
       image: python:${{ matrix.python }}-bookworm
       # The tests kill process trees, whose orphans need an init process. vLLM needs more than the default shared memory.
