@@ -1,4 +1,4 @@
-"""A deterministic fault simulator for the controller. It needs no GPU, model, network or clock (see README.md).
+"""A deterministic fault simulator for the state machines. It needs no GPU, model, network or clock (README.md).
 
 It runs the production state machines, routing and page pool under injected faults. Each of its layers imports
 only the ones listed before it:

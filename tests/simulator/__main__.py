@@ -10,7 +10,7 @@ app = typer.Typer(
     no_args_is_help=True,
     add_completion=False,
     pretty_exceptions_enable=False,
-    help="Simulate a cluster without a GPU: run fault scenarios or fuzz the controller.",
+    help="Simulate a cluster without a GPU: run fault scenarios or fuzz the state machines.",
 )
 
 app.command("run")(run.run)

@@ -2,5 +2,7 @@
 
 `cluster` starts everything in dependency order, in a folder that `state` manages. `etcd`, `minio` and `services`
 describe the individual processes, and `children` supervises them. `binaries` and `models` fetch the programs and
-weights on first use, and `vllm` checks the user's vLLM install. `ports`, `polling` and `logs` are small helpers.
+weights on first use, the former through `conda_install`. `vllm` checks the user's vLLM install, `remote` asks running
+vLLM servers what they serve, and `model_options` parses the options for one model. `ports`, `polling` and `logs` are
+small helpers.
 """

@@ -10,6 +10,7 @@ An API adapter translates its body to a `request`, passes it to `generation`, an
 - `choice_output` turns the tokens of one choice into events, whatever their source and batching.
 - `thinking` decides when a thinking budget ends the reasoning.
 - `serving_details` reports workers, cache reuse and timings.
+- `demand` counts each model's requests for an autoscaler.
 - `tracing` describes the request in a span.
 
 Adapters use `packed_reasoning` to carry reasoning through clients that do not keep its text.
