@@ -63,6 +63,9 @@ class ForkServer:
             return False
         if env.get("SEGUE_WORKER_DEVICE") != "cpu":  # CUDA does not survive a fork.
             return False
+        search_path = env.get("PYTHONPATH", "").split(os.pathsep)
+        if any(Path(folder, "sitecustomize.py").exists() for folder in search_path):  # Only a new Python runs it.
+            return False
         names = {name for name in (*env, *self._env) if name.startswith(_READ_AT_IMPORT)}
         return all(env.get(name) == self._env.get(name) for name in names)
 

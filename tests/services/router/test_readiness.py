@@ -42,7 +42,6 @@ def unmute(*workers: ScriptedWorker) -> None:
         worker.send_heartbeat()
 
 
-@pytest.mark.matrix
 @pytest.mark.parametrize("event", ["a heartbeat", "a dead worker", "a silent worker"])
 async def test_a_new_router_waits_for_nine_in_ten_reachable_workers(event: str) -> None:
     async with starting(10) as harness:

@@ -121,7 +121,6 @@ async def test_a_stream_is_handed_back_when_the_router_loses_its_last_worker() -
         await assert_unavailable(stream, "no worker serves", refused=True)
 
 
-@pytest.mark.matrix
 @pytest.mark.parametrize("cause", ["drained", "withheld", "lost"])
 async def test_queued_requests_time_out_once_their_only_worker_is_unusable(cause: str) -> None:
     async with running(None, pool={"no_coverage_wait_s": 0.1}) as harness:
@@ -222,7 +221,6 @@ async def test_a_stream_of_a_removed_canary_waits_as_long_as_a_restart_takes() -
         await assert_unavailable(stream, "have been replaced", refused=False)
 
 
-@pytest.mark.matrix
 @pytest.mark.parametrize(("other_epoch", "stays_listed"), [(None, False), (4, False), (6, True)])
 async def test_a_stream_waits_for_a_worker_that_restarts(other_epoch: int | None, stays_listed: bool) -> None:
     async with stream_beside(other_epoch) as (harness, stream, _):

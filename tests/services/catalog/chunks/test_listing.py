@@ -26,7 +26,6 @@ async def list_all(catalog: RunningCatalog, **fields: Any) -> list[chunks_pb2.Ch
         request.page_token = page.next_page_token
 
 
-@pytest.mark.matrix
 @pytest.mark.usefixtures("small_batches")
 @pytest.mark.parametrize("page_size", [0, 1, 7])
 async def test_every_filter_selects_the_same_chunks_at_any_page_size(catalog: RunningCatalog, page_size: int) -> None:

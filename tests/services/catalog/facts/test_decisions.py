@@ -72,7 +72,6 @@ async def test_append_is_idempotent_in_any_order(catalog: RunningCatalog) -> Non
     assert len(await listed_ids(catalog)) == 20
 
 
-@pytest.mark.matrix
 @pytest.mark.parametrize(("batch_size", "page_size"), [(10, 7), (1, 100)])
 async def test_pages_run_from_newest_to_oldest_across_batches(
     catalog: RunningCatalog, batch_size: int, page_size: int

@@ -83,7 +83,6 @@ async def test_a_purge_finishes_what_a_crashed_one_has_condemned() -> None:
     assert left_condemned
 
 
-@pytest.mark.matrix
 @pytest.mark.parametrize(("outer", "inner"), [(purge, purge), (purge, evict), (evict, purge)])
 async def test_a_purge_needs_no_lock(outer: Job, inner: Job) -> None:
     async def run_inner() -> None:

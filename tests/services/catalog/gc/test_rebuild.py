@@ -36,7 +36,6 @@ def rejections(result: maintenance_pb2.RebuildResponse) -> dict[str, str]:
     return {item.key: item.reason for item in result.unusable}
 
 
-@pytest.mark.matrix
 @pytest.mark.parametrize("first_read_bytes", [64, 16 << 10])
 async def test_rebuild_restores_identical_records_and_is_idempotent(
     catalog: RunningCatalog, tenant: Tenant, monkeypatch: pytest.MonkeyPatch, first_read_bytes: int

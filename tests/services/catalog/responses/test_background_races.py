@@ -202,7 +202,6 @@ async def test_of_two_starts_with_one_id_only_one_gets_the_response() -> None:
         assert sum(3 in held for held in (await scene.settle()).values()) == 1
 
 
-@pytest.mark.matrix
 @pytest.mark.parametrize("crash_after", [1, 2, 3])
 async def test_the_next_holder_completes_a_finish_that_crashed(crash_after: int) -> None:
     async for scene in interleavings(finish, claim, crash_after):

@@ -88,7 +88,6 @@ async def test_refusals_of_tools(
     assert "the tool 'f'" in refusal.value.message
 
 
-@pytest.mark.matrix
 @pytest.mark.parametrize("call_format", [HERMES, QWEN3_CODER, GEMMA4], ids=["JSON", "tagged", "raw strings"])
 async def test_large_tool_set_is_accepted(compiler: GrammarCompiler, call_format: CallFormat) -> None:
     field = {"type": "string", "description": "Some words. " * 50}

@@ -87,7 +87,6 @@ def test_late_requests_follow_the_prefix_at_first_and_are_then_spread() -> None:
     assert plan_for(fleet, member(40), ROUTING_KNOBS.burst_window_ms).tiebreak == DEFAULT_TIEBREAK
 
 
-@pytest.mark.matrix
 @pytest.mark.parametrize(("workers", "max_share"), [(8, 13), (40, 8)])
 def test_spread_decisions_are_balanced_and_reproducible(workers: int, max_share: int) -> None:
     fleet = idle_fleet(workers)

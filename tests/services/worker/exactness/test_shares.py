@@ -55,7 +55,6 @@ def fill(worker: ModelWorker, prompt_tokens: int) -> list[Turn]:
     return turns
 
 
-@pytest.mark.matrix
 @pytest.mark.parametrize("full", ["lanes", "memory"])
 async def test_another_tenant_starts_soon_and_the_paused_answer_is_unchanged(worker: ModelWorker, full: str) -> None:
     heavy = fill(worker, 20 if full == "lanes" else 1_400)

@@ -17,8 +17,6 @@ from tests.services.worker.kv_transfer.support.fake_engine import PROMPT, random
 from tests.services.worker.kv_transfer.support.faults import stalled
 from tests.services.worker.kv_transfer.support.harness import RAM_BYTES, chunk_objects, expire_all
 
-pytestmark = pytest.mark.matrix
-
 ONE_UPLOAD = CheckpointSettings(upload_concurrency=1, capture_threads=1)
 
 

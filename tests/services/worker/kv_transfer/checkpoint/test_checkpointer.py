@@ -18,8 +18,6 @@ from tests.services.worker.kv_transfer.support.fake_engine import FULL, PROMPT, 
 from tests.services.worker.kv_transfer.support.faults import break_link, corrupt, sampled, stalled
 from tests.services.worker.kv_transfer.support.harness import RAM_BYTES, expire_all, failing_uploads
 
-pytestmark = pytest.mark.matrix
-
 # --- Deduplication ---
 
 

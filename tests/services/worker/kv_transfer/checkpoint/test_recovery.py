@@ -30,8 +30,6 @@ from tests.services.worker.kv_transfer.support.harness import (
 )
 from tests.simulator.checks.pool_integrity import check_integrity
 
-pytestmark = pytest.mark.matrix
-
 PAGES = 256
 CHAT = random_tokens(1_600, seed=1)
 

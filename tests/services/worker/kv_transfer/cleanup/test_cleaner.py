@@ -41,8 +41,6 @@ from tests.services.worker.kv_transfer.support.harness import (
 )
 from tests.support.files import files_under, read_if_present
 
-pytestmark = pytest.mark.matrix
-
 SECRET, KEPT, NEWER = (random_tokens(256, seed) for seed in range(3))
 REQUEST = AssignmentId("request", 1)
 HOUR_S = 3_600
@@ -209,6 +207,7 @@ async def test_a_worker_that_starts_after_a_purge_knows_which_requests_precede_i
     assert node.repeats_purge(300 + 5 * TIMEOUT_S)
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("step", ["capture", "upload", "read", "write"])
 async def test_a_purge_is_pending_until_a_transfer_has_ended(start, start_worker, step):
     node = await start()

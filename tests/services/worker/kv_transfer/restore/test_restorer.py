@@ -29,8 +29,6 @@ from tests.services.worker.kv_transfer.support.faults import (
 )
 from tests.services.worker.kv_transfer.support.harness import RAM_BYTES, RESTORE, fix_latency
 
-pytestmark = pytest.mark.matrix
-
 COMPLETE = (RestoreEnd.DONE, len(PROMPT))
 
 # --- Bad data ---
@@ -111,6 +109,7 @@ async def test_a_shared_fetch_is_checked_against_the_tokens_of_each_request(star
     assert (mismatched.end, mismatched.boundary) == (RestoreEnd.CORRUPT, 256)
 
 
+@pytest.mark.matrix
 @pytest.mark.slow
 @pytest.mark.parametrize("limit_in_chunks", [0.1, 0.7, 1.0, 1.5])
 async def test_fetched_bytes_stay_within_the_limit_or_one_chunk(start_worker, stored, limit_in_chunks):
@@ -185,6 +184,7 @@ async def test_a_failed_load_reaches_the_caller_and_no_later_chunk_is_reported(s
 # --- Time limits ---
 
 
+@pytest.mark.matrix
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", LINK_FAULTS)
 async def test_a_failing_s3_is_skipped_until_its_cooldown_ends(start_worker, stored, s3_proxy, fault):
@@ -217,6 +217,7 @@ async def test_an_ssd_in_cooldown_is_read_only_for_objects_that_no_other_source_
         assert await worker.restore(entries) == [Tier.OBJECT, Tier.SSD, Tier.OBJECT, Tier.OBJECT, Tier.OBJECT]
 
 
+@pytest.mark.matrix
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", LINK_FAULTS)
 async def test_a_restore_is_abandoned_when_it_falls_behind_prefill(start_worker, stored, s3_proxy, fault):

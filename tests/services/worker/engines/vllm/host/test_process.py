@@ -71,7 +71,6 @@ def test_flashinfer_finds_its_packaged_kernels_in_a_writable_folder(tmp_path: Pa
     assert cached.resolve() == cached, "FlashInfer must be able to add files"
 
 
-@pytest.mark.matrix
 @pytest.mark.parametrize("victim", ["worker", "host", "group"])
 def test_a_death_during_start_up_leaves_nothing(tmp_path: Path, victim: str) -> None:
     with running_host(sys.executable, install_vllm(tmp_path, f"{VLLM_VERSION}+cpu")) as host:

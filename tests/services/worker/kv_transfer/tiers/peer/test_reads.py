@@ -146,7 +146,6 @@ async def test_a_failing_peer_falls_back_to_s3(origin, servicer, link, start_rea
         await until(lambda: origin.ssd.counts.errors["corrupt"] == RESTORED_OBJECTS)
 
 
-@pytest.mark.matrix
 @pytest.mark.parametrize("max_hedges", [1, 2])
 async def test_a_stalled_peer_loses_to_s3_and_is_then_skipped(origin, link, start_reader, entries, max_hedges):
     settings = replace(RESTORE, min_hedge_delay_ms=25.0, max_hedges=max_hedges, read_threads=8)
