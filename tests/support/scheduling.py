@@ -20,9 +20,12 @@ _MAX_PROCESSES = 12
 
 
 def process_count() -> int:
-    """Return one process per core, as far as the memory suffices. A container's limits count for both."""
+    """Return one process per core and one more, as far as the memory suffices. A container's limits count for both.
+
+    Tests spend much of their time waiting for timeouts and other processes, during which a core would be idle.
+    """
     memory = machine.memory_below_limit() or machine.physical_memory()
-    return max(1, min(machine.usable_cores(), memory // _PROCESS_BYTES, _MAX_PROCESSES))
+    return max(1, min(machine.usable_cores() + 1, memory // _PROCESS_BYTES, _MAX_PROCESSES))
 
 
 class SharedClusterScheduling(LoadFileScheduling):
