@@ -87,6 +87,9 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             item.add_marker(pytest.mark.timeout(900))
             if not VLLM_INSTALLED:
                 item.add_marker(pytest.mark.skip("unsupported here: vLLM is not installed; run `make test-vllm`"))
+        # A timeout only ends a hang, so it must leave room for a machine that is many times slower.
+        if item.get_closest_marker("slow") and not item.get_closest_marker("timeout"):
+            item.add_marker(pytest.mark.timeout(600))
         if config.getoption("--soak"):
             item.add_marker(pytest.mark.timeout(2 * 3_600), append=False)
 
