@@ -47,10 +47,10 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 @pytest.hookimpl(optionalhook=True)
-def pytest_xdist_auto_num_workers() -> int:
+def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
     from tests.support.scheduling import process_count
 
-    return process_count()
+    return process_count(has_slow_tests=not config.getoption("markexpr").startswith("not slow"))
 
 
 @pytest.hookimpl(optionalhook=True)

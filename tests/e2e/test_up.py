@@ -71,6 +71,7 @@ async def segue_up(*flags: str) -> AsyncIterator[UpProcess]:
     assert "Traceback" not in up.output, up.output
 
 
+@pytest.mark.slow
 async def test_first_session_from_start_to_ctrl_c(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The user has a proxy, and a Python without the optional names of `os`, `socket` and `mmap`."""
     # A user's proxy cannot reach this machine's loopback ports. This one refuses every connection.

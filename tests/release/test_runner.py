@@ -17,6 +17,8 @@ from tests.release.suites import SUITES
 from tests.support.paths import REPO_ROOT
 from tests.support.processes import alive, run_command, start_process
 
+pytestmark = pytest.mark.slow
+
 TIMEOUT_S = 100
 SCREEN_LINES = 24
 RUNNER = (sys.executable, "-m", "tests.release")

@@ -19,13 +19,14 @@ _PROCESS_BYTES = 3_500 << 20
 _MAX_PROCESSES = 12
 
 
-def process_count() -> int:
-    """Return one process per core and one more, as far as the memory suffices. A container's limits count for both.
+def process_count(*, has_slow_tests: bool) -> int:
+    """Return one process per core, as far as the memory suffices. A container's limits count for both.
 
-    Tests spend much of their time waiting for timeouts and other processes, during which a core would be idle.
+    Slow tests get one more, because they spend much of their time waiting for timeouts and other processes.
     """
     memory = machine.memory_below_limit() or machine.physical_memory()
-    return max(1, min(machine.usable_cores() + 1, memory // _PROCESS_BYTES, _MAX_PROCESSES))
+    wanted = machine.usable_cores() + 1 if has_slow_tests else machine.usable_cores()
+    return max(1, min(wanted, memory // _PROCESS_BYTES, _MAX_PROCESSES))
 
 
 class SharedClusterScheduling(LoadFileScheduling):

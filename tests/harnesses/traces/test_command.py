@@ -15,6 +15,8 @@ from benchmarks.support.traces.plot import plot_trace
 from benchmarks.support.traces.replay import PolicyName
 from benchmarks.trace_replay import app
 
+pytestmark = pytest.mark.slow
+
 COMMAND = "chat --limit 20 --tiers +object --load 0.6 --seeds 2"
 
 
@@ -23,7 +25,6 @@ def report_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("benchmarks.support.report.REPORTS", tmp_path)
 
 
-@pytest.mark.slow
 def test_json_has_every_cell_and_policy(tmp_path: Path) -> None:
     document = json.loads(CliRunner().invoke(app, f"{COMMAND} --json --plot {tmp_path}/plot.png").stdout)
     assert [(cell["load"], cell["error"]) for cell in document["cells"]] == [(0.6, "redrawn"), (0.6, "persistent")]
@@ -32,14 +33,12 @@ def test_json_has_every_cell_and_policy(tmp_path: Path) -> None:
     assert (tmp_path / "plot.png").read_bytes().startswith(b"\x89PNG")
 
 
-@pytest.mark.slow
 def test_tables_fit_80_columns() -> None:
     text = CliRunner().invoke(app, COMMAND, env={"COLUMNS": "80"}).stdout
     assert "persistent" in text and "longest-prefix" in text and "…" not in text
     assert max(map(len, text.splitlines())) <= 80
 
 
-@pytest.mark.slow
 def test_a_file_is_read_even_if_it_has_the_name_of_a_shape(tmp_path: Path) -> None:
     rows = [{"timestamp": ms, "input_length": 700, "output_length": 20, "hash_ids": [1, ms]} for ms in (100, 200)]
     (tmp_path / "chat").write_text("\n".join(map(json.dumps, rows)))

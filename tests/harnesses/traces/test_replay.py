@@ -17,6 +17,8 @@ from benchmarks.support.traces.trace_file import BLOCK_TOKENS, TraceRequest, sca
 from segue_worker.paging import advertised
 from tests.support.hash_seeds import outputs_with_hash_seeds
 
+pytestmark = pytest.mark.slow
+
 
 @cache
 def trace(limit: int, load: float = 0.6, tiers: TierSet = TierSet.LOCAL) -> list[TraceRequest]:
@@ -45,7 +47,6 @@ def test_a_repeated_prompt_may_be_shorter_than_a_block() -> None:
     assert len(replay(requests, ReplayConfig("segue", TierSet.LOCAL, ReportError.NONE, 0)).finished) == 2
 
 
-@pytest.mark.slow
 def test_agents_steps_rarely_compute_a_prefix_again() -> None:
     requests = scale_to_load(generate_trace(AGENT, 100), 0.3, TierSet.OBJECT, 8)
     summary = summarize(replay(requests, ReplayConfig("segue", TierSet.OBJECT, ReportError.REDRAWN, 0)))
@@ -82,13 +83,11 @@ def test_a_trace_is_scaled_to_the_requested_load() -> None:
     assert sum(result.work_ms for result in results) / capacity_ms == pytest.approx(0.5, rel=0.02)
 
 
-@pytest.mark.slow
 def test_a_replay_depends_on_its_seed_but_not_on_pythons_hash_seed() -> None:
     code = "from tests.harnesses.traces.test_replay import replay_digest; print(replay_digest(3))"
     assert outputs_with_hash_seeds(code, ("0", "77")) == {replay_digest(3)} != {replay_digest(4)}
 
 
-@pytest.mark.slow
 def test_segue_is_at_least_as_fast_as_every_baseline() -> None:
     summaries = {
         policy: summarize(replay(trace(1_000), ReplayConfig(policy, TierSet.LOCAL, ReportError.REDRAWN, 0)))

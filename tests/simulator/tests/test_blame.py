@@ -19,6 +19,8 @@ from tests.simulator.checks.invariants import Invariant
 from tests.simulator.core.schedule import Fault, FaultKind, RequestSpec, Schedule, Settings, WorkerSpec
 from tests.simulator.world import World
 
+pytestmark = pytest.mark.slow
+
 HOUR_MS = 3_600_000
 DEADLINE_MS = 600_000.0
 REQUEST = RequestSpec("", deadline_ms=DEADLINE_MS)
@@ -53,7 +55,6 @@ def offers(world: World) -> list[tuple[float, SendOffer]]:
     return [(at_ms, each) for at_ms, _, _, effects in world.env.log for each in effects if isinstance(each, SendOffer)]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("poison", POISONS)
 @pytest.mark.parametrize(("routers", "choices"), [(1, 1), (3, 2)])
 def test_a_poison_prompt_that_is_resent_for_an_hour_kills_about_ten_workers(
@@ -74,7 +75,6 @@ def test_a_poison_prompt_that_is_resent_for_an_hour_kills_about_ten_workers(
     assert outcomes(world, "p") == {"FAILED_PRECONDITION"} and outcomes(world, "i") == {"completed"}
 
 
-@pytest.mark.matrix
 @pytest.mark.parametrize("poison", POISONS)
 @pytest.mark.parametrize("workers", [1, 2, 3])
 def test_requests_that_share_workers_with_a_poison_prompt_complete(poison: str, workers: int) -> None:
@@ -87,7 +87,6 @@ def test_requests_that_share_workers_with_a_poison_prompt_complete(poison: str, 
     assert len(suspects) > 1 or workers > 1
 
 
-@pytest.mark.matrix
 @pytest.mark.parametrize("seed", range(10))
 def test_killing_four_of_six_busy_workers_fails_no_request(seed: int) -> None:
     rng = random.Random(seed)
@@ -123,7 +122,7 @@ def test_a_long_answer_survives_unrelated_kills_across_routers() -> None:
     assert len({offer.offer.epoch for _, offer in offers(world)}) == 9
 
 
-@pytest.mark.parametrize("clients", [30, pytest.param(90, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("clients", [30, 90])
 def test_a_worker_that_fails_everything_costs_no_client_an_error_and_returns_when_it_recovers(clients: int) -> None:
     burst = [replace(REQUEST, name=f"b{n}", at_ms=500 + n, max_new_tokens=100) for n in range(clients)]
     later = [replace(REQUEST, name=f"l{n}", at_ms=5_000 + 1_000 * n, max_new_tokens=50) for n in range(70)]

@@ -21,7 +21,10 @@ MAX_STEPS = 50
 COMPARED_TOKENS = 120
 
 
-@pytest.fixture(scope="module", params=["native", pytest.param("vllm", marks=pytest.mark.vllm)])
+@pytest.fixture(
+    scope="module",
+    params=[pytest.param("native", marks=pytest.mark.slow), pytest.param("vllm", marks=pytest.mark.vllm)],
+)
 async def worker(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 ) -> AsyncIterator[ModelWorker]:

@@ -24,6 +24,8 @@ from tests.services.worker.kv_transfer.support.fake_engine import Model, random_
 from tests.services.worker.kv_transfer.support.faults import stalled
 from tests.services.worker.kv_transfer.support.harness import RAM_BYTES, TIMEOUT_S, StorageWorker
 
+pytestmark = pytest.mark.slow
+
 FULL, STATE = OpaqueGroup(None, 400, 4_000), OpaqueGroup(STATE_WINDOW, 400, 30_000)
 TWO_CHUNKS = OpaqueGroup(800, 400, 30_000)
 HYBRID = Layout((FULL, STATE))

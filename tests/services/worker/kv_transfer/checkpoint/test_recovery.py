@@ -30,6 +30,8 @@ from tests.services.worker.kv_transfer.support.harness import (
 )
 from tests.simulator.checks.pool_integrity import check_integrity
 
+pytestmark = pytest.mark.slow
+
 PAGES = 256
 CHAT = random_tokens(1_600, seed=1)
 
@@ -106,7 +108,6 @@ def lose_objects(bucket, entries) -> None:
             bucket.delete(receipt.key)
 
 
-@pytest.mark.slow
 async def test_three_times_the_kv_cache_reaches_the_ssd_and_then_s3_although_uploads_are_stalled(start, bucket):
     prompts = [random_tokens(1_024, seed) for seed in range(12)]
     worker = await start(ssd_bytes=1 << 30, ram_bytes=1, checkpoint=CheckpointSettings(timeout_s=3_600))
@@ -294,7 +295,6 @@ async def test_an_evicted_prefix_is_stored_again_from_a_local_tier(start, catalo
     await assert_durable(worker, bucket, CHAT)
 
 
-@pytest.mark.slow
 async def test_a_conversation_that_exceeds_the_budget_causes_no_upload_loop(start, catalog):
     worker = await start(checkpoint=CheckpointSettings(upload_concurrency=1))
     client = worker.checkpointer._catalog
