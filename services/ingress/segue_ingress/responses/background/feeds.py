@@ -18,7 +18,8 @@ from segue.supervision import wait_until_set
 from segue.token_ids import TokenIds
 from segue_ingress.upstream.background_store import BackgroundStoreClient, StoreCallError
 
-_POLL_INTERVAL_S = 0.2  # Holders store new tokens this often.
+BATCH_INTERVAL_S = 0.2
+"""Seconds between the writes that store all responses' new tokens, and so between the polls for them."""
 _MAX_POLLS_PER_INTERVAL = 8
 
 log = get_logger(__name__)
@@ -55,7 +56,7 @@ class Feed:
 
 
 class Feeds:
-    """Polls the catalog every `_POLL_INTERVAL_S` while there are readers."""
+    """Polls the catalog every `BATCH_INTERVAL_S` while there are readers."""
 
     def __init__(self, store: BackgroundStoreClient) -> None:
         self._store = store
@@ -90,9 +91,9 @@ class Feeds:
 
     async def run(self) -> None:
         """Poll until cancelled."""
-        min_pause_s = _POLL_INTERVAL_S / _MAX_POLLS_PER_INTERVAL
+        min_pause_s = BATCH_INTERVAL_S / _MAX_POLLS_PER_INTERVAL
         while True:
-            await wait_until_set(self._stale, _POLL_INTERVAL_S - min_pause_s if self._feeds else None)
+            await wait_until_set(self._stale, BATCH_INTERVAL_S - min_pause_s if self._feeds else None)
             self._stale.clear()
             await self._poll()
             await asyncio.sleep(min_pause_s)

@@ -27,13 +27,12 @@ from segue.service.logs import get_logger
 from segue.supervision import spawn, wait_until_set
 from segue_ingress.errors import ApiError, overloaded, unavailable
 from segue_ingress.inference.context import ApiContext
-from segue_ingress.responses.background.feeds import Feeds
+from segue_ingress.responses.background.feeds import BATCH_INTERVAL_S, Feeds
 from segue_ingress.responses.background.run import Run, until_available
 from segue_ingress.sharing import Budget
 from segue_ingress.tenants import Tenant
 from segue_ingress.upstream.background_store import StoreCallError
 
-_WRITE_INTERVAL_S = 0.2  # One write stores the new tokens of all responses.
 _RENEWALS_PER_LEASE = 4
 _LEASE_RETRY_S = 0.25
 _LEASE_WAIT_S = 2.0  # A new request waits this long for the lease that replaces a lost one.
@@ -181,9 +180,9 @@ class Holder:
                 await self._store.release_lease(holder)
 
     async def sync_periodically(self) -> None:
-        """Write at most once in each `_WRITE_INTERVAL_S`, until cancelled."""
+        """Write at most once in each `BATCH_INTERVAL_S`, until cancelled."""
         while True:
-            next_at = time.monotonic() + _WRITE_INTERVAL_S
+            next_at = time.monotonic() + BATCH_INTERVAL_S
             if self._id:
                 await self._sync(self._id)
             await asyncio.sleep(next_at - time.monotonic())

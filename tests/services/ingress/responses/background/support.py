@@ -233,8 +233,8 @@ async def running_cluster(
             stack.enter_context(
                 patch.multiple(holder, _RENEWALS_PER_LEASE=20 * LEASE_S, _LEASE_RETRY_S=0.01, _IDLE_SYNC_S=0.02)
             )
-        stack.enter_context(patch.multiple(holder, _LEASE_WAIT_S=TIMEOUT_S, _WRITE_INTERVAL_S=0.01))
-        stack.enter_context(patch.object(feeds, "_POLL_INTERVAL_S", 0.01))
+        stack.enter_context(patch.multiple(holder, _LEASE_WAIT_S=TIMEOUT_S, BATCH_INTERVAL_S=0.01))
+        stack.enter_context(patch.object(feeds, "BATCH_INTERVAL_S", 0.01))
         catalog = StoringCatalog(folder, **catalog_settings)
         await catalog.start()
         stack.push_async_callback(catalog.stop)
