@@ -156,6 +156,7 @@ class GenerationRequest:
     tokenizer: str = ""
     unresumable: bool = False
     age_ms: int = 0  # Time since the ingress received the request, when this message was sent.
+    warm_up: bool = False  # It only brings a stream's context onto the worker that will take the stream over.
 
     def __post_init__(self) -> None:
         if type(self.tokens) is not TokenIds:
