@@ -22,10 +22,8 @@ def _install() -> None:
     from segue.protocol.messages import Heartbeat, PrefillCost, Tier, TierCost
     from segue_worker.endpoint import observer
     from segue_worker.kv_transfer.restore.costs import RestoreCosts
-    from segue_worker.read_cost import ReadCost
 
     latency_ms = {Tier.GPU: 0.01, Tier.RAM: 0.01, Tier.SSD: 0.02, Tier.PEER: 0.03, Tier.OBJECT: 0.04}
-    RestoreCosts.estimate = lambda _, tier: ReadCost(latency_ms[tier], bytes_per_ms=1e9, samples=1)
     RestoreCosts.tier_costs = lambda _: [TierCost(tier, latency, 1e9) for tier, latency in latency_ms.items()]
     # Routers add the delays that they observe, so only a slow prefill leaves enough margin.
     observer.Heartbeat = lambda **fields: Heartbeat(**fields | {"prefill": (PrefillCost(1 << 20, ms_per_token=20.0),)})

@@ -1,115 +1,162 @@
 """Estimate a tier's read latency and bandwidth from recent reads.
 
-A restore reads many objects concurrently, so aggregate throughput matters more than the time of one read. The meter
-therefore samples busy periods: a period starts with the first read, and ends when no read is active or after a second.
+A long restore reads many objects at once, so the bandwidth that matters is their total. The meter therefore samples
+busy periods. A period starts with the first read and ends when no read is active. A long one is sampled in parts.
 
-It fits `time = latency + bytes / bandwidth` by least squares on the relative error, so that short and long periods
-count equally. Older samples decay exponentially. The prior enters the fit as two samples of low weight.
+A few reads cannot fill a link: one object arrives from S3 at a fraction of the rate of sixteen. So only a period with
+many reads can lower the bandwidth. The time of any other period, such as a probe, counts as latency.
+
+A tier that looks slow is not used, and so would never be measured again. The prior is therefore the best that the tier
+can be expected to do, and a measurement that is worse than the prior expires.
 """
 
 from __future__ import annotations
 
+import math
 import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 
-_DECAY = 0.85
-_PRIOR_WEIGHT = 0.01
-_PRIOR_SIZES = (1, 8 << 20)
-_MAX_SCALE_RATIO = 2.0
+MEASUREMENT_TTL_S = 120.0
+"""A tier that was measured to be slow is tried again after this long."""
+
+_MIN_READS_FOR_BANDWIDTH = 8
+_SAMPLE_INTERVAL_S = 0.5
+_DECAY = 0.8  # The share of the history that each sample keeps.
+_OUTLIER_RATIO = 3.0  # A sample counts as at most this many times its prediction, so that one stall changes little.
 _MIN_LATENCY_MS = 0.01
-_MAX_BYTES_PER_MS = 1e9
-_MAX_PERIOD_S = 1.0
 
 
 @dataclass(frozen=True, slots=True)
 class ReadCost:
-    """A linear model of read time. If `samples` is 0, the values are a prior and not a measurement."""
+    """A linear model of read time. If `samples` is 0, no read has succeeded yet."""
 
     latency_ms: float
     bytes_per_ms: float
     samples: int = 0
 
-    def predict_ms(self, size: int) -> float:
+    def predict_ms(self, size: float) -> float:
         """Predict the time to read `size` bytes."""
         return self.latency_ms + size / self.bytes_per_ms
 
 
+@dataclass(eq=False, slots=True)
 class ReadSample:
-    """A read being timed. The reader sets `bytes` on success; a failed read leaves it at 0."""
+    """A read being timed.
 
-    __slots__ = ("bytes",)
+    Attributes:
+        received: Returns the bytes that have arrived so far. They count even if the read is cancelled.
+        bytes: The size of the read, which the reader sets on success.
+        counted: The bytes that earlier samples have included.
+    """
 
-    def __init__(self) -> None:
-        self.bytes = 0
+    received: Callable[[], int]
+    bytes: int = 0
+    counted: int = 0
+
+    def take_new_bytes(self) -> int:
+        """Return the bytes that have arrived since the last call."""
+        new_bytes = max(0, (self.bytes or self.received()) - self.counted)
+        self.counted += new_bytes
+        return new_bytes
+
+
+class _Duration:
+    """A moving average of milliseconds per unit, which is at most `prior_ms` once its last sample has expired."""
+
+    def __init__(self, prior_ms: float) -> None:
+        self._prior_ms = prior_ms
+        self._total_ms = 0.0
+        self._total_units = 0.0
+        self._expires_s = -math.inf
+
+    def is_current(self, now_s: float) -> bool:
+        return now_s < self._expires_s
+
+    def mean_ms(self, now_s: float) -> float:
+        if not self._total_units:
+            return self._prior_ms
+        measured_ms = self._total_ms / self._total_units
+        return measured_ms if self.is_current(now_s) else min(measured_ms, self._prior_ms)
+
+    def add(self, ms: float, units: float, now_s: float) -> None:
+        kept = _DECAY if self.is_current(now_s) else 0.0
+        self._total_ms = kept * self._total_ms + ms
+        self._total_units = kept * self._total_units + units
+        self._expires_s = now_s + MEASUREMENT_TTL_S
 
 
 class CostMeter:
-    """A running estimate of one tier's `ReadCost`, starting from `prior`. Thread-safe."""
+    """A running estimate of one tier's `ReadCost`, starting from an optimistic `prior`. Thread-safe."""
 
     def __init__(self, prior: ReadCost, clock: Callable[[], float] = time.monotonic) -> None:
-        self._estimate = prior
         self._clock = clock
         self._lock = threading.Lock()
-        self._active_reads = 0
-        self._period_start = 0.0
-        self._period_bytes = 0
-        # Least-squares sums of w, w·n, w·t, w·n² and w·n·t, for weight w, size n and time t.
-        self._sums = (0.0, 0.0, 0.0, 0.0, 0.0)
-        for size in _PRIOR_SIZES:
-            self._accumulate(size, prior.predict_ms(size), _PRIOR_WEIGHT, prior.predict_ms(size))
+        self._latency = _Duration(prior.latency_ms)
+        self._per_byte = _Duration(1 / prior.bytes_per_ms)
+        self._samples = prior.samples
+        self._active: set[ReadSample] = set()
+        self._period_reads = 0
+        self._period_start_s = 0.0
+        self._sample_start_s = 0.0
+        self._sample_bytes = 0
 
     def estimate(self) -> ReadCost:
         """Return the current estimate."""
         with self._lock:
-            return self._estimate
+            now_s = self._clock()
+            return ReadCost(self._latency.mean_ms(now_s), 1 / self._per_byte.mean_ms(now_s), self._samples)
 
     @contextmanager
-    def reading(self) -> Iterator[ReadSample]:
-        """Time one read, which may overlap with others."""
-        read = ReadSample()
+    def reading(self, received: Callable[[], int] = lambda: 0) -> Iterator[ReadSample]:
+        """Time one read, which may overlap with others. `received` returns the bytes that it has got so far."""
+        read = ReadSample(received)
         with self._lock:
-            if self._active_reads == 0:
-                self._period_start, self._period_bytes = self._clock(), 0
-            self._active_reads += 1
+            if not self._active:
+                self._period_start_s = self._sample_start_s = self._clock()
+                self._period_reads = 0
+            self._active.add(read)
+            self._period_reads += 1
         try:
             yield read
         finally:
             with self._lock:
-                now = self._clock()
-                self._active_reads -= 1
-                self._period_bytes += read.bytes
-                elapsed = now - self._period_start
-                if self._period_bytes and (self._active_reads == 0 or elapsed >= _MAX_PERIOD_S):
-                    self._observe(self._period_bytes, elapsed * 1e3)
-                    self._period_start, self._period_bytes = now, 0
+                self._end_read(read)
 
-    def observe(self, size: int, ms: float) -> None:
-        """Record a read of `size` bytes that the caller timed itself."""
+    def observe(self, size: int, ms: float, reads: int = 1) -> None:
+        """Record a busy period that the caller timed itself, in which `reads` reads delivered `size` bytes."""
         with self._lock:
-            self._observe(size, ms)
+            self._add_sample(size, ms, reads, includes_latency=True)
 
-    def _observe(self, size: int, ms: float) -> None:
+    def _end_read(self, read: ReadSample) -> None:
+        now_s = self._clock()
+        self._active.remove(read)
+        self._sample_bytes += read.take_new_bytes()
+        elapsed_s = now_s - self._sample_start_s
+        is_due = elapsed_s >= _SAMPLE_INTERVAL_S and self._period_reads >= _MIN_READS_FOR_BANDWIDTH
+        if self._active and not is_due:
+            return
+        self._sample_bytes += sum(other.take_new_bytes() for other in self._active)
+        is_first = self._sample_start_s == self._period_start_s
+        self._add_sample(self._sample_bytes, elapsed_s * 1e3, self._period_reads, includes_latency=is_first)
+        self._sample_start_s = now_s
+        self._sample_bytes = 0
+
+    def _add_sample(self, size: int, ms: float, reads: int, *, includes_latency: bool) -> None:
         if size <= 0 or ms <= 0:
             return
-        # Errors are relative to the predicted time. Scaling by the measured time would overweight fast reads and make
-        # the fit optimistic. The clamp keeps one stall or a bad prior from dominating.
-        expected_ms = self._estimate.predict_ms(size)
-        self._accumulate(size, ms, 1.0, min(max(expected_ms, ms / _MAX_SCALE_RATIO), ms * _MAX_SCALE_RATIO))
-        w, n, t, nn, nt = self._sums
-        determinant = w * nn - n * n
-        slope = (w * nt - n * t) / determinant if determinant > 0 else 0.0
-        latency = (t - slope * n) / w
-        if slope <= 0:  # Size has no measurable effect, so all the time is latency.
-            slope, latency = 1 / _MAX_BYTES_PER_MS, t / w
-        elif latency < _MIN_LATENCY_MS:
-            slope, latency = nt / nn, _MIN_LATENCY_MS
-        self._estimate = ReadCost(latency, 1 / slope, self._estimate.samples + 1)
-
-    def _accumulate(self, size: int, ms: float, weight: float, scale_ms: float) -> None:
-        weight /= scale_ms * scale_ms
-        terms = (1.0, size, ms, size * size, size * ms)
-        w, n, t, nn, nt = (_DECAY * old + weight * term for old, term in zip(self._sums, terms, strict=True))
-        self._sums = (w, n, t, nn, nt)
+        now_s = self._clock()
+        self._samples += 1
+        latency_ms = self._latency.mean_ms(now_s) if includes_latency else 0.0
+        transfer_ms = size * self._per_byte.mean_ms(now_s)
+        max_ms = _OUTLIER_RATIO * (latency_ms + transfer_ms)
+        if reads >= _MIN_READS_FOR_BANDWIDTH:
+            if self._per_byte.is_current(now_s):
+                ms = min(ms, max_ms)
+            self._per_byte.add(max(ms - latency_ms, ms / 2), size, now_s)
+            return
+        if self._latency.is_current(now_s):
+            ms = min(ms, max_ms)
+        self._latency.add(max(ms - transfer_ms, _MIN_LATENCY_MS), 1, now_s)

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import random
+from contextlib import ExitStack
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 
-from segue_worker.read_cost import CostMeter, ReadCost
+from segue_worker.read_cost import MEASUREMENT_TTL_S, CostMeter, ReadCost
+
+CHUNK_BYTES = 32 << 20
+PRIOR = ReadCost(latency_ms=10.0, bytes_per_ms=3e6)
 
 
 class Clock:
@@ -18,23 +20,53 @@ class Clock:
         return self.now
 
 
-def test_overlapping_reads_are_one_busy_period() -> None:
-    clock = Clock()
-    meter = CostMeter(ReadCost(1.0, 1_000.0), clock)
-    with meter.reading() as first:
-        clock.now = 0.1
-        with meter.reading() as second:
-            clock.now = 0.5
-            second.bytes = 400_000
-        clock.now = 1.0
-        first.bytes = 600_000
+def read_together(meter: CostMeter, clock: Clock, reads: int, seconds: float) -> None:
+    """Read chunks that all start and end at the same time."""
+    with ExitStack() as stack:
+        for _ in range(reads):
+            stack.enter_context(meter.reading()).bytes = CHUNK_BYTES
+        clock.now += seconds
+
+
+def test_a_probe_sets_the_latency_and_keeps_the_prior_bandwidth() -> None:
+    meter = CostMeter(PRIOR)
+    meter.observe(1, 30.0)
     cost = meter.estimate()
-    assert cost.samples == 1 and cost.bytes_per_ms == pytest.approx(1_000, rel=0.05)
+    assert (cost.latency_ms, cost.bytes_per_ms, cost.samples) == pytest.approx((30.0, 3e6, 1))
+
+
+def test_single_reads_do_not_lower_the_bandwidth_of_many() -> None:
+    clock = Clock()
+    meter = CostMeter(PRIOR, clock)
+    for _ in range(100):
+        read_together(meter, clock, reads=1, seconds=0.11)  # 0.3 GB/s.
+    assert meter.estimate().predict_ms(CHUNK_BYTES) == pytest.approx(110)
+    assert meter.estimate().bytes_per_ms == pytest.approx(PRIOR.bytes_per_ms)
+
+
+def test_one_period_of_many_reads_replaces_the_prior() -> None:
+    clock = Clock()
+    meter = CostMeter(PRIOR, clock)
+    read_together(meter, clock, reads=16, seconds=16 * CHUNK_BYTES / 0.7e9)
+    assert meter.estimate().bytes_per_ms == pytest.approx(0.7e6, rel=0.05)
+
+
+def test_reads_that_are_unfinished_or_cancelled_count_with_the_bytes_that_arrived() -> None:
+    clock = Clock()
+    meter = CostMeter(PRIOR, clock)
+    with ExitStack() as stack:
+        for _ in range(15):
+            stack.enter_context(meter.reading(lambda: int(clock.now * 0.1e9 / 16)))
+        with meter.reading(lambda: int(clock.now * 0.1e9 / 16)):
+            clock.now = 1.0
+        assert meter.estimate().bytes_per_ms == pytest.approx(0.1e6, rel=0.05)
+        clock.now = 1.2
+    assert meter.estimate().bytes_per_ms == pytest.approx(0.1e6, rel=0.05)
 
 
 def test_failed_read_is_not_a_sample() -> None:
     clock = Clock()
-    meter = CostMeter(ReadCost(1.0, 1_000.0), clock)
+    meter = CostMeter(PRIOR, clock)
     with pytest.raises(OSError), meter.reading():
         clock.now = 3.0
         raise OSError
@@ -43,36 +75,42 @@ def test_failed_read_is_not_a_sample() -> None:
 
 def test_continuous_load_is_sampled_periodically() -> None:
     clock = Clock()
-    meter = CostMeter(ReadCost(1.0, 1_000.0), clock)
+    meter = CostMeter(PRIOR, clock)
     with meter.reading():
-        for _ in range(50):
-            with meter.reading() as read:
-                clock.now += 0.1
-                read.bytes = 200_000
+        for _ in range(100):
+            read_together(meter, clock, reads=1, seconds=CHUNK_BYTES / 1e9)
         assert meter.estimate().samples > 3
-    assert meter.estimate().bytes_per_ms == pytest.approx(2_000, rel=0.1)
+        assert meter.estimate().bytes_per_ms == pytest.approx(1e6, rel=0.05)
 
 
-@pytest.mark.slow
-@given(
-    latency=st.floats(0.1, 50),
-    rate=st.floats(1e3, 1e6),
-    sizes=st.lists(st.integers(1, 10**8), min_size=60, max_size=120),
-)
-def test_estimate_converges(latency: float, rate: float, sizes: list[int]) -> None:
-    meter = CostMeter(ReadCost(5.0, 1e5))
-    for index, size in enumerate(sizes):
-        read_size = 1 if index % 2 else max(size, int(20 * latency * rate))
-        meter.observe(read_size, latency + read_size / rate)
-    cost = meter.estimate()
-    for size in (1, 10**7):
-        assert cost.predict_ms(size) == pytest.approx(latency + size / rate, rel=0.15)
+def test_a_slow_measurement_expires_although_single_reads_go_on() -> None:
+    clock = Clock()
+    meter = CostMeter(PRIOR, clock)
+    read_together(meter, clock, reads=16, seconds=10.0)
+    expires_s = clock.now + MEASUREMENT_TTL_S
+    while clock.now < expires_s:
+        assert meter.estimate().bytes_per_ms < 0.1e6
+        read_together(meter, clock, reads=1, seconds=1.0)
+    assert meter.estimate().bytes_per_ms == pytest.approx(PRIOR.bytes_per_ms)
+    clock.now += MEASUREMENT_TTL_S
+    assert meter.estimate().latency_ms == PRIOR.latency_ms
 
 
-def test_estimate_tracks_the_typical_time_despite_stalls() -> None:
-    rng, meter, predictions = random.Random(1), CostMeter(ReadCost(5.0, 1e5)), list[float]()
+def test_a_fast_measurement_is_kept() -> None:
+    clock = Clock()
+    meter = CostMeter(PRIOR, clock)
+    read_together(meter, clock, reads=100, seconds=100 * CHUNK_BYTES / 10e9)
+    clock.now += 10 * MEASUREMENT_TTL_S
+    assert meter.estimate().bytes_per_ms == pytest.approx(10e6, rel=0.05)
+
+
+@pytest.mark.parametrize(("reads", "typical_ms"), [(1, 100.0), (32, 500.0)])
+def test_estimate_tracks_the_typical_time_despite_stalls(reads: int, typical_ms: float) -> None:
+    rng = random.Random(1)
+    meter = CostMeter(PRIOR, Clock())
+    predictions = []
     for number in range(400):
-        duration_ms = (10.0 + 1e6 / 1e5) * rng.lognormvariate(0.0, 0.5)
-        meter.observe(1_000_000, duration_ms * (50 if number % 20 == 0 else 1))
-        predictions.append(meter.estimate().predict_ms(1_000_000))
-    assert sum(predictions[50:]) / 350 == pytest.approx(20.0, rel=0.2)
+        duration_ms = typical_ms * rng.lognormvariate(0.0, 0.3)
+        meter.observe(reads * CHUNK_BYTES, duration_ms * (50 if number % 20 == 0 else 1), reads)
+        predictions.append(meter.estimate().predict_ms(reads * CHUNK_BYTES))
+    assert sum(predictions[50:]) / 350 == pytest.approx(typical_ms, rel=0.2)

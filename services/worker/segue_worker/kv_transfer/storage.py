@@ -57,7 +57,7 @@ class Storage:
         self.volume_id = tiers.local.volume_id
         self.journal = tiers.local.journal
         self.usage = UsageReporter(catalog)
-        self._costs = RestoreCosts(layout, tiers.meters(), engine.load_meter, prefill)
+        self._costs = RestoreCosts(tiers.meters(), engine.load_meter, prefill)
         self._reads = SharedReads(tiers.local.ram, settings.restore, counts.restore)
         self.checkpointer = ChunkCheckpointer(
             engine, layout, tiers, self._reads, catalog, self.usage, prefill, settings.checkpoint, counts.checkpoint

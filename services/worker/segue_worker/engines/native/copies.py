@@ -36,7 +36,7 @@ from segue_worker.read_cost import CostMeter, ReadCost
 CUDA_SCRATCH_BYTES = 128 << 20
 """GPU memory outside the KV cache that copies need, half for each direction."""
 
-_INITIAL_COST = ReadCost(latency_ms=0.1, bytes_per_ms=4_000_000)
+_INITIAL_COST = ReadCost(latency_ms=0.1, bytes_per_ms=25_000_000)  # PCIe 4.
 _PROBE_BYTES = 4 << 20
 _MAX_LOAD_THREADS = 8  # More would only compete with decode for memory bandwidth.
 

@@ -20,7 +20,7 @@ from segue_worker.engines.vllm.host import protocol
 from segue_worker.engines.vllm.process import HostProcess
 from segue_worker.read_cost import CostMeter, ReadCost
 
-_INITIAL_COST = ReadCost(latency_ms=1.0, bytes_per_ms=2_000_000)
+_INITIAL_COST = ReadCost(latency_ms=1.0, bytes_per_ms=25_000_000)  # PCIe 4.
 
 _Pages = npt.NDArray[np.generic]
 

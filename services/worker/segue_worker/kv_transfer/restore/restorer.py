@@ -56,6 +56,7 @@ class ChunkRestorer:
         self._fetcher = ObjectFetcher(tiers, reads)
         self._closing = asyncio.Event()
         self._active = 0
+        self._plans_started = 0
         self._idle = asyncio.Event()
         self._idle.set()
 
@@ -64,6 +65,7 @@ class ChunkRestorer:
     ) -> RestoreOutcome:
         """Run a plan and return how far it got. `base.Restorer` states the guarantees."""
         self._active += 1
+        self._plans_started += 1
         self._idle.clear()
         try:
             outcome = await self._run(plan, on_loaded, stop)
@@ -87,6 +89,8 @@ class ChunkRestorer:
         self, plan: RestorePlan, on_loaded: Callable[[LoadedChunk], None], stop: asyncio.Event
     ) -> RestoreOutcome:
         started = time.monotonic()
+        plan_number = self._plans_started
+        started_alone = self._active == 1
         requests, invalid_entry = _plan_requests(plan, self._layout)
         estimate = self._fetcher.estimate(request for chunk_requests in requests for request in chunk_requests)
         budget = RestoreBudget(plan, estimate.predicted_ms, self._costs.prefill(), self._settings)
@@ -125,7 +129,9 @@ class ChunkRestorer:
                     fallback = position
         if invalid_entry is not None:
             return RestoreOutcome(RestoreEnd.GONE, position, f"invalid catalog entry: {invalid_entry}")
-        self._costs.observe(bytes_by_tier, (time.monotonic() - started) * 1e3)
+        ran_alone = started_alone and plan_number == self._plans_started
+        if ran_alone and set(+bytes_by_tier) == {Tier.RAM}:
+            self._costs.observe_ram_restore(bytes_by_tier[Tier.RAM], len(requests), (time.monotonic() - started) * 1e3)
         return RestoreOutcome(RestoreEnd.DONE, position)
 
     async def _load(self, plan: RestorePlan, chunk: ChunkLoad, objects: Sequence[FetchedObject]) -> None:

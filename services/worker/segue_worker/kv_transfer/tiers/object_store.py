@@ -59,11 +59,11 @@ MAX_RANGES = 5
 MAX_PUT_BYTES = 128 << 20
 """Larger objects, such as recurrent states, are written as parallel parts. At 50 MB/s, this much takes 2.7 s."""
 
-_INITIAL_COST = ReadCost(latency_ms=10.0, bytes_per_ms=100_000)
+_INITIAL_COST = ReadCost(latency_ms=10.0, bytes_per_ms=3_000_000)  # A link of 25 Gbit/s.
 _READ_BLOCK_BYTES = 1 << 20
 _ABORT_UPLOAD_TIMEOUT_S = 2.0
 _MIN_STAT_TIMEOUT_S = 1.0
-_PROBE_SIZES = (1, 4 << 20)
+_PROBE_KEY = "probe/1"
 _EMPTYING_TIMEOUT_S = 30.0
 _MAX_REMEMBERED_LOSSES = 4_096
 
@@ -173,15 +173,11 @@ class ObjectStoreTier:
         return True
 
     def probe(self, timeout_s: float = 5.0) -> None:
-        """Measure latency and bandwidth by reading two probe objects, which are written once per bucket."""
-        for size in _PROBE_SIZES:
-            key = f"probe/{size}"
-            self._put(key, memoryview(bytes(size)), timeout_s)
-            operation = _Operation(f"read of {key}", timeout_s)
-            for _ in range(2):
-                with self.meter.reading() as read:
-                    self._read(key, memoryview(bytearray(size)), operation)
-                    read.bytes = size
+        """Measure the latency by reading an object of one byte, which is written once per bucket."""
+        self._put(_PROBE_KEY, memoryview(bytes(1)), timeout_s)  # This also opens the connection.
+        with self.meter.reading() as read:
+            self._read(_PROBE_KEY, memoryview(bytearray(1)), _Operation(f"read of {_PROBE_KEY}", timeout_s))
+            read.bytes = 1
 
     def read_into(
         self, key: ObjectKey, buffer: memoryview, *, timeout_s: float, abort: Transfer | None = None

@@ -120,7 +120,7 @@ class TierSet:
         return local | {Tier.PEER: self.peers.client.meter, Tier.OBJECT: self.store.meter}
 
     async def measure_store(self) -> None:
-        """Measure the speed of an object store that was down at startup, once it responds."""
+        """Measure the latency of an object store that was down at startup, once it responds."""
         while not self.store.meter.estimate().samples:
             await asyncio.sleep(_PROBE_INTERVAL_S)
             with suppress(TierError):
@@ -152,7 +152,7 @@ async def open_tiers(
     cache_counts: LocalCacheCounts,
     open_peer: Callable[[str], grpc.aio.Channel],
 ) -> TierSet:
-    """Open the configured tiers and take a first measurement of their speed. The object store may be down.
+    """Open the configured tiers and take a first measurement of their latency. The object store may be down.
 
     Raises:
         TierError: If the object store's settings are wrong, or the SSD directory is unusable.

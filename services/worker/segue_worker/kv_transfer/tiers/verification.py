@@ -29,9 +29,13 @@ def read_into_ram(
         ObjectError: If a check fails. Like a `SizeMismatchError`, this is logged and passed to `Source.reject`.
     """
     key = expected.key
-    with ram.allocate(expected.size, timeout_s=timeout_s) as allocation, source.meter.reading() as read:
+    transfer = abort or Transfer()
+    with (
+        ram.allocate(expected.size, timeout_s=timeout_s) as allocation,
+        source.meter.reading(lambda: min(transfer.progress.size, expected.size)) as read,
+    ):
         try:
-            key = source.read_into(key, allocation.data, timeout_s=timeout_s, abort=abort)
+            key = source.read_into(key, allocation.data, timeout_s=timeout_s, abort=transfer)
             view = open_object(
                 allocation.data,
                 metadata=expected.metadata,

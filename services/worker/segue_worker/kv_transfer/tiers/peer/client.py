@@ -45,7 +45,7 @@ from segue_worker.read_cost import CostMeter, ReadCost
 
 SILENCE_S = 5.0
 _METHOD = "/segue.v1.Worker/FetchChunk"
-_INITIAL_COST = ReadCost(latency_ms=2.0, bytes_per_ms=200_000)
+_INITIAL_COST = ReadCost(latency_ms=2.0, bytes_per_ms=3_000_000)  # A link of 25 Gbit/s.
 _MAX_CONNECTIONS = 64
 _MAX_UNCOPIED_PIECES = 8
 _VERIFY_TIMEOUT_S = 30.0
@@ -85,11 +85,15 @@ class PeerClient:
 
     async def probe(self, peer: Peer, timeout_s: float = 2.0) -> None:
         """Measure the round-trip time by requesting a nonexistent object. May raise `TierError`."""
+        await self._request_nothing(peer, timeout_s)  # The first call also pays for the handshake.
         started = time.monotonic()  # uvloop's clock counts whole milliseconds, and the meter ignores a time of 0.
+        await self._request_nothing(peer, timeout_s)
+        self.meter.observe(1, (time.monotonic() - started) * 1e3)
+
+    async def _request_nothing(self, peer: Peer, timeout_s: float) -> None:
         with suppress(MissingObjectError):
             async with self._call(peer, _PROBE_KEY, timeout_s) as call:
                 await call.read()
-        self.meter.observe(1, (time.monotonic() - started) * 1e3)
 
     def responses(self, peer: Peer, key: ObjectKey, timeout_s: float, abort: Transfer) -> Generator[bytes, None, None]:
         """Yield an object's serialized pieces to another thread than the loop's. May raise `TierError`."""

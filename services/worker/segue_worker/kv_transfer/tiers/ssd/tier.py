@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import errno
 import logging
-import os
 import threading
 import time
 from collections import deque
@@ -52,7 +51,7 @@ _LOG = logging.getLogger(__name__)
 _WARNING_INTERVAL_S = 300.0
 _SHARE_HALF_LIFE_S = 7_200.0
 _FULL_ERRORS = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
-_INITIAL_COST = ReadCost(latency_ms=0.5, bytes_per_ms=800_000)
+_INITIAL_COST = ReadCost(latency_ms=0.5, bytes_per_ms=7_000_000)  # An NVMe drive on PCIe 4.
 _DEFAULT_RELOAD_COST = ReadCost(latency_ms=5.0, bytes_per_ms=200_000)
 _REPORT_BATCH = 512
 _UNLOCK_TIMEOUT_S = 2.0
@@ -164,17 +163,13 @@ class SsdTier:
             self._index.add(key, size, max(0.0, now - used_at), max(0.0, now - written_at))
             self._on_changed(key, True)
 
-    def probe(self, size: int = PIECE_BYTES) -> None:
-        """Measure disk read speed on a temporary file. May raise `OSError`."""
-        buffer = aligned_buffer(size)
-        buffer[:] = os.urandom(size)
+    def probe(self) -> None:
+        """Measure the disk's read latency on a temporary file. May raise `OSError`."""
+        buffer = aligned_buffer(ALIGNMENT)
         path = self._files.write_temporary([buffer])
         try:
-            for length in (ALIGNMENT, size):
-                started = time.monotonic()
-                with closing(self._files.open(path)[0]) as file:
-                    count = file.read(buffer[:length])
-                self.meter.observe(count, (time.monotonic() - started) * 1e3)
+            with self.meter.reading() as read, closing(self._files.open(path)[0]) as file:
+                read.bytes = file.read(buffer)
         finally:
             self._files.discard(path)
 
