@@ -63,7 +63,11 @@ class LayerGroup:
 
 @dataclass(frozen=True, slots=True)
 class Model:
-    """A model variant. Workers can exchange KV cache only if their variants have the same `fingerprint`."""
+    """A model variant.
+
+    Workers can exchange KV cache only if their variants have the same `fingerprint`. They can continue each other's
+    streams if they have the same `weights`, which is a hash of the tensors, config.json and its overrides.
+    """
 
     fingerprint: str
     groups: tuple[LayerGroup, ...]

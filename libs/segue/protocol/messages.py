@@ -157,6 +157,7 @@ class GenerationRequest:
     unresumable: bool = False
     age_ms: int = 0  # Time since the ingress received the request, when this message was sent.
     warm_up: bool = False  # It only brings a stream's context onto the worker that will take the stream over.
+    weights: str = ""  # In a resubmitted stream, the `Model.weights` that generated its tokens.
 
     def __post_init__(self) -> None:
         if type(self.tokens) is not TokenIds:
@@ -610,7 +611,8 @@ class Submission:
 
     Attributes:
         delivered: Tokens at the end of `request.tokens` that the client already received.
-        fingerprint: The model variant that generated those tokens and must continue. Empty allows any variant.
+        fingerprint: The model variant that generated the last of them. It is preferred, and only variants with the same
+            weights may continue. Empty allows any variant.
         last_attempt: The attempt number after which numbering continues.
         has_alternative: Whether the ingress can try another router if this one reaches no worker.
         admitted: Whether it is a later choice or slice of a client request, and so must not be shed.
@@ -658,6 +660,7 @@ class TokensDelivery:
     fingerprint: str = ""
     started: tuple[AttemptReport, ...] = ()  # One report for each attempt whose first token is in this delivery.
     prompt_logprobs: PromptLogprobs = NO_PROMPT_LOGPROBS
+    weights: str = ""  # The `Model.weights` of `fingerprint`. The router adds it on the way out of its state machine.
 
 
 @dataclass(frozen=True, slots=True)

@@ -2,12 +2,15 @@
 
 Every `PlanRequested` effect is answered. A slow or unavailable catalog only makes the plan worse, because it is then
 based on cached entries. A router that has no endpoint map, or cannot resolve the model name, refuses the request.
+
+A stream that has begun stays on its model variant while a worker of that variant has room for it, because only those
+workers can restore its KV cache. Otherwise it moves to any variant with the same weights, and is prefilled there.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, replace
 
 from segue.continuation.errors import IdentityError
@@ -118,20 +121,46 @@ class Planner:
                 listed = await self._models.resolve(request.model)
             except ModelUnresolvedError as error:
                 return Plan(obstacle=Obstacle(ObstacleKind.REFUSED, str(error)))
-            plan = await self._plan_for_variants(effect, listed)
+            if effect.fingerprint:
+                models = self._variants_for_stream(effect, listed)
+                plan = await self._plan_stream(effect, models)
+            else:
+                models = listed
+                plan = await self._plan_for_variants(effect, models)
             # Wake-ups miss a request that is being planned, so an obstacle must still be true when it is fed. The
             # fleet was read after the last suspension, but the name's variants may have changed.
             if plan.obstacle is None or listed == self._models.cached(request.model):
                 fingerprints = [model.fingerprint for model in listed]
-                return self._coverage.apply(plan, request, effect.fingerprint, fingerprints, effect.avoid)
+                allowed = [model.fingerprint for model in models]
+                return self._coverage.apply(plan, request, effect.fingerprint, fingerprints, effect.avoid, allowed)
+
+    def _variants_for_stream(self, effect: PlanRequested, listed: Sequence[Model]) -> tuple[Model, ...]:
+        """Return the variants that may continue a stream. Its own counts even if the model name no longer lists it."""
+        request = effect.request
+        weights = request.weights or self._models.weights(effect.fingerprint)
+        others = tuple(
+            model
+            for model in listed
+            if model.fingerprint != effect.fingerprint and _can_continue(model, request, weights)
+        )
+        own = self._models.model(effect.fingerprint)
+        return others if own is None else (own, *others)
+
+    async def _plan_stream(self, effect: PlanRequested, models: Sequence[Model]) -> Plan:
+        """Plan a stream on its own variant if a worker there has room, and otherwise on all of `models`."""
+        if not models:
+            detail = f"no known variant of model {effect.request.model!r} can continue this stream"
+            return Plan(obstacle=Obstacle(ObstacleKind.NO_WORKER, detail))
+        own = [model for model in models if model.fingerprint == effect.fingerprint]
+        # An overdue stream takes the first room that any worker saves for it.
+        if len(models) > 1 and not effect.save_room and self._has_ready_worker(effect.request, own):
+            plan = await self._plan_for_variants(effect, own)
+            if _has_free_room(plan, effect.avoid):
+                return plan
+        return await self._plan_for_variants(effect, models)
 
     async def _plan_for_variants(self, effect: PlanRequested, models: Sequence[Model]) -> Plan:
         request = effect.request
-        if effect.fingerprint:
-            models = self._pinned_variant(models, effect.fingerprint)
-            if not models:
-                detail = f"the variant of model {request.model!r} that began this stream is no longer known"
-                return Plan(obstacle=Obstacle(ObstacleKind.NO_WORKER, detail))
         long_budget_s = max(self._lookup_budget_s, _LONG_LOOKUP_BUDGET_S)
         if not models or effect.waited_for is not WaitReason.NO_WORKER:
             # A resumed stream's history is probably stored, and the catalog is busiest just after a node is lost.
@@ -185,11 +214,19 @@ class Planner:
         results = await asyncio.gather(*lookups)
         return [result.variant for result in results], max((result.revision for result in results), default=0)
 
-    def _pinned_variant(self, models: Sequence[Model], fingerprint: str) -> tuple[Model, ...]:
-        """Return the variant on which a resumed stream began, even if the model name no longer lists it."""
-        listed = tuple(model for model in models if model.fingerprint == fingerprint)
-        cached = self._models.model(fingerprint)
-        return listed or ((cached,) if cached is not None else ())
+
+def _can_continue(model: Model, request: GenerationRequest, weights: str) -> bool:
+    """Return whether a variant has a stream's weights and enough context. Tokenizers are compared per worker."""
+    if not weights or model.weights != weights:
+        return False
+    return not model.max_context or request.shortest_sequence <= model.max_context
+
+
+def _has_free_room(plan: Plan, avoid: Collection[str]) -> bool:
+    """Return whether the plan's best worker is not to be avoided, and need not pause another request."""
+    if not plan.ranked:
+        return False
+    return plan.ranked[0].candidate.worker not in avoid and plan.prompt.claimant is None
 
 
 def _hash_prompt(models: Sequence[Model], request: GenerationRequest) -> list[Variant]:

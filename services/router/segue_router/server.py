@@ -133,7 +133,7 @@ class Router:
 
         # The gRPC API.
         self.ingress_routes = Registry()
-        self.requests = ActiveRequests(feed, self.spans, self.metrics)
+        self.requests = ActiveRequests(feed, self.spans, self.metrics, self.models.weights)
         self.attach = AttachServer(self.ingress_routes, self.requests, spawn)
         self.servicer = RouterServicer(
             self.machine,

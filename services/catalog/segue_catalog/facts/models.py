@@ -1,7 +1,8 @@
 """Model variants, identified by fingerprint, and the served names that map to them.
 
 A served name lists fingerprints in order of preference. Registering a worker appends to the list, and SetName
-replaces it. Of a model's fields, only `max_context` may change after its first registration.
+replaces it. Of a model's fields, only `max_context` and `weights` may change after its first registration. `weights`
+covers all of config.json, so an edit that does not affect the results changes it and leaves the fingerprint as it is.
 
 The tokenizer and chat template belong to a name's workers and not to a fingerprint, because they do not affect the KV
 cache of given token ids. Each worker's endpoint names its bundle.
@@ -27,7 +28,7 @@ from segue_catalog.facts.schema import Keys, encode_json, encode_proto
 from segue_catalog.facts.validation import check_hex, check_served_name
 
 MAX_MODELS_PER_NAME = 64  # SetName checks all of them in one transaction.
-_IMMUTABLE_FIELDS = ("groups", "chunk_tokens", "weights", "variant", "vocab_size")
+_IMMUTABLE_FIELDS = ("groups", "chunk_tokens", "variant", "vocab_size")
 _CACHED_MODELS = 1_024
 _MAX_BUNDLES_PER_NAME = 4
 
@@ -120,7 +121,7 @@ class ModelRegistry:
         self._models: LRUCache[str, Model] = LRUCache(_CACHED_MODELS)
 
     async def model(self, fingerprint: str) -> Model:
-        """Return a registered model. Its `max_context` may be out of date.
+        """Return a registered model. Its `max_context` and `weights` may be out of date.
 
         Raises:
             UnknownModelError: If the model is not registered.

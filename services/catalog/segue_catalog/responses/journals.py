@@ -52,8 +52,11 @@ def append(journal: Journal, output: Output, now_ms: int) -> None:
     if recent.HasField("ending") or stored_tokens(output) < known:
         return
     recent.tokens += output.tokens[(known - output.start) * TOKEN_BYTES :]
+    if stored_tokens(output) > known:
+        recent.fingerprint = output.fingerprint
+        recent.weights = output.weights
     if not known:
-        recent.fingerprint, recent.cached_tokens = output.fingerprint, output.cached_tokens
+        recent.cached_tokens = output.cached_tokens
     if output.HasField("ending"):
         recent.ending.CopyFrom(output.ending)
 

@@ -81,7 +81,9 @@ class _BufferedSink:
     def forward(self, payload: bytes, /) -> None:
         run, latest = router_pb2.AttachMessage.FromString(payload).run, self._latest.tokens
         if not (self._pending and extend_run(latest, run)):
-            tokens = router_pb2.TokensDelivery(index=run.index, usage=latest.usage, fingerprint=latest.fingerprint)
+            tokens = router_pb2.TokensDelivery(
+                index=run.index, usage=latest.usage, fingerprint=latest.fingerprint, weights=latest.weights
+            )
             tokens.tokens.extend(run.tokens)
             tokens.logprobs.extend(run.logprobs)
             self._append(router_pb2.Delivery(request_id=self._latest.request_id, tokens=tokens))

@@ -80,7 +80,15 @@ class ModelResolver:
 
     def model(self, fingerprint: str) -> Model | None:
         """Return a previously resolved variant, even if no name refers to it any longer."""
-        return self._by_fingerprint.get(fingerprint)
+        if fingerprint in self._by_fingerprint:
+            return self._by_fingerprint[fingerprint]
+        listed = (model for entry in self._entries.values() for model in entry.models or ())
+        return next((model for model in listed if model.fingerprint == fingerprint), None)
+
+    def weights(self, fingerprint: str) -> str:
+        """Return the `Model.weights` of a previously resolved variant, or an empty string if it is unknown."""
+        model = self.model(fingerprint)
+        return "" if model is None else model.weights
 
     def request_refresh(self, names: Iterable[str] = ()) -> None:
         """Refresh all cached names without waiting for the next interval, and add these `names` to the cache."""

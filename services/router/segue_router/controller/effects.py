@@ -116,7 +116,8 @@ class PlanRequested:
 
     Attributes:
         request: The request as the next attempt would run it, including the tokens already delivered.
-        fingerprint: The required model variant, or empty for any variant of the model.
+        fingerprint: The variant that generated the stream's latest token. It is preferred, and only variants with the
+            same weights may continue. Empty allows any variant of the model.
         avoid: Workers to rank last because they recently failed this request.
         query_catalog: Whether to query the catalog for unknown chunks. False if an earlier plan already did.
         skip_fast_path: Do not reduce the plan to GPU hits, because all candidates of a fast-path plan have failed.

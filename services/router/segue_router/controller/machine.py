@@ -39,7 +39,7 @@ submission gets:
 
 - exactly one final delivery, at the latest when a token misses its deadline;
 - consecutive tokens without gaps or repeats, from one attempt at a time;
-- all its tokens from the same model variant.
+- all its tokens from the same weights.
 """
 
 from __future__ import annotations
@@ -482,9 +482,9 @@ class RouterMachine:
         state.output.bound_attempt = attempt.assignment.attempt
         state.failed_attempts, state.avoid = 0, ()  # Progress resets the retry limit.
         self._backlog.discard(state.request)
+        state.fingerprint = attempt.candidate.fingerprint
         if state.first_usage is None:
             state.first_usage = delta.usage
-            state.fingerprint = attempt.candidate.fingerprint
             state.first = attempt
         if not state.workers or state.workers[-1] != attempt.candidate.worker:
             state.workers += (attempt.candidate.worker,)
@@ -775,7 +775,10 @@ class RouterMachine:
             self._enqueue(state, WaitReason.NO_WORKER, timeout_ms=timeout_ms)
         elif obstacle.kind is ObstacleKind.REPLACED:
             model = state.request.model
-            text = f"the weights or the tokenizer of model {model!r} have been replaced; send the request again"
+            text = (
+                f"the workers of model {model!r} have been replaced by ones with other weights, another tokenizer or "
+                "too short a context; send the request again"
+            )
             self._fail(state, StatusCode.UNAVAILABLE, text)
         else:
             self.uncovered_refused += 1

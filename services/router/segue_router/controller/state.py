@@ -86,7 +86,7 @@ class RequestState:
     submitted_ms: float
     deadline_at_ms: float  # For the next token after `renewed_at_index`.
     crashes: CrashHistory
-    fingerprint: str = ""  # The model variant, fixed by the first token. Empty allows any.
+    fingerprint: str = ""  # The model variant that generated the latest token. Empty before the first.
     has_alternative: bool = False  # Whether the ingress can try another router.
     admitted: bool = False  # A worker accepted it or another part of the client's request, so it is never shed.
     phase: Phase = Phase.PLANNING

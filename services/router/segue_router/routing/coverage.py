@@ -6,7 +6,7 @@ The pool's `no_coverage` policy applies:
 - `fail`: it may not wait.
 - `direct`: it is offered to the workers in the endpoint map over direct gRPC calls. If there are none, it is held.
 
-A stream that has already delivered tokens needs the model variant that began it. It waits until its deadline, unless
+A stream that has already delivered tokens needs a variant with the same weights. It waits until its deadline, unless
 other weights have taken over. Every request also needs the tokenizer that made its ids, so even a new one ends early if
 another tokenizer has taken over. The router machine keeps the request in its queue, and measures the wait.
 """
@@ -54,26 +54,36 @@ class Coverage:
                 self._newest_epochs[key] = max(endpoint.epoch, self._newest_epochs.get(key, 0))
 
     def apply(
-        self, plan: Plan, request: GenerationRequest, pinned: str, fingerprints: Sequence[str], avoid: Collection[str]
+        self,
+        plan: Plan,
+        request: GenerationRequest,
+        pinned: str,
+        fingerprints: Sequence[str],
+        avoid: Collection[str],
+        same_weights: Sequence[str] = (),
     ) -> Plan:
         """Return `plan`, unless it found no worker. Then return direct calls, or an obstacle that limits the wait.
 
         Args:
-            pinned: The variant that began the stream, or empty.
+            pinned: The variant that generated the stream's latest token, or empty.
             fingerprints: The variants of the request's model name.
             avoid: Workers that recently failed the request. They rank last.
+            same_weights: The variants that may continue the stream in place of `pinned`.
         """
         if plan.obstacle is None or plan.obstacle.kind is not ObstacleKind.NO_WORKER:
             return plan
-        policy, acceptable = self._policy(), (pinned,) if pinned else fingerprints
+        policy = self._policy()
+        acceptable = (pinned, *same_weights) if pinned else fingerprints
         staying = [endpoint for endpoint in self._listed if not self._is_draining(endpoint)]
         suitable = [
             (endpoint, fingerprint)
             for fingerprint, endpoint in product(acceptable, staying)
             if fingerprint in endpoint.models and request.suits_tokenizer(endpoint.tokenizer)
         ]
-        if policy.no_coverage is NoCoverage.DIRECT and (ranked := self._direct_candidates(request, suitable, avoid)):
-            return Plan(ranked)
+        if policy.no_coverage is NoCoverage.DIRECT:
+            ranked = self._direct_candidates(request, suitable, pinned, avoid)
+            if ranked:
+                return Plan(ranked)
         if policy.no_coverage is NoCoverage.FAIL and not pinned:
             return Plan(obstacle=Obstacle(ObstacleKind.NO_WORKER, plan.obstacle.detail, max_wait_ms=0.0))
         wait_s = math.inf if suitable else self._replaced_wait_s(request, acceptable, fingerprints, staying)
@@ -105,7 +115,7 @@ class Coverage:
         return view is not None and view.heartbeat.draining and view.heartbeat.epoch == endpoint.epoch
 
     def _direct_candidates(
-        self, request: GenerationRequest, suitable: Sequence[tuple[Endpoint, str]], avoid: Collection[str]
+        self, request: GenerationRequest, suitable: Sequence[tuple[Endpoint, str]], pinned: str, avoid: Collection[str]
     ) -> tuple[RankedCandidate, ...]:
         """Return an unscored candidate per worker: without heartbeats, its load and cache are unknown."""
         # A worker with several addresses appears in the map several times.
@@ -114,5 +124,5 @@ class Coverage:
             Candidate(worker, epoch, fingerprint, Tier.NONE, compute_tokens=len(request.tokens))
             for (worker, fingerprint), epoch in epochs.items()
         ]
-        candidates.sort(key=lambda candidate: (candidate.worker in avoid, candidate.worker))
+        candidates.sort(key=lambda each: (each.worker in avoid, each.fingerprint != pinned, each.worker))
         return tuple(map(RankedCandidate, candidates))

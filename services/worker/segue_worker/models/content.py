@@ -16,7 +16,7 @@ from pathlib import Path
 from segue.continuation import fingerprint as identities
 from segue.continuation.errors import IdentityError
 from segue.continuation.fingerprint import TensorIdentity
-from segue.continuation.hashing import content_id
+from segue.continuation.hashing import content_id, derive
 from segue.models.errors import ModelFilesError
 from segue_worker.daemon_executor import DaemonExecutor
 
@@ -55,6 +55,20 @@ def weights_identity(folder: Path, hashed: Mapping[str, list[TensorIdentity]] | 
         ) from error
     _write_cached_hash(cache, {"version": _VERSION, "files": file_stats, "weights": weights})
     return weights
+
+
+def configured_weights(weights: str, folder: Path, overrides: Mapping[str, object] | None = None) -> str:
+    """Return a model's `Model.weights`, which must be equal for a stream to move from one worker to another.
+
+    It covers what the model computes. It leaves out how, such as the engine, the device and the dtype.
+
+    Args:
+        weights: The model's `weights_identity`.
+        folder: The folder with its config.json.
+        overrides: The operator's changes to that configuration, as JSON values.
+    """
+    config = (folder / "config.json").read_bytes()
+    return derive("weights", "configured", weights, config, json.dumps(overrides or {}, sort_keys=True)).hex()
 
 
 def tensor_identities(file: Path) -> list[TensorIdentity]:

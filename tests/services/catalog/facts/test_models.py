@@ -34,14 +34,15 @@ async def test_concurrent_registrations_all_join_the_name(catalog: RunningCatalo
     assert {model.fingerprint for model in await resolve(catalog)} == fingerprints
 
 
-async def test_context_length_of_a_model_can_change_but_its_variant_cannot(catalog: RunningCatalog) -> None:
+async def test_context_and_config_of_a_model_can_change_but_its_variant_cannot(catalog: RunningCatalog) -> None:
     fingerprint = hex_id()
     await catalog.stub.Register(registration("w", make_model(fingerprint, max_context=4_096)))
     mismatch = registration("w-2", make_model(fingerprint, variant="cuda.1"))
     assert "variant" in (await expect_error(catalog.stub.Register(mismatch), "FAILED_PRECONDITION")).message
     assert await catalog.etcd.get(catalog.keys.endpoint("w-2")) is None
-    await catalog.stub.Register(registration("w", make_model(fingerprint, max_context=8_192)))
-    assert (await resolve(catalog))[0].max_context == 8_192
+    await catalog.stub.Register(registration("w", make_model(fingerprint, max_context=8_192, weights="cd" * 32)))
+    (model,) = await resolve(catalog)
+    assert (model.max_context, model.weights) == (8_192, "cd" * 32)
 
 
 async def test_set_name_orders_known_models_and_deletes_a_name(catalog: RunningCatalog) -> None:

@@ -49,15 +49,16 @@ async def test_output_is_read_from_any_position_across_spills(calls: Calls) -> N
     assert not any(token_mark(1) in kv.value for keys in history for kv in keys.values())
 
 
-async def test_stored_tokens_their_model_and_the_ending_cannot_be_rewritten(calls: Calls) -> None:
+async def test_stored_tokens_and_the_ending_are_final_and_the_variant_follows_new_tokens(calls: Calls) -> None:
     holder, name = await calls.new_holder(1), response_id(1)
-    await calls.sync(holder, pb.Output(id=name, tokens=b"aaaa", fingerprint="first", cached_tokens=1))
-    await calls.sync(holder, pb.Output(id=name, tokens=b"xxxxbbbb", fingerprint="second", cached_tokens=2))
+    await calls.sync(holder, pb.Output(id=name, tokens=b"aaaa", fingerprint="first", weights="w", cached_tokens=1))
+    await calls.sync(holder, pb.Output(id=name, tokens=b"xxxxbbbb", fingerprint="second", weights="w", cached_tokens=2))
     await calls.sync(holder, pb.Output(id=name, tokens=b"xxxx", ending=pb.Ending(ended_ms=1)))
     await calls.sync(holder, pb.Output(id=name, start=2, ending=pb.Ending(ended_ms=2)))
     await calls.sync(holder, pb.Output(id=name, start=2, tokens=b"xxxx", ending=pb.Ending(ended_ms=3)))
+    ending = pb.Ending(ended_ms=2)
     assert list((await calls.read(1)).outputs) == [
-        pb.Output(id=name, tokens=b"aaaabbbb", fingerprint="first", cached_tokens=1, ending=pb.Ending(ended_ms=2))
+        pb.Output(id=name, tokens=b"aaaabbbb", fingerprint="second", weights="w", cached_tokens=1, ending=ending)
     ]
 
 

@@ -30,6 +30,7 @@ from segue.tunnel.grpc_carrier import Carrier, Context, serve_tunnel, with_attac
 
 SERVICE = "segue.v1.Router"
 VARIANT = "ab" * 32
+WEIGHTS = "cd" * 32
 
 
 @dataclass
@@ -75,7 +76,7 @@ class RouterCall:
 
     def deliver(self, tokens: Sequence[int], index: int) -> None:
         usage = self.usage(index + len(tokens))
-        delivery = TokensDelivery(index=index, tokens=tokens, usage=usage, fingerprint=VARIANT)
+        delivery = TokensDelivery(index=index, tokens=tokens, usage=usage, fingerprint=VARIANT, weights=WEIGHTS)
         self._add_logprobs(delivery)
         if index == self.submit.delivered:
             report = AttemptReport(

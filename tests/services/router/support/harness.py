@@ -75,6 +75,8 @@ class Stream:
     tokens: list[int] = field(default_factory=list)
     resumed_at: int = 0
     """The number of tokens that another router already delivered."""
+    fingerprints: tuple[str, ...] = (FINGERPRINT,)
+    """The variants from which tokens may come."""
 
     async def next(self) -> Delivery:
         async with asyncio.timeout(TIMEOUT_S):
@@ -88,7 +90,7 @@ class Stream:
         assert delivery.request_id == self.request_id
         if isinstance(delivery, TokensDelivery):
             assert delivery.index == self.resumed_at + len(self.tokens), "a gap or a repetition"
-            assert delivery.fingerprint == FINGERPRINT
+            assert delivery.fingerprint in self.fingerprints
             self.tokens += delivery.tokens
         return delivery
 

@@ -214,9 +214,10 @@ class _Generator:
         self._tenant = tenant
         self._transcript = transcript
         self._recover = recover
-        self._id, self._fingerprint, self._cached_tokens = stored.id, stored.fingerprint, stored.cached_tokens
+        self._id = stored.id
+        self._cached_tokens = stored.cached_tokens
         self._allowance = Allowance(api.tenants.quota(tenant), background=True)
-        self._progress = self._new_progress()
+        self._progress = self._new_progress(stored.fingerprint, stored.weights)
         self._cancelled = False
         self._timeout: asyncio.Timeout | None = None
         self._last_error: ApiError | None = None
@@ -229,7 +230,12 @@ class _Generator:
     def output(self, start: int, max_tokens: int) -> Output:
         tokens = TokenIds(self._transcript.output.ids[start : start + max_tokens]).data
         return Output(
-            id=self._id, start=start, tokens=tokens, fingerprint=self._fingerprint, cached_tokens=self._cached_tokens
+            id=self._id,
+            start=start,
+            tokens=tokens,
+            fingerprint=self._progress.fingerprint,
+            weights=self._progress.weights,
+            cached_tokens=self._cached_tokens,
         )
 
     def cancel(self) -> None:
@@ -281,10 +287,11 @@ class _Generator:
                 router_losses[self._id] = losses
                 if losses >= _MAX_ROUTER_LOSSES:
                     raise unavailable(f"The response lost its router {losses} times; send it again.") from None
-                self._last_error, self._progress = error, self._new_progress()
+                self._last_error = error
+                self._progress = self._new_progress(self._progress.fingerprint, self._progress.weights)
                 await asyncio.sleep(max(error.retry_after_s or 0, _RETRY.delay_s(failures, random.random())))  # noqa: S311
 
-    def _new_progress(self) -> Progress:
+    def _new_progress(self, fingerprint: str, weights: str) -> Progress:
         job, tenant = self._transcript.job, self._tenant
         request = GenerationRequest()
         request.CopyFrom(job.request)
@@ -292,7 +299,7 @@ class _Generator:
         request.request_id, request.tenant, request.tenant_salt = new_request_id(), tenant.id, tenant.salt
         progress = Progress(request, TokenIds.from_bytes(job.prompt))
         progress.received_at = self._held_at  # A purge before that would have stopped the response.
-        progress.resume(self._transcript.output.ids, self._fingerprint)
+        progress.resume(self._transcript.output.ids, fingerprint, weights)
         return progress
 
     async def drain(self) -> None:
@@ -306,7 +313,7 @@ class _Generator:
         return self._allowance.allowed_tokens(0)
 
     async def start(self, prompt_logprobs: PromptLogprobs) -> None:
-        self._fingerprint, self._cached_tokens = self._progress.fingerprint, self._progress.cached_tokens
+        self._cached_tokens = self._progress.cached_tokens
 
     def add(self, tokens: Sequence[int], logprobs: Sequence[TokenLogprobs]) -> bool:
         tokens_before, self._last_error = self.tokens, None

@@ -23,6 +23,7 @@ from segue_worker.engines.native.device import choose_kv_cache_bytes, explain_cu
 from segue_worker.engines.native.engine import NativeEngine
 from segue_worker.engines.native.model.families import require_family
 from segue_worker.engines.native.model.load import LoadedModel, load, resolve_device
+from segue_worker.models.content import configured_weights
 from segue_worker.models.startup import fetch_metadata, fetch_weights
 from segue_worker.paging.sizing import PageSizes
 from segue_worker.settings import WorkerSettings
@@ -69,7 +70,7 @@ def build_native_engine(settings: WorkerSettings, folder: Path, model: LoadedMod
         numerics = {"device": str(model.device), "quantization": model.identity.variant.quant}
         log.info("model loaded", model=name, **numerics, context=context, kv_cache_bytes=kv.bytes)
         info = EngineInfo(
-            _catalog_model(model, context),
+            _catalog_model(model, folder, context),
             name,
             kv.layout,
             settings.page_size,
@@ -121,13 +122,13 @@ def _max_context(settings: WorkerSettings, model: LoadedModel, kv: KVCache) -> i
     return min(settings.max_context or model_limit, model_limit, capacity_tokens)
 
 
-def _catalog_model(model: LoadedModel, max_context: int) -> Model:
+def _catalog_model(model: LoadedModel, folder: Path, max_context: int) -> Model:
     identity = model.identity
     return Model(
         identity.fingerprint,
         catalog_groups(identity.layout),
         CHUNK_TOKENS,
-        identity.weights,
+        configured_weights(identity.weights, folder),
         identity.variant.text,
         max_context,
         model.descriptor.vocab,

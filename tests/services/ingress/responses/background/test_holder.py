@@ -21,7 +21,7 @@ from tests.services.ingress.responses.background.support import (
     text_of,
 )
 from tests.services.ingress.responses.support import spelt_out
-from tests.services.ingress.support.fakes import VARIANT, stalls_after
+from tests.services.ingress.support.fakes import VARIANT, WEIGHTS, stalls_after
 from tests.services.ingress.support.harness import TIMEOUT_S, eventually
 from tests.services.ingress.support.models import END
 
@@ -79,7 +79,7 @@ async def test_a_takeover_submits_the_same_request_after_the_stored_tokens(clust
         assert getattr(after, name) == getattr(before, name), name
     assert after.tokens == [*before.tokens, *spelt_out('{"a')]
     assert not after.interrupted and after.priority < 0  # Either would put it before interactive requests.
-    assert (resumed.submit.delivered, resumed.submit.fingerprint) == (3, VARIANT)
+    assert (resumed.submit.delivered, resumed.submit.fingerprint, after.weights) == (3, VARIANT, WEIGHTS)
     assert (text_of(response), response["segue"]["attempt_details"][0]["resumed_at"]) == ('{"a": 1}', 3)
     assert response["usage"]["input_tokens_details"]["cached_tokens"] == call.usage(0).cached_tokens
 

@@ -9,7 +9,7 @@ from segue.contracts.v1.router_pb2 import ErrorDelivery
 from segue.tunnel import CloseReason
 from segue_ingress.responses.background import run
 from tests.services.ingress.responses.background.support import BackgroundApi, Cluster, text_of
-from tests.services.ingress.support.fakes import VARIANT, RouterCall
+from tests.services.ingress.support.fakes import VARIANT, WEIGHTS, RouterCall
 from tests.services.ingress.support.harness import eventually
 
 Code = grpc.StatusCode
@@ -24,6 +24,7 @@ async def test_a_temporary_error_is_retried_from_the_last_token(api: BackgroundA
     assert (response["status"], text_of(response)) == ("completed", "hello")
     _, second = api.harness.router.calls
     assert (second.submit.delivered, second.submit.fingerprint) == (3, VARIANT) and second.id != first.id
+    assert (first.submit.request.weights, second.submit.request.weights) == ("", WEIGHTS)
 
 
 async def test_a_quarantined_response_is_submitted_again(api: BackgroundApi) -> None:

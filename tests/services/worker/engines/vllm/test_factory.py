@@ -6,15 +6,19 @@ import asyncio
 import os
 import shlex
 import sys
+from dataclasses import replace
 from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
 
+from segue.continuation.fingerprint import NumericVariant
+from segue.protocol.catalog_facts import Model
 from segue.service.errors import StartError
 from segue.service.settings import SettingsError, load
 from segue_worker.engines.vllm.factory import _describe, host_environment, load_vllm_engine, vllm_arguments
 from segue_worker.settings import WorkerSettings
+from tests.services.worker.engines.vllm.scripted_host import make_ready
 from tests.services.worker.harness import until
 
 
@@ -78,6 +82,28 @@ def test_the_host_finds_the_programs_of_vllms_environment() -> None:
 def test_a_build_for_another_device_is_refused(tmp_path: Path) -> None:
     with pytest.raises(StartError, match="runs on cpu"):
         _describe(WorkerSettings(device="cuda:1"), tmp_path, Mock(**{"model.variant.device": "cpu"}))
+
+
+def test_the_weights_cover_the_tensors_the_config_and_its_overrides_but_not_the_numerics(tmp_path: Path) -> None:
+    old = NumericVariant("cuda", "float16", "none", "vllm-0_32_0-v1-flash_attn-tp1", "float16", 2)
+    new = NumericVariant("cuda", "bfloat16", "fp8", "vllm-0_36_0-v2-flashinfer-tp2", "float32", 2)
+
+    def describe(variant: NumericVariant = old, tensors: str = "ab", config: str = "{}", **overrides: object) -> Model:
+        (tmp_path / "config.json").write_text(config)
+        ready = make_ready()
+        ready = replace(ready, model=replace(ready.model, variant=variant), overrides=overrides)
+        return _describe(WorkerSettings(), tmp_path, ready, tensors * 32).model
+
+    assert describe(new).fingerprint != describe(old).fingerprint
+    assert describe(new).weights == describe(old).weights
+    models = [
+        describe(),
+        describe(tensors="cd"),
+        describe(config='{"rope_theta": 1}'),
+        describe(hf_overrides={"rope_theta": 1}),
+        describe(hf_overrides={"rope_theta": 2}),
+    ]
+    assert len({model.weights for model in models}) == len(models)
 
 
 def test_vllm_may_have_as_many_lanes_as_it_would_choose_on_a_large_gpu() -> None:

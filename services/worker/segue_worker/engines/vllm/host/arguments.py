@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from pathlib import Path
 from typing import Any
 
 from segue_worker.engines.vllm.host.protocol import HostStartError
@@ -51,6 +52,8 @@ _REFUSED: Mapping[str, tuple[str, ...]] = {
     ),
 }
 REFUSED_NAMES = tuple(name for names in _REFUSED.values() for name in names)
+# These make another model of the same files. Others, such as the dtype or the parallelism, change only its rounding.
+_MODEL_OVERRIDES = ("hf_overrides", "hf_config_path", "disable_sliding_window", "model_class_overrides")
 _LOCAL_EXECUTORS = ("uni", "mp")
 # These keep only a request's tokens and a causal KV cache. `suffix` would draft from other tenants' answers.
 _SPECULATION_METHODS = ("ngram", "ngram_gpu", "mtp", "eagle", "eagle3", "draft_model")
@@ -79,6 +82,16 @@ def check_arguments(given: Mapping[str, Any], required: Mapping[str, Any], writt
             raise refusal(name, f"Segue needs {name} to be {value!r}, not {given[name]!r}")
     if given.get("distributed_executor_backend", "mp") not in _LOCAL_EXECUTORS:
         raise refusal("distributed_executor_backend", "the ranks must be local processes ('uni' or 'mp')")
+
+
+def model_overrides(given: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the operator's arguments that must be equal on two workers for a stream to move between them."""
+    overrides = {name: given[name] for name in _MODEL_OVERRIDES if given.get(name)}
+    if "hf_config_path" in overrides:
+        config = Path(overrides["hf_config_path"]) / "config.json"
+        if config.is_file():  # Otherwise it is a Hub id.
+            overrides["hf_config_path"] = config.read_text()
+    return overrides
 
 
 def check_speculation(method: str | None, verification: str) -> None:

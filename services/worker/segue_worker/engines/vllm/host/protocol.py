@@ -148,6 +148,7 @@ class Ready:
         block_size: Tokens per page.
         total_blocks: Usable blocks in the one pool that all layer groups share.
         images: The rule for images, which was checked against the model's processor, or why the model is text-only.
+        overrides: The engine arguments that change what the model computes, from `arguments.model_overrides`.
     """
 
     model: ModelDescription
@@ -159,6 +160,7 @@ class Ready:
     max_num_seqs: int
     max_num_batched_tokens: int
     images: ImageRule | str = "it has no vision encoder"
+    overrides: Mapping[str, Any] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)

@@ -27,7 +27,7 @@ from typing import Any
 
 from segue_worker.engines.base import NAN_ERROR
 from segue_worker.engines.vllm.host import protocol
-from segue_worker.engines.vllm.host.arguments import REQUIRED, check_arguments
+from segue_worker.engines.vllm.host.arguments import REQUIRED, check_arguments, model_overrides
 from segue_worker.engines.vllm.host.connector import Ranks, transfer_config, zero_blocks
 from segue_worker.engines.vllm.host.images import JobImages, Preprocessor
 from segue_worker.engines.vllm.host.internals.cache import check_windows, model_facts
@@ -166,7 +166,9 @@ class Server:
         core.pool.observe(self._pages.on_cached, self._pages.on_evicting)
         core.pool.evict_last(self._pages.spared)
         core.connector.has_pending_block_frees = self._pages.is_copying
-        worker.send(replace(core.describe(), images=images if isinstance(images, str) else images.rule))
+        rule = images if isinstance(images, str) else images.rule
+        given, _ = parse_arguments(start.arguments)
+        worker.send(replace(core.describe(), images=rule, overrides=model_overrides(given)))
 
     def run(self) -> None:
         """Serve until any thread fails, and then exit the process."""

@@ -1,13 +1,28 @@
 """vLLM's arguments pass through, except those that Segue must control."""
 
+from pathlib import Path
+
 import pytest
 
-from segue_worker.engines.vllm.host.arguments import REQUIRED, check_arguments, check_speculation
+from segue_worker.engines.vllm.host.arguments import REQUIRED, check_arguments, check_speculation, model_overrides
 from segue_worker.engines.vllm.host.protocol import HostStartError
 
 
 def test_other_arguments_and_required_values_are_accepted() -> None:
     check_arguments({"tensor_parallel_size": 4, "quantization": "awq", "enable_prefix_caching": True}, REQUIRED, {})
+
+
+def test_only_arguments_that_change_the_model_are_overrides() -> None:
+    numerics = {"dtype": "bfloat16", "quantization": "fp8", "kv_cache_dtype": "fp8", "attention_backend": "FLASHINFER"}
+    sizes = {"tensor_parallel_size": 4, "max_model_len": 4_096, "speculative_config": {"method": "ngram"}}
+    overrides = {"hf_overrides": {"rope_parameters": {"factor": 4.0}}, "disable_sliding_window": True}
+    assert model_overrides(numerics | sizes | overrides) == overrides
+
+
+def test_another_config_counts_by_its_content(tmp_path: Path) -> None:
+    (tmp_path / "config.json").write_text("{}")
+    assert model_overrides({"hf_config_path": str(tmp_path)}) == {"hf_config_path": "{}"}
+    assert model_overrides({"hf_config_path": "org/model"}) == {"hf_config_path": "org/model"}
 
 
 @pytest.mark.parametrize(
