@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import re
 import signal
 import tempfile
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
-from contextlib import aclosing, asynccontextmanager, suppress
+from contextlib import aclosing, asynccontextmanager
 from pathlib import Path
 
 import httpx2
@@ -21,6 +20,7 @@ from benchmarks.support.servers import (
     lmcache_store,
     plain_vllm,
     segue_cluster,
+    signal_trees,
     vllm_router,
     wait_for_checkpoints,
 )
@@ -33,7 +33,6 @@ from segue_cli.embedded.models import served_name
 from segue_cli.embedded.ports import free_ports
 from segue_worker.settings import WorkerSettings
 from tests.support.engines import VLLM_BLOCK_SIZE
-from tests.support.processes import descendants
 
 NODES = 2
 _SEGUE_WAKE_S = 3.0
@@ -47,10 +46,10 @@ class Fleet(ABC):
 
     def stop(self) -> None:
         """Send SIGSTOP to every process, so that the system takes no CPU time from another one."""
-        _signal_trees(self._children(), signal.SIGSTOP)
+        signal_trees(self._children(), signal.SIGSTOP)
 
     def resume(self) -> None:
-        _signal_trees(self._children(), signal.SIGCONT)
+        signal_trees(self._children(), signal.SIGCONT)
 
     async def wake(self) -> None:
         """Resume the system, and wait until every worker can receive requests."""
@@ -102,7 +101,7 @@ class SegueFleet(Fleet):
     async def lose(self, node: int) -> None:
         worker = self._workers[node]
         epoch, restarts = (await describe(worker.target)).endpoint.epoch, worker.child.restarts
-        _signal_trees([worker.child], signal.SIGKILL)
+        signal_trees([worker.child], signal.SIGKILL)
         # The volume is deleted with the cluster's folder, because deleting it now would take time from the other node.
         worker.chunk_dir.rename(worker.chunk_dir.with_name(f"lost-{worker.name}-{restarts}"))
         worker.chunk_dir.mkdir()
@@ -148,7 +147,7 @@ class VllmFleet(Fleet):
 
     async def lose(self, node: int) -> None:
         children = self._nodes[node]
-        _signal_trees(children, signal.SIGKILL)
+        signal_trees(children, signal.SIGKILL)
         await self._tell_router("remove_worker", node)
         for child in children:
             await self.supervisor.stop(child)
@@ -206,10 +205,3 @@ async def vllm_fleet(
                 nodes[f"http://127.0.0.1:{port}"] = [*specs, vllm]
             await fleet.start(nodes)
             yield fleet
-
-
-def _signal_trees(children: Iterable[Child], signum: int) -> None:
-    """Signal these processes and all their descendants, some of which lead their own process groups."""
-    for pid in [pid for child in children if child.pid for pid in (child.pid, *descendants(child.pid))]:
-        with suppress(ProcessLookupError):
-            os.kill(pid, signum)

@@ -59,11 +59,7 @@ class _Engine(EchoEngine):
     """Lists each computed chunk in the journal, in place of the oldest one."""
 
     def __init__(self, settings: WorkerSettings) -> None:
-        with (
-            patch("segue_worker.engines.echo.engine.LAYOUT", _LAYOUT),
-            patch("segue_worker.engines.echo.model.LAYOUT", _LAYOUT),
-        ):
-            super().__init__(settings, DEVICE_TOKENS // settings.page_size)
+        super().__init__(settings, DEVICE_TOKENS // settings.page_size, _LAYOUT)
         self.journal = TierJournal(_LAYOUT, self.describe().model.fingerprint)
         self._stored: dict[TierKind, deque[str]] = {}
 

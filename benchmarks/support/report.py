@@ -42,14 +42,14 @@ def save_report(name: str, results: Mapping[str, object]) -> str:
     return text
 
 
-def earlier_systems(name: str, settings: Mapping[str, object]) -> dict[str, Any]:
-    """Return the `systems` of the saved report, if it was measured on this machine with the same `settings`."""
+def earlier_systems(name: str, settings: Mapping[str, object], key: str = "systems") -> dict[str, Any]:
+    """Return the results under `key` in the saved report, if it has this machine and the same `settings`."""
     path = REPORTS / f"{name}.json"
     if not path.exists():
         return {}
     report = json.loads(path.read_text())
     if report["machine"] == machine() and report["results"].get("settings") == settings:
-        systems: dict[str, Any] = report["results"]["systems"]
+        systems: dict[str, Any] = report["results"][key]
         return systems
     progress(f"{path} has other settings, so it is kept as {name}.previous.json")
     path.replace(path.with_suffix(".previous.json"))

@@ -6,8 +6,8 @@ import asyncio
 import json
 import os
 import tempfile
-from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
-from contextlib import asynccontextmanager, contextmanager
+from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
+from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -15,7 +15,7 @@ import httpx2
 
 from benchmarks.support.report import REPORTS
 from segue_cli.demo.admin_client import describe
-from segue_cli.embedded.children import ChildSpec, Probe, Sink
+from segue_cli.embedded.children import Child, ChildSpec, Probe, Sink
 from segue_cli.embedded.cluster import Cluster, ClusterSpec, WorkerHandle, run_cluster
 from segue_cli.embedded.minio import MinioServer
 from segue_cli.embedded.polling import poll
@@ -23,6 +23,7 @@ from segue_worker.engines.vllm.factory import host_environment, vllm_arguments
 from segue_worker.settings import WorkerSettings
 from tests.support.engines import VLLM_BLOCK_SIZE
 from tests.support.paths import REPO_ROOT
+from tests.support.processes import descendants
 
 LMCACHE_PYTHON = str(REPO_ROOT / ".venvs/vllm-lmcache/bin/python")
 """An interpreter that has LMCache in addition to the CPU build of vLLM."""
@@ -56,6 +57,13 @@ async def wait_for_checkpoints(worker: WorkerHandle) -> None:
         status = await describe(worker.target)
         if not status.assignments and not status.checkpoints_pending:
             return
+
+
+def signal_trees(children: Iterable[Child], signum: int) -> None:
+    """Signal these processes and all their descendants, some of which lead their own process groups."""
+    for pid in [pid for child in children if child.pid for pid in (child.pid, *descendants(child.pid))]:
+        with suppress(ProcessLookupError):
+            os.kill(pid, signum)
 
 
 def plain_vllm(

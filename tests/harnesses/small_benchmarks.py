@@ -142,6 +142,13 @@ RUNS = {
         {"CONVERSATIONS": 1, "TURNS": 1, "STORED_PROMPT_TOKENS": 300, "CLIENTS": 2, "MEASURED_TOKENS": (2, 20)}
         | {"LONG_ANSWER_TOKENS": 2, "STREAMS": 2, "STEP_S": 0},
     ),
+    "handover": SmallRun(
+        "--scenarios drain kill recompute agents --runs 1 --parallel 4 --details",
+        ("scenarios", "kill", "moved_gap", "median"),
+        {"benchmarks.support.losses.MAX_PAUSE_S": 0, "benchmarks.support.losses.AGENTS_WATCH_S": 0}
+        | {"benchmarks.support.losses.TURN_OUTPUT_TOKENS": 4},
+        {"SCENARIOS": lambda full: {name: replace(scenario, prompts=(3_000,)) for name, scenario in full.items()}},
+    ),
     # With three losses among two nodes, one node is always lost twice.
     "headline": SmallRun(
         "--systems segue --model tiny --system-tokens 32 --task-tokens 256 --pause-s 0 --agents 2 --steady-rounds 1 "

@@ -50,8 +50,8 @@ SERVICE = "segue.v1.Worker"
 _CATALOG_TIMEOUT_S = 10.0
 
 
-async def build(settings: WorkerSettings, service: Service) -> None:
-    """Start a worker inside `service`, which runs it until shutdown.
+async def build(settings: WorkerSettings, service: Service, engine: Engine | None = None) -> None:
+    """Start a worker inside `service`, which runs it until shutdown. `engine` replaces the one that the settings name.
 
     Raises:
         StartError: If the model, the object store or the catalog cannot be used.
@@ -60,7 +60,8 @@ async def build(settings: WorkerSettings, service: Service) -> None:
         settings = adopt_serve_command(settings)
     catalog = open_channel(settings.catalog, service.transport, Role.CATALOG)
     service.on_close("catalog channel", partial(catalog.close, None))
-    engine = await _create_engine(settings, service)
+    if engine is None:
+        engine = await _create_engine(settings, service)
     if settings.runs_vllm and "max_requests" not in settings.model_fields_set:
         # vLLM chooses its batch size by the GPU, and the default limit would leave most of a batch empty.
         settings = settings.model_copy(update={"max_requests": max(settings.max_requests, 2 * engine.describe().lanes)})

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import count
 from pathlib import Path
 
+from segue.continuation.layout import Layout
 from segue.continuation.objects import ObjectView
 from segue.images import find_runs
 from segue.protocol.messages import NO_PROMPT_LOGPROBS, AssignmentId, DecodeCost, FinishReason, PrefillCost
@@ -53,22 +54,22 @@ class EchoEngine(PagedEngine):
     group has `num_pages` of them, or by default enough for four contexts and at least 8,192.
     """
 
-    def __init__(self, settings: WorkerSettings, num_pages: int | None = None) -> None:
+    def __init__(self, settings: WorkerSettings, num_pages: int | None = None, layout: Layout = LAYOUT) -> None:
         name = settings.served_model_name or "echo"
         max_context = settings.max_context or _DEFAULT_CONTEXT
-        model = echo_model(name, max_context, _VOCAB_SIZE)
+        model = echo_model(name, max_context, _VOCAB_SIZE, layout)
         folder = Path(settings.model).expanduser()  # Only its tokenizer and chat template are used.
         info = EngineInfo(
             model,
             name,
-            LAYOUT,
+            layout,
             settings.page_size,
             settings.lanes,
             settings.max_num_batched_tokens,
             folder if folder.is_dir() else None,
         )
         num_pages = num_pages or max(8_192, 4 * max_context // settings.page_size)
-        super().__init__(info, {group.name: num_pages for group in LAYOUT.groups})
+        super().__init__(info, {group.name: num_pages for group in layout.groups})
         self._prefill_ms_per_token = settings.echo_prefill_ms
         self._decode_step_ms = settings.echo_decode_ms
         self._load_meter = CostMeter(ReadCost(latency_ms=0.0, bytes_per_ms=1e9))
@@ -179,16 +180,21 @@ class EchoEngine(PagedEngine):
         tokens_by_lane = dict.fromkeys(batch.decodes, 1)
         # The batch was planned for whole prompts, before their cached prefixes were known.
         tokens_by_lane |= {index: min(tokens, self._lanes[index].pending) for index, tokens in batch.prefills}
-        prefill_ms = decode_ms = 0.0
         for index, tokens in tokens_by_lane.items():
             lane = self._lanes[index]
             lane.job.pages.prepare(lane.computed + tokens)
-            if lane.generated:
+        await self._compute(tokens_by_lane)
+        return [event for index, tokens in tokens_by_lane.items() for event in self._advance(index, tokens)]
+
+    async def _compute(self, tokens_by_lane: Mapping[int, int]) -> None:
+        """Take as long as a step that computes these numbers of tokens."""
+        prefill_ms = decode_ms = 0.0
+        for index, tokens in tokens_by_lane.items():
+            if self._lanes[index].generated:
                 decode_ms = self._decode_step_ms
             else:
                 prefill_ms += tokens * self._prefill_ms_per_token
         await self._forward(prefill_ms + decode_ms)
-        return [event for index, tokens in tokens_by_lane.items() for event in self._advance(index, tokens)]
 
     async def _forward(self, duration_ms: float) -> None:
         """Stand in for the forward pass. Tests override this to run the engine step by step."""

@@ -21,13 +21,13 @@ LAYOUT = Layout.from_layers([LayerSpec(0, None, 1, 64, "float32"), LayerSpec(1, 
 """One full-attention layer and one sliding-window layer, so that both kinds of paging are exercised."""
 
 
-def echo_model(name: str, max_context: int, vocab_size: int) -> Model:
-    """Describe an echo model for the catalog. Its fingerprint depends only on the name and the vocabulary size."""
+def echo_model(name: str, max_context: int, vocab_size: int, layout: Layout = LAYOUT) -> Model:
+    """Describe an echo model for the catalog. Its fingerprint depends only on the name, vocabulary size and layout."""
     weights = derive("weights", "echo", name, vocab_size).hex()
     variant = NumericVariant("cpu", "float32", "none", "echo", "none", 1)
     return Model(
-        fingerprint(weights, {"family": "echo"}, LAYOUT, variant),
-        catalog_groups(LAYOUT),
+        fingerprint(weights, {"family": "echo"}, layout, variant),
+        catalog_groups(layout),
         CHUNK_TOKENS,
         weights,
         variant.text,

@@ -1,0 +1,206 @@
+"""Lose a worker under long streams, and measure the gaps that clients see. **No figure is measured on a GPU.**
+
+Each run starts a fresh cluster at a GPU's simulated speed (`support/gpu_speed`). Every worker prefills prompts of
+30,000, 65,000 and 100,000 tokens, finishes their uploads, and streams an answer to each. The first worker is then lost:
+
+    drain      SIGTERM, with a grace period of 25 s
+    kill       kill -9
+    silence    SIGSTOP, which leaves its connections open
+    recompute  kill -9, in a cluster that stores no KV cache
+
+A scenario's name is one of these, after the way in which it differs from two workers with the 8B shape on the fast
+network: `slow`, `hybrid`, `mla`, `four` (workers) or `backlog` (the fault directly follows the prefills). In `agents`,
+each worker has four agents with 65,000 tokens on the hybrid shape, and the drain has 90 s. `vllm-drain` runs real vLLM
+on the CPU, with a 135M model and one stream of 1,500 tokens.
+
+A gap is given in the stream's normal token times, which is its median gap before the fault. Recomputed tokens are all
+that the survivors' engines prefill after the fault, against the prompts of the lost worker. The report keeps the
+earlier results of the scenarios that a call does not run.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import sys
+import tempfile
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import AsyncExitStack
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import httpx2
+
+from benchmarks.support.gpu_speed.cluster import TOKEN_IDS, gpu_speed_spec, run_disposable_cluster
+from benchmarks.support.losses import AgentsRun, Fault, Run, Scenario, StreamsRun
+from benchmarks.support.report import earlier_systems, progress, save_report, spread
+from benchmarks.support.servers import log_file
+from benchmarks.support.streams import http_client
+from segue_cli.embedded.cluster import ClusterSpec
+from segue_cli.embedded.models import DEMO_MODEL
+from tests.support.engines import vllm_settings
+
+DRAIN = Scenario(Fault.DRAIN)
+KILL = Scenario(Fault.KILL)
+SILENCE = Scenario(Fault.SILENCE)
+RECOMPUTE = Scenario(Fault.KILL, restores=False)
+AGENTS = Scenario(Fault.DRAIN, shape="hybrid", prompts=(65_000,) * 4, agents=True, grace_s=90)
+HYBRID_PROMPTS = (30_000, 45_000, 100_000)  # A survivor must have room for twice these.
+
+SCENARIOS = {
+    "drain": DRAIN,
+    "kill": KILL,
+    "silence": SILENCE,
+    "recompute": RECOMPUTE,
+    "slow-drain": replace(DRAIN, network="slow"),
+    "slow-kill": replace(KILL, network="slow"),
+    "slow-silence": replace(SILENCE, network="slow"),
+    "hybrid-drain": replace(DRAIN, shape="hybrid", prompts=HYBRID_PROMPTS),
+    "hybrid-kill": replace(KILL, shape="hybrid", prompts=HYBRID_PROMPTS),
+    "hybrid-recompute": replace(RECOMPUTE, shape="hybrid", prompts=HYBRID_PROMPTS),
+    "mla-drain": replace(DRAIN, shape="mla"),
+    "mla-kill": replace(KILL, shape="mla"),
+    "mla-recompute": replace(RECOMPUTE, shape="mla"),
+    "four-drain": replace(DRAIN, workers=4),
+    "four-kill": replace(KILL, workers=4),
+    "four-recompute": replace(RECOMPUTE, workers=4),
+    "backlog-drain": replace(DRAIN, backlog=True),
+    "backlog-kill": replace(KILL, backlog=True),
+    "agents": AGENTS,
+    "slow-agents": replace(AGENTS, network="slow"),
+    "vllm-drain": Scenario(Fault.DRAIN, shape=None, prompts=(1_500,)),
+}
+
+REFERENCES = {
+    "kill": "recompute",
+    "silence": "kill",
+    "slow-kill": "recompute",  # Without restores, the network makes no difference.
+    "slow-silence": "slow-kill",
+    "hybrid-kill": "hybrid-recompute",
+    "mla-kill": "mla-recompute",
+    "four-kill": "four-recompute",
+    "backlog-kill": "recompute",
+}
+"""The scenario with whose longest gap a scenario's own is compared."""
+
+_STATE_FOLDER = "/dev/shm"  # A disk would add its own delays to the assumed ones.
+_VLLM_SETTINGS = {"kv_cache_bytes": "224MiB", "ram_bytes": "400MiB", "max_context": "4096", "threads": "1"}
+_VLLM_TOKEN_IDS = range(1_000, 9_000)
+
+
+async def start_run(name: str, number: int, http: httpx2.AsyncClient, stack: AsyncExitStack) -> Run:
+    """Start and prepare a cluster, which lasts as long as `stack`."""
+    scenario = SCENARIOS[name]
+    state = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="segue-bench-", dir=_STATE_FOLDER)))
+    sink = stack.enter_context(log_file(f"handover-{name}-{number}"))
+    settings = {"shutdown_grace_s": str(scenario.grace_s)}
+    if scenario.shape is None:
+        settings |= vllm_settings() | _VLLM_SETTINGS
+        spec = ClusterSpec(state, (DEMO_MODEL,), device="cpu", engine="vllm", worker_settings=settings, restart=False)
+    else:
+        spec = gpu_speed_spec(
+            state,
+            scenario.shape,
+            scenario.network,
+            workers=scenario.workers,
+            restores=scenario.restores,
+            worker_settings=settings,
+        )
+    cluster = await stack.enter_async_context(run_disposable_cluster(spec, sink))
+    progress(f"{name} {number}: started")
+    run_type = AgentsRun if scenario.agents else StreamsRun
+    run = run_type(scenario, cluster, http, TOKEN_IDS if scenario.shape else _VLLM_TOKEN_IDS)
+    await run.prepare()
+    progress(f"{name} {number}: prepared")
+    return run
+
+
+async def measure_batch(batch: Sequence[tuple[str, int]], *, details: bool) -> list[dict[str, float] | BaseException]:
+    """Return the figures or the error of each run. None is measured while another cluster starts or stops."""
+
+    async def measure(name: str, number: int, run: Run | BaseException) -> dict[str, float]:
+        if isinstance(run, BaseException):
+            raise run
+        figures = await run.measure()
+        progress(f"{name} {number}: " + ", ".join(f"{key} {value:.3g}" for key, value in figures.items() if value))
+        for line in run.details() if details else ():
+            progress(f"    {line}")
+        return figures
+
+    async with http_client() as http, AsyncExitStack() as stack:
+        starts = [start_run(name, number, http, stack) for name, number in batch]
+        runs = await asyncio.gather(*starts, return_exceptions=True)
+        measurements = [measure(name, number, run) for (name, number), run in zip(batch, runs, strict=True)]
+        return await asyncio.gather(*measurements, return_exceptions=True)
+
+
+def batches(names: Sequence[str], runs: int, parallel: int) -> Iterator[list[tuple[str, int]]]:
+    """Group the runs that take place together. Real vLLM needs the machine to itself."""
+    simulated = [(name, number) for name in names for number in range(1, runs + 1) if SCENARIOS[name].shape]
+    for start in range(0, len(simulated), parallel):
+        yield simulated[start : start + parallel]
+    for name in names:
+        if not SCENARIOS[name].shape:
+            yield from ([(name, number)] for number in range(1, runs + 1))
+
+
+def summarize(runs: Sequence[Mapping[str, float]]) -> dict[str, Any]:
+    return {"runs": len(runs), **{key: spread(run[key] for run in runs) for key in runs[0]}}
+
+
+def table(results: Mapping[str, Mapping[str, Any]]) -> Iterator[str]:
+    """Yield the medians and ranges as a Markdown table. A ratio of two scenarios divides by the other's median."""
+
+    def cell(name: str, key: str, digits: int, divisor: float = 1.0) -> str:
+        if key not in results[name]:
+            return ""
+        median, low, high = (f"{results[name][key][part] / divisor:.{digits}f}" for part in ("median", "min", "max"))
+        return median if low == high else f"{median} ({low}\N{EN DASH}{high})"
+
+    def ratio(name: str) -> str:
+        reference = REFERENCES.get(name, "")
+        if reference in results:
+            return f"{cell(name, 'moved_gap_s', 2, results[reference]['moved_gap_s']['median'])} of `{reference}`"
+        return f"{cell(name, 'turn_ratio', 2)} of a turn before" if SCENARIOS[name].agents else ""
+
+    yield "| Scenario | Moved streams' longest gap | The same, s | Others' longest gap | Recomputed, % | Ratio |"
+    yield "|---" * 6 + "|"
+    for name in filter(results.__contains__, SCENARIOS):
+        gaps = (cell(name, "moved_gap", 1), cell(name, "moved_gap_s", 2), cell(name, "other_gap", 1))
+        yield f"| `{name}` | {' | '.join(gaps)} | {cell(name, 'recomputed_percent', 1)} | {ratio(name)} |"
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument(
+        "--scenarios",
+        nargs="*",
+        choices=SCENARIOS,
+        default=list(SCENARIOS),
+        metavar="NAME",
+        help=f"of {', '.join(SCENARIOS)}; with none, show the saved results",
+    )
+    parser.add_argument("--runs", type=int, default=3, help="runs of each scenario")
+    parser.add_argument("--parallel", type=int, default=1, help="runs at a time, each of which needs about half a core")
+    parser.add_argument("--details", action="store_true", help="show each stream's longest gaps and each agent's turns")
+    args = parser.parse_args()
+    results = earlier_systems("handover", {}, key="scenarios")
+    runs: dict[str, list[dict[str, float]]] = {}
+    failures = 0
+    for batch in batches(args.scenarios, args.runs, args.parallel):
+        for (name, number), outcome in zip(batch, asyncio.run(measure_batch(batch, details=args.details)), strict=True):
+            if isinstance(outcome, BaseException):
+                progress(f"{name} {number} failed (reports/logs/handover-{name}-{number}.log): {outcome}")
+                failures += 1
+            else:
+                runs.setdefault(name, []).append(outcome)
+                results[name] = summarize(runs[name])
+        save_report("handover", {"settings": {}, "scenarios": results})
+    print("\n".join(table(results)))
+    if failures:
+        sys.exit(f"{failures} runs failed, and the table leaves them out")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,359 @@
+"""One run of the `handover` benchmark: load a fresh cluster, lose its first worker, and measure what clients see."""
+
+from __future__ import annotations
+
+import asyncio
+import enum
+import itertools
+import math
+import os
+import random
+import signal
+import statistics
+import time
+from abc import ABC, abstractmethod
+from collections import Counter
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import aclosing, suppress
+from dataclasses import dataclass, field
+from typing import Any
+
+import grpc.aio
+import httpx2
+
+from benchmarks.support.cpu import cpu_seconds
+from benchmarks.support.gpu_speed.cluster import end_preparation, prefill_on, read_counts
+from benchmarks.support.servers import signal_trees
+from benchmarks.support.streams import Client, Stream
+from segue_cli.demo.admin_client import AdminClient, describe
+from segue_cli.embedded.cluster import Cluster, WorkerHandle
+from segue_cli.embedded.polling import poll
+
+TOKENS_BEFORE = 40
+"""Each stream delivers this many tokens before the fault, which give its normal token time."""
+TOKENS_AFTER = 30
+"""A stream has moved once it has delivered this many tokens since the lost worker could last send any."""
+TURN_INPUT_TOKENS = 700
+TURN_OUTPUT_TOKENS = 216
+MAX_PAUSE_S = 15.0
+"""An agent pauses between its turns for at least a third of this."""
+AGENTS_WATCH_S = 45.0
+"""Agents are watched for this long after the fault, or until each has had a turn on another worker."""
+
+_TIMEOUT_S = 300.0
+_DESCRIBE_INTERVAL_S = 0.5  # A description lists the whole cache, which costs the worker milliseconds.
+_TIERS = ("ram", "ssd", "peer", "object")
+
+
+class Fault(enum.Enum):
+    """A way to lose a worker, with the signal that causes it."""
+
+    DRAIN = signal.SIGTERM
+    KILL = signal.SIGKILL
+    SILENCE = signal.SIGSTOP
+
+
+@dataclass(frozen=True)
+class Scenario:
+    """What happens in a run.
+
+    Attributes:
+        fault: How the first worker is lost.
+        shape: A model at a GPU's speed, or None for real vLLM on the CPU.
+        network: The network of a cluster at a GPU's speed.
+        workers: The number of workers.
+        prompts: The lengths of the prompts on each worker. With real vLLM, only the lost worker has any.
+        agents: Whether each prompt is the history of an agent that takes turns, instead of one long stream.
+        grace_s: The length of a drain.
+        restores: Whether the workers store and restore KV cache.
+        backlog: Whether the fault directly follows the prefills, without a wait for their uploads.
+    """
+
+    fault: Fault
+    shape: str | None = "8b"
+    network: str = "fast"
+    workers: int = 2
+    prompts: tuple[int, ...] = (30_000, 65_000, 100_000)
+    agents: bool = False
+    grace_s: float = 25.0
+    restores: bool = True
+    backlog: bool = False
+
+
+@dataclass
+class Conversation:
+    """A prompt that was computed on the worker `home`, and those of its answers that have begun."""
+
+    home: WorkerHandle
+    tokens: list[int]
+    answers: list[Stream] = field(default_factory=list)
+
+    def note(self, stream: Stream) -> None:
+        if not self.answers or self.answers[-1] is not stream:
+            self.answers.append(stream)
+
+
+class Run(ABC):
+    """Call `prepare` and then `measure`. All times are by `time.perf_counter`.
+
+    Args:
+        scenario: What to do.
+        cluster: A fresh cluster that suits the scenario.
+        http: The client for its API and metrics.
+        token_ids: The tokens of which prompts consist.
+    """
+
+    def __init__(self, scenario: Scenario, cluster: Cluster, http: httpx2.AsyncClient, token_ids: range) -> None:
+        self._scenario = scenario
+        self._cluster = cluster
+        (model,) = cluster.model_folders
+        self._client = Client(http, cluster.base_url, model)
+        self._token_ids = token_ids
+        self._lost, *self._survivors = cluster.workers.values()
+        homes = [self._lost, *self._survivors] if scenario.shape else [self._lost]
+        rng = random.Random(0)
+        self._conversations = [
+            Conversation(home, rng.choices(token_ids, k=length)) for length in scenario.prompts for home in homes
+        ]
+        self._clients: list[asyncio.Task[None]] = []
+        self._fault_s = 0.0
+        self._end_s = 0.0
+
+    async def prepare(self) -> None:
+        """Do the work that takes much CPU time, and that would disturb another run's measurement."""
+        if not self._scenario.backlog:
+            await self._prefill()
+            for worker in self._cluster.workers.values():
+                async for _ in poll(f"{worker.name} has finished its uploads", _TIMEOUT_S, _DESCRIBE_INTERVAL_S):
+                    if not (await describe(worker.target)).checkpoints_pending:
+                        break
+        end_preparation(self._cluster)
+
+    async def measure(self) -> dict[str, float]:
+        """Start the clients, cause the fault, and return the figures. Raises `RuntimeError` if a stream breaks."""
+        if self._scenario.backlog:
+            await self._prefill()
+        self._clients = [asyncio.create_task(client) for client in self._create_clients()]
+        try:
+            await self._wait_for_baseline()
+            pending = (await describe(self._lost.target)).checkpoints_pending
+            before = await read_counts(self._client.http, self._survivors)
+            cpu_before_s = self._cpu_s()
+            self._cause_fault()
+            await self._wait_for_recovery()
+            self._end_s = time.perf_counter()
+            cpu_s = self._cpu_s() - cpu_before_s
+            counts = await read_counts(self._client.http, self._survivors)
+        finally:
+            for task in self._clients:
+                task.cancel()
+            await asyncio.wait(self._clients)
+        counts.subtract(before)
+        figures = self._figures(counts["prefilled_tokens"]) | _restored_shares(counts)
+        watched_s = self._end_s - self._fault_s
+        return figures | {"pending_uploads": pending, "watched_s": watched_s, "cores": cpu_s / watched_s}
+
+    @abstractmethod
+    def details(self) -> Iterator[str]:
+        """After `measure`, yield a line for each conversation. Its times count from the fault."""
+
+    @abstractmethod
+    def _create_clients(self) -> list[Coroutine[Any, Any, None]]:
+        """Return a client for each conversation, which runs until it is cancelled."""
+
+    @abstractmethod
+    async def _wait_for_baseline(self) -> None:
+        """Wait until the normal speed is known."""
+
+    @abstractmethod
+    async def _wait_for_recovery(self) -> None:
+        """Wait until the effects of the fault are over."""
+
+    @abstractmethod
+    def _figures(self, prefilled_tokens: int) -> dict[str, float]:
+        """Return the results, given the tokens that the survivors have prefilled since the fault."""
+
+    async def _prefill(self) -> None:
+        """Compute each prompt on its worker, and wait until the router knows where they are."""
+
+        async def prefill_in_turn(worker: WorkerHandle) -> None:
+            for conversation in self._conversations:
+                if conversation.home is worker:
+                    await prefill_on(self._cluster, worker, conversation.tokens)
+
+        await asyncio.gather(*map(prefill_in_turn, self._cluster.workers.values()))
+        async with aclosing(AdminClient(self._cluster, self._client.model)) as admin:
+            for conversation in self._conversations:
+                await admin.wait_until_resident(conversation.tokens)
+
+    def _cause_fault(self) -> None:
+        fault = self._scenario.fault
+        if fault is Fault.DRAIN:
+            assert self._lost.child.pid is not None
+            os.kill(self._lost.child.pid, fault.value)  # As in a pod, the engine's processes get no signal.
+        else:
+            signal_trees([self._lost.child], fault.value)
+        self._fault_s = time.perf_counter()
+
+    def _cpu_s(self) -> float:
+        """Return the CPU time of the cluster's processes, without the lost worker's."""
+        return sum(cpu_seconds(child.pid) for child in self._cluster.children if child is not self._lost.child)
+
+    async def _until(self, description: str, condition: Callable[[], bool]) -> None:
+        async for _ in poll(description, _TIMEOUT_S):
+            self._check_clients()
+            if condition():
+                return
+
+    def _check_clients(self) -> None:
+        for task in self._clients:
+            if task.done():
+                task.result()
+                raise RuntimeError("a stream reached its last token before the measurement ended")
+
+    def _role(self, conversation: Conversation) -> str:
+        return "moved" if conversation.home is self._lost else "other"
+
+    def _percent_of_moved(self, tokens: int) -> float:
+        moved_tokens = sum(self._scenario.prompts)
+        return 100 * tokens / moved_tokens
+
+
+class StreamsRun(Run):
+    """Each conversation is one long answer, which is running at the time of the fault."""
+
+    def details(self) -> Iterator[str]:
+        for conversation in self._conversations:
+            normal_s = self._normal_s(conversation)
+            longest = sorted(self._gaps(conversation), reverse=True)[:3]
+            gaps = ", ".join(f"{gap_s:.2f} s ({gap_s / normal_s:.1f}) at {at_s:+.1f} s" for gap_s, at_s in longest)
+            name = f"{self._role(conversation)} {len(conversation.tokens):7,} tokens of {conversation.home.name}"
+            yield f"{name}: {normal_s * 1e3:.0f} ms a token; longest gaps {gaps}"
+
+    def _create_clients(self) -> list[Coroutine[Any, Any, None]]:
+        # The limit must outlast the run, but leave a survivor room for all streams.
+        output_tokens = 4_000 if self._scenario.shape else 600
+
+        async def stream(conversation: Conversation) -> None:
+            await self._client.complete(conversation.tokens, output_tokens, conversation.note)
+
+        return [stream(conversation) for conversation in self._conversations]
+
+    async def _wait_for_baseline(self) -> None:
+        await self._until("every stream has begun", lambda: all(each.answers for each in self._conversations))
+        await self._wait_for_tokens(TOKENS_BEFORE)
+        running = len((await describe(self._lost.target)).assignments)
+        if running != len(self._scenario.prompts):
+            raise RuntimeError(f"{self._lost.name} runs {running} streams, but holds {len(self._scenario.prompts)}")
+
+    async def _wait_for_recovery(self) -> None:
+        if self._scenario.fault is Fault.DRAIN:
+            with suppress(grpc.aio.AioRpcError):  # The worker has exited.
+                async for _ in poll("the draining worker has no stream", _TIMEOUT_S, _DESCRIBE_INTERVAL_S):
+                    if not (await describe(self._lost.target)).assignments:
+                        break
+        await self._wait_for_tokens(TOKENS_AFTER)
+
+    async def _wait_for_tokens(self, count: int) -> None:
+        arrivals = [conversation.answers[0].arrivals_s for conversation in self._conversations]
+        targets = [len(times) + count for times in arrivals]
+
+        def have_arrived() -> bool:
+            return all(len(times) >= target for times, target in zip(arrivals, targets, strict=True))
+
+        await self._until(f"every stream has {count} more tokens", have_arrived)
+
+    def _figures(self, prefilled_tokens: int) -> dict[str, float]:
+        figures = {"recomputed_percent": self._percent_of_moved(prefilled_tokens)}
+        for conversation in self._conversations:
+            role = self._role(conversation)
+            gap_s, _ = max(self._gaps(conversation))
+            figures[f"{role}_gap_s"] = max(figures.get(f"{role}_gap_s", 0.0), gap_s)
+            figures[f"{role}_gap"] = max(figures.get(f"{role}_gap", 0.0), gap_s / self._normal_s(conversation))
+        return figures | {"token_ms": 1e3 * statistics.median(map(self._normal_s, self._conversations))}
+
+    def _normal_s(self, conversation: Conversation) -> float:
+        """Return the median time between a stream's last tokens before the fault."""
+        before = [at_s for at_s in conversation.answers[0].arrivals_s if at_s < self._fault_s]
+        return statistics.median(later - earlier for earlier, later in itertools.pairwise(before[-TOKENS_BEFORE:]))
+
+    def _gaps(self, conversation: Conversation) -> list[tuple[float, float]]:
+        """Return the length of each gap that ended after the fault, and its start in seconds since the fault."""
+        pairs = itertools.pairwise(conversation.answers[0].arrivals_s)
+        return [(end - start, start - self._fault_s) for start, end in pairs if self._fault_s < end <= self._end_s]
+
+
+class AgentsRun(Run):
+    """Each conversation is an agent that adds a tool's result, gets an answer, and pauses."""
+
+    _last_turn_s = math.inf
+    """Turns that are sent after this time are not measured."""
+
+    def details(self) -> Iterator[str]:
+        for conversation in self._conversations:
+            turns = [
+                f"{turn.sent_s - self._fault_s:+.0f} s: {_turn_s(turn):.1f} s on {turn.served['worker']}"
+                f" from {turn.served['tier']}, longest wait {_longest_wait_s(turn):.1f} s"
+                for turn in conversation.answers
+                if turn.served
+            ]
+            yield f"{self._role(conversation)} agent of {conversation.home.name}: {'; '.join(turns)}"
+
+    def _create_clients(self) -> list[Coroutine[Any, Any, None]]:
+        self._running: set[int] = set()
+        return [self._take_turns(index) for index in range(len(self._conversations))]
+
+    async def _take_turns(self, index: int) -> None:
+        conversation = self._conversations[index]
+        rng = random.Random(index + 1)
+        await asyncio.sleep(rng.uniform(0, 2 * MAX_PAUSE_S / 3))
+        while time.perf_counter() < self._last_turn_s:
+            conversation.tokens += rng.choices(self._token_ids, k=TURN_INPUT_TOKENS)
+            self._running.add(index)
+            await self._client.complete(conversation.tokens, TURN_OUTPUT_TOKENS, conversation.note)
+            self._running.remove(index)
+            conversation.tokens += conversation.tokens[:TURN_OUTPUT_TOKENS]  # The engine repeats the prompt.
+            await asyncio.sleep(rng.uniform(MAX_PAUSE_S / 3, MAX_PAUSE_S))
+        await asyncio.Event().wait()
+
+    async def _wait_for_baseline(self) -> None:
+        def have_finished_a_turn() -> bool:
+            return all(each.answers and each.answers[0].served for each in self._conversations)
+
+        await self._until("every agent has finished a turn", have_finished_a_turn)
+
+    async def _wait_for_recovery(self) -> None:
+        def has_moved(conversation: Conversation) -> bool:
+            return any(turn.served and turn.served["worker"] != self._lost.name for turn in conversation.answers)
+
+        await asyncio.sleep(AGENTS_WATCH_S)
+        await self._until("every agent has left the lost worker", lambda: all(map(has_moved, self._conversations)))
+        self._last_turn_s = time.perf_counter()
+        await self._until("the last turns have ended", lambda: not self._running)
+
+    def _figures(self, prefilled_tokens: int) -> dict[str, float]:
+        turns = [turn for conversation in self._conversations for turn in conversation.answers]
+        before = [turn for turn in turns if turn.arrivals_s[-1] < self._fault_s]
+        after = [turn for turn in turns if turn.arrivals_s[-1] >= self._fault_s]
+        before_s = statistics.mean(map(_turn_s, before))
+        new_turns = [turn for turn in after if turn.sent_s > self._fault_s and turn.served["worker"] != self._lost.name]
+        return {
+            "turn_ratio": statistics.mean(map(_turn_s, after)) / before_s,
+            "turn_before_s": before_s,
+            "longest_wait_s": max(map(_longest_wait_s, after)),
+            "recomputed_percent": self._percent_of_moved(prefilled_tokens - len(new_turns) * TURN_INPUT_TOKENS),
+        }
+
+
+def _turn_s(turn: Stream) -> float:
+    return turn.arrivals_s[-1] - turn.sent_s
+
+
+def _longest_wait_s(turn: Stream) -> float:
+    return max(later - earlier for earlier, later in itertools.pairwise([turn.sent_s, *turn.arrivals_s]))
+
+
+def _restored_shares(counts: Counter[str]) -> dict[str, float]:
+    """Return the percentage of the restored bytes that came from each tier."""
+    total = sum(counts[tier] for tier in _TIERS)
+    return {f"from_{tier}_percent": 100 * counts[tier] / max(1, total) for tier in _TIERS}
