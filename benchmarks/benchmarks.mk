@@ -3,6 +3,7 @@ BENCHMARKS := $(filter-out __init__,$(basename $(notdir $(wildcard benchmarks/*.
 
 # What each benchmark compares Segue with. `engines` installs llama.cpp itself, from conda-forge.
 PEERS_headline := $(VLLM_CPU) $(call environment,vllm-router vllm-lmcache)
+PEERS_handover := $(VLLM_CPU)
 PEERS_agent_overhead := $(call environment,dynamo)
 PEERS_engines := $(VLLM_CPU)
 PEERS_gpu_parity := $(PAPER_GPU)

@@ -10,6 +10,8 @@ The peer is another worker process, which serves from its RAM. The catalog, etcd
 timed from the checkpointer's `enqueue` until every chunk is hashed and in RAM. A restore is timed from the engine's
 `reserve` to its `finish_load`. Each row runs alone, so nothing is written behind it. It takes turns with its baseline,
 after one round of warm-up.
+
+With `--tls`, the workers use mutual TLS and MinIO serves HTTPS. The peer's baseline stays unencrypted.
 """
 
 from __future__ import annotations
@@ -46,13 +48,16 @@ from segue.continuation.chunking import CHUNK_TOKENS
 from segue.continuation.layout import LayerSpec, Layout
 from segue.protocol.catalog_facts import Chunk, ChunkEntry, Receipt, Replica
 from segue.protocol.messages import AssignmentId, GenerationRequest, Tier
+from segue.s3.async_client import AsyncS3Client
+from segue.s3.settings import to_s3_config
 from segue.service import machine
+from segue.service.access import Role
 from segue.service.channel import open_channel
 from segue.service.event_loop import EventLoop
 from segue.service.malloc import TRANSFER_BUFFER_BYTES, keep_freed_memory
 from segue.service.transport import Transport
 from segue.token_ids import TokenIds
-from segue_cli.embedded.children import Supervisor
+from segue_cli.embedded.children import ChildSpec, Supervisor
 from segue_cli.embedded.etcd import EtcdServer
 from segue_cli.embedded.minio import MinioServer
 from segue_cli.embedded.ports import free_ports
@@ -69,6 +74,7 @@ from segue_worker.kv_transfer.settings import StorageSettings, storage_settings
 from segue_worker.kv_transfer.storage import Storage, open_storage
 from segue_worker.kv_transfer.tiers.local.ram import BorrowedObject
 from segue_worker.settings import WorkerSettings
+from tests.support.certificates import Pki
 from tests.support.engines import vllm_settings
 from tests.support.paths import REPO_ROOT
 from tests.support.processes import descendants
@@ -335,12 +341,13 @@ ENGINES = {"native": native_engine, "vllm": vllm_engine}
 
 @dataclass(frozen=True)
 class Services:
-    """The local processes that both engines use. `settings` connect a worker to them."""
+    """The local processes that both engines use. `settings` and `transport` connect a worker to them."""
 
     supervisor: Supervisor
     minio: MinioServer
     minio_pid: int
     settings: dict[str, str]
+    transport: Transport
 
 
 async def open_rig(name: str, chunks: int, scratch: Path, services: Services, stack: AsyncExitStack) -> Rig:
@@ -351,14 +358,15 @@ async def open_rig(name: str, chunks: int, scratch: Path, services: Services, st
     # Half of the RAM tier may wait for the SSD. A row has one source, so there is nothing to hedge with.
     tiers = {"ram_bytes": 2 * (chunks + 1) * CHUNK_BYTES, "chunk_dir": scratch / "ssd", "chunk_dir_free": 0}
     settings = storage_settings(WorkerSettings.model_validate(services.settings | tiers), info.layout)
+    catalog = open_channel(services.settings["catalog"], services.transport, Role.CATALOG)
     storage = await open_storage(
         settings,
         engine=engine,
         fingerprint=info.model.fingerprint,
         layout=info.layout,
-        catalog=await stack.enter_async_context(open_channel(services.settings["catalog"], Transport())),
+        catalog=await stack.enter_async_context(catalog),
         prefill=tuple,  # Without prefill costs, a restore is never abandoned for being slow.
-        open_peer=partial(open_channel, transport=Transport()),
+        open_peer=partial(open_channel, transport=services.transport, server=Role.WORKER),
     )
     stack.push_async_callback(storage.aclose)
     pids, copy_threads = {"worker": [os.getpid()], "minio": [services.minio_pid]}, machine.usable_cores()
@@ -366,7 +374,7 @@ async def open_rig(name: str, chunks: int, scratch: Path, services: Services, st
         pids["vllm"], copy_threads = [engine.process.pid, *descendants(engine.process.pid)], COPY_THREADS
     (files := scratch / "bare").mkdir()
     copy_threads = min(copy_threads, settings.restore.concurrent_loads)
-    baselines = Baselines(chunks, CHUNK_BYTES, settings, copy_threads, files, services.minio)
+    baselines = Baselines(chunks, CHUNK_BYTES, settings, copy_threads, files, services.minio, settings.s3.ca_file)
     return Rig(engine, storage, settings, baselines, Meter(pids), chunks)
 
 
@@ -465,15 +473,52 @@ def table(results: dict[str, dict[str, Any]]) -> Iterator[str]:
             yield f"| `{row}` against `{rival}` | {engine} | {' | '.join(speeds)} | | | |"
 
 
+def tls_settings(pki: Pki, role: Role) -> dict[str, str]:
+    """Return the settings that give a service its role's certificate."""
+    files = {"tls_cert_file": "tls.crt", "tls_key_file": "tls.key", "tls_ca_file": "ca.crt"}
+    return {setting: str(pki.folder / role / name) for setting, name in files.items()}
+
+
+def with_https(minio: MinioServer, pki: Pki) -> tuple[ChildSpec, dict[str, str]]:
+    """Give MinIO a certificate. Return its process, and the settings with which a service reaches its bucket."""
+    certs = minio.data_dir / "certs"
+    pki.authority.issue("minio", ["127.0.0.1"]).write(certs)
+    (certs / "tls.crt").rename(certs / "public.crt")
+    (certs / "tls.key").rename(certs / "private.key")
+    settings = minio.service_settings | {
+        "s3_endpoint": f"https://{minio.endpoint}",
+        "s3_ca_file": str(certs / "ca.crt"),
+    }
+
+    async def create_bucket() -> bool:
+        client = AsyncS3Client(to_s3_config(WorkerSettings.model_validate(settings)))
+        try:
+            await client.ensure_bucket(create=True)
+        finally:
+            await client.close()
+        return True
+
+    return replace(minio.spec(), probe=create_bucket), settings
+
+
 async def measure(args: argparse.Namespace, scratch: Path) -> dict[str, dict[str, Any]]:
     etcd, minio = EtcdServer.in_dir(scratch / "etcd"), MinioServer.in_dir(scratch / "s3")
     catalog, results = ServiceAddress.allocate(), {}
+    minio_spec, s3_settings = minio.spec(), minio.service_settings
+    catalog_settings = {"etcd_endpoint": etcd.endpoint}
+    worker_settings = {"catalog": catalog.target}
+    transport = Transport()
+    if args.tls:
+        pki = Pki(scratch / "tls")
+        minio_spec, s3_settings = with_https(minio, pki)
+        catalog_settings |= tls_settings(pki, Role.CATALOG)
+        worker_settings |= tls_settings(pki, Role.WORKER)
+        transport = pki(Role.WORKER)
     async with Supervisor() as supervisor:
-        _, minio_process = await asyncio.gather(*(supervisor.start(server.spec()) for server in (etcd, minio)))
-        stores = {"etcd_endpoint": etcd.endpoint, **minio.service_settings}
-        await supervisor.start(service_spec("catalog", catalog, stores))
+        _, minio_process = await asyncio.gather(supervisor.start(etcd.spec()), supervisor.start(minio_spec))
+        await supervisor.start(service_spec("catalog", catalog, catalog_settings | s3_settings))
         assert minio_process.pid is not None
-        services = Services(supervisor, minio, minio_process.pid, {"catalog": catalog.target, **minio.service_settings})
+        services = Services(supervisor, minio, minio_process.pid, worker_settings | s3_settings, transport)
         for name in args.engines:
             with tempfile.TemporaryDirectory(dir=scratch) as folder:
                 results[name] = await measure_engine(name, args, Path(folder), services)
@@ -486,6 +531,7 @@ def main() -> None:
     parser.add_argument("--chunks", type=int, default=16, help="chunks per transfer")
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--lmcache", action=argparse.BooleanOptionalAction, default=True, help="also run LMCache")
+    parser.add_argument("--tls", action="store_true", help="encrypt the connections to the peer and to MinIO")
     args = parser.parse_args()
     if args.lmcache and not LMCACHE.exists():
         parser.error(f"{LMCACHE} is missing: run make bench NAME=kv_data_path, or pass --no-lmcache")

@@ -9,6 +9,7 @@ import http.client
 import itertools
 import os
 import socket
+import ssl
 import threading
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
@@ -29,6 +30,8 @@ from segue_worker.kv_transfer.tiers.object_store import MAX_RANGES
 class Baselines:
     """Moves `count` objects of `size` bytes with the thread counts of a worker's storage. All methods block.
 
+    With `ca_file`, MinIO is reached over HTTPS. The bare connection to the peer is never encrypted.
+
     Attributes:
         peer_port: The bare TCP port of a `kv_peer` process.
     """
@@ -36,7 +39,14 @@ class Baselines:
     peer_port: int
 
     def __init__(
-        self, count: int, size: int, settings: StorageSettings, copy_threads: int, folder: Path, minio: MinioServer
+        self,
+        count: int,
+        size: int,
+        settings: StorageSettings,
+        copy_threads: int,
+        folder: Path,
+        minio: MinioServer,
+        ca_file: str | None,
     ) -> None:
         self._indices, self._size, self._folder = range(count), size, folder
         self._device, self._host = (
@@ -50,7 +60,8 @@ class Baselines:
         self._copiers = ThreadPoolExecutor(copy_threads)
         self._connections = threading.local()
         self._endpoint = minio.endpoint
-        client = Minio(minio.endpoint, minio.access_key, minio.secret_key, secure=False, region="us-east-1")
+        self._tls = ssl.create_default_context(cafile=ca_file) if ca_file else None
+        client = Minio(minio.endpoint, minio.access_key, minio.secret_key, secure=bool(ca_file), region="us-east-1")
         self._urls = {
             (method, index): urlsplit(client.get_presigned_url(method, minio.bucket, f"bare/{index}"))
             for method, index in itertools.product(("GET", "PUT"), self._indices)
@@ -137,7 +148,10 @@ class Baselines:
         self, method: str, index: int, body: memoryview | None, headers: dict[str, str]
     ) -> http.client.HTTPResponse:
         # A connection to loopback costs next to nothing, and MinIO may close an idle one.
-        connection, url = http.client.HTTPConnection(self._endpoint), self._urls[method, index]
+        connection = http.client.HTTPConnection(self._endpoint)
+        if self._tls is not None:
+            connection = http.client.HTTPSConnection(self._endpoint, context=self._tls)
+        url = self._urls[method, index]
         connection.request(method, f"{url.path}?{url.query}", body, headers | {"Connection": "close"})
         response = connection.getresponse()
         assert response.status < http.HTTPStatus.MULTIPLE_CHOICES, response.read()

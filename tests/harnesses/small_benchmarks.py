@@ -165,7 +165,7 @@ RUNS = {
         "--workloads one-state --mb-per-s 5000 --rounds 1", ("one-state", "default", "seconds", "median")
     ),
     "kv_data_path": SmallRun(
-        "--engines native --no-lmcache --chunks 1 --rounds 1", ("native", "peer_restore", "gb_per_s", "median")
+        "--engines native --no-lmcache --tls --chunks 1 --rounds 1", ("native", "peer_restore", "gb_per_s", "median")
     ),
     "overload": SmallRun(
         "--rounds 1 --seconds 1",
