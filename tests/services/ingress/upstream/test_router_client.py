@@ -11,7 +11,7 @@ from segue.contracts.v1.common_pb2 import FinishReason
 from segue.contracts.v1.router_pb2 import CompletedDelivery, TokensDelivery
 from segue.protocol.messages import FORGIVING_TOKENS
 from segue.tunnel import CloseReason
-from tests.services.ingress.support.fakes import VARIANT, RouterCall, generates, stalls_after
+from tests.services.ingress.support.fakes import VARIANT, WEIGHTS, RouterCall, generates, stalls_after
 from tests.services.ingress.support.harness import eventually, parse_events, running, streamed_text
 from tests.services.ingress.support.models import END, byte_level
 
@@ -50,7 +50,9 @@ async def test_stream_resumes_on_another_router(folder: Path, count: int, gracef
         assert resubmitted.max_new_tokens == len(TOKENS) - count
         assert resubmitted.deadline_ms <= sent.deadline_ms and resubmitted.age_ms >= sent.age_ms
         assert (sent.interrupted, resubmitted.interrupted) == (False, count > 0)
+        assert (sent.weights, resubmitted.weights) == ("", WEIGHTS if count else "")
         for request in (sent, resubmitted):
+            request.ClearField("weights")
             request.ClearField("interrupted")
             request.ClearField("tokens")
             request.ClearField("deadline_ms")

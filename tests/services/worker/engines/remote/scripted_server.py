@@ -57,6 +57,7 @@ class ScriptedServer:
     automatic: bool = True
     follows_grammars: bool = True
     draws_by_position: bool = True
+    version: str = "0.36.0"
     calls: asyncio.Queue[Call] = field(default_factory=asyncio.Queue)
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -73,7 +74,7 @@ class ScriptedServer:
     def _route(self, path: str, headers: dict[str, str], call: Call) -> None:
         pages = {
             "/v1/models": {"data": [{"id": "served", "root": self.root, "max_model_len": 200_000}]},
-            "/version": {"version": "0.36.0"},
+            "/version": {"version": self.version},
             "/metrics": 'vllm:cache_config_info{enable_prefix_caching="True",kv_cache_size_tokens="1024"} 1.0',
         }
         if self.key and headers.get("authorization") != f"Bearer {self.key}":

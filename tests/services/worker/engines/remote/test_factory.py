@@ -41,6 +41,15 @@ async def test_equal_servers_share_a_fingerprint_and_other_names_do_not(server: 
     assert info.model.fingerprint != (await describe(server.url, served_model_name="tuned")).model.fingerprint
 
 
+async def test_the_name_stands_for_the_weights_on_any_version(server: ScriptedServer) -> None:
+    async with listening(replace(server, version="0.32.0")) as other:
+        old = (await describe(other.url)).model
+    new = (await describe(server.url)).model
+    assert old.fingerprint != new.fingerprint
+    assert old.weights == new.weights
+    assert new.weights != (await describe(server.url, served_model_name="tuned")).model.weights
+
+
 async def test_another_model_or_tokenizer_is_refused(server: ScriptedServer, folder: Path) -> None:
     server.root = "owner/other"
     with pytest.raises(StartError, match=r"serves served, not .*set engine_model"):

@@ -17,7 +17,7 @@ from vllm.v1.outputs import ModelRunnerOutput
 from vllm.v1.structured_output import StructuredOutputManager
 
 from segue.protocol.messages import GenerationRequest
-from segue_worker.engines.vllm.host.arguments import REQUIRED, check_arguments
+from segue_worker.engines.vllm.host.arguments import REQUIRED, check_arguments, model_overrides
 from segue_worker.engines.vllm.host.connector import transfer_config
 from segue_worker.engines.vllm.host.internals.cache import model_facts
 from segue_worker.engines.vllm.host.internals.config import create_config, parse_arguments, prepare_process
@@ -88,6 +88,11 @@ class InternalsTest(unittest.TestCase):
         assert plain != describe(
             LLAMA, '--hf-overrides={"rope_parameters": {"rope_type": "default", "rope_theta": 5e5}}'
         )
+
+    def test_the_overrides_do_not_depend_on_their_spelling(self) -> None:
+        for written in ('--hf-overrides={"rms_norm_eps": 0.01}', "--hf_overrides.rms_norm_eps=0.01"):
+            given, _ = parse_arguments([written, "--disable-sliding-window", "--dtype=float16", "-tp=2"])
+            assert model_overrides(given) == {"hf_overrides": {"rms_norm_eps": 0.01}, "disable_sliding_window": True}
 
     def test_the_description_covers_a_draft_model_but_not_drafting_from_ngrams(self) -> None:
         def speculate(**fields):
