@@ -24,7 +24,6 @@ from segue_router.controller.effects import (
     RecordDecision,
     RouterEffect,
     SendCancel,
-    SendHandOver,
     SendOffer,
     SetTimer,
     ShareCrash,
@@ -100,14 +99,14 @@ class Interpreter:
         match effect:
             case PlanRequested():
                 self._planner.plan(effect)
+            case SendOffer() if effect.offer.request.warm_up:
+                self._assignments.offer(effect, forward=lambda _run: None)
             case SendOffer():
                 if effect.output.tokens:
                     self._metrics.record_resume()
                 self._assignments.offer(effect, self._requests.sink(effect.output.origin).forward)
             case SendCancel():
                 self._assignments.cancel(effect)
-            case SendHandOver():
-                self._assignments.hand_over(effect)
             case CloseRoute():
                 self._assignments.close(effect)
             case Deliver():

@@ -57,7 +57,7 @@ SERVICE = "segue.v1.Router"
 
 _FIRST_MAP_TIMEOUT_S = 2.0
 _POOL_START_TIMEOUT_S = 3.0
-_HANDOVER_MARGIN_S = 1.0  # The end of the shutdown grace period is reserved for closing tunnels cleanly.
+_CLOSE_MARGIN_S = 1.0  # The end of the shutdown grace period is reserved for closing tunnels cleanly.
 _DECISION_FLUSH_TIMEOUT_S = 2.0
 
 log = get_logger(__name__)
@@ -192,7 +192,7 @@ class Router:
             self.servicer.draining = True
             self.attach.drain()
             # No request can finish after the interpreter has crashed.
-            timeout_s = 0.0 if self.interpreter.stopped else max(0.0, grace_s - _HANDOVER_MARGIN_S)
+            timeout_s = 0.0 if self.interpreter.stopped else max(0.0, grace_s - _CLOSE_MARGIN_S)
             if not await self.requests.wait_idle(timeout_s):
                 log.warning("handing unfinished requests back to their ingresses", requests=len(self.requests))
             self.attach.close()
@@ -237,7 +237,9 @@ def _export_metrics(router: Router, exporter: Metrics) -> None:
     exporter.export("", router.endpoints.counters)
     exporter.export("", router.decision_writer.counters)
 
-    metrics.export_gauge("num_requests_waiting", "Requests in the router's queue", lambda: machine.waiting)
+    metrics.export_gauge(
+        "num_requests_waiting", "Requests in the router's queue", lambda: machine.phases()[Phase.WAITING]
+    )
     metrics.export_gauge("uncovered", "Requests waiting because no worker is reachable", lambda: machine.uncovered)
     metrics.export_gauge("workers", "Workers with a current heartbeat", lambda: len(monitor.fleet.views()))
     metrics.export_gauges(

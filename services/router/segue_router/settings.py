@@ -16,6 +16,8 @@ QUEUEING = Group("Admission and queueing")
 ROUTING = Group("Routing")
 FAILURES = Group("Timeouts and retries")
 
+_MISSED_HEARTBEAT_MS = 1_250.0  # Workers send one every 0.9 to 1.1 s.
+
 
 def _parse_weights(pairs: tuple[str, ...]) -> dict[str, float]:
     weights: dict[str, float] = {}
@@ -69,7 +71,8 @@ class RouterSettings(ServiceSettings):
         5.0,
         ge=0.1,
         le=600,
-        description="Seconds without a heartbeat or other message after which a worker is unavailable",
+        description="Seconds without a heartbeat or other message after which a worker is unavailable. Its streams "
+        "begin to move after a quarter of this, or 1.25 s if that is longer",
     )
     prompt_quarantine_s: Annotated[float, FAILURES] = Field(
         2.0, ge=0, le=3_600, description="Quarantine of a prompt after two crashes; each further one quadruples it"
@@ -99,7 +102,10 @@ class RouterSettings(ServiceSettings):
 
     def discovery_knobs(self) -> DiscoveryKnobs:
         """Return the parameters of worker discovery."""
-        return DiscoveryKnobs(expiry_ms=self.heartbeat_expiry_s * 1_000)
+        return DiscoveryKnobs(
+            expiry_ms=self.heartbeat_expiry_s * 1_000,
+            unresponsive_ms=max(_MISSED_HEARTBEAT_MS, self.heartbeat_expiry_s * 1_000 / 4),
+        )
 
     def fact_knobs(self) -> FactKnobs:
         """Return the parameters of the chunk entry cache."""

@@ -25,6 +25,7 @@ from segue.protocol.messages import (
 )
 from segue.service import telemetry
 from segue_router.controller.effects import CloseRoute, Outcome
+from segue_router.controller.handovers import stream_id
 
 _FAILURES = {Outcome.TIMED_OUT, Outcome.WORKER_LOST, Outcome.ROUTE_DROPPED, Outcome.FAILED, Outcome.DEADLINE}
 
@@ -117,7 +118,8 @@ class RequestSpans:
                 telemetry.finish(span)
 
     def _context(self, request_id: str) -> Context:
-        entry = self._contexts.get(request_id)
+        # A warm-up appears in the trace of its stream.
+        entry = self._contexts.get(request_id) or self._contexts.get(stream_id(request_id))
         return entry[1] if entry is not None else Context()
 
 

@@ -76,7 +76,7 @@ def _pages_by_state(pages: Pages) -> dict[str, int]:
 
 def _read_counts(worker: Worker, warmup: EngineStats) -> WorkerCounts:
     load, stats = worker.observer.load(), worker.engine.stats()
-    phases = [worker.machine.phase(assignment) for assignment in worker.machine.assignments()]
+    phases = worker.machine.request_phases()
     return WorkerCounts(
         num_requests_running=phases.count(Phase.PREFILLING) + phases.count(Phase.DECODING),
         num_requests_waiting=load.waiting,

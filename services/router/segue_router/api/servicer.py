@@ -178,7 +178,7 @@ class RouterServicer(router_pb2_grpc.RouterServicer):
 
     async def ListWorkers(self, request: router_pb2.ListWorkersRequest, context: Any) -> router_pb2.ListWorkersResponse:
         response = self._list_workers()
-        response.waiting = self._machine.waiting
+        response.waiting = self._machine.phases()[Phase.WAITING]
         return response
 
     async def GetPool(self, request: router_pb2.GetPoolRequest, context: Any) -> router_pb2.GetPoolResponse:

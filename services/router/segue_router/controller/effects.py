@@ -12,7 +12,6 @@ from segue.protocol.messages import (
     DeclineReason,
     Delivery,
     GenerationRequest,
-    HandOver,
     Offer,
     Pruned,
     RankedCandidate,
@@ -65,6 +64,7 @@ class Outcome(Enum):
     WORKER_LOST = "worker-lost"
     WORKER_RETIRED = "worker-retired"
     PAUSED = "paused"
+    HANDED_OVER = "handed-over"
     ROUTE_DROPPED = "route-dropped"
     FAILED = "failed"
     CANCELLED = "cancelled"
@@ -108,6 +108,7 @@ class Decision:
     avoid: tuple[str, ...] = ()  # Workers ranked last because they recently failed this request.
     revision: int = 0  # Catalog revision of the chunk lookup, or 0 if cached facts were used.
     tiebreak: TieBreak = DEFAULT_TIEBREAK
+    warm_up: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -146,13 +147,6 @@ class SendOffer:
     worker: str
     offer: Offer
     output: Output = field(repr=False, compare=False)
-
-
-@dataclass(frozen=True, slots=True)
-class SendHandOver:
-    """Send the message on the assignment's route. Drop it if that is not possible; the attempt then runs on."""
-
-    hand_over: HandOver
 
 
 @dataclass(frozen=True, slots=True)
@@ -214,7 +208,6 @@ RouterEffect = (
     PlanRequested
     | SendOffer
     | SendCancel
-    | SendHandOver
     | CloseRoute
     | SetTimer
     | CancelTimer

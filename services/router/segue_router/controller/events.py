@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from segue.protocol.catalog_facts import CrashReport
 from segue.protocol.messages import AssignmentId, Delta, OfferReply, Result, Submission
 from segue_router.routing.discovery import WorkerUnavailable
+from segue_router.routing.fleet import LeavingWorkers
 from segue_router.routing.plan import Plan
 
 
@@ -116,15 +117,6 @@ class CoverageChanged:
 
 
 @dataclass(frozen=True, slots=True)
-class RoomFound:
-    """A worker process is handing over, and other workers have room for these of `RouterMachine.movable`'s requests."""
-
-    worker: str
-    epoch: int
-    request_ids: tuple[str, ...]
-
-
-@dataclass(frozen=True, slots=True)
 class WorkerConnected:
     """A worker process sent a heartbeat with a full snapshot, as it does after the router had lost it."""
 
@@ -156,5 +148,5 @@ RouterEvent = (
     | RequestCancelled
     | CapacityFreed
     | CoverageChanged
-    | RoomFound
+    | LeavingWorkers
 )

@@ -37,6 +37,7 @@ class WaitReason(StrEnum):
     OFFER_SLOT = "offer-slot"  # Its best worker has too many unanswered offers. The next answer wakes it.
     NO_WORKER = "no-worker"  # No ready worker suits it. A change of coverage or a timer wakes it.
     QUARANTINE = "quarantine"  # It may have crashed a worker. A timer wakes it.
+    WARM_UP = "warm-up"  # Its cancelled warm-up still holds pages. The end of the warm-up or a timer wakes it.
 
 
 Blocker = WaitReason | Process
@@ -53,6 +54,7 @@ class Waiter:
         cost: Input plus predicted output tokens, so that tenants share work rather than request counts.
         admitted: Whether the request was admitted before, which exempts it from the size limit.
         process: For an offer slot, the worker process.
+        warm_up: Whether it is a warm-up, which never becomes overdue.
     """
 
     uninterrupted: bool
@@ -65,6 +67,7 @@ class Waiter:
     admitted: bool = field(compare=False, default=False)
     reason: WaitReason = field(compare=False, default=WaitReason.CAPACITY)
     process: Process | None = field(compare=False, default=None)
+    warm_up: bool = field(compare=False, default=False)
 
     @property
     def flow(self) -> FlowKey:
@@ -116,7 +119,7 @@ class FairQueue:
         if (flow := self._flows.get(key)) is None:
             return None
         waiters = (*flow.waiters.get(WaitReason.CAPACITY, ()), *flow.checked_out.values())
-        blocked = (waiter for waiter in waiters if waiter.reason is WaitReason.CAPACITY)
+        blocked = (waiter for waiter in waiters if waiter.reason is WaitReason.CAPACITY and not waiter.warm_up)
         return min(blocked, key=lambda waiter: (waiter.negative_priority, waiter.arrival), default=None)
 
     def add(self, waiter: Waiter) -> bool:

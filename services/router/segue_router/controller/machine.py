@@ -31,8 +31,8 @@ The deadline bounds the wait for the next token. Tokens bypass the machine, so i
 Passing the slot on could starve a large request. Each tenant's oldest blocked request therefore becomes *overdue* after
 `overdue_ms`. It is then offered once a second to a worker that saves room for it (see the worker's `saved_room`).
 
-A draining worker is asked to pause a request only when another worker has room for it (a *handover*). The draining
-worker is then the last candidate of each plan, so that the request returns there if the room has gone.
+A stream leaves a draining or unresponsive worker once another worker has its KV cache (see `handovers`). The warm-ups
+that bring it there go through the same phases as other requests, but nothing is delivered for them.
 
 Request ids can repeat, so each submission has its own number, its *origin*. Whatever workers and the network do, each
 submission gets:
@@ -53,26 +53,23 @@ from segue.protocol.catalog_facts import CrashReport
 from segue.protocol.errors import ControllerBugError
 from segue.protocol.fences import Fence
 from segue.protocol.messages import (
+    LONG_CONVERSATION_TOKENS,
     MAX_PROMPT_LOGPROBS,
     TURN_TOKENS,
     AssignmentId,
     Cancel,
     CancelledDelivery,
-    Candidate,
     CompletedDelivery,
     DeclineReason,
     ErrorDelivery,
     FinishReason,
-    HandOver,
     Offer,
     OfferReply,
     Process,
-    RankedCandidate,
     Result,
     ResultStatus,
     StatusCode,
     Submission,
-    Tier,
     TokensDelivery,
 )
 from segue_router.controller.backlog import Backlog
@@ -86,7 +83,6 @@ from segue_router.controller.effects import (
     RecordDecision,
     RouterEffect,
     SendCancel,
-    SendHandOver,
     SendOffer,
     SetTimer,
     ShareCrash,
@@ -105,7 +101,6 @@ from segue_router.controller.events import (
     RequestCancelled,
     RequestOverdue,
     ResultReceived,
-    RoomFound,
     RouteDropped,
     RouterEvent,
     Submitted,
@@ -114,11 +109,12 @@ from segue_router.controller.events import (
 )
 from segue_router.controller.fair_queue import FairQueue, FlowKey, Waiter, WaitReason
 from segue_router.controller.fences import RouterFence
+from segue_router.controller.handovers import MAX_ROUNDS, Handovers, record_round, warm_up_id, warm_up_request
 from segue_router.controller.knobs import ROUTER_KNOBS, RouterKnobs
 from segue_router.controller.offer_windows import OfferWindows
 from segue_router.controller.output import UNBOUND, Output
 from segue_router.controller.quarantine import CrashHistory, Quarantine, prompt_key
-from segue_router.controller.state import Attempt, Phase, RequestState
+from segue_router.controller.state import Attempt, Handover, Phase, RequestState
 from segue_router.routing.discovery import Loss, WorkerUnavailable
 from segue_router.routing.feedback import (
     NO_PROMPT,
@@ -128,8 +124,8 @@ from segue_router.routing.feedback import (
     LoadReleased,
     OfferAccepted,
 )
-from segue_router.routing.handover import Movable
-from segue_router.routing.plan import Demand, Obstacle, ObstacleKind
+from segue_router.routing.fleet import LeavingWorkers
+from segue_router.routing.plan import Demand, Obstacle, ObstacleKind, Plan
 
 
 class Trigger(StrEnum):
@@ -147,7 +143,8 @@ class Trigger(StrEnum):
     RESULT_SHORT = "result-short"  # The worker completed, but some of its tokens never arrived.
     RESULT_FAILED = "result-failed"
     RESULT_CANCELLED = "result-cancelled"  # The worker cancelled on its own, for example in a drain.
-    RESULT_PAUSED = "result-paused"  # For a handover, or because the worker needs the room for another request.
+    RESULT_PAUSED = "result-paused"  # The worker needs the room for another request.
+    HANDED_OVER = "handed-over"  # The stream's successor is ready.
     WORKER_LOST = "worker-lost"
     WORKER_RETIRED = "worker-retired"
     ROUTE_DROPPED = "route-dropped"
@@ -168,6 +165,7 @@ TABLE: dict[tuple[Phase, Trigger], frozenset[Phase]] = {
     (Phase.OFFERED, Trigger.REPLY_ACCEPTED): frozenset({Phase.ACCEPTED}),
     (Phase.OFFERED, Trigger.REPLY_DECLINED): _RETRY_OR_END,
     (Phase.OFFERED, Trigger.OFFER_TIMEOUT): _RETRY_OR_END,
+    (Phase.STREAMING, Trigger.HANDED_OVER): _RETRY_OR_END,
     # A delta or result that overtakes the reply implies acceptance.
     **{(phase, Trigger.DELTA): frozenset({Phase.STREAMING}) for phase in (Phase.OFFERED, Phase.ACCEPTED)},
     **{
@@ -199,7 +197,8 @@ _UNCOVERED = frozenset({ObstacleKind.NO_WORKER, ObstacleKind.REPLACED})
 _MAX_LAST_ATTEMPT = 1 << 31  # Later attempt numbers must still fit their 32-bit field.
 _MAX_DOUBLED_ATTEMPT = 1 << 16  # A worker that calls every attempt a duplicate must not keep a request forever.
 _MAX_OFFER_TIMEOUT_FACTOR = 8
-_HANDOVER_BACKOFF_MS = 2_000.0  # A request that has returned to its draining worker runs there at least this long.
+_WARM_UP_STOP_MS = 2_000.0  # A worker stops a warm-up after its current step, which can take over a second.
+_NO_ORIGIN = -1  # A warm-up has no submitter.
 _SAVE_ROOM_INTERVAL_MS = 1_000.0  # An offer carries the whole prompt. Saved room lasts three times as long.
 _MAX_RETRY_AFTER_MS = 60_000  # The official clients ignore a longer one.
 # A queue this short is a burst, such as one agent's parallel requests on a slow device, and is never shed.
@@ -225,6 +224,9 @@ class RouterMachine:
         self._queue = FairQueue(knobs.max_queue_size, self._weights)
         self._backlog = Backlog(self._weights)
         self._windows = OfferWindows(knobs.max_inflight_offers, self._queue)
+        self._handovers = Handovers()
+        self._may_begin_handover = False  # Set when that is worth checking at the end of the event.
+        self._last_warm_up_number = 0
         self._requests: dict[str, RequestState] = {}
         self._by_process: dict[Process, dict[str, None]] = {}  # Ordered sets of the request ids active on each.
         self._arrivals = 0
@@ -241,13 +243,18 @@ class RouterMachine:
     # --- Queries ---
 
     def __len__(self) -> int:
-        """Return the number of requests that have not ended."""
+        """Return the number of requests that have not ended, including warm-ups."""
         return len(self._requests)
 
     @property
     def waiting(self) -> int:
-        """The number of requests in the fair queue."""
+        """The number of requests in the fair queue, including warm-ups."""
         return len(self._queue)
+
+    @property
+    def handovers(self) -> int:
+        """The number of handovers in progress, each of which has one warm-up."""
+        return len(self._handovers)
 
     @property
     def uncovered(self) -> int:
@@ -265,25 +272,12 @@ class RouterMachine:
         return waiter.reason if waiter else None
 
     def phases(self) -> dict[Phase, int]:
-        """Return the number of requests in each phase."""
+        """Return the number of requests in each phase, without warm-ups."""
         counts = dict.fromkeys(Phase, 0)
         for state in self._requests.values():
-            counts[state.phase] += 1
+            if not state.request.warm_up:
+                counts[state.phase] += 1
         return counts
-
-    def movable(self, process: Process, now_ms: float) -> list[Movable]:
-        """Return the requests that are being handed over from any worker, then those that could leave `process`."""
-        moving = [
-            state.movable(state.way_back.candidate.fingerprint)
-            for state in self._requests.values()
-            if state.way_back is not None and state.resumable
-        ]
-        states = (self._requests[request_id] for request_id in self._by_process.get(process, ()))
-        return moving + [
-            state.movable(_active_attempt(state).candidate.fingerprint)
-            for state in states
-            if _may_hand_over(state, now_ms)
-        ]
 
     # --- Events ---
 
@@ -330,8 +324,10 @@ class RouterMachine:
                 self._start_wake_round(event.slots)
             case CoverageChanged():
                 self._on_coverage_changed()
-            case RoomFound():
-                self._on_room_found(event)
+            case LeavingWorkers():
+                self._on_leaving_workers(event)
+        if self._may_begin_handover:
+            self._begin_handovers()
         while (waiter := self._windows.wake_next()) is not None:
             self._wake(waiter)
         for state, before, trigger in self._transitions:
@@ -378,23 +374,15 @@ class RouterMachine:
                 self._request_plan(state, query_catalog=False)
             return
         plan = event.plan
-        if state.way_back is not None:
-            ranked = (*plan.ranked[: self.knobs.ranked_recorded - 1], state.way_back)
-            plan = replace(plan, ranked=ranked, obstacle=None)
         if plan.obstacle is None:
             if not plan.ranked:
                 raise ControllerBugError(state.phase.value, "Planned", "neither candidates nor an obstacle")
             if not self._begin_or_fence(state, Trigger.PLAN_RANKED, event) or not self._admit(state, plan.demand):
                 return
-            state.plan, state.obstacle, state.no_worker_since_ms = plan, None, None
-            state.ranked = plan.ranked[: self.knobs.ranked_recorded]
-            state.remaining = list(range(len(state.ranked)))
-            state.planned_ms, state.planned_at_index, state.planned_avoid = self._now, state.delivered, state.avoid
-            state.records, state.out_of_capacity = [], True
-            is_new = state.last is None and state.waiter is None and not state.interrupted
-            # Paused background work must not take back the room for which its tenant's other requests wait.
-            yields = state.request.is_background and state.waiter is None and state.way_back is None
-            if (is_new or yields) and self._queue.lacks_capacity(state.request.model):
+            if state.request.warm_up and self._switch_if_ready(_handover_of(state), plan):
+                return
+            self._adopt_plan(state, plan)
+            if _queues_behind_others(state) and self._queue.lacks_capacity(state.request.model):
                 state.ranked, state.remaining = (), []
                 if self._enqueue(state, WaitReason.CAPACITY):
                     # A few blocked requests must not delay every new one until misses are allowed again.
@@ -481,6 +469,7 @@ class RouterMachine:
         state.output.tokens.extend(delta.tokens)
         state.output.bound_attempt = attempt.assignment.attempt
         state.failed_attempts, state.avoid = 0, ()  # Progress resets the retry limit.
+        state.successor = ""
         self._backlog.discard(state.request)
         state.fingerprint = attempt.candidate.fingerprint
         if state.first_usage is None:
@@ -489,6 +478,11 @@ class RouterMachine:
         if not state.workers or state.workers[-1] != attempt.candidate.worker:
             state.workers += (attempt.candidate.worker,)
         state.phase, state.paused = Phase.STREAMING, False
+        self._renew_deadline(state, check_progress=True)
+        if state.request.warm_up:
+            return
+        if attempt.process in self._handovers.leaving:
+            self._may_begin_handover = True
         self._effects.append(
             Deliver(
                 state.origin,
@@ -504,7 +498,6 @@ class RouterMachine:
                 ),
             )
         )
-        self._renew_deadline(state, check_progress=True)
 
     def _on_result(self, event: ResultReceived) -> None:
         result = event.result
@@ -521,9 +514,7 @@ class RouterMachine:
         elif result.status is ResultStatus.PAUSED:
             if self._begin_or_fence(state, Trigger.RESULT_PAUSED, event):
                 self._store_result(attempt, result)
-                handed_over = state.way_back is not None
-                detail = "handed over by a draining worker" if handed_over else "paused for another request"
-                self._end_attempt(state, Outcome.PAUSED, detail, count_failure=False, avoid=handed_over)
+                self._end_attempt(state, Outcome.PAUSED, "paused for another request", count_failure=False)
                 state.remaining, state.paused = [], True  # The plan is as old as the attempt.
                 if delivered:  # Answers that take turns must not keep a request that has had none from being overdue.
                     self._arrivals += 1
@@ -554,9 +545,7 @@ class RouterMachine:
             if state.first_usage is None or has_late_hits:
                 state.first_usage = result.usage
             self._store_result(attempt, result)
-            # Predictions cover neither a prefix that is not advertised yet, the work of prompt logprobs, nor the way
-            # back from a handover.
-            if not (state.request.preferred_worker or state.request.scores_prompt) and state.handed_over_ms is None:
+            if _was_predictable(state):
                 self._effects.append(_measurement(attempt, result))
             self._credit(state)
             self._complete(state, result.finish_reason)
@@ -596,15 +585,6 @@ class RouterMachine:
         for reason in (WaitReason.NO_WORKER, WaitReason.CAPACITY):
             while (waiter := self._queue.checkout(reason)) is not None:
                 self._wake(waiter)
-
-    def _on_room_found(self, event: RoomFound) -> None:
-        active_there = self._by_process.get((event.worker, event.epoch), {})
-        for state in (self._requests[request_id] for request_id in event.request_ids if request_id in active_there):
-            if _may_hand_over(state, self._now):
-                attempt = _active_attempt(state)
-                back = Candidate(event.worker, event.epoch, attempt.candidate.fingerprint, Tier.NONE)
-                state.way_back, state.handed_over_ms = RankedCandidate(back), self._now
-                self._effects.append(SendHandOver(HandOver(attempt.assignment, event.epoch)))
 
     def _on_route_dropped(self, event: RouteDropped) -> None:
         state = self._find_by_attempt(event, event.assignment, event.worker, event.epoch)
@@ -671,6 +651,121 @@ class RouterMachine:
         for report in reports:
             self._stop_quarantined(report)
 
+    # --- Handovers ---
+
+    def _on_leaving_workers(self, leaving: LeavingWorkers) -> None:
+        for handover in self._handovers.set_leaving(leaving):
+            self._cancel_handover(handover, "the stream's worker responds again")
+        self._may_begin_handover = True
+
+    def _begin_handovers(self) -> None:
+        self._may_begin_handover = False
+        for process in self._handovers.leaving.processes:
+            streams = [self._requests[request_id] for request_id in self._by_process.get(process, ())]
+            while (handover := self._handovers.begin_next(process, streams, self._now)) is not None:
+                self._start_warm_up(handover)
+
+    def _start_warm_up(self, handover: Handover) -> None:
+        stream = handover.stream
+        request = warm_up_request(handover, self._unused_warm_up_id(stream), self._now)
+        budget_ms = request.deadline_ms or self.knobs.default_deadline_ms
+        warm_up = handover.warm_up = RequestState(
+            request=request,
+            output=Output(self.fence, _NO_ORIGIN, start=0, max_new_tokens=request.max_new_tokens),
+            arrival=stream.arrival,
+            submitted_ms=self._now,
+            deadline_at_ms=self._now + budget_ms,
+            crashes=CrashHistory(stream.crashes.prompt, stream.output),  # A crash counts against the stream's prompt.
+            fingerprint=stream.fingerprint,
+            admitted=True,
+            avoid=(handover.source.candidate.worker,),
+            handover=handover,
+        )
+        self._requests[request.request_id] = warm_up
+        self._effects.append(SetTimer(_deadline_timer(warm_up), budget_ms))
+        # A later warm-up adds only tokens that are too new to be in the object store.
+        self._request_plan(warm_up, query_catalog=handover.rounds == 0)
+
+    def _unused_warm_up_id(self, stream: RequestState) -> str:
+        while True:
+            self._last_warm_up_number += 1
+            request_id = warm_up_id(stream.request.request_id, self._last_warm_up_number)
+            if request_id not in self._requests:
+                return request_id
+
+    def _on_warm_up_ended(self, handover: Handover, *, completed: bool) -> None:
+        """Start the next round, or else end the handover and wake the stream if it has been waiting for that."""
+        if handover not in self._handovers:  # It was cancelled, or its stream has switched.
+            return
+        if completed:
+            record_round(handover, handover.warm_up)
+        if completed and handover.is_streaming and handover.rounds < MAX_ROUNDS:
+            self._start_warm_up(handover)
+            return
+        self._handovers.end(handover, self._now, failed=handover.is_streaming)
+        self._may_begin_handover = True
+        stream = handover.stream
+        if stream.phase is Phase.WAITING:
+            self._wake(self._queue.checkout_key(stream.request.request_id))
+
+    def _switch_if_ready(self, handover: Handover, plan: Plan) -> bool:
+        """Use a warm-up's plan for the stream itself if the successor is ready, and return whether it was."""
+        stream = handover.stream
+        ranked = self._handovers.switch_candidates(handover, plan)
+        # Waiting for an offer slot would stall the stream.
+        if not ranked or not self._windows.can_offer(stream.request.request_id, ranked[0].candidate.process):
+            return False
+        self._begin_transition(stream, Trigger.HANDED_OVER)
+        self._cancel_handover(handover, "the stream has switched")
+        successor = ranked[0].candidate.worker
+        detail = f"handed over to {successor}"
+        self._end_attempt(stream, Outcome.HANDED_OVER, detail, cancel=True, count_failure=False, avoid=True)
+        self._record_decision(stream)
+        stream.successor = successor
+        stream.was_handed_over = True
+        if handover.source.process in self._handovers.leaving.unresponsive:
+            stream.left_unresponsive_worker = True
+        if (finish_reason := stream.finished_early()) is not None:
+            self._complete(stream, finish_reason)
+            return True
+        stream.plan_id = handover.warm_up.plan_id
+        stream.plans += 1
+        self._adopt_plan(stream, replace(plan, ranked=ranked))
+        self._offer_next(stream)
+        return True
+
+    def _must_wait_for_warm_up(self, stream: RequestState) -> bool:
+        """Stop the warm-up of an interrupted stream, and return whether the stream must wait until it has stopped.
+
+        The stream needs the warm-up's pages and what was loaded into them. A worker therefore sends the result of a
+        cancelled warm-up only after it has released and advertised both.
+        """
+        handover = stream.handover
+        if handover is None or stream.request.warm_up:
+            return False
+        warm_up = handover.warm_up
+        if warm_up.phase in (Phase.ACCEPTED, Phase.STREAMING):
+            stream.successor = _active_attempt(warm_up).candidate.worker
+        elif handover.successor is not None:
+            stream.successor = handover.successor[0]
+        has_waited = stream.waiter is not None
+        if warm_up.phase is not Phase.ACCEPTED or has_waited:
+            self._cancel_handover(handover, "the stream was interrupted")
+            return False
+        attempt = _active_attempt(warm_up)
+        self._effects.append(SendCancel(attempt.candidate.worker, Cancel(attempt.assignment, attempt.candidate.epoch)))
+        return True
+
+    def _cancel_handover(self, handover: Handover, detail: str) -> None:
+        self._handovers.end(handover, self._now)
+        self._may_begin_handover = True
+        self._abandon(handover.warm_up, Outcome.CANCELLED, detail)
+        self._end_warm_up(handover.warm_up)
+
+    def _end_warm_up(self, warm_up: RequestState) -> None:
+        """End a warm-up that has no active attempt, and has not completed."""
+        self._end_request(warm_up, CancelledDelivery(warm_up.request.request_id))
+
     # --- Guards ---
 
     def _find_request(self, event: RouterEvent, request_id: str) -> RequestState | None:
@@ -733,6 +828,8 @@ class RouterMachine:
         elif state.failed_attempts >= self.knobs.max_attempts:
             text = f"{state.failed_attempts} attempts failed, the last one: {state.last_failure}; try again later"
             self._fail(state, StatusCode.UNAVAILABLE, text)
+        elif self._must_wait_for_warm_up(state):
+            self._enqueue(state, WaitReason.WARM_UP, timeout_ms=_WARM_UP_STOP_MS)
         elif wait_ms := self._quarantine.wait_ms(state.crashes, self._now):
             self._enqueue(state, WaitReason.QUARANTINE, timeout_ms=wait_ms)
         else:
@@ -755,9 +852,24 @@ class RouterMachine:
                 )
             )
 
+    def _adopt_plan(self, state: RequestState, plan: Plan) -> None:
+        """Make a plan's candidates the ones that the request is offered to next."""
+        state.plan = plan
+        state.obstacle = None
+        state.no_worker_since_ms = None
+        state.ranked = plan.ranked[: self.knobs.ranked_recorded]
+        state.remaining = list(range(len(state.ranked)))
+        state.planned_ms = self._now
+        state.planned_at_index = state.delivered
+        state.planned_avoid = state.avoid
+        state.records = []
+        state.out_of_capacity = True
+
     def _fatal_error(self, state: RequestState, obstacle: Obstacle) -> ErrorDelivery | None:
         """Return the error with which a request fails when it has no candidate, or None if it should wait."""
         request_id, kind = state.request.request_id, obstacle.kind
+        if state.request.warm_up and kind is not ObstacleKind.NO_CAPACITY:
+            return self._error(request_id, StatusCode.UNAVAILABLE, obstacle.detail, state)
         if kind is ObstacleKind.REFUSED or (kind in _UNCOVERED and state.has_alternative):
             return replace(self._error(request_id, StatusCode.UNAVAILABLE, obstacle.detail, state), refused=True)
         # A stream that has begun was feasible once, so it waits until its deadline for a suitable worker.
@@ -791,6 +903,8 @@ class RouterMachine:
         request, is_first_plan = state.request, state.plans == 1
         if demand is None:  # No worker serves the model, so there is nothing to predict from.
             return True
+        if request.warm_up:  # No request is shed because of it.
+            return True
         if is_first_plan and not state.admitted:
             wait, limit_ms = self._backlog.wait(request, state.arrival, demand), self.knobs.max_queue_wait_ms
             if wait.ms > limit_ms and wait.requests_ahead >= MIN_REQUESTS_AHEAD:
@@ -806,7 +920,13 @@ class RouterMachine:
 
     def _offer_next(self, state: RequestState) -> None:
         """Offer the request to the best remaining candidate. If there is none, queue it or plan again."""
-        processes = {i: (state.ranked[i].candidate.worker, state.ranked[i].candidate.epoch) for i in state.remaining}
+        processes = {i: state.ranked[i].candidate.process for i in state.remaining}
+        if state.request.warm_up:
+            state.remaining = [i for i in state.remaining if processes[i] not in self._handovers.leaving]
+            # Its handover begins again later, which costs less than being declined at every heartbeat.
+            if not state.remaining or not _handover_of(state).is_streaming:
+                self._end_warm_up(state)
+                return
         if (allowed := self._quarantine.allowed_processes(state.crashes, self._now)) is not None:
             state.remaining = [i for i in state.remaining if processes[i] in allowed]
         if busy := self._quarantine.busy_processes(state.crashes, self._now):
@@ -872,7 +992,8 @@ class RouterMachine:
         state.plan = replace(state.plan, prompt=NO_PROMPT)  # The fleet has it, and a stream may run for minutes.
         attempt = _active_attempt(state)
         self._windows.answered((attempt.candidate.worker, attempt.candidate.epoch))
-        state.phase, state.admitted, state.way_back = Phase.ACCEPTED, True, None
+        state.phase = Phase.ACCEPTED
+        state.admitted = True
         if state.waiter is not None and self._misses >= MAX_MISSES:  # Its round may have left other slots unused.
             self._start_wake_round()
         self._leave_queue(state)
@@ -926,8 +1047,6 @@ class RouterMachine:
         delivered = state.delivered - attempt.resumed_at
         if attempt.usage.generated_tokens < delivered:  # Token runs carry no usage, and no result has arrived.
             attempt.usage = replace(attempt.usage, generated_tokens=delivered)
-        if outcome is not Outcome.PAUSED and state.way_back and state.way_back.candidate.worker == candidate.worker:
-            state.way_back = None
         self._quarantine.attempt_ended(state.crashes)
         state.last_failure = detail
         state.failed_attempts += count_failure
@@ -1048,7 +1167,8 @@ class RouterMachine:
         self._cancel_wait_timer(state)
         state.waiter = waiter
         # A lost worker may have stored the tokens that it generated since the last lookup.
-        self._request_plan(state, query_catalog=state.plan.is_fast_path or waiter.reason is WaitReason.QUARANTINE)
+        was_interrupted = waiter.reason in (WaitReason.QUARANTINE, WaitReason.WARM_UP)
+        self._request_plan(state, query_catalog=state.plan.is_fast_path or was_interrupted)
 
     def _note_interruption(self, state: RequestState, process: Process) -> None:
         """Tell the quarantine that the process may have crashed under the request, unless all tokens had arrived."""
@@ -1069,7 +1189,8 @@ class RouterMachine:
         """Fail the running copies of prompts that a crash has quarantined for long, before each kills its worker."""
         quarantine, prompts = self._quarantine, set(report.prompts)
         for state in [state for state in self._requests.values() if state.crashes.prompt in prompts and state.active]:
-            if quarantine.remaining_ms(state.crashes, self._now) >= quarantine.max_wait_ms:
+            # A warm-up may have ended with its stream earlier in this loop.
+            if state.active and quarantine.remaining_ms(state.crashes, self._now) >= quarantine.max_wait_ms:
                 candidate = _active_attempt(state).candidate
                 self._note_interruption(state, (candidate.worker, candidate.epoch))  # It may be too late.
                 self._abandon(state, Outcome.CANCELLED, "its prompt was quarantined")
@@ -1118,16 +1239,20 @@ class RouterMachine:
         may_free_capacity = state.last is not None and state.phase is not Phase.WAITING
         self._record_decision(state)
         self._backlog.discard(state.request)
-        if state.output.tokens:
+        if state.output.tokens and not state.request.warm_up:
             self._backlog.learn(state.request, len(state.output.tokens))
         self._windows.release_slot(request_id)
         self._leave_queue(state)
         state.phase = Phase.DONE
         del self._requests[request_id]
-        self._effects += [
-            CancelTimer(_deadline_timer(state)),
-            Deliver(state.origin, delivery),
-        ]
+        self._effects.append(CancelTimer(_deadline_timer(state)))
+        completed = isinstance(delivery, CompletedDelivery)
+        if state.request.warm_up:
+            self._on_warm_up_ended(_handover_of(state), completed=completed)
+        else:
+            self._effects.append(Deliver(state.origin, delivery))
+            if state.handover is not None and not (completed and _prepares_next_turn(state.handover)):
+                self._cancel_handover(state.handover, "the stream has ended")
         if state.wakes_left:
             self._pass_turn(state)
         elif may_free_capacity:
@@ -1143,9 +1268,51 @@ class RouterMachine:
 def _waiter(state: RequestState, reason: WaitReason, process: Process | None) -> Waiter:
     """Build the request's entry for the queue."""
     request = state.request
-    cost = float(len(request.tokens) + request.predicted_tokens())
+    cost = 0.0 if request.warm_up else float(len(request.tokens) + request.predicted_tokens())
     order = (request.is_background or not state.interrupted, -request.priority, state.arrival)
-    return Waiter(*order, request.request_id, request.model, request.tenant, cost, state.admitted, reason, process)
+    return Waiter(
+        *order,
+        key=request.request_id,
+        model=request.model,
+        tenant=request.tenant,
+        cost=cost,
+        admitted=state.admitted,
+        reason=reason,
+        process=process,
+        warm_up=request.warm_up,
+    )
+
+
+def _queues_behind_others(state: RequestState) -> bool:
+    """Return whether a request with a plan must first join the requests that wait for capacity, if there are any."""
+    if state.waiter is not None:  # It comes from the queue, so it is its turn.
+        return False
+    if state.request.warm_up:
+        return _handover_of(state).rounds == 0  # Later rounds need almost no room.
+    # Paused background work must not take back the room for which its tenant's other requests wait.
+    if state.request.is_background:
+        return True
+    return state.last is None and not state.interrupted
+
+
+def _was_predictable(state: RequestState) -> bool:
+    """Return whether the timings of the request's last attempt may calibrate predictions.
+
+    Predictions cover neither a prefix that is not advertised yet, the work of prompt logprobs, nor a warm-up's wait
+    behind other restores.
+    """
+    request = state.request
+    return not (request.preferred_worker or request.scores_prompt or request.warm_up or state.was_handed_over)
+
+
+def _prepares_next_turn(handover: Handover) -> bool:
+    """Return whether a warm-up is worth finishing although its stream's answer is complete."""
+    return handover.warm_up.phase is Phase.ACCEPTED and handover.stream.length >= LONG_CONVERSATION_TOKENS
+
+
+def _handover_of(warm_up: RequestState) -> Handover:
+    assert warm_up.handover is not None
+    return warm_up.handover
 
 
 def _deadline_timer(state: RequestState) -> TimerId:
@@ -1154,11 +1321,6 @@ def _deadline_timer(state: RequestState) -> TimerId:
 
 def _overdue_timer(state: RequestState) -> TimerId:
     return TimerId(TimerKind.OVERDUE, state.request.request_id, state.origin)
-
-
-def _may_hand_over(state: RequestState, now_ms: float) -> bool:
-    is_due = state.handed_over_ms is None or now_ms >= state.handed_over_ms + _HANDOVER_BACKOFF_MS
-    return state.phase in (Phase.ACCEPTED, Phase.STREAMING) and state.resumable and state.way_back is None and is_due
 
 
 def _active_attempt(state: RequestState) -> Attempt:
@@ -1182,6 +1344,8 @@ def _validate(submission: Submission) -> str:
     request, delivered = submission.request, submission.delivered
     if not request.request_id:
         return "has no id: set request_id"
+    if request.warm_up:
+        return "is marked as a warm-up, which only a router may do: leave warm_up unset"
     if not request.tokens:
         return "has no tokens: at least one is needed"
     if not 1 <= request.output_start <= len(request.tokens):

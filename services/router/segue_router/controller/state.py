@@ -12,6 +12,7 @@ from segue.protocol.messages import (
     Candidate,
     FinishReason,
     GenerationRequest,
+    Process,
     RankedCandidate,
     Served,
     Tier,
@@ -22,7 +23,6 @@ from segue_router.controller.effects import AttemptRecord, Decision
 from segue_router.controller.fair_queue import FlowKey, Waiter
 from segue_router.controller.output import Output
 from segue_router.controller.quarantine import CrashHistory
-from segue_router.routing.handover import Movable
 from segue_router.routing.plan import Obstacle, Plan
 
 NO_USAGE, NO_TIMINGS, NO_PLAN = Usage(), Timings(), Plan()
@@ -53,6 +53,11 @@ class Attempt:
     usage: Usage = NO_USAGE
     timings: Timings = NO_TIMINGS
 
+    @property
+    def process(self) -> Process:
+        """The worker process that got the offer."""
+        return self.candidate.process
+
     def report(self, ttft_ms: float) -> AttemptReport:
         """Describe the attempt, given the delay of its first tokens."""
         return AttemptReport(
@@ -74,6 +79,23 @@ def _tier_used(planned: Tier, usage: Usage) -> Tier:
         return Tier.NONE
     on_device = Tier.INFLIGHT if planned is Tier.INFLIGHT else Tier.GPU
     return max((part.tier for part in usage.restored_by_tier if part.tokens), default=on_device)
+
+
+@dataclass(slots=True, eq=False)
+class Handover:
+    """The progress of moving one stream off a worker that is leaving."""
+
+    stream: RequestState
+    source: Attempt  # The stream's attempt on that worker.
+    warm_up: RequestState = field(init=False, repr=False)  # The current one.
+    rounds: int = 0  # The number of completed warm-ups.
+    successor: Process | None = None  # Where the latest of them ran.
+    is_caught_up: bool = False
+
+    @property
+    def is_streaming(self) -> bool:
+        """Whether the stream is still running on the worker that is leaving."""
+        return self.stream.active is self.source
 
 
 @dataclass(slots=True)
@@ -119,9 +141,12 @@ class RequestState:
     no_worker_since_ms: float | None = None
     oldest_since_ms: float | None = None  # Set while it is the oldest blocked request of its tenant and model.
     save_room: bool = False  # Whether its next plan should ask a worker to save room.
-    # Leaving a draining worker.
-    handed_over_ms: float | None = None  # When the latest handover was requested.
-    way_back: RankedCandidate | None = None  # The draining worker, until it fails the request or any worker accepts.
+    # Leaving a worker; see `handovers`.
+    handover: Handover | None = field(default=None, repr=False, compare=False)  # Set in a stream and in its warm-up.
+    next_handover_ms: float = 0.0
+    successor: str = ""  # The worker that a warm-up has prepared, until the stream's next token.
+    was_handed_over: bool = False
+    left_unresponsive_worker: bool = False
     # Reported to the client.
     first_usage: Usage | None = None  # Usage of the first attempt that delivered tokens.
     workers: tuple[str, ...] = ()
@@ -147,13 +172,14 @@ class RequestState:
         return self.output.next_index
 
     @property
+    def length(self) -> int:
+        """The number of tokens in the prompt and the output so far."""
+        return len(self.request.tokens) + len(self.output.tokens)
+
+    @property
     def origin(self) -> int:
         """The interpreter's id of the submission."""
         return self.output.origin
-
-    def movable(self, fingerprint: str) -> Movable:
-        """Describe the room that the request needs on another worker."""
-        return Movable(self.request, fingerprint, len(self.output.tokens))
 
     def finished_early(self) -> FinishReason | None:
         """Return the finish reason if all tokens were delivered and only the worker's result was lost."""
@@ -170,6 +196,7 @@ class RequestState:
             deadline_ms=max(1, math.ceil(self.deadline_at_ms - now_ms)),
             age_ms=self.request.age_ms + math.ceil(now_ms - self.submitted_ms),
             interrupted=self.interrupted,
+            preferred_worker=self.successor or self.request.preferred_worker,
         )
 
     def usage(self) -> Usage:
@@ -221,4 +248,5 @@ class RequestState:
             avoid=self.planned_avoid,
             revision=self.plan.revision,
             tiebreak=self.plan.tiebreak,
+            warm_up=self.request.warm_up,
         )

@@ -27,7 +27,8 @@ class DecisionRecorder:
         is never refused by the quarantine, so this is the only way to find it.
         """
         decision = effect.decision
-        self._metrics.record_decision(decision)
+        if not decision.warm_up:
+            self._metrics.record_decision(decision)
         self._writer.add(decision)
         last = decision.attempts[-1]
         chosen = decision.ranked[last.choice].candidate

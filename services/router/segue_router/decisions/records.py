@@ -17,6 +17,7 @@ _OUTCOMES: dict[Outcome, decisions_pb2.AttemptOutcome] = {
     Outcome.TIMED_OUT: decisions_pb2.ATTEMPT_OUTCOME_TIMED_OUT,
     Outcome.WORKER_LOST: decisions_pb2.ATTEMPT_OUTCOME_WORKER_LOST,
     Outcome.PAUSED: decisions_pb2.ATTEMPT_OUTCOME_PAUSED,
+    Outcome.HANDED_OVER: decisions_pb2.ATTEMPT_OUTCOME_HANDED_OVER,
     Outcome.WORKER_RETIRED: decisions_pb2.ATTEMPT_OUTCOME_WORKER_RETIRED,
     Outcome.ROUTE_DROPPED: decisions_pb2.ATTEMPT_OUTCOME_ROUTE_DROPPED,
     Outcome.FAILED: decisions_pb2.ATTEMPT_OUTCOME_FAILED,

@@ -9,6 +9,7 @@ process and elects one of them to carry the heartbeats. The registry applies the
 - Heartbeats report cached prefixes incrementally. An election names the last one that arrived, and the worker continues
   from there, so replacing a tunnel loses no change. Only the first election of a process fetches a snapshot.
 - After a sequence gap or a silence, the registry requests a snapshot and ignores changes to the device until it comes.
+- A process is *unresponsive* during the first part of a silence. That fails nothing, and its next frame ends it.
 - A process becomes unavailable when its last tunnel closes, it falls silent, or a newer epoch appears.
 """
 
@@ -114,6 +115,10 @@ class WorkerRecord:
     awaiting_listing: bool = False  # A new listing of RAM and SSD was requested and has not begun.
     silent: bool = False  # Heartbeats have timed out, although a tunnel is still open.
 
+    def silence_ms(self, now_ms: float) -> float:
+        """Return the time since the last heartbeat or other frame."""
+        return now_ms - max(self.last_heartbeat_ms, self.last_frame_ms)
+
     def unavailable(self, loss: Loss) -> WorkerUnavailable:
         return WorkerUnavailable(self.worker, self.epoch, loss, self.heartbeat is not None and self.heartbeat.draining)
 
@@ -142,6 +147,15 @@ class WorkerRegistry:
     def records(self) -> tuple[WorkerRecord, ...]:
         """Return all records, sorted by worker id."""
         return tuple(self._workers[name] for name in sorted(self._workers))
+
+    def unresponsive(self, now_ms: float) -> set[str]:
+        """Return the workers that have sent nothing for `unresponsive_ms`, but have not expired yet."""
+        limit_ms = self.knobs.unresponsive_ms
+        return {
+            name
+            for name, record in self._workers.items()
+            if not record.silent and record.silence_ms(now_ms) >= limit_ms
+        }
 
     # --- Events ---
 
@@ -248,8 +262,7 @@ class WorkerRegistry:
         effects: list[DiscoveryEffect] = []
         for name in sorted(self._workers):
             record = self._workers[name]
-            silence_ms = now_ms - max(record.last_heartbeat_ms, record.last_frame_ms)
-            if not record.silent and silence_ms >= self.knobs.expiry_ms:
+            if not record.silent and record.silence_ms(now_ms) >= self.knobs.expiry_ms:
                 # Keep the tunnels, so that the worker can recover by sending heartbeats again.
                 effects += [WorkerRemoved(name, record.epoch), record.unavailable(Loss.SILENCE)]
                 record.silent, record.awaiting_snapshot, record.heartbeat = True, True, None

@@ -8,11 +8,11 @@ cheap. They see slightly stale state; the worker checks admission again when the
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 
-from segue.protocol.messages import pages_needed
-from segue_router.routing.fleet import WorkerView
+from segue.protocol.messages import LONG_CONVERSATION_TOKENS, pages_needed
+from segue_router.routing.fleet import Fleet, WorkerView
 from segue_router.routing.match import PrefixMatch
 
 
@@ -33,9 +33,14 @@ class Filter:
     spares_last: bool = False
 
 
-def is_not_draining(view: WorkerView, _match: PrefixMatch) -> bool:
-    """Accept a worker that takes new requests."""
-    return not view.draining
+def is_not_draining(view: WorkerView, match: PrefixMatch) -> bool:
+    """Accept a worker that takes new requests, and a draining one for a conversation that has yet to move."""
+    return not view.draining or view.worker in match.draining_holders
+
+
+def is_responsive(view: WorkerView, _match: PrefixMatch) -> bool:
+    """Accept a worker that has not missed a heartbeat."""
+    return not view.unresponsive
 
 
 def fits_context(view: WorkerView, match: PrefixMatch) -> bool:
@@ -84,6 +89,7 @@ FILTERS = (
     Filter("draining", is_not_draining),
     Filter("context", fits_context, is_length_limit=True),
     Filter("too-large", fits_kv_cache, is_length_limit=True),
+    Filter("unresponsive", is_responsive, spares_last=True),
     Filter("failed", has_not_failed, spares_last=True),
     Filter("suspended", is_not_suspended, spares_last=True),
     Filter("saved-room", leaves_saved_room),
@@ -96,6 +102,33 @@ def serving_workers(views: Iterable[WorkerView], match: PrefixMatch) -> list[Wor
     """Return the workers that have the request's model variant and tokenizer."""
     suits = match.request.suits_tokenizer
     return [view for view in views if match.fingerprint in view.heartbeat.models and suits(view.heartbeat.tokenizer)]
+
+
+def draining_holders(matches: Sequence[PrefixMatch], fleet: Fleet) -> set[str]:
+    """Return the draining workers that hold much more of a conversation than any worker that stays.
+
+    Such a worker starts the next turn at once, and the turn's handover then moves the conversation. Without a worker
+    that stays, there is nowhere to move it to, and the request waits for one.
+    """
+    views = fleet.views()
+    draining_tokens = {
+        worker: tokens
+        for match in matches
+        for worker, tokens in match.local_tokens.items()
+        if tokens >= LONG_CONVERSATION_TOKENS and views[worker].heartbeat.draining
+    }
+    if not draining_tokens or matches[0].request.warm_up or matches[0].request.unresumable:
+        return set()
+    staying_tokens = [
+        match.local_tokens.get(view.worker, 0)
+        for match in matches
+        for view in serving_workers(views.values(), match)
+        if not view.draining
+    ]
+    if not staying_tokens:
+        return set()
+    min_tokens = max(staying_tokens) + LONG_CONVERSATION_TOKENS
+    return {worker for worker, tokens in draining_tokens.items() if tokens >= min_tokens and not views[worker].withheld}
 
 
 def filter_workers(views: Iterable[WorkerView], match: PrefixMatch) -> tuple[list[WorkerView], Counter[str]]:

@@ -7,13 +7,23 @@ dropped when the assignment ends or when a heartbeat arrives that must include i
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from cachetools import LRUCache
 
 from segue.continuation import chain as chains
-from segue.protocol.messages import AssignmentId, Candidate, GenerationRequest, Gone, Heartbeat, Load, OfferReply, Tier
+from segue.protocol.messages import (
+    AssignmentId,
+    Candidate,
+    GenerationRequest,
+    Gone,
+    Heartbeat,
+    Load,
+    OfferReply,
+    Process,
+    Tier,
+)
 from segue_router.routing.calibration import CostModel, OverheadEstimator
 from segue_router.routing.discovery import HeartbeatAccepted, WorkerRemoved
 from segue_router.routing.feedback import (
@@ -48,6 +58,15 @@ class AssumedLoad:
     accepted_ms: float | None = None
 
 
+@dataclass(frozen=True, slots=True)
+class RemoteLoad:
+    """A restore from peers or the object store that should end at `until_ms`. `peer` is its only peer, or empty."""
+
+    worker: str
+    peer: str
+    until_ms: float
+
+
 @dataclass(slots=True)
 class WorkerView:
     """The state of one live worker process.
@@ -59,6 +78,7 @@ class WorkerView:
         load: Queue and page counts from its latest heartbeat or offer reply.
         load_received_ms: When `load` arrived.
         withheld: An operator has drained the worker at this router.
+        unresponsive: It has missed a heartbeat, and may be lost.
         assumed_loads: This router's recent assignments, in the order of their offers.
         assignments: All of this router's running assignments, each with its predicted first decode step in ms.
         claims: By tenant tag, the last offer that was sent although the worker was full, unless it was accepted.
@@ -75,6 +95,7 @@ class WorkerView:
     load: Load = field(default_factory=Load)
     load_received_ms: float = 0.0
     withheld: bool = False
+    unresponsive: bool = False
     assumed_loads: dict[AssignmentId, AssumedLoad] = field(default_factory=dict)
     assignments: dict[AssignmentId, float] = field(default_factory=dict)
     claims: dict[str, tuple[AssignmentId, float]] = field(default_factory=dict)
@@ -116,6 +137,22 @@ class WorkerView:
         self.first_step_ms = self.costs.decode_step_ms(self.batch_size + 1)
 
 
+@dataclass(frozen=True, slots=True)
+class LeavingWorkers:
+    """The worker processes whose streams should be handed over. Each report to the router machine replaces the last."""
+
+    draining: tuple[Process, ...] = ()
+    unresponsive: tuple[Process, ...] = ()
+
+    @property
+    def processes(self) -> tuple[Process, ...]:
+        """All of them. The unresponsive ones come first, because their streams are stalled."""
+        return tuple(dict.fromkeys(self.unresponsive + self.draining))
+
+    def __contains__(self, process: Process | None) -> bool:
+        return process in self.draining or process in self.unresponsive
+
+
 class Fleet:
     """All live workers. It is updated by discovery, by offer replies and by feedback from the router machine.
 
@@ -132,6 +169,7 @@ class Fleet:
         self.overhead = OverheadEstimator()
         self._views: dict[str, WorkerView] = {}
         self._assigned: dict[AssignmentId, WorkerView] = {}
+        self._remote_loads: dict[AssignmentId, RemoteLoad] = {}
         self._stale_workers: LRUCache[str, frozenset[str]] = LRUCache(_MAX_REQUESTS_WITH_STALE_WORKERS)
         self._bursts: dict[str, Burst] = {}  # oldest first
 
@@ -143,15 +181,30 @@ class Fleet:
         """Return all live workers by id."""
         return self._views
 
+    def remote_loads(self, now_ms: float) -> list[RemoteLoad]:
+        """Return this router's restores that should still be reading from peers or the object store."""
+        return [load for load in self._remote_loads.values() if now_ms < load.until_ms]
+
     def takes_requests(self, view: WorkerView) -> bool:
-        """Return whether a worker's capacity counts, because it is neither draining nor suspended."""
-        return not (view.draining or view.worker in self.suspensions.suspended)
+        """Return whether a worker's capacity counts, because it is not draining, unresponsive or suspended."""
+        return not (view.draining or view.unresponsive or view.worker in self.suspensions.suspended)
+
+    def leaving(self) -> LeavingWorkers:
+        """Return the worker processes that are draining or unresponsive."""
+        views = self._views.values()
+        return LeavingWorkers(
+            draining=tuple((view.worker, view.heartbeat.epoch) for view in views if view.heartbeat.draining),
+            unresponsive=tuple((view.worker, view.heartbeat.epoch) for view in views if view.unresponsive),
+        )
 
     def claimable_workers(self, request: GenerationRequest, now_ms: float) -> set[str]:
         """Return the workers that may pause answers for a request, unless they just declined its tenant.
 
         On those, another tenant holds the most, or the request's own tenant has background work that yields to it.
+        A warm-up pauses no answer.
         """
+        if request.warm_up:
+            return set()
         tenant, is_interactive = request.tenant_tag, not request.is_background
         return {
             worker
@@ -217,6 +270,12 @@ class Fleet:
             view.withheld = withheld
             self.suspensions.update()
 
+    def set_unresponsive(self, workers: Collection[str]) -> None:
+        """Avoid exactly these workers, both for requests and as peers from which to restore."""
+        for worker, view in self._views.items():
+            view.unresponsive = worker in workers
+        self.held.hidden = workers
+
     def forget(self, removed: WorkerRemoved) -> None:
         """Remove a worker process that is gone."""
         if view := self._process(removed.worker, removed.epoch):
@@ -262,6 +321,7 @@ class Fleet:
                     self.overhead.learn(feedback.candidate, feedback.timings, view.assignments[assignment])
             case LoadReleased():
                 del self._assigned[assignment], view.assignments[assignment]
+                self._remote_loads.pop(assignment, None)
                 self._drop_assumed_load(view, assignment)
                 view.refresh()
 
@@ -276,6 +336,9 @@ class Fleet:
             view.claims[prompt.claimant] = (assignment, now_ms)
         if prompt.burst is not None:
             self._register_burst(prompt.burst, now_ms).record(assignment.request_id, view.worker)
+        if candidate.tier in (Tier.PEER, Tier.OBJECT):
+            self._remote_loads = {key: load for key, load in self._remote_loads.items() if now_ms < load.until_ms}
+            self._remote_loads[assignment] = RemoteLoad(view.worker, prompt.only_peer, now_ms + candidate.load_ms)
         prefill_start_ms = now_ms + max(candidate.queue_ms, candidate.load_ms) + candidate.restore_ms
         arrivals = {
             chunk.hash: prefill_start_ms + max(0, chunk.end - candidate.cached_tokens) * candidate.prefill_ms_per_token
@@ -322,6 +385,7 @@ class Fleet:
         del self._views[view.worker]
         for assignment in view.assignments:
             self._assigned.pop(assignment, None)
+            self._remote_loads.pop(assignment, None)
             self._drop_assumed_load(view, assignment)
         self.suspensions.forget(view.worker)
         self.held.forget(view.worker)

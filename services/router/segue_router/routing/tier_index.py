@@ -12,7 +12,7 @@ from __future__ import annotations
 from array import array
 from bisect import bisect_left
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from itertools import count
 
 from segue.protocol.messages import Heartbeat, Tier, short_hash
@@ -26,9 +26,14 @@ _SWEEP_RECORDS_PER_ADDED = 4  # Sweeping must outpace workers that list their ti
 
 
 class TierIndex:
-    """The objects in the RAM and SSD tiers of the live workers."""
+    """The objects in the RAM and SSD tiers of the live workers.
+
+    Attributes:
+        hidden: The workers whose objects `find` leaves out for now, because reads from them would probably hang.
+    """
 
     def __init__(self) -> None:
+        self.hidden: Collection[str] = ()
         self._buckets: defaultdict[int, array[int]] = defaultdict(lambda: array("Q"))
         self._shelves: dict[int, tuple[str, Tier, str]] = {}  # number -> (worker, tier, group)
         self._numbers: dict[str, dict[tuple[Tier, str], int]] = {}  # worker -> (tier, group) -> number
@@ -52,7 +57,10 @@ class TierIndex:
             return []
         first = (key & _HASH_MASK) << _SHELF_BITS
         records = bucket[bisect_left(bucket, first) : bisect_left(bucket, first + _SHELF_MASK + 1)]
-        return [number for record in records if (number := record - first) in self._shelves]
+        shelves = [number for record in records if (number := record - first) in self._shelves]
+        if self.hidden:
+            return [number for number in shelves if self._shelves[number][0] not in self.hidden]
+        return shelves
 
     def holders(self, shelves: Sequence[int]) -> Mapping[tuple[Tier, str], set[str]]:
         """Return the workers of a result of `find`, by tier and layer group."""

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 from dataclasses import dataclass, field, replace
 
 from segue.protocol.errors import EncodingError, WireError
@@ -37,7 +37,7 @@ from segue.tunnel import (
     TooManyRoutesError,
 )
 from segue_router.clock import Spawn, now_ms
-from segue_router.controller.effects import CloseRoute, SendCancel, SendHandOver, SendOffer
+from segue_router.controller.effects import CloseRoute, SendCancel, SendOffer
 from segue_router.controller.events import DeltaReceived, ReplyReceived, ResultReceived, RouteDropped, RouterEvent
 from segue_router.controller.output import Output
 from segue_router.routing.fleet import Fleet
@@ -134,13 +134,6 @@ class Assignments:
                 assignment.route.close(CloseReason.CANCELLED)  # A close bypasses the full queue and also cancels.
             except RouteClosedError:
                 return
-
-    def hand_over(self, effect: SendHandOver) -> None:
-        """Ask a draining worker to pause an assignment. A direct call cannot carry the message, and runs on."""
-        assignment = self._active.get(effect.hand_over.assignment)
-        if assignment is not None and assignment.route is not None:
-            with suppress(ChannelFullError, RouteClosedError):
-                assignment.route.try_send(self._codec.encode(effect.hand_over))
 
     def close(self, effect: CloseRoute) -> None:
         """Release the route or direct call of an assignment that has ended."""

@@ -20,7 +20,7 @@ from segue.service.logs import get_logger
 from segue.silence import STEPS, ListeningClock
 from segue.tunnel import ChannelFullError, Tunnel, TunnelClosedError
 from segue_router.clock import now_ms
-from segue_router.controller.events import CapacityFreed, CoverageChanged, RoomFound, RouterEvent, WorkerConnected
+from segue_router.controller.events import CapacityFreed, CoverageChanged, RouterEvent, WorkerConnected
 from segue_router.controller.machine import RouterMachine
 from segue_router.routing import discovery
 from segue_router.routing.discovery import (
@@ -34,8 +34,7 @@ from segue_router.routing.discovery import (
     WorkerRemoved,
     WorkerUnavailable,
 )
-from segue_router.routing.fleet import Fleet
-from segue_router.routing.handover import fitting_elsewhere
+from segue_router.routing.fleet import Fleet, LeavingWorkers
 from segue_router.routing.knobs import DiscoveryKnobs
 from segue_router.tunnel_pool.core.model import WorkerTarget
 from segue_router.tunnel_pool.pool import TunnelPool
@@ -86,6 +85,7 @@ class WorkerMonitor:
         self._tunnels: dict[int, _OpenTunnel] = {}
         self._unidentified: dict[int, _OpenTunnel] = {}  # The tunnels without an epoch.
         self._covered: set[tuple[str, str]] = set()  # The fingerprints and tokenizers that have a ready worker.
+        self._leaving = LeavingWorkers()
         self._reported_lost_epochs: LRUCache[str, int] = LRUCache(knobs.workers_remembered)
 
     def listening_ms(self) -> float:
@@ -141,6 +141,7 @@ class WorkerMonitor:
                     entry.frames = entry.tunnel.frames_received
                     self.registry.frame_received(tunnel_id, now)
             self._apply(self.registry.tick(now))
+            self._report_leaving_workers()
 
     def _apply(self, effects: Sequence[DiscoveryEffect]) -> None:
         for effect in effects:
@@ -183,12 +184,22 @@ class WorkerMonitor:
         view = self.fleet.view(heartbeat.worker)
         if view is not None and (view.draining or not self._covered.issuperset(_coverage(heartbeat))):
             self._replan_if_coverage_changed()
-        if heartbeat.handing_over:
-            process = (heartbeat.worker, heartbeat.epoch)
-            self._feed(RoomFound(*process, fitting_elsewhere(self.fleet, self._machine.movable(process, now_ms()))))
+        if view is not None and (view.draining or view.unresponsive):
+            self._report_leaving_workers()
         if self._machine.waiting:
             # Wake at least one request on every heartbeat. A needless wake-up only costs one plan.
             self._feed(CapacityFreed(max(1, heartbeat.lanes - heartbeat.load.active)))
+
+    def _report_leaving_workers(self) -> None:
+        """Tell the machine which workers are leaving. While any is, each report also lets it retry handovers."""
+        self.fleet.set_unresponsive(self.registry.unresponsive(self.listening_ms()))
+        before = self._leaving
+        self._leaving = self.fleet.leaving()
+        for worker, epoch in self._leaving.unresponsive:
+            if (worker, epoch) not in before.unresponsive:
+                log.info("worker unresponsive", worker=worker, epoch=epoch)
+        if self._leaving.processes or before.processes:
+            self._feed(self._leaving)
 
     def _replan_if_coverage_changed(self) -> None:
         """Plan all queued requests again if a model has gained its first ready worker or lost its last one."""

@@ -14,7 +14,6 @@ from segue.protocol.messages import (
     Cancel,
     DeclineReason,
     FinishReason,
-    HandOver,
     Offer,
     Pages,
     PromptLogprobs,
@@ -46,13 +45,6 @@ class CancelReceived:
     """A router cancelled an assignment."""
 
     cancel: Cancel
-
-
-@dataclass(frozen=True, slots=True)
-class HandOverReceived:
-    """A router asked for an assignment to be paused, so that it can continue on another worker."""
-
-    hand_over: HandOver
 
 
 @dataclass(frozen=True, slots=True)
@@ -184,12 +176,7 @@ class TunnelLost:
 
 @dataclass(frozen=True, slots=True)
 class DrainRequested:
-    """The worker must stop accepting offers."""
-
-
-@dataclass(frozen=True, slots=True)
-class HandoverDue:
-    """The drain has little time left, so heartbeats must ask routers to move the assignments."""
+    """The worker must stop accepting new work."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -207,7 +194,6 @@ class Restarted:
 WorkerEvent = (
     OfferReceived
     | CancelReceived
-    | HandOverReceived
     | ReservationMade
     | ReservationRefused
     | GrowthRefused
@@ -223,7 +209,6 @@ WorkerEvent = (
     | Quiesced
     | TunnelLost
     | DrainRequested
-    | HandoverDue
     | DrainExpired
     | Restarted
 )

@@ -24,6 +24,7 @@ class WorkerKnobs:
         growth_tokens: Output tokens that are reserved ahead of an answer, again whenever half of them are used.
         turn_tokens: Output after which an attempt yields to requests that have waited too long.
         max_lane_wait_ms: The wait for a lane after which a request gets one from its own tenant's long answers.
+        max_warm_ups: Warm-ups, from all routers, that may load a whole context at the same time.
     """
 
     max_requests: int = 64
@@ -36,6 +37,7 @@ class WorkerKnobs:
     growth_tokens: int = GROWTH_TOKENS
     turn_tokens: int = TURN_TOKENS
     max_lane_wait_ms: float = 30_000.0
+    max_warm_ups: int = 4
 
 
 WORKER_KNOBS = WorkerKnobs()

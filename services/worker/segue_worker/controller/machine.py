@@ -23,8 +23,9 @@ engine does not wait. Offers must leave *headroom* for this. A reservation that 
 first, whenever room may have come free. Just before it runs out, `shares` chooses assignments to pause. An answer that
 reaches the end of this worker's context or KV cache is paused too, because another worker may be larger.
 
-A draining worker declines offers. While it is `handing_over`, it pauses each assignment for which a router has found
-room elsewhere, and accepts that request again if the other workers decline it after all.
+A draining worker runs its assignments until routers have moved them to other workers. Meanwhile it accepts only offers
+that continue what it holds. Routers prepare those other workers with *warm-ups*, which run like any request, except
+that their number is limited and that nothing is paused for them.
 
 Most tokens change nothing but a count, so the interpreter first tries `next_run`, which needs no event or effect.
 
@@ -49,6 +50,7 @@ from segue.protocol.errors import ControllerBugError
 from segue.protocol.fences import Fence
 from segue.protocol.messages import (
     FORGIVING_TOKENS,
+    LONG_CONVERSATION_TOKENS,
     AssignmentId,
     Cancel,
     DeclineReason,
@@ -87,8 +89,6 @@ from segue_worker.controller.events import (
     Finished,
     GrowthDue,
     GrowthRefused,
-    HandoverDue,
-    HandOverReceived,
     LaneGranted,
     OfferReceived,
     PrefillDone,
@@ -199,7 +199,7 @@ class WorkerMachine:
         self.tokenizer = tokenizer
         self.fence = fence if fence is not None else Fence()
         self.draining = False
-        self.handing_over = False
+        self._drain_expired = False
         self.reached: Counter[tuple[Phase, Trigger, Phase]] = Counter()  # Read by the simulator's coverage.
         self.declines: Counter[DeclineReason] = Counter()
         self._contexts = dict(contexts)
@@ -216,7 +216,6 @@ class WorkerMachine:
         # The highest attempt seen per (request id, tunnel), oldest first. The tunnel is part of the key because a
         # router that takes over a request numbers its attempts from 1 again.
         self._attempts: dict[tuple[str, int | None], int] = {}
-        self._handed_over: set[str] = set()  # The ids of the requests that may come back.
         self._effects: list[WorkerEffect] = []
         self._now = 0.0
 
@@ -235,6 +234,10 @@ class WorkerMachine:
         """Return the current assignments, oldest first."""
         return tuple(self._assignments)
 
+    def request_phases(self) -> list[Phase]:
+        """Return the phase of each assignment that is not a warm-up."""
+        return [state.phase for state in self._assignments.values() if not state.offer.request.warm_up]
+
     def tenant_salts(self) -> dict[AssignmentId, str]:
         """Return the tenant salt of each current assignment."""
         return {assignment: state.offer.request.tenant_salt for assignment, state in self._assignments.items()}
@@ -242,7 +245,7 @@ class WorkerMachine:
     def load(self, queue_ms: float, pages: Pages, now_ms: float) -> Load:
         """Combine the engine's queue time and page counts with the machine's assignment counts."""
         phases = [state.phase for state in self._assignments.values()]
-        waiting = sum(phase in _NOT_STARTED for phase in phases)
+        waiting = sum(phase in _NOT_STARTED for phase in self.request_phases())
         queue_full = len(phases) >= self.knobs.max_requests
         dominant = self._shares.dominant_tenant(Resource.ASSIGNMENTS if queue_full else Resource.KV_TOKENS)
         decoding, saved = phases.count(Phase.DECODING), self._saved_room(pages, now_ms)
@@ -280,8 +283,6 @@ class WorkerMachine:
                 self._on_offer(event)
             case CancelReceived():
                 self._on_cancel(event, event.cancel)
-            case HandOverReceived():
-                self._on_hand_over(event)
             case TunnelLost():
                 affected = [state for state in self._assignments.values() if state.tunnel == event.tunnel]
                 self.fence.stops(WorkerFence.NO_TUNNEL, not affected, event)
@@ -290,11 +291,11 @@ class WorkerMachine:
             case DrainRequested():
                 if not self.fence.stops(WorkerFence.ALREADY_DRAINING, self.draining, event):
                     self.draining = True
-            case HandoverDue():
-                self.handing_over = self.draining
+                    for state in self._warm_ups():
+                        self._cancel(state, Trigger.CANCEL, event, "the worker is draining")
             case DrainExpired():
                 if not self.fence.stops(WorkerFence.NOT_DRAINING, not self.draining, event):
-                    self._handed_over.clear()
+                    self._drain_expired = True
                     for state in tuple(self._assignments.values()):
                         self._cancel(state, Trigger.CANCEL, event, "the worker's grace period is over")
             case GrowthDue():
@@ -302,8 +303,9 @@ class WorkerMachine:
                 self._retry_growth()
             case Restarted():
                 # Pages and tunnels ended with the old process, so there is nothing to release or send.
-                self.epoch, self.draining, self.handing_over = event.epoch, False, False
-                self._handed_over.clear()
+                self.epoch = event.epoch
+                self.draining = False
+                self._drain_expired = False
                 self._assignments.clear()
                 self._attempts.clear()
                 self._starved, self._freeing, self._has_growth_timer = {}, {}, False
@@ -432,7 +434,7 @@ class WorkerMachine:
         known = max(self._attempts.get((request.request_id, tunnel), 0) for tunnel in (event.tunnel, _ANY_TUNNEL))
         if offer.assignment.attempt <= known or offer.assignment in self._assignments:
             return DeclineReason.DUPLICATE, f"attempt {max(known, offer.assignment.attempt)} was already seen"
-        if self.draining and request.request_id not in self._handed_over:
+        if self.draining and (self._drain_expired or not _continues_here(offer)):
             return DeclineReason.DRAINING, "the worker is draining"
         # The router offers a paused request again at once, and it must not take back the pages that it is giving up.
         if any(paused.request.tenant == request.tenant for claim in self._claims for paused in claim.paused_for_it):
@@ -441,6 +443,8 @@ class WorkerMachine:
             return DeclineReason.INSUFFICIENT_PAGES, "room is saved for an overdue request"
         if len(self._assignments) >= self.knobs.max_requests:
             return DeclineReason.QUEUE_FULL, f"{len(self._assignments)} assignments are already active"
+        if _loads_context(offer) and self._warm_ups_loading() >= self.knobs.max_warm_ups:
+            return DeclineReason.QUEUE_FULL, f"{self.knobs.max_warm_ups} warm-ups are already active"
         if self._has_other_suspect(offer):
             # If both ran and this worker crashed, routers could not tell which of them to quarantine.
             return DeclineReason.QUEUE_FULL, "another prompt that may have crashed a worker is being tried"
@@ -449,9 +453,18 @@ class WorkerMachine:
         saved_ms = candidate.cached_tokens * candidate.prefill_ms_per_token if candidate.tier < Tier.PEER else 0.0
         margin = max(self.knobs.queue_margin_ratio * predicted, self.knobs.queue_margin_ms, saved_ms)
         # A stream that has begun is not sent on, because it would wait for another plan and lose its cached prefix.
-        if event.queue_ms > predicted + margin and not (request.resumed or offer.overdue_ms or self.draining):
+        stays = request.resumed or request.warm_up or offer.overdue_ms or self.draining
+        if event.queue_ms > predicted + margin and not stays:
             return DeclineReason.QUEUE_LONGER, f"the queue is {event.queue_ms:.0f} ms, predicted {predicted:.0f}"
         return None
+
+    def _warm_ups(self) -> list[AssignmentState]:
+        """Return the warm-ups that have neither ended nor been cancelled."""
+        states = self._assignments.values()
+        return [state for state in states if state.offer.request.warm_up and state.phase not in _CLOSED]
+
+    def _warm_ups_loading(self) -> int:
+        return sum(_loads_context(state.offer) for state in self._warm_ups())
 
     def _saved_room(self, pages: Pages, now_ms: float) -> tuple[SavedRoom, ...]:
         if self.draining:
@@ -634,21 +647,6 @@ class WorkerMachine:
             return
         self._cancel(state, Trigger.CANCEL, event)
 
-    def _on_hand_over(self, event: HandOverReceived) -> None:
-        state = self._assignments.get(event.hand_over.assignment)
-        stops = self.fence.stops
-        if stops(WorkerFence.WRONG_EPOCH, event.hand_over.epoch != self.epoch, event):
-            return
-        if state is None:
-            self.fence.count(WorkerFence.UNKNOWN_ASSIGNMENT, event)
-            return
-        if stops(WorkerFence.NOT_DRAINING, not self.draining, event):
-            return
-        # The router cannot know of a result or a first token that is still on its way.
-        if state.phase in (*RUNNING, Phase.WAITING) and state.pausable:
-            self._handed_over.add(state.offer.request.request_id)
-            self._pause(state)
-
     # --- Actions ---
 
     def _cancel(self, state: AssignmentState, trigger: Trigger, event: WorkerEvent, error: str = "") -> None:
@@ -765,3 +763,17 @@ class WorkerMachine:
         del self._assignments[state.offer.assignment]
         if release:
             self._effects.append(Release(state.offer.assignment))
+
+
+def _continues_here(offer: Offer) -> bool:
+    """Return whether an offer continues a stream, or a conversation that this worker holds, and can leave again."""
+    request = offer.request
+    if request.warm_up or request.unresumable:
+        return False
+    is_held_here = offer.candidate.tier < Tier.PEER and offer.candidate.cached_tokens >= LONG_CONVERSATION_TOKENS
+    return is_held_here or (request.resumed and request.interrupted)
+
+
+def _loads_context(offer: Offer) -> bool:
+    """Return whether an offer is a warm-up, other than one that only adds the latest tokens to an earlier one."""
+    return offer.request.warm_up and offer.request.preferred_worker != offer.candidate.worker

@@ -19,6 +19,9 @@ wait for its end: see `successor` and `saved_room_victim`.
 
 An `unresumable` answer is never paused once it has a token, so a claim may have to wait for it to end.
 
+A warm-up waits for a lane in its tenant's order, but claims nothing, and it is paused before any of its tenant's
+answers. It therefore costs no running answer its place.
+
 Only the worker can decide this, because a tenant's requests reach it through several routers.
 """
 
@@ -114,15 +117,17 @@ class _Tenant:
     def usage(self, resource: Resource) -> float:
         return self.held(resource) / self.weight
 
-    def waiting(self) -> list[AssignmentState]:
-        return [state for state in self.unsubmitted if state.phase is Phase.WAITING]
+    def waiting(self, *, has_free_lane: bool = False) -> list[AssignmentState]:
+        """Return the assignments that could take a lane. A warm-up takes only a free one."""
+        waiting = [state for state in self.unsubmitted if state.phase is Phase.WAITING]
+        return waiting if has_free_lane else [state for state in waiting if not state.offer.request.warm_up]
 
-    def next_to_run(self, step_tokens: int) -> AssignmentState | None:
+    def next_to_run(self, step_tokens: int, *, has_free_lane: bool = False) -> AssignmentState | None:
         """Return the first waiting assignment, unless the engine already has enough of this tenant's prompts.
 
         Engines prefill in order of submission, so many long prompts would delay every other tenant's first token.
         """
-        if not (waiting := self.waiting()):
+        if not (waiting := self.waiting(has_free_lane=has_free_lane)):
             return None
         prompts = [tokens for state, tokens in self.submitted.items() if state.phase is not Phase.DECODING]
         # The longest prompt may be almost done, so it does not count.
@@ -218,7 +223,7 @@ class TenantShares:
             highest = max((usage[name] for name in lanes if lanes[name] > 1), default=0.0)
             waiting = [name for name in waiting if (lanes[name] + 1) / self._tenants[name].weight < highest]
         for name in sorted(waiting, key=lambda name: (usage[name], self._tenants[name].turn)):
-            if state := self._tenants[name].next_to_run(self._knobs.step_tokens):
+            if state := self._tenants[name].next_to_run(self._knobs.step_tokens, has_free_lane=has_free_lane):
                 victims = [] if has_free_lane else self.victims(state, Resource.LANES, shortfall=1)
                 if has_free_lane or victims:
                     self._tenants[name].turn = next(self._turns)
@@ -273,6 +278,9 @@ class TenantShares:
 
     def growth_victim(self, state: AssignmentState) -> AssignmentState:
         """Return the assignment to pause because a reservation cannot grow. It may be the one with that reservation."""
+        warm_ups = [one for tenant in self._tenants.values() for one in tenant.assignments if one.offer.request.warm_up]
+        if warm_ups:
+            return max(warm_ups, key=_pause_order)
         background = self._tenants[state.offer.request.tenant].background(Resource.KV_TOKENS)
         if background and not _is_background(state):
             return max(background, key=_pause_order)
@@ -287,6 +295,8 @@ class TenantShares:
     def victims(self, state: AssignmentState, resource: Resource, shortfall: int) -> list[AssignmentState]:
         """Return the assignments to pause so that `shortfall` of a resource is freed, or none if no rule allows it."""
         request = state.offer.request
+        if request.warm_up:
+            return []
         held = {name: tenant.held(resource) for name, tenant in self._tenants.items()}
         victims = self._background_victims(state, resource, shortfall)
         freed = sum(victims.values())
@@ -344,23 +354,26 @@ def _is_background(state: AssignmentState) -> bool:
     return state.offer.request.is_background and not state.offer.suspect
 
 
-def _queue_order(state: AssignmentState) -> tuple[bool, bool, int, int]:
+def _queue_order(state: AssignmentState) -> tuple[bool, bool, bool, int, int]:
     """Order one tenant's assignments: background work last, interrupted streams first, then by priority and arrival.
 
+    A warm-up follows the interrupted streams, whose clients are waiting.
     A crash suspect counts as interrupted. The other suspects of that crash are declined until it has advanced.
     """
     request = state.offer.request
-    return _is_background(state), not (request.interrupted or state.offer.suspect), -request.priority, state.arrival
+    is_interrupted = request.interrupted or bool(state.offer.suspect)
+    return _is_background(state), not is_interrupted, request.warm_up, -request.priority, state.arrival
 
 
-def _pause_order(state: AssignmentState) -> tuple[bool, bool, int, float, int]:
-    """The greatest is paused first: an assignment without a lane, then the lowest priority, then the youngest.
+def _pause_order(state: AssignmentState) -> tuple[bool, bool, bool, int, float, int]:
+    """The greatest is paused first: a warm-up, one without a lane, then the lowest priority, then the youngest.
 
     An overdue request is paused last until it has run, or the room that was saved for it would be lost at once.
     """
     has_run = not state.offer.overdue_ms or state.generated_tokens >= MIN_RUN_TOKENS
     lacks_lane = state.phase in (Phase.RESTORING, Phase.WAITING)
-    return has_run, lacks_lane, -state.offer.request.priority, state.received_at_ms, state.arrival
+    request = state.offer.request
+    return request.warm_up, has_run, lacks_lane, -request.priority, state.received_at_ms, state.arrival
 
 
 def _weight(state: AssignmentState) -> float:

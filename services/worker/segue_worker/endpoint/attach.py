@@ -13,7 +13,7 @@ from types import TracebackType
 from typing import Any, Self, cast
 
 from segue.protocol.errors import UnknownFieldError, WireError
-from segue.protocol.messages import AssignmentId, Cancel, ElectTunnel, HandOver, Offer, SnapshotRequest
+from segue.protocol.messages import AssignmentId, Cancel, ElectTunnel, Offer, SnapshotRequest
 from segue.protocol.wire.codec import TunnelCodec
 from segue.protocol.wire.merging import merge_runs
 from segue.service.logs import get_logger
@@ -161,7 +161,5 @@ class AttachServer:
                 return
             if isinstance(message, Cancel):
                 self._interpreter.cancel(message.assignment, message.epoch)
-            elif isinstance(message, HandOver):
-                self._interpreter.hand_over(message)
             else:
                 self.ignored_messages += 1

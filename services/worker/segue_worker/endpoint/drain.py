@@ -1,13 +1,14 @@
 """Graceful drain: everything that a worker does between a notice and the end of its grace period.
 
     time left   step
-    all         Decline new offers, and upload checkpoints at full speed, reused prefixes first.
-    30 s        Ask routers to move the requests for which other workers have room. The others run on.
+    all         Keep streaming while routers hand each stream over, and upload checkpoints at full speed, reused
+                prefixes first. Accept only the next turns of conversations that have not moved yet.
     5 s         Cancel the remaining requests, which routers resume as soon as they can.
     2.5 s       Stop uploading and leave the catalog, so that the process can close its resources.
 
 The last two times are a fifth and a tenth of a grace period below 25 s. The drain ends early when no request or upload
-is left and peers have stopped fetching. The engine, heartbeats and `FetchChunk` work until then.
+is left, no next turn is expected, and peers have stopped fetching. The engine, heartbeats and `FetchChunk` work until
+then.
 """
 
 from __future__ import annotations
@@ -27,12 +28,9 @@ from segue_worker.kv_transfer.base import Checkpointer
 
 log = get_logger(__name__)
 
-_HANDOVER_S = 30.0
-"""In this time, peers can fetch the 60 GB of a GPU's KV cache over a network of 25 Gbit/s."""
-_HANDOVER_DELAY_S = 0.5
-"""Workers that are stopped together must all report it before a router chooses one of them as a destination."""
-_CAPTURE_WAIT_S = 1.0
 _LINGER_S = 2.0
+_NEXT_TURN_S = 15.0
+"""An agent typically runs its tools for about 10 s between two turns."""
 _RESERVE_S = 2.5
 _MIN_DEREGISTER_S = 1.0
 _POLL_S = 0.01
@@ -51,12 +49,13 @@ class DrainResult:
 
 
 class Drainer:
-    """Drains the worker at most once. `on_start` is awaited as soon as the worker has stopped accepting offers.
+    """Drains the worker at most once. `on_start` is awaited as soon as the worker has stopped accepting new work.
 
     Attributes:
         linger_s: How long the worker stays after its last request or fetch. A stream that has been handed over may
             return or fetch its KV cache from here.
-        capture_wait_s: The longest that a paused stream waits for its newest chunks to reach the RAM tier.
+        next_turn_s: How long it stays after a long conversation's turn. The next turn then starts here at once, and
+            moves while it streams.
     """
 
     def __init__(
@@ -68,7 +67,7 @@ class Drainer:
         on_start: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
         self.linger_s = _LINGER_S
-        self.capture_wait_s = _CAPTURE_WAIT_S
+        self.next_turn_s = _NEXT_TURN_S
         self._interpreter = interpreter
         self._checkpointer = checkpointer
         self._registration = registration
@@ -113,11 +112,7 @@ class Drainer:
         self._checkpointer.begin_drain()
         if self._on_start is not None:
             await self._on_start()
-        async with asyncio.TaskGroup() as tasks:
-            handovers = tasks.create_task(self._hand_over(), name="handovers")
-            await self._wait(self._requests_have_left, reserves=2)
-            handovers.cancel()
-        self._interpreter.finish_handovers(tuple(self._interpreter.handovers))
+        await self._wait(self._requests_have_left, reserves=2)
         cancelled = self._interpreter.expire_drain()
         await self._wait(lambda: not len(self._interpreter.machine))  # A release adds the last checkpoints.
         unpublished = await self._flush()
@@ -130,26 +125,9 @@ class Drainer:
         if not self._interpreter.idle:
             self._last_request = time.monotonic()
             return False
+        if self._interpreter.expects_next_turn(self.next_turn_s):
+            return False
         return time.monotonic() >= self._last_request + self.linger_s
-
-    async def _hand_over(self) -> None:
-        """Ask for handovers when it is time, and report each paused request once peers can fetch its KV cache."""
-        await asyncio.sleep(_HANDOVER_DELAY_S)
-        await self._wait(lambda: self._left_s(reserves=0) <= _HANDOVER_S)
-        self._interpreter.begin_handover()
-        while await self._wait(lambda: bool(self._interpreter.handovers)):
-            await self._finish_handovers()
-
-    async def _finish_handovers(self) -> None:
-        paused, give_up_at = tuple(self._interpreter.handovers), time.monotonic() + self.capture_wait_s
-
-        def is_captured() -> bool:
-            is_released = set(paused).isdisjoint(self._interpreter.machine.assignments())
-            return is_released and not self._checkpointer.is_capturing
-
-        await self._wait(lambda: is_captured() or time.monotonic() >= give_up_at)
-        self._interpreter.finish_handovers(paused)
-        log.info("handed over", requests=len(paused))
 
     async def _flush(self) -> int:
         """Upload for as long as the deadline allows, and return the number of chunks that are not durable."""

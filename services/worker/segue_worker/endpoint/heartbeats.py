@@ -65,6 +65,11 @@ class HeartbeatSender:
         self._highest_sequence = 0
         self._rescheduled = asyncio.Event()
 
+    @property
+    def routers(self) -> int:
+        """The number of routers that get heartbeats."""
+        return sum(stream.elected is not None for stream in self._by_router.values())
+
     def add_tunnel(self, tunnel: Tunnel, router_id: str) -> None:
         """Register a new tunnel. `router_id` is empty if the caller did not identify itself."""
         if not router_id:
@@ -150,9 +155,12 @@ class HeartbeatSender:
         next_page = now >= stream.next_page_at
         since = stream.cursors.get(stream.base)
         repeats = 0 if since is None else stream.last_sequence - stream.base
-        routers = sum(other.elected is not None for other in self._by_router.values())
         heartbeat, cursor = self._observer.heartbeat(
-            stream.last_sequence + 1, since or ResidencyCursor(), next_page=next_page, repeats=repeats, routers=routers
+            stream.last_sequence + 1,
+            since or ResidencyCursor(),
+            next_page=next_page,
+            repeats=repeats,
+            routers=self.routers,
         )
         try:
             stream.elected.try_control(self._codec.encode(heartbeat))

@@ -10,17 +10,18 @@ Memory safety rests on one rule: the machine releases a reservation only after `
 from __future__ import annotations
 
 import asyncio
+import math
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from segue.protocol.inbox import Inbox
 from segue.protocol.messages import (
+    LONG_CONVERSATION_TOKENS,
     AssignmentId,
     Cancel,
     DeclineReason,
     GenerationRequest,
-    HandOver,
     Offer,
     OfferReply,
     Pages,
@@ -51,8 +52,6 @@ from segue_worker.controller.events import (
     Finished,
     GrowthDue,
     GrowthRefused,
-    HandoverDue,
-    HandOverReceived,
     LaneGranted,
     OfferReceived,
     PrefillDone,
@@ -103,8 +102,7 @@ class Interpreter:
 
     Attributes:
         accepted: Offers accepted since startup.
-        results: Results since startup, by status.
-        handovers: The results of the assignments that were paused in a drain, until `finish_handovers` sends them.
+        results: Results since startup, by status, without those of warm-ups.
         on_admitted: Called with each offered request that has got pages or waits for them.
     """
 
@@ -119,7 +117,6 @@ class Interpreter:
     ) -> None:
         self.machine = machine
         self.results = {status.name.lower(): 0 for status in ResultStatus if status}
-        self.handovers: dict[AssignmentId, tuple[ResponseSink, Result]] = {}
         self.on_admitted: Callable[[GenerationRequest], None] = lambda request: None
         self._engine = engine
         self._restores = restores
@@ -131,13 +128,19 @@ class Interpreter:
         self._sinks: dict[AssignmentId, ResponseSink] = {}
         self._duplicate_sink: ResponseSink | None = None  # Set while an offer with a known id is being declined.
         self._held_results: list[tuple[ResponseSink, Result]] | None = None
+        self._stopped_warm_ups: dict[AssignmentId, tuple[ResponseSink, Result]] = {}  # Sent at their release.
+        self._long_turn_ended_at = -math.inf
         self._step_pages: Pages | None = None  # Read once for all growth in a step, because that can visit every job.
         self._inbox = Inbox(self._handle)
 
     @property
     def idle(self) -> bool:
         """Whether no assignment, reservation or response stream is left."""
-        return not (len(self.machine) or self._admitted or self._sinks or self.handovers)
+        return not (len(self.machine) or self._admitted or self._sinks)
+
+    def expects_next_turn(self, within_s: float) -> bool:
+        """Return whether a long conversation's turn has ended this recently, and a router could send its next one."""
+        return time.monotonic() < self._long_turn_ended_at + within_s and self._heartbeats.routers > 0
 
     # --- Commands ---
 
@@ -185,25 +188,9 @@ class Interpreter:
         self._inbox.feed(TunnelLost(tunnel_id))
 
     def drain(self) -> None:
-        """Decline all further offers."""
+        """Stop accepting new work, and tell routers to hand the streams over to other workers."""
         self._inbox.feed(DrainRequested())
         self._heartbeats.send_now()
-
-    def begin_handover(self) -> None:
-        """Ask routers to move the assignments of this draining worker to other workers."""
-        self._inbox.feed(HandoverDue())
-        self._heartbeats.send_now()
-
-    def hand_over(self, message: HandOver) -> None:
-        """Pause an assignment at its router's request. Its result waits in `handovers`."""
-        self._inbox.feed(HandOverReceived(message))
-
-    def finish_handovers(self, assignments: Iterable[AssignmentId]) -> None:
-        """Advertise the cached chunks, and then send these results from `handovers`, on which routers plan again."""
-        self._heartbeats.send_now()
-        for sink, result in map(self.handovers.pop, assignments):
-            sink.send(result)
-            sink.close()
 
     def expire_drain(self) -> int:
         """Cancel the assignments that have outlived the drain's grace period, and return their number."""
@@ -350,23 +337,38 @@ class Interpreter:
         sink.close()
 
     def _send_result(self, result: Result) -> None:
-        self.results[result.status.name.lower()] += 1
-        if admitted := self._admitted.get(result.assignment):
+        admitted = self._admitted.get(result.assignment)
+        if admitted is not None:
             admitted.trace.finish(result)
+        is_warm_up = admitted is not None and admitted.offer.request.warm_up
+        if not is_warm_up:
+            self._count_result(result)
         sink = self._sinks.pop(result.assignment)
-        if result.status is ResultStatus.PAUSED and self.machine.handing_over:
-            self.handovers[result.assignment] = (sink, result)
+        if is_warm_up and result.status is ResultStatus.CANCELLED:
+            self._stopped_warm_ups[result.assignment] = (sink, result)
         elif self._held_results is not None:
             self._held_results.append((sink, result))
         else:
             sink.send(result)
             sink.close()
 
+    def _count_result(self, result: Result) -> None:
+        self.results[result.status.name.lower()] += 1
+        tokens = result.usage.prompt_tokens + result.usage.generated_tokens
+        if result.status is ResultStatus.COMPLETED and tokens >= LONG_CONVERSATION_TOKENS:
+            self._long_turn_ended_at = time.monotonic()
+
     def _release(self, assignment: AssignmentId) -> None:
         admitted, self._step_pages = self._admitted.pop(assignment), None
         for token_range in self._engine.release(assignment):
             self._checkpointer.enqueue(token_range)
         self._heartbeats.announce_room(admitted.tunnel_id)
+        if assignment in self._stopped_warm_ups:
+            # Its stream is planned when the result arrives, and must find the free pages and the loaded prefix.
+            sink, result = self._stopped_warm_ups.pop(assignment)
+            self._heartbeats.send_now([sink.tunnel_id])
+            sink.send(result)
+            sink.close()
 
     def _close_orphaned_sinks(self) -> None:
         """Close the sinks of a lost tunnel's assignments, which end without a result."""

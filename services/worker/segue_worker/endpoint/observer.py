@@ -109,7 +109,6 @@ class Observer:
             repeats=repeats,
             routers=routers,
             draining=self._machine.draining,
-            handing_over=self._machine.handing_over,
             load=self.load(),
             lanes=self.info.lanes,
             page_tokens=self.info.page_size,
