@@ -217,6 +217,7 @@ async def running(
     async with RunningWorker(settings, engine, make_storage(engine), FakeRegistration()) as worker:
         worker.heartbeats.interval_s = heartbeat_s
         worker.drainer.linger_s = 0.0
+        worker.drainer.next_turn_s = 0.0
         server = GrpcServer("127.0.0.1:0", Transport())
         add_to_server = with_attach(worker_pb2_grpc.add_WorkerServicer_to_server, SERVICE, worker.attach.serve)
         server.add(worker.servicer, add_to_server, SERVICE)

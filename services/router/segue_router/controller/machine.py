@@ -478,26 +478,21 @@ class RouterMachine:
         if not state.workers or state.workers[-1] != attempt.candidate.worker:
             state.workers += (attempt.candidate.worker,)
         state.phase, state.paused = Phase.STREAMING, False
+        if not state.request.warm_up:
+            delivery = TokensDelivery(
+                state.request.request_id,
+                delta.index,
+                delta.tokens,
+                delta.logprobs,
+                state.usage(),
+                attempt.candidate.fingerprint,
+                (attempt.report(attempt.first_delta_ms),),
+                delta.prompt_logprobs,
+            )
+            self._effects.append(Deliver(state.origin, delivery))
         self._renew_deadline(state, check_progress=True)
-        if state.request.warm_up:
-            return
         if attempt.process in self._handovers.leaving:
             self._may_begin_handover = True
-        self._effects.append(
-            Deliver(
-                state.origin,
-                TokensDelivery(
-                    state.request.request_id,
-                    delta.index,
-                    delta.tokens,
-                    delta.logprobs,
-                    state.usage(),
-                    attempt.candidate.fingerprint,
-                    (attempt.report(attempt.first_delta_ms),),
-                    delta.prompt_logprobs,
-                ),
-            )
-        )
 
     def _on_result(self, event: ResultReceived) -> None:
         result = event.result

@@ -1,95 +1,313 @@
-"""The router machine moves requests off a draining worker, and returns them if no other worker takes them."""
+"""The router machine warms a stream's successor, and switches the stream only when that worker is ready."""
 
 from __future__ import annotations
 
+from dataclasses import replace
+from typing import Any
+
 import pytest
 
-from segue.protocol.messages import CompletedDelivery, DeclineReason, GenerationRequest, HandOver, Result, ResultStatus
+from segue.protocol.messages import (
+    LONG_CONVERSATION_TOKENS,
+    AssignmentId,
+    CompletedDelivery,
+    DeclineReason,
+    ErrorDelivery,
+    FinishReason,
+    GenerationRequest,
+    Offer,
+    Result,
+    ResultStatus,
+    Sampling,
+    StatusCode,
+    Tier,
+    TokenRun,
+    Usage,
+)
 from segue_router.controller import effects, events
+from segue_router.controller.fair_queue import WaitReason
+from segue_router.controller.handovers import (
+    CATCH_UP_ROUNDS,
+    CAUGHT_UP_TOKENS,
+    MAX_HANDOVERS_PER_WORKER,
+    MAX_ROUNDS,
+    RETRY_MS,
+    stream_id,
+)
 from segue_router.controller.knobs import RouterKnobs
+from segue_router.controller.state import Phase
+from segue_router.routing.discovery import Loss, WorkerUnavailable
+from segue_router.routing.fleet import LeavingWorkers
 from segue_router.routing.plan import ObstacleKind
 from tests.services.router.controller.driver import Driver, candidate_on
 
+OLD = ("old", 1)
+DRAINING = LeavingWorkers(draining=(OLD,))
+UNRESPONSIVE = LeavingWorkers(unresponsive=(OLD,))
+WARM = candidate_on("new", Tier.GPU, cached=3)
+BUSY = replace(WARM, queue_ms=5_000.0)
 
-def accepted_on_a(*, unresumable: bool = False) -> Driver:
-    driver = Driver(RouterKnobs(max_attempts=1))
-    driver.submit(GenerationRequest("r", "m", (1, 2, 3), 3, 20, unresumable=unresumable))
-    driver.plan(candidate_on("a"))
-    driver.reply()
+
+class Streams(Driver):
+    """Runs streams on the worker `old`. Any counted failure would end one."""
+
+    def __init__(self) -> None:
+        super().__init__(RouterKnobs(max_attempts=1))
+        self.sent: dict[str, effects.SendOffer] = {}  # Each stream's first offer.
+
+    def begin(self, name: str = "r", prompt: int = 3, **fields: Any) -> Streams:
+        request = GenerationRequest(name, "m", tuple(range(prompt)), prompt, 1_000, **fields)
+        self.submit(request, origin=len(self.sent) + 1)
+        self.plan(candidate_on("old"), request_id=name)
+        self.sent[name] = self.last(effects.SendOffer)
+        self.delta(7)
+        return self
+
+    def advance(self, tokens: int = 1) -> bool:
+        """Send tokens of the stream `r` from its first worker, and return whether the client gets them."""
+        sent = self.sent["r"]
+        return sent.output.relay(sent.offer.assignment.attempt, TokenRun(sent.output.next_index, (7,) * tokens))
+
+    def end(self, offer: Offer, status: ResultStatus) -> None:
+        usage = Usage(generated_tokens=1)
+        result = Result(offer.assignment, offer.epoch, status, FinishReason.STOP, usage=usage)
+        self.feed(events.ResultReceived(offer.candidate.worker, result))
+
+    def accept_warm_up(self) -> Offer:
+        self.plan(candidate_on("new"))
+        assert self.offer.request.warm_up
+        self.reply()
+        return self.offer
+
+    def complete_warm_up(self) -> None:
+        self.delta(99)
+        self.result(1)
+
+    def warm_up(self, *, behind: int = 0) -> None:
+        self.accept_warm_up()
+        assert not behind or self.advance(behind)
+        self.complete_warm_up()
+
+    def cancelled(self) -> list[AssignmentId]:
+        return [effect.cancel.assignment for effect in self.all(effects.SendCancel)]
+
+    def warmed(self) -> list[str]:
+        """Return the stream of each warm-up that has been planned."""
+        return [stream_id(each.request_id) for each in self.all(effects.PlanRequested) if each.request.warm_up]
+
+
+def leaving(workers: LeavingWorkers = DRAINING, **fields: Any) -> Streams:
+    driver = Streams().begin(**fields)
+    driver.feed(workers)
     return driver
 
 
-def find_room(driver: Driver) -> list[effects.RouterEffect]:
-    process = (driver.offer.candidate.worker, driver.offer.epoch)
-    movable = driver.machine.movable(process, driver.now)
-    return driver.feed(events.RoomFound(*process, tuple(one.request.request_id for one in movable)))
+def test_a_stream_runs_on_until_its_successor_has_caught_up() -> None:
+    sampling = Sampling(temperature=1.0, seed=5, grammar="g")
+    driver = leaving(sampling=sampling)
+    first = driver.accept_warm_up().request
+    assert (first.tokens, first.max_new_tokens, first.sampling) == ((0, 1, 2, 7), 1, Sampling())
+    assert driver.advance(100)
+    driver.complete_warm_up()
 
+    second = driver.accept_warm_up().request
+    assert (len(second.tokens), second.preferred_worker) == (104, "new")
+    assert driver.advance(CAUGHT_UP_TOKENS)
+    driver.complete_warm_up()
+    assert not driver.cancelled()
 
-def hand_over(driver: Driver) -> None:
-    offer = driver.offer
-    assert find_room(driver) == [effects.SendHandOver(HandOver(offer.assignment, offer.epoch))]
-    assert find_room(driver) == []
-    result = Result(offer.assignment, offer.epoch, ResultStatus.PAUSED)
-    driver.feed(events.ResultReceived(offer.candidate.worker, result))
+    driver.plan(WARM)
+    switched = driver.offer
+    assert (switched.assignment, switched.candidate) == (AssignmentId("r", 2), WARM)
+    assert (len(switched.request.tokens), switched.request.output_start) == (112, 3)
+    assert switched.request.sampling == sampling
+    assert driver.cancelled() == [AssignmentId("r", 1)]
+    assert not driver.advance()
 
-
-def test_handovers_count_against_no_limit_and_keep_the_usage_exact() -> None:
-    driver = accepted_on_a()
-    for token, worker in enumerate("bcdefgh"):
-        if token % 2:
-            driver.delta(token)
-        hand_over(driver)
-        driver.plan(candidate_on(worker))
-        driver.reply()
-        driver.now += 5_000
-    assert driver.offer.request.tokens == (1, 2, 3, 1, 3, 5)
-    driver.delta(7)
+    driver.delta(8)
     driver.result(1)
     final = driver.terminal
     assert isinstance(final, CompletedDelivery)
-    assert (final.usage.prompt_tokens, final.usage.generated_tokens) == (3, 4)
-    assert not driver.all(effects.ShareCrash)
-    assert not driver.all(effects.ShareCrash) and not driver.all(effects.SendCancel)
+    assert (final.usage.prompt_tokens, final.usage.generated_tokens) == (3, 110)
+    assert (final.served.workers, final.served.attempts) == (("old", "new"), 2)
+    assert {effect.origin for effect in driver.all(effects.Deliver)} == {1}
+    decisions = [effect.decision for effect in driver.all(effects.RecordDecision) if not effect.decision.warm_up]
+    assert [each.attempts[-1].outcome.value for each in decisions] == ["handed-over", "completed"]
+    assert not driver.all(effects.AttemptMeasured)
+    assert (len(driver.machine), driver.machine.handovers) == (0, 0)
 
 
-def test_a_request_on_its_way_claims_room_until_it_is_accepted() -> None:
-    driver = accepted_on_a()
-    hand_over(driver)
-    assert len(driver.machine.movable(("other", 1), driver.now)) == 1
-    driver.plan(candidate_on("b"))
-    driver.reply()
-    assert not driver.machine.movable(("other", 1), driver.now)
+def test_a_successor_that_comes_no_closer_takes_over_all_the_same() -> None:
+    driver = leaving()
+    for _ in range(CATCH_UP_ROUNDS):
+        driver.warm_up(behind=CAUGHT_UP_TOKENS + 1)
+    driver.plan(WARM)
+    assert driver.offer.assignment == AssignmentId("r", 2)
 
 
-@pytest.mark.parametrize("obstacle", [None, ObstacleKind.NO_WORKER, ObstacleKind.NO_CAPACITY, ObstacleKind.REFUSED])
-def test_a_request_returns_if_the_room_has_gone_and_stays_for_a_while(obstacle: ObstacleKind | None) -> None:
-    driver = accepted_on_a()
-    driver.delta(4)
-    hand_over(driver)
-    if obstacle is None:
-        driver.plan(candidate_on("b"))
-        driver.reply(False, DeclineReason.DRAINING)
+def test_a_stream_does_not_switch_into_a_queue() -> None:
+    driver = leaving()
+    for _ in range(MAX_ROUNDS):
+        driver.plan(BUSY)
+        driver.complete_warm_up()
+    assert driver.advance() and not driver.cancelled()
+    assert driver.machine.handovers == 0
+
+
+@pytest.mark.parametrize("fault", ["declined", "failed", "lost", "timed-out", "no-worker", "too-long", "only-the-old"])
+def test_a_stream_whose_successor_fails_stays_and_tries_again_later(fault: str) -> None:
+    driver = leaving()
+    match fault:
+        case "declined":
+            driver.plan(candidate_on("new"))
+            driver.reply(False, DeclineReason.QUEUE_FULL)
+        case "failed":
+            driver.end(driver.accept_warm_up(), ResultStatus.FAILED)
+        case "lost":
+            driver.accept_warm_up()
+            driver.lose()
+        case "timed-out":
+            driver.plan(candidate_on("new"))
+            driver.feed(events.OfferTimedOut(driver.offer.assignment))
+        case "only-the-old":
+            driver.plan(candidate_on("old"))
+        case _:
+            driver.plan(obstacle=ObstacleKind(fault))
+    driver.feed(DRAINING)
+    assert driver.advance()
+    assert (len(driver.machine), driver.machine.uncovered, driver.warmed()) == (1, 0, ["r"])
+    driver.now += RETRY_MS
+    driver.feed(DRAINING)
+    assert driver.warmed() == ["r", "r"]
+
+
+@pytest.mark.parametrize("fault", ["declined", "drained"])
+def test_a_stream_returns_if_the_room_goes_at_the_last_moment(fault: str) -> None:
+    driver = Streams()
+    driver.machine.knobs = RouterKnobs()
+    driver.begin().feed(DRAINING)
+    driver.warm_up()
+    driver.plan(WARM)
+    if fault == "declined":
+        driver.reply(False, DeclineReason.INSUFFICIENT_PAGES)
     else:
-        driver.plan(obstacle=obstacle)
-    assert (driver.offer.candidate.worker, driver.offer.request.tokens) == ("a", (1, 2, 3, 4))
-    driver.reply()
-    assert find_room(driver) == []
-    driver.now += 5_000
-    hand_over(driver)
+        driver.reply()
+        driver.lose(Loss.RETIRED)
+    assert (driver.offer.assignment, driver.offer.candidate.process) == (AssignmentId("r", 3), OLD)
+    driver.delta(8)
+    assert driver.machine.handovers == 0
 
 
-def test_a_request_is_offered_back_only_once() -> None:
-    driver = accepted_on_a()
-    hand_over(driver)
+def test_a_warm_up_waits_for_room_but_never_has_any_saved() -> None:
+    driver = leaving()
     driver.plan(obstacle=ObstacleKind.NO_CAPACITY)
-    driver.reply(False, DeclineReason.DRAINING)
+    assert (driver.machine.waiting, driver.machine.phases()[Phase.WAITING]) == (1, 0)
+    assert all(each.timer.kind is not effects.TimerKind.OVERDUE for each in driver.all(effects.SetTimer))
     driver.feed(events.CapacityFreed())
+    driver.accept_warm_up()
+
+
+def test_a_warm_up_does_not_overtake_another_tenants_waiting_request() -> None:
+    driver = Streams().begin(tenant="b")
+    driver.submit(GenerationRequest("waiting", "m", (1,), 1, 1, tenant="a"), origin=9)
     driver.plan(obstacle=ObstacleKind.NO_CAPACITY)
-    assert (len(driver.all(effects.SendOffer)), driver.machine.waiting) == (2, 1)
+    driver.feed(DRAINING)
+    driver.plan(candidate_on("new"))
+    assert not driver.offer.request.warm_up
+    assert driver.last(effects.PlanRequested).request_id == "waiting"
 
 
-def test_an_unresumable_request_moves_only_before_its_first_token() -> None:
-    hand_over(accepted_on_a(unresumable=True))
-    driver = accepted_on_a(unresumable=True)
-    driver.delta(4)
-    assert find_room(driver) == driver.feed(events.RoomFound("a", 1, ("r",))) == []
+def test_few_streams_move_at_a_time_with_tenants_in_turn_and_short_ones_first() -> None:
+    driver = Streams().begin("background", prompt=1, priority=-1).begin("other", prompt=900, tenant="b")
+    for prompt in (50, 40, 30, 20, 10):
+        driver.begin(f"r{prompt}", prompt)
+    driver.feed(DRAINING)
+    assert driver.warmed() == ["r10", "other", "r20", "r30"]
+    assert driver.machine.handovers == MAX_HANDOVERS_PER_WORKER
+    driver.feed(events.RequestCancelled("r10"))
+    assert driver.warmed()[4:] == ["r40"]
+
+
+def test_a_request_moves_only_from_its_first_token_and_only_if_it_can_resume() -> None:
+    driver = Streams().begin("unresumable", unresumable=True)
+    driver.submit(GenerationRequest("r", "m", (1,), 1, 10), origin=9)
+    driver.plan(candidate_on("old"))
+    driver.reply()
+    driver.feed(DRAINING)
+    assert not driver.warmed()
+    driver.delta(7)
+    assert driver.warmed() == ["r"]
+
+
+def test_a_cancelled_request_takes_its_warm_up_along() -> None:
+    driver = leaving(prompt=LONG_CONVERSATION_TOKENS)
+    warm_up = driver.accept_warm_up()
+    driver.feed(events.RequestCancelled("r"))
+    assert warm_up.assignment in driver.cancelled()
+    assert len(driver.machine) == 0
+
+
+@pytest.mark.parametrize("prompt", [3, LONG_CONVERSATION_TOKENS])
+def test_only_a_long_conversations_warm_up_outlasts_its_answer(prompt: int) -> None:
+    driver = leaving(prompt=prompt)
+    warm_up = driver.accept_warm_up()
+    driver.end(driver.sent["r"].offer, ResultStatus.COMPLETED)
+    assert (warm_up.assignment in driver.cancelled()) == (prompt == 3)
+    driver.complete_warm_up()
+    assert (len(driver.machine), driver.machine.handovers, driver.warmed()) == (0, 0, ["r"])
+
+
+@pytest.mark.parametrize("end", ["stopped", "completed", "no-answer"])
+def test_an_interrupted_stream_resumes_where_its_warm_up_has_loaded(end: str) -> None:
+    driver = Streams()
+    driver.machine.knobs = RouterKnobs()
+    driver.begin().feed(DRAINING)
+    warm_up = driver.accept_warm_up()
+    driver.end(driver.sent["r"].offer, ResultStatus.CANCELLED)
+    assert driver.cancelled() == [warm_up.assignment]
+    assert driver.machine.wait_reason("r") is WaitReason.WARM_UP
+    if end == "stopped":
+        driver.end(warm_up, ResultStatus.CANCELLED)
+    elif end == "completed":
+        driver.complete_warm_up()
+    else:
+        driver.feed(driver.wait_timer().timer.event())
+    plan = driver.last(effects.PlanRequested)
+    assert (plan.request_id, plan.request.preferred_worker, plan.query_catalog) == ("r", "new", True)
+    assert (len(driver.machine), driver.machine.handovers) == (1, 0)
+
+
+def test_an_interrupted_stream_does_not_wait_for_a_warm_up_without_pages() -> None:
+    driver = Streams()
+    driver.machine.knobs = RouterKnobs()
+    driver.begin().feed(UNRESPONSIVE)
+    driver.plan(obstacle=ObstacleKind.NO_CAPACITY)
+    driver.feed(WorkerUnavailable(*OLD, Loss.SILENCE))
+    assert (len(driver.machine), driver.machine.phase("r")) == (1, Phase.PLANNING)
+
+
+def test_a_stalled_stream_switches_even_into_a_queue_but_only_once() -> None:
+    driver = leaving(UNRESPONSIVE)
+    driver.warm_up()
+    driver.plan(BUSY)
+    assert driver.offer.assignment == AssignmentId("r", 2)
+    driver.delta(8)
+    driver.now += RETRY_MS
+    driver.feed(LeavingWorkers(unresponsive=(("new", 1),)))
+    assert driver.machine.handovers == 0
+
+
+def test_a_false_alarm_ends_the_warm_up_and_blames_no_prompt() -> None:
+    driver = leaving(UNRESPONSIVE)
+    warm_up = driver.accept_warm_up()
+    driver.feed(LeavingWorkers())
+    assert driver.cancelled() == [warm_up.assignment]
+    assert driver.advance()
+    assert len(driver.machine) == 1 and not driver.all(effects.ShareCrash)
+
+
+def test_a_submission_cannot_pose_as_a_warm_up() -> None:
+    driver = Driver()
+    driver.submit(GenerationRequest("r", "m", (1,), 1, 1, warm_up=True))
+    final = driver.terminal
+    assert isinstance(final, ErrorDelivery) and final.code is StatusCode.INVALID_ARGUMENT

@@ -149,12 +149,6 @@ def test_an_answer_that_has_had_its_turn_lets_a_waiting_request_become_overdue()
     assert driver.last(effects.SetTimer).timer == effects.TimerId(effects.TimerKind.OVERDUE, "waiting", 2)
 
 
-def test_a_handover_needs_room_for_the_output_so_far() -> None:
-    driver = streaming()
-    relay(driver, 999)
-    assert [one.generated for one in driver.machine.movable(("w", driver.offer.epoch), 0.0)] == [1_000]
-
-
 def test_an_attempt_number_that_would_overflow_is_invalid() -> None:
     driver = Driver()
     driver.feed(events.Submitted(replace(LATER, last_attempt=2**32 - 1), 1))

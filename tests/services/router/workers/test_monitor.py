@@ -30,6 +30,36 @@ async def test_heartbeat_timeout_resumes_requests_when_the_worker_recovers() -> 
         assert end.served.attempts == 2
 
 
+async def test_a_stream_leaves_a_worker_that_has_missed_a_heartbeat() -> None:
+    async with running(None, None) as harness:
+        old, new = harness.workers
+        stream = await harness.ingress.submit(request(8, 3, preferred_worker=old.name))
+        job = await old.next()
+        job.accept()
+        job.delta()
+        await stream.until(1)
+        old.mute = True
+        monitor = harness.router.monitor
+        record = monitor.registry.record(old.name)
+        assert record is not None
+        silent_since_ms = monitor.listening_ms() - monitor.registry.knobs.unresponsive_ms
+        record.last_heartbeat_ms = record.last_frame_ms = silent_since_ms
+        for entry in monitor._tunnels.values():
+            entry.frames = entry.tunnel.frames_received
+        monitor._report_leaving_workers()
+
+        warm_up = await new.next()
+        assert warm_up.offer.request.warm_up and not job.cancelled.is_set()
+        warm_up.run()
+        (await new.next()).run()
+        assert (await stream.completed(3)).served.workers == (old.name, new.name)
+        job.result(ResultStatus.CANCELLED)
+        assert not monitor.losses
+        assert harness.metric("attempts_total", outcome="handed-over") == 1
+        assert harness.metric("attempts_total", outcome="completed") == 1
+        assert harness.metric("requests_total", outcome="completed") == 1
+
+
 async def test_a_worker_that_sends_tokens_but_no_heartbeats_is_alive() -> None:
     async with running(None, heartbeat_expiry_s=30) as harness:
         stream = await harness.ingress.submit(request(8, 2))

@@ -13,7 +13,6 @@ from segue.protocol.messages import (
     Cancel,
     DeclineReason,
     FinishReason,
-    HandOver,
     Offer,
     OfferReply,
     Pages,
@@ -287,7 +286,7 @@ def test_cancel_stops_output_at_once_and_releases_after_quiescence(stage: str, c
     [
         [events.CancelReceived(Cancel(ASSIGNMENT, 7))],
         [events.TunnelLost(1)],
-        [events.DrainRequested(), events.HandOverReceived(HandOver(ASSIGNMENT, 7))],
+        [events.DrainRequested(), events.DrainExpired()],
         [events.Finished(ASSIGNMENT, FinishReason.STOP)],
         [events.RunFailed(ASSIGNMENT, "out of memory")],
         [events.Restarted(8)],

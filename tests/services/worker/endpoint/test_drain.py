@@ -1,103 +1,68 @@
-"""The drain's steps: handovers, the wait for peers, and the deadline."""
+"""The drain's steps: what it still accepts, the waits for next turns and for peers, and the deadline."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator
 
-import pytest
-
 from segue.contracts.v1 import worker_pb2
-from segue.protocol.messages import DeclineReason, HandOver, ResultStatus
+from segue.protocol.messages import LONG_CONVERSATION_TOKENS, DeclineReason, ResultStatus, Tier
 from segue_worker.controller.state import Phase
-from segue_worker.endpoint import drain
-from tests.services.worker.harness import CODEC, EPOCH, Exchange, RunningWorker, connect, running, until
+from tests.services.worker.harness import connect, running, until
 
 PROMPT = tuple(range(100, 140))
+HISTORY = tuple(100 + index % 100 for index in range(LONG_CONVERSATION_TOKENS + 100))
+ROOM_FOR_HISTORY = {"num_pages": 1_024, "max_context": 4_096}
 GRACE_S = 600.0
 
 
-@pytest.fixture(autouse=True)
-def hand_over_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Treat a grace period as short although no test can outlast it."""
-    monkeypatch.setattr(drain, "_HANDOVER_S", GRACE_S)
-    monkeypatch.setattr(drain, "_HANDOVER_DELAY_S", 0.0)
+async def test_a_draining_worker_accepts_only_what_continues_its_own_work() -> None:
+    async with running(**ROOM_FOR_HISTORY) as worker, connect(worker) as router:
+        await router.generate(HISTORY)
+        worker.interpreter.drain()
+        held = {"tier": Tier.GPU, "cached_tokens": LONG_CONVERSATION_TOKENS}
+        returning = {"output_start": 30, "interrupted": True}
+        for tokens, options in [(HISTORY, held), (PROMPT, returning)]:
+            assert (await router.generate(tokens, **options)).status is ResultStatus.COMPLETED
+        for options in [{}, held | {"warm_up": True}, held | {"unresumable": True}]:
+            assert (await router.offer(HISTORY, **options)).reply.reason is DeclineReason.DRAINING
+        worker.interpreter.expire_drain()
+        assert (await router.offer(HISTORY, **held)).reply.reason is DeclineReason.DRAINING
 
 
-def ask_to_hand_over(exchange: Exchange) -> None:
-    exchange.route.try_send(CODEC.encode(HandOver(exchange.offer.assignment, EPOCH)))
-
-
-async def begin_handover(worker: RunningWorker) -> asyncio.Task[drain.DrainResult]:
-    worker.drainer.capture_wait_s = GRACE_S
-    draining = asyncio.create_task(worker.drainer.drain(GRACE_S))
-    await until(lambda: worker.machine.handing_over)
-    return draining
-
-
-async def test_a_long_grace_period_asks_for_no_handover_until_a_signal_shortens_it() -> None:
-    async with running(paused=True, heartbeat_s=0.02) as worker, connect(worker) as router:
-        router.elect()
-        exchange = await router.offer(PROMPT)
-        first = asyncio.create_task(worker.drainer.drain(6 * GRACE_S))
-        for _ in range(3):
-            assert not (await router.next_heartbeat(lambda heartbeat: heartbeat.draining)).handing_over
-        second = asyncio.create_task(worker.drainer.drain(GRACE_S))
-        await router.next_heartbeat(lambda heartbeat: heartbeat.handing_over)
-        # No router has found room, so the request finishes here.
-        worker.engine.resume()
-        assert (await exchange.finish()).status is ResultStatus.COMPLETED
-        assert (await first).clean and (await second).clean
-
-
-async def test_running_and_queued_requests_are_handed_over_but_unresumable_ones_finish() -> None:
-    async with running(paused=True) as worker, connect(worker) as router:
-        unresumable = await router.offer(PROMPT, 50, unresumable=True)
-        decoding, queued = [await router.offer(PROMPT, 50) for _ in range(2)]
-        while worker.phase(decoding) is not Phase.DECODING:
-            await worker.engine.step()
-        assert worker.phase(queued) is Phase.WAITING
-        draining = await begin_handover(worker)
-        for exchange in (unresumable, queued, decoding):
-            ask_to_hand_over(exchange)
-        await worker.wait_for_phase(decoding, Phase.FENCED)
-        worker.engine.resume()
-        results = [await exchange.finish() for exchange in (unresumable, decoding, queued)]
-        assert [result.status.name for result in results] == ["COMPLETED", "PAUSED", "PAUSED"]
-        assert results[1].usage.generated_tokens == len(decoding.tokens) > 0
+async def test_a_drain_waits_for_a_long_conversations_next_turn_while_a_router_could_send_it() -> None:
+    async with running(heartbeat_s=0.02, **ROOM_FOR_HISTORY) as worker:
+        worker.drainer.next_turn_s = GRACE_S
+        async with connect(worker, "router") as router:
+            router.elect()
+            await router.generate(PROMPT)
+            await router.generate(HISTORY, 1, warm_up=True)
+            assert not worker.interpreter.expects_next_turn(GRACE_S)
+            await router.generate(HISTORY)
+            draining = asyncio.create_task(worker.drainer.drain(GRACE_S))
+            for _ in range(3):
+                await router.next_heartbeat(lambda heartbeat: heartbeat.draining)
+            await router.generate(HISTORY, tier=Tier.GPU, cached_tokens=LONG_CONVERSATION_TOKENS)
+            assert not draining.done()
         assert (await draining).clean
+        assert worker.interpreter.results["completed"] == 3
+
+
+async def test_a_cancelled_warm_up_ends_after_its_pages_and_prefix_are_advertised() -> None:
+    async with running(paused=True, heartbeat_s=GRACE_S, **ROOM_FOR_HISTORY) as worker, connect(worker) as router:
+        router.elect()
+        warm_up = await router.offer(HISTORY, 1, warm_up=True)
+        await worker.engine.step(2)
+        warm_up.cancel()
+        await worker.wait_for_phase(warm_up, Phase.FENCED)
+        worker.engine.resume()
+        result = await warm_up.finish()
+        await until(lambda: len(router.heartbeats) >= result.heartbeat)
+        before_result = router.heartbeats[result.heartbeat - 1]
+        assert result.status is ResultStatus.CANCELLED
+        assert (before_result.load.active, before_result.load.pages.reserved) == (0, 0)
+        assert any(prefix.tier is Tier.GPU for each in router.heartbeats for prefix in each.resident)
         await worker.wait_idle()
-
-
-async def test_a_router_learns_of_a_pause_only_after_the_newest_chunks_are_captured() -> None:
-    async with running(paused=True, lanes=1, heartbeat_s=0.02) as worker, connect(worker) as router:
-        router.elect()
-        _, leaving = [await router.offer(PROMPT) for _ in range(2)]
-        draining = await begin_handover(worker)
-        worker.storage.checkpointer.is_capturing = True
-        ask_to_hand_over(leaving)
-        await worker.wait_for_phase(leaving, Phase.GONE)
-        result = asyncio.create_task(leaving.finish())
-        for _ in range(3):
-            before = await router.next_heartbeat()
-        assert not result.done()
-        worker.storage.checkpointer.is_capturing = False
-        assert (await result).heartbeat > before.sequence
-        worker.engine.resume()
-        assert (await draining).clean
-
-
-async def test_a_request_that_was_handed_over_may_return() -> None:
-    async with running(paused=True, lanes=1) as worker, connect(worker) as router:
-        _, leaving = [await router.offer(PROMPT) for _ in range(2)]
-        draining = await begin_handover(worker)
-        ask_to_hand_over(leaving)
-        assert (await leaving.finish()).status is ResultStatus.PAUSED
-        assert (await router.offer(PROMPT)).reply.reason is DeclineReason.DRAINING
-        back = await router.offer(PROMPT, request_id=leaving.offer.assignment.request_id, attempt=2, queue_ms=0)
-        worker.engine.resume()
-        assert (await back.finish()).status is ResultStatus.COMPLETED
-        assert (await draining).clean
 
 
 async def test_the_worker_stays_registered_while_a_peer_fetches() -> None:

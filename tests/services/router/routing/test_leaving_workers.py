@@ -1,0 +1,68 @@
+"""Which requests still go to a draining or unresponsive worker."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from segue.protocol.messages import LONG_CONVERSATION_TOKENS, Load, Pages, Tier, TierCost
+from segue_router.routing.plan import ObstacleKind
+from tests.services.router.routing.support import (
+    best_of,
+    cached_chunks,
+    device_pages,
+    fleet_of,
+    heartbeat,
+    make_request,
+    plan_for,
+)
+
+HISTORY_TOKENS = 2 * LONG_CONVERSATION_TOKENS
+NEXT_TURN = make_request(HISTORY_TOKENS + 700)
+HOLDER = heartbeat("old", draining=True, resident=device_pages(NEXT_TURN, HISTORY_TOKENS))
+
+
+def test_a_draining_worker_serves_a_conversation_until_another_worker_has_most_of_it() -> None:
+    assert best_of(plan_for(fleet_of(HOLDER, heartbeat("new")), NEXT_TURN)).worker == "old"
+    warmed = heartbeat("new", resident=device_pages(NEXT_TURN, HISTORY_TOKENS - 1_024))
+    plan = plan_for(fleet_of(HOLDER, warmed), NEXT_TURN)
+    assert {option.candidate.worker for option in plan.ranked} == {"new"}
+
+
+@pytest.mark.parametrize("changes", [{"warm_up": True}, {"unresumable": True}], ids=lambda changes: next(iter(changes)))
+def test_a_draining_worker_gets_nothing_that_could_not_leave_it(changes: dict[str, Any]) -> None:
+    plan = plan_for(fleet_of(HOLDER, heartbeat("new")), replace(NEXT_TURN, **changes))
+    assert {option.candidate.worker for option in plan.ranked} == {"new"}
+
+
+def test_a_model_with_only_draining_workers_has_no_worker() -> None:
+    obstacle = plan_for(fleet_of(HOLDER), NEXT_TURN).obstacle
+    assert obstacle is not None and obstacle.kind is ObstacleKind.NO_WORKER
+
+
+def test_an_unresponsive_worker_is_no_destination_and_no_peer_until_it_responds() -> None:
+    holder = heartbeat("old", resident=cached_chunks(NEXT_TURN, Tier.GPU, Tier.RAM))
+    fleet = fleet_of(holder, heartbeat("new", tiers=(TierCost(Tier.PEER, 1.0, 1e6),)))
+
+    def options() -> set[tuple[str, Tier]]:
+        return {(option.candidate.worker, option.candidate.tier) for option in plan_for(fleet, NEXT_TURN).ranked}
+
+    fleet.set_unresponsive({"old"})
+    assert options() == {("new", Tier.NONE)}
+    fleet.set_unresponsive(set())
+    assert options() >= {("old", Tier.GPU), ("new", Tier.PEER)}
+
+
+def test_the_only_worker_gets_requests_although_it_is_unresponsive() -> None:
+    fleet = fleet_of(heartbeat("old"))
+    fleet.set_unresponsive({"old"})
+    assert best_of(plan_for(fleet, NEXT_TURN)).worker == "old"
+
+
+def test_a_warm_up_goes_to_no_worker_that_would_have_to_pause_an_answer() -> None:
+    fleet = fleet_of(heartbeat("full", load=Load(pages=Pages(1_000), dominant_tenant="other")))
+    assert best_of(plan_for(fleet, NEXT_TURN)).worker == "full"
+    obstacle = plan_for(fleet, replace(NEXT_TURN, warm_up=True)).obstacle
+    assert obstacle is not None and obstacle.kind is ObstacleKind.NO_CAPACITY
