@@ -136,13 +136,14 @@ async def measure_batch(batch: Sequence[tuple[str, int]], *, details: bool) -> l
 
 
 def batches(names: Sequence[str], runs: int, parallel: int) -> Iterator[list[tuple[str, int]]]:
-    """Group the runs that take place together. Real vLLM needs the machine to itself."""
-    simulated = [(name, number) for name in names for number in range(1, runs + 1) if SCENARIOS[name].shape]
-    for start in range(0, len(simulated), parallel):
-        yield simulated[start : start + parallel]
-    for name in names:
-        if not SCENARIOS[name].shape:
-            yield from ([(name, number)] for number in range(1, runs + 1))
+    """Group the runs that take place together. Those with agents take longest, and real vLLM needs the machine."""
+    streams = [name for name in names if SCENARIOS[name].shape and not SCENARIOS[name].agents]
+    agents = [name for name in names if SCENARIOS[name].agents]
+    on_vllm = [name for name in names if not SCENARIOS[name].shape]
+    for group, size in ((streams, parallel), (agents, parallel), (on_vllm, 1)):
+        pending = [(name, number) for number in range(1, runs + 1) for name in group]
+        for start in range(0, len(pending), size):
+            yield pending[start : start + size]
 
 
 def summarize(runs: Sequence[Mapping[str, float]]) -> dict[str, Any]:

@@ -320,7 +320,11 @@ class AgentsRun(Run):
         def have_finished_a_turn() -> bool:
             return all(each.answers and each.answers[0].served for each in self._conversations)
 
+        def is_answering(conversation: Conversation) -> bool:
+            return conversation.home is self._lost and not conversation.answers[-1].served
+
         await self._until("every agent has finished a turn", have_finished_a_turn)
+        await self._until("a turn is running on the first worker", lambda: any(map(is_answering, self._conversations)))
 
     async def _wait_for_recovery(self) -> None:
         def has_moved(conversation: Conversation) -> bool:

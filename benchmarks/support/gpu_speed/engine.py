@@ -34,7 +34,7 @@ class GpuSpeedEngine(EchoEngine):
         super().__init__(settings, shape.capacity_tokens // settings.page_size, SCALED_LAYOUT)
         self._shape = shape
         self._is_preparing = is_preparing
-        self._costs = StepCosts(settings.max_num_batched_tokens)
+        self._costs = StepCosts(settings.max_num_batched_tokens, warming_up=True)
         self._step_started_s: float | None = None
         self._computed_prompt_tokens = 0
         bytes_per_s = HOST_TO_DEVICE_BYTES_PER_S / shape.scale
@@ -49,11 +49,12 @@ class GpuSpeedEngine(EchoEngine):
         """Learn from the same dummy requests as a real engine."""
 
         async def run_batch(requests: int, prompt_tokens: int) -> None:
-            self._learn_step([range(prompt_tokens)] * requests, [])
-            self._learn_step([], [prompt_tokens] * requests)
+            self._learn_step([range(prompt_tokens)] * requests, [], first_token=True)
+            self._learn_step([], [prompt_tokens] * requests, first_token=False)
 
         info = self.describe()
         await measure_steps(run_batch, info.lanes, self._shape.capacity_tokens, info.model.max_context)
+        self._costs.warming_up = False
 
     def prefill_costs(self) -> Sequence[PrefillCost]:
         return self._costs.prefill_table()
@@ -82,19 +83,22 @@ class GpuSpeedEngine(EchoEngine):
     async def _compute(self, tokens_by_lane: Mapping[int, int]) -> None:
         prefills = []
         decode_contexts = []
+        first_token = False
         for index, tokens in tokens_by_lane.items():
             lane = self._lanes[index]
-            if lane.generated:
+            if not lane.generated:
+                self._computed_prompt_tokens += tokens
+            if lane.pending == 1:  # A prompt's last token costs as much as a decode.
                 decode_contexts.append(lane.computed)
             else:
                 prefills.append(range(lane.computed, lane.computed + tokens))
-        self._computed_prompt_tokens += sum(map(len, prefills))
-        step_s = self._learn_step(prefills, decode_contexts)
+                first_token = first_token or tokens == lane.pending
+        step_s = self._learn_step(prefills, decode_contexts, first_token=first_token)
         self._step_started_s = time.monotonic()
         await asyncio.sleep(0 if self._is_preparing() else step_s)
         self._step_started_s = None
 
-    def _learn_step(self, prefills: Sequence[range], decode_contexts: Sequence[int]) -> float:
+    def _learn_step(self, prefills: Sequence[range], decode_contexts: Sequence[int], *, first_token: bool) -> float:
         """Record the calculated time of a step, and return it in seconds."""
         step_s = self._shape.decode_s(sum(decode_contexts)) + sum(map(self._shape.prefill_s, prefills))
         self._costs.record(
@@ -102,6 +106,7 @@ class GpuSpeedEngine(EchoEngine):
             decodes=len(decode_contexts),
             prefill_tokens=sum(map(len, prefills)),
             context=max((positions.stop for positions in prefills), default=0),
+            first_token=first_token,
         )
         return step_s
 
