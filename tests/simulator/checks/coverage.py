@@ -22,6 +22,20 @@ from segue_worker.controller.events import WorkerEvent
 from segue_worker.controller.fences import WorkerFence
 from segue_worker.controller.state import Phase as WorkerPhase
 
+HANDOVER_PATHS = {
+    "warm-up-completed": "A warm-up ran to its end.",
+    "warm-up-declined": "A worker declined a warm-up.",
+    "warm-up-paused": "A worker paused a warm-up for a request.",
+    "too-many-warm-ups": "A worker declined a warm-up because of its limit on them.",
+    "left-draining": "A stream switched from a draining worker.",
+    "left-unresponsive": "A stream switched from an unresponsive worker.",
+    "false-alarm": "A warm-up was cancelled because the stream's worker responded again.",
+    "waited-for-warm-up": "An interrupted stream waited for its warm-up to stop.",
+    "outlived-answer": "A warm-up completed after its stream's answer.",
+    "continued-on-draining": "A draining worker accepted an offer.",
+}
+"""The paths of a handover that have no transition of their own, by the name of their counter."""
+
 
 class Coverage:
     """The counters of one run. All machines write to these directly, so counts survive simulated crashes."""
@@ -63,6 +77,7 @@ def coverage_targets() -> list[str]:
     names += [f"router fence/{fence.value}" for fence in RouterFence]
     names += [f"worker fence/{fence.value}" for fence in WorkerFence]
     names += ["pause/GrowthRefused", "pause/TokensSampled"]  # For lack of room, and at the end of a turn or a worker.
+    names += [f"handover/{name}" for name in HANDOVER_PATHS]
     for category, union in (
         ("router event", RouterEvent),
         ("worker event", WorkerEvent),

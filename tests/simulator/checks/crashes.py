@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from segue.protocol.messages import FORGIVING_TOKENS, ErrorDelivery, Process, StatusCode, TokensDelivery
 from segue_router.controller import events
 from segue_router.controller.effects import Deliver, RouterEffect, SendOffer, ShareCrash
+from segue_router.controller.handovers import stream_id
 from segue_router.controller.quarantine import prompt_key
 from segue_router.routing.discovery import Loss, WorkerUnavailable
 from tests.simulator.checks.invariants import Invariant
@@ -23,6 +24,7 @@ _TOLERANCE_MS = 100.0  # Another router may have seen a crash earlier.
 class _Request:
     origin: int
     prompt: int
+    prompt_tokens: int
     lost: dict[Process, float] = field(default_factory=dict)  # With the time of each crash.
 
 
@@ -36,7 +38,7 @@ class CrashChecker:
 
     def __init__(self, first_quarantine_ms: float) -> None:
         self._first_quarantine_ms = first_quarantine_ms
-        self._requests: dict[str, _Request] = {}
+        self._requests: dict[str, _Request] = {}  # A warm-up shares its stream's entry.
         self._offered: defaultdict[int, set[Process]] = defaultdict(set)  # By prompt.
         self._reported: defaultdict[int, set[Process]] = defaultdict(set)  # By prompt, from other routers.
         self._furthest: Counter[int] = Counter()  # By prompt, the highest position in any report.
@@ -53,12 +55,14 @@ class CrashChecker:
         reports = [effect.report for effect in effects if isinstance(effect, ShareCrash)]
         match event:
             case events.Submitted(submission):
-                submitted = _Request(event.origin, prompt_key(submission.request))
+                submitted = _Request(event.origin, prompt_key(submission.request), submission.request.output_start)
                 self._requests.setdefault(submission.request.request_id, submitted)
             case WorkerUnavailable() if event.loss is not Loss.RETIRED and not event.draining:
                 process = (event.worker, event.epoch)
                 self._crashed.add(process)
                 for request_id, attempt in active.items():
+                    if stream_id(request_id) and attempt.bound:  # The warm-up had done all its work.
+                        continue
                     request = self._requests[request_id]
                     is_first = process not in self._reported[request.prompt]
                     if (attempt.worker, attempt.epoch) == process and attempt.accepted and is_first:
@@ -81,13 +85,15 @@ class CrashChecker:
 
     def _check_offer(self, effect: SendOffer, now_ms: float) -> None:
         assignment = effect.offer.assignment
+        if effect.offer.request.warm_up:
+            self._requests[assignment.request_id] = self._requests[stream_id(assignment.request_id)]
         request = self._requests[assignment.request_id]
         self._offered[request.prompt].add((effect.worker, effect.offer.epoch))
         offered, suspect = effect.offer.request, effect.offer.suspect
         if suspect and (suspect != request.prompt or len(self._possible_crashes(request)) < _SUSPECT_CRASHES):
             raise Invariant.CRASH_LIMIT.violated(f"{assignment} was wrongly offered as suspect {suspect}")
         # Progress may forgive a crash, and so does the position `CLEARED`, which is the highest of all.
-        excused = max(len(offered.tokens) - offered.output_start, self._furthest[request.prompt]) >= FORGIVING_TOKENS
+        excused = max(len(offered.tokens) - request.prompt_tokens, self._furthest[request.prompt]) >= FORGIVING_TOKENS
         if len(request.lost) < _QUARANTINE_CRASHES or excused:
             return
         first_ms, last_ms = min(request.lost.values()), max(request.lost.values())

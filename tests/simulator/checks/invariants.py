@@ -34,6 +34,11 @@ class Invariant(StrEnum):
     oldest answer is the last to lose its room, and an answer that has had its turn does not grow into saved room.
     """
 
+    HANDOVER = "handover"
+    """A warm-up exists only while it is needed and within the limits on their number. Nothing is delivered or paused
+    for it. A stream switches only to a worker that a warm-up has prepared, and a false alarm fails nothing.
+    """
+
     STARVATION = "starvation"
     """Every request that fits a worker gets its first token within the schedule's bound, if it has one."""
 

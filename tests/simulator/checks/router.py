@@ -14,7 +14,9 @@ from segue.protocol.messages import AssignmentId, Delta, ErrorDelivery, Process,
 from segue_router.controller import events
 from segue_router.controller.effects import (
     CancelTimer,
+    CloseRoute,
     Deliver,
+    Outcome,
     PlanRequested,
     RouterEffect,
     SendCancel,
@@ -24,12 +26,14 @@ from segue_router.controller.effects import (
     TimerKind,
 )
 from segue_router.controller.fair_queue import WaitReason
+from segue_router.controller.handovers import stream_id
 from segue_router.controller.machine import RouterMachine
 from segue_router.controller.state import Phase
 from segue_router.routing.discovery import WorkerUnavailable
 from segue_router.routing.feedback import LoadReleased, OfferAccepted
 from tests.simulator.checks.invariants import Invariant
 from tests.simulator.checks.tokens import check_delivery
+from tests.simulator.core import workload
 from tests.simulator.core.schedule import RequestSpec
 
 
@@ -56,7 +60,7 @@ class ActiveAttempt:
 
 @dataclass(slots=True)
 class TrackedRequest:
-    """The model's view of one submission that has not had its final delivery."""
+    """The model's view of one submission that has not had its final delivery, or of a warm-up that has not ended."""
 
     spec: RequestSpec
     origin: int
@@ -72,7 +76,7 @@ class RouterChecker:
     """Checks every event that one router process handles.
 
     Attributes:
-        requests: The live requests by id.
+        requests: The live requests by id, including warm-ups.
         active: Their active attempts by request id.
     """
 
@@ -88,7 +92,7 @@ class RouterChecker:
 
     def phase_for(self, event: events.RouterEvent) -> Phase:
         """Return the current phase of the request that `event` is about."""
-        return self._machine.phase(_request_id(event))
+        return self._machine.phase(request_id_of(event))
 
     def check(self, event: events.RouterEvent, effects: list[RouterEffect], phase_before: Phase) -> None:
         """Check the machine's reaction to `event` and update the model. Raises `ViolationError`."""
@@ -112,14 +116,20 @@ class RouterChecker:
         if expected is _Expected.APPLY and (ends or not isinstance(event, events.DeadlineReached)):
             self._check_attempts_end(event, effects)
         self._record_event(event)
-        affected = {_request_id(event)}
+        affected = {request_id_of(event)}
         for effect in effects:
             self._record_effect(effect)
             if isinstance(effect, PlanRequested):
                 affected.add(effect.request_id)
+            elif isinstance(effect, SetTimer):
+                affected.add(effect.timer.request_id)
+            elif isinstance(effect, CloseRoute):
+                affected.add(effect.assignment.request_id)
+                if effect.outcome is Outcome.HANDED_OVER and isinstance(event, events.Planned):
+                    self.requests[effect.assignment.request_id].plan_id = event.plan_id
             elif isinstance(effect, SendOffer):
                 affected.add(effect.offer.assignment.request_id)
-        if ends and _request_id(event) in self.requests:
+        if ends and request_id_of(event) in self.requests:
             raise Invariant.TERMINATION.violated(f"{event} did not end its request")
         for request_id in sorted(affected):
             if request_id in self.requests and (reason := self._stall_reason(request_id)):
@@ -136,7 +146,7 @@ class RouterChecker:
             request.delivered += len(run.tokens)
 
     def _expected_reaction(self, event: events.RouterEvent) -> _Expected:
-        request_id = _request_id(event)
+        request_id = request_id_of(event)
         request, attempt = self.requests.get(request_id), self.active.get(request_id)
         assignment = attempt.assignment if attempt else None
         sender = (attempt.assignment, attempt.worker, attempt.epoch) if attempt else None
@@ -180,7 +190,7 @@ class RouterChecker:
 
     def _check_attempts_end(self, event: events.RouterEvent, effects: list[RouterEffect]) -> None:
         """Check that an event which ends attempts releases them, and cancels those that a worker may still run."""
-        attempt = self.active.get(_request_id(event))
+        attempt = self.active.get(request_id_of(event))
         ending = [attempt] if attempt else []
         match event:
             case WorkerUnavailable():
@@ -201,7 +211,7 @@ class RouterChecker:
                 raise Invariant.FENCING.violated(f"{event} abandoned {attempt.assignment} without a cancel")
 
     def _record_event(self, event: events.RouterEvent) -> None:
-        request_id = _request_id(event)
+        request_id = request_id_of(event)
         match event:
             case events.Submitted():
                 request = TrackedRequest(self._specs[request_id], event.origin, event.submission.delivered)
@@ -209,6 +219,9 @@ class RouterChecker:
                 self.requests.setdefault(request_id, request)
             case events.Planned():
                 self.requests[request_id].planning = False
+            case events.DeltaReceived() if stream_id(request_id):
+                self.requests[request_id].delivered += len(event.delta.tokens)
+                self.active[request_id].bound = True
             case events.RouteDropped():
                 self._had_interruption.add((event.worker, event.epoch))
             case events.ResultReceived(worker, result) if result.status is ResultStatus.FAILED:
@@ -223,10 +236,11 @@ class RouterChecker:
             case SetTimer():
                 self._timers.add(effect.timer)
                 if effect.timer.kind is TimerKind.DEADLINE:
-                    request = self.requests[effect.timer.request_id]
-                    request.delivered_at_timer = request.delivered
+                    self._record_deadline(effect.timer)
             case CancelTimer():
                 self._timers.discard(effect.timer)
+                if effect.timer.kind is TimerKind.DEADLINE and stream_id(effect.timer.request_id):
+                    self._record_end_of_warm_up(effect.timer.request_id)
             case PlanRequested():
                 request = self.requests[effect.request_id]
                 request.plan_id, request.planning = effect.plan_id, True
@@ -250,8 +264,26 @@ class RouterChecker:
                 else:
                     del self.active[effect.assignment.request_id]
 
+    def _record_deadline(self, timer: TimerId) -> None:
+        """A warm-up has neither a submission nor a final delivery, so its deadline timer marks its start and end."""
+        request_id = timer.request_id
+        deadline = timer.event()
+        assert isinstance(deadline, events.DeadlineReached)
+        if stream_id(request_id) and request_id not in self.requests:
+            spec = workload.warm_up_spec(self._specs[stream_id(request_id)], request_id)
+            self.requests[request_id] = TrackedRequest(spec, deadline.origin, delivered=0)
+        request = self.requests[request_id]
+        request.delivered_at_timer = request.delivered
+
+    def _record_end_of_warm_up(self, request_id: str) -> None:
+        if request_id in self.active:
+            raise Invariant.FENCING.violated(f"{request_id} ended while its attempt is active")
+        del self.requests[request_id]
+
     def _record_delivery(self, effect: Deliver) -> None:
         delivery, usage = effect.delivery, effect.delivery.usage
+        if stream_id(delivery.request_id):
+            raise Invariant.HANDOVER.violated(f"{delivery} is for a warm-up")
         request = self._by_origin.get(effect.origin)
         if request is None or request.spec.name != delivery.request_id:
             raise Invariant.TERMINATION.violated(f"{delivery} is for a submission that has ended or never existed")
@@ -284,7 +316,7 @@ class RouterChecker:
         if (phase is Phase.WAITING) != (reason is not None):
             return f"is {'' if reason else 'not '}queued"
         # Every heartbeat wakes requests that wait for capacity. The other reasons each need an event of their own.
-        if reason in (WaitReason.NO_WORKER, WaitReason.QUARANTINE):
+        if reason in (WaitReason.NO_WORKER, WaitReason.QUARANTINE, WaitReason.WARM_UP):
             return "" if TimerId(TimerKind.WAIT, request_id, request.plan_id) in self._timers else "has no wait timer"
         if reason is WaitReason.OFFER_SLOT and not (
             any(not other.accepted for other in self.active.values())
@@ -313,14 +345,14 @@ def _reaction_matches(expected: _Expected, event: events.RouterEvent, effects: l
             return submitter == recipient
         case _Expected.APPLY, events.Planned(), _:
             return True  # Queueing a request has no effects.
-        case _Expected.APPLY, events.DeltaReceived(), _:
+        case _Expected.APPLY, events.DeltaReceived(delta=delta), _ if not stream_id(delta.assignment.request_id):
             return any(isinstance(effect, Deliver) for effect in effects)
         case _Expected.APPLY, events.ReplyReceived(reply=reply), _ if reply.accepted:
             return OfferAccepted(reply.assignment) in effects
     return expected is _Expected.APPLY and bool(effects)
 
 
-def _request_id(event: events.RouterEvent) -> str:
+def request_id_of(event: events.RouterEvent) -> str:
     """Return the id of the request that `event` is about, or an empty string for a cluster-wide event."""
     match event:
         case events.DeltaReceived():

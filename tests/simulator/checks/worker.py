@@ -3,7 +3,7 @@
 Every offer must get one justified answer, and every cancel must stop its assignment. An assignment that has ended or
 been cancelled must not send or start anything. An attempt sends one delta and then token runs, and its result
 counts them. Lanes must be shared evenly, since simulated tenants have equal weights. A reservation must cover
-its output and grow before it runs out, and every pause needs a reason.
+its output and grow before it runs out, and every pause needs a reason, which a warm-up never is.
 """
 
 from __future__ import annotations
@@ -13,9 +13,11 @@ from dataclasses import dataclass, replace
 
 from segue.protocol.messages import (
     FORGIVING_TOKENS,
+    LONG_CONVERSATION_TOKENS,
     AssignmentId,
     DeclineReason,
     GenerationRequest,
+    Offer,
     ResultStatus,
     SavedRoom,
     Tier,
@@ -45,6 +47,7 @@ from tests.simulator.core.schedule import WorkerSpec
 
 _QUEUE_MARGIN_RATIO = 0.5
 _SETTLE_MS = 200.0
+_EVENTS_THAT_FREE_PAGES = (events.OfferReceived, events.ReservationRefused, events.TokensSampled, events.GrowthRefused)
 
 
 @dataclass(slots=True)
@@ -85,7 +88,7 @@ class WorkerChecker:
         self._spec = spec
         self._epoch = 0
         self._draining = False
-        self._handed_over: set[str] = set()
+        self._drain_expired = False
         self._may_save_until_ms: dict[str, float] = {}  # By the id of a request that was declined with `save_room`.
         self._asked_to_save: set[AssignmentId] = set()
         self._asked_tokens: dict[str, int] = {}  # The input lengths of those requests.
@@ -105,14 +108,10 @@ class WorkerChecker:
                 self.assignments[event.assignment].restoring = False
             case events.ReservationMade() | events.ReservationRefused():
                 self.assignments[event.assignment].reserving = False
-            case events.CancelReceived() | events.HandOverReceived() | events.DrainExpired() if (
-                effects and not cancelled
-            ):
+            case events.CancelReceived() | events.DrainRequested() | events.DrainExpired() if effects and not cancelled:
                 raise self._violation(f"{event} applies to no assignment but caused {effects}")
-            case events.HandOverReceived():
-                self._handed_over.update(key.request_id for key in cancelled)
             case events.DrainExpired():
-                self._handed_over.clear()
+                self._drain_expired = self._draining
             case events.GrowthRefused():
                 state = self.assignments[event.assignment]
                 state.reserved, state.starved = state.reserved_before, True
@@ -124,7 +123,7 @@ class WorkerChecker:
                 self._epoch, self._draining, self._has_growth_timer = event.epoch, False, False
                 self.assignments.clear()
                 self._saved.clear()
-                self._handed_over.clear()
+                self._drain_expired = False
         before = dict(self.assignments)
         if isinstance(event, events.TunnelLost):
             for key in cancelled:
@@ -147,6 +146,7 @@ class WorkerChecker:
             raise Invariant.UNRESUMABLE.violated(f"{event} paused an unresumable answer among {_pauses(effects)}")
         if _pauses(effects):
             self._paused_ms = now_ms
+        self._check_warm_ups(event, effects, before)
         self._check_shares()
         self._check_growth(event, effects)
         for key in _pauses(effects):
@@ -175,6 +175,33 @@ class WorkerChecker:
     def _live(self) -> list[_TrackedAssignment]:
         return [state for state in self.assignments.values() if not state.closed]
 
+    def _loading_warm_ups(self) -> int:
+        return sum(self._loads_context(state.request) for state in self._live())
+
+    def _loads_context(self, request: GenerationRequest) -> bool:
+        """Return whether a request is a warm-up that does not follow an earlier one on this worker."""
+        return request.warm_up and request.preferred_worker != self._spec.name
+
+    def _check_warm_ups(
+        self, event: events.WorkerEvent, effects: list[WorkerEffect], before: dict[AssignmentId, _TrackedAssignment]
+    ) -> None:
+        violated, name = Invariant.HANDOVER.violated, self._spec.name
+        if self._loading_warm_ups() > self._spec.max_warm_ups:
+            raise violated(f"{name} loads {self._loading_warm_ups()} warm-ups at once")
+        warm_ups = [state for state in self._live() if state.request.warm_up]
+        if warm_ups and self._draining:
+            raise violated(f"{name} is draining, but runs {warm_ups[0].request.request_id}")
+        if any(not (state.accepted or state.reserving) for state in warm_ups):
+            raise violated(f"a warm-up claims room on {name} after {event}")
+        paused = [key for key in _pauses(effects) if not before[key].request.warm_up]
+        if paused and isinstance(event, events.GrowthRefused) and any(state.accepted for state in warm_ups):
+            raise violated(f"{name} paused {paused} for lack of room, although a warm-up holds some")
+        # Only these events pause an answer for its pages. After any other, the reason is its lane.
+        if paused and not isinstance(event, _EVENTS_THAT_FREE_PAGES):
+            started = [before[effect.assignment] for effect in effects if isinstance(effect, StartRun)]
+            if len(paused) > sum(not state.request.warm_up for state in started):
+                raise violated(f"{name} paused {paused} to give a warm-up a lane")
+
     def _check_shares(self) -> None:
         live = self._live()
         lanes = Counter(state.tenant for state in live if state.submitted)
@@ -183,7 +210,8 @@ class WorkerChecker:
         most = max((lanes[state.tenant] for state in live if state.submitted and state.pausable), default=0)
         for state in live:
             waits = state.accepted and not (state.restoring or state.submitted or _may_await_prefills(state, live))
-            if waits and (lanes.total() < self._spec.lanes or lanes[state.tenant] + 1 < most):
+            may_claim = lanes[state.tenant] + 1 < most and not state.request.warm_up
+            if waits and (lanes.total() < self._spec.lanes or may_claim):
                 raise Invariant.FAIRNESS.violated(f"{state.tenant} waits on {self._spec.name}, whose lanes are {lanes}")
 
     def _check_growth(self, event: events.WorkerEvent, effects: list[WorkerEffect]) -> None:
@@ -208,9 +236,11 @@ class WorkerChecker:
                     raise Invariant.FAIRNESS.violated(f"{event.assignment} grew into {room}")
 
     def _check_pause(self, event: events.WorkerEvent, victim: _TrackedAssignment) -> None:
-        request, live = victim.request, self._live()
+        request = victim.request
+        live = [state for state in self._live() if not state.request.warm_up]
         own = [state for state in live if state.tenant == victim.tenant]
-        if isinstance(event, events.GrowthRefused) and (request.priority >= 0 or victim.suspect):
+        is_ordinary = not request.warm_up and (request.priority >= 0 or victim.suspect)
+        if isinstance(event, events.GrowthRefused) and is_ordinary:
             peers = (
                 one for one in own if one.request.priority == request.priority and not (one.overdue or one.suspect)
             )
@@ -237,9 +267,8 @@ class WorkerChecker:
                 return offer.epoch == self._epoch and same_request and offer.assignment.attempt > key.attempt
             case events.CancelReceived(cancel):
                 return cancel.epoch == self._epoch and cancel.assignment == key
-            case events.HandOverReceived(hand_over):
-                applies = self._draining and state.accepted and state.pausable
-                return applies and hand_over.epoch == self._epoch and hand_over.assignment == key
+            case events.DrainRequested():
+                return state.request.warm_up
             case events.TunnelLost():
                 return event.tunnel == state.tunnel
             case events.DrainExpired():
@@ -262,17 +291,20 @@ class WorkerChecker:
         margin_ms = max(_QUEUE_MARGIN_RATIO * offer.candidate.queue_ms, spec.queue_margin_ms)
         if offer.candidate.tier in (Tier.GPU, Tier.INFLIGHT, Tier.RAM, Tier.SSD):
             margin_ms = max(margin_ms, offer.candidate.cached_tokens * offer.candidate.prefill_ms_per_token)
-        is_new = len(offer.request.tokens) == offer.request.output_start and not (self._draining or offer.overdue_ms)
+        has_begun = len(offer.request.tokens) > offer.request.output_start or offer.request.warm_up
+        is_new = not (has_begun or self._draining or offer.overdue_ms)
         suspects = {state.suspect for state in self.assignments.values()}
         has_other_suspect = bool(offer.suspect and suspects - {0, offer.suspect})
+        has_too_many_warm_ups = self._loads_context(offer.request) and self._loading_warm_ups() >= spec.max_warm_ups
+        is_full = len(self.assignments) >= spec.max_requests
         conditions = {
             DeclineReason.WRONG_EPOCH: offer.epoch != self._epoch,
             DeclineReason.MODEL_NOT_LOADED: offer.fingerprint != workload.FINGERPRINT,
             DeclineReason.CONTEXT_EXCEEDED: shortest > spec.context,
             DeclineReason.DEADLINE_PASSED: offer.request.deadline_ms < 1,
             DeclineReason.DUPLICATE: offer.assignment in self.assignments,
-            DeclineReason.DRAINING: self._draining and offer.request.request_id not in self._handed_over,
-            DeclineReason.QUEUE_FULL: len(self.assignments) >= spec.max_requests or has_other_suspect,
+            DeclineReason.DRAINING: self._draining and (self._drain_expired or not _is_continuation(offer)),
+            DeclineReason.QUEUE_FULL: is_full or has_other_suspect or has_too_many_warm_ups,
             DeclineReason.QUEUE_LONGER: is_new and event.queue_ms > offer.candidate.queue_ms + margin_ms,
         }
         reasons = [reason for reason, applies in conditions.items() if applies]
@@ -351,6 +383,16 @@ class WorkerChecker:
 
     def _violation(self, detail: str) -> ViolationError:
         return Invariant.FENCING.violated(f"{self._spec.name}: {detail}")
+
+
+def _is_continuation(offer: Offer) -> bool:
+    """Return whether a draining worker must take an offer: a stream that has begun, or a conversation that it holds."""
+    request, candidate = offer.request, offer.candidate
+    if request.warm_up or request.unresumable:
+        return False
+    is_local = candidate.tier in (Tier.GPU, Tier.INFLIGHT, Tier.RAM, Tier.SSD)
+    has_begun = len(request.tokens) > request.output_start
+    return has_begun or (is_local and candidate.cached_tokens >= LONG_CONVERSATION_TOKENS)
 
 
 def _may_await_prefills(state: _TrackedAssignment, live: list[_TrackedAssignment]) -> bool:

@@ -41,6 +41,7 @@ class FaultKind(Enum):
 
     # On the worker `target`.
     DRAIN = "drain"  # It drains with a grace period of `duration_ms`.
+    FREEZE = "freeze"  # It does nothing for `duration_ms`, as after SIGSTOP, while its tunnels stay open.
     SLOW = "slow"  # The operation named by `peer` takes `n` times as long for `duration_ms`.
     DEVICE_ERROR = "device-error"  # One request, selected by `n`, fails in the engine.
     FAULTY = "faulty"  # Every request fails in the engine for `duration_ms`, while heartbeats go on.
@@ -142,6 +143,7 @@ class WorkerSpec:
     growth_tokens: int = GROWTH_TOKENS
     turn_tokens: int = TURN_TOKENS
     max_lane_wait_ms: float = 30_000.0
+    max_warm_ups: int = 4
 
     @property
     def longest_sequence(self) -> int:
@@ -181,6 +183,11 @@ class Settings:
     checkpoints: bool = True
     settle_ms: float = 3_000.0
     start_within_ms: float = 0.0
+
+    @property
+    def unresponsive_ms(self) -> float:
+        """The silence after which a worker is unresponsive, in the same proportions as on a real router."""
+        return max(1.25 * self.heartbeat_ms, self.expiry_ms / 4)
 
     @property
     def always_fits(self) -> int:
@@ -308,6 +315,7 @@ _FAULT_ROLES: dict[FaultKind, tuple[str, ...]] = {
     FaultKind.BAD_ROUTER_MESSAGE: ("router",),
     FaultKind.WAKE: ("router",),
     FaultKind.DRAIN: ("worker",),
+    FaultKind.FREEZE: ("worker",),
     FaultKind.SLOW: ("worker", "operation"),
     FaultKind.DEVICE_ERROR: ("worker",),
     FaultKind.FAULTY: ("worker",),

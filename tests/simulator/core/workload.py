@@ -6,6 +6,7 @@ however often the request moves between workers.
 
 from __future__ import annotations
 
+from dataclasses import replace
 from functools import lru_cache
 from zlib import crc32
 
@@ -23,12 +24,18 @@ GROUP = "full-kv1-d4-float32"
 MODEL_NAME = "m"
 BYTES_PER_TOKEN = 32
 STOP_TOKEN = 999
+WARM_UP_TOKEN = 998  # No answer contains it, so a client that receives it notices.
 
 
 def model(max_context: int) -> Model:
     """Return the catalog record of the model, which has a single full-attention layer."""
     groups = (LayerGroup(GROUP, (0,), 0, 1, 4, "float32"),)
     return Model(FINGERPRINT, groups, CHUNK_TOKENS, max_context=max_context)
+
+
+def warm_up_spec(stream: RequestSpec, request_id: str) -> RequestSpec:
+    """Describe one of a stream's warm-ups, as far as its output goes."""
+    return replace(stream, name=request_id, max_new_tokens=1, output_tokens=-1)
 
 
 def output_length(spec: RequestSpec) -> int:

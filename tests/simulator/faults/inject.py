@@ -106,13 +106,15 @@ def _inject_router_fault(cluster: Cluster, router: RouterNode, fault: Fault) -> 
 
 
 def _inject_worker_fault(worker: WorkerNode, fault: Fault) -> bool:
-    if not worker.alive:
+    if not worker.alive or (worker.is_frozen and fault.kind is not FaultKind.CRASH):
         return False
     match fault.kind:
         case FaultKind.CRASH:
             worker.crash(fault.duration_ms)
         case FaultKind.DRAIN:
             worker.drain(fault.duration_ms)
+        case FaultKind.FREEZE:
+            worker.freeze(fault.duration_ms)
         case FaultKind.DEVICE_ERROR:
             return worker.engine.inject_error(fault.n)
         case FaultKind.PRESSURE:

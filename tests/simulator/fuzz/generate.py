@@ -8,6 +8,7 @@ from __future__ import annotations
 import random
 from dataclasses import replace
 
+from segue.protocol.messages import LONG_CONVERSATION_TOKENS
 from tests.simulator.core.schedule import Fault, FaultKind, RequestSpec, Schedule, Settings, WorkerSpec
 from tests.simulator.nodes.planner import PlanDefect
 
@@ -23,6 +24,7 @@ _WEIGHTS: dict[FaultKind, int] = {
     FaultKind.RETIRE: 4,
     FaultKind.CRASH: 6,
     FaultKind.DRAIN: 4,
+    FaultKind.FREEZE: 2,
     FaultKind.DROP_HEARTBEATS: 3,
     FaultKind.DELAY_HEARTBEATS: 3,
     FaultKind.SLOW: 4,
@@ -57,6 +59,7 @@ def generate(seed: int) -> Schedule:
     """Return the schedule for `seed`. One in five has a burst of requests with the same new prefix.
 
     In a quarter of the others, long answers grow their reservations in small steps, and take short turns.
+    In a quarter of all schedules, workers drain or freeze under streams that last long enough to be handed over.
     """
     rng = random.Random(seed)
     burst = rng.random() < 0.2
@@ -75,7 +78,8 @@ def generate(seed: int) -> Schedule:
     faults = tuple(sorted(unsorted, key=lambda fault: fault.at_ms))
     if not burst and rng.random() < 0.25:
         settings, requests = _add_long_answers(rng, settings, requests)
-    return Schedule(f"seed-{seed}", settings, requests, faults, seed=seed)
+    schedule = Schedule(f"seed-{seed}", settings, requests, faults, seed=seed)
+    return _add_handovers(rng, schedule) if rng.random() < 0.25 else schedule
 
 
 def _settings(rng: random.Random, large_cache: bool) -> Settings:
@@ -202,6 +206,50 @@ def _add_long_answers(
     return replace(settings, workers=workers, tokens_per_delta=rng.choice((2, 3, 0))), tuple(map(lengthen, requests))
 
 
+def _add_handovers(rng: random.Random, schedule: Schedule) -> Schedule:
+    """Lengthen the answers, and let workers leave under them. Sometimes the prompts become one long conversation."""
+    is_conversation = rng.random() < 0.2
+    has_room = is_conversation or rng.random() < 0.6
+
+    def enlarge(worker: WorkerSpec) -> WorkerSpec:
+        worker = replace(worker, max_warm_ups=rng.choice((1, 1, 4)), decode_ms=rng.choice((10.0, 20.0)))
+        if has_room:
+            worker = replace(worker, lanes=rng.randint(2, 7), max_requests=8, pages=3 * worker.pages, context=512)
+        if is_conversation:
+            worker = replace(worker, page_tokens=256, pages=rng.randint(12, 24), context=4_096, advertised_context=0)
+            worker = replace(worker, prefill_ms=worker.prefill_ms / 8)
+        return worker
+
+    def lengthen(request: RequestSpec) -> RequestSpec:
+        if is_conversation:
+            request = replace(request, prefix="c", prefix_tokens=LONG_CONVERSATION_TOKENS)
+        if request.crashes_every or request.max_new_tokens > 9 or rng.random() < 0.2:
+            return request
+        limit = rng.randint(10, 60)
+        request = replace(request, max_new_tokens=limit, output_tokens=rng.choice((-1, limit - 1)))
+        return replace(request, crashes_at=8 * request.crashes_at, deadline_ms=rng.choice((300.0, 4_000.0, 4_000.0)))
+
+    settings = replace(
+        schedule.settings,
+        workers=tuple(map(enlarge, schedule.settings.workers)),
+        tokens_per_delta=rng.choice((1, 2, 3)),
+        expiry_ms=rng.choice((900.0, 1_500.0)),
+    )
+    requests = tuple(map(lengthen, schedule.requests))
+    faults = list(schedule.faults)
+    for _ in range(rng.randint(1, 3)):
+        at_ms = round(rng.choice(requests).at_ms + rng.uniform(50, 400), 1)
+        kind = rng.choice((FaultKind.DRAIN, FaultKind.FREEZE))
+        duration_ms = round(rng.uniform(30, 600) if kind is FaultKind.DRAIN else rng.uniform(300, 1_600))
+        faults.append(Fault(at_ms, kind, rng.choice(settings.workers).name, duration_ms=duration_ms))
+        # Further faults strike while the handovers are under way.
+        begins_ms = at_ms if kind is FaultKind.DRAIN else at_ms + settings.unresponsive_ms
+        for fault in (_fault(rng, settings, requests), _fault(rng, settings, requests), _stray_event(rng, settings)):
+            faults.append(replace(fault, at_ms=round(begins_ms + rng.uniform(0, 200), 1)))
+    faults.sort(key=lambda fault: fault.at_ms)
+    return replace(schedule, settings=settings, requests=requests, faults=tuple(faults))
+
+
 def _fault(rng: random.Random, settings: Settings, requests: tuple[RequestSpec, ...]) -> Fault:
     kind = rng.choice(_KINDS)
     at_ms = round(rng.uniform(0, _ARRIVAL_WINDOW_MS + 500), 1)
@@ -229,6 +277,8 @@ def _fault(rng: random.Random, settings: Settings, requests: tuple[RequestSpec, 
             return Fault(_busy_time(rng, requests), kind, router, worker)
         case FaultKind.DRAIN:
             return Fault(_busy_time(rng, requests), kind, worker, duration_ms=rng.choice((0.0, 40.0, 1_000.0)))
+        case FaultKind.FREEZE:
+            return Fault(_busy_time(rng, requests), kind, worker, duration_ms=round(rng.uniform(100, 1_500)))
         case FaultKind.DROP_HEARTBEATS | FaultKind.DELAY_HEARTBEATS:
             return Fault(at_ms, kind, worker, router, duration_ms=rng.choice((500.0, 1_300.0)))
         case FaultKind.FAULTY:

@@ -12,7 +12,8 @@ from enum import Enum, auto
 from typing import Protocol
 
 from segue.continuation.chunking import CHUNK_TOKENS
-from segue.protocol.messages import AssignmentId, GenerationRequest, Offer, Tier, TierTokens
+from segue.protocol.messages import AssignmentId, FinishReason, GenerationRequest, Offer, Tier, TierTokens
+from segue_router.controller.handovers import stream_id
 from segue_worker.controller import events
 from segue_worker.paging.ranges import CheckpointRange
 from segue_worker.paging.tables import ChunkPages
@@ -54,7 +55,7 @@ class _Stage(Enum):
 class _Job:
     assignment: AssignmentId
     request: GenerationRequest
-    spec: RequestSpec
+    spec: RequestSpec  # For a warm-up, that of its stream.
     tokens: tuple[int, ...]  # The input and the tokens sampled so far.
     reserved: int  # The output tokens that its reservation covers.
     stage: _Stage = _Stage.RESERVED
@@ -75,7 +76,22 @@ class _Job:
     @property
     def output_index(self) -> int:
         """The position of the next token in the request's output, across attempts."""
-        return len(self.tokens) - self.request.output_start
+        return len(self.tokens) - self.spec.prompt_tokens
+
+    @property
+    def remaining_tokens(self) -> int:
+        if self.request.warm_up:
+            return self.input_length + self.request.max_new_tokens - len(self.tokens)
+        return workload.output_length(self.spec) - self.output_index
+
+    @property
+    def finish_reason(self) -> FinishReason:
+        return FinishReason.LENGTH if self.request.warm_up else workload.finish_reason(self.spec)
+
+    def next_tokens(self, count: int) -> tuple[int, ...]:
+        if self.request.warm_up:
+            return (workload.WARM_UP_TOKEN,) * count
+        return workload.output_tokens(self.spec, self.output_index, self.output_index + count)
 
 
 class Engine:
@@ -116,7 +132,7 @@ class Engine:
     def admit(self, offer: Offer, output_tokens: int, cached_tokens: int) -> None:
         """Count a reservation towards the queue time."""
         request = offer.request
-        spec = self._env.requests[request.request_id]
+        spec = self._env.requests[stream_id(request.request_id) or request.request_id]
         self._jobs[offer.assignment] = _Job(
             offer.assignment, request, spec, tuple(request.tokens), output_tokens, cached=cached_tokens
         )
@@ -249,9 +265,9 @@ class Engine:
     def _schedule_decode(self, job: _Job) -> None:
         if job.stopping:
             return
-        remaining = workload.output_length(job.spec) - job.output_index
+        remaining = job.remaining_tokens
         if remaining <= 0:
-            self._schedule_step(job, 0.0, self._end, events.Finished(job.assignment, workload.finish_reason(job.spec)))
+            self._schedule_step(job, 0.0, self._end, events.Finished(job.assignment, job.finish_reason))
             return
         room = job.input_length + job.reserved - len(job.tokens)
         count = min(remaining, room, self._env.settings.tokens_per_delta or remaining)
@@ -264,7 +280,7 @@ class Engine:
         if 0 < every <= len(job.tokens) - job.input_length or 0 < at < job.output_index + count:
             self._crash(job)
             return
-        sampled = workload.output_tokens(job.spec, job.output_index, job.output_index + count)
+        sampled = job.next_tokens(count)
         job.tokens += sampled
         self._compute(job, len(job.tokens) - 1, sampled)  # The last sampled token has no KV cache yet.
         self._host.feed(events.TokensSampled(job.assignment, sampled, pages=self._cache.pages()))
@@ -308,7 +324,7 @@ class Engine:
             now = self._env.queue.now
             self._free_lanes += 1
             self._env.spans[self._spec.name].append(
-                LaneSpan(job.spec.name, job.start_ms, job.decode_start_ms or now, now)
+                LaneSpan(job.request.request_id, job.start_ms, job.decode_start_ms or now, now)
             )
 
     # --- Helpers ---
@@ -342,9 +358,9 @@ class Engine:
 def _late_event(job: _Job) -> events.WorkerEvent:
     """Pick an event that the last step of a stopped or ended job could still emit. The machine must ignore it."""
     key = job.assignment
-    sampled = events.TokensSampled(key, workload.output_tokens(job.spec, job.output_index, job.output_index + 1))
+    sampled = events.TokensSampled(key, job.next_tokens(1))
     prefilled = events.PrefillDone(key, job.input_length - job.cached)
-    finished = events.Finished(key, workload.finish_reason(job.spec))
+    finished = events.Finished(key, job.finish_reason)
     failed = events.RunFailed(key, "stopped")
     by_stage: dict[_Stage, list[events.WorkerEvent]] = {
         _Stage.RESTORE: [

@@ -33,7 +33,6 @@ from segue_router.controller.effects import (
     PlanRequested,
     RouterEffect,
     SendCancel,
-    SendHandOver,
     SendOffer,
     SetTimer,
     ShareCrash,
@@ -44,11 +43,11 @@ from segue_router.controller.machine import RouterMachine
 from segue_router.controller.output import Output
 from segue_router.routing import discovery
 from segue_router.routing.feedback import AttemptJudged, AttemptMeasured, LoadAssumed, LoadReleased, OfferAccepted
-from segue_router.routing.fleet import Fleet
-from segue_router.routing.handover import fitting_elsewhere
+from segue_router.routing.fleet import Fleet, LeavingWorkers
 from segue_router.routing.knobs import DiscoveryKnobs, RoutingKnobs
 from segue_router.routing.plan import Plan
 from tests.simulator.checks.crashes import CrashChecker
+from tests.simulator.checks.handovers import HandoverChecker
 from tests.simulator.checks.heartbeats import HeartbeatChecker
 from tests.simulator.checks.invariants import Invariant
 from tests.simulator.checks.router import RouterChecker
@@ -75,7 +74,9 @@ class RouterNode(SimulatedProcess):
         )
         self.machine = RouterMachine(knobs, fence=coverage.fence)
         self.machine.reached = coverage.router_transitions
-        self.registry = discovery.WorkerRegistry(DiscoveryKnobs(settings.expiry_ms))
+        self.registry = discovery.WorkerRegistry(
+            DiscoveryKnobs(settings.expiry_ms, unresponsive_ms=settings.unresponsive_ms)
+        )
         self.registry.rejected = coverage.rejections
         self.fleet = Fleet(
             RoutingKnobs(prefix_copies=settings.prefix_copies, coalesce_min_prefill_ms=settings.coalesce_min_prefill_ms)
@@ -83,9 +84,12 @@ class RouterNode(SimulatedProcess):
         self.planner = Planner(self, self.fleet, self._deliver_plan)
         self.checker = RouterChecker(self.machine, self.env.requests, settings.always_fits)
         self._crash_checker = CrashChecker(knobs.prompt_quarantine_ms)
+        self._handover_checker = HandoverChecker(self.checker, coverage)
         self._heartbeat_checker = HeartbeatChecker()
         self._inbox = Inbox(self._handle)
         self._covered = False  # Whether the only model has a ready worker.
+        self._leaving = LeavingWorkers()
+        self._tunnels_with_frames: set[int] = set()  # Since the last tick.
         self._timers: dict[TimerId, SetTimer] = {}
         self._submitters: dict[int, Callable[[Delivery | TokenRun], None]] = {}  # By origin.
         self._routes: dict[AssignmentId, tuple[int, Candidate]] = {}  # The tunnel id and candidate of each open route.
@@ -107,6 +111,8 @@ class RouterNode(SimulatedProcess):
         counts = {
             "requests": len(self.machine),
             "queued": self.machine.waiting,
+            "handovers": self.machine.handovers,
+            "warm-ups": len(self._handover_checker),
             "attempts": len(self.checker.active),
             "timers": len(self._timers),
             "routes": len(self._routes),
@@ -123,6 +129,7 @@ class RouterNode(SimulatedProcess):
         self.feed(event)
 
     def receive(self, tunnel: Tunnel, data: bytes, route: AssignmentId | None = None) -> None:
+        self._tunnels_with_frames.add(tunnel.id)
         if route is None or (run := read_run(data)) is None:
             super().receive(tunnel, data)
         elif tunnel.id in self.tunnels:
@@ -189,8 +196,19 @@ class RouterNode(SimulatedProcess):
             self.apply_discovery(self.registry.tunnel_closed(tunnel.id, self.env.queue.now, orderly))
 
     def _tick(self) -> None:
+        for tunnel_id in sorted(self._tunnels_with_frames):
+            self.registry.frame_received(tunnel_id, self.env.queue.now)
+        self._tunnels_with_frames.clear()
         self.apply_discovery(self.registry.tick(self.env.queue.now))
+        self._report_leaving_workers()
         self.call_later(self.env.settings.expiry_ms / 10, self._tick)
+
+    def _report_leaving_workers(self) -> None:
+        self.fleet.set_unresponsive(self.registry.unresponsive(self.env.queue.now))
+        before = self._leaving
+        self._leaving = self.fleet.leaving()
+        if self._leaving.processes or before.processes:
+            self.feed(self._leaving)
 
     def apply_discovery(self, effects: list[discovery.DiscoveryEffect]) -> None:
         """Apply the effects of the discovery registry."""
@@ -206,11 +224,10 @@ class RouterNode(SimulatedProcess):
                     if heartbeat.snapshot:
                         self.feed(events.WorkerConnected(heartbeat.worker, heartbeat.epoch))
                     self._replan_if_coverage_changed()
-                    if heartbeat.handing_over:
-                        process = (heartbeat.worker, heartbeat.epoch)
-                        movable = self.machine.movable(process, self.env.queue.now)
-                        self.feed(events.RoomFound(*process, fitting_elsewhere(self.fleet, movable)))
-                    if self.machine.waiting and not heartbeat.draining:
+                    view = self.fleet.view(heartbeat.worker)
+                    if view is not None and (view.draining or view.unresponsive):
+                        self._report_leaving_workers()
+                    if self.machine.waiting:
                         self.feed(events.CapacityFreed(max(1, heartbeat.lanes - heartbeat.load.active)))
                 case discovery.WorkerRemoved():
                     self.fleet.forget(effect)
@@ -241,6 +258,7 @@ class RouterNode(SimulatedProcess):
         self.env.record("router", self.name, event, effects)
         self._crash_checker.check(event, effects, self.checker.active, self.env.queue.now)
         self.checker.check(event, effects, phase_before)
+        self._handover_checker.check(event, effects)
         for effect in effects:
             self._apply(effect)
 
@@ -266,8 +284,6 @@ class RouterNode(SimulatedProcess):
                 self._send_offer(effect)
             case SendCancel(cancel=cancel) if cancel.assignment in self._cancel_tunnels:
                 self.send(self._cancel_tunnels[cancel.assignment], cancel)
-            case SendHandOver(hand_over) if hand_over.assignment in self._routes:
-                self.send(self._routes[hand_over.assignment][0], hand_over)
             case CloseRoute():
                 self._routes.pop(effect.assignment, None)
 

@@ -9,12 +9,13 @@ from dataclasses import replace
 from segue.protocol.catalog_facts import Chunk
 from segue.protocol.inbox import Inbox
 from segue.protocol.messages import (
+    LONG_CONVERSATION_TOKENS,
     AssignmentId,
     Cancel,
     DeclineReason,
     ElectTunnel,
-    HandOver,
     Offer,
+    ResultStatus,
     SnapshotRequest,
     Tier,
     TunnelValue,
@@ -42,6 +43,7 @@ from segue_worker.paging.ranges import CheckpointRange
 from tests.simulator.checks.invariants import Invariant
 from tests.simulator.checks.worker import WorkerChecker, is_pause
 from tests.simulator.core import workload
+from tests.simulator.core.event_queue import Action
 from tests.simulator.core.network import Tunnel
 from tests.simulator.core.schedule import OBJECT_STORE, WorkerSpec
 from tests.simulator.nodes.engine import Engine
@@ -56,8 +58,8 @@ _SSD_WRITE_MS = 3.0
 _UPLOAD_MS = 8.0
 _PUBLISH_RETRY_MS = 200.0
 _PUBLISH_ATTEMPTS = 3
-_HANDOVER_MS = 300.0
 _LINGER_MS = 50.0
+_NEXT_TURN_MS = 400.0
 _DOWNTIME_AFTER_DRAIN_MS = 500.0
 
 
@@ -75,11 +77,13 @@ class WorkerNode(SimulatedProcess):
             growth_tokens=spec.growth_tokens,
             turn_tokens=spec.turn_tokens,
             max_lane_wait_ms=spec.max_lane_wait_ms,
+            max_warm_ups=spec.max_warm_ups,
         )
         self.machine = WorkerMachine(0, {workload.FINGERPRINT: spec.context}, knobs, env.coverage.fence)
         self.machine.reached = env.coverage.worker_transitions
         self.machine.declines = env.coverage.declines
         self.interrupt_next_claim = False  # Set by fault injection.
+        self._frozen_until_ms = 0.0
         self._checker = WorkerChecker(spec)
         self._inbox = Inbox(self._handle)
 
@@ -91,6 +95,9 @@ class WorkerNode(SimulatedProcess):
         self._streams: dict[tuple[str, int], HeartbeatStream] = {}  # By router name and incarnation.
         self._stream_by_tunnel: dict[int, HeartbeatStream] = {}
         self._routes: dict[AssignmentId, int] = {}  # The tunnel id of each assignment that has sent tokens.
+        self._warm_ups: set[AssignmentId] = set()  # Those that have pages.
+        self._stopped_warm_ups: dict[AssignmentId, EmitResult] = {}  # Their results are sent at their release.
+        self._expects_next_turn_until_ms = 0.0
         self._early_heartbeat_pending = False
         self._checkpoint_queue: deque[CheckpointRange] = deque()
         self._capturing = False
@@ -101,6 +108,7 @@ class WorkerNode(SimulatedProcess):
 
     def crash(self, downtime_ms: float, orderly: bool = False) -> None:
         super().crash(downtime_ms, orderly)
+        self._frozen_until_ms = 0.0
         self.engine.shut_down()
         del self.env.storage.ram[self.name]
 
@@ -108,19 +116,30 @@ class WorkerNode(SimulatedProcess):
         """Drain as the real worker does, on a shorter time scale, and then restart."""
         self.feed(events.DrainRequested())
         self.send_heartbeats_soon()
-        self.call_later(max(0.0, grace_ms - _HANDOVER_MS), self._begin_handover)
         self.call_later(grace_ms, self.feed, events.DrainExpired())
-        self._exit_when_idle()
+        self._exit_when_idle(self.env.queue.now + grace_ms)
 
-    def _begin_handover(self) -> None:
-        self.feed(events.HandoverDue())
-        self.send_heartbeats_soon()
-
-    def _exit_when_idle(self, was_idle: bool = False) -> None:
-        if was_idle and not len(self.machine):
+    def _exit_when_idle(self, deadline_ms: float, was_idle: bool = False) -> None:
+        expects_next_turn = self.env.queue.now < min(deadline_ms, self._expects_next_turn_until_ms)
+        is_idle = not (len(self.machine) or expects_next_turn)
+        if was_idle and is_idle:
             self.crash(_DOWNTIME_AFTER_DRAIN_MS, orderly=True)
         else:
-            self.call_later(_LINGER_MS, self._exit_when_idle, not len(self.machine))
+            self.call_later(_LINGER_MS, self._exit_when_idle, deadline_ms, is_idle)
+
+    def freeze(self, duration_ms: float) -> None:
+        """Postpone all work and all incoming messages for `duration_ms`."""
+        self._frozen_until_ms = self.env.queue.now + duration_ms
+
+    @property
+    def is_frozen(self) -> bool:
+        return self.env.queue.now < self._frozen_until_ms
+
+    def call_if_running(self, incarnation: int, action: Action, *arguments: object) -> None:
+        if self.is_frozen:
+            self.env.queue.at(self._frozen_until_ms, self.call_if_running, incarnation, action, *arguments)
+        else:
+            super().call_if_running(incarnation, action, *arguments)
 
     def change_epoch(self) -> bool:
         """Take a new epoch without restarting or closing tunnels. Return False unless the worker is idle."""
@@ -135,6 +154,8 @@ class WorkerNode(SimulatedProcess):
         if leaked := [*self.machine.assignments(), *self._checker.assignments]:
             raise Invariant.FENCING.violated(f"idle worker {self.name} still has {leaked[0]}")
         if self.alive:
+            if self._warm_ups or self._stopped_warm_ups:
+                raise Invariant.HANDOVER.violated(f"idle worker {self.name} still has a warm-up or its result")
             self.cache.check_idle()
 
     # --- Messages ---
@@ -145,8 +166,13 @@ class WorkerNode(SimulatedProcess):
         self._stream_by_tunnel[tunnel.id] = self._streams.setdefault(router, HeartbeatStream(self.spec))
 
     def tunnel_closed(self, tunnel: Tunnel, orderly: bool = False) -> None:
-        if self.tunnels.pop(tunnel.id, None) is not None:
+        if self.is_frozen:
+            self.call_if_running(self.incarnation, self.tunnel_closed, tunnel)
+        elif self.tunnels.pop(tunnel.id, None) is not None:
             self.feed(events.TunnelLost(tunnel.id))
+
+    def receive(self, tunnel: Tunnel, data: bytes, route: AssignmentId | None = None) -> None:
+        self.call_if_running(self.incarnation, super().receive, tunnel, data, route)
 
     def handle_message(self, tunnel: Tunnel, message: TunnelValue) -> None:
         stream = self._stream_by_tunnel[tunnel.id]
@@ -155,8 +181,6 @@ class WorkerNode(SimulatedProcess):
                 self.feed(events.OfferReceived(message, tunnel.id, self.engine.queue_ms(), self.cache.pages()))
             case Cancel():
                 self.feed(events.CancelReceived(message))
-            case HandOver():
-                self.feed(events.HandOverReceived(message))
             case ElectTunnel():
                 if message.term > stream.term:
                     stream.term, stream.tunnel_id = message.term, tunnel.id
@@ -205,11 +229,16 @@ class WorkerNode(SimulatedProcess):
             case EmitRun():
                 self.send(effect.tunnel, effect.run, effect.assignment)
             case Reply():
+                if effect.reply.accepted and self.machine.draining:
+                    self.env.coverage.add("handover", "continued-on-draining")
+                if effect.reply.detail.endswith("warm-ups are already active"):
+                    self.env.coverage.add("handover", "too-many-warm-ups")
                 self.send(effect.tunnel, effect.reply)
-            case EmitResult():
-                # The router must know the newly cached prefix before the client can send its next turn.
-                self._send_heartbeats([self._stream_by_tunnel[effect.tunnel]])
-                self.send(effect.tunnel, effect.result)
+            case EmitResult(result=result):
+                if result.assignment in self._warm_ups and result.status is ResultStatus.CANCELLED:
+                    self._stopped_warm_ups[result.assignment] = effect
+                else:
+                    self._send_result(effect)
             case Reserve():
                 self._reserve(effect.offer, effect.output_tokens)
             case Grow():
@@ -228,6 +257,18 @@ class WorkerNode(SimulatedProcess):
             case Release():
                 self.engine.release(effect.assignment)
                 self.checkpoint(self.cache.release(effect.assignment))
+                self._warm_ups.discard(effect.assignment)
+                if effect.assignment in self._stopped_warm_ups:
+                    self._send_result(self._stopped_warm_ups.pop(effect.assignment))
+
+    def _send_result(self, effect: EmitResult) -> None:
+        result = effect.result
+        is_turn = result.status is ResultStatus.COMPLETED and result.assignment not in self._warm_ups
+        if is_turn and result.usage.prompt_tokens + result.usage.generated_tokens >= LONG_CONVERSATION_TOKENS:
+            self._expects_next_turn_until_ms = self.env.queue.now + _NEXT_TURN_MS
+        # The router must know the newly cached prefix before it plans the next turn, or the stream of a warm-up.
+        self._send_heartbeats([self._stream_by_tunnel[effect.tunnel]])
+        self.send(effect.tunnel, result)
 
     def _reserve(self, offer: Offer, output_tokens: int) -> None:
         """Reserve pages now but report the outcome later, so that a cancel can arrive in between."""
@@ -238,6 +279,8 @@ class WorkerNode(SimulatedProcess):
         except InsufficientPagesError:
             self.call_later(self.spec.reserve_ms, self._on_refused, offer.assignment, DeclineReason.INSUFFICIENT_PAGES)
         else:
+            if offer.request.warm_up:
+                self._warm_ups.add(offer.assignment)
             self.call_later(self.spec.reserve_ms, self._on_reserved, offer, output_tokens, cached_tokens)
 
     def _on_reserved(self, offer: Offer, output_tokens: int, cached_tokens: int) -> None:
@@ -276,7 +319,7 @@ class WorkerNode(SimulatedProcess):
         for stream in streams:
             if stream.tunnel_id in self.tunnels:
                 heartbeat = stream.next_heartbeat(self.machine.epoch, self.machine.draining, load, prefixes, held)
-                heartbeat = replace(heartbeat, handing_over=self.machine.handing_over, routers=routers)
+                heartbeat = replace(heartbeat, routers=routers)
                 self.env.network.send_heartbeat(self.tunnels[stream.tunnel_id], heartbeat)
 
     # --- Checkpoints ---

@@ -1,0 +1,194 @@
+"""Checks when a router begins and ends warm-ups, and when it switches a stream to its successor.
+
+Like `RouterChecker`, it knows only events and effects. A warm-up lasts as long as its deadline timer.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+
+from segue.protocol.messages import (
+    LONG_CONVERSATION_TOKENS,
+    AssignmentId,
+    CompletedDelivery,
+    Process,
+    TokensDelivery,
+)
+from segue_router.controller import events
+from segue_router.controller.effects import (
+    CancelTimer,
+    CloseRoute,
+    Deliver,
+    Outcome,
+    RouterEffect,
+    SendCancel,
+    SendOffer,
+    SetTimer,
+    ShareCrash,
+    TimerKind,
+)
+from segue_router.controller.handovers import MAX_HANDOVERS_PER_WORKER, stream_id
+from segue_router.routing.fleet import LeavingWorkers
+from tests.simulator.checks.coverage import Coverage
+from tests.simulator.checks.invariants import Invariant
+from tests.simulator.checks.router import RouterChecker, TrackedRequest, request_id_of
+from tests.simulator.core import workload
+
+_violated = Invariant.HANDOVER.violated
+
+
+@dataclass(slots=True)
+class _Source:
+    """A stream's attempt on a worker that is leaving."""
+
+    stream: TrackedRequest
+    assignment: AssignmentId
+    process: Process
+    warmed: set[Process] = field(default_factory=set)  # Where a warm-up has completed.
+    is_answer_complete: bool = False
+
+
+@dataclass(slots=True)
+class _WarmUp:
+    source: _Source
+    process: Process | None = None  # Of its latest offer.
+    is_stopping: bool = False  # Whether that offer has been cancelled.
+
+
+class HandoverChecker:
+    """Checks every event of one router process, after `router` has recorded it."""
+
+    def __init__(self, router: RouterChecker, coverage: Coverage) -> None:
+        self._coverage = coverage
+        self._router = router
+        self._leaving = LeavingWorkers()
+        self._warm_ups: dict[str, _WarmUp] = {}  # By request id.
+        self._sources: dict[AssignmentId, _Source] = {}
+
+    def __len__(self) -> int:
+        """Return the number of warm-ups that have not ended."""
+        return len(self._warm_ups)
+
+    def check(self, event: events.RouterEvent, effects: list[RouterEffect]) -> None:
+        """Check the machine's reaction to `event` and update the model. Raises `ViolationError`."""
+        if isinstance(event, LeavingWorkers):
+            self._leaving = event
+        if isinstance(event, LeavingWorkers) or request_id_of(event) in self._warm_ups:
+            self._check_streams_are_unharmed(event, effects)
+        for effect in effects:
+            match effect:
+                case SetTimer(timer) if timer.kind is TimerKind.DEADLINE and stream_id(timer.request_id):
+                    if timer.request_id not in self._warm_ups:
+                        self._begin_warm_up(timer.request_id)
+                case CancelTimer(timer) if timer.kind is TimerKind.DEADLINE:
+                    if self._warm_ups.pop(timer.request_id, None) and isinstance(event, LeavingWorkers):
+                        self._coverage.add("handover", "false-alarm")
+                case SendOffer() if effect.offer.assignment.request_id in self._warm_ups:
+                    self._check_offer(effect)
+                case SendCancel(cancel=cancel) if self._is_active_warm_up(cancel.assignment):
+                    self._warm_ups[cancel.assignment.request_id].is_stopping = True
+                    self._coverage.add("handover", "waited-for-warm-up")
+                case CloseRoute(outcome=Outcome.HANDED_OVER):
+                    self._check_switch(effect.assignment, effects)
+                case CloseRoute() if effect.assignment.request_id in self._warm_ups:
+                    self._record_outcome(self._warm_ups[effect.assignment.request_id], effect.outcome)
+                case Deliver() if not isinstance(effect.delivery, TokensDelivery):
+                    for source in self._sources.values():
+                        if source.stream.origin == effect.origin:
+                            source.is_answer_complete = isinstance(effect.delivery, CompletedDelivery)
+        self._check_limits()
+        for request_id, warm_up in self._warm_ups.items():
+            if not self._is_needed(request_id, warm_up):
+                raise _violated(f"{request_id} is no longer needed after {event}")
+
+    def _check_streams_are_unharmed(self, event: events.RouterEvent, effects: list[RouterEffect]) -> None:
+        """Check that neither a suspicion nor the fate of a warm-up ends a stream's attempt, except by a switch."""
+        for effect in effects:
+            is_stream_ended = isinstance(effect, CloseRoute) and not stream_id(effect.assignment.request_id)
+            if is_stream_ended and not (isinstance(event, events.Planned) and _is_switch(effect)):
+                raise _violated(f"{event} caused {effect}")
+            if isinstance(effect, ShareCrash) and isinstance(event, LeavingWorkers):
+                raise _violated(f"{event} blamed a prompt: {effect}")
+
+    def _begin_warm_up(self, request_id: str) -> None:
+        name = stream_id(request_id)
+        attempt = self._router.active.get(name)
+        if attempt is None or not attempt.bound or (attempt.worker, attempt.epoch) not in self._leaving:
+            raise _violated(f"{request_id} began although its stream is not streaming from a worker that is leaving")
+        stream = self._router.requests[name]
+        if stream.spec.unresumable:
+            raise Invariant.UNRESUMABLE.violated(f"{request_id} began for a stream that cannot move")
+        source = self._sources.get(attempt.assignment)
+        if source is None or source.stream is not stream:
+            source = _Source(stream, attempt.assignment, (attempt.worker, attempt.epoch))
+            self._sources[attempt.assignment] = source
+        self._warm_ups[request_id] = _WarmUp(source)
+
+    def _check_offer(self, effect: SendOffer) -> None:
+        request = effect.offer.request
+        warm_up = self._warm_ups[request.request_id]
+        warm_up.process = (effect.worker, effect.offer.epoch)
+        warm_up.is_stopping = False
+        if warm_up.process in self._leaving:
+            raise _violated(f"{request.request_id} was offered to {effect.worker}, which is leaving")
+        spec = warm_up.source.stream.spec
+        generated = len(request.tokens) - spec.prompt_tokens
+        expected = workload.build_request(spec, workload.output_tokens(spec, 0, generated), request.deadline_ms)
+        if not request.warm_up or request.max_new_tokens != 1 or request.tokens != expected.tokens:
+            raise _violated(f"{request} is not a warm-up for one token after those of {spec.name}")
+
+    def _record_outcome(self, warm_up: _WarmUp, outcome: Outcome) -> None:
+        if outcome in (Outcome.COMPLETED, Outcome.DECLINED, Outcome.PAUSED):
+            self._coverage.add("handover", f"warm-up-{outcome.value}")
+        if outcome is Outcome.COMPLETED:
+            assert warm_up.process is not None
+            warm_up.source.warmed.add(warm_up.process)
+            if warm_up.source.is_answer_complete:
+                self._coverage.add("handover", "outlived-answer")
+
+    def _check_switch(self, assignment: AssignmentId, effects: list[RouterEffect]) -> None:
+        source = self._sources.get(assignment)
+        if source is None or source.process not in self._leaving:
+            raise _violated(f"{assignment} was handed over although its worker is not leaving")
+        if not any(isinstance(effect, SendCancel) and effect.cancel.assignment == assignment for effect in effects):
+            raise Invariant.FENCING.violated(f"{assignment} was handed over without a cancel")
+        is_unresponsive = source.process in self._leaving.unresponsive
+        self._coverage.add("handover", "left-unresponsive" if is_unresponsive else "left-draining")
+        if self._router.requests.get(assignment.request_id) is not source.stream:
+            return  # The stream had all its tokens.
+        attempt = self._router.active.get(assignment.request_id)
+        if attempt is None or (attempt.worker, attempt.epoch) not in source.warmed:
+            raise _violated(f"{assignment} was stopped, but not offered at once to one of {sorted(source.warmed)}")
+
+    def _check_limits(self) -> None:
+        sources = [warm_up.source for warm_up in self._warm_ups.values()]
+        _check_counts(Counter(source.stream.origin for source in sources), 1, "submission")
+        _check_counts(Counter(source.process for source in sources), MAX_HANDOVERS_PER_WORKER, "leaving worker")
+
+    def _is_active_warm_up(self, assignment: AssignmentId) -> bool:
+        attempt = self._router.active.get(assignment.request_id)
+        return assignment.request_id in self._warm_ups and attempt is not None and attempt.assignment == assignment
+
+    def _is_needed(self, request_id: str, warm_up: _WarmUp) -> bool:
+        source = warm_up.source
+        stream = source.stream
+        if self._router.requests.get(stream.spec.name) is not stream:
+            # Only an accepted warm-up may finish for a long conversation's next turn.
+            own_attempt = self._router.active.get(request_id)
+            is_long = stream.spec.prompt_tokens + stream.delivered >= LONG_CONVERSATION_TOKENS
+            return source.is_answer_complete and is_long and own_attempt is not None and own_attempt.accepted
+        attempt = self._router.active.get(stream.spec.name)
+        if attempt is None:  # The stream was interrupted, and may wait until the warm-up has released its pages.
+            return warm_up.is_stopping and not stream.planning
+        return attempt.assignment == source.assignment and source.process in self._leaving
+
+
+def _is_switch(effect: RouterEffect) -> bool:
+    return isinstance(effect, CloseRoute) and effect.outcome is Outcome.HANDED_OVER
+
+
+def _check_counts(counts: Mapping[int, int] | Mapping[Process, int], limit: int, owner: str) -> None:
+    if max(counts.values(), default=0) > limit:
+        raise _violated(f"one {owner} has more than {limit} warm-ups: {dict(counts)}")
