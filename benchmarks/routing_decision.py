@@ -103,7 +103,7 @@ def _heartbeat(worker: str, resident: Sequence[Resident], on_ssd: Sequence[int],
         prefill=tuple(PrefillCost(1 << power, rng.uniform(0.1, 0.2)) for power in (9, 13, 17)),
         decode=(DecodeCost(1, 10.0), DecodeCost(16, 30.0)),
         tiers=tuple(
-            TierCost(tier, rng.uniform(0.1, 9.0), rng.uniform(1e6, 1e7), 64)
+            TierCost(tier, rng.uniform(0.1, 9.0), rng.uniform(1e6, 1e7))
             for tier in (Tier.GPU, Tier.RAM, Tier.SSD, Tier.PEER, Tier.OBJECT)
         ),
         resident=tuple(resident),
