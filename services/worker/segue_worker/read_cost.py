@@ -2,6 +2,8 @@
 
 A long restore reads many objects at once, so the bandwidth that matters is their total. The meter therefore samples
 busy periods. A period starts with the first read and ends when no read is active. A long one is sampled in parts.
+Its first part is left out, because new connections need that time to reach their speed. So is a part in which most
+reads were cancelled, because their bytes that were under way never arrive.
 
 A few reads cannot fill a link: one object arrives from S3 at a fraction of the rate of sixteen. So only a period with
 many reads can lower the bandwidth. The time of any other period, such as a probe, counts as latency.
@@ -15,6 +17,7 @@ from __future__ import annotations
 import math
 import threading
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -100,8 +103,11 @@ class CostMeter:
         self._active: set[ReadSample] = set()
         self._period_reads = 0
         self._period_start_s = 0.0
+        self._period_bytes = 0
+        self._period_parts = 0
         self._sample_start_s = 0.0
         self._sample_bytes = 0
+        self._sample_outcomes: Counter[bool] = Counter()  # Reads by whether they succeeded.
 
     def estimate(self) -> ReadCost:
         """Return the current estimate."""
@@ -116,7 +122,7 @@ class CostMeter:
         with self._lock:
             if not self._active:
                 self._period_start_s = self._sample_start_s = self._clock()
-                self._period_reads = 0
+                self._period_reads = self._period_bytes = self._period_parts = 0
             self._active.add(read)
             self._period_reads += 1
         try:
@@ -134,15 +140,23 @@ class CostMeter:
         now_s = self._clock()
         self._active.remove(read)
         self._sample_bytes += read.take_new_bytes()
+        self._sample_outcomes[read.bytes > 0] += 1
         elapsed_s = now_s - self._sample_start_s
         is_due = elapsed_s >= _SAMPLE_INTERVAL_S and self._period_reads >= _MIN_READS_FOR_BANDWIDTH
         if self._active and not is_due:
             return
         self._sample_bytes += sum(other.take_new_bytes() for other in self._active)
-        is_first = self._sample_start_s == self._period_start_s
-        self._add_sample(self._sample_bytes, elapsed_s * 1e3, self._period_reads, includes_latency=is_first)
+        self._period_bytes += self._sample_bytes
+        self._period_parts += 1
+        mostly_cancelled = self._sample_outcomes[False] > self._sample_outcomes[True]
+        if not self._active and self._period_parts <= 2:  # It is too short to do without its first part.
+            period_ms = (now_s - self._period_start_s) * 1e3
+            self._add_sample(self._period_bytes, period_ms, self._period_reads, includes_latency=True)
+        elif self._period_parts > 1 and not (mostly_cancelled and self._per_byte.is_current(now_s)):
+            self._add_sample(self._sample_bytes, elapsed_s * 1e3, self._period_reads, includes_latency=False)
         self._sample_start_s = now_s
         self._sample_bytes = 0
+        self._sample_outcomes.clear()
 
     def _add_sample(self, size: int, ms: float, reads: int, *, includes_latency: bool) -> None:
         if size <= 0 or ms <= 0:

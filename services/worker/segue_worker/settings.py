@@ -234,7 +234,7 @@ class WorkerSettings(ServiceSettings):
         ge=1,
         le=128,
         description="Maximum chunk objects being read at once from each of the SSD, peers and S3; "
-        "unset: the cores, from 4 to 16, and fewer for very large chunks",
+        "unset: four for each core, up to 16, and fewer for very large chunks",
     )
     min_hedge_delay_ms: Annotated[float, TRANSFER] = Field(
         100.0,

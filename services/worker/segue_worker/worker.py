@@ -58,7 +58,7 @@ class Worker:
             registration.worker_id, settings.zone, self.machine, engine, storage, bundle, timeout_s
         )
         self.heartbeats = HeartbeatSender(self.observer)
-        self.restores = RestoreManager(engine, storage.restorer, info.layout.sparse_groups)
+        self.restores = RestoreManager(engine, storage.restorer, info.layout.sparse_groups, lambda: len(self.machine))
         self.watchdog = EngineWatchdog(engine, timeout_s, allow_slow_steps=settings.engine_timeout_s is None)
         self.interpreter = Interpreter(
             self.machine, engine, self.restores, storage.checkpointer, self.heartbeats, self.watchdog

@@ -54,14 +54,45 @@ def test_one_period_of_many_reads_replaces_the_prior() -> None:
 def test_reads_that_are_unfinished_or_cancelled_count_with_the_bytes_that_arrived() -> None:
     clock = Clock()
     meter = CostMeter(PRIOR, clock)
+
+    def received() -> int:
+        return int(clock.now * 0.1e9 / 16)
+
     with ExitStack() as stack:
-        for _ in range(15):
-            stack.enter_context(meter.reading(lambda: int(clock.now * 0.1e9 / 16)))
-        with meter.reading(lambda: int(clock.now * 0.1e9 / 16)):
-            clock.now = 1.0
-        assert meter.estimate().bytes_per_ms == pytest.approx(0.1e6, rel=0.05)
-        clock.now = 1.2
-    assert meter.estimate().bytes_per_ms == pytest.approx(0.1e6, rel=0.05)
+        for _ in range(14):
+            stack.enter_context(meter.reading(received))
+        with meter.reading(received):
+            with meter.reading(received):
+                clock.now = 1.0
+            clock.now = 2.0
+        assert meter.estimate().bytes_per_ms == pytest.approx(0.1e6, rel=0.1)
+        clock.now = 2.2
+    assert meter.estimate().bytes_per_ms == pytest.approx(0.1e6, rel=0.1)
+
+
+def test_the_slow_start_of_a_long_period_is_left_out() -> None:
+    clock = Clock()
+    meter = CostMeter(PRIOR, clock)
+    with meter.reading():
+        for _ in range(10):
+            read_together(meter, clock, reads=1, seconds=0.06)
+        assert meter.estimate().samples == 0
+        for _ in range(40):
+            read_together(meter, clock, reads=1, seconds=CHUNK_BYTES / 2e9)
+        assert meter.estimate().bytes_per_ms == pytest.approx(2e6, rel=0.1)
+
+
+def test_the_cancelled_reads_of_an_abandoned_restore_leave_a_measured_bandwidth_alone() -> None:
+    clock = Clock()
+    meter = CostMeter(PRIOR, clock)
+    with ExitStack() as cancelled:
+        for _ in range(16):
+            cancelled.enter_context(meter.reading())
+        for _ in range(22):
+            read_together(meter, clock, reads=1, seconds=CHUNK_BYTES / 0.7e9)
+        clock.now += 0.7
+        cancelled.enter_context(meter.reading(lambda: 1))
+    assert meter.estimate().bytes_per_ms == pytest.approx(0.7e6)
 
 
 def test_failed_read_is_not_a_sample() -> None:

@@ -28,7 +28,10 @@ class RestorePlan:
         owner: The tenant's id in object keys.
         boundary: Token position at the end of the last chunk.
         chunks: Consecutive chunks, in prompt order.
-        spent_ms: Time already used by earlier plans for this assignment.
+        spent_ms: Time that earlier plans for this assignment have used since they last loaded anything.
+        queue_ms: The predicted wait for the device.
+        prefill_weight: See `segue.protocol.restore_costs`.
+        warm_up: Whether the request's stream is still running on another worker.
     """
 
     assignment: AssignmentId
@@ -37,6 +40,9 @@ class RestorePlan:
     boundary: int
     chunks: tuple[ChunkLoad, ...]
     spent_ms: float = 0.0
+    queue_ms: float = 0.0
+    prefill_weight: int = 1
+    warm_up: bool = False
 
     @property
     def start(self) -> int:
@@ -145,11 +151,6 @@ class Checkpointer(Protocol):
     @property
     def pending(self) -> int:
         """The number of ranges that are neither durable nor dropped yet, plus that of objects waiting for the SSD."""
-        ...
-
-    @property
-    def is_capturing(self) -> bool:
-        """Whether an enqueued range has yet to reach the RAM tier, from which peers can fetch it."""
         ...
 
     async def drain(self, timeout_s: float) -> int:

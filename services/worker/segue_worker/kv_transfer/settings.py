@@ -23,6 +23,8 @@ TOKEN_ID_BYTES = 4
 
 _MIN_BUFFER_BYTES = 128 << 20
 _MAX_THREADS = 16
+_READS_PER_CORE = 4
+"""One read from S3 gets about 0.3 GB/s, which takes a quarter of a core (docs/sizing.md)."""
 _BYTES_PER_THREAD_POOL = 1 << 30
 """Fewer threads are used for chunks so large that they would hold more than this."""
 _BYTES_PER_UPLOAD = 16 << 20
@@ -166,9 +168,9 @@ def storage_settings(settings: WorkerSettings, layout: Layout, worker_id: str = 
     def threads(wanted: int, size: int) -> int:
         return max(2, min(wanted, _MAX_THREADS, _BYTES_PER_THREAD_POOL // size))
 
-    # All these threads also wait for devices or the network, so even two cores keep four of them busy.
+    # All these threads also wait for devices or the network, so even two cores keep several of them busy.
     restore = RestoreSettings(
-        read_threads=settings.fetch_concurrency or threads(max(4, cores), chunk_bytes),
+        read_threads=settings.fetch_concurrency or threads(_READS_PER_CORE * cores, chunk_bytes),
         slack_ms=settings.restore_slack_ms,
         min_hedge_delay_ms=settings.min_hedge_delay_ms,
     )

@@ -156,7 +156,7 @@ async def test_a_failed_restore_goes_straight_to_the_previous_whole_window(start
     fingerprint, assignment = worker.model.fingerprint, worker.plan(entries, TOKENS).assignment
     offer = Offer(assignment, 1, request, fingerprint, Candidate("origin", 1, fingerprint, Tier.OBJECT), entries)
     done = asyncio.get_running_loop().create_future()
-    manager = RestoreManager(engine, worker.storage.restorer, layout.sparse_groups)
+    manager = RestoreManager(engine, worker.storage.restorer, layout.sparse_groups, requests=lambda: 1)
     manager.start(offer, Reservation(0, entries), done.set_result)
     assert isinstance(await asyncio.wait_for(done, TIMEOUT_S), RestoreFailed)
     assert [call.args[1][-1].chunk.end for call in engine.plan_load.call_args_list] == [1_600, 400]

@@ -42,7 +42,7 @@ def test_the_ram_tier_holds_at_least_one_chunk_unless_it_is_set(defaults) -> Non
 
 @pytest.mark.parametrize(
     ("cores", "layers", "threads"),
-    [(2, 4, (4, 4, 4)), (2, 32, (4, 8, 4)), (16, 32, (8, 16, 16)), (16, 80, (8, 40, 12)), (16, 320, (3, 3, 3))],
+    [(2, 4, (4, 4, 8)), (2, 32, (4, 8, 8)), (16, 32, (8, 16, 16)), (16, 80, (8, 40, 12)), (16, 320, (3, 3, 3))],
 )
 def test_threads_grow_with_the_cores_and_shrink_with_the_chunks(defaults, cores, layers, threads) -> None:
     settings = defaults(llama_layout(layers), cores)

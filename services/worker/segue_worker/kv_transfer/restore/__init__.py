@@ -6,5 +6,6 @@ Each module calls the next:
 - `restorer` runs one plan: it prefetches objects and loads the chunks in order.
 - `fetcher` shares fetches between restores and bounds their memory. It reads through `tiers.hedged_read`.
 
-`budget` decides when prefill has become the faster choice, and `costs` measures restores for the routers.
+`queue` decides which restore may fetch next, and `budget` when prefill has become the better choice. `costs` reports
+the tiers' speeds to the routers.
 """

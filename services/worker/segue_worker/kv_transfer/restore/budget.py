@@ -1,43 +1,59 @@
 """Limits how long a KV cache restore may take before the worker prefills instead. This module does no I/O.
 
-A restore is abandoned when it is more than a *slack* behind all of these:
+Prefill time is weighted throughout, as `segue.protocol.restore_costs` explains. There are two limits.
+
+The first looks ahead. A restore is skipped or abandoned once the rest of it, with its wait for other restores, is
+predicted to take a *slack* longer than prefilling the rest. The prediction follows the tiers' meters, so a source that
+is slower than its prior is given up within two seconds. One sample may be noise, so a restore that has begun is
+abandoned only after it has been late for a slack.
+
+The second catches a source that stalls, of which a meter learns nothing. It does not count the wait for other restores.
+A restore is abandoned when it is more than a slack behind all of these:
 
 - Its predicted duration. A source that has never been measured is predicted to take no time.
 - Prefill of the positions that it has loaded, counting only those from which prefill could resume.
 - Its latest bytes, provided that they arrive faster than prefill would compute them.
 
-The last keeps a healthy restore alive when its prediction is too low, as after a probe of an idle tier. Chunks are
-fetched concurrently and so are complete only together, and a model with sliding windows can resume only near the end.
+The last keeps a healthy restore alive when its prediction is too low, as on a fresh worker. Chunks are fetched
+concurrently and so are complete only together, and a model with sliding windows can resume only near the end.
 
 A source that delivers nothing therefore wastes at most the prediction and the slack. One that stops halfway is given
-up a slack after its last bytes. Time spent on earlier plans counts against the slack.
+up a slack after its last bytes. The time that earlier plans spent after their last bytes counts against the slack.
 
 Positions are token offsets in the prompt. A plan restores [`plan.start`, `plan.boundary`).
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 
 from segue.continuation.layout import Layout
-from segue.protocol.messages import PrefillCost, prefill_ms_per_token
+from segue.protocol.messages import PrefillCost
+from segue.protocol.restore_costs import extrapolate_prefill, max_restore_ms
 from segue_worker.kv_transfer.base import RestorePlan
 from segue_worker.kv_transfer.settings import RestoreSettings
 
 _SLACK_FRACTION = 0.1
 """The slack is at least this fraction of the prefill time, because a longer restore varies more."""
-_RATE_STEP_TOKENS = 256
-"""The prefill rate depends on the position, and is looked up once for this many tokens."""
 
 
 def predict_prefill_ms(costs: Sequence[PrefillCost], start: int, end: int) -> float:
     """Predict the time to prefill positions [start, end), or return 0 if prefill has not been measured."""
-    total_ms = 0.0
-    while costs and start < end:
-        step_end = min(end, (start // _RATE_STEP_TOKENS + 1) * _RATE_STEP_TOKENS)
-        total_ms += (step_end - start) * prefill_ms_per_token(costs, step_end)
-        start = step_end
-    return total_ms
+    return max(0.0, _prompt_ms(costs, end) - _prompt_ms(costs, start)) if costs else 0.0
+
+
+def _prompt_ms(costs: Sequence[PrefillCost], tokens: int) -> float:
+    """Interpolate the time of a whole prompt. The table has mean rates, and a long prompt's end costs far more."""
+    lower_tokens = 0
+    lower_ms = 0.0
+    for cost in costs:
+        upper_ms = cost.up_to_tokens * cost.ms_per_token
+        if tokens <= cost.up_to_tokens:
+            return lower_ms + (upper_ms - lower_ms) * (tokens - lower_tokens) / (cost.up_to_tokens - lower_tokens)
+        lower_tokens = cost.up_to_tokens
+        lower_ms = upper_ms
+    return tokens * extrapolate_prefill(costs[-1].ms_per_token, costs[-1].up_to_tokens, tokens)
 
 
 def resumable_positions(plan: RestorePlan, layout: Layout) -> frozenset[int]:
@@ -68,19 +84,36 @@ class RestoreBudget:
         self, plan: RestorePlan, predicted_ms: float, prefill: Sequence[PrefillCost], settings: RestoreSettings
     ) -> None:
         self._predicted_ms = predicted_ms
-        self._spent_ms = plan.spent_ms
+        self._plan = plan
         self._prefill = tuple(prefill)
-        self._start = plan.start
+        self._late_since_ms: float | None = None
         self._full_prefill_ms = predict_prefill_ms(prefill, plan.start, plan.boundary)
         self._slack_ms = max(settings.slack_ms, _SLACK_FRACTION * self._full_prefill_ms)
 
-    def allows(self) -> bool:
-        """Return whether the restore is worth starting, given the time that earlier plans have taken."""
-        restore_ms = self._spent_ms + self._predicted_ms
-        return not self._full_prefill_ms or restore_ms <= self._full_prefill_ms + self._slack_ms
+    def max_remaining_ms(self, position: int, elapsed_ms: float) -> float:
+        """Return how much longer the restore may be predicted to take.
 
-    def limit_ms(self, position: int, arrived: float = 0.0, arrived_ms: float = 0.0) -> float | None:
-        """Return the total time allowed to the restore, or None if it is unlimited.
+        Args:
+            position: The last resumable position that it has loaded.
+            elapsed_ms: Its time so far, including its wait for other restores.
+        """
+        if not self._full_prefill_ms:
+            return math.inf
+        plan = self._plan
+        prefill_ms = predict_prefill_ms(self._prefill, position, plan.boundary)
+        return self._slack_ms + max_restore_ms(prefill_ms, max(0.0, plan.queue_ms - elapsed_ms), plan.prefill_weight)
+
+    def is_exhausted(self, elapsed_ms: float, *, in_time: bool) -> bool:
+        """Record whether the latest prediction is within `max_remaining_ms`, and return whether to give up."""
+        if in_time:
+            self._late_since_ms = None
+            return False
+        if self._late_since_ms is None:
+            self._late_since_ms = elapsed_ms
+        return elapsed_ms - self._late_since_ms >= self._slack_ms
+
+    def limit_ms(self, position: int, arrived: float = 0.0, arrived_ms: float = 0.0) -> float:
+        """Return the total time allowed to the restore, without its wait for other restores.
 
         Args:
             position: The last resumable position that it has loaded.
@@ -88,6 +121,8 @@ class RestoreBudget:
             arrived_ms: Its total time when the last of them did.
         """
         if not self._full_prefill_ms:
-            return None
-        loaded_ms = predict_prefill_ms(self._prefill, self._start, position)
-        return self._slack_ms + max(self._predicted_ms, loaded_ms, min(arrived_ms, arrived * self._full_prefill_ms))
+            return math.inf
+        weight = self._plan.prefill_weight
+        loaded_ms = weight * predict_prefill_ms(self._prefill, self._plan.start, position)
+        arrived_prefill_ms = weight * arrived * self._full_prefill_ms
+        return self._slack_ms + max(self._predicted_ms, loaded_ms, min(arrived_ms, arrived_prefill_ms))

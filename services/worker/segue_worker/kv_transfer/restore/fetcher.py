@@ -4,7 +4,8 @@ An object that is in RAM already is borrowed at once. Any other needs a fetch, w
 prefix share, and which counts against a limit until its last user releases it.
 
 Each kind of source has its own limit, and a whole restore counts against that of its farthest source. With a single
-limit, slow reads from S3 would soon hold all of it, and restores from the SSD would advance at their pace.
+limit, slow reads from S3 would soon hold all of it, and restores from the SSD would advance at their pace. The
+restores that share a limit take turns in a `RestoreQueue`.
 
 Restores cannot deadlock on a limit. Each reserves all objects of a chunk at once, in prompt order, so the memory it
 holds always belongs to chunks that it can load and release without reserving more.
@@ -13,16 +14,18 @@ holds always belongs to chunks that it can load and release without reserving mo
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import NamedTuple
 
 from segue.continuation.errors import TokenMismatchError
+from segue.protocol.messages import Tier
+from segue.protocol.restore_costs import remote_read_ms
 from segue.supervision import shield
 from segue_worker.byte_gate import ByteGate
 from segue_worker.kv_transfer.base import RestoreEnd
+from segue_worker.kv_transfer.restore.queue import QueuedRestore, RestoreQueue
 from segue_worker.kv_transfer.tiers.base import TierKind
 from segue_worker.kv_transfer.tiers.hedged_read import (
     FetchedObject,
@@ -32,18 +35,65 @@ from segue_worker.kv_transfer.tiers.hedged_read import (
     SharedReads,
 )
 from segue_worker.kv_transfer.tiers.local.cache import ObjectId
-from segue_worker.kv_transfer.tiers.tier_set import ObjectRequest, TierSet
+from segue_worker.kv_transfer.tiers.tier_set import ObjectRequest, TierSet, is_remote
 from segue_worker.kv_transfer.tiers.verification import check_tokens
-from segue_worker.read_cost import ReadCost
 
 _NEAREST_FIRST = (TierKind.SSD, TierKind.PEER, TierKind.OBJECT)
+_FROM_SSD = frozenset({TierKind.SSD})
+_FROM_PEER = frozenset({TierKind.PEER})
+_FROM_STORE = frozenset({TierKind.OBJECT})
 
 
-class FetchEstimate(NamedTuple):
-    """The time to fetch objects from their best sources, or 0 if one is unmeasured, and the farthest of those."""
+class FetchEstimate:
+    """The bytes that a restore has yet to fetch, by the kinds of source that will deliver them.
 
-    predicted_ms: float
-    farthest: TierKind
+    Args:
+        tiers: The worker's tiers.
+        chunks: The objects of each chunk, in prompt order.
+
+    Attributes:
+        farthest: The farthest of those kinds.
+        is_measured: Whether each of them has answered a read before.
+    """
+
+    def __init__(self, tiers: TierSet, chunks: Iterable[Sequence[ObjectRequest]]) -> None:
+        self._meters = tiers.meters()
+        self._chunks = deque(_sizes_by_sources(tiers, requests) for requests in chunks)
+        self._sizes: Counter[frozenset[TierKind]] = Counter()
+        for sizes in self._chunks:
+            self._sizes.update(sizes)
+        kinds = {kind for sources in self._sizes for kind in sources}
+        self.farthest = max(kinds, key=_NEAREST_FIRST.index, default=TierKind.SSD)
+        self.is_measured = all(self._meters[Tier[kind.name]].estimate().samples for kind in kinds)
+
+    def predict_ms(self) -> float:
+        """Predict the time to fetch them at the tiers' current speeds."""
+        sizes = self._sizes
+        ssd_ms = self._meters[Tier.SSD].estimate().predict_ms(sizes[_FROM_SSD]) if sizes[_FROM_SSD] else 0.0
+        remote_ms = remote_read_ms(
+            self._meters[Tier.PEER].estimate(),
+            self._meters[Tier.OBJECT].estimate(),
+            peer_bytes=sizes[_FROM_PEER],
+            store_bytes=sizes[_FROM_STORE],
+            both_bytes=sizes[_FROM_PEER | _FROM_STORE],
+        )
+        return max(ssd_ms, remote_ms)  # Tiers are read in parallel, so the slowest one decides.
+
+    def skip_chunk(self) -> None:
+        """Leave out the next chunk, whose fetches have started."""
+        self._sizes.subtract(self._chunks.popleft())
+
+
+def _sizes_by_sources(tiers: TierSet, requests: Sequence[ObjectRequest]) -> Counter[frozenset[TierKind]]:
+    """Count each object that is not in RAM for the SSD if that is its best source, or else for its remote tiers."""
+    sizes: Counter[frozenset[TierKind]] = Counter()
+    for request in requests:
+        if tiers.local.in_ram(request.id):
+            continue
+        if kinds := [candidate.source.kind for candidate in tiers.candidates(request)]:
+            sources = frozenset(filter(is_remote, kinds)) if is_remote(kinds[0]) else _FROM_SSD
+            sizes[sources] += request.size
+    return sizes
 
 
 @dataclass(eq=False, slots=True)
@@ -79,37 +129,28 @@ class ObjectFetcher:
         self._counts = shared_reads.counts
         self._shared_reads = shared_reads
         self._gates = {kind: ByteGate(shared_reads.settings.fetch_bytes) for kind in _NEAREST_FIRST}
+        self.queues = {kind: RestoreQueue() for kind in _NEAREST_FIRST}
         self._joinable: dict[ObjectId, SharedFetch] = {}
         self._running: set[SharedFetch] = set()
 
-    def estimate(self, requests: Iterable[ObjectRequest]) -> FetchEstimate:
-        """Predict how the objects of one restore will be fetched."""
-        sizes: Counter[TierKind] = Counter()
-        costs: dict[TierKind, ReadCost] = {}
-        for request in requests:
-            if not self._tiers.local.in_ram(request.id) and (candidates := self._tiers.candidates(request)):
-                source = candidates[0].source
-                sizes[source.kind] += request.size
-                costs[source.kind] = source.meter.estimate()
-        farthest = max(sizes, key=_NEAREST_FIRST.index, default=TierKind.SSD)
-        if not all(cost.samples for cost in costs.values()):
-            return FetchEstimate(0.0, farthest)
-        # Tiers are read in parallel, so the slowest one decides.
-        predicted_ms = max((costs[kind].predict_ms(size) for kind, size in sizes.items()), default=0.0)
-        return FetchEstimate(predicted_ms, farthest)
+    async def acquire(
+        self, requests: Sequence[ObjectRequest], farthest: TierKind, restore: QueuedRestore
+    ) -> list[SharedFetch]:
+        """Start or join the fetches of one chunk's objects. `release` each exactly once.
 
-    async def acquire(self, requests: Sequence[ObjectRequest], farthest: TierKind) -> list[SharedFetch]:
-        """Wait for memory for one chunk's objects, then start or join their fetches. `release` each exactly once."""
-        local, gate = self._tiers.local, self._gates[farthest]
-        if all(request.id in self._joinable or local.in_ram(request.id) for request in requests):
-            fetches = list(filter(None, map(self._join, requests)))
-            if len(fetches) == len(requests):
-                return fetches
-            for fetch in fetches:  # Another thread has just evicted an object.
-                self.release(fetch)
-        # Fetches start and end during the wait, so reserve for all objects and return the surplus afterwards.
+        A restore that has to start one waits until it is first in the queue of `farthest`, and then for memory.
+        """
+        queue = self.queues[farthest]
+        gate = self._gates[farthest]
         self._counts.waiting += 1
         try:
+            while True:
+                if (fetches := self._join_all(requests)) is not None:
+                    return fetches
+                if queue.is_first(restore):
+                    break
+                await queue.wait_for_change(restore)
+            # Fetches start and end during the wait, so reserve for all objects and return the surplus afterwards.
             await gate.acquire(sum(request.size for request in requests))
         finally:
             self._counts.waiting -= 1
@@ -136,6 +177,17 @@ class ObjectFetcher:
         """Wait for cancelled fetches to end. All fetches must have been released."""
         if self._running:
             await asyncio.wait([fetch.future for fetch in self._running])
+
+    def _join_all(self, requests: Sequence[ObjectRequest]) -> list[SharedFetch] | None:
+        """Take a hold on each object if none of them needs a new read, or return None."""
+        if not all(request.id in self._joinable or self._tiers.local.in_ram(request.id) for request in requests):
+            return None
+        fetches = list(filter(None, map(self._join, requests)))
+        if len(fetches) == len(requests):
+            return fetches
+        for fetch in fetches:  # Another thread has just evicted an object.
+            self.release(fetch)
+        return None
 
     def _join(self, request: ObjectRequest) -> SharedFetch | None:
         """Take a hold on an object that needs no new read, or return None."""

@@ -20,6 +20,7 @@ from segue.continuation.layout import restorable_chunks
 from segue.continuation.tenancy import owner
 from segue.protocol.catalog_facts import ChunkEntry
 from segue.protocol.messages import AssignmentId, Offer, Tier, TierTokens
+from segue.protocol.restore_costs import prefill_weight
 from segue.service import telemetry
 from segue.service.logs import get_logger
 from segue.supervision import spawn
@@ -39,12 +40,14 @@ class _Restore:
     reservation: Reservation
     stop: asyncio.Event = field(default_factory=asyncio.Event)
     started: float = field(default_factory=time.monotonic)
+    last_progress: float = field(default_factory=time.monotonic)
     tier_by_chunk_end: dict[int, Tier] = field(default_factory=dict)
     bytes_by_tier: Counter[Tier] = field(default_factory=Counter)
 
     def record(self, chunk: LoadedChunk) -> None:
         if chunk.tier is Tier.UNSPECIFIED:
             return  # It lies before every window and was not read, so its tokens count for the next chunk's tier.
+        self.last_progress = time.monotonic()
         self.tier_by_chunk_end.setdefault(chunk.end, chunk.tier)
         self.bytes_by_tier[chunk.tier] += chunk.bytes
 
@@ -62,10 +65,13 @@ class _Restore:
 class RestoreManager:
     """Runs one task per restore. `engine` selects the chunks, and `restorer` fetches and loads one plan.
 
-    `sparse_groups` is that of the model's `Layout`.
+    `sparse_groups` is that of the model's `Layout`. `requests` returns the number of requests on the worker.
     """
 
-    def __init__(self, engine: KVConnector, restorer: Restorer, sparse_groups: Mapping[str, int]) -> None:
+    def __init__(
+        self, engine: KVConnector, restorer: Restorer, sparse_groups: Mapping[str, int], requests: Callable[[], int]
+    ) -> None:
+        self._requests = requests
         self._sparse_groups = sparse_groups
         self._engine = engine
         self._restorer = restorer
@@ -132,13 +138,17 @@ class RestoreManager:
 
     async def _attempt(self, restore: _Restore, chunks: tuple[ChunkEntry, ...]) -> RestoreOutcome:
         offer = restore.offer
+        now = time.monotonic()
         plan = RestorePlan(
             offer.assignment,
             offer.fingerprint,
             owner(offer.request.tenant_salt),
             chunks[-1].chunk.end,
             self._engine.plan_load(offer.assignment, chunks),
-            spent_ms=(time.monotonic() - restore.started) * 1e3,
+            spent_ms=(now - restore.last_progress) * 1e3,
+            queue_ms=max(0.0, offer.candidate.queue_ms - (now - restore.started) * 1e3),
+            prefill_weight=prefill_weight(self._requests() - 1, warm_up=offer.request.warm_up),
+            warm_up=offer.request.warm_up,
         )
         try:
             return await self._restorer.restore(plan, restore.record, restore.stop)

@@ -2,7 +2,7 @@
 
 Fetching runs as far ahead as the memory limit allows, so it overlaps with the copies to the device, and a few of those
 copies overlap each other. The plan ends at the last loaded chunk if an object cannot be fetched, the caller stops it,
-or prefill has become the faster choice.
+or prefill has become the better choice.
 """
 
 from __future__ import annotations
@@ -23,11 +23,14 @@ from segue_worker.engines.base import ChunkLoad, KVConnector
 from segue_worker.kv_transfer.base import LoadedChunk, RestoreEnd, RestoreOutcome, RestorePlan
 from segue_worker.kv_transfer.restore.budget import RestoreBudget, resumable_positions
 from segue_worker.kv_transfer.restore.costs import RestoreCosts
-from segue_worker.kv_transfer.restore.fetcher import ObjectFetcher, SharedFetch
+from segue_worker.kv_transfer.restore.fetcher import FetchEstimate, ObjectFetcher, SharedFetch
+from segue_worker.kv_transfer.restore.queue import QueuedRestore
 from segue_worker.kv_transfer.tiers.base import Arrived, TierKind
 from segue_worker.kv_transfer.tiers.hedged_read import FetchedObject, FetchFailure, SharedReads
 from segue_worker.kv_transfer.tiers.tier_set import ObjectRequest, TierSet
 
+_RECHECK_INTERVAL_S = 0.25
+"""A restore that is waiting compares itself with prefill this often, because the tiers' estimates change."""
 _SKIPPED = "prefill is predicted to be faster"
 _TOO_SLOW = "the restore fell behind prefill"
 # The caller treats both as unavailable storage, but an operator must be able to tell them from an outage.
@@ -48,7 +51,7 @@ class ChunkRestorer:
     ) -> None:
         self._engine = engine
         self._layout = layout
-        self._cache = tiers.local
+        self._tiers = tiers
         self._costs = costs
         self._on_restored = on_restored
         self._settings = reads.settings
@@ -92,10 +95,14 @@ class ChunkRestorer:
         plan_number = self._plans_started
         started_alone = self._active == 1
         requests, invalid_entry = _plan_requests(plan, self._layout)
-        estimate = self._fetcher.estimate(request for chunk_requests in requests for request in chunk_requests)
-        budget = RestoreBudget(plan, estimate.predicted_ms, self._costs.prefill(), self._settings)
-        if not budget.allows():
-            return RestoreOutcome(RestoreEnd.UNAVAILABLE, plan.start, _SKIPPED)
+        estimate = FetchEstimate(self._tiers, requests)
+        chunk_hashes = [chunk.entry.chunk.hash for chunk in plan.chunks[: len(requests)]]
+        queued = QueuedRestore(estimate, chunk_hashes, started, warm_up=plan.warm_up)
+        predicted_ms = queued.remaining_ms if estimate.is_measured else 0.0
+        budget = RestoreBudget(plan, predicted_ms, self._costs.prefill(), self._settings)
+        max_wait_ms = budget.max_remaining_ms(plan.start, elapsed_ms=0.0)
+        queued.max_remaining_ms = max_wait_ms
+        queue = self._fetcher.queues[estimate.farthest]
 
         position = fallback = plan.start  # Prefill would resume at `fallback`.
         resumable = resumable_positions(plan, self._layout)
@@ -105,13 +112,24 @@ class ChunkRestorer:
         def report(chunk: ChunkLoad, objects: Sequence[FetchedObject]) -> None:
             on_loaded(self._account(plan, chunk, objects))
 
-        def remaining_s(arrived: Arrived) -> float | None:
-            origin = started - plan.spent_ms / 1e3
-            limit_ms = budget.limit_ms(fallback, arrived.size / max(1, total_bytes), (arrived.at - origin) * 1e3)
-            return None if limit_ms is None else origin + limit_ms / 1e3 - time.monotonic()
+        def remaining_s(arrived: Arrived) -> float:
+            now = time.monotonic()
+            queued.count_wait(now)
+            elapsed_ms = (now - started) * 1e3
+            queued.max_remaining_ms = budget.max_remaining_ms(fallback, elapsed_ms)
+            if budget.is_exhausted(elapsed_ms, in_time=queue.is_in_time(queued)) or queued.waited_s * 1e3 > max_wait_ms:
+                return 0.0
+            # The wait for other restores is no stall, so it moves the origin and counts as progress.
+            origin = started - plan.spent_ms / 1e3 + queued.waited_s
+            arrived_ms = (max(arrived.at, queued.waited_until_s) - origin) * 1e3
+            return origin + budget.limit_ms(fallback, arrived.size / max(1, total_bytes), arrived_ms) / 1e3 - now
 
+        queue.add(queued)
+        if not queue.is_in_time(queued):
+            queue.discard(queued)
+            return RestoreOutcome(RestoreEnd.UNAVAILABLE, plan.start, _SKIPPED)
         async with (
-            _Prefetcher(self._fetcher, requests, estimate.farthest, (stop, self._closing)) as prefetcher,
+            _Prefetcher(self._fetcher, requests, estimate.farthest, queued, (stop, self._closing)) as prefetcher,
             _Loader(partial(self._load, plan), report, self._settings.concurrent_loads) as loader,
         ):
             for chunk in plan.chunks[: len(requests)]:
@@ -136,7 +154,7 @@ class ChunkRestorer:
 
     async def _load(self, plan: RestorePlan, chunk: ChunkLoad, objects: Sequence[FetchedObject]) -> None:
         for fetched in objects:
-            self._cache.write_behind(fetched.cached)
+            self._tiers.local.write_behind(fetched.cached)
         await self._engine.load(plan.assignment, chunk, [fetched.cached.view for fetched in objects])
 
     def _account(self, plan: RestorePlan, chunk: ChunkLoad, objects: Sequence[FetchedObject]) -> LoadedChunk:
@@ -231,6 +249,7 @@ class _Prefetcher:
         fetcher: The worker's shared fetcher.
         requests: The objects of each chunk, in prompt order.
         farthest: The farthest kind of source that the plan reads from.
+        queued: The plan's place in the queue of that kind, which it leaves once its last fetch has started.
         stops: Events that end the restore.
     """
 
@@ -239,11 +258,14 @@ class _Prefetcher:
         fetcher: ObjectFetcher,
         requests: Sequence[Sequence[ObjectRequest]],
         farthest: TierKind,
+        queued: QueuedRestore,
         stops: Sequence[asyncio.Event],
     ) -> None:
         self._fetcher = fetcher
         self._requests = requests
         self._farthest = farthest
+        self._queued = queued
+        self._queue = fetcher.queues[farthest]
         self._stops = stops
         # The chunks that are acquired and not yet taken. The first is the current chunk.
         self._held: deque[list[tuple[ObjectRequest, SharedFetch]]] = deque()
@@ -252,6 +274,7 @@ class _Prefetcher:
 
     async def __aenter__(self) -> Self:
         self._acquire_task = asyncio.create_task(self._acquire_all(), name="restore prefetch")
+        self._acquire_task.add_done_callback(lambda _: self._queue.discard(self._queued))
         self._stop_tasks = [asyncio.create_task(stop.wait(), name="restore stop") for stop in self._stops]
         return self
 
@@ -265,23 +288,26 @@ class _Prefetcher:
             while self._held:
                 self._release(self._held.popleft())
 
-    async def wait_for_chunk(
-        self, remaining_s: Callable[[Arrived], float | None]
-    ) -> list[FetchedObject] | FetchFailure:
+    async def wait_for_chunk(self, remaining_s: Callable[[Arrived], float]) -> list[FetchedObject] | FetchFailure:
         """Wait for the current chunk's objects. A stop event ends the wait with a STOPPED failure.
 
         Args:
-            remaining_s: Returns the time that is left after some progress of the whole plan, or None for no limit.
+            remaining_s: Returns the time that is left after some progress of the whole plan.
 
         Raises:
             TimeoutError: If the objects do not arrive in time. Objects that are already there are always returned.
         """
         collect = asyncio.create_task(self._collect(), name="restore chunk")
         try:
-            tasks, timeout_s = [collect, *self._stop_tasks], remaining_s(self._taken)
-            while not (await asyncio.wait(tasks, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED))[0]:
-                timeout_s = remaining_s(self._progress())
-                if timeout_s is not None and timeout_s <= 0:
+            tasks = [collect, *self._stop_tasks]
+            left_s = remaining_s(self._taken)
+            while True:
+                timeout_s = min(left_s, _RECHECK_INTERVAL_S)
+                done, _ = await asyncio.wait(tasks, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
+                if done:
+                    break
+                left_s = remaining_s(self._progress())
+                if left_s <= 0:
                     break
             result = collect.result() if collect.done() else None
         finally:
@@ -313,8 +339,10 @@ class _Prefetcher:
             if any(stop.is_set() for stop in self._stops):
                 return
             try:
-                fetches = await self._fetcher.acquire(requests, self._farthest)
+                fetches = await self._fetcher.acquire(requests, self._farthest, self._queued)
                 self._held.append(list(zip(requests, fetches, strict=True)))
+                self._queued.skip_chunk()
+                self._queue.reorder()
             finally:
                 self._acquired.release()
             await asyncio.sleep(0)  # A long prompt must not stall the event loop.

@@ -4,6 +4,9 @@ Sources are tried best first. If one fails, lacks the object or returns corrupt 
 is only unusually slow, the read is *hedged*: the next source starts as well, the first result wins, and the other read
 is cancelled.
 
+Peers and S3 are separate links. Once reads are running on the better one, each further read goes to the link that is
+predicted to finish it first. A long restore thus gets the sum of their bandwidths, and the faster link carries more.
+
 A source that failed or lost to a hedge is skipped for a cooldown period, so an outage delays one request and not all.
 The SSD is only tried last then. It often has the only copy, loses hedges when it is merely busy, and offers no objects
 once it has stalled.
@@ -16,7 +19,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Container, Iterable
 from dataclasses import dataclass, field
 from functools import partial
@@ -124,6 +127,20 @@ class SharedReads:
         self._readers = {kind: _Readers(settings.read_threads, kind.value) for kind in kinds}
         self._hedge_readers = _Readers(max(1, settings.max_hedges), "hedge")
         self._running: dict[asyncio.Future[BorrowedObject], ReadCandidate] = {}
+        self._running_bytes: Counter[TierKind] = Counter()
+
+    def predict_ms(self, source: Source, size: int) -> float:
+        """Predict the time of a new read, which shares its tier's bandwidth with the running ones."""
+        return source.meter.estimate().predict_ms(self._running_bytes[source.kind] + size)
+
+    def order(self, candidates: Iterable[ReadCandidate], size: int) -> list[ReadCandidate]:
+        """Adjust the order of an idle worker's candidates for the running reads, and put those in cooldown last."""
+        ordered = list(candidates)
+        remote = [candidate for candidate in ordered if is_remote(candidate.source.kind)]
+        if remote and self._running_bytes[remote[0].source.kind]:
+            soonest = iter(sorted(remote, key=lambda candidate: self.predict_ms(candidate.source, size)))
+            ordered = [next(soonest) if is_remote(candidate.source.kind) else candidate for candidate in ordered]
+        return sorted(ordered, key=lambda candidate: self.in_cooldown(candidate.source))
 
     def submit(
         self, candidate: ReadCandidate, size: int, *, is_hedge: bool
@@ -132,11 +149,15 @@ class SharedReads:
         source = candidate.source
         readers = self._hedge_readers if is_hedge and is_remote(source.kind) else self._readers[source.kind]
         timeout_s = self.settings.read_timeout_s + size / self.settings.min_read_bytes_per_s
-        attempt = _Attempt(candidate, readers, timeout_s, source.meter.estimate().predict_ms(size), time.monotonic())
+        attempt = _Attempt(candidate, readers, timeout_s, self.predict_ms(source, size), time.monotonic())
         future = asyncio.get_running_loop().run_in_executor(readers.executor, attempt.read, self._ram)
         self._running[future] = candidate
-        future.add_done_callback(self._running.pop)
+        self._running_bytes[source.kind] += size
+        future.add_done_callback(partial(self._on_read_done, size))
         return future, attempt
+
+    def _on_read_done(self, size: int, future: asyncio.Future[BorrowedObject]) -> None:
+        self._running_bytes[self._running.pop(future).source.kind] -= size
 
     def can_hedge(self) -> bool:
         return self._hedge_slots_in_use < self.settings.max_hedges
@@ -182,7 +203,7 @@ class HedgedRead:
         self._shared_reads = shared_reads
         self._counts = shared_reads.counts
         self._request = request
-        self._untried = deque(sorted(candidates, key=lambda candidate: shared_reads.in_cooldown(candidate.source)))
+        self._untried = deque(candidates)
         self._attempts: dict[asyncio.Future[BorrowedObject], _Attempt] = {}
         self._transfers: list[Transfer] = []  # Also those of attempts that have ended.
         self._hedge_slots = 0
@@ -199,6 +220,7 @@ class HedgedRead:
 
         Cancelling the call aborts the reads, without waiting for their threads.
         """
+        self._untried = deque(self._shared_reads.order(self._untried, self._request.size))
         try:
             while self._attempts or self._start_next():
                 if (fetched := await self._wait_or_hedge()) is not None:

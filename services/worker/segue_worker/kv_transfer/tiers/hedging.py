@@ -16,7 +16,10 @@ _INITIAL_RATIO = 4.0
 
 
 class HedgeDelay:
-    """The hedge delay of one tier, between `min_ms` and `max_ms`. `min_ms` wins if they conflict. Thread-safe."""
+    """The hedge delay of one tier, between `min_ms` and `max_ms`. Thread-safe.
+
+    `min_ms` wins if they conflict. So does twice the predicted time, or every read of a large object would be hedged.
+    """
 
     def __init__(self, min_ms: float = 100.0, max_ms: float = 1_000.0) -> None:
         self._min_ms, self._max_ms = min_ms, max_ms
@@ -33,4 +36,4 @@ class HedgeDelay:
         with self._lock:
             ordered = sorted(self._ratios)
         ratio = max(_MIN_RATIO, ordered[int(_QUANTILE * (len(ordered) - 1))]) if ordered else _INITIAL_RATIO
-        return max(self._min_ms, min(self._max_ms, expected_ms * ratio))
+        return max(self._min_ms, _MIN_RATIO * expected_ms, min(self._max_ms, expected_ms * ratio))

@@ -1,5 +1,8 @@
 """A slow or failing restore wastes at most its predicted time and the slack."""
 
+import math
+from dataclasses import replace
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -8,6 +11,7 @@ from segue.continuation.layout import GroupRange, LayerSpec, Layout
 from segue.protocol.catalog_facts import Chunk, ChunkEntry
 from segue.protocol.messages import AssignmentId, PrefillCost
 from segue_worker.engines.base import ChunkLoad
+from segue_worker.engines.costs import StepCosts
 from segue_worker.kv_transfer.base import RestorePlan
 from segue_worker.kv_transfer.restore.budget import RestoreBudget, predict_prefill_ms, resumable_positions
 from segue_worker.kv_transfer.settings import RestoreSettings
@@ -16,7 +20,7 @@ FULL = Layout.from_layers([LayerSpec(0, None, 1, 16, "float32")])
 MIXED = Layout.from_layers([LayerSpec(0, 512, 1, 16, "float32"), LayerSpec(1, None, 1, 16, "float32")])
 SETTINGS = RestoreSettings(slack_ms=300.0)
 PREFILL_COSTS = st.lists(st.floats(0.01, 10.0), min_size=1, max_size=4).map(
-    lambda rates: [PrefillCost(512 * 2**index, rate) for index, rate in enumerate(rates)]
+    lambda rates: [PrefillCost(512 * 2**index, rate) for index, rate in enumerate(sorted(rates))]
 )
 
 
@@ -67,13 +71,35 @@ def test_a_restore_wastes_at_most_its_prediction_and_the_slack(costs, layout, pr
 
 def test_there_is_no_limit_before_prefill_is_measured():
     budget = RestoreBudget(make_plan(FULL, 3), 1e9, [], SETTINGS)
-    assert budget.limit_ms(0) is None and budget.allows()
+    assert budget.limit_ms(0) == budget.max_remaining_ms(0, elapsed_ms=0.0) == math.inf
 
 
-def test_a_restore_may_start_only_if_predicted_within_the_slack():
-    plan, costs = make_plan(FULL, 4), [PrefillCost(1 << 20, 1.0)]
-    assert RestoreBudget(plan, 1_024 + 300, costs, SETTINGS).allows()
-    assert not RestoreBudget(plan, 1_024 + 301, costs, SETTINGS).allows()
+def test_the_rest_of_a_restore_may_take_as_long_as_the_queue_and_the_weighted_prefill_of_the_rest():
+    plan = replace(make_plan(FULL, 4), queue_ms=500.0, prefill_weight=2)
+    budget = RestoreBudget(plan, 0.0, [PrefillCost(1 << 20, 1.0)], SETTINGS)
+    assert budget.max_remaining_ms(0, elapsed_ms=0.0) == 500 + 2 * 1_024 + 300
+    assert budget.max_remaining_ms(768, elapsed_ms=9_000.0) == 2 * 256 + 300
+
+
+def test_a_restore_is_given_up_only_after_it_has_been_late_for_a_slack():
+    budget = RestoreBudget(make_plan(FULL, 4), 0.0, [PrefillCost(1 << 20, 1.0)], SETTINGS)
+    checks = [(0, False), (250, True), (500, False), (750, False), (1_000, False)]
+    verdicts = [budget.is_exhausted(elapsed_ms, in_time=in_time) for elapsed_ms, in_time in checks]
+    assert verdicts == [False, False, False, False, True]
+
+
+def test_a_long_prefill_takes_as_long_as_the_engine_has_measured():
+    measured = StepCosts(8_192)
+    for end in range(8_192, 131_073, 8_192):
+        step_ms = 8_192 * (0.04 + 1.3e-6 * end)  # An 8B model on an H100.
+        measured.record(step_ms, prefill_tokens=8_192, context=end)
+    for start, end in [(0, 100_000), (65_536, 131_072)]:
+        predicted_ms = predict_prefill_ms(measured.prefill_table(), start, end)
+        assert predicted_ms == pytest.approx(measured.prefill_ms(start, end), rel=0.05)
+
+
+def test_a_fresh_worker_expects_a_long_prompt_to_cost_more_per_token():
+    assert 6_500 < predict_prefill_ms([PrefillCost(512, 0.04)], 0, 100_000) < 10_500
 
 
 @pytest.mark.parametrize("layout", [FULL, MIXED])

@@ -14,9 +14,12 @@ from segue.continuation.objects import ObjectView
 from segue.protocol.messages import Tier
 from segue.supervision import run_to_completion
 from segue_worker.kv_transfer.base import RestoreEnd, RestoreOutcome
-from segue_worker.kv_transfer.restore import budget
+from segue_worker.kv_transfer.restore import budget, restorer
 from segue_worker.kv_transfer.restore.fetcher import ObjectFetcher
+from segue_worker.kv_transfer.restore.queue import QueuedRestore
 from segue_worker.kv_transfer.tiers import hedged_read
+from segue_worker.kv_transfer.tiers.base import TierKind
+from segue_worker.read_cost import ReadCost
 from tests.services.catalog.support.server import until
 from tests.services.worker.kv_transfer.support.fake_engine import PROMPT, RESTORED_OBJECTS, random_tokens
 from tests.services.worker.kv_transfer.support.faults import (
@@ -150,6 +153,65 @@ async def test_a_restore_from_the_ssd_does_not_wait_behind_stalled_reads_from_s3
         await until(lambda: worker.counts.restore.waiting)
         assert await worker.restore(entries, "worker", tokens) == [Tier.SSD] * 2
     assert await from_s3 == COMPLETE
+
+
+@pytest.mark.parametrize("short_is_warm_up", [False, True])
+async def test_a_short_restore_overtakes_a_long_one_unless_it_is_a_warm_up(start_worker, stored, short_is_warm_up):
+    tokens = random_tokens(512)
+    entries = await (await start_worker("other")).save(tokens)
+    worker = await start_worker(restore=replace(RESTORE, fetch_bytes=1))
+    # The long one has so much left that its head start of some milliseconds does not count.
+    worker.store.meter.estimate = lambda: ReadCost(0.0, bytes_per_ms=0.1, samples=1)
+    ended = []
+
+    async def restore(name, plan):
+        assert (await worker.run(plan))[0].end is RestoreEnd.DONE
+        ended.append(name)
+
+    short = replace(worker.plan(entries, tokens), warm_up=short_is_warm_up)
+    await asyncio.gather(restore("long", worker.plan(stored)), restore("short", short))
+    assert ended == (["long", "short"] if short_is_warm_up else ["short", "long"])
+
+
+async def test_the_wait_for_a_turn_does_not_count_as_a_stall(start_worker, stored, monkeypatch):
+    tokens = random_tokens(512)
+    entries = await (await start_worker("other")).save(tokens)
+    limits = replace(RESTORE, fetch_bytes=1, slack_ms=1e6)
+    worker = await start_worker(prefill_ms_per_token=10_000.0, restore=limits)
+    clock = Mock(monotonic=Mock(return_value=0.0))
+    monkeypatch.setattr(restorer, "time", clock)
+    monkeypatch.setattr(restorer, "_RECHECK_INTERVAL_S", 0.001)
+    queue = worker.storage.restorer._fetcher.queues[TierKind.OBJECT]
+    queue._clock = clock.monotonic
+    ahead = QueuedRestore(Mock(predict_ms=lambda: 1.0), ["chunk"], 0.0, warm_up=False)
+    queue.add(ahead)
+    waiting = asyncio.create_task(worker.run(worker.plan(entries, tokens)))
+    await until(lambda: worker.counts.restore.waiting)
+    clock.monotonic.return_value = 3_000.0  # Three times the slack, but less than prefill.
+    checks = clock.monotonic.call_count
+    await until(lambda: waiting.done() or clock.monotonic.call_count > checks + 20)
+    queue.discard(ahead)
+    assert (await waiting)[0].end is RestoreEnd.DONE
+
+
+async def test_a_restore_is_abandoned_once_its_source_measures_too_slow(start_worker, stored, monkeypatch):
+    monkeypatch.setattr(budget, "_SLACK_FRACTION", 0)
+    worker = await start_worker(prefill_ms_per_token=10_000.0, restore=replace(RESTORE, fetch_bytes=1, slack_ms=0))
+    fix_latency(worker.store.meter, 600_000.0)
+    with stalled(worker.store, "read_into") as reading:
+        restore = asyncio.create_task(worker.try_restore(stored))
+        await until(reading.is_set)
+        fix_latency(worker.store.meter, 1e9)
+        assert await restore == (RestoreEnd.UNAVAILABLE, 0)
+    assert worker.counts.restore.attempts["too_slow"] == 1
+
+
+async def test_a_plan_for_chunks_that_are_loaded_succeeds_however_long_they_took(start_worker, stored):
+    worker = await start_worker(prefill_ms_per_token=0.04)
+    plan = worker.plan(stored)
+    nothing_to_read = tuple(replace(chunk, ranges=()) for chunk in plan.chunks)
+    outcome, _ = await worker.run(replace(plan, chunks=nothing_to_read, spent_ms=60_000.0))
+    assert outcome == RestoreOutcome(*COMPLETE)
 
 
 async def test_loads_overlap_each_other_and_reads_and_are_reported_in_order(start_worker, stored):

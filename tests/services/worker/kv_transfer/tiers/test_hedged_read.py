@@ -127,6 +127,24 @@ async def test_a_source_that_loses_to_a_hedge_is_cancelled_and_cools_down(behavi
     assert pool.in_cooldown(slow) and not pool.in_cooldown(fast)
 
 
+@pytest.mark.parametrize(("peer_speed", "store_speed", "peer_reads"), [(1, 2, 4), (3, 1, 9)])
+async def test_concurrent_reads_are_divided_between_a_peer_and_s3_by_bandwidth(peer_speed, store_speed, peer_reads):
+    def source(kind: TierKind, speed: int) -> FakeSource:
+        meter = CostMeter(ReadCost(0.0, speed * REQUEST.size / TIMEOUT_S / 1e3))
+        return FakeSource(kind, "stalled", meter=meter)
+
+    peer = source(TierKind.PEER, peer_speed)
+    store = source(TierKind.OBJECT, store_speed)
+    pool = make_pool(read_threads=12, max_hedges=0)
+    reads = asyncio.gather(*(make_read(pool, [peer, store]).run() for _ in range(12)))
+    await until(lambda: peer.reads + store.reads == 12)
+    reads.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await reads
+    await pool.aclose()
+    assert peer.reads == peer_reads
+
+
 async def test_without_hedging_a_slow_source_is_awaited():
     slow, fast = FakeSource(TierKind.PEER, "good", delay_s=0.1), FakeSource(TierKind.OBJECT, "good")
     assert (await read_and_close(make_pool(max_hedges=0), [slow, fast])).kind is TierKind.PEER
@@ -134,7 +152,8 @@ async def test_without_hedging_a_slow_source_is_awaited():
 
 
 async def test_reads_share_the_hedge_limit_and_end_when_cancelled():
-    sources = [FakeSource(TierKind.PEER, "late"), FakeSource(TierKind.OBJECT, "stalled")]
+    far_store = FakeSource(TierKind.OBJECT, "stalled", meter=CostMeter(ReadCost(1e3, 1e6)))
+    sources = [FakeSource(TierKind.PEER, "late"), far_store]
     pool = make_pool(max_hedges=1)
     reads = asyncio.gather(*(make_read(pool, sources).run() for _ in range(4)))
     await until(lambda: pool.counts.hedged and sources[0].reads == 4)

@@ -33,5 +33,4 @@ def test_delay_is_bounded_and_at_least_twice_the_prediction(ratios, expected, fl
     for predicted_ms, actual_ms in ratios:
         hedge.observe(predicted_ms, actual_ms)
     delay = hedge.delay_ms(expected)
-    assert floor <= delay <= 1_000.0 or delay == 1_000.0
-    assert delay >= min(1_000.0, 2 * expected) - 1e-6
+    assert max(floor, 2 * expected) <= delay <= max(floor, 2 * expected, 1_000.0)

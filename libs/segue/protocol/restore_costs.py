@@ -1,0 +1,78 @@
+"""The choice between restoring KV cache and prefilling it. Routers and workers share it, so that they agree.
+
+A restore runs beside the device, but a prefill slows every other stream on it. On a busy worker, prefill time therefore
+counts twice. It counts no more than that, however large the batch is, because the request itself pays for the choice:
+sparing the others costs it at most one more prefill time.
+"""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+_BUSY_WORKER_WEIGHT = 2
+_WARM_UP_WEIGHT = 10
+_ATTENTION_DOUBLING_TOKENS = 131_072
+"""The prompt length at which attention is assumed to double the time per token. It is 60,000 for an 8B model."""
+
+
+class LinearCost(Protocol):
+    """The time to read from a tier, as a latency plus the size divided by a bandwidth."""
+
+    @property
+    def latency_ms(self) -> float: ...
+
+    @property
+    def bytes_per_ms(self) -> float: ...
+
+
+def prefill_weight(other_requests: int, *, warm_up: bool) -> int:
+    """Return how many times the duration of a prefill counts against that of a restore.
+
+    A warm-up's stream is still running elsewhere, so it spares even a worker that is idle just now.
+    """
+    if warm_up:
+        return _WARM_UP_WEIGHT
+    return _BUSY_WORKER_WEIGHT if other_requests else 1
+
+
+def max_restore_ms(prefill_ms: float, queue_ms: float, weight: int) -> float:
+    """Return the longest restore that is preferred to a prefill of the same tokens.
+
+    Args:
+        prefill_ms: The time to prefill them.
+        queue_ms: The wait before that prefill could start. A restore overlaps with it.
+        weight: The result of `prefill_weight`.
+    """
+    return queue_ms + weight * prefill_ms
+
+
+def extrapolate_prefill(ms_per_token: float, measured_tokens: int, prompt_tokens: int) -> float:
+    """Return the mean time per token of a prompt that is longer than the longest one that was measured.
+
+    A fresh worker has timed only a few hundred tokens, at whose rate a long prefill would seem to beat any restore.
+    """
+    return ms_per_token * (_ATTENTION_DOUBLING_TOKENS + prompt_tokens) / (_ATTENTION_DOUBLING_TOKENS + measured_tokens)
+
+
+def remote_read_ms(peer: LinearCost, store: LinearCost, *, peer_bytes: int, store_bytes: int, both_bytes: int) -> float:
+    """Predict the time to read from peers and the object store at once.
+
+    Args:
+        peer: The cost of reading from peers.
+        store: The cost of reading from the object store.
+        peer_bytes: The bytes that only peers have.
+        store_bytes: The bytes that only the object store has.
+        both_bytes: The bytes that both have. They are divided so that both tiers finish together, if possible.
+    """
+    lead_ms = _read_ms(store, store_bytes + both_bytes) - _read_ms(peer, peer_bytes)
+    balanced_bytes = lead_ms / (1 / peer.bytes_per_ms + 1 / store.bytes_per_ms)
+    moved_bytes = min(max(balanced_bytes, 0), both_bytes)
+    from_peers = peer_bytes + moved_bytes
+    from_store = store_bytes + both_bytes - moved_bytes
+    peer_ms = _read_ms(peer, from_peers) if from_peers else 0.0
+    store_ms = _read_ms(store, from_store) if from_store else 0.0
+    return max(peer_ms, store_ms)
+
+
+def _read_ms(cost: LinearCost, size: float) -> float:
+    return cost.latency_ms + size / cost.bytes_per_ms
