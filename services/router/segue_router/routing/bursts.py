@@ -113,7 +113,7 @@ class BurstPolicy:
         best = self.ranked[0]
         view = self.fleet.views()[best.worker]
         costs = view.costs
-        if Tier.PEER not in costs.source_tiers or tokens < costs.break_even_tokens[Tier.PEER]:
+        if Tier.PEER not in costs.source_tiers:
             return False
         if not any(cost.tier in (Tier.RAM, Tier.SSD) for cost in view.heartbeat.tiers):
             return False

@@ -16,7 +16,8 @@ from statistics import median, median_low
 from typing import TypeVar
 
 from segue.continuation.chunking import Chunking
-from segue.protocol.messages import Candidate, Heartbeat, Tier, Timings
+from segue.protocol.messages import Candidate, Heartbeat, Tier, TierCost, Timings
+from segue.protocol.restore_costs import extrapolate_prefill
 
 RESTORE_TIERS = (Tier.RAM, Tier.SSD, Tier.PEER, Tier.OBJECT)
 
@@ -45,16 +46,15 @@ class CostModel:
 
     Attributes:
         prefill_correction: Measured prefill time divided by the time that the worker's reports implied.
-        break_even_tokens: Prefix length below which prefill beats restoring, for each tier that the worker reports.
         source_tiers: The tiers that the worker can restore from, cheapest first.
     """
 
     def __init__(self) -> None:
         self.prefill_correction = 1.0
-        self.break_even_tokens: dict[Tier, int] = {}
         self.source_tiers: list[Tier] = []
         self._reports = 0
         self._prefill: dict[int, float] = {}  # maximum prompt length -> ms per token
+        self._longest_prefill = 0
         self._decode: dict[int, float] = {}  # maximum batch size -> ms per step
         self._latency_ms: dict[Tier, float] = {}
         self._ms_per_byte: dict[Tier, float] = {}
@@ -64,7 +64,10 @@ class CostModel:
 
     def prefill_ms_per_token(self, prompt_tokens: int) -> float:
         """Return the reported prefill rate for a prompt of this length, without the correction."""
-        return _bucket_value(self._prefill, prompt_tokens, DEFAULT_PREFILL_MS_PER_TOKEN)
+        rate = _bucket_value(self._prefill, prompt_tokens, DEFAULT_PREFILL_MS_PER_TOKEN)
+        if prompt_tokens > self._longest_prefill > 0:
+            return extrapolate_prefill(rate, self._longest_prefill, prompt_tokens)
+        return rate
 
     def decode_step_ms(self, batch_size: int) -> float:
         """Return the time of one decode step over this many sequences."""
@@ -73,6 +76,11 @@ class CostModel:
     def transfer_ms(self, tier: Tier, size: float) -> float:
         """Return the time to read `size` bytes from a tier into host memory."""
         return self._latency_ms.get(tier, DEFAULT_LATENCY_MS) + size * self._ms_per_byte.get(tier, DEFAULT_MS_PER_BYTE)
+
+    def tier_cost(self, tier: Tier, readers: int = 1) -> TierCost:
+        """Return the cost of reading from a tier whose bandwidth this many workers share."""
+        ms_per_byte = readers * self._ms_per_byte.get(tier, DEFAULT_MS_PER_BYTE)
+        return TierCost(tier, self._latency_ms.get(tier, DEFAULT_LATENCY_MS), 1 / ms_per_byte)
 
     def device_copy_ms(self, size: float) -> float:
         """Return the time to copy `size` bytes from host memory to the device."""
@@ -86,6 +94,7 @@ class CostModel:
         decode = {cost.lanes: cost.step_ms for cost in heartbeat.decode}
         measured = [cost for cost in heartbeat.tiers if cost.bytes_per_ms > 0]
         self._prefill = _blend(self._prefill, prefill, weight)
+        self._longest_prefill = max(prefill, default=0)
         self._decode = _blend(self._decode, decode, weight)
         self._latency_ms = _blend(self._latency_ms, {cost.tier: cost.latency_ms for cost in measured}, weight)
         self._ms_per_byte = _blend(self._ms_per_byte, {cost.tier: 1 / cost.bytes_per_ms for cost in measured}, weight)
@@ -93,10 +102,9 @@ class CostModel:
         self._device_latency_ms = self._latency_ms.get(Tier.GPU, DEFAULT_LATENCY_MS)
         self._device_ms_per_byte = self._ms_per_byte.get(Tier.GPU, DEFAULT_MS_PER_BYTE)
 
-        self.break_even_tokens = {cost.tier: cost.break_even_tokens for cost in heartbeat.tiers}
         chunk_bytes = max(1, heartbeat.bytes_per_token) * Chunking.of_pages(heartbeat.page_tokens or 1).chunk_tokens
         self.source_tiers = sorted(RESTORE_TIERS, key=lambda tier: self.transfer_ms(tier, chunk_bytes))
-        if Tier.PEER not in self.break_even_tokens:
+        if Tier.PEER not in self._latency_ms:
             self.source_tiers.remove(Tier.PEER)  # A worker that can reach peers always reports their cost.
 
     def learn(self, candidate: Candidate, timings: Timings) -> None:

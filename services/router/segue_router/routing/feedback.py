@@ -48,11 +48,13 @@ class PlannedPrompt:
         chunks: The prompt's chunks, by model fingerprint.
         burst: The burst that the request belongs to or starts.
         claimant: The request's `tenant_tag`, if the workers are full and would have to pause other answers.
+        only_peer: The worker from which the best candidate would read, if there is exactly one.
     """
 
     chunks: Mapping[str, Sequence[chains.Node]]
     burst: Burst | None = None
     claimant: str | None = None
+    only_peer: str = ""
 
 
 NO_PROMPT = PlannedPrompt({})

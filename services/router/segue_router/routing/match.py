@@ -109,6 +109,7 @@ class PrefixMatch:
         claimable: Workers that count as having room, because they may pause other answers or save room.
         suspended: Suspended workers that this request may not probe.
         failed: Workers that have failed this request.
+        draining_holders: Draining workers that may still take the request. The planner sets this.
     """
 
     def __init__(
@@ -123,6 +124,7 @@ class PrefixMatch:
         self.claimable = claimable
         self.suspended = suspended
         self.failed = fleet.suspensions.failed_workers(request)
+        self.draining_holders: Collection[str] = ()
         self.variant = variant
         self.fingerprint = variant.model.fingerprint
         self.prompt_tokens = len(request.tokens)
@@ -158,6 +160,13 @@ class PrefixMatch:
     def stored_tokens(self) -> int:
         """The end of the last stored chunk."""
         return self.stored[-1].entry.chunk.end if self.stored else 0
+
+    @property
+    def only_holder(self) -> str:
+        """The worker that has the last stored chunk in RAM or on SSD if exactly one does, such as a draining one."""
+        groups = self.stored[-1].copies if self.stored else []
+        holders = {worker for copies in groups for worker in (*copies.ram, *copies.ssd)}
+        return holders.pop() if len(holders) == 1 else ""
 
     def restore_bytes(self, tokens: int) -> int:
         """Estimate the bytes that restoring this many tokens reads. Only sparse groups count as windows."""

@@ -11,11 +11,11 @@ from collections import Counter
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 
-from segue.protocol.messages import Candidate, GenerationRequest, Pruned
+from segue.protocol.messages import Candidate, GenerationRequest, Pruned, Tier
 from segue_router.routing.bursts import BurstPolicy, burst_tokens, initial_tiebreak
 from segue_router.routing.demand import estimate_demand
 from segue_router.routing.feedback import PlannedPrompt
-from segue_router.routing.filters import FILTERS, filter_workers
+from segue_router.routing.filters import FILTERS, draining_holders, filter_workers
 from segue_router.routing.fleet import Fleet, WorkerView
 from segue_router.routing.match import PrefixMatch, Variant
 from segue_router.routing.pick import favor_least_used, rank, rendezvous_hash
@@ -92,8 +92,10 @@ def _plan_on_all_workers(
     tiebreak = DEFAULT_TIEBREAK
     suspended = fleet.suspensions.closed_workers(request, now_ms)
     matches = [PrefixMatch(request, variant, fleet, claimable, suspended) for variant in variants]
+    holders = draining_holders(matches, fleet)
     for match in matches:
         # Filter.
+        match.draining_holders = holders
         views, rejected = filter_workers(fleet.views().values(), match)
         pruned.update(rejected)
         if not views:
@@ -113,7 +115,7 @@ def _plan_on_all_workers(
         demand = next(filter(None, (estimate_demand(match, fleet, None) for match in matches)), None)
         return Plan(pruned=_pruned_counts(pruned), obstacle=_obstacle(request, variants, pruned), demand=demand)
     shared_tokens = max(burst_tokens(match, fleet, now_ms) for match in matches)
-    candidates = penalize_recomputation(candidates, fleet, avoid, shared_tokens)
+    candidates = penalize_recomputation(candidates, fleet, avoid, shared_tokens, warm_up=request.warm_up)
 
     # Pick.
     ranked = rank(request.request_id, candidates, avoid, tiebreak)
@@ -133,12 +135,14 @@ def _plan_on_all_workers(
     kept = rank(request.request_id, kept, avoid, tiebreak)
     offers = tuple(scorers[candidate.fingerprint].with_chain(candidate) for candidate in kept)
     chunks = {variant.model.fingerprint: variant.chain.chunks for variant in variants}
+    best_match = scorers[kept[0].fingerprint].match
+    claimant = request.tenant_tag if claimable else None
     return Plan(
         offers,
         _pruned_counts(pruned),
         tiebreak=tiebreak,
-        demand=estimate_demand(scorers[kept[0].fingerprint].match, fleet, kept[0]),
-        prompt=PlannedPrompt(chunks, burst, claimant=request.tenant_tag if claimable else None),
+        demand=estimate_demand(best_match, fleet, kept[0]),
+        prompt=PlannedPrompt(chunks, burst, claimant, _only_peer(best_match, kept[0])),
     )
 
 
@@ -164,11 +168,17 @@ def _plan_on_worker(
             continue
         scorer = Scorer(match, fleet, now_ms, pruned)
         (terms,) = worker_terms(views, match.prompt_tokens, now_ms)
-        if ranked := rank(match.request.request_id, list(scorer.candidates(terms))):
-            prompt = PlannedPrompt({match.fingerprint: match.variant.chain.chunks})
+        candidates = penalize_recomputation(scorer.candidates(terms), fleet, (), 0, warm_up=match.request.warm_up)
+        if ranked := rank(match.request.request_id, candidates):
+            chunks = {match.fingerprint: match.variant.chain.chunks}
+            prompt = PlannedPrompt(chunks, only_peer=_only_peer(match, ranked[0]))
             offers, demand = tuple(map(scorer.with_chain, ranked)), estimate_demand(match, fleet, ranked[0])
             return Plan(offers, _pruned_counts(pruned), demand=demand, prompt=prompt)
     return None
+
+
+def _only_peer(match: PrefixMatch, best: Candidate) -> str:
+    return match.only_holder if best.tier in (Tier.PEER, Tier.OBJECT) else ""
 
 
 def _distinct_workers_first(ranked: Sequence[Candidate]) -> list[Candidate]:

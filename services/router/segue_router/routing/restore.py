@@ -1,8 +1,9 @@
 """The cost of restoring a prompt's KV cache to one worker from RAM, SSD, peers or the object store.
 
-Chunks are stored per layer group, and each group is read from the cheapest tier that has it. A prefix can be restored
-if every full-attention group has all its chunks and every sliding-window group has the chunks inside its window.
-Recurrent state is a window of one token, so only the last chunk needs it.
+Chunks are stored per layer group, and each group is read from the cheapest tier that has it. Peers and the object
+store are read together. A prefix can be restored if every full-attention group has all its chunks and every
+sliding-window group has the chunks inside its window. Recurrent state is a window of one token, so only the last chunk
+needs it.
 """
 
 from __future__ import annotations
@@ -15,12 +16,14 @@ from heapq import heappop, heappush, nsmallest
 
 from segue.protocol.catalog_facts import ChunkEntry, Replica
 from segue.protocol.messages import Tier
+from segue.protocol.restore_costs import remote_read_ms
 from segue_router.routing.fleet import WorkerView
 from segue_router.routing.match import Copies, PrefixMatch
 from segue_router.routing.pick import rendezvous_hash
 
 _MAX_PEERS = 3  # Named in an offer for each object.
 _MISSING = Tier.NONE
+_BOTH_REMOTE = Tier.UNSPECIFIED  # An object that is read from a peer or the object store, whichever is free.
 
 
 @dataclass(slots=True)
@@ -42,10 +45,19 @@ class Restore:
     load_ms: float
 
 
-def possible_restores(match: PrefixMatch, view: WorkerView, resident_tokens: int) -> Iterator[Restore]:
-    """Yield every prefix that the worker can restore on top of `resident_tokens` in its pages, shortest first."""
-    if resident_tokens < match.variant.stored_from:
+def possible_restores(
+    match: PrefixMatch, view: WorkerView, resident_tokens: int, peer_readers: int
+) -> Iterator[Restore]:
+    """Yield every prefix that the worker can restore on top of `resident_tokens` in its pages, shortest first.
+
+    `peer_readers` is the number of workers that would share the peer's bandwidth, including this one.
+    """
+    if resident_tokens < match.variant.stored_from or not match.stored:
         return
+    costs = view.costs
+    peer = costs.tier_cost(Tier.PEER, peer_readers)
+    store = costs.tier_cost(Tier.OBJECT)
+    cheaper_remote = next(tier for tier in costs.source_tiers if tier >= Tier.PEER)
     bytes_by_tier: dict[Tier, int] = {}
     windowed: list[tuple[int, Tier, int]] = []  # A heap of (prefix length that no longer needs the read, tier, bytes).
     groups: list[Copies] = []
@@ -67,11 +79,21 @@ def possible_restores(match: PrefixMatch, view: WorkerView, resident_tokens: int
             if not bytes_by_tier[tier]:
                 del bytes_by_tier[tier]
         if bytes_by_tier and _MISSING not in bytes_by_tier and chunk.end < match.prompt_tokens:
-            load_ms, total_size = 0.0, 0
+            load_ms = 0.0
+            farthest = max(bytes_by_tier)
             for tier, size in bytes_by_tier.items():
-                load_ms += view.costs.transfer_ms(tier, size)
-                total_size += size
-            yield Restore(chunk.end, chunk.hash, max(bytes_by_tier), total_size, load_ms)
+                if tier is not _BOTH_REMOTE and tier < Tier.PEER:
+                    load_ms += costs.transfer_ms(tier, size)
+            both_bytes = bytes_by_tier.get(_BOTH_REMOTE, 0)
+            if both_bytes and farthest < cheaper_remote:
+                farthest = cheaper_remote
+            if farthest >= Tier.PEER:
+                peer_bytes = bytes_by_tier.get(Tier.PEER, 0)
+                store_bytes = bytes_by_tier.get(Tier.OBJECT, 0)
+                load_ms += remote_read_ms(
+                    peer, store, peer_bytes=peer_bytes, store_bytes=store_bytes, both_bytes=both_bytes
+                )
+            yield Restore(chunk.end, chunk.hash, farthest, sum(bytes_by_tier.values()), load_ms)
 
 
 def _cheapest_source(copies: Copies, view: WorkerView) -> Tier:
@@ -82,7 +104,12 @@ def _cheapest_source(copies: Copies, view: WorkerView) -> Tier:
         Tier.PEER: len(copies.ram) + len(copies.ssd) > in_ram + on_ssd,
         Tier.OBJECT: copies.in_object_store,
     }
-    return next((tier for tier in view.costs.source_tiers if available[tier]), _MISSING)
+    tiers = [tier for tier in view.costs.source_tiers if available[tier]]
+    if not tiers:
+        return _MISSING
+    if tiers[0] >= Tier.PEER and Tier.PEER in tiers and Tier.OBJECT in tiers:
+        return _BOTH_REMOTE
+    return tiers[0]
 
 
 class OfferChains:

@@ -14,6 +14,7 @@ from heapq import nsmallest
 
 from segue.protocol.catalog_facts import ChunkEntry
 from segue.protocol.messages import Candidate, RankedCandidate, Tier, pages_needed
+from segue.protocol.restore_costs import max_restore_ms, prefill_weight
 from segue_router.routing.calibration import RESTORE_TIERS, snap_to_median
 from segue_router.routing.filters import can_allocate
 from segue_router.routing.fleet import Fleet, WorkerView
@@ -22,7 +23,7 @@ from segue_router.routing.pick import rendezvous_hash, tie_limit_ms
 from segue_router.routing.restore import OfferChains, Restore, possible_restores
 
 _MIN_FIRST_STEP_SHARE = 0.1  # A negative overhead never removes the whole first decode step.
-_MAX_DELAYED_REQUESTS = 4  # Bounds how long a request waits for its prefix in order to spare a large batch.
+_MAX_DELAYED_REQUESTS = 4  # Bounds how long a request waits for a busy worker that has its prefix.
 _MAX_PENALTY_MS = 2**32 - 1  # The penalty must fit its protobuf field, whatever rate a worker reports.
 
 
@@ -51,19 +52,26 @@ def predict_ttft_ms(
 
 
 def penalize_recomputation(
-    candidates: Sequence[Candidate], fleet: Fleet, avoid: Collection[str], burst_tokens: int
+    candidates: Sequence[Candidate], fleet: Fleet, avoid: Collection[str], burst_tokens: int, *, warm_up: bool
 ) -> list[Candidate]:
     """Charge each candidate for the prefill that another one avoids, once for each request that it would delay.
 
     By TTFT alone, a request leaves a busy worker as soon as it can compute its history elsewhere a little sooner. In a
     busy fleet that adds work and lengthens every queue. A new prompt and an idle worker are never charged. Neither are
     the first `burst_tokens`, because the rules in `bursts` decide how many workers compute a burst's prefix.
+
+    A warm-up is charged on any worker, by the weight with which it prefers a restore.
     """
     longest = max((candidate.cached_tokens for candidate in candidates if candidate.worker not in avoid), default=0)
     views, charged = fleet.views(), []
     for candidate in candidates:
-        delayed = min(views[candidate.worker].batch_size, _MAX_DELAYED_REQUESTS)
-        avoidable_tokens = longest - max(candidate.cached_tokens, burst_tokens)
+        batch_size = views[candidate.worker].batch_size
+        if warm_up:
+            delayed = prefill_weight(batch_size, warm_up=True) - 1
+            avoidable_tokens = longest - candidate.cached_tokens
+        else:
+            delayed = min(batch_size, _MAX_DELAYED_REQUESTS)
+            avoidable_tokens = longest - max(candidate.cached_tokens, burst_tokens)
         penalty_ms = min(delayed * avoidable_tokens * candidate.prefill_ms_per_token, _MAX_PENALTY_MS)
         charged.append(replace(candidate, penalty_ms=int(penalty_ms)) if penalty_ms >= 1 else candidate)
     return charged
@@ -170,6 +178,9 @@ class Scorer:
         self._now_ms = now_ms
         self._pruned = pruned
         self._chains = OfferChains(match)
+        self._remote_loads = fleet.remote_loads(now_ms)
+        holder = match.only_holder
+        self._peer_readers = {load.worker for load in self._remote_loads if holder and load.peer == holder}
         self._restore_starts: dict[str, int] = {}  # worker -> GPU tokens on which its restore candidates build
 
     def candidates(self, terms: WorkerTerms) -> list[Candidate]:
@@ -206,33 +217,41 @@ class Scorer:
         return options[:1]
 
     def _restore_candidates(self, terms: WorkerTerms, resident_tokens: int) -> list[Candidate]:
-        """Return the fastest restore per tier. It need not be the longest, because loading can lose to prefill."""
-        view, costs = terms.view, terms.view.costs
+        """Return the best restore per tier. It need not be the longest, because loading can lose to prefill."""
+        view = terms.view
+        weight = prefill_weight(view.batch_size, warm_up=self.match.request.warm_up)
+        rate = terms.prefill_ms_per_token
         best: dict[Tier, tuple[float, Restore]] = {}
         scored = 0
-        for restore in possible_restores(self.match, view, resident_tokens):
-            if restore.tokens - resident_tokens < costs.break_even_tokens.get(restore.tier, 0):
+        for restore in possible_restores(self.match, view, resident_tokens, len(self._peer_readers | {view.worker})):
+            copy_ms = view.costs.device_copy_ms(restore.size)
+            prefill_ms = (restore.tokens - resident_tokens) * rate
+            if restore.load_ms + copy_ms > max_restore_ms(prefill_ms, terms.queue_ms, weight):
                 self._pruned["break-even"] += 1
                 continue
             scored += 1
-            ttft_ms = predict_ttft_ms(
-                terms.queue_ms,
-                restore.load_ms,
-                costs.device_copy_ms(restore.size),
-                self.match.prompt_tokens - restore.tokens,
-                terms.prefill_ms_per_token,
-                view.first_step_ms,
-            )
-            if restore.tier not in best or ttft_ms < best[restore.tier][0]:
-                best[restore.tier] = (ttft_ms, restore)
+            uncached = self.match.prompt_tokens - restore.tokens
+            cost_ms = predict_ttft_ms(terms.queue_ms, restore.load_ms, copy_ms, uncached, weight * rate, 0.0)
+            if restore.tier not in best or cost_ms < best[restore.tier][0]:
+                best[restore.tier] = (cost_ms, restore)
         self._pruned["dominated"] += scored - len(best)
         self._restore_starts[view.worker] = resident_tokens
-        return [
-            self._candidate(
-                terms, tier, Prefix(restore.tokens, restore.prefix_hash), resident_tokens, restore.load_ms, restore.size
-            )
-            for tier, (_, restore) in best.items()
-        ]
+        candidates = []
+        for tier, (_, restore) in best.items():
+            prefix = Prefix(restore.tokens, restore.prefix_hash)
+            load_ms = restore.load_ms + self._sharing_ms(view, restore)
+            candidates.append(self._candidate(terms, tier, prefix, resident_tokens, load_ms, restore.size))
+        return candidates
+
+    def _sharing_ms(self, view: WorkerView, restore: Restore) -> float:
+        """Return the time lost by sharing the worker's links with the restores that it is running.
+
+        The worker runs the shorter of two restores first, so one of them waits for as long as the shorter one takes.
+        """
+        if restore.tier < Tier.PEER:
+            return 0.0
+        running = (load for load in self._remote_loads if load.worker == view.worker)
+        return sum(min(load.until_ms - self._now_ms, restore.load_ms) for load in running)
 
     def _fits(self, view: WorkerView, resident_tokens: int) -> bool:
         fits = can_allocate(view, self.match, resident_tokens)

@@ -18,7 +18,7 @@ from segue.contracts.v1 import common_pb2, router_pb2, worker_pb2
 from segue.protocol import messages
 from segue.protocol.catalog_facts import Chunk, ChunkEntry
 from segue.protocol.errors import EncodingError, LocalOnlyError, UnknownFieldError, WireError
-from segue.protocol.messages import AssignmentId, Delta, Heartbeat, Offer, Tier, TierCost, UnknownMessage
+from segue.protocol.messages import AssignmentId, Delta, Heartbeat, Offer, PrefillCost, Tier, TierCost, UnknownMessage
 from segue.protocol.wire.codec import AttachCodec, TunnelCodec
 from segue.protocol.wire.convert import PROTOS, from_proto, to_proto
 from segue.token_ids import TokenIds
@@ -197,7 +197,7 @@ def test_attach_codec_rejects_local_objects(value: Any) -> None:
         (Delta(AssignmentId("r\ud800", 1), 1, 0, (1,)), "Delta.assignment.request_id"),
         (replace(make_offer(), chain=(make_node(start=0), make_node(start=-1))), "Offer.chain[1].chunk.start"),
         (replace(make_offer(), request=request_with_bias((-1, 2.0))), "Offer.request.sampling.logit_bias"),
-        (Heartbeat("w", 1, 1, tiers=(TierCost(Tier.RAM, 1.0, 1.0, 2**32),)), "Heartbeat.tiers[0].break_even_tokens"),
+        (Heartbeat("w", 1, 1, prefill=(PrefillCost(2**32, 1.0),)), "Heartbeat.prefill[0].up_to_tokens"),
     ],
 )
 def test_out_of_range_value_is_rejected_with_its_field_path(value: Any, field: str) -> None:

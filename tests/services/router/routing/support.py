@@ -196,7 +196,7 @@ def _random_heartbeat(worker: str, request: GenerationRequest, rng: random.Rando
         prefill=(PrefillCost(512, rng.uniform(0.2, 2)), PrefillCost(8_192, rng.uniform(0.2, 3))),
         decode=(DecodeCost(1, 10.0), DecodeCost(8, 30.0)),
         tiers=tuple(
-            TierCost(tier, rng.uniform(0, 60), 10 ** rng.uniform(2.7, 6), rng.choice([0, 0, 300]))
+            TierCost(tier, rng.uniform(0, 60), 10 ** rng.uniform(2.7, 6))
             for tier in (Tier.GPU, Tier.RAM, Tier.SSD, Tier.PEER, Tier.OBJECT)
             if rng.random() < 0.8
         ),

@@ -38,7 +38,8 @@ def test_reports_are_averaged_until_their_buckets_change() -> None:
     for value in (1.0, 2.0):
         prefill = (PrefillCost(512, value), PrefillCost(4_096, 3.0))
         costs.update(heartbeat("w", prefill=prefill, tiers=(TierCost(Tier.RAM, value, 100 / value),)))
-    assert [costs.prefill_ms_per_token(length) for length in (1, 512, 513, 9_999)] == [1.5, 1.5, 3.0, 3.0]
+    assert [costs.prefill_ms_per_token(length) for length in (1, 512, 513, 4_096)] == [1.5, 1.5, 3.0, 3.0]
+    assert 5.0 < costs.prefill_ms_per_token(100_000) < 6.0, "attention makes a longer prompt cost more per token"
     assert costs.transfer_ms(Tier.RAM, 1_000) == pytest.approx(1.5 + 15)
     costs.update(heartbeat("w", prefill=(PrefillCost(9, 5.0),)))
     assert costs.prefill_ms_per_token(1) == 5.0

@@ -26,9 +26,9 @@ UNSTORED = make_variant(MODEL, REQUEST)
 CHUNKS = UNSTORED.chain.chunks
 TIERS = (
     TierCost(Tier.GPU, 0.1, 1e7),
-    TierCost(Tier.RAM, 0.1, 1e7, 16),
-    TierCost(Tier.PEER, 1.0, 1e6, 16),
-    TierCost(Tier.OBJECT, 50.0, 1e5, 16),
+    TierCost(Tier.RAM, 0.1, 1e7),
+    TierCost(Tier.PEER, 1.0, 1e6),
+    TierCost(Tier.OBJECT, 50.0, 1e5),
 )
 
 
@@ -47,7 +47,7 @@ def test_a_stored_tail_extends_the_restore() -> None:
 
 
 def test_nothing_is_restored_below_the_break_even_length() -> None:
-    worker = heartbeat("w", tiers=(TierCost(Tier.OBJECT, 1.0, 1e6, 2_000),))
+    worker = heartbeat("w", tiers=(TierCost(Tier.OBJECT, 2_000.0, 1e6),))
     plan = Case(REQUEST, stored_variant(REQUEST, tail=True), [worker]).plan()
     assert [option.candidate.tier for option in plan.ranked] == [Tier.NONE]
     assert pruned_counts(plan) == {"break-even": 5}

@@ -48,6 +48,9 @@ class BruteForce:
         self.case, self.worker = case, worker
         self.length = len(case.request.tokens)
         self.costs = {cost.tier: cost for cost in worker.tiers}
+        step_ms, self.first_ms = [(0, 10), (10, 30), (30, 30), (30, 30)][worker.load.active]
+        self.rate = worker.prefill[self.length > 512].ms_per_token + step_ms * ((self.length - 1) // 512) / self.length
+        self.queue_ms = max(worker.load.queue_ms, step_ms / 2)
         variant = case.variant
         unlisted = [
             ChunkEntry(Chunk(chunk.hash, chunk.parent, chunk.start, chunk.end))
@@ -69,16 +72,14 @@ class BruteForce:
         return total <= pages.total and total - shared <= pages.free + max(0, pages.evictable - shared)
 
     def ttft_ms(self, cached: int, load_ms: float = 0.0, restore_ms: float = 0.0) -> float:
-        load = self.worker.load
-        step_ms, first_ms = [(0, 10), (10, 30), (30, 30), (30, 30)][load.active]
-        rate = self.worker.prefill[self.length > 512].ms_per_token + step_ms * ((self.length - 1) // 512) / self.length
-        return max(load.queue_ms, step_ms / 2, load_ms) + restore_ms + (self.length - cached) * rate + first_ms
+        return max(self.queue_ms, load_ms) + restore_ms + (self.length - cached) * self.rate + self.first_ms
 
-    def transfer_ms(self, tier: Tier, size: int) -> float:
+    def transfer_ms(self, tier: Tier, size: float) -> float:
         cost = self.costs.get(tier, TierCost(tier, 1.0, 1e6))
         return cost.latency_ms + size / cost.bytes_per_ms
 
-    def source(self, entry: ChunkEntry, group: str) -> Tier | None:
+    def source(self, entry: ChunkEntry, group: str) -> tuple[Tier, ...]:
+        """Return the best local tier, or else the remote tiers, cheapest first."""
         tiers = {Tier.OBJECT for receipt in entry.chunk.receipts if receipt.group == group}
         for holder in self.case.heartbeats:
             for held in holder.held:
@@ -86,7 +87,10 @@ class BruteForce:
                     tiers.add(held.tier if holder is self.worker else Tier.PEER)
         if Tier.PEER not in self.costs:
             tiers.discard(Tier.PEER)
-        return min(tiers, key=lambda tier: (self.transfer_ms(tier, 256 * 2_048), tier), default=None)
+        ordered = sorted(tiers, key=lambda tier: (self.transfer_ms(tier, 256 * 2_048), tier))
+        if ordered and ordered[0] < Tier.PEER:
+            return (ordered[0],)
+        return tuple(tier for tier in ordered if tier >= Tier.PEER)
 
     def restores_ms(self, resident: int) -> Iterator[float]:
         if not self.fits(resident):
@@ -96,6 +100,8 @@ class BruteForce:
             {group.name: tier for group in MODEL.groups if (tier := self.source(entry, group.name))}
             for entry in self.entries
         ]
+        weight = 2 if self.worker.load.active else 1
+        best: dict[Tier, tuple[float, float]] = {}
         for last in chunks:
             objects = [
                 (chunk, group, source.get(group.name))
@@ -105,13 +111,37 @@ class BruteForce:
             ]
             if not objects or any(tier is None for _, _, tier in objects):
                 continue
-            sizes: Counter[Tier] = Counter()
-            for chunk, group, tier in objects:
-                sizes[tier] += group.bytes_per_token * (chunk.end - chunk.start)
-            farthest = self.costs.get(max(sizes))
-            if farthest is None or last.end - resident >= farthest.break_even_tokens:
-                load_ms = sum(self.transfer_ms(tier, size) for tier, size in sizes.items())
-                yield self.ttft_ms(last.end, load_ms, self.transfer_ms(Tier.GPU, sizes.total()))
+            sizes: Counter[tuple[Tier, ...]] = Counter()
+            for chunk, group, tiers in objects:
+                sizes[tiers] += group.bytes_per_token * (chunk.end - chunk.start)
+            load_ms = self.load_ms(sizes)
+            copy_ms = self.transfer_ms(Tier.GPU, sizes.total())
+            if load_ms + copy_ms <= self.queue_ms + weight * (last.end - resident) * self.rate:
+                ttft_ms = self.ttft_ms(last.end, load_ms, copy_ms)
+                option = (ttft_ms + (weight - 1) * (self.length - last.end) * self.rate, ttft_ms)
+                farthest = max(tiers[0] for tiers in sizes)
+                best[farthest] = min(option, best.get(farthest, option))
+        yield from (ttft_ms for _, ttft_ms in best.values())
+
+    def load_ms(self, sizes: Counter[tuple[Tier, ...]]) -> float:
+        """Search for the best division of the bytes that both a peer and the object store have."""
+        local_ms = sum(self.transfer_ms(tiers[0], size) for tiers, size in sizes.items() if tiers[0] < Tier.PEER)
+        both = sizes[Tier.PEER, Tier.OBJECT] + sizes[Tier.OBJECT, Tier.PEER]
+
+        def times_ms(moved: float) -> list[float]:
+            parts = {Tier.PEER: sizes[(Tier.PEER,)] + moved, Tier.OBJECT: sizes[(Tier.OBJECT,)] + both - moved}
+            return [self.transfer_ms(tier, size) if size else 0.0 for tier, size in parts.items()]
+
+        low = 0.0
+        high = both
+        for _ in range(40 if both else 0):
+            middle = (low + high) / 2
+            peer_ms, store_ms = times_ms(middle)
+            if peer_ms < store_ms:
+                low = middle
+            else:
+                high = middle
+        return local_ms + min(max(times_ms(low)), max(times_ms(high)))
 
 
 def test_loading_overlaps_with_queueing() -> None:

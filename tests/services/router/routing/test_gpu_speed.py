@@ -1,0 +1,115 @@
+"""The choice between a restore and prefill for an 8B model on an H100, whose 65,000 tokens take 5.4 s to prefill."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from segue.protocol.catalog_facts import Chunk, ChunkEntry, LayerGroup, Receipt
+from segue.protocol.messages import (
+    AssignmentId,
+    Candidate,
+    GenerationRequest,
+    Heartbeat,
+    Load,
+    Pages,
+    PrefillCost,
+    Tier,
+    TierCost,
+)
+from segue_router.routing.feedback import LoadAssumed, LoadReleased
+from segue_router.routing.fleet import Fleet
+from segue_router.routing.match import make_variant
+from segue_router.routing.planner import plan_request
+from tests.services.router.routing import support
+from tests.services.router.routing.support import best_of, fleet_of, heartbeat, held_objects, make_request
+
+GROUP = LayerGroup("full-kv8-d128-bfloat16", tuple(range(32)), 0, 8, 128, "bfloat16")
+MODEL = replace(support.MODEL, groups=(GROUP,), max_context=131_072)
+REQUEST = make_request(65_025)
+HISTORY_BYTES = 65_024 * 131_072
+MEASURED = (PrefillCost(65_536, 0.083),)
+
+
+def worker(name: str = "w", *, s3: float, peer: float = 1.0, active: int = 0, **changes: object) -> Heartbeat:
+    """Build a heartbeat with bandwidths in GB/s."""
+    tiers = (TierCost(Tier.GPU, 0.1, 25e6), TierCost(Tier.PEER, 2, peer * 1e6), TierCost(Tier.OBJECT, 30, s3 * 1e6))
+    fields = {
+        "tiers": tiers,
+        "load": Load(active=active, pages=Pages(26_000, 26_000)),
+        "prefill": MEASURED,
+        "max_context": 131_072,
+        "max_num_batched_tokens": 8_192,
+        "bytes_per_token": 131_072,
+    }
+    return heartbeat(name, **fields | changes)
+
+
+def draining_holder(*requests: GenerationRequest) -> Heartbeat:
+    chunks = [chunk for request in requests for chunk in make_variant(MODEL, request).chain.chunks]
+    return worker("holder", s3=2.0, draining=True, held=(held_objects(Tier.RAM, GROUP, *chunks),))
+
+
+def route(fleet: Fleet, request: GenerationRequest = REQUEST, *, in_s3: bool = True) -> Candidate:
+    """Plan a request, and account for its best candidate as offered."""
+    variant = make_variant(MODEL, request)
+    if in_s3:
+        receipts = (Receipt(GROUP.name, "b", "k", 0, "c"),)
+        chunks = (
+            Chunk(node.hash, node.parent, node.start, node.end, receipts=receipts) for node in variant.chain.chunks
+        )
+        variant = replace(variant, entries=tuple(map(ChunkEntry, chunks)))
+    plan = plan_request(request, [variant], fleet, 0.0)
+    fleet.account(LoadAssumed(AssignmentId(request.request_id, 1), best_of(plan), plan.prompt), 0.0)
+    return best_of(plan)
+
+
+@pytest.mark.parametrize("preferred_worker", ["", "w"])
+@pytest.mark.parametrize(
+    ("s3", "active", "warm_up", "tier"),
+    [
+        (2.0, 0, False, Tier.OBJECT),
+        (1.0, 0, False, Tier.NONE),  # 8.5 s, and prefill delays no other stream.
+        (1.0, 1, False, Tier.OBJECT),
+        (0.7, 30, False, Tier.NONE),  # 12 s is more than twice the prefill.
+        (0.7, 0, True, Tier.OBJECT),
+        (0.1, 0, True, Tier.NONE),
+    ],
+)
+def test_a_restore_spares_other_streams_at_a_bounded_cost(
+    s3: float, active: int, warm_up: bool, tier: Tier, preferred_worker: str
+) -> None:
+    request = replace(REQUEST, warm_up=warm_up, preferred_worker=preferred_worker)
+    assert route(fleet_of(worker(s3=s3, active=active)), request).tier is tier
+
+
+def test_a_warm_up_with_nothing_to_restore_is_prefilled() -> None:
+    assert route(fleet_of(worker(s3=2.0)), replace(REQUEST, warm_up=True), in_s3=False).tier is Tier.NONE
+
+
+def test_a_fresh_and_idle_worker_tries_the_object_store() -> None:
+    fresh = worker(s3=3.0, prefill=(PrefillCost(512, 0.04),))
+    assert route(fleet_of(fresh)).tier is Tier.OBJECT
+
+
+def test_a_peer_and_the_object_store_add_their_bandwidths() -> None:
+    best = route(fleet_of(draining_holder(REQUEST), worker(s3=2.0, peer=1.0)))
+    assert best.load_ms == pytest.approx(HISTORY_BYTES / 3e6, rel=0.02)
+
+
+def test_the_successors_of_a_draining_worker_share_its_link() -> None:
+    requests = [replace(make_request(65_025, f"r{index}", index), warm_up=True) for index in range(3)]
+    fleet = fleet_of(draining_holder(*requests), *(worker(f"w{index}", s3=2.0) for index in range(3)))
+    chosen = [
+        route(fleet, replace(request, preferred_worker=f"w{at}"), in_s3=False) for at, request in enumerate(requests)
+    ]
+    assert [best.load_ms * 1e6 / HISTORY_BYTES for best in chosen] == pytest.approx([1, 2, 3], rel=0.02)
+
+
+def test_restores_are_spread_over_the_survivors_links() -> None:
+    fleet = fleet_of(worker("w0", s3=2.0), worker("w1", s3=1.8))
+    requests = [make_request(65_025, f"r{index}", index) for index in range(3)]
+    assert [route(fleet, request).worker for request in requests[:2]] == ["w0", "w1"]
+    fleet.account(LoadReleased(AssignmentId("r1", 1)), 0.0)
+    assert route(fleet, requests[2]).load_ms == pytest.approx(HISTORY_BYTES / 1.8e6, rel=0.02)
