@@ -25,6 +25,7 @@ from benchmarks.support.cpu import cpu_seconds
 from benchmarks.support.gpu_speed.cluster import end_preparation, prefill_on, read_counts
 from benchmarks.support.servers import signal_trees
 from benchmarks.support.streams import Client, Stream
+from segue.continuation.chunking import CHUNK_TOKENS
 from segue_cli.demo.admin_client import AdminClient, describe
 from segue_cli.embedded.cluster import Cluster, WorkerHandle
 from segue_cli.embedded.polling import poll
@@ -33,6 +34,8 @@ TOKENS_BEFORE = 40
 """Each stream delivers this many tokens before the fault, which give its normal token time."""
 TOKENS_AFTER = 30
 """A stream has moved once it has delivered this many tokens since the lost worker could last send any."""
+MIN_STEADINESS = 0.5
+"""The least ratio of a stream's median to its mean token time before the fault. A busy machine delivers bursts."""
 TURN_INPUT_TOKENS = 700
 TURN_OUTPUT_TOKENS = 216
 MAX_PAUSE_S = 15.0
@@ -41,6 +44,8 @@ AGENTS_WATCH_S = 45.0
 """Agents are watched for this long after the fault, or until each has had a turn on another worker."""
 
 _TIMEOUT_S = 300.0
+_LOOKUP_S = 20.0
+_TOO_BUSY = "use an idle machine, or lower --parallel"
 _DESCRIBE_INTERVAL_S = 0.5  # A description lists the whole cache, which costs the worker milliseconds.
 _TIERS = ("ram", "ssd", "peer", "object")
 
@@ -123,10 +128,8 @@ class Run(ABC):
         """Do the work that takes much CPU time, and that would disturb another run's measurement."""
         if not self._scenario.backlog:
             await self._prefill()
-            for worker in self._cluster.workers.values():
-                async for _ in poll(f"{worker.name} has finished its uploads", _TIMEOUT_S, _DESCRIBE_INTERVAL_S):
-                    if not (await describe(worker.target)).checkpoints_pending:
-                        break
+            if self._scenario.restores:
+                await self._wait_for_uploads()
         end_preparation(self._cluster)
 
     async def measure(self) -> dict[str, float]:
@@ -186,6 +189,19 @@ class Run(ABC):
             for conversation in self._conversations:
                 await admin.wait_until_resident(conversation.tokens)
 
+    async def _wait_for_uploads(self) -> None:
+        for worker in self._cluster.workers.values():
+            async for _ in poll(f"{worker.name} has finished its uploads", _TIMEOUT_S, _DESCRIBE_INTERVAL_S):
+                if not (await describe(worker.target)).checkpoints_pending:
+                    break
+        async with aclosing(AdminClient(self._cluster, self._client.model)) as admin:
+            for conversation in self._conversations:
+                stored_tokens = len(conversation.tokens) // CHUNK_TOKENS * CHUNK_TOKENS
+                try:
+                    await asyncio.wait_for(admin.wait_until_durable(conversation.tokens[:stored_tokens]), _LOOKUP_S)
+                except TimeoutError:
+                    raise RuntimeError(f"{conversation.home.name} has dropped uploads; {_TOO_BUSY}") from None
+
     def _cause_fault(self) -> None:
         fault = self._scenario.fault
         if fault is Fault.DRAIN:
@@ -242,6 +258,10 @@ class StreamsRun(Run):
     async def _wait_for_baseline(self) -> None:
         await self._until("every stream has begun", lambda: all(each.answers for each in self._conversations))
         await self._wait_for_tokens(TOKENS_BEFORE)
+        for conversation in self._conversations:
+            times_s = _last_token_times_s(conversation.answers[0].arrivals_s)
+            if statistics.median(times_s) < MIN_STEADINESS * statistics.mean(times_s):
+                raise RuntimeError(f"tokens arrive in bursts even before the fault; {_TOO_BUSY}")
         running = len((await describe(self._lost.target)).assignments)
         if running != len(self._scenario.prompts):
             raise RuntimeError(f"{self._lost.name} runs {running} streams, but holds {len(self._scenario.prompts)}")
@@ -275,7 +295,7 @@ class StreamsRun(Run):
     def _normal_s(self, conversation: Conversation) -> float:
         """Return the median time between a stream's last tokens before the fault."""
         before = [at_s for at_s in conversation.answers[0].arrivals_s if at_s < self._fault_s]
-        return statistics.median(later - earlier for earlier, later in itertools.pairwise(before[-TOKENS_BEFORE:]))
+        return statistics.median(_last_token_times_s(before))
 
     def _gaps(self, conversation: Conversation) -> list[tuple[float, float]]:
         """Return the length of each gap that ended after the fault, and its start in seconds since the fault."""
@@ -347,6 +367,10 @@ class AgentsRun(Run):
             "longest_wait_s": max(map(_longest_wait_s, after)),
             "recomputed_percent": self._percent_of_moved(prefilled_tokens - len(new_turns) * TURN_INPUT_TOKENS),
         }
+
+
+def _last_token_times_s(arrivals_s: list[float]) -> list[float]:
+    return [later - earlier for earlier, later in itertools.pairwise(arrivals_s[-TOKENS_BEFORE:])]
 
 
 def _turn_s(turn: Stream) -> float:

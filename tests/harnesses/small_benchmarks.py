@@ -146,7 +146,7 @@ RUNS = {
         "--scenarios drain kill recompute agents --runs 1 --parallel 4 --details",
         ("scenarios", "kill", "moved_gap", "median"),
         {"benchmarks.support.losses.MAX_PAUSE_S": 0, "benchmarks.support.losses.AGENTS_WATCH_S": 0}
-        | {"benchmarks.support.losses.TURN_OUTPUT_TOKENS": 4},
+        | {"benchmarks.support.losses.TURN_OUTPUT_TOKENS": 4, "benchmarks.support.losses.MIN_STEADINESS": 0},
         {"SCENARIOS": lambda full: {name: replace(scenario, prompts=(3_000,)) for name, scenario in full.items()}},
     ),
     # With three losses among two nodes, one node is always lost twice.
