@@ -1,7 +1,9 @@
 """Summarizes a finished simulation as named metrics, and checks a scenario's expectations against them.
 
 - `request.NAME.{outcome,tokens,ttft_ms,workers,attempts,tier,submissions}`
+- `request.NAME.max_gap_ms`: the longest wait between two of its tokens
 - `worker.NAME.{busy_ms,served}`, and their imbalance as `busy.max_over_mean` and `served.max_over_mean`
+- `worker.NAME.prefilled`: tokens that it computed in prefill, including those of stopped attempts and warm-ups
 - `ttft.{mean_ms,max_ms,max_slowdown}`: the slowdown is relative to the request's TTFT on an idle, cold cluster
 - `wait.{mean_ms,max_ms,max_slowdown}`: the same for the time until the request's last acceptance by a worker
 - `computed.PREFIX`: prefills that computed part of a shared prefix
@@ -45,6 +47,7 @@ def collect_metrics(world: World, failure: Failure | None) -> Metrics:
         metrics[f"request.{name}.submissions"] = env.submissions[name]
         if call.ttft_ms is not None:
             metrics[f"request.{name}.ttft_ms"] = ttfts_ms[name] = call.ttft_ms
+            metrics[f"request.{name}.max_gap_ms"] = call.max_gap_ms
             waits_ms[name] = env.accepted_at_ms[name] - call.spec.at_ms
         if call.served is not None:
             metrics[f"request.{name}.workers"] = ">".join(call.served.workers)
@@ -65,6 +68,7 @@ def collect_metrics(world: World, failure: Failure | None) -> Metrics:
     for name in workers:
         metrics[f"worker.{name}.busy_ms"] = busy_ms[name]
         metrics[f"worker.{name}.served"] = served[name]
+        metrics[f"worker.{name}.prefilled"] = env.prefilled_tokens[name]
     metrics["busy.max_over_mean"] = _max_over_mean(list(busy_ms.values()))
     metrics["served.max_over_mean"] = _max_over_mean([served[name] for name in workers])
     metrics["fleet.killed"] = env.worker_crashes.total()

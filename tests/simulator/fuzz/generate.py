@@ -244,8 +244,8 @@ def _add_handovers(rng: random.Random, schedule: Schedule) -> Schedule:
         faults.append(Fault(at_ms, kind, rng.choice(settings.workers).name, duration_ms=duration_ms))
         # Further faults strike while the handovers are under way.
         begins_ms = at_ms if kind is FaultKind.DRAIN else at_ms + settings.unresponsive_ms
-        for fault in (_fault(rng, settings, requests), _fault(rng, settings, requests), _stray_event(rng, settings)):
-            faults.append(replace(fault, at_ms=round(begins_ms + rng.uniform(0, 200), 1)))
+        further = (_fault(rng, settings, requests), _fault(rng, settings, requests), _stray_event(rng, settings))
+        faults += [replace(fault, at_ms=round(begins_ms + rng.uniform(0, 200), 1)) for fault in further]
     faults.sort(key=lambda fault: fault.at_ms)
     return replace(schedule, settings=settings, requests=requests, faults=tuple(faults))
 

@@ -292,6 +292,8 @@ class Engine:
 
     def _compute(self, job: _Job, end: int, sampled: tuple[int, ...] = ()) -> None:
         self._host.checkpoint(self._cache.compute(job.assignment, job.tokens[:end], job.computed, sampled))
+        if not sampled:
+            self._env.prefilled_tokens[self._spec.name] += end - job.computed
         job.computed = end
 
     # --- Completion ---

@@ -47,6 +47,7 @@ class Environment:
         self.coverage = Coverage()
         self.spans: defaultdict[str, list[LaneSpan]] = defaultdict(list)  # By worker.
         self.prefills: Counter[tuple[str, str]] = Counter()  # Computations of a shared prefix, by (worker, prefix).
+        self.prefilled_tokens: Counter[str] = Counter()  # By worker.
         self.restored_tokens: Counter[str] = Counter()  # By tier name.
         self.accepted_at_ms: dict[str, float] = {}  # The latest acceptance, by request id.
         self.submissions: Counter[str] = Counter()  # By request id.

@@ -50,6 +50,7 @@ class Call:
     spec: RequestSpec
     stream: _Stream | None = None
     progress_ms: float = 0.0  # When it got its last token.
+    max_gap_ms: float = 0.0  # The longest wait between two tokens.
     delivered: list[int] = field(default_factory=list)
     fingerprint: str = ""
     cancelled: bool = False
@@ -147,6 +148,8 @@ class Ingress:
             return  # The stream has broken, or belongs to a duplicate submission.
         check_delivery(call.spec, delivery, len(call.delivered), self._env.settings.always_fits)
         if isinstance(delivery, TokenRun | TokensDelivery):
+            if call.delivered:
+                call.max_gap_ms = max(call.max_gap_ms, self._env.queue.now - call.progress_ms)
             call.progress_ms = self._env.queue.now
         match delivery:
             case TokenRun():

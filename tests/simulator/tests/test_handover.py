@@ -1,0 +1,153 @@
+"""A fault at any point of a handover loses no token, repeats none and leaks nothing.
+
+Two streams leave one worker, each through its own router. A run without further faults gives the times at which their
+handovers take a step. Runs are deterministic, so a fault at each of those times strikes just before that step.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from functools import cache
+
+import pytest
+
+from segue_router.controller.effects import Deliver
+from segue_router.controller.events import DeltaReceived
+from segue_router.controller.handovers import stream_id
+from segue_router.routing.fleet import LeavingWorkers
+from segue_worker.controller.events import TokensSampled
+from tests.simulator.core.schedule import Fault, FaultKind, RequestSpec, Schedule, Settings, WorkerSpec
+from tests.simulator.world import World
+
+OUTPUT_TOKENS = 24
+LEAVES_AT_MS = 150.0
+
+# The streams begin on `old`, because the others start later. `spare` is slower than `successor`.
+OLD = WorkerSpec("old", lanes=4, pages=16, page_tokens=64, prefill_ms=0.2, peer_ms=0.05, object_ms=0.1)
+SUCCESSOR = replace(OLD, name="successor", start_ms=60.0)
+SPARE = replace(OLD, name="spare", start_ms=60.0, prefill_ms=1.0, peer_ms=0.5, object_ms=0.8)
+SETTINGS = Settings(
+    (OLD, SUCCESSOR, SPARE),
+    routers=2,
+    tokens_per_delta=2,
+    heartbeat_ms=200.0,
+    expiry_ms=600.0,
+    prompt_quarantine_ms=200.0,
+    settle_ms=100.0,
+)
+# The first stream's successor restores a chunk, and the second one's has to prefill.
+STREAMS = (
+    RequestSpec("a", at_ms=20.0, unique_tokens=270, max_new_tokens=OUTPUT_TOKENS, router=0),
+    RequestSpec("b", at_ms=20.0, unique_tokens=100, max_new_tokens=OUTPUT_TOKENS, router=1),
+)
+DEPARTURES = {
+    "drain": Fault(LEAVES_AT_MS, FaultKind.DRAIN, "old", duration_ms=400.0),
+    "silence": Fault(LEAVES_AT_MS, FaultKind.FREEZE, "old", duration_ms=800.0),
+}
+
+
+@dataclass(frozen=True)
+class Disruption:
+    """What goes wrong during a handover.
+
+    Attributes:
+        faults: Returns all faults of a run, given the one that makes the old worker leave and the time to strike.
+        reaches: Counters of `checks.coverage` that the sweep must reach, which shows that the fault met a handover.
+    """
+
+    faults: Callable[[Fault, float], tuple[Fault, ...]]
+    reaches: tuple[str, ...]
+
+
+def adding(kind: FaultKind, target: str, peer: str = "", duration_ms: float = 300.0) -> Callable[..., tuple[Fault, ...]]:
+    return lambda departure, at_ms: (departure, Fault(at_ms, kind, target, peer, duration_ms))
+
+
+def ending_the_departure(departure: Fault, at_ms: float) -> tuple[Fault, ...]:
+    """End the drain's grace period, or the freeze, at the given time."""
+    return (replace(departure, duration_ms=at_ms - departure.at_ms),)
+
+
+def in_each_phase(trigger: str) -> tuple[str, ...]:
+    return tuple(f"router transition/{phase}, {trigger}" for phase in ("offered", "accepted", "streaming"))
+
+
+COMMON = {
+    "old-killed": Disruption(adding(FaultKind.CRASH, "old"), ("handover/waited-for-warm-up",)),
+    "successor-killed": Disruption(adding(FaultKind.CRASH, "successor"), in_each_phase("worker-lost")),
+    "successor-drains": Disruption(adding(FaultKind.DRAIN, "successor"), ("handover/warm-up-declined",)),
+    "successor-freezes": Disruption(
+        adding(FaultKind.FREEZE, "successor", duration_ms=800.0), ("router transition/offered, offer-timeout",)
+    ),
+    "client-cancels": Disruption(adding(FaultKind.CANCEL, "a"), ("worker transition/restoring, cancel",)),
+    "router-killed": Disruption(adding(FaultKind.CRASH, "r0"), ("worker transition/restoring, tunnel-lost",)),
+}
+DISRUPTIONS = {
+    **{(departure, name): disruption for departure in DEPARTURES for name, disruption in COMMON.items()},
+    ("drain", "deadline-passes"): Disruption(ending_the_departure, ("handover/waited-for-warm-up",)),
+    ("drain", "old-freezes"): Disruption(
+        adding(FaultKind.FREEZE, "old", duration_ms=800.0), ("handover/left-draining",)
+    ),
+    ("silence", "old-recovers"): Disruption(ending_the_departure, ("handover/false-alarm",)),
+}
+
+
+def run(faults: tuple[Fault, ...]) -> World:
+    world = World(Schedule("handover", SETTINGS, STREAMS, faults))
+    failure = world.run()
+    assert failure is None, f"{faults}: {failure.invariant}: {failure.detail}"
+    return world
+
+
+@cache
+def undisturbed(departure: str) -> World:
+    return run((DEPARTURES[departure],))
+
+
+def step_times_ms(world: World) -> list[float]:
+    """Return the times of all events from the start of the first handover to the last stream's next token."""
+    times_ms: list[float] = []
+    resumed: set[str] = set()
+    for at_ms, _node, event, effects in world.env.log:
+        has_begun = bool(times_ms) or isinstance(event, LeavingWorkers)
+        is_ordinary_token = isinstance(event, TokensSampled) and not stream_id(event.assignment.request_id)
+        if has_begun and effects and not is_ordinary_token:
+            times_ms.append(at_ms)
+        if has_begun and isinstance(event, DeltaReceived) and any(isinstance(effect, Deliver) for effect in effects):
+            resumed.add(event.delta.assignment.request_id)
+            if len(resumed) == len(STREAMS):
+                return sorted(set(times_ms))
+    raise AssertionError(f"only {resumed} were handed over")
+
+
+@pytest.mark.parametrize(("departure", "path"), [("drain", "left-draining"), ("silence", "left-unresponsive")])
+def test_both_streams_switch_to_a_warm_successor(departure: str, path: str) -> None:
+    world = undisturbed(departure)
+    assert world.env.coverage.counts()[f"handover/{path}"] == len(STREAMS)
+    assert world.env.restored_tokens.total() >= 256
+    for call in world.cluster.ingress.calls.values():
+        assert call.served is not None
+        assert (call.served.workers, call.served.attempts) == (("old", "successor"), 2)
+
+
+@pytest.mark.matrix
+@pytest.mark.parametrize(("departure", "name"), DISRUPTIONS)
+def test_a_fault_at_every_step_loses_no_token_and_leaks_nothing(departure: str, name: str) -> None:
+    disruption = DISRUPTIONS[departure, name]
+    reached: Counter[str] = Counter()
+    for at_ms in step_times_ms(undisturbed(departure)):
+        faults = disruption.faults(DEPARTURES[departure], at_ms)
+        world = run(faults)  # The checkers compare every token, and look for leaks at the end.
+        counts = world.env.coverage.counts()
+        reached.update(counts)
+        assert sum(count for counter, count in counts.items() if counter.startswith("fault/")) == len(faults), faults
+        for call in world.cluster.ingress.calls.values():
+            if call.cancelled:
+                assert call.outcome == "cancelled", faults
+            else:
+                assert (call.outcome, len(call.delivered)) == ("completed", OUTPUT_TOKENS), faults
+        if name == "old-recovers":
+            assert "router effect/ShareCrash" not in counts, faults
+    assert [counter for counter in disruption.reaches if not reached[counter]] == []
