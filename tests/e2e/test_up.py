@@ -128,7 +128,10 @@ async def test_crashed_services_restart_and_a_hangup_stops_them_gracefully(tmp_p
                     if (await http.post(url, json={"model": "echo", "prompt": "hello", "max_tokens": 4})).is_success:
                         break
         assert await up.stop(signal.SIGHUP) == 0
-    assert "stopped" in (tmp_path / ".segue/logs/worker-0.log").read_text()
+    before_signal, _, after_signal = (tmp_path / ".segue/logs/worker-0.log").read_text().partition("stopping reason=")
+    assert "stopped" in after_signal
+    # The router goes first, or the worker would wait for the next turn of a long conversation.
+    assert "tunnel closed" in before_signal and "tunnel closed" not in after_signal
 
 
 @pytest.mark.slow

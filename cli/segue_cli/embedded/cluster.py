@@ -243,24 +243,23 @@ class Cluster:
         workers_with_ssd = self._worker_names if self.spec.engine in ("native", "vllm") else []
         await asyncio.to_thread(empty_unused_ssd_tiers, self.spec.state, workers_with_ssd)
 
-        self._progress("starting the catalog and the router", 0.4)
+        self._progress("starting the catalog", 0.4)
         settings = {"etcd_endpoint": self.etcd_server.endpoint, **self.s3_server.service_settings}
         for setting, share in _BUCKET_SHARES.items():
             settings[setting] = os.environ.get(f"SEGUE_CATALOG_{setting.upper()}") or str(int(share * disk_bytes))
         self.catalog = self._spawn("catalog", self._catalog_address, settings)
         await self.catalog.wait_started()
         await self._remove_earlier_names()
-        for index, address in enumerate(self._router_addresses):
-            settings = {"catalog": self.catalog_target, **self.spec.router_settings}
-            self.routers.append(self._spawn("router", address, settings, f"router-{index}" if index else "router"))
 
-        self._progress("starting the ingress, loading the workers", 0.5)
+        self._progress("starting the router and the ingress, loading the workers", 0.5)
         for model, settings in self._planned_workers():
             name = self._worker_names[len(self.workers)]
             self._spawn_worker(name, model, ssd_bytes, settings)
             if self.workers_start_in_turn:
                 self._progress(f"{name} is starting vLLM, which can take minutes", 0.5)
                 await self.workers[name].child.wait_started()
+        # Processes stop in reverse order. While a router is left, a draining worker would wait for further turns.
+        self._spawn_routers()
         self._spawn_ingresses()
         for count, worker in enumerate(self.workers.values(), 1):
             await worker.child.wait_started()
@@ -369,6 +368,11 @@ class Cluster:
                 settings["gpu_memory_utilization"] = share or str(_GPU_SHARE / num_workers)
         child = self._spawn("worker", address, {**settings, **spec.worker_settings}, name)
         self.workers[name] = WorkerHandle(name, model, address.target, address.metrics_url, chunk_dir, child)
+
+    def _spawn_routers(self) -> None:
+        settings = {"catalog": self.catalog_target, **self.spec.router_settings}
+        for index, address in enumerate(self._router_addresses):
+            self.routers.append(self._spawn("router", address, settings, f"router-{index}" if index else "router"))
 
     def _spawn_ingresses(self) -> None:
         settings = {
