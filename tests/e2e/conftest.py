@@ -7,7 +7,7 @@ that changes a setting must restore it. Killed processes are restarted before th
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterator
-from contextlib import closing
+from contextlib import AsyncExitStack, closing
 from pathlib import Path
 
 import pytest
@@ -18,6 +18,7 @@ from segue_cli.exactness import ReferenceModel, reference_model
 from tests.e2e.support import deploy_tiny
 from tests.support.deployment import Deployment
 from tests.support.fork_server import ForkServer
+from tests.support.output_gate import OutputGate
 from tests.support.short_intervals import with_short_intervals
 
 
@@ -51,18 +52,30 @@ def quick_services(fork_server: ForkServer) -> Iterator[None]:
 
 
 @pytest.fixture(scope="package")
-async def shared_deployment() -> AsyncIterator[Deployment]:
+def shared_gate(tmp_path_factory: pytest.TempPathFactory) -> OutputGate:
+    """The gate of the shared cluster's workers. It is opened after each test."""
+    return OutputGate(tmp_path_factory.mktemp("shared") / "gate")
+
+
+@pytest.fixture(scope="package")
+async def shared_deployment(shared_gate: OutputGate) -> AsyncIterator[Deployment]:
     """The cluster stops when the process turns to another folder, because even an idle one uses CPU time."""
     # Streams must outlast the restart of the only router, however busy the machine is.
-    async with deploy_tiny(ingress_settings={"router_wait_s": "120"}) as deployment:
+    ingress_settings = {"router_wait_s": "120"}
+    worker_settings = {"engine_timeout_s": "600"}  # A closed gate is not a hung engine.
+    async with AsyncExitStack() as stack:
+        with shared_gate.on_all_workers():
+            starting = deploy_tiny(ingress_settings=ingress_settings, worker_settings=worker_settings)
+            deployment = await stack.enter_async_context(starting)
         yield deployment
 
 
 @pytest.fixture
-async def deployment(shared_deployment: Deployment) -> AsyncIterator[Deployment]:
+async def deployment(shared_deployment: Deployment, shared_gate: OutputGate) -> AsyncIterator[Deployment]:
     """The shared cluster. The test fails if it leaves an assignment or a KV cache reservation behind."""
     await shared_deployment.wait_until_healthy()
     yield shared_deployment
+    shared_gate.open()
     await shared_deployment.wait_until_healthy()
     await shared_deployment.assert_no_leaks()
 

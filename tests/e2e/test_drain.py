@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 import pytest
 
 from segue.continuation.tenancy import DEFAULT_TENANT, salt
-from segue.contracts.v1 import chunks_pb2
+from segue.contracts.v1 import chunks_pb2, common_pb2
 from segue.protocol.catalog_facts import Model
 from segue.protocol.wire.convert import from_proto
 from segue_cli.demo.admin_client import describe
@@ -21,6 +21,7 @@ from tests.e2e.support import SAMPLED, TIMEOUT_S, deploy_tiny, random_prompt, wa
 from tests.support import spot_node
 from tests.support.deployment import Deployment
 from tests.support.fault_proxy import Direction, FaultProxy
+from tests.support.handovers import wait_for_handover, warm_ups_of
 from tests.support.streams import RecordedStream, record_stream
 
 GRACE_S = 25
@@ -69,7 +70,7 @@ async def test_a_short_notice_loses_no_stream_and_no_reused_prefix(
         async def note(stream: RecordedStream) -> None:
             decoding.add(stream.request_id)
 
-        # Two streams decode, and the third waits for a lane.
+        # Two streams decode. The third waits for a lane, and moves after its first token.
         samplings = [{}, SAMPLED, {}]
         fields = {"max_tokens": OUTPUT_TOKENS, "ignore_eos": True}
         async with asyncio.TaskGroup() as tasks:
@@ -81,6 +82,7 @@ async def test_a_short_notice_loses_no_stream_and_no_reused_prefix(
             async for _ in poll("the streams have reached the spot worker"):
                 if len(decoding) == 2 and len((await describe(spot.target)).assignments) == 3:
                     break
+            had_tokens = set(decoding)
             await withhold(deployment, other.name, resume=True)
             await wait_for_pool(deployment, lambda pool: all(endpoint.active for endpoint in pool.endpoints))
             assert [await durable_chunks(deployment, model, prefix) for prefix in reused] == [0, 0]
@@ -95,8 +97,13 @@ async def test_a_short_notice_loses_no_stream_and_no_reused_prefix(
         for stream in streams:
             stream.assert_complete()
             assert (len(stream.tokens), stream.served["worker"]) == (OUTPUT_TOKENS, other.name)
-        last_attempts = [stream.served["attempt_details"][-1] for stream in streams]
-        assert [attempt["tier"] for attempt in last_attempts if attempt["resumed_at"]] == ["peer", "peer"]
+            await wait_for_handover(deployment, stream.request_id)
+            last_attempt = stream.served["attempt_details"][-1]
+            assert (last_attempt["tier"], last_attempt["restored_tokens"]) == ("gpu", 0)
+            assert last_attempt["cached_tokens"] >= 2 * CHUNK_TOKENS
+        for request_id in had_tokens:
+            first_warm_up = (await warm_ups_of(deployment, request_id))[0]
+            assert [part.tier for part in first_warm_up.attempts[-1].usage.restored_by_tier] == [common_pb2.TIER_PEER]
         for prefix in reused:
             await deployment.admin.wait_until_durable(prefix)
 

@@ -18,7 +18,7 @@ from segue_cli.embedded.children import Supervisor
 from segue_cli.embedded.polling import poll
 from tests.e2e.support import TIMEOUT_S, print_log, random_prompt
 from tests.services.catalog.support.etcd_servers import etcd_client
-from tests.support.deployment import Deployment, deploy
+from tests.support.deployment import RELAXED_ROUTER_SETTINGS, Deployment, deploy
 from tests.support.processes import frozen
 from tests.support.router_client import Tenant, generate, generate_request
 
@@ -84,7 +84,12 @@ async def test_requests_survive_a_hung_etcd_a_stopped_etcd_and_lost_leases(
     async with (
         Supervisor() as supervisor,
         deploy(
-            engine="echo", workers=workers, worker_settings={"echo_decode_ms": "50"}, restart=False, sink=print_log
+            engine="echo",
+            workers=workers,
+            worker_settings={"echo_decode_ms": "50"},
+            router_settings={"heartbeat_expiry_s": RELAXED_ROUTER_SETTINGS["heartbeat_expiry_s"]},
+            restart=False,
+            sink=print_log,
         ) as deployment,
         etcd_client(deployment.cluster.etcd_server.endpoint) as etcd,
         asyncio.TaskGroup() as streams,

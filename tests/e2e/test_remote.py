@@ -1,4 +1,4 @@
-"""Workers in front of stock `vllm serve` processes: the API, tenants, long answers and the death of a server."""
+"""Workers in front of stock `vllm serve` processes: the API, tenants, long answers, a drain and a server's death."""
 
 from __future__ import annotations
 
@@ -11,10 +11,13 @@ import pytest
 
 from segue_cli.embedded.models import default_cache, prepare
 from segue_cli.embedded.polling import poll
+from segue_router.controller.handovers import CAUGHT_UP_TOKENS
 from tests.e2e.support import print_log, random_prompt, run_segue
 from tests.support.api_cases import CASES, MODEL, check_case
 from tests.support.deployment import RELAXED_ROUTER_SETTINGS, Deployment, deploy
 from tests.support.engines import VLLM_032_V1, VLLM_036, VLLM_BLOCK_SIZE, VllmBuild, distinct
+from tests.support.handovers import assert_arrived_warm, record_handed_over_stream
+from tests.support.output_gate import OutputGate
 from tests.support.random_models import write_random_model
 from tests.support.router_client import Tenant, generate
 from tests.support.streams import RecordedStream, StreamCallback, record_stream
@@ -129,9 +132,15 @@ class TestTwoServers:
 
     @pytest.fixture(scope="class")
     @staticmethod
-    async def cluster(folder: Path, servers: list[VllmServer]) -> AsyncIterator[Deployment]:
-        async with deploy_remote(str(folder), servers) as deployment:
-            yield deployment
+    def gate(tmp_path_factory: pytest.TempPathFactory) -> OutputGate:
+        return OutputGate(tmp_path_factory.mktemp("gate") / "gate")
+
+    @pytest.fixture(scope="class")
+    @staticmethod
+    async def cluster(folder: Path, servers: list[VllmServer], gate: OutputGate) -> AsyncIterator[Deployment]:
+        with gate.on_all_workers():
+            async with deploy_remote(str(folder), servers) as deployment:
+                yield deployment
 
     async def test_a_json_answer_is_one_attempt(self, cluster: Deployment) -> None:
         await assert_json_is_one_attempt(cluster)
@@ -167,6 +176,20 @@ class TestTwoServers:
             if not await total("num_requests_running"):
                 break
         assert 0 < await total("generation_tokens_total") - before < 2_000
+        await cluster.assert_no_leaks()
+
+    async def test_a_draining_workers_stream_moves_to_a_warm_server(
+        self, build: VllmBuild, cluster: Deployment, gate: OutputGate
+    ) -> None:
+        sampling = {"temperature": 1.5, "seed": 7} if build.runner == "v2" else {}
+        fields = {"max_tokens": 60, "ignore_eos": True, **sampling}
+        prompt = random_prompt(300, seed=7)
+        moved = await record_handed_over_stream(cluster, gate, prompt, fields)
+        await assert_arrived_warm(cluster, moved.request_id, moved.served, VLLM_BLOCK_SIZE + CAUGHT_UP_TOKENS)
+        await cluster.wait_until_healthy()
+        undisturbed = await record_stream(cluster, prompt, fields)
+        assert undisturbed.served["attempts"] == 1
+        assert moved.tokens == undisturbed.tokens
         await cluster.assert_no_leaks()
 
     async def test_a_stream_survives_its_server_and_the_worker_returns_with_it(

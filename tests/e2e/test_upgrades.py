@@ -20,9 +20,11 @@ from segue_cli.embedded.children import Child, ChildSpec
 from segue_cli.embedded.polling import poll
 from segue_cli.embedded.services import service_spec
 from segue_cli.exactness import Generation, ReferenceModel
-from tests.e2e.support import TIMEOUT_S, kill, print_log, random_prompt, withhold
+from segue_router.controller.handovers import CAUGHT_UP_TOKENS
+from tests.e2e.support import PAGE_SIZE, TIMEOUT_S, kill, print_log, random_prompt, withhold
 from tests.support.deployment import RELAXED_ROUTER_SETTINGS, RELAXED_WORKER_SETTINGS, Deployment, deploy
 from tests.support.engines import DEVICE, VLLM_032_V1, VLLM_036
+from tests.support.handovers import assert_arrived_warm, drain_until_handed_over, warm_ups_of
 from tests.support.output_gate import OutputGate
 from tests.support.random_models import FULL_ATTENTION_MODEL, answer_in_transformers, write_random_model
 from tests.support.router_client import Tenant
@@ -131,9 +133,34 @@ async def start_background_response(deployment: Deployment) -> str:
     return f"{url}/{created['id']}"
 
 
-@pytest.mark.skipif(
+needs_quantization = pytest.mark.skipif(
     DEVICE != "cpu" or platform.machine() != "x86_64", reason="unsupported here: quantization needs an x86-64 CPU"
 )
+
+
+@needs_quantization
+async def test_a_drain_warms_a_successor_with_another_quantization(reference: ReferenceModel, tmp_path: Path) -> None:
+    prompt = random_prompt(300, seed=2)
+    async with upgrading("tiny", tmp_path, old={"quantization": "float16"}, new={"quantization": "none"}) as upgrade:
+        deployment = upgrade.deployment
+
+        async def drain_old_worker() -> None:
+            await deployment.admin.wait_until_durable(prompt[:256])
+            (assignment,) = (await describe(deployment.cluster.workers[OLD].target)).assignments
+            await drain_until_handed_over(deployment, assignment.request_id)
+
+        stream = await upgrade.cross(prompt, drain_old_worker)
+        await assert_arrived_warm(deployment, stream.request_id, stream.served, PAGE_SIZE + CAUGHT_UP_TOKENS)
+        first_warm_up = (await warm_ups_of(deployment, stream.request_id))[0]
+
+    assert first_warm_up.fingerprint == upgrade.new_model.fingerprint
+    assert first_warm_up.attempts[-1].usage.cached_tokens == 0  # KV cache never crosses variants.
+    resumed_at = stream.served["attempt_details"][-1]["resumed_at"]
+    rest = Generation("rest", prompt + stream.tokens[:resumed_at], stream.tokens[resumed_at:])
+    assert not await reference.errors([rest])
+
+
+@needs_quantization
 async def test_answers_move_to_another_quantization_through_a_router_that_never_knew_the_old_one(
     reference: ReferenceModel, tmp_path: Path
 ) -> None:

@@ -1,4 +1,4 @@
-"""Images pass through a whole cluster on real vLLM, and are cached, resumed and purged like text."""
+"""Images pass through a whole cluster on real vLLM, and are cached, resumed, handed over and purged like text."""
 
 from __future__ import annotations
 
@@ -35,9 +35,17 @@ from tests.e2e.support import TIMEOUT_S, print_log, run_segue
 from tests.e2e.test_background import wait_until_ended
 from tests.e2e.test_responses import OTHER_TENANT, client, keys_of
 from tests.support.deployment import RELAXED_ROUTER_SETTINGS, RELAXED_WORKER_SETTINGS, Deployment, deploy
-from tests.support.engines import VLLM_032_V1, VLLM_036, VllmBuild, plain_vllm_environment, vllm_settings
+from tests.support.engines import (
+    VLLM_032_V1,
+    VLLM_036,
+    VLLM_BLOCK_SIZE,
+    VllmBuild,
+    plain_vllm_environment,
+    vllm_settings,
+)
 from tests.support.fast_tiers import with_fast_tiers
 from tests.support.files import files_under, read_if_present
+from tests.support.handovers import assert_arrived_warm, drain_until_handed_over
 from tests.support.output_gate import OutputGate
 from tests.support.paths import REPO_ROOT
 from tests.support.processes import frozen, run_command
@@ -110,6 +118,7 @@ class Answer:
     """A streamed chat completion. `served` is its `segue` object."""
 
     messages: list[Json]
+    request_id: str
     logprobs: list[float] = field(default_factory=list)
     prompt_tokens: int = 0
     served: Json = field(default_factory=dict)
@@ -117,7 +126,7 @@ class Answer:
 
 @dataclass
 class Site:
-    """A cluster with one gated worker."""
+    """A cluster with gated workers, usually one."""
 
     deployment: Deployment
     build: VllmBuild
@@ -145,10 +154,12 @@ class Site:
                 break
 
     async def chat(
-        self, messages: list[Json], tenant: str = DEFAULT_TENANT, on_start: Callable[[], Awaitable[None]] | None = None
+        self,
+        messages: list[Json],
+        tenant: str = DEFAULT_TENANT,
+        on_start: Callable[[Answer], Awaitable[None]] | None = None,
     ) -> Answer:
         """Stream a greedy answer. `on_start` is awaited after its first token."""
-        answer = Answer(messages)
         stream = await self.api.with_options(api_key=tenant).chat.completions.create(
             model=self.deployment.model,
             messages=messages,
@@ -159,13 +170,14 @@ class Site:
             stream_options={"include_usage": True},
             extra_body={"ignore_eos": True},
         )
+        answer = Answer(messages, stream.response.headers["x-request-id"])
         async for chunk in stream:
             for choice in chunk.choices:
                 answer.logprobs += [token.logprob for token in (choice.logprobs and choice.logprobs.content) or ()]
             if chunk.usage:
                 answer.prompt_tokens, answer.served = chunk.usage.prompt_tokens, chunk.segue
             if answer.logprobs and on_start:
-                await on_start()
+                await on_start(answer)
                 on_start = None
         assert len(answer.logprobs) == ANSWER_TOKENS
         return answer
@@ -191,7 +203,9 @@ class Site:
 
 
 @asynccontextmanager
-async def run_site(folder: Path, model: str, build: VllmBuild, arguments: str = "") -> AsyncIterator[Site]:
+async def run_site(
+    folder: Path, model: str, build: VllmBuild, arguments: str = "", workers: int = 1
+) -> AsyncIterator[Site]:
     gate, keys_file = OutputGate(folder / "gate"), folder / "keys.json"
     gate.open()
     keys_file.write_text(json.dumps({"keys": keys_of(DEFAULT_TENANT, OTHER_TENANT, PURGED_TENANT)}))
@@ -211,7 +225,7 @@ async def run_site(folder: Path, model: str, build: VllmBuild, arguments: str = 
             model,
             state=folder / "state",
             engine="vllm",
-            workers=1,
+            workers=workers,
             threads=1,
             sink=print_log,
             worker_settings=vllm_settings(arguments, build=build) | RELAXED_WORKER_SETTINGS | sizes,
@@ -255,6 +269,24 @@ async def test_the_official_clients_read_a_word_from_a_picture(tmp_path: Path) -
         await site.assert_as_in_transformers([await site.chat(messages)])
 
 
+@starts_vllm
+async def test_a_handover_changes_no_token_of_an_answer_about_an_image(tmp_path: Path) -> None:
+    model = write_vision_model(tmp_path / "model", "smolvlm")
+    messages = chat_of(picture(*LARGE, seed=50), "What does it show?")
+    async with run_site(tmp_path, str(model), VLLM_032_V1, workers=2) as site:
+
+        async def hand_over(answer: Answer) -> None:
+            await drain_until_handed_over(site.deployment, answer.request_id)
+            site.gate.open()
+
+        site.gate.pause_at(PAUSED_AT)
+        answer = await site.chat(messages, on_start=hand_over)
+        await assert_arrived_warm(site.deployment, answer.request_id, answer.served, VLLM_BLOCK_SIZE + PAUSED_AT)
+        (run,) = runs_of(answer.served)
+        assert answer.served["attempt_details"][-1]["cached_tokens"] > run.start
+        await site.assert_as_in_transformers([answer])
+
+
 @pytest.fixture(scope="module", params=TINY_MODELS)
 async def shared_site(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Site]:
     folder, (build, blocks) = tmp_path_factory.mktemp(request.param), TINY_MODELS[request.param]
@@ -279,7 +311,7 @@ async def test_images_are_cached_by_tenant_and_content_and_resume_after_a_kill(s
     def chat_with(last: bytes) -> list[Json]:
         return chat_of("Compare these two.", first, "and", last, "Which is red?")
 
-    async def kill() -> None:
+    async def kill(_answer: Answer) -> None:
         await site.wait_for_checkpoints()
         await site.bucket.remove(site.key_of(first))
         worker.child.kill()

@@ -1,4 +1,4 @@
-"""vLLM workers pass the API cases, and their streams continue identically after kill -9 of a worker or its engine."""
+"""vLLM workers pass the API cases, and their streams continue identically after a handover or a kill -9."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import json
 import os
 import re
 import signal
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 
@@ -16,13 +16,25 @@ from tokenizers import Tokenizer
 
 from segue.contracts.v1 import registration_pb2
 from segue_cli.embedded.polling import poll
+from segue_router.controller.handovers import CAUGHT_UP_TOKENS
 from tests.e2e.support import TIMEOUT_S, print_log, random_prompt
 from tests.support.api_cases import CASES, MODEL, check_case
 from tests.support.deployment import RELAXED_ROUTER_SETTINGS, RELAXED_WORKER_SETTINGS, Deployment, deploy
-from tests.support.engines import VLLM_032_V2, VLLM_036, VLLM_BLOCK_SIZE, ngram_arguments, vllm_settings
+from tests.support.engines import (
+    VLLM_032_V1,
+    VLLM_032_V2,
+    VLLM_036,
+    VLLM_BLOCK_SIZE,
+    VllmBuild,
+    ngram_arguments,
+    vllm_settings,
+)
+from tests.support.handovers import PAUSED_AT, assert_arrived_warm, record_handed_over_stream
+from tests.support.output_gate import OutputGate
 from tests.support.processes import alive, descendants
 from tests.support.random_models import (
     FULL_ATTENTION_MODEL,
+    GATED_DELTA_MODEL,
     GATED_DELTA_VISION_MODEL,
     MLA_MODEL,
     SLIDING_WINDOW_MODEL,
@@ -117,6 +129,28 @@ async def test_each_kind_of_kv_cache_resumes_from_the_object_store(config, bound
     assert (resumed.tokens, resumed.logprobs) == (tokens, pytest.approx(logprobs, abs=1e-3))
 
 
+@pytest.mark.parametrize(
+    ("config", "build", "boundary"),
+    [(SLIDING_WINDOW_MODEL, VLLM_032_V1, 512), (GATED_DELTA_MODEL, VLLM_036, 320)],
+    ids=["sliding-window", "gated-delta"],
+)
+async def test_a_handover_changes_no_token_with_a_window_or_recurrent_state(
+    config, build: VllmBuild, boundary: int, tmp_path: Path
+) -> None:
+    """The switch comes just past a boundary at which vLLM keeps the state, so the rest depends on the warm-up."""
+    folder = write_random_model(tmp_path / "model", **config)
+    prompt = random_prompt(boundary + 2, seed=4)
+    fields = {"max_tokens": 2 * PAUSED_AT, "ignore_eos": True, "logprobs": 0}
+    settings = RELAXED_WORKER_SETTINGS | {"vllm_python": build.python, "lanes": "2", "max_context": "1024"}
+    gate = OutputGate(tmp_path / "gate")
+    with gate.on_all_workers():
+        async with deploy_vllm(str(folder), restart=False, **settings) as deployment:
+            stream = await record_handed_over_stream(deployment, gate, prompt, fields)
+            await assert_arrived_warm(deployment, stream.request_id, stream.served, VLLM_BLOCK_SIZE)
+    tokens, logprobs = await asyncio.to_thread(answer_in_transformers, folder, prompt, fields["max_tokens"])
+    assert (stream.tokens, stream.logprobs) == (tokens, pytest.approx(logprobs, abs=1e-3))
+
+
 class TestSmolLM2:
     @pytest.fixture(scope="class")
     @staticmethod
@@ -140,7 +174,14 @@ class TestSmolLM2:
 class TestV2Runner:
     @pytest.fixture(scope="class")
     @staticmethod
-    async def tiny_v2(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Deployment]:
+    def gate(tmp_path_factory: pytest.TempPathFactory) -> Iterator[OutputGate]:
+        gate = OutputGate(tmp_path_factory.mktemp("gate") / "gate")
+        with gate.on_all_workers():
+            yield gate
+
+    @pytest.fixture(scope="class")
+    @staticmethod
+    async def tiny_v2(tmp_path_factory: pytest.TempPathFactory, gate: OutputGate) -> AsyncIterator[Deployment]:
         """A cluster whose model also depends on the operator's tokenizer, for vLLM's start and for grammars."""
         folder = write_random_model(tmp_path_factory.mktemp("model"))
         tokenizer = str(take_out_tokenizer(folder))
@@ -152,10 +193,10 @@ class TestV2Runner:
             assert "-v2-" in model.variant
             yield deployment
 
-    @pytest.mark.parametrize("victim", VICTIMS)
-    async def test_a_seeded_stream_with_penalties_and_a_schema_survives(self, tiny_v2: Deployment, victim: str) -> None:
+    @pytest.fixture
+    def fields(self) -> dict[str, object]:
         schema = {"type": "array", "items": {"enum": list(range(100, 200))}, "minItems": 15, "maxItems": 15}
-        fields = {
+        return {
             "max_tokens": 400,
             "temperature": 1.5,
             "top_p": 0.98,
@@ -165,8 +206,25 @@ class TestV2Runner:
             "frequency_penalty": 1.5,
             "response_format": {"type": "json_schema", "json_schema": {"name": "numbers", "schema": schema}},
         }
+
+    @pytest.mark.parametrize("victim", VICTIMS)
+    async def test_a_seeded_stream_with_penalties_and_a_schema_survives(
+        self, tiny_v2: Deployment, fields: Mapping[str, object], victim: str
+    ) -> None:
         stream = await assert_survives_kill(tiny_v2, victim, random_prompt(60, VICTIMS.index(victim)), fields)
         assert (len(json.loads(stream.text)), stream.finish_reasons) == (15, ["stop"])
+
+    async def test_a_handover_changes_no_token_of_such_a_stream(
+        self, tiny_v2: Deployment, gate: OutputGate, fields: Mapping[str, object]
+    ) -> None:
+        await tiny_v2.wait_until_healthy()
+        prompt = random_prompt(100, seed=len(VICTIMS))
+        moved = await record_handed_over_stream(tiny_v2, gate, prompt, fields)
+        await assert_arrived_warm(tiny_v2, moved.request_id, moved.served, VLLM_BLOCK_SIZE + CAUGHT_UP_TOKENS)
+        undisturbed = await record_stream(tiny_v2, prompt, fields)
+        assert undisturbed.served["attempts"] == 1
+        assert moved.tokens == undisturbed.tokens
+        assert (len(json.loads(moved.text)), moved.finish_reasons) == (15, ["stop"])
 
 
 async def accepted_drafts(deployment: Deployment, worker: str) -> float:

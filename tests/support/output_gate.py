@@ -1,18 +1,25 @@
 """Run a worker that pauses each answer at some length: `python -m tests.support.output_gate -m segue_worker`.
 
 A test can then disturb an answer that is certainly unfinished, however fast the worker is. Unlike a frozen worker, this
-one still sends heartbeats, writes checkpoints and ends cancelled jobs. With vLLM, every attempt gets one token.
+one still sends heartbeats, writes checkpoints and ends cancelled jobs.
+
+On the native and echo engines, a length of 0 also holds prefills and warm-ups. With vLLM, every attempt gets one token.
+The remote engine counts each attempt's tokens from 0.
 """
 
 from __future__ import annotations
 
 import asyncio
+import json
 import os
 import sys
 import time
+from collections.abc import AsyncIterator, Iterator
+from contextlib import aclosing, contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
+from unittest.mock import patch
 
 from tests.support.wrapping import run_wrapped_module, wrap_spec
 
@@ -20,6 +27,7 @@ if TYPE_CHECKING:
     from segue_cli.embedded.children import ChildSpec
 
 _PATH_VARIABLE = "OUTPUT_GATE_FILE"
+_ANY_WORKER = "*"
 _PAUSE_S = 0.01
 
 
@@ -33,22 +41,44 @@ class OutputGate:
         """Wrap a worker that is started with `python -m MODULE`."""
         return wrap_spec(spec, __name__, **{_PATH_VARIABLE: str(self.path)})
 
-    def pause_at(self, output_tokens: int) -> None:
+    @contextmanager
+    def on_all_workers(self) -> Iterator[None]:
+        """Open the gate, and wrap the workers of the clusters that start within the block."""
+        from segue_cli.embedded.services import service_spec
+
+        def spec(service: str, *arguments: Any, **options: Any) -> ChildSpec:
+            child = service_spec(service, *arguments, **options)
+            return self.wrap(child) if service == "worker" else child
+
+        self.open()
+        with patch("segue_cli.embedded.cluster.service_spec", spec):
+            yield
+
+    def pause_at(self, output_tokens: int, worker: str | None = None) -> None:
+        """Set the length for all workers, or only for the one with this id."""
+        lengths = json.loads(self.path.read_text()) if worker else {}
+        lengths[worker or _ANY_WORKER] = output_tokens
         staged = self.path.with_suffix(".new")
-        staged.write_text(str(output_tokens))
+        staged.write_text(json.dumps(lengths))
         staged.replace(self.path)
 
     def open(self) -> None:
         self.pause_at(sys.maxsize)
 
 
+def _paused_at() -> int:
+    """Return the length at which this worker's answers pause."""
+    lengths = json.loads(Path(os.environ[_PATH_VARIABLE]).read_text())
+    return lengths.get(os.environ.get("SEGUE_WORKER_WORKER_ID"), lengths[_ANY_WORKER])
+
+
 def _gate_native() -> None:
     from segue_worker.engines.native.runtime.lanes import Lane
 
-    path, grammar_is_ready = Path(os.environ[_PATH_VARIABLE]), Lane.ready.fget
+    grammar_is_ready = Lane.ready.fget
 
     def is_ready(lane: Lane) -> bool:
-        if len(lane.tokens) - lane.job.request.output_start < int(path.read_text()):
+        if len(lane.tokens) - lane.job.request.output_start < _paused_at():
             return grammar_is_ready(lane)
         time.sleep(_PAUSE_S)  # The loop would otherwise spin.
         return False
@@ -57,9 +87,10 @@ def _gate_native() -> None:
 
 
 def _gate_echo() -> None:
+    from segue_worker.engines.echo import engine as echo
     from segue_worker.engines.echo.engine import EchoEngine
+    from segue_worker.engines.paged.scheduler import Batch, schedule
 
-    path = Path(os.environ[_PATH_VARIABLE])
     has_room = EchoEngine._has_room
     start_loop = EchoEngine._start_loop
 
@@ -67,9 +98,12 @@ def _gate_echo() -> None:
         lane = engine._lanes.get(index)
         if lane is not None:
             request = lane.job.request
-            if len(request.tokens) + lane.generated - request.output_start >= int(path.read_text()):
+            if len(request.tokens) + lane.generated - request.output_start >= _paused_at():
                 return False
         return has_room(engine, index)
+
+    def schedule_unless_held(*arguments: Any) -> Batch:
+        return schedule(*arguments) if _paused_at() else Batch(refills=(), decodes=(), prefills=())
 
     def follow_gate(engine: EchoEngine) -> None:
         engine._wake()
@@ -79,6 +113,7 @@ def _gate_echo() -> None:
         start_loop(engine)
         follow_gate(engine)
 
+    echo.schedule = schedule_unless_held
     EchoEngine._has_room = may_decode
     EchoEngine._start_loop = start_and_follow_gate
 
@@ -89,7 +124,7 @@ def _gate_vllm() -> None:
     from segue_worker.engines.vllm.host import protocol
     from segue_worker.engines.vllm.job import JobStage
 
-    path, warm_up = Path(os.environ[_PATH_VARIABLE]), VllmEngine.warm_up
+    warm_up = VllmEngine.warm_up
 
     async def warm_up_and_gate(engine: VllmEngine) -> None:
         await warm_up(engine)
@@ -98,24 +133,42 @@ def _gate_vllm() -> None:
         def send_gated(command: protocol.Command) -> None:
             if isinstance(command, protocol.Submit | protocol.Grow):
                 request = engine._jobs[command.job].request
-                allowed = max(1, int(path.read_text()) - (len(request.tokens) - request.output_start))
+                allowed = max(1, _paused_at() - (len(request.tokens) - request.output_start))
                 command = replace(command, output_tokens=min(command.output_tokens, allowed))
             send(command)
 
-        def follow_gate(previous: str) -> None:
-            if (limit := path.read_text()) != previous:
+        def follow_gate(previous: int | None) -> None:
+            if (limit := _paused_at()) != previous:
                 for job in engine._jobs.values():
                     if job.stage in (JobStage.QUEUED, JobStage.PREFILLING, JobStage.DECODING):
                         send_gated(protocol.Grow(job.id, job.output_tokens))
             asyncio.get_running_loop().call_later(_PAUSE_S, follow_gate, limit)
 
         engine._host.send = send_gated
-        follow_gate("")
+        follow_gate(None)
 
     VllmEngine.warm_up = warm_up_and_gate
 
 
+def _gate_remote() -> None:
+    """Stop reading the server's answer. The server itself runs on."""
+    from segue_worker.engines.remote.client import Client
+
+    complete = Client.complete
+
+    async def complete_gated(client: Client, body: dict[str, Any]) -> AsyncIterator[dict[str, Any]]:
+        tokens = 0
+        async with aclosing(complete(client, body)) as events:
+            async for event in events:
+                while tokens >= _paused_at():  # noqa: ASYNC110
+                    await asyncio.sleep(_PAUSE_S)
+                tokens += sum(len(choice.get("token_ids") or ()) for choice in event.get("choices", ()))
+                yield event
+
+    Client.complete = complete_gated
+
+
 if __name__ == "__main__":
-    gates = {"native": _gate_native, "echo": _gate_echo, "vllm": _gate_vllm}
+    gates = {"native": _gate_native, "echo": _gate_echo, "vllm": _gate_vllm, "remote": _gate_remote}
     gates[os.environ.get("SEGUE_WORKER_ENGINE", "native")]()
     run_wrapped_module()
