@@ -45,7 +45,7 @@ from segue_router.routing.plan import Plan
 MAX_HANDOVERS_PER_WORKER = 4
 """Handovers that one router runs at a time for one leaving worker. Each successor also limits its own warm-ups."""
 RETRY_MS = 1_000.0
-"""The pause after a failed handover, and the least time between two handovers of one stream."""
+"""The longest pause after a failed handover, and the least time between a stream's switch and its next handover."""
 CAUGHT_UP_TOKENS = 8
 """A successor has caught up if the stream advanced by at most this many tokens during the last warm-up."""
 CATCH_UP_ROUNDS = 3
@@ -126,9 +126,14 @@ class Handovers:
         """Forget a handover. If it has `failed`, the next one from its worker would probably fail too, and so waits."""
         del self._running[handover]
         handover.stream.handover = None
-        handover.stream.next_handover_ms = now_ms + RETRY_MS
+        # After a failure the stream only goes to the back, because the pause below delays it as long as necessary.
+        handover.stream.next_handover_ms = now_ms if failed else now_ms + RETRY_MS
         if failed and handover.source.process in self.leaving:
             self._paused_until_ms[handover.source.process] = now_ms + RETRY_MS
+
+    def unpause(self, process: Process) -> None:
+        """Let a leaving worker's next handover begin at once, because a switch has just made room for a warm-up."""
+        self._paused_until_ms.pop(process, None)
 
     def switch_candidates(self, handover: Handover, plan: Plan) -> tuple[RankedCandidate, ...]:
         """Return the candidates with which the stream should switch now, or none if another warm-up is needed."""

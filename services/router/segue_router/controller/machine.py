@@ -710,8 +710,10 @@ class RouterMachine:
         # Waiting for an offer slot would stall the stream.
         if not ranked or not self._windows.can_offer(stream.request.request_id, ranked[0].candidate.process):
             return False
-        self._begin_transition(stream, Trigger.HANDED_OVER)
+        if not self._begin_transition(stream, Trigger.HANDED_OVER):
+            raise ControllerBugError(stream.phase.value, Trigger.HANDED_OVER.value, "a switch without a running stream")
         self._cancel_handover(handover, "the stream has switched")
+        self._handovers.unpause(handover.source.process)
         successor = ranked[0].candidate.worker
         detail = f"handed over to {successor}"
         self._end_attempt(stream, Outcome.HANDED_OVER, detail, cancel=True, count_failure=False, avoid=True)
