@@ -212,7 +212,7 @@ def _add_handovers(rng: random.Random, schedule: Schedule) -> Schedule:
     has_room = is_conversation or rng.random() < 0.6
 
     def enlarge(worker: WorkerSpec) -> WorkerSpec:
-        worker = replace(worker, max_warm_ups=rng.choice((1, 1, 4)), decode_ms=rng.choice((10.0, 20.0)))
+        worker = replace(worker, max_warm_ups=rng.choice((1, 1, 4)), decode_ms=rng.choice((20.0, 30.0)), start_ms=0.0)
         if has_room:
             worker = replace(worker, lanes=rng.randint(2, 7), max_requests=8, pages=3 * worker.pages, context=512)
         if is_conversation:
@@ -223,24 +223,30 @@ def _add_handovers(rng: random.Random, schedule: Schedule) -> Schedule:
     def lengthen(request: RequestSpec) -> RequestSpec:
         if is_conversation:
             request = replace(request, prefix="c", prefix_tokens=LONG_CONVERSATION_TOKENS)
-        if request.crashes_every or request.max_new_tokens > 9 or rng.random() < 0.2:
+        if request.crashes_every or rng.random() < 0.3:
             return request
-        limit = rng.randint(10, 60)
-        request = replace(request, max_new_tokens=limit, output_tokens=rng.choice((-1, limit - 1)))
-        return replace(request, crashes_at=8 * request.crashes_at, deadline_ms=rng.choice((300.0, 4_000.0, 4_000.0)))
+        limit = rng.randint(15, 45)
+        return replace(
+            request,
+            at_ms=round(request.at_ms / 6, 1),
+            max_new_tokens=limit,
+            output_tokens=rng.choice((-1, limit - 1)),
+            deadline_ms=rng.choice((400.0, 4_000.0, 4_000.0)),
+            crashes_at=10 * request.crashes_at,
+        )
 
     settings = replace(
         schedule.settings,
         workers=tuple(map(enlarge, schedule.settings.workers)),
-        tokens_per_delta=rng.choice((1, 2, 3)),
+        tokens_per_delta=rng.choice((2, 3)),
         expiry_ms=rng.choice((900.0, 1_500.0)),
     )
     requests = tuple(map(lengthen, schedule.requests))
     faults = list(schedule.faults)
-    for _ in range(rng.randint(1, 3)):
-        at_ms = round(rng.choice(requests).at_ms + rng.uniform(50, 400), 1)
+    for _ in range(rng.randint(1, len(settings.workers) - 1)):
+        at_ms = round(rng.uniform(250, 800), 1)
         kind = rng.choice((FaultKind.DRAIN, FaultKind.FREEZE))
-        duration_ms = round(rng.uniform(30, 600) if kind is FaultKind.DRAIN else rng.uniform(300, 1_600))
+        duration_ms = round(rng.uniform(30, 900) if kind is FaultKind.DRAIN else rng.uniform(300, 1_600))
         faults.append(Fault(at_ms, kind, rng.choice(settings.workers).name, duration_ms=duration_ms))
         # Further faults strike while the handovers are under way.
         begins_ms = at_ms if kind is FaultKind.DRAIN else at_ms + settings.unresponsive_ms

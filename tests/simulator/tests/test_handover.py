@@ -13,11 +13,17 @@ from functools import cache
 
 import pytest
 
+from segue_router.controller import handovers
 from segue_router.controller.effects import Deliver
 from segue_router.controller.events import DeltaReceived
-from segue_router.controller.handovers import stream_id
+from segue_router.controller.handovers import Handovers, stream_id
+from segue_router.controller.machine import RouterMachine
 from segue_router.routing.fleet import LeavingWorkers
-from segue_worker.controller.events import TokensSampled
+from segue_worker.controller.events import OfferReceived, TokensSampled
+from segue_worker.controller.machine import WorkerMachine
+from segue_worker.controller.state import AssignmentState
+from tests.simulator.checks.invariants import Invariant
+from tests.simulator.commands.files import load
 from tests.simulator.core.schedule import Fault, FaultKind, RequestSpec, Schedule, Settings, WorkerSpec
 from tests.simulator.world import World
 
@@ -61,8 +67,8 @@ class Disruption:
     reaches: tuple[str, ...]
 
 
-def adding(kind: FaultKind, target: str, peer: str = "", duration_ms: float = 300.0) -> Callable[..., tuple[Fault, ...]]:
-    return lambda departure, at_ms: (departure, Fault(at_ms, kind, target, peer, duration_ms))
+def adding(kind: FaultKind, target: str, duration_ms: float = 300.0) -> Callable[[Fault, float], tuple[Fault, ...]]:
+    return lambda departure, at_ms: (departure, Fault(at_ms, kind, target, duration_ms=duration_ms))
 
 
 def ending_the_departure(departure: Fault, at_ms: float) -> tuple[Fault, ...]:
@@ -110,10 +116,11 @@ def step_times_ms(world: World) -> list[float]:
     """Return the times of all events from the start of the first handover to the last stream's next token."""
     times_ms: list[float] = []
     resumed: set[str] = set()
-    for at_ms, _node, event, effects in world.env.log:
+    for at_ms, node, event, effects in world.env.log:
         has_begun = bool(times_ms) or isinstance(event, LeavingWorkers)
         is_ordinary_token = isinstance(event, TokensSampled) and not stream_id(event.assignment.request_id)
-        if has_begun and effects and not is_ordinary_token:
+        is_step = bool(effects) or node in world.cluster.workers
+        if has_begun and is_step and not is_ordinary_token:
             times_ms.append(at_ms)
         if has_begun and isinstance(event, DeltaReceived) and any(isinstance(effect, Deliver) for effect in effects):
             resumed.add(event.delta.assignment.request_id)
@@ -150,4 +157,60 @@ def test_a_fault_at_every_step_loses_no_token_and_leaks_nothing(departure: str, 
                 assert (call.outcome, len(call.delivered)) == ("completed", OUTPUT_TOKENS), faults
         if name == "old-recovers":
             assert "router effect/ShareCrash" not in counts, faults
+            offers = sum(call.served.attempts for call in world.cluster.ingress.calls.values() if call.served)
+            assert offers == len(STREAMS) + counts.get("handover/left-unresponsive", 0), faults
     assert [counter for counter in disruption.reaches if not reached[counter]] == []
+
+
+def successor_without_a_free_lane() -> Schedule:
+    """Another tenant takes both lanes of the only successor, so a request could claim one of them."""
+    others = tuple(RequestSpec(f"other{number}", at_ms=100.0, max_new_tokens=40, tenant="u") for number in range(2))
+    settings = replace(SETTINGS, workers=(replace(OLD, lanes=1, max_requests=1), replace(SUCCESSOR, lanes=2)))
+    return Schedule("busy", settings, (STREAMS[0], *others), (DEPARTURES["drain"],))
+
+
+def cancelled_in_a_drain() -> Schedule:
+    cancel = Fault(step_times_ms(undisturbed("drain"))[1], FaultKind.CANCEL, "a")
+    return Schedule("cancel", SETTINGS, STREAMS, (DEPARTURES["drain"], cancel))
+
+
+def state_of_a_request(
+    machine: WorkerMachine,
+    event: OfferReceived,
+    original: Callable[[WorkerMachine, OfferReceived], AssignmentState] = WorkerMachine._new_state,
+) -> AssignmentState:
+    """Make a worker take every warm-up for a request."""
+    offer = replace(event.offer, request=replace(event.offer.request, warm_up=False))
+    return replace(original(machine, event), offer=offer)
+
+
+def ignoring_recoveries(self: Handovers, leaving: LeavingWorkers) -> list[object]:
+    self.leaving = leaving
+    return []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("schedule", "owner", "attribute", "defect", "detail"),
+    [
+        (cancelled_in_a_drain, RouterMachine, "_cancel_handover", lambda *_: None, "no longer needed"),
+        (cancelled_in_a_drain, Handovers, "switch_candidates", lambda _self, _handover, plan: plan.ranked, "stopped"),
+        ("handover-false-alarm", Handovers, "set_leaving", ignoring_recoveries, "no longer needed"),
+        ("handover-limits", handovers, "MAX_HANDOVERS_PER_WORKER", 5, "one leaving worker"),
+        (successor_without_a_free_lane, WorkerMachine, "_new_state", state_of_a_request, "give a warm-up a lane"),
+    ],
+    ids=["after-cancel", "cold-successor", "after-false-alarm", "too-many", "preemption"],
+)
+def test_the_checkers_detect_a_broken_handover(
+    monkeypatch: pytest.MonkeyPatch,
+    schedule: str | Callable[[], Schedule],
+    owner: object,
+    attribute: str,
+    defect: object,
+    detail: str,
+) -> None:
+    loaded = load(schedule) if isinstance(schedule, str) else schedule()
+    assert World(loaded).run() is None
+    monkeypatch.setattr(owner, attribute, defect)
+    failure = World(loaded).run()
+    assert failure is not None and failure.invariant is Invariant.HANDOVER and detail in failure.detail, failure
