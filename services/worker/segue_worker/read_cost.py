@@ -2,7 +2,7 @@
 
 A long restore reads many objects at once, so the bandwidth that matters is their total. The meter therefore samples
 busy periods. A period starts with the first read and ends when no read is active. A long one is sampled in parts.
-Its first part is left out, because new connections need that time to reach their speed. So is a part in which most
+Its first part is left out, because new connections need that time to reach their speed. So is a part in which many
 reads were cancelled, because their bytes that were under way never arrive.
 
 A few reads cannot fill a link: one object arrives from S3 at a fraction of the rate of sixteen. So only a period with
@@ -17,7 +17,6 @@ from __future__ import annotations
 import math
 import threading
 import time
-from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -27,6 +26,7 @@ MEASUREMENT_TTL_S = 120.0
 
 _MIN_READS_FOR_BANDWIDTH = 8
 _SAMPLE_INTERVAL_S = 0.5
+_MAX_FAILED_SHARE = 0.2
 _DECAY = 0.8  # The share of the history that each sample keeps.
 _OUTLIER_RATIO = 3.0  # A sample counts as at most this many times its prediction, so that one stall changes little.
 _MIN_LATENCY_MS = 0.01
@@ -107,7 +107,8 @@ class CostMeter:
         self._period_parts = 0
         self._sample_start_s = 0.0
         self._sample_bytes = 0
-        self._sample_outcomes: Counter[bool] = Counter()  # Reads by whether they succeeded.
+        self._sample_reads = 0
+        self._sample_failures = 0
 
     def estimate(self) -> ReadCost:
         """Return the current estimate."""
@@ -140,7 +141,9 @@ class CostMeter:
         now_s = self._clock()
         self._active.remove(read)
         self._sample_bytes += read.take_new_bytes()
-        self._sample_outcomes[read.bytes > 0] += 1
+        self._sample_reads += 1
+        if not read.bytes:
+            self._sample_failures += 1
         elapsed_s = now_s - self._sample_start_s
         is_due = elapsed_s >= _SAMPLE_INTERVAL_S and self._period_reads >= _MIN_READS_FOR_BANDWIDTH
         if self._active and not is_due:
@@ -148,15 +151,14 @@ class CostMeter:
         self._sample_bytes += sum(other.take_new_bytes() for other in self._active)
         self._period_bytes += self._sample_bytes
         self._period_parts += 1
-        mostly_cancelled = self._sample_outcomes[False] > self._sample_outcomes[True]
+        is_distorted = self._sample_failures > _MAX_FAILED_SHARE * self._sample_reads
         if not self._active and self._period_parts <= 2:  # It is too short to do without its first part.
             period_ms = (now_s - self._period_start_s) * 1e3
             self._add_sample(self._period_bytes, period_ms, self._period_reads, includes_latency=True)
-        elif self._period_parts > 1 and not (mostly_cancelled and self._per_byte.is_current(now_s)):
+        elif self._period_parts > 1 and not (is_distorted and self._per_byte.is_current(now_s)):
             self._add_sample(self._sample_bytes, elapsed_s * 1e3, self._period_reads, includes_latency=False)
         self._sample_start_s = now_s
-        self._sample_bytes = 0
-        self._sample_outcomes.clear()
+        self._sample_bytes = self._sample_reads = self._sample_failures = 0
 
     def _add_sample(self, size: int, ms: float, reads: int, *, includes_latency: bool) -> None:
         if size <= 0 or ms <= 0:
