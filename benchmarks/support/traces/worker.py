@@ -1,8 +1,9 @@
 """A simulated worker with continuous batching, chunked prefill and a tiered KV cache.
 
 When a job arrives, the worker chooses the fastest prefix to load, using its true costs. Loads run beside the device
-and do not slow each other. Once the load is done and a lane (a slot in the batch) is free, the prefix is copied to the
-device and the rest of the prompt is prefilled, first come first served. The job then decodes one token per step.
+and do not slow each other. A block that both a peer and the object store have comes from the one that is free first.
+Once the load is done and a lane (a slot in the batch) is free, the prefix is copied to the device and the rest of the
+prompt is prefilled, first come first served. The job then decodes one token per step.
 
 As on a real worker, a job keeps the device pages that it matched on arrival, and it shares the prefix that an earlier
 job, its *leader*, is about to compute or restore.
@@ -235,15 +236,20 @@ class Worker:
         resident_tokens = request.prefix_tokens(job.resident_blocks)
         best_ms = queue_ms + (request.input_tokens - resident_tokens) * prefill_rate
         sources: list[str] = []
-        best_count, load_ms = 0, 0.0
+        best_count = 0
+        busy_ms: dict[str, float] = {}  # By tier.
         for position in range(job.resident_blocks, len(request.blocks)):
-            source = self._nearest_source(request.blocks[position], now_ms)
-            if source is None:
+            tokens = _block_tokens(request, position)
+            options = [
+                (busy_ms.get(tier, transfer.latency_ms) + tokens * transfer.per_token_ms, tier)
+                for tier, transfer in self._nearest_sources(request.blocks[position], now_ms).items()
+            ]
+            if not options:
                 break
-            tier, transfer = source
-            load_ms += _block_tokens(request, position) * transfer.per_token_ms
-            if tier not in sources:
-                load_ms += transfer.latency_ms
+            done_ms, tier = min(options)
+            busy_ms[tier] = done_ms
+            local_ms = busy_ms.get("ram", 0.0) + busy_ms.get("ssd", 0.0)
+            load_ms = local_ms + max(busy_ms.get("peer", 0.0), busy_ms.get("object", 0.0))
             sources.append(tier)
             cached = request.prefix_tokens(position + 1)
             restore_ms = (cached - resident_tokens) * self._costs.restore_ms_per_token
@@ -260,20 +266,22 @@ class Worker:
                 best_ms, job.resident_blocks, job.sources, job.load_ms = total_ms, shared, [], 0.0
                 job.loaded_ms = max(now_ms, leader.loaded_ms)
 
-    def _nearest_source(self, block: int, now_ms: float) -> tuple[str, Transfer] | None:
+    def _nearest_sources(self, block: int, now_ms: float) -> dict[str, Transfer]:
+        """Return the nearest local tier that has a block, or else the remote ones."""
         costs = self._costs
         if block in self.cache.ram:
-            return "ram", costs.ram
+            return {"ram": costs.ram}
         if block in self.cache.ssd:
-            return "ssd", costs.ssd
+            return {"ssd": costs.ssd}
+        remote = {}
         if self._tiers.has_peers:
             if any(block in cache.ram for cache in self._storage.caches):
-                return "peer", costs.ram + costs.peer
-            if any(block in cache.ssd for cache in self._storage.caches):
-                return "peer", costs.ssd + costs.peer
+                remote["peer"] = costs.ram + costs.peer
+            elif any(block in cache.ssd for cache in self._storage.caches):
+                remote["peer"] = costs.ssd + costs.peer
         if self._storage.uploaded_ms.get(block, math.inf) <= now_ms:
-            return "object", costs.object_store
-        return None
+            remote["object"] = costs.object_store
+        return remote
 
     def _prefill_ms_per_token(self) -> float:
         """Return the prefill rate, including the decode work that shares each step."""
