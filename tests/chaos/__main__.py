@@ -11,12 +11,16 @@ import argparse
 import asyncio
 import sys
 import tempfile
+from collections.abc import AsyncIterator
 from concurrent.futures import ProcessPoolExecutor
+from contextlib import asynccontextmanager
+from dataclasses import replace
 from functools import partial
 from multiprocessing import get_context
 from pathlib import Path
 
 from segue_cli.embedded.cluster import ClusterSpec, EngineName
+from segue_cli.embedded.remote import find_server
 from tests.chaos import checks
 from tests.chaos.background import BackgroundLoad
 from tests.chaos.cluster import ChaosCluster, run_chaos_cluster
@@ -35,38 +39,51 @@ from tests.chaos.run import (
     supported_kinds,
 )
 from tests.chaos.schedule import MAX_OUTAGE_S, make_schedule
-from tests.support.engines import vllm_settings
+from tests.support.engines import VLLM_032_V1, vllm_settings
+from tests.support.vllm_server import vllm_servers
 
 
-def cluster_spec(state: Path, engine: EngineName) -> ClusterSpec:
-    model, worker_settings = "tiny", WORKER_SETTINGS
-    if engine == "vllm":
-        from tests.support.random_models import SLIDING_WINDOW_MODEL, write_random_model
-
-        model = str(write_random_model(state / "random", **SLIDING_WINDOW_MODEL))
-        # A stream must leave a hung vLLM well before the request counts as hung.
-        worker_settings = vllm_settings() | worker_settings | {"engine_timeout_s": "60"}
-    return ClusterSpec(
-        state,
-        (model,),
-        engine=engine,
-        worker_settings=worker_settings,
-        router_settings=ROUTER_SETTINGS,
-        ingress_settings=INGRESS_SETTINGS,
+@asynccontextmanager
+async def cluster_spec(state: Path, engine: EngineName, log: Log) -> AsyncIterator[ClusterSpec]:
+    """Yield the cluster's configuration. The remote engine's servers run until the context ends, without faults."""
+    spec = ClusterSpec(
+        state, ("tiny",), engine=engine, router_settings=ROUTER_SETTINGS, ingress_settings=INGRESS_SETTINGS
     )
+    if engine == "native":
+        yield replace(spec, worker_settings=WORKER_SETTINGS)
+        return
+
+    from tests.support.random_models import SLIDING_WINDOW_MODEL, write_random_model
+
+    model = write_random_model(state / "random", **SLIDING_WINDOW_MODEL)
+    spec = replace(spec, models=(str(model),))
+    timeout = {"engine_timeout_s": "60"}  # A stream must leave a hung vLLM well before the request counts as hung.
+    if engine == "vllm":
+        yield replace(spec, worker_settings=vllm_settings() | WORKER_SETTINGS | timeout)
+        return
+
+    lanes = WORKER_SETTINGS["lanes"]
+    arguments = (f"--max-num-seqs={lanes}", f"--max-model-len={WORKER_SETTINGS['max_context']}")
+    async with vllm_servers(VLLM_032_V1, model, spec.workers, *arguments, sink=log.write) as servers:
+        found = tuple([await find_server(server.url, str(model)) for server in servers])
+        yield replace(spec, servers=found, worker_settings={"engine": "remote", "lanes": lanes, **timeout})
 
 
 async def run_seed(options: argparse.Namespace, seed: int, state: Path, log: Log) -> Report:
     log.announce("starting the cluster")
-    async with run_chaos_cluster(ChaosCluster, cluster_spec(state, options.engine), log.write) as cluster:
+    async with (
+        cluster_spec(state, options.engine, log) as spec,
+        run_chaos_cluster(ChaosCluster, spec, log.write) as cluster,
+    ):
         load = Load(cluster, seed, options.users)
         background = BackgroundLoad(cluster, seed)
         injector = Injector(cluster, load, background, log.announce)
         schedule = make_schedule(
             seed, options.rounds, options.round_s, supported_kinds(cluster, log), options.max_outage_s
         )
-        report = Report(injector.injections, injector.problems)
+        report = Report(injector.injections, injector.problems, without_storage=not cluster.has_storage)
         await run_under_load(cluster, load, background, injector.run(schedule), report)
+        report.handovers = log.handovers
         report.problems += await check_at_rest(cluster, load, log)
     report.problems += await checks.orphans(state)
     return report
@@ -90,7 +107,7 @@ def main() -> int:
     parser.add_argument("--round-s", type=positive, default=180, help="seconds per round")
     parser.add_argument("--max-outage-s", type=positive, default=MAX_OUTAGE_S, help="longest duration of a fault")
     parser.add_argument("--users", type=positive, default=4, help="concurrent users")
-    parser.add_argument("--engine", choices=("native", "vllm"), default="native", help="the workers' engine")
+    parser.add_argument("--engine", choices=("native", "vllm", "remote"), default="native", help="the workers' engine")
     parser.add_argument("--output", type=Path, default=Path("reports"), help="folder for logs and reports")
     options = parser.parse_args()
     enter_mount_namespace()

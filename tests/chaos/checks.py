@@ -24,11 +24,14 @@ _ZERO_AT_REST = {
     "router": ("active", "num_requests_waiting", "uncovered", "pool_routes"),
     "worker": (
         *(f'pages{{state="{state}"}}' for state in ("reserved", "loading", "in_use", "evicting")),
-        *("num_requests_running", "num_requests_waiting", "restore_fetch_bytes", "restore_waiting", "restore_hedging"),
-        *("checkpoint_pending", "checkpoint_uploading"),
-        *("tier_readers", "peer_server_streams"),
+        *("num_requests_running", "num_requests_waiting"),
     ),
 }
+_STORAGE_ZERO_AT_REST = (
+    *("restore_fetch_bytes", "restore_waiting", "restore_hedging"),
+    *("checkpoint_pending", "checkpoint_uploading"),
+    *("tier_readers", "peer_server_streams"),
+)
 
 
 async def checkpoints(cluster: ChaosCluster, load: Load) -> list[str]:
@@ -66,6 +69,8 @@ async def leaks(cluster: ChaosCluster) -> list[str]:
         found = [f"{file} was left behind" for disk in cluster.disks.values() for file in disk.chunk_dir.glob("tmp/*")]
         totals = {"tunnels": 0.0, "pool_writers": 0.0}
         for component, gauges in _ZERO_AT_REST.items():
+            if component == "worker" and cluster.has_storage:
+                gauges += _STORAGE_ZERO_AT_REST
             for replica in cluster.healthy(component):
                 metrics = await cluster.metrics(replica, _TIMEOUT_S)
                 found += [f"{replica.name} has {name} = {metrics[name]:g} at rest" for name in gauges if metrics[name]]

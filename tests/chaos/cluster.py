@@ -84,6 +84,11 @@ class ChaosCluster(Cluster):
     def model(self) -> str:
         return next(iter(self.model_folders))
 
+    @property
+    def has_storage(self) -> bool:
+        """Whether the workers save and restore KV cache."""
+        return self.spec.engine != "remote"
+
     async def start(self) -> None:
         await self._start_stores_and_fetch_models()
         self.replicas = {"etcd": Replica("etcd", self.etcd), "minio": Replica("minio", self.s3)}
@@ -215,6 +220,9 @@ class ChaosCluster(Cluster):
             "chunk_dir": str(disk.chunk_dir),
             "min_tail_prefill_ms": "0",  # The checks expect tails in the bucket too.
         }
+        if self.spec.servers:
+            server = self.spec.servers[index]
+            settings |= {"engine_url": server.url, "engine_model": server.engine_model}
         self._add("worker", index, address, {**settings, **shared_settings, **self.spec.worker_settings})
 
     def _add(self, service: str, index: int, address: ServiceAddress, settings: Mapping[str, str]) -> None:

@@ -11,7 +11,7 @@ from tests.chaos.background import Answer
 from tests.chaos.cluster import GREEDY_TENANT
 from tests.chaos.faults import Injection
 from tests.chaos.load import HUNG_AFTER_S, Outcome, Stream
-from tests.chaos.schedule import GREEDY, KINDS, SPOT_WAVE, Kind
+from tests.chaos.schedule import GREEDY, KINDS, SPOT_WAVE, STORES, Kind
 
 MIN_COMPLETION = 0.995
 _MUST_SHOW = (
@@ -23,6 +23,7 @@ _MUST_SHOW = (
     SPOT_WAVE,
 )
 _INGRESS_EXITS = (Kind("ingress", "SIGKILL"), Kind("ingress", "SIGTERM"))
+_WORKER_LEAVES = (Kind("worker", "SIGTERM"), Kind("worker", "SIGSTOP"))
 # One fault can be masked by another. For example, nothing is uploaded to MinIO while etcd is down.
 _MIN_TRIES = 4
 
@@ -40,6 +41,8 @@ class Report:
         restored_tokens: By tier.
         checked_tokens: Output tokens that were compared with the reference.
         differing_tokens: Those that the reference would not have chosen, including floating-point ties.
+        handovers: Streams that switched to a warm successor.
+        without_storage: The engine stores no KV cache, so nothing is restored and no worker notices a store's outage.
     """
 
     injections: list[Injection] = field(default_factory=list)
@@ -51,6 +54,8 @@ class Report:
     restored_tokens: Counter[str] = field(default_factory=Counter)
     checked_tokens: int = 0
     differing_tokens: int = 0
+    handovers: int = 0
+    without_storage: bool = False
 
     def __add__(self, other: Report) -> Report:
         return Report(**{name: value + getattr(other, name) for name, value in vars(self).items()})
@@ -99,11 +104,16 @@ class Report:
         yield from self.problems
         if self.completion < MIN_COMPLETION:
             yield f"only {self.completion:.2%} of the requests completed"
-        if not self.restored_tokens:
+        if not self.restored_tokens and not self.without_storage:
             yield "no KV cache was restored"
         if not any(item.moved for item in self.injections if item.fault.kind.component == "worker"):
             yield "no stream was resumed on another worker"
+        departures = sum(item.fault.kind in _WORKER_LEAVES for item in self.injections)
+        if departures >= _MIN_TRIES and not self.handovers:
+            yield f"no stream was handed over in {departures} drains and freezes of a worker"
         for kind in _MUST_SHOW:
+            if self.without_storage and kind.component in STORES:
+                continue
             effects = [item.moved + item.symptoms for item in self.injections if item.fault.kind == kind]
             if len(effects) >= _MIN_TRIES and not any(effects):
                 yield f"{kind} had no visible effect in {len(effects)} tries"
@@ -137,6 +147,7 @@ class Report:
             f"{answers['reconnects']} reconnects, {answers['tokens']:,} tokens; "
             f"{answers['not accepted']} requests were not accepted",
             f"- Tokens compared with transformers: {self.checked_tokens:,}, of which {self.differing_tokens} differ",
+            f"- Streams handed over to a warm successor: {self.handovers}",
             f"- Tokens restored: {restored or 'none'}",
             *(f"- Unserved: {sentence}" for sentence in self.unserved),
             "",

@@ -10,6 +10,7 @@ from collections.abc import Awaitable
 from typing import TextIO
 
 from segue_cli.exactness import ReferenceModel, reference_model
+from segue_router.controller.effects import Outcome
 from tests.chaos import checks
 from tests.chaos.background import Answer, BackgroundLoad
 from tests.chaos.cluster import ChaosCluster
@@ -40,6 +41,7 @@ class Log:
 
     def __init__(self, file: TextIO, seed: int) -> None:
         self.tracebacks = Counter[str]()
+        self.handovers = 0  # Counted here, because a router's metrics end with its process.
         self._file = file
         self._seed = seed
         self._start = time.monotonic()
@@ -47,6 +49,8 @@ class Log:
     def write(self, process: str, line: str) -> None:
         if "Traceback (most recent call last)" in line:
             self.tracebacks[process] += 1
+        if f":{Outcome.HANDED_OVER.value}" in line:
+            self.handovers += 1
         print(f"{time.monotonic() - self._start:7.2f} {process:<9} | {line}", file=self._file, flush=True)
 
     def announce(self, line: str) -> None:
@@ -56,7 +60,9 @@ class Log:
 
 def supported_kinds(cluster: ChaosCluster, log: Log) -> list[Kind]:
     kinds = list(KINDS)
-    if not can_mount():
+    if cluster.spec.engine == "remote":  # Such a worker has no disk, and no forward pass of its own.
+        kinds = [kind for kind in kinds if kind.component != "disk" and kind.action != "hang"]
+    elif not can_mount():
         log.announce("unsupported here: a full disk needs unprivileged user namespaces")
         kinds.remove(Kind("disk", "full"))
     if not cluster.etcd_server.safe_to_kill:
@@ -97,7 +103,7 @@ async def check_at_rest(cluster: ChaosCluster, load: Load, log: Log) -> list[str
     """Return the problems of the healed cluster."""
     log.announce("checking checkpoints, leaks and stored chunks")
     return [
-        *await checks.checkpoints(cluster, load),
+        *(await checks.checkpoints(cluster, load) if cluster.has_storage else ()),
         *await checks.leaks(cluster),
         *await checks.stored_chunks(cluster),
         *(f"{process} logged {count} tracebacks" for process, count in log.tracebacks.items()),

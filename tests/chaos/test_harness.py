@@ -21,6 +21,7 @@ RESUMED = replace(PLAIN, served={"attempt_details": ATTEMPTS})
 KILL = Injection(
     Fault(0, Kind("worker", "SIGKILL"), "worker-0", 0), started=2.5, streams=[RESUMED], recovery_s=9, pause_s=2
 )
+DRAIN = Injection(Fault(0, Kind("worker", "SIGTERM"), "worker-0", 0), started=0, streams=[])
 FLOOD = Injection(Fault(0, GREEDY, "tenant", 5), started=0, streams=[], symptoms=3)
 REFUSED = replace(PLAIN, output=[], outcome=Outcome.REFUSED)
 FINAL = {"id": "resp_1", "status": "incomplete", "segue": {"token_ids": [7, 8], "attempt_details": [{"resumed_at": 1}]}}
@@ -71,6 +72,13 @@ def test_a_greedy_tenant_may_be_refused_and_its_paused_attempts_are_reported() -
     assert "Greedy tenant: 2 requests, 1 refused with 429, 12 attempts paused" in report.markdown()
 
 
+def test_an_engine_without_storage_passes_with_handovers_and_without_restores() -> None:
+    outage = Injection(Fault(0, Kind("minio", "SIGKILL"), "minio", 5), started=0, streams=[])
+    report = report_of([PLAIN], [KILL, TAKEOVER, *[DRAIN, outage] * 4]) + Report(handovers=1, without_storage=True)
+    assert not list(report.failures())
+    assert "to a warm successor: 1" in report.markdown()
+
+
 def test_a_pause_counts_from_the_fault_unless_another_fault_froze_the_stream() -> None:
     kill = replace(KILL, pause_s=None)
     freeze = Injection(Fault(0, Kind("router", "SIGSTOP"), "router-0", 10), 4.0, [])
@@ -94,6 +102,7 @@ def test_a_pause_counts_from_the_fault_unless_another_fault_froze_the_stream() -
         (GOOD + report_of([REFUSED]), "of an ordinary user was refused"),
         (GOOD + report_of([], [FLOOD] * 4), "never refused"),
         (GOOD + report_of([], [replace(FLOOD, symptoms=0)] * 4, greedy_streams=[REFUSED]), "no visible effect"),
+        (GOOD + report_of([], [DRAIN] * 4), "no stream was handed over"),
         (report_of([PLAIN], [KILL, TAKEOVER]), "no KV cache was restored"),
         (report_of([RESUMED], [replace(KILL, streams=[PLAIN]), TAKEOVER]), "no stream was resumed"),
         (report_of([RESUMED], [KILL, replace(TAKEOVER, answers=[POLLED])]), "a reconnect and a takeover"),

@@ -49,6 +49,7 @@ async def run_soak(seed: int, duration_s: float, state: Path, samples: Path, log
                         work.create_task(injector.run(schedule, time.monotonic() + duration_s))
 
             await run_under_load(cluster, load, background, inject_and_sample(), report)
+            report.handovers = log.handovers
             report.problems += await check_at_rest(cluster, load, log)
             report.problems += [f"{child.spec.name} did not survive" for child in survivors if child.pid is None]
         rotation.cancel()
