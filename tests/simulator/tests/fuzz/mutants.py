@@ -24,7 +24,6 @@ EQUIVALENT = {
     "worker fence/no-tunnel": "A lost tunnel without assignments has nothing to cancel.",
     "worker fence/already-draining": "Draining is idempotent.",
     "discovery rejection/unknown-tunnel": "The caller repeats the check to narrow a type.",
-    "worker illegal/voided, tunnel-lost": "The assignment stays voided and sends nothing.",
 }
 """The mutants that behave exactly like the original, with the reason."""
 
