@@ -64,15 +64,17 @@ def remote_read_ms(peer: LinearCost, store: LinearCost, *, peer_bytes: int, stor
         store_bytes: The bytes that only the object store has.
         both_bytes: The bytes that both have. They are divided so that both tiers finish together, if possible.
     """
-    lead_ms = _read_ms(store, store_bytes + both_bytes) - _read_ms(peer, peer_bytes)
-    balanced_bytes = lead_ms / (1 / peer.bytes_per_ms + 1 / store.bytes_per_ms)
-    moved_bytes = min(max(balanced_bytes, 0), both_bytes)
-    from_peers = peer_bytes + moved_bytes
-    from_store = store_bytes + both_bytes - moved_bytes
-    peer_ms = _read_ms(peer, from_peers) if from_peers else 0.0
-    store_ms = _read_ms(store, from_store) if from_store else 0.0
-    return max(peer_ms, store_ms)
-
-
-def _read_ms(cost: LinearCost, size: float) -> float:
-    return cost.latency_ms + size / cost.bytes_per_ms
+    # A router calls this for every chunk of a prompt, so it avoids `min`, `max` and helper functions.
+    peer_ms = peer.latency_ms + peer_bytes / peer.bytes_per_ms
+    store_ms = store.latency_ms + (store_bytes + both_bytes) / store.bytes_per_ms
+    if not store_bytes and not both_bytes:
+        return peer_ms if peer_bytes else 0.0
+    if store_ms <= peer_ms:  # The peers can take over nothing.
+        return peer_ms if peer_bytes else store_ms
+    moved_bytes = (store_ms - peer_ms) / (1 / peer.bytes_per_ms + 1 / store.bytes_per_ms)
+    if moved_bytes < both_bytes:
+        return peer_ms + moved_bytes / peer.bytes_per_ms
+    # The peers take all that they can.
+    if store_bytes:
+        return store_ms - both_bytes / store.bytes_per_ms
+    return peer_ms + both_bytes / peer.bytes_per_ms

@@ -80,20 +80,26 @@ def possible_restores(
                 del bytes_by_tier[tier]
         if bytes_by_tier and _MISSING not in bytes_by_tier and chunk.end < match.prompt_tokens:
             load_ms = 0.0
-            farthest = max(bytes_by_tier)
+            total_size = peer_bytes = store_bytes = both_bytes = 0
+            farthest = Tier.UNSPECIFIED
             for tier, size in bytes_by_tier.items():
-                if tier is not _BOTH_REMOTE and tier < Tier.PEER:
+                total_size += size
+                if tier is _BOTH_REMOTE:
+                    both_bytes = size
+                elif tier is Tier.PEER:
+                    peer_bytes = size
+                elif tier is Tier.OBJECT:
+                    store_bytes = size
+                else:
                     load_ms += costs.transfer_ms(tier, size)
-            both_bytes = bytes_by_tier.get(_BOTH_REMOTE, 0)
-            if both_bytes and farthest < cheaper_remote:
-                farthest = cheaper_remote
+                reported_tier = cheaper_remote if tier is _BOTH_REMOTE else tier
+                if reported_tier > farthest:
+                    farthest = reported_tier
             if farthest >= Tier.PEER:
-                peer_bytes = bytes_by_tier.get(Tier.PEER, 0)
-                store_bytes = bytes_by_tier.get(Tier.OBJECT, 0)
                 load_ms += remote_read_ms(
                     peer, store, peer_bytes=peer_bytes, store_bytes=store_bytes, both_bytes=both_bytes
                 )
-            yield Restore(chunk.end, chunk.hash, farthest, sum(bytes_by_tier.values()), load_ms)
+            yield Restore(chunk.end, chunk.hash, farthest, total_size, load_ms)
 
 
 def _cheapest_source(copies: Copies, view: WorkerView) -> Tier:
