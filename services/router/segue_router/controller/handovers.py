@@ -52,6 +52,8 @@ CATCH_UP_ROUNDS = 3
 """After this many warm-ups a successor counts as caught up anyway, because more would bring it no closer."""
 MAX_ROUNDS = 8
 """After this many warm-ups a handover fails, so that a busy successor does not hold up the other streams' handovers."""
+MAX_LOST_SUCCESSORS = 2
+"""A stream stays after this many warm-ups broke off. The quarantine would forgive them, as the stream advances."""
 
 _MAX_QUEUE_STEPS = 2
 _MAX_QUEUE_MS = 100.0
@@ -153,6 +155,8 @@ class Handovers:
     def _may_begin(self, stream: RequestState, process: Process, now_ms: float) -> bool:
         # Before its first token, a request is better off finishing its prefill than starting a second one.
         if stream.phase is not Phase.STREAMING or stream.handover is not None:
+            return False
+        if stream.lost_successors >= MAX_LOST_SUCCESSORS:
             return False
         # A prompt that freezes workers would otherwise leave each of them before the loss is counted against it.
         if stream.left_unresponsive_worker and process in self.leaving.unresponsive:

@@ -920,8 +920,12 @@ class RouterMachine:
         processes = {i: state.ranked[i].candidate.process for i in state.remaining}
         if state.request.warm_up:
             state.remaining = [i for i in state.remaining if processes[i] not in self._handovers.leaving]
+            handover = _handover_of(state)
+            if state.crashes.interrupted_on is not None:
+                handover.stream.lost_successors += 1
+                state.remaining = []
             # Its handover begins again later, which costs less than being declined at every heartbeat.
-            if not state.remaining or not _handover_of(state).is_streaming:
+            if not state.remaining or not handover.is_streaming:
                 self._end_warm_up(state)
                 return
         if (allowed := self._quarantine.allowed_processes(state.crashes, self._now)) is not None:

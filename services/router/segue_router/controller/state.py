@@ -145,6 +145,7 @@ class RequestState:
     handover: Handover | None = field(default=None, repr=False, compare=False)  # Set in a stream and in its warm-up.
     next_handover_ms: float = 0.0
     successor: str = ""  # The worker that a warm-up has prepared, until the stream's next token.
+    lost_successors: int = 0  # Warm-ups that broke off, and so may have crashed their workers.
     was_handed_over: bool = False
     left_unresponsive_worker: bool = False
     # Reported to the client.

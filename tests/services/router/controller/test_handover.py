@@ -30,6 +30,7 @@ from segue_router.controller.handovers import (
     CATCH_UP_ROUNDS,
     CAUGHT_UP_TOKENS,
     MAX_HANDOVERS_PER_WORKER,
+    MAX_LOST_SUCCESSORS,
     MAX_ROUNDS,
     RETRY_MS,
     stream_id,
@@ -179,6 +180,19 @@ def test_a_stream_whose_successor_fails_stays_and_tries_again_later(fault: str) 
     driver.now += RETRY_MS
     driver.feed(DRAINING)
     assert driver.warmed() == ["r", "r"]
+
+
+def test_a_warm_up_that_crashes_its_workers_is_given_up() -> None:
+    driver = leaving()
+    for number in range(MAX_LOST_SUCCESSORS):
+        driver.plan(candidate_on(f"new{number}"), candidate_on("spared"))
+        driver.reply()
+        assert driver.advance(300)
+        driver.lose()
+        driver.now += 10 * RETRY_MS
+        driver.feed(DRAINING)
+    assert [effect.worker for effect in driver.all(effects.SendOffer)] == ["old", "new0", "new1"]
+    assert driver.machine.handovers == 0 and driver.advance()
 
 
 @pytest.mark.parametrize("fault", ["declined", "drained"])
