@@ -23,6 +23,8 @@ MAX_PROMPT_LOGPROBS = 1 << 19
 """Limit on prompt tokens times `Sampling.prompt_logprobs`. At up to 7 bytes each, the values fit one tunnel frame."""
 GROWTH_TOKENS = 64
 """Output tokens for which a worker reserves KV cache ahead of an answer; see `segue_worker.controller.machine`."""
+LONG_CONVERSATION_TOKENS = 2_048
+"""The length from which a conversation's next turn is worth keeping on a draining worker, or preparing on another."""
 TURN_TOKENS = 1_024
 """Output after which an attempt has had its *turn*, and yields to requests that have waited too long."""
 
@@ -184,6 +186,8 @@ class GenerationRequest:
 
     def first_step(self, growth_tokens: int = GROWTH_TOKENS) -> int:
         """Return the output tokens that a worker reserves at first. An answer that cannot pause needs all of them."""
+        if self.warm_up:
+            return growth_tokens  # Its worker must have room for the stream that follows.
         return self.max_new_tokens if self.unresumable else min(self.max_new_tokens, growth_tokens)
 
     def predicted_tokens(self, generated: int = 0) -> int:
@@ -301,6 +305,11 @@ class Candidate:
     penalty_ms: int = 0
 
     @property
+    def process(self) -> Process:
+        """The worker process that would run the request."""
+        return self.worker, self.epoch
+
+    @property
     def score_ms(self) -> float:
         """The value by which candidates are ranked, lowest first."""
         return self.ttft_ms + self.penalty_ms
@@ -351,14 +360,6 @@ class Offer:
 @dataclass(frozen=True, slots=True)
 class Cancel:
     """Tells a worker to stop one assignment. Other attempts of the same request are unaffected."""
-
-    assignment: AssignmentId
-    epoch: int
-
-
-@dataclass(frozen=True, slots=True)
-class HandOver:
-    """Asks a draining worker to pause one assignment, because another worker has room for it."""
 
     assignment: AssignmentId
     epoch: int
@@ -496,7 +497,7 @@ def short_hash(chunk_hash: str) -> int:
 
 @dataclass(frozen=True, slots=True)
 class PrefillCost:
-    """Measured ms per token of prefill at a context of at most `up_to_tokens`."""
+    """Measured mean ms per token of prefilling a whole prompt of at most `up_to_tokens`."""
 
     up_to_tokens: int
     ms_per_token: float
@@ -517,15 +518,11 @@ class DecodeCost:
 
 @dataclass(frozen=True, slots=True)
 class TierCost:
-    """Measured cost of reading from a tier. For GPU it is the cost of the host-to-device copy.
-
-    `break_even_tokens` is the prefix length above which restoring beats prefill, or 0 if it was not measured.
-    """
+    """Measured cost of reading from a tier. For GPU it is the cost of the host-to-device copy."""
 
     tier: Tier
     latency_ms: float
     bytes_per_ms: float
-    break_even_tokens: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -542,7 +539,6 @@ class Heartbeat:
     epoch: int
     sequence: int
     draining: bool = False
-    handing_over: bool = False
     load: Load = Load()
     lanes: int = 0
     page_tokens: int = 0
@@ -590,7 +586,6 @@ class UnknownMessage:
 TunnelValue = (
     Offer
     | Cancel
-    | HandOver
     | OfferReply
     | Delta
     | TokenRun

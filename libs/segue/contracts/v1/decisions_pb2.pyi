@@ -21,6 +21,7 @@ class AttemptOutcome(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     ATTEMPT_OUTCOME_CANCELLED: _ClassVar[AttemptOutcome]
     ATTEMPT_OUTCOME_DEADLINE: _ClassVar[AttemptOutcome]
     ATTEMPT_OUTCOME_PAUSED: _ClassVar[AttemptOutcome]
+    ATTEMPT_OUTCOME_HANDED_OVER: _ClassVar[AttemptOutcome]
 ATTEMPT_OUTCOME_UNSPECIFIED: AttemptOutcome
 ATTEMPT_OUTCOME_COMPLETED: AttemptOutcome
 ATTEMPT_OUTCOME_DECLINED: AttemptOutcome
@@ -32,6 +33,7 @@ ATTEMPT_OUTCOME_FAILED: AttemptOutcome
 ATTEMPT_OUTCOME_CANCELLED: AttemptOutcome
 ATTEMPT_OUTCOME_DEADLINE: AttemptOutcome
 ATTEMPT_OUTCOME_PAUSED: AttemptOutcome
+ATTEMPT_OUTCOME_HANDED_OVER: AttemptOutcome
 
 class DecisionAttempt(_message.Message):
     __slots__ = ("attempt", "choice", "outcome", "decline", "detail", "predicted_ttft_ms", "measured_ttft_ms", "usage", "timings")

@@ -11,7 +11,7 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class TunnelMessage(_message.Message):
-    __slots__ = ("offer", "cancel", "offer_reply", "delta", "result", "heartbeat", "snapshot_request", "elect", "hand_over", "run")
+    __slots__ = ("offer", "cancel", "offer_reply", "delta", "result", "heartbeat", "snapshot_request", "elect", "run")
     OFFER_FIELD_NUMBER: _ClassVar[int]
     CANCEL_FIELD_NUMBER: _ClassVar[int]
     OFFER_REPLY_FIELD_NUMBER: _ClassVar[int]
@@ -20,7 +20,6 @@ class TunnelMessage(_message.Message):
     HEARTBEAT_FIELD_NUMBER: _ClassVar[int]
     SNAPSHOT_REQUEST_FIELD_NUMBER: _ClassVar[int]
     ELECT_FIELD_NUMBER: _ClassVar[int]
-    HAND_OVER_FIELD_NUMBER: _ClassVar[int]
     RUN_FIELD_NUMBER: _ClassVar[int]
     offer: Offer
     cancel: Cancel
@@ -30,9 +29,8 @@ class TunnelMessage(_message.Message):
     heartbeat: Heartbeat
     snapshot_request: SnapshotRequest
     elect: ElectTunnel
-    hand_over: HandOver
     run: _common_pb2.TokenRun
-    def __init__(self, offer: _Optional[_Union[Offer, _Mapping]] = ..., cancel: _Optional[_Union[Cancel, _Mapping]] = ..., offer_reply: _Optional[_Union[OfferReply, _Mapping]] = ..., delta: _Optional[_Union[Delta, _Mapping]] = ..., result: _Optional[_Union[Result, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., snapshot_request: _Optional[_Union[SnapshotRequest, _Mapping]] = ..., elect: _Optional[_Union[ElectTunnel, _Mapping]] = ..., hand_over: _Optional[_Union[HandOver, _Mapping]] = ..., run: _Optional[_Union[_common_pb2.TokenRun, _Mapping]] = ...) -> None: ...
+    def __init__(self, offer: _Optional[_Union[Offer, _Mapping]] = ..., cancel: _Optional[_Union[Cancel, _Mapping]] = ..., offer_reply: _Optional[_Union[OfferReply, _Mapping]] = ..., delta: _Optional[_Union[Delta, _Mapping]] = ..., result: _Optional[_Union[Result, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., snapshot_request: _Optional[_Union[SnapshotRequest, _Mapping]] = ..., elect: _Optional[_Union[ElectTunnel, _Mapping]] = ..., run: _Optional[_Union[_common_pb2.TokenRun, _Mapping]] = ...) -> None: ...
 
 class Offer(_message.Message):
     __slots__ = ("assignment", "epoch", "request", "fingerprint", "candidate", "chain", "tenant_weight", "suspect", "shared_tokens", "overdue_ms", "save_room")
@@ -61,14 +59,6 @@ class Offer(_message.Message):
     def __init__(self, assignment: _Optional[_Union[_common_pb2.AssignmentId, _Mapping]] = ..., epoch: _Optional[int] = ..., request: _Optional[_Union[_common_pb2.GenerationRequest, _Mapping]] = ..., fingerprint: _Optional[str] = ..., candidate: _Optional[_Union[_common_pb2.Candidate, _Mapping]] = ..., chain: _Optional[_Iterable[_Union[_chunks_pb2.ChunkEntry, _Mapping]]] = ..., tenant_weight: _Optional[float] = ..., suspect: _Optional[int] = ..., shared_tokens: _Optional[int] = ..., overdue_ms: _Optional[int] = ..., save_room: _Optional[bool] = ...) -> None: ...
 
 class Cancel(_message.Message):
-    __slots__ = ("assignment", "epoch")
-    ASSIGNMENT_FIELD_NUMBER: _ClassVar[int]
-    EPOCH_FIELD_NUMBER: _ClassVar[int]
-    assignment: _common_pb2.AssignmentId
-    epoch: int
-    def __init__(self, assignment: _Optional[_Union[_common_pb2.AssignmentId, _Mapping]] = ..., epoch: _Optional[int] = ...) -> None: ...
-
-class HandOver(_message.Message):
     __slots__ = ("assignment", "epoch")
     ASSIGNMENT_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
@@ -241,25 +231,22 @@ class DecodeCost(_message.Message):
     def __init__(self, lanes: _Optional[int] = ..., step_ms: _Optional[float] = ...) -> None: ...
 
 class TierCost(_message.Message):
-    __slots__ = ("tier", "latency_ms", "bytes_per_ms", "break_even_tokens")
+    __slots__ = ("tier", "latency_ms", "bytes_per_ms")
     TIER_FIELD_NUMBER: _ClassVar[int]
     LATENCY_MS_FIELD_NUMBER: _ClassVar[int]
     BYTES_PER_MS_FIELD_NUMBER: _ClassVar[int]
-    BREAK_EVEN_TOKENS_FIELD_NUMBER: _ClassVar[int]
     tier: _common_pb2.Tier
     latency_ms: float
     bytes_per_ms: float
-    break_even_tokens: int
-    def __init__(self, tier: _Optional[_Union[_common_pb2.Tier, str]] = ..., latency_ms: _Optional[float] = ..., bytes_per_ms: _Optional[float] = ..., break_even_tokens: _Optional[int] = ...) -> None: ...
+    def __init__(self, tier: _Optional[_Union[_common_pb2.Tier, str]] = ..., latency_ms: _Optional[float] = ..., bytes_per_ms: _Optional[float] = ...) -> None: ...
 
 class Heartbeat(_message.Message):
-    __slots__ = ("worker", "epoch", "sequence", "repeats", "draining", "handing_over", "load", "lanes", "page_tokens", "max_context", "models", "prefill", "decode", "tiers", "resident", "gone", "snapshot", "bytes_per_token", "max_num_batched_tokens", "tokenizer", "held", "held_reset", "routers", "engine_timeout_ms")
+    __slots__ = ("worker", "epoch", "sequence", "repeats", "draining", "load", "lanes", "page_tokens", "max_context", "models", "prefill", "decode", "tiers", "resident", "gone", "snapshot", "bytes_per_token", "max_num_batched_tokens", "tokenizer", "held", "held_reset", "routers", "engine_timeout_ms")
     WORKER_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     SEQUENCE_FIELD_NUMBER: _ClassVar[int]
     REPEATS_FIELD_NUMBER: _ClassVar[int]
     DRAINING_FIELD_NUMBER: _ClassVar[int]
-    HANDING_OVER_FIELD_NUMBER: _ClassVar[int]
     LOAD_FIELD_NUMBER: _ClassVar[int]
     LANES_FIELD_NUMBER: _ClassVar[int]
     PAGE_TOKENS_FIELD_NUMBER: _ClassVar[int]
@@ -283,7 +270,6 @@ class Heartbeat(_message.Message):
     sequence: int
     repeats: int
     draining: bool
-    handing_over: bool
     load: Load
     lanes: int
     page_tokens: int
@@ -302,7 +288,7 @@ class Heartbeat(_message.Message):
     held_reset: bool
     routers: int
     engine_timeout_ms: int
-    def __init__(self, worker: _Optional[str] = ..., epoch: _Optional[int] = ..., sequence: _Optional[int] = ..., repeats: _Optional[int] = ..., draining: _Optional[bool] = ..., handing_over: _Optional[bool] = ..., load: _Optional[_Union[Load, _Mapping]] = ..., lanes: _Optional[int] = ..., page_tokens: _Optional[int] = ..., max_context: _Optional[int] = ..., models: _Optional[_Iterable[str]] = ..., prefill: _Optional[_Iterable[_Union[PrefillCost, _Mapping]]] = ..., decode: _Optional[_Iterable[_Union[DecodeCost, _Mapping]]] = ..., tiers: _Optional[_Iterable[_Union[TierCost, _Mapping]]] = ..., resident: _Optional[_Iterable[_Union[Resident, _Mapping]]] = ..., gone: _Optional[_Iterable[_Union[Gone, _Mapping]]] = ..., snapshot: _Optional[bool] = ..., bytes_per_token: _Optional[int] = ..., max_num_batched_tokens: _Optional[int] = ..., tokenizer: _Optional[str] = ..., held: _Optional[_Iterable[_Union[HeldObjects, _Mapping]]] = ..., held_reset: _Optional[bool] = ..., routers: _Optional[int] = ..., engine_timeout_ms: _Optional[int] = ...) -> None: ...
+    def __init__(self, worker: _Optional[str] = ..., epoch: _Optional[int] = ..., sequence: _Optional[int] = ..., repeats: _Optional[int] = ..., draining: _Optional[bool] = ..., load: _Optional[_Union[Load, _Mapping]] = ..., lanes: _Optional[int] = ..., page_tokens: _Optional[int] = ..., max_context: _Optional[int] = ..., models: _Optional[_Iterable[str]] = ..., prefill: _Optional[_Iterable[_Union[PrefillCost, _Mapping]]] = ..., decode: _Optional[_Iterable[_Union[DecodeCost, _Mapping]]] = ..., tiers: _Optional[_Iterable[_Union[TierCost, _Mapping]]] = ..., resident: _Optional[_Iterable[_Union[Resident, _Mapping]]] = ..., gone: _Optional[_Iterable[_Union[Gone, _Mapping]]] = ..., snapshot: _Optional[bool] = ..., bytes_per_token: _Optional[int] = ..., max_num_batched_tokens: _Optional[int] = ..., tokenizer: _Optional[str] = ..., held: _Optional[_Iterable[_Union[HeldObjects, _Mapping]]] = ..., held_reset: _Optional[bool] = ..., routers: _Optional[int] = ..., engine_timeout_ms: _Optional[int] = ...) -> None: ...
 
 class SnapshotRequest(_message.Message):
     __slots__ = ()

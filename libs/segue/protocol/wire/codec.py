@@ -22,7 +22,6 @@ from segue.protocol.wire.convert import fill_proto, from_proto, unknown_field
 _TUNNEL_FIELDS: dict[type, str] = {
     messages.Offer: "offer",
     messages.Cancel: "cancel",
-    messages.HandOver: "hand_over",
     messages.OfferReply: "offer_reply",
     messages.Delta: "delta",
     messages.TokenRun: "run",

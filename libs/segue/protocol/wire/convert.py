@@ -42,7 +42,6 @@ PROTOS: dict[type, type[Message]] = {
     messages.Candidate: common_pb2.Candidate,
     messages.Offer: worker_pb2.Offer,
     messages.Cancel: worker_pb2.Cancel,
-    messages.HandOver: worker_pb2.HandOver,
     messages.Pages: worker_pb2.Pages,
     messages.SavedRoom: worker_pb2.SavedRoom,
     messages.Load: worker_pb2.Load,
