@@ -32,12 +32,11 @@ def device_prefix(
 ) -> int:
     """Return the longest prefix in a usable worker's device pages, or 0 if it is short or may be worth moving."""
     chain, views = variant.chain, fleet.views()
-    excluded = {*avoid, *fleet.stale_workers(request.request_id), *fleet.suspensions.suspended}
+    excluded = {*avoid, *fleet.stale_workers(request.request_id)}
 
     def holders(prefix_hash: str) -> list[str]:
-        return [
-            worker for worker in fleet.index.in_gpu(prefix_hash) if not (worker in excluded or views[worker].draining)
-        ]
+        workers = fleet.index.in_gpu(prefix_hash)
+        return [worker for worker in workers if worker not in excluded and fleet.takes_requests(views[worker])]
 
     end = next((chunk.end for chunk in reversed(chain.chunks) if holders(chunk.hash)), 0)
     chunks = Prefix(end, chain.hash_at(end))

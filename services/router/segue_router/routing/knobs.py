@@ -48,10 +48,12 @@ class DiscoveryKnobs:
     Attributes:
         expiry_ms: Time without a heartbeat or any other frame after which a worker is unavailable.
         workers_remembered: Departed workers whose last epoch is kept to reject delayed heartbeats.
+        unresponsive_ms: Time without any frame after which a worker is unresponsive, and its streams are handed over.
     """
 
     expiry_ms: float = 5_000.0
     workers_remembered: int = 65_536
+    unresponsive_ms: float = 1_250.0
 
 
 ROUTING_KNOBS = RoutingKnobs()

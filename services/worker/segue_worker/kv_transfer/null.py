@@ -51,7 +51,6 @@ class _NullRestorer:
 
 class _NullCheckpointer:
     pending = 0
-    is_capturing = False
 
     def __init__(self, engine: KVConnector) -> None:
         self._engine = engine

@@ -247,11 +247,6 @@ class ChunkCheckpointer:
         """The number of ranges that are neither durable nor dropped yet, plus that of objects waiting for the SSD."""
         return sum(len(checkpoint.ranges) for checkpoint in self._queue.pending()) + self._tiers.local.pending_writes
 
-    @property
-    def is_capturing(self) -> bool:
-        """Whether an enqueued range has yet to reach the RAM tier."""
-        return any(other.stage in (Stage.AWAITING_CAPTURE, Stage.CAPTURING) for other in self._queue.pending())
-
     async def drop_owner(self, owner_id: str) -> None:
         """Drop a tenant's checkpoints, and wait for their captures and uploads, but not for those of later ones."""
         # Children go first, so that none is kept for a retry as an orphan.
