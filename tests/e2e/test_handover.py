@@ -161,6 +161,7 @@ async def echo(running: EchoCluster) -> AsyncIterator[EchoCluster]:
     running.gate.pause_at(PAUSED_AT)
     yield running
     running.gate.open()
+    await running.admit_successor()
     await running.deployment.wait_until_healthy()
     await running.deployment.assert_no_leaks()
 
@@ -216,6 +217,7 @@ async def test_a_false_alarm_cancels_the_warm_up_and_leaves_the_stream_alone(ech
     assert (stream.served["worker"], stream.served["attempts"]) == (echo.source.name, 1)
     warm_ups = await warm_ups_of(deployment, stream.request_id)
     assert {record.attempts[-1].outcome for record in warm_ups} == {decisions_pb2.ATTEMPT_OUTCOME_CANCELLED}
+    assert "responds again" in warm_ups[-1].attempts[-1].detail
 
 
 async def test_a_draining_worker_starts_the_next_turn_of_a_long_conversation_which_then_moves(tmp_path: Path) -> None:
