@@ -584,16 +584,7 @@ class UnknownMessage:
 
 
 TunnelValue = (
-    Offer
-    | Cancel
-    | OfferReply
-    | Delta
-    | TokenRun
-    | Result
-    | Heartbeat
-    | SnapshotRequest
-    | ElectTunnel
-    | UnknownMessage
+    Offer | Cancel | OfferReply | Delta | TokenRun | Result | Heartbeat | SnapshotRequest | ElectTunnel | UnknownMessage
 )
 
 

@@ -2,7 +2,7 @@
 
 A restore runs beside the device, but a prefill slows every other stream on it. On a busy worker, prefill time therefore
 counts twice. It counts no more than that, however large the batch is, because the request itself pays for the choice:
-sparing the others costs it at most one more prefill time.
+what is left of a restore may take at most twice as long as prefilling it would.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ class LinearCost(Protocol):
 def prefill_weight(other_requests: int, *, warm_up: bool) -> int:
     """Return how many times the duration of a prefill counts against that of a restore.
 
-    A warm-up's stream is still running elsewhere, so it spares even a worker that is idle just now.
+    A warm-up's stream is usually still running elsewhere, so it spares even a worker that is idle just now.
     """
     if warm_up:
         return _WARM_UP_WEIGHT

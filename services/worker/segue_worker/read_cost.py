@@ -9,7 +9,8 @@ A few reads cannot fill a link: one object arrives from S3 at a fraction of the 
 many reads can lower the bandwidth. The time of any other period, such as a probe, counts as latency.
 
 A tier that looks slow is not used, and so would never be measured again. The prior is therefore the best that the tier
-can be expected to do, and a measurement that is worse than the prior expires.
+can be expected to do, and a measurement that is worse than the prior expires. A single slow sample may come from one
+stalled read, so it expires within seconds. Each further sample doubles that time, and a much faster one starts anew.
 """
 
 from __future__ import annotations
@@ -22,7 +23,8 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 
 MEASUREMENT_TTL_S = 120.0
-"""A tier that was measured to be slow is tried again after this long."""
+"""A tier that was measured to be slow is tried again after at most this long."""
+FIRST_SAMPLE_TTL_S = 5.0
 
 _MIN_READS_FOR_BANDWIDTH = 8
 _SAMPLE_INTERVAL_S = 0.5
@@ -73,10 +75,11 @@ class _Duration:
         self._prior_ms = prior_ms
         self._total_ms = 0.0
         self._total_units = 0.0
-        self._expires_s = -math.inf
+        self._sampled_s = -math.inf
+        self._ttl_s = 0.0
 
     def is_current(self, now_s: float) -> bool:
-        return now_s < self._expires_s
+        return now_s < self._sampled_s + self._ttl_s
 
     def mean_ms(self, now_s: float) -> float:
         if not self._total_units:
@@ -85,10 +88,16 @@ class _Duration:
         return measured_ms if self.is_current(now_s) else min(measured_ms, self._prior_ms)
 
     def add(self, ms: float, units: float, now_s: float) -> None:
-        kept = _DECAY if self.is_current(now_s) else 0.0
+        is_recent = now_s < self._sampled_s + MEASUREMENT_TTL_S
+        if is_recent and _OUTLIER_RATIO * ms / units >= self._total_ms / self._total_units:
+            kept = _DECAY
+            self._ttl_s = min(2 * self._ttl_s, MEASUREMENT_TTL_S)
+        else:
+            kept = 0.0
+            self._ttl_s = FIRST_SAMPLE_TTL_S
         self._total_ms = kept * self._total_ms + ms
         self._total_units = kept * self._total_units + units
-        self._expires_s = now_s + MEASUREMENT_TTL_S
+        self._sampled_s = now_s
 
 
 class CostMeter:

@@ -7,7 +7,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from segue_worker.read_cost import MEASUREMENT_TTL_S, CostMeter, ReadCost
+from segue_worker.read_cost import FIRST_SAMPLE_TTL_S, MEASUREMENT_TTL_S, CostMeter, ReadCost
 
 CHUNK_BYTES = 32 << 20
 PRIOR = ReadCost(latency_ms=10.0, bytes_per_ms=3e6)
@@ -49,6 +49,18 @@ def test_one_period_of_many_reads_replaces_the_prior() -> None:
     meter = CostMeter(PRIOR, clock)
     read_together(meter, clock, reads=16, seconds=16 * CHUNK_BYTES / 0.7e9)
     assert meter.estimate().bytes_per_ms == pytest.approx(0.7e6, rel=0.05)
+
+
+@pytest.mark.parametrize("reads", [3, 16])
+def test_one_stalled_read_is_forgotten_within_seconds(reads: int) -> None:
+    clock = Clock()
+    meter = CostMeter(PRIOR, clock)
+    read_together(meter, clock, reads, seconds=2.2)
+    clock.now += FIRST_SAMPLE_TTL_S
+    assert meter.estimate().predict_ms(CHUNK_BYTES) == pytest.approx(PRIOR.predict_ms(CHUNK_BYTES))
+    healthy_s = reads * CHUNK_BYTES / 2e9
+    read_together(meter, clock, reads, healthy_s)
+    assert meter.estimate().predict_ms(reads * CHUNK_BYTES) == pytest.approx(healthy_s * 1e3)
 
 
 def test_reads_that_are_unfinished_or_cancelled_count_with_the_bytes_that_arrived() -> None:

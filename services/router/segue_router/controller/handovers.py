@@ -16,6 +16,7 @@ successor could start it at once. The draining worker is that plan's last candid
 If something else happens first:
 
     the warm-up is declined or fails   The stream runs on, and its handover begins again a little later.
+    the warm-up finds no room          It waits in the fair queue for a while, and then makes way for the next stream.
     the worker responds again          The warm-up is cancelled.
     the request is cancelled or fails  The warm-up is cancelled.
     the answer is complete             A long conversation's accepted warm-up finishes, for the next turn.
@@ -43,9 +44,14 @@ from segue_router.routing.fleet import LeavingWorkers
 from segue_router.routing.plan import Plan
 
 MAX_HANDOVERS_PER_WORKER = 4
-"""Handovers that one router runs at a time for one leaving worker. Each successor also limits its own warm-ups."""
+"""Handovers that one router runs at a time for one leaving worker, and in all for each worker that stays.
+
+A router that has lost its own network sees no worker stay, and so starts none. Each successor also limits its warm-ups.
+"""
 RETRY_MS = 1_000.0
-"""The longest pause after a failed handover, and the least time between a stream's switch and its next handover."""
+"""The time after the end of a handover before it is tried again."""
+MAX_WAIT_MS = 2_000.0
+"""A warm-up that has found no room for this long makes way for another stream's, which may need less."""
 CAUGHT_UP_TOKENS = 8
 """A successor has caught up if the stream advanced by at most this many tokens during the last warm-up."""
 CATCH_UP_ROUNDS = 3
@@ -53,7 +59,7 @@ CATCH_UP_ROUNDS = 3
 MAX_ROUNDS = 8
 """After this many warm-ups a handover fails, so that a busy successor does not hold up the other streams' handovers."""
 MAX_LOST_SUCCESSORS = 2
-"""A stream stays after this many warm-ups broke off. The quarantine would forgive them, as the stream advances."""
+"""A stream stays where it is after this many of its warm-ups broke off, because they may be crashing their workers."""
 
 _MAX_QUEUE_STEPS = 2
 _MAX_QUEUE_MS = 100.0
@@ -99,12 +105,22 @@ class Handovers:
             handover for handover in self._running if handover.source.process in recovered and handover.is_streaming
         ]
 
+    def blocked(self, now_ms: float) -> list[Handover]:
+        """Return the handovers whose warm-ups have waited too long in the router's queue."""
+        return [
+            handover
+            for handover in self._running
+            if handover.warm_up.phase is Phase.WAITING and now_ms >= handover.warm_up.submitted_ms + MAX_WAIT_MS
+        ]
+
     def begin_next(self, process: Process, streams: Iterable[RequestState], now_ms: float) -> Handover | None:
         """Begin the handover of one of a leaving worker's `streams`, or return None if none may begin now.
 
         Background work goes last. Tenants take turns, and so do streams whose handovers keep failing. Otherwise the
         shortest stream goes first, which moves the most streams before the drain's deadline.
         """
+        if len(self._running) >= MAX_HANDOVERS_PER_WORKER * self.leaving.staying_workers:
+            return None
         running = [handover for handover in self._running if handover.source.process == process]
         if len(running) >= MAX_HANDOVERS_PER_WORKER or now_ms < self._paused_until_ms.get(process, 0.0):
             return None
@@ -141,6 +157,8 @@ class Handovers:
         """Return the candidates with which the stream should switch now, or none if another warm-up is needed."""
         options = [option for option in plan.ranked if option.candidate.process == handover.successor]
         if not options or not handover.is_caught_up or handover.successor in self.leaving:
+            return ()
+        if handover.warm_up.plans > 1:  # It has waited for room, so the successor may have evicted what it had loaded.
             return ()
         # A warm-up's plan ranks by the cost to other requests, but now a client is waiting.
         best = min(options, key=lambda option: option.candidate.ttft_ms)

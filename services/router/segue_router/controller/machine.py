@@ -651,6 +651,8 @@ class RouterMachine:
     def _on_leaving_workers(self, leaving: LeavingWorkers) -> None:
         for handover in self._handovers.set_leaving(leaving):
             self._cancel_handover(handover, "the stream's worker responds again")
+        for handover in self._handovers.blocked(self._now):
+            self._cancel_handover(handover, "no worker has room")
         self._may_begin_handover = True
 
     def _begin_handovers(self) -> None:
@@ -754,6 +756,8 @@ class RouterMachine:
         return True
 
     def _cancel_handover(self, handover: Handover, detail: str) -> None:
+        if handover not in self._handovers:  # The end of another warm-up has woken this one, and it has failed.
+            return
         self._handovers.end(handover, self._now)
         self._may_begin_handover = True
         self._abandon(handover.warm_up, Outcome.CANCELLED, detail)

@@ -143,6 +143,7 @@ class LeavingWorkers:
 
     draining: tuple[Process, ...] = ()
     unresponsive: tuple[Process, ...] = ()
+    staying_workers: int = 0  # The workers that take requests.
 
     @property
     def processes(self) -> tuple[Process, ...]:
@@ -195,6 +196,7 @@ class Fleet:
         return LeavingWorkers(
             draining=tuple((view.worker, view.heartbeat.epoch) for view in views if view.heartbeat.draining),
             unresponsive=tuple((view.worker, view.heartbeat.epoch) for view in views if view.unresponsive),
+            staying_workers=sum(map(self.takes_requests, views)),
         )
 
     def claimable_workers(self, request: GenerationRequest, now_ms: float) -> set[str]:

@@ -19,8 +19,8 @@ wait for its end: see `successor` and `saved_room_victim`.
 
 An `unresumable` answer is never paused once it has a token, so a claim may have to wait for it to end.
 
-A warm-up waits for a lane in its tenant's order, but claims nothing, and it is paused before any of its tenant's
-answers. It therefore costs no running answer its place.
+A warm-up waits for a lane in its tenant's order, but claims nothing. It is paused in place of an answer wherever that
+is enough, and it gives up its KV cache to an interrupted stream, whose client is waiting.
 
 Only the worker can decide this, because a tenant's requests reach it through several routers.
 """
@@ -297,6 +297,27 @@ class TenantShares:
         request = state.offer.request
         if request.warm_up:
             return []
+        victims = self._victims_by_share(state, resource, shortfall)
+        is_stalled = request.interrupted and not request.is_background and resource is not Resource.LANES
+        if victims or is_stalled:
+            return self._warm_up_victims(resource, shortfall) or victims
+        return []
+
+    def _warm_up_victims(self, resource: Resource, shortfall: int) -> list[AssignmentState]:
+        """Return warm-ups that together free `shortfall` of a resource, or none if all of them are not enough."""
+        victims = []
+        for tenant in self._tenants.values():
+            warm_ups = [state for state in tenant.holders(resource) if state.offer.request.warm_up]
+            remaining = tenant.copy() if warm_ups else tenant
+            for victim in sorted(warm_ups, key=_pause_order, reverse=True):
+                victims.append(victim)
+                shortfall -= remaining.free(victim, resource)
+                if shortfall <= 0:
+                    return victims
+        return []
+
+    def _victims_by_share(self, state: AssignmentState, resource: Resource, shortfall: int) -> list[AssignmentState]:
+        request = state.offer.request
         held = {name: tenant.held(resource) for name, tenant in self._tenants.items()}
         victims = self._background_victims(state, resource, shortfall)
         freed = sum(victims.values())

@@ -1,8 +1,8 @@
 """Serves `Worker.Attach`: the long-lived tunnels on which routers send requests.
 
-A tunnel multiplexes one route per assignment. The first message on a route is the offer, and a cancel or a handover
-may follow. Closing a route cancels its assignment, and losing a tunnel cancels all of its assignments. Control
-messages, which belong to no route, configure the heartbeats.
+A tunnel multiplexes one route per assignment. The first message on a route is the offer, and a cancel may follow.
+Closing a route cancels its assignment, and losing a tunnel cancels all of its assignments. Control messages,
+which belong to no route, configure the heartbeats.
 """
 
 from __future__ import annotations

@@ -32,6 +32,7 @@ from segue_router.controller.handovers import (
     MAX_HANDOVERS_PER_WORKER,
     MAX_LOST_SUCCESSORS,
     MAX_ROUNDS,
+    MAX_WAIT_MS,
     RETRY_MS,
     stream_id,
 )
@@ -43,8 +44,8 @@ from segue_router.routing.plan import ObstacleKind
 from tests.services.router.controller.driver import Driver, candidate_on
 
 OLD = ("old", 1)
-DRAINING = LeavingWorkers(draining=(OLD,))
-UNRESPONSIVE = LeavingWorkers(unresponsive=(OLD,))
+DRAINING = LeavingWorkers(draining=(OLD,), staying_workers=1)
+UNRESPONSIVE = LeavingWorkers(unresponsive=(OLD,), staying_workers=1)
 WARM = candidate_on("new", Tier.GPU, cached=3)
 BUSY = replace(WARM, queue_ms=5_000.0)
 
@@ -221,6 +222,35 @@ def test_a_warm_up_waits_for_room_but_never_has_any_saved() -> None:
     driver.accept_warm_up()
 
 
+def test_a_stream_does_not_switch_to_a_successor_that_has_been_full_since_its_warm_up() -> None:
+    driver = leaving()
+    driver.warm_up()
+    driver.plan(obstacle=ObstacleKind.NO_CAPACITY)
+    driver.feed(events.CapacityFreed())
+    driver.accept_warm_up()
+    assert driver.advance()
+
+
+def test_warm_ups_that_fit_nowhere_make_way_for_a_shorter_stream() -> None:
+    driver = Streams()
+    for number in range(MAX_HANDOVERS_PER_WORKER):
+        driver.begin(f"long{number}", prompt=900)
+    driver.feed(DRAINING)
+    for plan in driver.all(effects.PlanRequested)[MAX_HANDOVERS_PER_WORKER:]:
+        driver.plan(obstacle=ObstacleKind.NO_CAPACITY, request_id=plan.request_id)
+    driver.submit(GenerationRequest("short", "m", (1,), 1, 10, interrupted=True), origin=9)
+    driver.plan(candidate_on("old"))
+    driver.delta(7)
+    assert "short" not in driver.warmed()
+    driver.now += MAX_WAIT_MS
+    driver.feed(DRAINING)
+    assert driver.warmed()[-1] == "short"
+
+
+def test_a_router_that_hears_from_no_worker_begins_no_handover() -> None:
+    assert not leaving(replace(UNRESPONSIVE, staying_workers=0)).warmed()
+
+
 def test_a_warm_up_does_not_overtake_another_tenants_waiting_request() -> None:
     driver = Streams().begin(tenant="b")
     driver.submit(GenerationRequest("waiting", "m", (1,), 1, 1, tenant="a"), origin=9)
@@ -307,7 +337,7 @@ def test_a_stalled_stream_switches_even_into_a_queue_but_only_once() -> None:
     assert driver.offer.assignment == AssignmentId("r", 2)
     driver.delta(8)
     driver.now += RETRY_MS
-    driver.feed(LeavingWorkers(unresponsive=(("new", 1),)))
+    driver.feed(LeavingWorkers(unresponsive=(("new", 1),), staying_workers=1))
     assert driver.machine.handovers == 0
 
 

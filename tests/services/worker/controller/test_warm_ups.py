@@ -60,6 +60,24 @@ def test_a_tenant_that_is_above_its_share_loses_its_warm_up_first() -> None:
     assert device.paused == [loading]
 
 
+def test_a_warm_up_is_paused_in_place_of_another_tenants_answer() -> None:
+    device = Device(tokens=4_000)
+    device.fill("a", 3)
+    loading = warm_up(device, "b", prompt=999)
+    device.offer("c")
+    assert device.paused == [loading]
+
+
+def test_a_warm_up_gives_its_room_to_an_interrupted_stream_but_not_to_a_new_request() -> None:
+    device = Device(tokens=4_000)
+    device.fill("a", 3)
+    loading = warm_up(device, "a", prompt=999)
+    assert device.offer("a") in device.declined
+    stream = device.offer("a", interrupted=True)
+    device.step()
+    assert device.paused == [loading] and stream in device.running()
+
+
 def test_the_limit_on_warm_ups_spares_those_that_only_catch_up() -> None:
     device = Device()
     accepted = [warm_up(device, f"tenant{number}") for number in range(device.machine.knobs.max_warm_ups)]

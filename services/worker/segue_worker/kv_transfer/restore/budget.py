@@ -1,6 +1,6 @@
 """Limits how long a KV cache restore may take before the worker prefills instead. This module does no I/O.
 
-Prefill time is weighted throughout, as `segue.protocol.restore_costs` explains. There are two limits.
+Prefill time is weighted as `segue.protocol.restore_costs` explains. There are two limits.
 
 The first looks ahead. A restore is skipped or abandoned once the rest of it, with its wait for other restores, is
 predicted to take a *slack* longer than prefilling the rest. The prediction follows the tiers' meters, so a source that
@@ -11,14 +11,15 @@ The second catches a source that stalls, of which a meter learns nothing. It doe
 A restore is abandoned when it is more than a slack behind all of these:
 
 - Its predicted duration. A source that has never been measured is predicted to take no time.
-- Prefill of the positions that it has loaded, counting only those from which prefill could resume.
+- Unweighted prefill of the positions that it has loaded, counting only those from which prefill could resume.
 - Its latest bytes, provided that they arrive faster than prefill would compute them.
 
 The last keeps a healthy restore alive when its prediction is too low, as on a fresh worker. Chunks are fetched
 concurrently and so are complete only together, and a model with sliding windows can resume only near the end.
 
 A source that delivers nothing therefore wastes at most the prediction and the slack. One that stops halfway is given
-up a slack after its last bytes. The time that earlier plans spent after their last bytes counts against the slack.
+up a slack after the latest of those three. The time that earlier plans spent after their last bytes counts against
+the slack.
 
 Positions are token offsets in the prompt. A plan restores [`plan.start`, `plan.boundary`).
 """
@@ -122,7 +123,6 @@ class RestoreBudget:
         """
         if not self._full_prefill_ms:
             return math.inf
-        weight = self._plan.prefill_weight
-        loaded_ms = weight * predict_prefill_ms(self._prefill, self._plan.start, position)
-        arrived_prefill_ms = weight * arrived * self._full_prefill_ms
+        loaded_ms = predict_prefill_ms(self._prefill, self._plan.start, position)
+        arrived_prefill_ms = self._plan.prefill_weight * arrived * self._full_prefill_ms
         return self._slack_ms + max(self._predicted_ms, loaded_ms, min(arrived_ms, arrived_prefill_ms))

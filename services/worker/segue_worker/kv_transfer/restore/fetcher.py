@@ -133,6 +133,10 @@ class ObjectFetcher:
         self._joinable: dict[ObjectId, SharedFetch] = {}
         self._running: set[SharedFetch] = set()
 
+    def reserved_bytes(self, farthest: TierKind) -> int:
+        """Return the size of the fetches that count against one kind's limit. Most of them are still being read."""
+        return self._gates[farthest].used
+
     async def acquire(
         self, requests: Sequence[ObjectRequest], farthest: TierKind, restore: QueuedRestore
     ) -> list[SharedFetch]:

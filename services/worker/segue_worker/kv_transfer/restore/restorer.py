@@ -98,7 +98,12 @@ class ChunkRestorer:
         estimate = FetchEstimate(self._tiers, requests)
         chunk_hashes = [chunk.entry.chunk.hash for chunk in plan.chunks[: len(requests)]]
         queued = QueuedRestore(estimate, chunk_hashes, started, warm_up=plan.warm_up)
-        predicted_ms = queued.remaining_ms if estimate.is_measured else 0.0
+        total_bytes = sum(request.size for chunk_requests in requests for request in chunk_requests)
+        predicted_ms = 0.0
+        if estimate.is_measured:
+            # Even the first restore in the queue shares the link with the fetches that others have started.
+            shared_bytes = total_bytes + self._fetcher.reserved_bytes(estimate.farthest)
+            predicted_ms = queued.remaining_ms * shared_bytes / max(1, total_bytes)
         budget = RestoreBudget(plan, predicted_ms, self._costs.prefill(), self._settings)
         max_wait_ms = budget.max_remaining_ms(plan.start, elapsed_ms=0.0)
         queued.max_remaining_ms = max_wait_ms
@@ -106,7 +111,6 @@ class ChunkRestorer:
 
         position = fallback = plan.start  # Prefill would resume at `fallback`.
         resumable = resumable_positions(plan, self._layout)
-        total_bytes = sum(request.size for chunk_requests in requests for request in chunk_requests)
         bytes_by_tier: Counter[Tier] = Counter()
 
         def report(chunk: ChunkLoad, objects: Sequence[FetchedObject]) -> None:
