@@ -51,6 +51,7 @@ SUITES = {
         _make("demo"),
         Step("chaos-native", ("make", "chaos")),
         Step("chaos-vllm", ("make", "chaos", "ENGINE=vllm")),
+        Step("chaos-remote", ("make", "chaos", "ENGINE=remote")),
         Step("soak-native", ("make", "soak")),
     ],
     "gpu": [_make("test-gpu", needs="gpu")],

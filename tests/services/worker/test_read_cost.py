@@ -129,7 +129,8 @@ def test_continuous_load_is_sampled_periodically() -> None:
 def test_a_slow_measurement_expires_although_single_reads_go_on() -> None:
     clock = Clock()
     meter = CostMeter(PRIOR, clock)
-    read_together(meter, clock, reads=16, seconds=10.0)
+    for _ in range(6):  # Enough samples for the longest time to live.
+        read_together(meter, clock, reads=16, seconds=10.0)
     expires_s = clock.now + MEASUREMENT_TTL_S
     while clock.now < expires_s:
         assert meter.estimate().bytes_per_ms < 0.1e6
