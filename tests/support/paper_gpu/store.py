@@ -25,7 +25,6 @@ class MemoryStore(NullStorage):
         read: The objects that restores have loaded, in order.
     """
 
-
     def __init__(self, engine: Engine, memory: memoryview) -> None:
         super().__init__(engine)
         self.checkpointer = self.restorer = self
