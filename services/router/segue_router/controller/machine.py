@@ -733,7 +733,7 @@ class RouterMachine:
         self._offer_next(stream)
         return True
 
-    def _must_wait_for_warm_up(self, stream: RequestState) -> bool:
+    def _stop_warm_up(self, stream: RequestState) -> bool:
         """Stop the warm-up of an interrupted stream, and return whether the stream must wait until it has stopped.
 
         The stream needs the warm-up's pages and what was loaded into them. A worker therefore sends the result of a
@@ -829,7 +829,7 @@ class RouterMachine:
         elif state.failed_attempts >= self.knobs.max_attempts:
             text = f"{state.failed_attempts} attempts failed, the last one: {state.last_failure}; try again later"
             self._fail(state, StatusCode.UNAVAILABLE, text)
-        elif self._must_wait_for_warm_up(state):
+        elif self._stop_warm_up(state):
             self._enqueue(state, WaitReason.WARM_UP, timeout_ms=_WARM_UP_STOP_MS)
         elif wait_ms := self._quarantine.wait_ms(state.crashes, self._now):
             self._enqueue(state, WaitReason.QUARANTINE, timeout_ms=wait_ms)
