@@ -17,9 +17,8 @@ pytestmark = pytest.mark.slow
 SYSTEM_PROMPT = tuple(range(1, 101))
 
 
-async def test_different_conversations_find_a_short_system_prompt(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_different_conversations_find_a_short_system_prompt() -> None:
     async with worker_running(heartbeat_s=0.02) as worker, router_running() as harness:
-        monkeypatch.setattr("tests.services.router.support.harness.FINGERPRINT", worker.model.fingerprint)
         model = to_proto(worker.model)
         assert isinstance(model, registration_pb2.Model)
         harness.catalog.names["m"] = [model]
@@ -38,6 +37,7 @@ async def test_different_conversations_find_a_short_system_prompt(monkeypatch: p
         for conversation in range(3):
             prompt = SYSTEM_PROMPT + (110 + conversation,) * 60
             stream = await harness.ingress.submit(request(len(prompt), tokens=prompt, tenant_salt=SALT))
+            stream.fingerprints = (worker.model.fingerprint,)
             end = await stream.end()
             assert isinstance(end, CompletedDelivery)
             cached.append(end.usage.cached_tokens)
