@@ -84,7 +84,7 @@ class Stream:
         if isinstance(delivery, TokenRun):
             assert self.tokens, "a run before the first delivery"
             delivery = TokensDelivery(
-                self.request_id, delivery.index, delivery.tokens, delivery.logprobs, fingerprint=FINGERPRINT
+                self.request_id, delivery.index, delivery.tokens, delivery.logprobs, fingerprint=self.fingerprints[0]
             )
         assert isinstance(delivery, TokensDelivery | CompletedDelivery | ErrorDelivery | CancelledDelivery)
         assert delivery.request_id == self.request_id
