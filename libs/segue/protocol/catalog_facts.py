@@ -12,11 +12,8 @@ from dataclasses import dataclass
 from segue.continuation.chunking import NATIVE_CHUNKING, Chunking, common_chunking
 from segue.continuation.layout import DTYPES, OpaqueGroup, restorable_chunks, sparse_groups
 
-MAX_CRASH_REPORTS = 256
-"""The catalog and each router keep this many crash reports, and forget the oldest first."""
-MAX_PROMPTS_PER_CRASH = 1_024
-CLEARED = 2**32 - 1
-"""The position in a `CrashReport` of a prompt that has since proved harmless. It overrides other routers' reports."""
+MAX_UNLISTED_S = 120
+"""The longest time for which a worker gets new requests after its lease has lapsed. SECURITY.md promises it."""
 SHORT_HASH_DIGITS = 16
 """Hex digits of a chunk hash that suffice to tell one tenant's chunks apart, as in a `Use`."""
 REMOTE_DEVICE = "remote"
@@ -159,15 +156,3 @@ class ChunkEntry:
 
     chunk: Chunk
     replicas: tuple[Replica, ...] = ()
-
-
-@dataclass(frozen=True, slots=True)
-class CrashReport:
-    """The prompts that one router had on a worker process when it crashed. See `segue_router.controller.quarantine`."""
-
-    router: str
-    worker: str
-    epoch: int
-    ttl_ms: int
-    prompts: tuple[int, ...] = ()
-    positions: tuple[int, ...] = ()

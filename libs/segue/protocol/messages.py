@@ -17,8 +17,8 @@ from hashlib import blake2b
 from segue.protocol.catalog_facts import ChunkEntry
 from segue.token_ids import TokenIds
 
-FORGIVING_TOKENS = 256
-"""Output without a crash after which a request is no longer blamed for earlier ones; see the router's `quarantine`."""
+CRASH_RESET_TOKENS = 256
+"""Output after which the workers or routers that a request has lost no longer count against it."""
 MAX_PROMPT_LOGPROBS = 1 << 19
 """Limit on prompt tokens times `Sampling.prompt_logprobs`. At up to 7 bytes each, the values fit one tunnel frame."""
 GROWTH_TOKENS = 64
@@ -351,10 +351,11 @@ class Offer:
     candidate: Candidate
     chain: tuple[ChunkEntry, ...] = ()
     tenant_weight: float = 0.0  # 0 means 1.
-    suspect: int = 0  # The prompt's key if it may have crashed a worker; see `segue_router.controller.quarantine`.
+    suspect: bool = False  # The prompt may have crashed a worker; see `segue_router.controller.quarantine`.
     shared_tokens: int = 0  # Where to store sliding windows or recurrent state; see worker.proto.
     overdue_ms: int = 0
     save_room: bool = False  # See `segue_worker.controller.saved_room`.
+    prompt_key: int = 0  # Names the prompt in a `CrashReport`.
 
 
 @dataclass(frozen=True, slots=True)
@@ -561,6 +562,17 @@ class Heartbeat:
 
 
 @dataclass(frozen=True, slots=True)
+class CrashReport:
+    """A worker's last message after its engine has died or hung.
+
+    `prompts` has the `Offer.prompt_key` of each assignment whose prefill or first step was in flight.
+    """
+
+    epoch: int
+    prompts: tuple[int, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
 class SnapshotRequest:
     """Asks a worker for a snapshot of its device and a new listing of its RAM and SSD tiers."""
 
@@ -584,7 +596,17 @@ class UnknownMessage:
 
 
 TunnelValue = (
-    Offer | Cancel | OfferReply | Delta | TokenRun | Result | Heartbeat | SnapshotRequest | ElectTunnel | UnknownMessage
+    Offer
+    | Cancel
+    | OfferReply
+    | Delta
+    | TokenRun
+    | Result
+    | Heartbeat
+    | CrashReport
+    | SnapshotRequest
+    | ElectTunnel
+    | UnknownMessage
 )
 
 

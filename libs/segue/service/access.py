@@ -78,9 +78,6 @@ ALLOWED_ROLES: Mapping[str, set[Role]] = {
     # Catalog: cleanup of workers' caches
     "/segue.v1.Catalog/GetCleanupRules": {Role.WORKER},
     "/segue.v1.Catalog/ConfirmPurges": {Role.WORKER},
-    # Catalog: worker crashes
-    "/segue.v1.Catalog/ReportCrash": {Role.ROUTER},
-    "/segue.v1.Catalog/WatchCrashes": {Role.ROUTER},
     # Catalog: routing decisions and stored responses
     "/segue.v1.Catalog/AppendDecisions": {Role.ROUTER},
     "/segue.v1.Catalog/ListDecisions": _READERS,

@@ -24,7 +24,6 @@ from segue_catalog.chunks.usage import UsageRecorder
 from segue_catalog.etcd.client import EtcdClient, Login, Tls
 from segue_catalog.etcd.errors import EtcdError, EtcdFullError, EtcdUnavailableError
 from segue_catalog.facts.cleanup import Cleanup
-from segue_catalog.facts.crashes import CrashLog
 from segue_catalog.facts.decisions import DecisionLog
 from segue_catalog.facts.endpoints import EndpointWatcher
 from segue_catalog.facts.holders import Holders
@@ -51,6 +50,9 @@ _SERVICE_NAME = catalog_pb2.DESCRIPTOR.services_by_name["Catalog"].full_name
 # A new object store may get its users and its bucket after it has begun to respond.
 _NOT_READY_ERRORS = (EtcdUnavailableError, StoreUnavailableError, StoreDeniedError, BucketMissingError)
 _BUCKET_CHECK_INTERVAL_S = 30.0
+_HEALTH_INTERVAL_S = 0.5
+# An election, or a move to another member, takes less time than this and should not send the clients away.
+_MAX_ETCD_OUTAGE_S = 4.0
 _ETCD_SETTINGS = "etcd_endpoint, etcd_prefix, etcd_user and etcd_password"
 _STORE_SETTINGS = "s3_endpoint, s3_bucket, s3_access_key, s3_secret_key and s3_sse"
 
@@ -111,7 +113,6 @@ def create_servicer(
         background=BackgroundResponses(
             holders, JournalStore(store), responses, settings.background_lease_s, now_ms=now_ms
         ),
-        crashes=CrashLog(etcd, keys, now_ms=now_ms),
         decisions=DecisionLog(
             etcd,
             keys,
@@ -177,17 +178,32 @@ async def build(settings: CatalogSettings, service: Service) -> None:
 
     async def end_watch_streams(_timeout_s: float) -> None:
         await catalog.endpoint_watcher.close()
-        await catalog.crashes.close()
 
     service.add(catalog, catalog_pb2_grpc.add_CatalogServicer_to_server, _SERVICE_NAME)
     service.spawn(catalog.endpoint_watcher.run(), "endpoint watch")
-    service.spawn(catalog.crashes.run(), "crash watch")
     service.spawn(_watch_bucket(store, metrics), "bucket watch")
+    service.spawn(_report_health(etcd, service), "health report")
     service.on_drain(end_watch_streams)
     service.spawn(catalog.upkeep.run(), "upkeep")
     service.on_close("collection lock", catalog.upkeep.lock.release)
     # Before the first endpoint map arrives, the cluster would appear to have no workers.
     await _wait_for_dependency("etcd", catalog.endpoint_watcher.current, deadline, _ETCD_SETTINGS)
+
+
+async def _report_health(etcd: EtcdClient, service: Service) -> None:
+    """Report NOT_SERVING while no etcd member works, so that clients move to another catalog if that has one."""
+    was_serving = True
+    while True:
+        await asyncio.sleep(_HEALTH_INTERVAL_S)
+        is_serving = etcd.channel.failing_s < _MAX_ETCD_OUTAGE_S
+        if is_serving == was_serving:
+            continue
+        was_serving = is_serving
+        await service.set_serving(is_serving)
+        if is_serving:
+            log.info("etcd works again", address=etcd.channel.address)
+        else:
+            log.warning("no etcd member works; clients will look for another catalog", etcd=etcd.endpoint)
 
 
 async def _watch_bucket(store: AsyncS3Client, metrics: CatalogMetrics) -> None:

@@ -14,7 +14,6 @@ from functools import partial
 from segue.protocol.inbox import Inbox
 from segue.silence import SilenceTimer
 from segue_router.api.requests import ActiveRequests
-from segue_router.catalog.crash_reports import CrashReports
 from segue_router.clock import now_ms
 from segue_router.controller.effects import (
     CancelTimer,
@@ -26,7 +25,6 @@ from segue_router.controller.effects import (
     SendCancel,
     SendOffer,
     SetTimer,
-    ShareCrash,
     TimerId,
     TimerKind,
 )
@@ -55,7 +53,6 @@ class Interpreter:
         assignments: Assignments,
         requests: ActiveRequests,
         decisions: DecisionRecorder,
-        crashes: CrashReports,
         fleet: Fleet,
         metrics: RouterMetrics,
         on_crash: Callable[[BaseException], None],
@@ -66,7 +63,6 @@ class Interpreter:
         self._assignments = assignments
         self._requests = requests
         self._decisions = decisions
-        self._crashes = crashes
         self._fleet = fleet
         self._metrics = metrics
         self._on_crash = on_crash
@@ -113,8 +109,6 @@ class Interpreter:
                 self._requests.deliver(effect)
             case RecordDecision():
                 self._decisions.record(effect, self._requests.tenant_salt(effect.decision.request_id))
-            case ShareCrash():
-                self._crashes.share(effect.report)
             case SetTimer():
                 self._set_timer(effect.timer, effect.after_ms / 1_000)
             case CancelTimer():

@@ -184,6 +184,7 @@ class Planner:
             effect.avoid,
             skip_fast_path=effect.skip_fast_path,
             save_room=effect.save_room,
+            suspect=effect.suspect,
         )
         if isinstance(step := next(steps), Plan):
             self._metrics.record_lookup("covered")

@@ -16,8 +16,7 @@ from functools import partial
 from segue.contracts.v1 import router_pb2_grpc
 from segue.protocol.catalog_facts import Endpoint
 from segue.protocol.wire.codec import TunnelCodec
-from segue.service.access import Role
-from segue.service.channel import open_channel
+from segue.service.channel import open_catalog_channel
 from segue.service.errors import StartError
 from segue.service.lifecycle import Service
 from segue.service.logs import get_logger
@@ -30,7 +29,6 @@ from segue_router.api.pool_admin import PoolAdmin
 from segue_router.api.requests import ActiveRequests
 from segue_router.api.servicer import RouterServicer
 from segue_router.catalog.chunk_lookup import ChunkLookup
-from segue_router.catalog.crash_reports import CrashReports
 from segue_router.catalog.endpoint_map import EndpointMap
 from segue_router.catalog.model_resolver import ModelResolver
 from segue_router.controller.events import CoverageChanged, RouterEvent
@@ -77,12 +75,11 @@ class Router:
         feed, spawn = self._feed, service.spawn
 
         # Catalog clients.
-        catalog = open_channel(settings.catalog, service.transport, Role.CATALOG)
+        catalog = open_catalog_channel(settings.catalog, service.transport)
         service.on_close("catalog", partial(catalog.close, None))
         self.endpoints = EndpointMap(catalog, settings.catalog)
         self.models = ModelResolver(catalog, spawn, on_change=self._replan_waiting)
         self.lookups = ChunkLookup(catalog, FactCache(settings.fact_knobs()), self.metrics, spawn)
-        self.crashes = CrashReports(catalog, router_id, feed)
 
         # Worker connections.
         fleet, codec = Fleet(settings.routing_knobs(), _log_suspension), TunnelCodec()
@@ -150,7 +147,6 @@ class Router:
             assignments=self.assignments,
             requests=self.requests,
             decisions=self.decisions,
-            crashes=self.crashes,
             fleet=fleet,
             metrics=self.metrics,
             on_crash=partial(service.stop, "the router state machine crashed"),
@@ -170,9 +166,7 @@ class Router:
         register = with_attach(router_pb2_grpc.add_RouterServicer_to_server, SERVICE, self.attach.serve)
         service.add(self.servicer, register, SERVICE)
         service.on_drain(self.drain)
-        service.spawn(self.crashes.watch(), "crash watch")
-        service.spawn(self.crashes.send(), "crash reports")
-        service.spawn(self._watch_endpoints(), "endpoint watch")
+        service.spawn(self.endpoints.watch(self._on_endpoints), "endpoint watch")
         service.spawn(self.models.run(), "model refresh")
         service.spawn(self.monitor.run(), "heartbeat timeouts")
         service.spawn(self.decision_writer.run(), "decision records")
@@ -206,10 +200,6 @@ class Router:
     def _feed(self, event: RouterEvent) -> None:
         """Pass an event to the interpreter, which is constructed after the components that call this."""
         self.interpreter.feed(event)
-
-    async def _watch_endpoints(self) -> None:
-        await self.crashes.wait_first()  # No worker may be reachable before the quarantined prompts are known.
-        await self.endpoints.watch(self._on_endpoints)
 
     def _on_endpoints(self, endpoints: tuple[Endpoint, ...], revision: int) -> None:
         self.coverage.set_endpoints(endpoints)

@@ -7,7 +7,7 @@ from typing import Annotated, ClassVar
 
 from pydantic import Field, field_validator
 
-from segue.service.settings import Address, Group, ServiceSettings
+from segue.service.settings import Address, Addresses, Group, ServiceSettings
 from segue_router.controller.knobs import RouterKnobs
 from segue_router.routing.knobs import ROUTING_KNOBS, DiscoveryKnobs, FactKnobs, RoutingKnobs
 from segue_router.tunnel_pool.core.policy import PoolPolicy
@@ -39,7 +39,7 @@ class RouterSettings(ServiceSettings):
     service: ClassVar[str] = "router"
 
     listen: Address = Field("127.0.0.1:7000", description="Address of the gRPC API; port 0 picks a free port")
-    catalog: Address = Field(description="Address of the catalog")
+    catalog: Addresses = Field(description="HOST:PORT of the catalog, or of several, separated by commas")
 
     max_queue_wait_s: Annotated[float, QUEUEING] = Field(
         15.0, ge=0, le=86_400, description="Predicted queue wait above which a new request gets 429 at once"
@@ -74,9 +74,6 @@ class RouterSettings(ServiceSettings):
         description="Seconds without a heartbeat or other message after which a worker is unavailable. Its streams "
         "begin to move after a quarter of this, or 1.25 s if that is longer",
     )
-    prompt_quarantine_s: Annotated[float, FAILURES] = Field(
-        2.0, ge=0, le=3_600, description="Quarantine of a prompt after two crashes; each further one quadruples it"
-    )
 
     pool: PoolPolicy = Field(default_factory=PoolPolicy, description="Tunnel pool between the router and its workers")
 
@@ -90,7 +87,6 @@ class RouterSettings(ServiceSettings):
         """Return the parameters of the router state machine."""
         return RouterKnobs(
             offer_timeout_ms=self.offer_timeout_ms,
-            prompt_quarantine_ms=self.prompt_quarantine_s * 1_000,
             max_queue_size=self.max_queue_size,
             max_queue_wait_ms=self.max_queue_wait_s * 1_000,
             tenant_weights=tuple(_parse_weights(self.tenant_weights).items()),

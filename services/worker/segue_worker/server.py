@@ -22,7 +22,7 @@ from segue.images import ImageRule
 from segue.models.bundle import Bundle, read_bundle
 from segue.models.errors import ModelError
 from segue.service.access import Role
-from segue.service.channel import open_channel
+from segue.service.channel import open_catalog_channel, open_channel
 from segue.service.errors import StartError
 from segue.service.lifecycle import Service
 from segue.service.logs import get_logger
@@ -48,6 +48,7 @@ log = get_logger(__name__)
 
 SERVICE = "segue.v1.Worker"
 _CATALOG_TIMEOUT_S = 10.0
+_CRASH_REPORT_TIMEOUT_S = 1.0
 
 
 async def build(settings: WorkerSettings, service: Service, engine: Engine | None = None) -> None:
@@ -58,7 +59,7 @@ async def build(settings: WorkerSettings, service: Service, engine: Engine | Non
     """
     if settings.engine == "vllm":
         settings = adopt_serve_command(settings)
-    catalog = open_channel(settings.catalog, service.transport, Role.CATALOG)
+    catalog = open_catalog_channel(settings.catalog, service.transport)
     service.on_close("catalog channel", partial(catalog.close, None))
     if engine is None:
         engine = await _create_engine(settings, service)
@@ -127,12 +128,11 @@ async def _catch_up(cleaner: CacheCleaner, settings: WorkerSettings) -> None:
 
 
 async def _exit_if_hung(worker: Worker, service: Service) -> None:
-    """Exit without a drain, which would wait for the device.
-
-    Routers then treat the hang as a crash: they resume its streams at once, and count it against the running prompts.
-    Otherwise a prompt that hangs an engine would go on to hang every worker.
-    """
-    await service.abort(await worker.watchdog.wait_for_hang())
+    """Report a hang to the routers as a crash, and exit without a drain, which would wait for the device."""
+    problem = await worker.watchdog.wait_for_hang()
+    worker.report_engine_failure()
+    await worker.attach.wait_closed(_CRASH_REPORT_TIMEOUT_S)
+    await service.abort(problem)
 
 
 async def _create_engine(settings: WorkerSettings, service: Service) -> Engine:

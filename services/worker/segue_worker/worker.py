@@ -7,7 +7,10 @@ from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
 from typing import Self
 
+from segue.continuation import tenancy
 from segue.protocol.fences import Fence
+from segue.protocol.messages import CrashReport
+from segue.service.logs import get_logger
 from segue_worker.controller.knobs import WorkerKnobs
 from segue_worker.controller.machine import WorkerMachine
 from segue_worker.endpoint.attach import AttachServer
@@ -24,6 +27,8 @@ from segue_worker.kv_transfer.restore.manager import RestoreManager
 from segue_worker.settings import WorkerSettings
 
 _TIER_COST_INTERVAL_S = 1.0
+
+log = get_logger(__name__)
 
 
 class Worker:
@@ -68,6 +73,7 @@ class Worker:
         )
         self.servicer = WorkerServicer(self.interpreter, self.observer, self.drainer, storage.peer_server)
         self.attach = AttachServer(self.interpreter, self.heartbeats)
+        self.interpreter.on_engine_failed = self.report_engine_failure
         self._cleanup = AsyncExitStack()
 
     async def __aenter__(self) -> Self:
@@ -113,6 +119,16 @@ class Worker:
             self.interpreter.drain()
             self.interpreter.expire_drain()
             raise group.exceptions[0] from None
+
+    def report_engine_failure(self) -> None:
+        """Tell every connected router that the engine has died or hung, and which prompts may be the cause."""
+        offers = self.machine.offers_in_first_step()
+        prompts = tuple(sorted({offer.prompt_key for offer in offers if offer.prompt_key}))
+        self.attach.report_crash(CrashReport(self.machine.epoch, prompts))
+        for offer in offers:
+            request = offer.request
+            owner = tenancy.owner(request.tenant_salt) if request.tenant_salt else ""
+            log.warning("request may have crashed the engine", request_id=request.request_id, owner=owner)
 
     async def drain_and_disconnect(self, grace_s: float) -> None:
         """Drain, then close the tunnels, which would otherwise keep the gRPC server from stopping."""

@@ -16,6 +16,7 @@ from segue.protocol.messages import (
     AssignmentId,
     Cancel,
     Candidate,
+    CrashReport,
     Delta,
     ElectTunnel,
     GenerationRequest,
@@ -245,11 +246,15 @@ class FakeRouter:
     def __init__(self, fingerprint: str) -> None:
         self._fingerprint = fingerprint
         self.heartbeats: list[Heartbeat] = []
+        self.crash_reports: list[CrashReport] = []
 
     def on_control(self, tunnel: Tunnel, payload: bytes) -> None:
         message = CODEC.decode(payload)
-        assert isinstance(message, Heartbeat)
-        self.heartbeats.append(message)
+        if isinstance(message, CrashReport):
+            self.crash_reports.append(message)
+        else:
+            assert isinstance(message, Heartbeat)
+            self.heartbeats.append(message)
 
     async def next_heartbeat(self, matches: Callable[[Heartbeat], object] = lambda _: True) -> Heartbeat:
         """Wait for the first matching heartbeat that arrives from now on."""
@@ -279,6 +284,7 @@ class FakeRouter:
         queue_ms: float = 1e9,
         output_start: int | None = None,
         traceparent: str = "",
+        prompt_key: int = 0,
         **fields: Any,
     ) -> Exchange:
         """Send an offer and wait for its reply."""
@@ -296,7 +302,9 @@ class FakeRouter:
             **fields,
         )
         candidate = Candidate("w", epoch, fingerprint, tier, cached_tokens=cached_tokens, queue_ms=queue_ms)
-        offer = Offer(AssignmentId(request_id, attempt), epoch, request, fingerprint, candidate, chain)
+        offer = Offer(
+            AssignmentId(request_id, attempt), epoch, request, fingerprint, candidate, chain, prompt_key=prompt_key
+        )
         route = await self.tunnel.open(CODEC.encode(offer))
         reply = CODEC.decode(await asyncio.wait_for(route.receive(), TIMEOUT_S))
         assert isinstance(reply, OfferReply)

@@ -6,7 +6,6 @@ import warnings
 from segue.contracts.v1 import background_pb2 as segue_dot_v1_dot_background__pb2
 from segue.contracts.v1 import chunks_pb2 as segue_dot_v1_dot_chunks__pb2
 from segue.contracts.v1 import cleanup_pb2 as segue_dot_v1_dot_cleanup__pb2
-from segue.contracts.v1 import crashes_pb2 as segue_dot_v1_dot_crashes__pb2
 from segue.contracts.v1 import decisions_pb2 as segue_dot_v1_dot_decisions__pb2
 from segue.contracts.v1 import images_pb2 as segue_dot_v1_dot_images__pb2
 from segue.contracts.v1 import maintenance_pb2 as segue_dot_v1_dot_maintenance__pb2
@@ -152,16 +151,6 @@ class CatalogStub:
                 '/segue.v1.Catalog/ConfirmPurges',
                 request_serializer=segue_dot_v1_dot_cleanup__pb2.ConfirmPurgesRequest.SerializeToString,
                 response_deserializer=segue_dot_v1_dot_cleanup__pb2.ConfirmPurgesResponse.FromString,
-                _registered_method=True)
-        self.ReportCrash = channel.unary_unary(
-                '/segue.v1.Catalog/ReportCrash',
-                request_serializer=segue_dot_v1_dot_crashes__pb2.ReportCrashRequest.SerializeToString,
-                response_deserializer=segue_dot_v1_dot_crashes__pb2.ReportCrashResponse.FromString,
-                _registered_method=True)
-        self.WatchCrashes = channel.unary_stream(
-                '/segue.v1.Catalog/WatchCrashes',
-                request_serializer=segue_dot_v1_dot_crashes__pb2.WatchCrashesRequest.SerializeToString,
-                response_deserializer=segue_dot_v1_dot_crashes__pb2.CrashReports.FromString,
                 _registered_method=True)
         self.AppendDecisions = channel.unary_unary(
                 '/segue.v1.Catalog/AppendDecisions',
@@ -420,22 +409,6 @@ class CatalogServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def ReportCrash(self, request, context):
-        """Worker crashes (crashes.proto)
-
-        ReportCrash stores a router's report until it expires. About 256 reports are kept, and the oldest are deleted first.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def WatchCrashes(self, request, context):
-        """WatchCrashes streams all reports at the start, and then each report that is added or replaced.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
     def AppendDecisions(self, request, context):
         """Routing decisions (decisions.proto)
 
@@ -660,16 +633,6 @@ def add_CatalogServicer_to_server(servicer, server):
                     servicer.ConfirmPurges,
                     request_deserializer=segue_dot_v1_dot_cleanup__pb2.ConfirmPurgesRequest.FromString,
                     response_serializer=segue_dot_v1_dot_cleanup__pb2.ConfirmPurgesResponse.SerializeToString,
-            ),
-            'ReportCrash': grpc.unary_unary_rpc_method_handler(
-                    servicer.ReportCrash,
-                    request_deserializer=segue_dot_v1_dot_crashes__pb2.ReportCrashRequest.FromString,
-                    response_serializer=segue_dot_v1_dot_crashes__pb2.ReportCrashResponse.SerializeToString,
-            ),
-            'WatchCrashes': grpc.unary_stream_rpc_method_handler(
-                    servicer.WatchCrashes,
-                    request_deserializer=segue_dot_v1_dot_crashes__pb2.WatchCrashesRequest.FromString,
-                    response_serializer=segue_dot_v1_dot_crashes__pb2.CrashReports.SerializeToString,
             ),
             'AppendDecisions': grpc.unary_unary_rpc_method_handler(
                     servicer.AppendDecisions,
@@ -1320,60 +1283,6 @@ class Catalog:
             '/segue.v1.Catalog/ConfirmPurges',
             segue_dot_v1_dot_cleanup__pb2.ConfirmPurgesRequest.SerializeToString,
             segue_dot_v1_dot_cleanup__pb2.ConfirmPurgesResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def ReportCrash(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/segue.v1.Catalog/ReportCrash',
-            segue_dot_v1_dot_crashes__pb2.ReportCrashRequest.SerializeToString,
-            segue_dot_v1_dot_crashes__pb2.ReportCrashResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def WatchCrashes(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_stream(
-            request,
-            target,
-            '/segue.v1.Catalog/WatchCrashes',
-            segue_dot_v1_dot_crashes__pb2.WatchCrashesRequest.SerializeToString,
-            segue_dot_v1_dot_crashes__pb2.CrashReports.FromString,
             options,
             channel_credentials,
             insecure,

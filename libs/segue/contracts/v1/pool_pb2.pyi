@@ -59,7 +59,7 @@ class PoolStatus(_message.Message):
     def __init__(self, readiness: _Optional[str] = ..., missing_cells: _Optional[_Iterable[str]] = ..., generation: _Optional[int] = ..., map: _Optional[_Union[EndpointMapStatus, _Mapping]] = ..., pending: _Optional[_Union[PendingGeneration, _Mapping]] = ..., next_reinit_ms: _Optional[int] = ..., missing: _Optional[_Iterable[_Union[CellFamily, _Mapping]]] = ..., missing_at_commit: _Optional[_Iterable[_Union[CellFamily, _Mapping]]] = ..., writers: _Optional[_Iterable[_Union[PoolWriter, _Mapping]]] = ..., endpoints: _Optional[_Iterable[_Union[PoolEndpoint, _Mapping]]] = ..., cells: _Optional[_Mapping[str, int]] = ..., counters: _Optional[_Union[PoolCounters, _Mapping]] = ..., routes: _Optional[int] = ..., bindings: _Optional[int] = ..., permits: _Optional[int] = ..., held: _Optional[int] = ..., policy: _Optional[_Mapping[str, str]] = ...) -> None: ...
 
 class EndpointMapStatus(_message.Message):
-    __slots__ = ("hash", "revision", "age_ms", "committed_hash", "committed_revision", "revision_read", "read_age_ms", "empty_refused_ms")
+    __slots__ = ("hash", "revision", "age_ms", "committed_hash", "committed_revision", "revision_read", "read_age_ms")
     HASH_FIELD_NUMBER: _ClassVar[int]
     REVISION_FIELD_NUMBER: _ClassVar[int]
     AGE_MS_FIELD_NUMBER: _ClassVar[int]
@@ -67,7 +67,6 @@ class EndpointMapStatus(_message.Message):
     COMMITTED_REVISION_FIELD_NUMBER: _ClassVar[int]
     REVISION_READ_FIELD_NUMBER: _ClassVar[int]
     READ_AGE_MS_FIELD_NUMBER: _ClassVar[int]
-    EMPTY_REFUSED_MS_FIELD_NUMBER: _ClassVar[int]
     hash: str
     revision: int
     age_ms: int
@@ -75,8 +74,7 @@ class EndpointMapStatus(_message.Message):
     committed_revision: int
     revision_read: int
     read_age_ms: int
-    empty_refused_ms: int
-    def __init__(self, hash: _Optional[str] = ..., revision: _Optional[int] = ..., age_ms: _Optional[int] = ..., committed_hash: _Optional[str] = ..., committed_revision: _Optional[int] = ..., revision_read: _Optional[int] = ..., read_age_ms: _Optional[int] = ..., empty_refused_ms: _Optional[int] = ...) -> None: ...
+    def __init__(self, hash: _Optional[str] = ..., revision: _Optional[int] = ..., age_ms: _Optional[int] = ..., committed_hash: _Optional[str] = ..., committed_revision: _Optional[int] = ..., revision_read: _Optional[int] = ..., read_age_ms: _Optional[int] = ...) -> None: ...
 
 class PendingGeneration(_message.Message):
     __slots__ = ("generation", "replace_all", "triggers", "age_ms", "waiting_ms", "writers", "deficit", "ratio", "missing", "obstacle")

@@ -11,7 +11,7 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class TunnelMessage(_message.Message):
-    __slots__ = ("offer", "cancel", "offer_reply", "delta", "result", "heartbeat", "snapshot_request", "elect", "run")
+    __slots__ = ("offer", "cancel", "offer_reply", "delta", "result", "heartbeat", "snapshot_request", "elect", "run", "crash_report")
     OFFER_FIELD_NUMBER: _ClassVar[int]
     CANCEL_FIELD_NUMBER: _ClassVar[int]
     OFFER_REPLY_FIELD_NUMBER: _ClassVar[int]
@@ -21,6 +21,7 @@ class TunnelMessage(_message.Message):
     SNAPSHOT_REQUEST_FIELD_NUMBER: _ClassVar[int]
     ELECT_FIELD_NUMBER: _ClassVar[int]
     RUN_FIELD_NUMBER: _ClassVar[int]
+    CRASH_REPORT_FIELD_NUMBER: _ClassVar[int]
     offer: Offer
     cancel: Cancel
     offer_reply: OfferReply
@@ -30,10 +31,11 @@ class TunnelMessage(_message.Message):
     snapshot_request: SnapshotRequest
     elect: ElectTunnel
     run: _common_pb2.TokenRun
-    def __init__(self, offer: _Optional[_Union[Offer, _Mapping]] = ..., cancel: _Optional[_Union[Cancel, _Mapping]] = ..., offer_reply: _Optional[_Union[OfferReply, _Mapping]] = ..., delta: _Optional[_Union[Delta, _Mapping]] = ..., result: _Optional[_Union[Result, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., snapshot_request: _Optional[_Union[SnapshotRequest, _Mapping]] = ..., elect: _Optional[_Union[ElectTunnel, _Mapping]] = ..., run: _Optional[_Union[_common_pb2.TokenRun, _Mapping]] = ...) -> None: ...
+    crash_report: CrashReport
+    def __init__(self, offer: _Optional[_Union[Offer, _Mapping]] = ..., cancel: _Optional[_Union[Cancel, _Mapping]] = ..., offer_reply: _Optional[_Union[OfferReply, _Mapping]] = ..., delta: _Optional[_Union[Delta, _Mapping]] = ..., result: _Optional[_Union[Result, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., snapshot_request: _Optional[_Union[SnapshotRequest, _Mapping]] = ..., elect: _Optional[_Union[ElectTunnel, _Mapping]] = ..., run: _Optional[_Union[_common_pb2.TokenRun, _Mapping]] = ..., crash_report: _Optional[_Union[CrashReport, _Mapping]] = ...) -> None: ...
 
 class Offer(_message.Message):
-    __slots__ = ("assignment", "epoch", "request", "fingerprint", "candidate", "chain", "tenant_weight", "suspect", "shared_tokens", "overdue_ms", "save_room")
+    __slots__ = ("assignment", "epoch", "request", "fingerprint", "candidate", "chain", "tenant_weight", "suspect", "shared_tokens", "overdue_ms", "save_room", "prompt_key")
     ASSIGNMENT_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     REQUEST_FIELD_NUMBER: _ClassVar[int]
@@ -45,6 +47,7 @@ class Offer(_message.Message):
     SHARED_TOKENS_FIELD_NUMBER: _ClassVar[int]
     OVERDUE_MS_FIELD_NUMBER: _ClassVar[int]
     SAVE_ROOM_FIELD_NUMBER: _ClassVar[int]
+    PROMPT_KEY_FIELD_NUMBER: _ClassVar[int]
     assignment: _common_pb2.AssignmentId
     epoch: int
     request: _common_pb2.GenerationRequest
@@ -52,11 +55,20 @@ class Offer(_message.Message):
     candidate: _common_pb2.Candidate
     chain: _containers.RepeatedCompositeFieldContainer[_chunks_pb2.ChunkEntry]
     tenant_weight: float
-    suspect: int
+    suspect: bool
     shared_tokens: int
     overdue_ms: int
     save_room: bool
-    def __init__(self, assignment: _Optional[_Union[_common_pb2.AssignmentId, _Mapping]] = ..., epoch: _Optional[int] = ..., request: _Optional[_Union[_common_pb2.GenerationRequest, _Mapping]] = ..., fingerprint: _Optional[str] = ..., candidate: _Optional[_Union[_common_pb2.Candidate, _Mapping]] = ..., chain: _Optional[_Iterable[_Union[_chunks_pb2.ChunkEntry, _Mapping]]] = ..., tenant_weight: _Optional[float] = ..., suspect: _Optional[int] = ..., shared_tokens: _Optional[int] = ..., overdue_ms: _Optional[int] = ..., save_room: _Optional[bool] = ...) -> None: ...
+    prompt_key: int
+    def __init__(self, assignment: _Optional[_Union[_common_pb2.AssignmentId, _Mapping]] = ..., epoch: _Optional[int] = ..., request: _Optional[_Union[_common_pb2.GenerationRequest, _Mapping]] = ..., fingerprint: _Optional[str] = ..., candidate: _Optional[_Union[_common_pb2.Candidate, _Mapping]] = ..., chain: _Optional[_Iterable[_Union[_chunks_pb2.ChunkEntry, _Mapping]]] = ..., tenant_weight: _Optional[float] = ..., suspect: _Optional[bool] = ..., shared_tokens: _Optional[int] = ..., overdue_ms: _Optional[int] = ..., save_room: _Optional[bool] = ..., prompt_key: _Optional[int] = ...) -> None: ...
+
+class CrashReport(_message.Message):
+    __slots__ = ("epoch", "prompts")
+    EPOCH_FIELD_NUMBER: _ClassVar[int]
+    PROMPTS_FIELD_NUMBER: _ClassVar[int]
+    epoch: int
+    prompts: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, epoch: _Optional[int] = ..., prompts: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class Cancel(_message.Message):
     __slots__ = ("assignment", "epoch")

@@ -27,6 +27,7 @@ _TUNNEL_FIELDS: dict[type, str] = {
     messages.TokenRun: "run",
     messages.Result: "result",
     messages.Heartbeat: "heartbeat",
+    messages.CrashReport: "crash_report",
     messages.SnapshotRequest: "snapshot_request",
     messages.ElectTunnel: "elect",
 }

@@ -20,7 +20,7 @@ from typing import Any, Literal, TypeVar
 from google.protobuf.message import Message
 from google.protobuf.unknown_fields import UnknownFieldSet
 
-from segue.contracts.v1 import chunks_pb2, common_pb2, crashes_pb2, registration_pb2, router_pb2, worker_pb2
+from segue.contracts.v1 import chunks_pb2, common_pb2, registration_pb2, router_pb2, worker_pb2
 from segue.protocol import catalog_facts, messages
 from segue.protocol.errors import EncodingError, LocalOnlyError
 from segue.protocol.wire.packed import append_tokens, read_tokens
@@ -56,6 +56,7 @@ PROTOS: dict[type, type[Message]] = {
     messages.DecodeCost: worker_pb2.DecodeCost,
     messages.TierCost: worker_pb2.TierCost,
     messages.Heartbeat: worker_pb2.Heartbeat,
+    messages.CrashReport: worker_pb2.CrashReport,
     messages.SnapshotRequest: worker_pb2.SnapshotRequest,
     messages.ElectTunnel: worker_pb2.ElectTunnel,
     messages.Pruned: router_pb2.Pruned,
@@ -70,7 +71,6 @@ PROTOS: dict[type, type[Message]] = {
     catalog_facts.LayerGroup: registration_pb2.LayerGroup,
     catalog_facts.Model: registration_pb2.Model,
     catalog_facts.Endpoint: registration_pb2.Endpoint,
-    catalog_facts.CrashReport: crashes_pb2.CrashReport,
     catalog_facts.Receipt: chunks_pb2.Receipt,
     catalog_facts.Replica: chunks_pb2.Replica,
     catalog_facts.Chunk: chunks_pb2.Chunk,

@@ -12,7 +12,6 @@ from segue.contracts.v1 import (
     catalog_pb2_grpc,
     chunks_pb2,
     cleanup_pb2,
-    crashes_pb2,
     decisions_pb2,
     images_pb2,
     maintenance_pb2,
@@ -30,7 +29,6 @@ from segue_catalog.chunks.usage import UsageRecorder
 from segue_catalog.errors import CatalogUnavailableError
 from segue_catalog.etcd.client import EtcdClient
 from segue_catalog.facts.cleanup import Cleanup
-from segue_catalog.facts.crashes import CrashLog
 from segue_catalog.facts.decisions import DecisionLog
 from segue_catalog.facts.endpoints import EndpointWatcher
 from segue_catalog.facts.models import ModelRegistry
@@ -67,7 +65,6 @@ class CatalogServicer(catalog_pb2_grpc.CatalogServicer):
     retentions: Retentions
     collector: Collector
     upkeep: Upkeep
-    crashes: CrashLog
     decisions: DecisionLog
     responses: ResponseStore
     images: ImageStore
@@ -213,24 +210,6 @@ class CatalogServicer(catalog_pb2_grpc.CatalogServicer):
         with rpc_scope(self.metrics, "ConfirmPurges"):
             await self.cleanup.confirm(request)
             return cleanup_pb2.ConfirmPurgesResponse()
-
-    # Worker crashes
-
-    async def ReportCrash(
-        self, request: crashes_pb2.ReportCrashRequest, context: Any
-    ) -> crashes_pb2.ReportCrashResponse:
-        with rpc_scope(self.metrics, "ReportCrash"):
-            await self.crashes.add(request.report)
-            return crashes_pb2.ReportCrashResponse()
-
-    async def WatchCrashes(
-        self, request: crashes_pb2.WatchCrashesRequest, context: Any
-    ) -> AsyncIterator[crashes_pb2.CrashReports]:
-        with rpc_scope(self.metrics, "WatchCrashes"):
-            async with aclosing(self.crashes.subscribe()) as updates:
-                async for reports in updates:
-                    yield reports
-            raise CatalogUnavailableError("the catalog is shutting down", RETRY_AFTER_S)
 
     # Routing decisions
 

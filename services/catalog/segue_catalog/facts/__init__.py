@@ -3,7 +3,7 @@
 - Workers: `workers` (epochs and leases), `models` and `endpoints` (the live endpoint map).
 - Workers' caches: `cleanup` (the purges that workers must apply, and their progress).
 - Privacy: `retention` (how long each tenant's chunks may be kept).
-- Routing history: `decisions`, and `crashes` (the input to the routers' quarantine).
+- Routing history: `decisions`.
 - Storage quotas: `tenant_bytes`.
 
 All of them use `schema` for keys and encodings, `validation` for request fields and `access` for retried writes.

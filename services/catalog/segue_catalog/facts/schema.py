@@ -10,6 +10,7 @@
                                                                                           or while registered
     workers/<id>/endpoint                      protobuf Endpoint                          lease
     workers/cleanup-version                    random text, see CleanupRules              permanent
+    serving/<id>                               the id, epoch and volume of an Endpoint    lease, see facts/workers.py
     cache/chunks/<raw owner><raw hash>         protobuf StoredChunk                       until evicted or expired
     cache/ledger/<owner>/<random>              a change in bytes and in chunks            until merged
     cache/rounds/<2 digits of owner>           empty, see chunks/records.py               permanent
@@ -27,7 +28,6 @@
     background/responses/<owner>/<id>          the same, or empty after a deletion        until it ends, or lease
     decisions/<day>/<batch>                    BatchSummary of a batch in the bucket      decision_days at most
     decisions-size                             their total Size                           permanent
-    crashes/<worker>/<epoch>/<router>          protobuf StoredCrashReport                 lease
     last-collection                            JSON {finished_ms, orphan_cursor}          permanent
     locks/collection                           the process that evicts and collects       lease
 
@@ -90,6 +90,13 @@ class Keys:
 
     def endpoint(self, worker: str) -> bytes:
         return self._join("workers", worker, "endpoint")
+
+    def serving_worker(self, worker: str) -> bytes:
+        return self._join("serving", worker)
+
+    @property
+    def serving_workers(self) -> bytes:
+        return self._join("serving", "")
 
     @property
     def workers(self) -> bytes:
@@ -193,13 +200,6 @@ class Keys:
     @property
     def decisions_size(self) -> bytes:
         return self._join("decisions-size")
-
-    def crash(self, worker: str, epoch: int, router: str) -> bytes:
-        return self._join("crashes", worker, str(epoch), router)
-
-    @property
-    def crashes(self) -> bytes:
-        return self._join("crashes", "")
 
     @property
     def last_collection(self) -> bytes:

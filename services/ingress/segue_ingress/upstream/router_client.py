@@ -25,7 +25,7 @@ from opentelemetry.trace import Span
 from segue.contracts.v1.common_pb2 import GenerationRequest, PromptLogprobs, TokenLogprobs
 from segue.contracts.v1.router_pb2 import AttachMessage, Delivery, ErrorDelivery, TokensDelivery
 from segue.counters import counter
-from segue.protocol.messages import FORGIVING_TOKENS
+from segue.protocol.messages import CRASH_RESET_TOKENS
 from segue.service import telemetry
 from segue.service.logs import get_logger
 from segue.token_ids import TokenIds
@@ -294,7 +294,7 @@ class RouterClient:
                     reason=str(error),
                 )
                 progress.router_lost()
-                is_forgiven = len(progress.delivered) - delivered_before >= FORGIVING_TOKENS
+                is_forgiven = len(progress.delivered) - delivered_before >= CRASH_RESET_TOKENS
                 call.router_losses = 1 if is_forgiven else call.router_losses + 1
                 lost_router = True
             except _RouterRefusedError as error:

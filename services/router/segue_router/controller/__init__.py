@@ -5,8 +5,8 @@
 which relays an attempt's later tokens.
 
 The machine uses `fair_queue` for all requests that wait, `offer_windows` to limit unanswered offers, `backlog` to shed
-overload, `handovers` to move streams off workers that are leaving, and `quarantine` to delay or refuse prompts that
-crash workers. Workers are ranked in `segue_router.routing`.
+overload, `handovers` to move streams off workers that are leaving, and `quarantine` to retry or refuse prompts that
+may crash workers. Workers are ranked in `segue_router.routing`.
 
 Nothing here does I/O or reads a clock, so the router and the simulator (tests/simulator) run the same code.
 """

@@ -5,7 +5,6 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from enum import Enum
 
-from segue.protocol.catalog_facts import CrashReport
 from segue.protocol.messages import (
     AssignmentId,
     Cancel,
@@ -23,6 +22,7 @@ from segue_router.controller.fair_queue import WaitReason
 from segue_router.controller.output import Output
 from segue_router.routing.feedback import AttemptJudged, AttemptMeasured, LoadAssumed, LoadReleased, OfferAccepted
 from segue_router.routing.plan import DEFAULT_TIEBREAK, TieBreak
+from segue_router.routing.suspects import Suspect
 
 
 class TimerKind(Enum):
@@ -124,6 +124,7 @@ class PlanRequested:
         skip_fast_path: Do not reduce the plan to GPU hits, because all candidates of a fast-path plan have failed.
         waited_for: Why the request was last queued.
         save_room: The request is overdue, so the plan should name a worker that saves room for it.
+        suspect: Set if the prompt may have crashed a worker.
     """
 
     request_id: str
@@ -135,6 +136,7 @@ class PlanRequested:
     skip_fast_path: bool = False
     waited_for: WaitReason | None = None
     save_room: bool = False
+    suspect: Suspect | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -197,13 +199,6 @@ class RecordDecision:
     decision: Decision
 
 
-@dataclass(frozen=True, slots=True)
-class ShareCrash:
-    """Fill in this router's id and pass the report to the other routers, where it becomes `CrashReported`."""
-
-    report: CrashReport
-
-
 RouterEffect = (
     PlanRequested
     | SendOffer
@@ -213,7 +208,6 @@ RouterEffect = (
     | CancelTimer
     | Deliver
     | RecordDecision
-    | ShareCrash
     | LoadAssumed
     | OfferAccepted
     | LoadReleased

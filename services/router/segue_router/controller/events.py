@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from segue.protocol.catalog_facts import CrashReport
 from segue.protocol.messages import AssignmentId, Delta, OfferReply, Result, Submission
 from segue_router.routing.discovery import WorkerUnavailable
 from segue_router.routing.fleet import LeavingWorkers
@@ -116,21 +115,6 @@ class CoverageChanged:
     """A model has gained its first ready worker or lost its last one, or the rules for such a model have changed."""
 
 
-@dataclass(frozen=True, slots=True)
-class WorkerConnected:
-    """A worker process sent a heartbeat with a full snapshot, as it does after the router had lost it."""
-
-    worker: str
-    epoch: int
-
-
-@dataclass(frozen=True, slots=True)
-class CrashReported:
-    """Another router reported a worker crash, or changed its report."""
-
-    report: CrashReport
-
-
 RouterEvent = (
     Submitted
     | Planned
@@ -138,8 +122,6 @@ RouterEvent = (
     | DeltaReceived
     | ResultReceived
     | WorkerUnavailable
-    | WorkerConnected
-    | CrashReported
     | RouteDropped
     | OfferTimedOut
     | WaitExpired

@@ -36,7 +36,7 @@ class WaitReason(StrEnum):
     CAPACITY = "capacity"  # No worker has room. A heartbeat or the end of another request wakes it.
     OFFER_SLOT = "offer-slot"  # Its best worker has too many unanswered offers. The next answer wakes it.
     NO_WORKER = "no-worker"  # No ready worker suits it. A change of coverage or a timer wakes it.
-    QUARANTINE = "quarantine"  # It may have crashed a worker. A timer wakes it.
+    SUSPECT = "suspect"  # It may have crashed a worker, and no other can be spared. A timer wakes it.
     WARM_UP = "warm-up"  # Its cancelled warm-up still holds pages. The end of the warm-up or a timer wakes it.
 
 

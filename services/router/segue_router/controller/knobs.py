@@ -14,9 +14,7 @@ class RouterKnobs:
         default_deadline_ms: The longest wait for a token, if a request does not set it.
         max_inflight_offers: Unanswered offers allowed per worker process. Further requests for it are queued.
         max_attempts: Failed attempts after which a request fails. Declines for load and offer timeouts do not count.
-        drop_window_ms: An attempt that broke off this shortly before its worker crashed is attributed to that crash.
         max_queue_size: A new request is refused if this many would be ahead of it in the queue.
-        prompt_quarantine_ms: The quarantine of a prompt after its second crash. Each further crash multiplies it.
         max_queue_wait_ms: A new request is shed if it is predicted to wait longer than this.
         overdue_ms: How long a request is its tenant's oldest blocked one before a worker is asked to save room for it.
         coverage_check_ms: How often a stream without a worker is planned again, as its limit depends on other workers.
@@ -30,8 +28,6 @@ class RouterKnobs:
     default_deadline_ms: float = 600_000.0
     max_inflight_offers: int = 8
     max_attempts: int = 6
-    drop_window_ms: float = 2_000.0
-    prompt_quarantine_ms: float = 2_000.0
     max_queue_size: int = 1_024
     max_queue_wait_ms: float = 15_000.0
     overdue_ms: float = 2_000.0

@@ -34,6 +34,8 @@ Passing the slot on could starve a large request. Each tenant's oldest blocked r
 A stream leaves a draining or unresponsive worker once another worker has its KV cache (see `handovers`). The warm-ups
 that bring it there go through the same phases as other requests, but nothing is delivered for them.
 
+A prompt that may have crashed a worker is tried once more with care, and then refused (see `quarantine`).
+
 Request ids can repeat, so each submission has its own number, its *origin*. Whatever workers and the network do, each
 submission gets:
 
@@ -49,7 +51,6 @@ from collections import Counter
 from dataclasses import replace
 from enum import StrEnum
 
-from segue.protocol.catalog_facts import CrashReport
 from segue.protocol.errors import ControllerBugError
 from segue.protocol.fences import Fence
 from segue.protocol.messages import (
@@ -85,14 +86,12 @@ from segue_router.controller.effects import (
     SendCancel,
     SendOffer,
     SetTimer,
-    ShareCrash,
     TimerId,
     TimerKind,
 )
 from segue_router.controller.events import (
     CapacityFreed,
     CoverageChanged,
-    CrashReported,
     DeadlineReached,
     DeltaReceived,
     OfferTimedOut,
@@ -105,7 +104,6 @@ from segue_router.controller.events import (
     RouterEvent,
     Submitted,
     WaitExpired,
-    WorkerConnected,
 )
 from segue_router.controller.fair_queue import FairQueue, FlowKey, Waiter, WaitReason
 from segue_router.controller.fences import RouterFence
@@ -113,7 +111,7 @@ from segue_router.controller.handovers import MAX_ROUNDS, Handovers, record_roun
 from segue_router.controller.knobs import ROUTER_KNOBS, RouterKnobs
 from segue_router.controller.offer_windows import OfferWindows
 from segue_router.controller.output import UNBOUND, Output
-from segue_router.controller.quarantine import CrashHistory, Quarantine, prompt_key
+from segue_router.controller.quarantine import Quarantine, prompt_key
 from segue_router.controller.state import Attempt, Handover, Phase, RequestState
 from segue_router.routing.discovery import Loss, WorkerUnavailable
 from segue_router.routing.feedback import (
@@ -126,6 +124,7 @@ from segue_router.routing.feedback import (
 )
 from segue_router.routing.fleet import LeavingWorkers
 from segue_router.routing.plan import Demand, Obstacle, ObstacleKind, Plan
+from segue_router.routing.suspects import Suspect
 
 
 class Trigger(StrEnum):
@@ -148,6 +147,7 @@ class Trigger(StrEnum):
     WORKER_LOST = "worker-lost"
     WORKER_RETIRED = "worker-retired"
     ROUTE_DROPPED = "route-dropped"
+    PROMPT_BLAMED = "prompt-blamed"  # Another request with the same prompt may have crashed a worker.
     CANCELLED = "cancelled"
     DEADLINE = "deadline"
 
@@ -166,6 +166,7 @@ TABLE: dict[tuple[Phase, Trigger], frozenset[Phase]] = {
     (Phase.OFFERED, Trigger.REPLY_DECLINED): _RETRY_OR_END,
     (Phase.OFFERED, Trigger.OFFER_TIMEOUT): _RETRY_OR_END,
     (Phase.STREAMING, Trigger.HANDED_OVER): _RETRY_OR_END,
+    **{(phase, Trigger.PROMPT_BLAMED): _RETRY_OR_END for phase in (Phase.PLANNING, Phase.OFFERED, Phase.ACCEPTED)},
     # A delta or result that overtakes the reply implies acceptance.
     **{(phase, Trigger.DELTA): frozenset({Phase.STREAMING}) for phase in (Phase.OFFERED, Phase.ACCEPTED)},
     **{
@@ -200,6 +201,7 @@ _MAX_OFFER_TIMEOUT_FACTOR = 8
 _WARM_UP_STOP_MS = 2_000.0  # A worker stops a warm-up after its current step, which can take over a second.
 _NO_ORIGIN = -1  # A warm-up has no submitter.
 _SAVE_ROOM_INTERVAL_MS = 1_000.0  # An offer carries the whole prompt. Saved room lasts three times as long.
+_SUSPECT_RECHECK_MS = 1_000.0  # How often a waiting suspect looks for a restarted worker.
 _MAX_RETRY_AFTER_MS = 60_000  # The official clients ignore a longer one.
 # A queue this short is a burst, such as one agent's parallel requests on a slow device, and is never shed.
 MIN_REQUESTS_AHEAD = 16
@@ -219,7 +221,7 @@ class RouterMachine:
     ) -> None:
         self.knobs = knobs
         self.fence = fence if fence is not None else Fence()
-        self._quarantine = Quarantine(knobs)
+        self._quarantine = Quarantine()
         self._weights = dict(knobs.tenant_weights)
         self._queue = FairQueue(knobs.max_queue_size, self._weights)
         self._backlog = Backlog(self._weights)
@@ -307,11 +309,6 @@ class RouterMachine:
                 self._on_wait_expired(event)
             case RequestOverdue():
                 self._on_overdue(event)
-            case WorkerConnected():
-                self._share(self._quarantine.worker_reconnected((event.worker, event.epoch), now_ms))
-            case CrashReported():
-                self._quarantine.report_received(event.report, now_ms)
-                self._stop_quarantined(event.report)
             case WorkerUnavailable():
                 self._on_worker_unavailable(event)
             case RouteDropped():
@@ -354,7 +351,7 @@ class RouterMachine:
             arrival=self._arrivals,
             submitted_ms=self._now,
             deadline_at_ms=self._now + budget_ms,
-            crashes=CrashHistory(prompt_key(request), output),
+            prompt_key=prompt_key(request),
             fingerprint=event.submission.fingerprint,
             has_alternative=event.submission.has_alternative,
             renewed_at_index=delivered_elsewhere,
@@ -368,10 +365,6 @@ class RouterMachine:
     def _on_planned(self, event: Planned) -> None:
         state = self._find_request(event, event.request_id)
         if state is None or self.fence.stops(RouterFence.STALE_PLAN, event.plan_id != state.plan_id, event):
-            return
-        if self._quarantine.wait_ms(state.crashes, self._now):  # A crash became known during the planning.
-            if self._begin_or_fence(state, Trigger.PLAN_BLOCKED, event):
-                self._request_plan(state, query_catalog=False)
             return
         plan = event.plan
         if plan.obstacle is None:
@@ -403,6 +396,8 @@ class RouterMachine:
             if obstacle.kind is ObstacleKind.NO_CAPACITY:
                 state.no_worker_since_ms = None
                 self._enqueue(state, WaitReason.CAPACITY)
+            elif obstacle.kind is ObstacleKind.SUSPECT:
+                self._enqueue(state, WaitReason.SUSPECT, timeout_ms=_SUSPECT_RECHECK_MS)
             else:
                 self._wait_for_worker(state, obstacle)
 
@@ -438,8 +433,6 @@ class RouterMachine:
         too_old = reply.reason is DeclineReason.UNKNOWN_FIELD
         first_too_old = too_old and not is_avoided
         choice = _active_attempt(state).choice
-        if reply.reason is DeclineReason.QUEUE_FULL:
-            self._quarantine.declined(state.crashes, (candidate.worker, candidate.epoch), self._now)
         self._end_attempt(
             state,
             Outcome.DECLINED,
@@ -470,6 +463,9 @@ class RouterMachine:
         state.output.bound_attempt = attempt.assignment.attempt
         state.failed_attempts, state.avoid = 0, ()  # Progress resets the retry limit.
         state.successor = ""
+        state.interrupted_on = None
+        state.suspect_wait_end_ms = None
+        self._quarantine.clear_suspect(state.prompt_key)
         self._backlog.discard(state.request)
         state.fingerprint = attempt.candidate.fingerprint
         if state.first_usage is None:
@@ -522,7 +518,7 @@ class RouterMachine:
                 self._store_result(attempt, result)
                 if failed:
                     self._effects.append(AttemptJudged(attempt.assignment, state.request.tenant, completed=False))
-                    self._note_interruption(state, (event.worker, result.epoch))
+                    state.interrupted_on = attempt.process
                 outcome = Outcome.FAILED if failed else Outcome.CANCELLED
                 self._end_attempt(state, outcome, result.error or "cancelled by the worker", avoid=True)
                 self._offer_next(state)
@@ -587,7 +583,7 @@ class RouterMachine:
             # Avoid the worker only if it never answered. Otherwise it has the KV cache and is the best place to resume.
             unanswered = state.phase is Phase.OFFERED
             self._end_attempt(state, Outcome.ROUTE_DROPPED, event.reason, cancel=True, avoid=unanswered)
-            self._note_interruption(state, (event.worker, event.epoch))
+            state.interrupted_on = (event.worker, event.epoch)
             self._offer_next(state)
 
     def _on_cancelled(self, event: RequestCancelled) -> None:
@@ -616,35 +612,79 @@ class RouterMachine:
             self._fail(state, StatusCode.DEADLINE_EXCEEDED, f"deadline passed{cause}")
 
     def _on_worker_unavailable(self, event: WorkerUnavailable) -> None:
-        """Retry the process's requests elsewhere. If it crashed, count that against them and their prompts."""
+        """Retry the process's requests elsewhere, after recording which prompts may have crashed it."""
         lost = event.loss is not Loss.RETIRED
         process = (event.worker, event.epoch)
-        affected = [self._requests[key] for key in self._by_process.get(process, {})]
-        crashed = lost and not event.draining
-        reports = []
-        if crashed:
-            for state in affected:
-                # Silence counts, because a prompt can also stall a worker without killing it. But an unanswered offer
-                # was sent after the worker had fallen silent, so it cannot be the cause.
-                if event.loss is not Loss.SILENCE or not (
-                    state.phase is Phase.OFFERED or self._quarantine.predates_quarantine(state.crashes, self._now)
-                ):
-                    self._note_interruption(state, process)
-            reports = self._quarantine.worker_crashed(process, self._now, presumed=event.loss is Loss.PROCESS)
-            self._share(reports)
-        else:
-            self._quarantine.worker_retired(process)
+        blamed = set(event.named_prompts)
+        for prompt in blamed:
+            self._quarantine.name(prompt, self._now)
+        if lost and not event.draining:
+            blamed |= self._count_loss(process, event.loss)
+        copies = [
+            state
+            for state in self._requests.values()
+            if state.prompt_key in blamed and (state.active is None or state.active.process != process)
+        ]
+        for state in copies:
+            self._recall(state)
         trigger = Trigger.WORKER_LOST if lost else Trigger.WORKER_RETIRED
+        outcome = Outcome.WORKER_LOST if lost else Outcome.WORKER_RETIRED
         detail = f"worker {event.worker} became unavailable, reason: {event.loss.value}"
-        for state in affected:
+        for state in self._requests_on(process):
             if not self._begin_or_fence(state, trigger, event):
                 continue
-            outcome = Outcome.WORKER_LOST if lost else Outcome.WORKER_RETIRED
             # A worker that only missed heartbeats may still be computing, so send a cancel anyway.
             self._end_attempt(state, outcome, detail, cancel=True, avoid=True)
+            if state.prompt_key in blamed:
+                state.remaining = []
             self._offer_next(state)
-        for report in reports:
-            self._stop_quarantined(report)
+
+    # --- Crashes ---
+
+    def _count_loss(self, process: Process, loss: Loss) -> set[int]:
+        """Count a lost process against the requests that ran on it, and return the prompts that this quarantines."""
+        for state in self._requests_on(process):
+            # An unanswered offer was sent after the worker had fallen silent, so it cannot be the cause.
+            if loss is not Loss.SILENCE or state.phase is not Phase.OFFERED:
+                state.interrupted_on = process
+        quarantined = set()
+        # A dying process may fail its requests or break their tunnel first, so they need not be on it any more.
+        for state in self._requests.values():
+            if state.interrupted_on != process or state.finished_early() is not None:
+                continue
+            if state.lost_workers.add(process, state.delivered):
+                self._quarantine.refuse(state.prompt_key, self._now)
+                quarantined.add(state.prompt_key)
+        return quarantined
+
+    def _recall(self, state: RequestState) -> None:
+        """Stop a request with a blamed prompt before it crashes another worker, unless it is already streaming."""
+        if state.request.warm_up:
+            self._cancel_handover(_handover_of(state), "its prompt may have crashed a worker")
+        elif self._begin_transition(state, Trigger.PROMPT_BLAMED):
+            if state.active is not None:
+                detail = "its prompt may have crashed a worker"
+                self._end_attempt(state, Outcome.CANCELLED, detail, cancel=True, count_failure=False)
+                self._record_decision(state)
+            self._request_plan(state, query_catalog=True)
+
+    def _suspect(self, state: RequestState) -> Suspect | None:
+        """Describe the request for the planner if its prompt is a suspect. The first call begins its wait."""
+        crashed_at_ms = self._quarantine.suspect_since_ms(state.prompt_key, self._now)
+        if crashed_at_ms is None:
+            return None
+        if state.suspect_wait_end_ms is None:
+            state.suspect_wait_end_ms = (self._now + state.deadline_at_ms) / 2
+        return Suspect(crashed_at_ms, may_wait=self._now + _SUSPECT_RECHECK_MS <= state.suspect_wait_end_ms)
+
+    def _quarantine_error(self, state: RequestState) -> ErrorDelivery | None:
+        """Return the request's error if its prompt is quarantined."""
+        wait_s = math.ceil(self._quarantine.remaining_ms(state.prompt_key, self._now) / 1_000)
+        if not wait_s:
+            return None
+        detail = f"prompt quarantined after repeated worker crashes; change it, or retry in {wait_s} s"
+        error = self._error(state.request.request_id, StatusCode.FAILED_PRECONDITION, detail, state)
+        return replace(error, retry_after_ms=1_000 * wait_s)
 
     # --- Handovers ---
 
@@ -658,7 +698,12 @@ class RouterMachine:
     def _begin_handovers(self) -> None:
         self._may_begin_handover = False
         for process in self._handovers.leaving.processes:
-            streams = [self._requests[request_id] for request_id in self._by_process.get(process, ())]
+            # The warm-up of a suspect could crash its successor, while the stream itself runs well where it is.
+            streams = [
+                stream
+                for stream in self._requests_on(process)
+                if self._quarantine.is_ordinary(stream.prompt_key, self._now)
+            ]
             while (handover := self._handovers.begin_next(process, streams, self._now)) is not None:
                 self._start_warm_up(handover)
 
@@ -672,7 +717,7 @@ class RouterMachine:
             arrival=stream.arrival,
             submitted_ms=self._now,
             deadline_at_ms=self._now + budget_ms,
-            crashes=CrashHistory(stream.crashes.prompt, stream.output),  # A crash counts against the stream's prompt.
+            prompt_key=stream.prompt_key,
             fingerprint=stream.fingerprint,
             admitted=True,
             avoid=(handover.source.candidate.worker,),
@@ -775,6 +820,9 @@ class RouterMachine:
             self.fence.count(RouterFence.UNKNOWN_REQUEST, event)
         return state
 
+    def _requests_on(self, process: Process) -> list[RequestState]:
+        return [self._requests[request_id] for request_id in self._by_process.get(process, ())]
+
     def _is_active(self, assignment: AssignmentId) -> bool:
         state = self._requests.get(assignment.request_id)
         return state is not None and state.active is not None and state.active.assignment == assignment
@@ -831,8 +879,6 @@ class RouterMachine:
             self._fail(state, StatusCode.UNAVAILABLE, text)
         elif self._stop_warm_up(state):
             self._enqueue(state, WaitReason.WARM_UP, timeout_ms=_WARM_UP_STOP_MS)
-        elif wait_ms := self._quarantine.wait_ms(state.crashes, self._now):
-            self._enqueue(state, WaitReason.QUARANTINE, timeout_ms=wait_ms)
         else:
             self._last_plan_id += 1
             state.plan_id = self._last_plan_id
@@ -850,6 +896,7 @@ class RouterMachine:
                     skip_fast_path,
                     state.waiter.reason if state.waiter else None,
                     state.save_room,
+                    self._suspect(state),
                 )
             )
 
@@ -925,25 +972,20 @@ class RouterMachine:
         if state.request.warm_up:
             state.remaining = [i for i in state.remaining if processes[i] not in self._handovers.leaving]
             handover = _handover_of(state)
-            if state.crashes.interrupted_on is not None:
+            if state.interrupted_on is not None:
                 handover.stream.lost_successors += 1
                 state.remaining = []
             # Its handover begins again later, which costs less than being declined at every heartbeat.
             if not state.remaining or not handover.is_streaming:
                 self._end_warm_up(state)
                 return
-        if (allowed := self._quarantine.allowed_processes(state.crashes, self._now)) is not None:
-            state.remaining = [i for i in state.remaining if processes[i] in allowed]
-        if busy := self._quarantine.busy_processes(state.crashes, self._now):
-            state.remaining = [i for i in state.remaining if processes[i] not in busy]
         if state.out_of_capacity and any(record.outcome is Outcome.DECLINED for record in state.records):
             # A wait for an offer slot ends in a new plan. If all workers are full, the request would go from one such
             # wait to the next, and such requests would keep each other's offer windows full.
             request_id = state.request.request_id
             state.remaining = [i for i in state.remaining if self._windows.can_offer(request_id, processes[i])]
         exhausted = not state.remaining
-        must_wait = self._quarantine.wait_ms(state.crashes, self._now) > 0
-        must_stop = must_wait or state.failed_attempts >= self.knobs.max_attempts
+        must_stop = state.failed_attempts >= self.knobs.max_attempts
         if exhausted or must_stop:
             self._record_decision(state)
             was_fast_path = state.plan.is_fast_path
@@ -968,7 +1010,6 @@ class RouterMachine:
         self._by_process.setdefault(process, {})[request.request_id] = None
         self._windows.release_slot(request.request_id)
         self._windows.sent(process)
-        weight, suspect = self._weights.get(request.tenant, 0.0), self._quarantine.suspect(state.crashes, self._now)
         oldest_ms = 0.0 if state.oldest_since_ms is None else self._now - state.oldest_since_ms
         save_room = candidate.worker == state.plan.save_room_on
         state.save_room = state.save_room and not save_room
@@ -979,13 +1020,13 @@ class RouterMachine:
             candidate.fingerprint,
             candidate,
             option.chain,
-            weight,
-            suspect,
-            option.shared_tokens,
+            tenant_weight=self._weights.get(request.tenant, 0.0),
+            suspect=self._quarantine.suspect_since_ms(state.prompt_key, self._now) is not None,
+            shared_tokens=option.shared_tokens,
             overdue_ms=round(oldest_ms) if save_room or oldest_ms >= self.knobs.overdue_ms else 0,
             save_room=save_room,
+            prompt_key=state.prompt_key,
         )
-        self._quarantine.attempt_started(state.crashes, process, self._now)
         timer = TimerId(TimerKind.OFFER, request.request_id, assignment.attempt)
         self._effects += [
             LoadAssumed(assignment, candidate, state.plan.prompt),
@@ -1015,12 +1056,10 @@ class RouterMachine:
         self._effects.append(SetTimer(_deadline_timer(state), after_ms))
 
     def _credit(self, state: RequestState) -> None:
-        """Count an attempt that has completed, or run for a whole turn, in favour of its worker and its prompt."""
+        """Count an attempt that has completed, or run for a whole turn, in favour of its worker."""
         attempt = _active_attempt(state)
         attempt.credited = True
         self._effects.append(AttemptJudged(attempt.assignment, state.request.tenant, completed=True))
-        if not state.request.interrupted:
-            self._share(self._quarantine.completed(state.crashes, attempt.resumed_at, self._now))
 
     def _end_attempt(
         self,
@@ -1052,7 +1091,6 @@ class RouterMachine:
         delivered = state.delivered - attempt.resumed_at
         if attempt.usage.generated_tokens < delivered:  # Token runs carry no usage, and no result has arrived.
             attempt.usage = replace(attempt.usage, generated_tokens=delivered)
-        self._quarantine.attempt_ended(state.crashes)
         state.last_failure = detail
         state.failed_attempts += count_failure
         state.out_of_capacity = state.out_of_capacity and out_of_capacity
@@ -1172,37 +1210,8 @@ class RouterMachine:
         self._cancel_wait_timer(state)
         state.waiter = waiter
         # A lost worker may have stored the tokens that it generated since the last lookup.
-        was_interrupted = waiter.reason in (WaitReason.QUARANTINE, WaitReason.WARM_UP)
+        was_interrupted = waiter.reason is WaitReason.WARM_UP
         self._request_plan(state, query_catalog=state.plan.is_fast_path or was_interrupted)
-
-    def _note_interruption(self, state: RequestState, process: Process) -> None:
-        """Tell the quarantine that the process may have crashed under the request, unless all tokens had arrived."""
-        if state.finished_early() is None:
-            self._quarantine.interrupted(state.crashes, process, self._now)
-
-    def _quarantine_error(self, state: RequestState) -> ErrorDelivery | None:
-        """Return the request's error if its prompt is quarantined for too long to wait."""
-        remaining_ms = self._quarantine.remaining_ms(state.crashes, self._now)
-        if not remaining_ms or remaining_ms < min(self._quarantine.max_wait_ms, state.deadline_at_ms - self._now):
-            return None
-        wait_s = math.ceil(remaining_ms / 1_000)
-        detail = f"prompt quarantined after repeated worker crashes; change it, or retry in {wait_s} s"
-        error = self._error(state.request.request_id, StatusCode.FAILED_PRECONDITION, detail, state)
-        return replace(error, retry_after_ms=1_000 * wait_s)
-
-    def _stop_quarantined(self, report: CrashReport) -> None:
-        """Fail the running copies of prompts that a crash has quarantined for long, before each kills its worker."""
-        quarantine, prompts = self._quarantine, set(report.prompts)
-        for state in [state for state in self._requests.values() if state.crashes.prompt in prompts and state.active]:
-            # A warm-up may have ended with its stream earlier in this loop.
-            if state.active and quarantine.remaining_ms(state.crashes, self._now) >= quarantine.max_wait_ms:
-                candidate = _active_attempt(state).candidate
-                self._note_interruption(state, (candidate.worker, candidate.epoch))  # It may be too late.
-                self._abandon(state, Outcome.CANCELLED, "its prompt was quarantined")
-                self._request_plan(state, query_catalog=False)
-
-    def _share(self, reports: list[CrashReport]) -> None:
-        self._effects += map(ShareCrash, reports)
 
     def _store_result(self, attempt: Attempt, result: Result) -> None:
         attempt.usage, attempt.timings = result.usage, result.timings

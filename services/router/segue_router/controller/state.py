@@ -22,7 +22,7 @@ from segue.protocol.messages import (
 from segue_router.controller.effects import AttemptRecord, Decision
 from segue_router.controller.fair_queue import FlowKey, Waiter
 from segue_router.controller.output import Output
-from segue_router.controller.quarantine import CrashHistory
+from segue_router.controller.quarantine import LostWorkers
 from segue_router.routing.plan import Obstacle, Plan
 
 NO_USAGE, NO_TIMINGS, NO_PLAN = Usage(), Timings(), Plan()
@@ -107,7 +107,7 @@ class RequestState:
     arrival: int  # Sequence number for queue ordering.
     submitted_ms: float
     deadline_at_ms: float  # For the next token after `renewed_at_index`.
-    crashes: CrashHistory
+    prompt_key: int  # See `quarantine.prompt_key`. A warm-up has that of its stream.
     fingerprint: str = ""  # The model variant that generated the latest token. Empty before the first.
     has_alternative: bool = False  # Whether the ingress can try another router.
     admitted: bool = False  # A worker accepted it or another part of the client's request, so it is never shed.
@@ -141,6 +141,10 @@ class RequestState:
     no_worker_since_ms: float | None = None
     oldest_since_ms: float | None = None  # Set while it is the oldest blocked request of its tenant and model.
     save_room: bool = False  # Whether its next plan should ask a worker to save room.
+    # Crashes; see `quarantine`.
+    interrupted_on: Process | None = None  # Where an attempt last broke off, until the next token.
+    lost_workers: LostWorkers = field(default_factory=LostWorkers)
+    suspect_wait_end_ms: float | None = None  # When it stops waiting for a worker that can be spared.
     # Leaving a worker; see `handovers`.
     handover: Handover | None = field(default=None, repr=False, compare=False)  # Set in a stream and in its warm-up.
     next_handover_ms: float = 0.0

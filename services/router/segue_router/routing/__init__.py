@@ -14,6 +14,7 @@
 
 `fast_path` plans a prompt that is mostly on a device from its end alone, and without the catalog.
 `coverage` decides how long a request may wait while its model has no worker.
+`suspects` chooses the one worker for a prompt that may have crashed an engine.
 
 The steps read a `fleet.Fleet`, the router's view of its workers. It contains the `prefix_index` of their devices, the
 `tier_index` of their RAM and SSDs, and the `calibration` state. `discovery` is the registry of live worker processes,

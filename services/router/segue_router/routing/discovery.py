@@ -10,7 +10,8 @@ process and elects one of them to carry the heartbeats. The registry applies the
   from there, so replacing a tunnel loses no change. Only the first election of a process fetches a snapshot.
 - After a sequence gap or a silence, the registry requests a snapshot and ignores changes to the device until it comes.
 - A process is *unresponsive* during the first part of a silence. That fails nothing, and its next frame ends it.
-- A process becomes unavailable when its last tunnel closes, it falls silent, or a newer epoch appears.
+- A process becomes unavailable when it reports a crash, its last tunnel closes, it falls silent, or a newer epoch
+  appears.
 """
 
 from __future__ import annotations
@@ -19,13 +20,14 @@ from collections import Counter
 from dataclasses import dataclass
 from enum import Enum
 
-from segue.protocol.messages import Heartbeat
+from segue.protocol.messages import CrashReport, Heartbeat
 from segue_router.routing.knobs import DISCOVERY_KNOBS, DiscoveryKnobs
 
 
 class Loss(Enum):
-    """Why a worker process became unavailable. PROCESS and SILENCE count as crashes for its requests."""
+    """Why a worker process became unavailable."""
 
+    ENGINE = "engine"  # It reported that its engine had died or hung.
     PROCESS = "process"  # Its last tunnel broke, or a newer epoch replaced it.
     SILENCE = "silence"  # Neither a heartbeat nor any other frame arrived in time.
     RETIRED = "retired"  # Its last tunnel was closed gracefully, for example after a drain.
@@ -39,6 +41,7 @@ class WorkerUnavailable:
     epoch: int
     loss: Loss
     draining: bool = False  # It had announced its shutdown, so even an abrupt end is not blamed on its requests.
+    named_prompts: tuple[int, ...] = ()  # From its `CrashReport`.
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,6 +117,7 @@ class WorkerRecord:
     awaiting_snapshot: bool = True
     awaiting_listing: bool = False  # A new listing of RAM and SSD was requested and has not begun.
     silent: bool = False  # Heartbeats have timed out, although a tunnel is still open.
+    crashed: bool = False  # It has sent a crash report, and will not recover. It also counts as `silent`.
 
     def silence_ms(self, now_ms: float) -> float:
         """Return the time since the last heartbeat or other frame."""
@@ -248,6 +252,17 @@ class WorkerRegistry:
         effects.append(HeartbeatAccepted(heartbeat, reset, not record.awaiting_snapshot))
         return effects
 
+    def crash_reported(self, tunnel: int, report: CrashReport) -> list[DiscoveryEffect]:
+        """Remove the process at the other end of `tunnel`. Only the first of its identical reports counts."""
+        record = self._workers.get(self._tunnels.get(tunnel, ("", 0))[0])
+        if record is None or record.epoch != report.epoch or record.crashed:
+            return []
+        record.crashed = True
+        record.silent = True
+        record.heartbeat = None
+        unavailable = WorkerUnavailable(record.worker, record.epoch, Loss.ENGINE, named_prompts=report.prompts)
+        return [WorkerRemoved(record.worker, record.epoch), unavailable]
+
     def frame_received(self, tunnel: int, now_ms: float) -> None:
         """Postpone the expiry of the tunnel's process, whose heartbeat may be queued behind other frames.
 
@@ -279,9 +294,11 @@ class WorkerRegistry:
         record = self._workers.get(worker)
         if heartbeat.epoch < max(self._newest_epochs.get(worker, 0), epoch):
             return Rejection.OLD_EPOCH
-        if record is not None and heartbeat.epoch == record.epoch and heartbeat.sequence <= record.sequence:
-            return Rejection.OLD_SEQUENCE
-        return None
+        if record is None or heartbeat.epoch != record.epoch:
+            return None
+        if record.crashed:  # The report has overtaken this heartbeat on another tunnel.
+            return Rejection.OLD_EPOCH
+        return Rejection.OLD_SEQUENCE if heartbeat.sequence <= record.sequence else None
 
     def _replace_process(self, worker: str, epoch: int, now_ms: float, effects: list[DiscoveryEffect]) -> WorkerRecord:
         """Create the record of a new process and report the worker's previous process as lost."""

@@ -25,12 +25,14 @@ class Filter:
         accepts: Returns whether the worker may run the request.
         is_length_limit: If such filters reject every worker, the request fails as too long instead of queueing.
         spares_last: The filter is skipped if it would reject every worker that the earlier filters left.
+        checks_room: It rejects a worker only for being full at the moment.
     """
 
     name: str
     accepts: Callable[[WorkerView, PrefixMatch], bool]
     is_length_limit: bool = False
     spares_last: bool = False
+    checks_room: bool = False
 
 
 def is_not_draining(view: WorkerView, match: PrefixMatch) -> bool:
@@ -92,9 +94,9 @@ FILTERS = (
     Filter("unresponsive", is_responsive, spares_last=True),
     Filter("failed", has_not_failed, spares_last=True),
     Filter("suspended", is_not_suspended, spares_last=True),
-    Filter("saved-room", leaves_saved_room),
-    Filter("queue-full", has_queue_room),
-    Filter("capacity", has_capacity),
+    Filter("saved-room", leaves_saved_room, checks_room=True),
+    Filter("queue-full", has_queue_room, checks_room=True),
+    Filter("capacity", has_capacity, checks_room=True),
 )
 
 
@@ -131,11 +133,15 @@ def draining_holders(matches: Sequence[PrefixMatch], fleet: Fleet) -> set[str]:
     return {worker for worker, tokens in draining_tokens.items() if tokens >= min_tokens and not views[worker].withheld}
 
 
-def filter_workers(views: Iterable[WorkerView], match: PrefixMatch) -> tuple[list[WorkerView], Counter[str]]:
+def filter_workers(
+    views: Iterable[WorkerView], match: PrefixMatch, *, ignore_room: bool = False
+) -> tuple[list[WorkerView], Counter[str]]:
     """Return the serving workers that pass all filters, and how many each filter rejected."""
     remaining = serving_workers(views, match)
     rejected: Counter[str] = Counter()
     for constraint in FILTERS:
+        if ignore_room and constraint.checks_room:
+            continue
         accepts = constraint.accepts
         accepted = [view for view in remaining if accepts(view, match)]
         if accepted or not constraint.spares_last:

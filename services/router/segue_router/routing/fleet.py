@@ -74,10 +74,12 @@ class WorkerView:
     Attributes:
         worker: The worker's id.
         heartbeat: Its latest heartbeat.
+        first_seen_ms: When its first heartbeat arrived.
         costs: Its calibrated costs.
         load: Queue and page counts from its latest heartbeat or offer reply.
         load_received_ms: When `load` arrived.
         withheld: An operator has drained the worker at this router.
+        expired: It has been missing from the endpoint map for longer than its grace period.
         unresponsive: It has missed a heartbeat, and may be lost.
         assumed_loads: This router's recent assignments, in the order of their offers.
         assignments: All of this router's running assignments, each with its predicted first decode step in ms.
@@ -91,10 +93,12 @@ class WorkerView:
 
     worker: str
     heartbeat: Heartbeat
+    first_seen_ms: float
     costs: CostModel = field(default_factory=CostModel)
     load: Load = field(default_factory=Load)
     load_received_ms: float = 0.0
     withheld: bool = False
+    expired: bool = False
     unresponsive: bool = False
     assumed_loads: dict[AssignmentId, AssumedLoad] = field(default_factory=dict)
     assignments: dict[AssignmentId, float] = field(default_factory=dict)
@@ -191,10 +195,11 @@ class Fleet:
         return not (view.draining or view.unresponsive or view.worker in self.suspensions.suspended)
 
     def leaving(self) -> LeavingWorkers:
-        """Return the worker processes that are draining or unresponsive."""
+        """Return the worker processes that are draining or unresponsive. An expired one counts as draining."""
         views = self._views.values()
+        draining = [view for view in views if view.heartbeat.draining or view.expired]
         return LeavingWorkers(
-            draining=tuple((view.worker, view.heartbeat.epoch) for view in views if view.heartbeat.draining),
+            draining=tuple((view.worker, view.heartbeat.epoch) for view in draining),
             unresponsive=tuple((view.worker, view.heartbeat.epoch) for view in views if view.unresponsive),
             staying_workers=sum(map(self.takes_requests, views)),
         )
@@ -234,7 +239,7 @@ class Fleet:
         if view is None:
             if worker in self._views:
                 self._remove(self._views[worker])
-            view = self._views[worker] = WorkerView(worker, heartbeat)
+            view = self._views[worker] = WorkerView(worker, heartbeat, first_seen_ms=now_ms)
         if accepted.apply_resident:
             self.index.apply(heartbeat, now_ms, accepted.reset)
         elif accepted.reset:

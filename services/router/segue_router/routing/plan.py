@@ -18,6 +18,7 @@ class ObstacleKind(Enum):
     NO_WORKER = "no-worker"  # No worker of the model is reachable, or all of them are draining.
     REPLACED = "replaced"  # Like NO_WORKER, but the weights or tokenizer that the request needs seem to be replaced.
     NO_CAPACITY = "no-capacity"
+    SUSPECT = "suspect"  # The prompt may have crashed a worker, and none can be spared; see `suspects`.
     REFUSED = "refused"  # This router cannot serve the request, but another one may.
 
     @property

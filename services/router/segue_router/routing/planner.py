@@ -29,6 +29,7 @@ def plan_request(
     fleet: Fleet,
     now_ms: float,
     avoid: Collection[str] = (),
+    only_worker: WorkerView | None = None,
 ) -> Plan:
     """Rank the ways to run a request, or explain why there is none.
 
@@ -38,20 +39,29 @@ def plan_request(
         fleet: The router's view of the workers.
         now_ms: The router's clock.
         avoid: Workers that recently failed this request. They rank last.
+        only_worker: If set, no other worker is considered.
     """
-    if preferred := _plan_on_preferred_worker(request, variants, fleet, now_ms, avoid):
-        return preferred
-    plan = _plan_on_all_workers(request, variants, fleet, now_ms, avoid, claimable=())
+    if only_worker is None:
+        preferred = _plan_on_preferred_worker(request, variants, fleet, now_ms, avoid)
+        if preferred is not None:
+            return preferred
+    allowed = _allowed_workers(fleet, only_worker)
+    plan = _plan_on_workers(allowed, request, variants, fleet, now_ms, avoid, claimable=())
     if plan.obstacle is None or plan.obstacle.kind is not ObstacleKind.NO_CAPACITY:
         return plan
     # Every worker is full, but one may make room by pausing background work or a tenant that is above its share.
     if claimable := fleet.claimable_workers(request, now_ms):
-        plan = _plan_on_all_workers(request, variants, fleet, now_ms, avoid, claimable)
+        plan = _plan_on_workers(allowed, request, variants, fleet, now_ms, avoid, claimable)
     return plan
 
 
 def with_saved_room(
-    plan: Plan, request: GenerationRequest, variants: Sequence[Variant], fleet: Fleet, now_ms: float
+    plan: Plan,
+    request: GenerationRequest,
+    variants: Sequence[Variant],
+    fleet: Fleet,
+    now_ms: float,
+    only_worker: WorkerView | None = None,
 ) -> Plan:
     """Choose one worker to save room for an overdue request, and add it as the last candidate if it is not in `plan`.
 
@@ -59,7 +69,7 @@ def with_saved_room(
     """
     suspended = fleet.suspensions.closed_workers(request, now_ms)
     matches = [PrefixMatch(request, variant, fleet, fleet.views(), suspended) for variant in variants]
-    views = [view for match in matches for view in filter_workers(fleet.views().values(), match)[0]]
+    views = [view for match in matches for view in filter_workers(_allowed_workers(fleet, only_worker), match)[0]]
 
     def preference(view: WorkerView) -> tuple[bool, int, int, int]:
         is_saving = any(room.request_id == request.request_id for room in view.load.saved)
@@ -77,7 +87,12 @@ def with_saved_room(
     return replace(plan, save_room_on=view.worker)
 
 
-def _plan_on_all_workers(
+def _allowed_workers(fleet: Fleet, only_worker: WorkerView | None) -> Collection[WorkerView]:
+    return fleet.views().values() if only_worker is None else [only_worker]
+
+
+def _plan_on_workers(
+    allowed: Collection[WorkerView],
     request: GenerationRequest,
     variants: Sequence[Variant],
     fleet: Fleet,
@@ -96,7 +111,7 @@ def _plan_on_all_workers(
     for match in matches:
         # Filter.
         match.draining_holders = holders
-        views, rejected = filter_workers(fleet.views().values(), match)
+        views, rejected = filter_workers(allowed, match)
         pruned.update(rejected)
         if not views:
             continue

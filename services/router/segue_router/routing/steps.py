@@ -13,8 +13,9 @@ from segue.protocol.messages import GenerationRequest
 from segue_router.routing.fast_path import device_prefix, plan_on_device, rest_is_new
 from segue_router.routing.fleet import Fleet
 from segue_router.routing.match import Variant
-from segue_router.routing.plan import Plan
+from segue_router.routing.plan import Obstacle, Plan
 from segue_router.routing.planner import plan_request, with_saved_room
+from segue_router.routing.suspects import Suspect, choose_worker
 
 
 @dataclass(slots=True)
@@ -42,6 +43,7 @@ def plan_steps(
     *,
     skip_fast_path: bool = False,
     save_room: bool = False,
+    suspect: Suspect | None = None,
 ) -> Iterator[HasMore | LookUp | Plan]:
     """Plan which workers to offer a request to, and leave the catalog calls that this needs to the caller.
 
@@ -56,8 +58,9 @@ def plan_steps(
         avoid: Workers that recently failed this request. They rank last.
         skip_fast_path: Rank all workers, even if one has most of the prompt on its device.
         save_room: The request is overdue, so one worker should save room for it if all of them decline.
+        suspect: Set if the prompt may have crashed a worker.
     """
-    skip_fast_path = skip_fast_path or save_room
+    skip_fast_path = skip_fast_path or save_room or suspect is not None
     on_device = [] if skip_fast_path else [device_prefix(request, each, fleet, clock(), avoid) for each in variants]
     if any(on_device):
         tokens, variant = max(zip(on_device, variants, strict=True), key=lambda pair: pair[0])
@@ -69,5 +72,9 @@ def plan_steps(
             return
     lookup = LookUp(variants)
     yield lookup
-    plan = plan_request(request, lookup.variants, fleet, clock(), avoid)
-    yield with_saved_room(plan, request, lookup.variants, fleet, clock()) if save_room else plan
+    only_worker = None if suspect is None else choose_worker(suspect, request, lookup.variants, fleet, clock())
+    if isinstance(only_worker, Obstacle):
+        yield Plan(obstacle=only_worker)
+        return
+    plan = plan_request(request, lookup.variants, fleet, clock(), avoid, only_worker)
+    yield with_saved_room(plan, request, lookup.variants, fleet, clock(), only_worker) if save_room else plan

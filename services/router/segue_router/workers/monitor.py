@@ -14,13 +14,13 @@ from dataclasses import dataclass
 from cachetools import LRUCache
 
 from segue.protocol.errors import WireError
-from segue.protocol.messages import ElectTunnel, Heartbeat, SnapshotRequest
+from segue.protocol.messages import CrashReport, ElectTunnel, Heartbeat, SnapshotRequest
 from segue.protocol.wire.codec import TunnelCodec
 from segue.service.logs import get_logger
 from segue.silence import STEPS, ListeningClock
 from segue.tunnel import ChannelFullError, Tunnel, TunnelClosedError
 from segue_router.clock import now_ms
-from segue_router.controller.events import CapacityFreed, CoverageChanged, RouterEvent, WorkerConnected
+from segue_router.controller.events import CapacityFreed, CoverageChanged, RouterEvent
 from segue_router.controller.machine import RouterMachine
 from segue_router.routing import discovery
 from segue_router.routing.discovery import (
@@ -108,11 +108,14 @@ class WorkerMonitor:
         self._apply(self.registry.tunnel_closed(tunnel.tunnel_id, self.listening_ms(), orderly))
 
     def control_received(self, pool: TunnelPool, tunnel: Tunnel, payload: bytes) -> None:
-        """Handle a tunnel's control message, which should be a heartbeat."""
+        """Handle a tunnel's control message, which should be a heartbeat or a crash report."""
         try:
             message = self.codec.decode(payload)
         except WireError as error:
             log.warning("invalid control message from worker", peer=tunnel.peer, reason=error.reason)
+            return
+        if isinstance(message, CrashReport):
+            self._apply(self.registry.crash_reported(tunnel.tunnel_id, message))
             return
         if not isinstance(message, Heartbeat):
             self.codec.counts["out-of-place"] += 1
@@ -178,10 +181,12 @@ class WorkerMonitor:
         heartbeat = accepted.heartbeat
         self._reported_lost_epochs.pop(heartbeat.worker, None)
         self.fleet.observe(accepted, now_ms())
-        if heartbeat.snapshot:
-            self._feed(WorkerConnected(heartbeat.worker, heartbeat.epoch))
         self.fleet.withhold(heartbeat.worker, not pool.can_bind(WorkerTarget(heartbeat.worker)))
+        if not heartbeat.draining:
+            pool.note_heartbeat(heartbeat.worker)
         view = self.fleet.view(heartbeat.worker)
+        if view is not None:
+            view.expired = not pool.has_endpoint(heartbeat.worker)
         if view is not None and (view.draining or not self._covered.issuperset(_coverage(heartbeat))):
             self._replan_if_coverage_changed()
         if view is not None and (view.draining or view.unresponsive):

@@ -49,7 +49,6 @@ from enum import StrEnum
 from segue.protocol.errors import ControllerBugError
 from segue.protocol.fences import Fence
 from segue.protocol.messages import (
-    FORGIVING_TOKENS,
     LONG_CONVERSATION_TOKENS,
     AssignmentId,
     Cancel,
@@ -238,6 +237,17 @@ class WorkerMachine:
         """Return the phase of each assignment that is not a warm-up."""
         return [state.phase for state in self._assignments.values() if not state.offer.request.warm_up]
 
+    def offers_in_first_step(self) -> list[Offer]:
+        """Return the offers whose prefill or first step is in flight, which are the likely causes of a crash.
+
+        They include cancelled ones, because a step cannot be interrupted, and clients give up on a hung engine.
+        """
+        return [
+            state.offer
+            for state in self._assignments.values()
+            if state.scheduled_at_ms is not None and state.first_token_at_ms is None
+        ]
+
     def tenant_salts(self) -> dict[AssignmentId, str]:
         """Return the tenant salt of each current assignment."""
         return {assignment: state.offer.request.tenant_salt for assignment, state in self._assignments.items()}
@@ -389,7 +399,7 @@ class WorkerMachine:
         if offer.epoch == self.epoch:
             self._supersede(offer.assignment, event)
             self._remember_attempt(offer.assignment, event.tunnel)
-        is_full = refusal is not None and refusal[0] is DeclineReason.QUEUE_FULL and not self._has_other_suspect(offer)
+        is_full = refusal is not None and refusal[0] is DeclineReason.QUEUE_FULL
         victims = self._victims(state, Resource.ASSIGNMENTS, shortfall=1) if is_full else []
         if refusal is not None and not victims:
             reason, detail = refusal
@@ -445,15 +455,13 @@ class WorkerMachine:
             return DeclineReason.QUEUE_FULL, f"{len(self._assignments)} assignments are already active"
         if _loads_context(offer) and self._warm_ups_loading() >= self.knobs.max_warm_ups:
             return DeclineReason.QUEUE_FULL, f"{self.knobs.max_warm_ups} warm-ups are already active"
-        if self._has_other_suspect(offer):
-            # If both ran and this worker crashed, routers could not tell which of them to quarantine.
-            return DeclineReason.QUEUE_FULL, "another prompt that may have crashed a worker is being tried"
         candidate, predicted = offer.candidate, offer.candidate.queue_ms
         # After a decline, the router ranks this worker last, even if no other worker can get the prefix.
         saved_ms = candidate.cached_tokens * candidate.prefill_ms_per_token if candidate.tier < Tier.PEER else 0.0
         margin = max(self.knobs.queue_margin_ratio * predicted, self.knobs.queue_margin_ms, saved_ms)
         # A stream that has begun is not sent on, because it would wait for another plan and lose its cached prefix.
-        stays = request.resumed or request.warm_up or offer.overdue_ms or self.draining
+        # A suspect may run nowhere else.
+        stays = request.resumed or request.warm_up or offer.overdue_ms or offer.suspect or self.draining
         if event.queue_ms > predicted + margin and not stays:
             return DeclineReason.QUEUE_LONGER, f"the queue is {event.queue_ms:.0f} ms, predicted {predicted:.0f}"
         return None
@@ -488,12 +496,6 @@ class WorkerMachine:
             tokens = max(tokens, int(self._available_tokens(pages)) + page_tokens)
         capacity_tokens = pages.total * page_tokens or math.inf
         self._tickets.issue(state.offer, tokens, capacity_tokens, request.tenant in self._shares, self._now)
-
-    def _has_other_suspect(self, offer: Offer) -> bool:
-        return bool(offer.suspect) and any(
-            other.offer.suspect not in (0, offer.suspect) and other.generated_tokens < FORGIVING_TOKENS
-            for other in self._assignments.values()
-        )
 
     def _on_refused(self, state: AssignmentState, event: ReservationRefused) -> None:
         """Claim the missing pages from background work and from tenants above their share, or decline the offer."""

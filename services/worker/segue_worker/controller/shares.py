@@ -42,6 +42,7 @@ MIN_RUN_TOKENS = 32
 """Tokens that a tenant's only assignment generates before it may be paused."""
 PREFILL_STEPS_AHEAD = 4  # Enough that the engine never waits for the next prompt.
 _OUTPUT_PER_HEADROOM_TOKEN = 16
+_SUBMITTED = (Phase.QUEUED, Phase.PREFILLING, Phase.DECODING)
 
 
 class Resource(Enum):
@@ -117,17 +118,12 @@ class _Tenant:
     def usage(self, resource: Resource) -> float:
         return self.held(resource) / self.weight
 
-    def waiting(self, *, has_free_lane: bool = False) -> list[AssignmentState]:
-        """Return the assignments that could take a lane. A warm-up takes only a free one."""
-        waiting = [state for state in self.unsubmitted if state.phase is Phase.WAITING]
-        return waiting if has_free_lane else [state for state in waiting if not state.offer.request.warm_up]
-
-    def next_to_run(self, step_tokens: int, *, has_free_lane: bool = False) -> AssignmentState | None:
-        """Return the first waiting assignment, unless the engine already has enough of this tenant's prompts.
+    def next_to_run(self, waiting: list[AssignmentState], step_tokens: int) -> AssignmentState | None:
+        """Return the first of the `waiting` assignments, unless the engine has enough of this tenant's prompts.
 
         Engines prefill in order of submission, so many long prompts would delay every other tenant's first token.
         """
-        if not (waiting := self.waiting(has_free_lane=has_free_lane)):
+        if not waiting:
             return None
         prompts = [tokens for state, tokens in self.submitted.items() if state.phase is not Phase.DECODING]
         # The longest prompt may be almost done, so it does not count.
@@ -153,6 +149,7 @@ class TenantShares:
         self._knobs = knobs
         self._tenants: dict[str, _Tenant] = {}
         self._turns = count()
+        self._suspects: set[AssignmentState] = set()
 
     def __len__(self) -> int:
         return sum(len(tenant.assignments) for tenant in self._tenants.values())
@@ -167,6 +164,8 @@ class TenantShares:
             self._tenants[name] = _Tenant(_weight(state), next(self._turns))
         self._tenants[name].weight = _weight(state)
         self._tenants[name].add(state)
+        if state.offer.suspect:
+            self._suspects.add(state)
         self.headroom_tokens += self._headroom(state)
 
     def discard(self, state: AssignmentState) -> int:
@@ -176,6 +175,7 @@ class TenantShares:
         if tenant is None or state not in tenant.assignments:
             return 0
         freed = tenant.free(state, Resource.KV_TOKENS)
+        self._suspects.discard(state)
         self.headroom_tokens -= self._headroom(state)
         if not tenant.assignments:
             del self._tenants[name]
@@ -223,7 +223,7 @@ class TenantShares:
             highest = max((usage[name] for name in lanes if lanes[name] > 1), default=0.0)
             waiting = [name for name in waiting if (lanes[name] + 1) / self._tenants[name].weight < highest]
         for name in sorted(waiting, key=lambda name: (usage[name], self._tenants[name].turn)):
-            if state := self._tenants[name].next_to_run(self._knobs.step_tokens, has_free_lane=has_free_lane):
+            if state := self._next_to_run(self._tenants[name], has_free_lane=has_free_lane):
                 victims = [] if has_free_lane else self.victims(state, Resource.LANES, shortfall=1)
                 if has_free_lane or victims:
                     self._tenants[name].turn = next(self._turns)
@@ -231,11 +231,24 @@ class TenantShares:
                     return state, victims
         return None if has_free_lane else self._take_background_lane()
 
+    def _next_to_run(self, tenant: _Tenant, *, has_free_lane: bool = False) -> AssignmentState | None:
+        return tenant.next_to_run(self._waiting(tenant, has_free_lane=has_free_lane), self._knobs.step_tokens)
+
+    def _waiting(self, tenant: _Tenant, *, has_free_lane: bool = False) -> list[AssignmentState]:
+        """Return a tenant's assignments that could take a lane. A warm-up takes only a free one."""
+        waiting = [state for state in tenant.unsubmitted if state.phase is Phase.WAITING]
+        if not has_free_lane:
+            waiting = [state for state in waiting if not state.offer.request.warm_up]
+        # If two suspects were in their first step at a crash, the innocent one would be quarantined too.
+        if any(state.phase in _SUBMITTED and not state.generated_tokens for state in self._suspects):
+            waiting = [state for state in waiting if not state.offer.suspect]
+        return waiting
+
     def _take_background_lane(self) -> tuple[AssignmentState, list[AssignmentState]] | None:
         """Move a lane from a tenant's background work to its waiting request. No tenant's share changes."""
         for tenant in self._tenants.values():
             background = tenant.background(Resource.LANES)
-            if background and (state := tenant.next_to_run(self._knobs.step_tokens)) and not _is_background(state):
+            if background and (state := self._next_to_run(tenant)) and not _is_background(state):
                 tenant.submit(state)
                 return state, [max(background, key=_pause_order)]
         return None
@@ -250,7 +263,7 @@ class TenantShares:
             return None
         without_lane = [tenant for tenant in self._tenants.values() if not tenant.submitted]
         for tenant in sorted(without_lane, key=lambda tenant: tenant.turn):
-            if first := tenant.next_to_run(knobs.step_tokens):
+            if first := self._next_to_run(tenant):
                 tenant.turn = next(self._turns)
                 tenant.submit(first)
                 return first
@@ -258,7 +271,7 @@ class TenantShares:
         def claim(other: AssignmentState) -> tuple[int, float, int]:
             return other.offer.request.priority, now_ms - (other.accepted_at_ms or 0.0), -other.arrival
 
-        first = max(own.waiting(), key=claim, default=None)
+        first = max(self._waiting(own), key=claim, default=None)
         if first is None or claim(first)[:2] < (state.offer.request.priority, knobs.max_lane_wait_ms):
             return None
         own.submit(first)
@@ -371,19 +384,16 @@ class TenantShares:
 
 
 def _is_background(state: AssignmentState) -> bool:
-    """A crash suspect is exempt, for the reason in `_queue_order`."""
-    return state.offer.request.is_background and not state.offer.suspect
+    return state.offer.request.is_background
 
 
 def _queue_order(state: AssignmentState) -> tuple[bool, bool, bool, int, int]:
     """Order one tenant's assignments: background work last, interrupted streams first, then by priority and arrival.
 
     A warm-up follows the interrupted streams, whose clients are waiting.
-    A crash suspect counts as interrupted. The other suspects of that crash are declined until it has advanced.
     """
     request = state.offer.request
-    is_interrupted = request.interrupted or bool(state.offer.suspect)
-    return _is_background(state), not is_interrupted, request.warm_up, -request.priority, state.arrival
+    return _is_background(state), not request.interrupted, request.warm_up, -request.priority, state.arrival
 
 
 def _pause_order(state: AssignmentState) -> tuple[bool, bool, bool, int, float, int]:

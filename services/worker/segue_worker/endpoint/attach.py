@@ -2,7 +2,7 @@
 
 A tunnel multiplexes one route per assignment. The first message on a route is the offer, and a cancel may follow.
 Closing a route cancels its assignment, and losing a tunnel cancels all of its assignments. Control messages,
-which belong to no route, configure the heartbeats.
+which belong to no route, configure the heartbeats and report a crash of the engine.
 """
 
 from __future__ import annotations
@@ -13,13 +13,14 @@ from types import TracebackType
 from typing import Any, Self, cast
 
 from segue.protocol.errors import UnknownFieldError, WireError
-from segue.protocol.messages import AssignmentId, Cancel, ElectTunnel, Offer, SnapshotRequest
+from segue.protocol.messages import AssignmentId, Cancel, CrashReport, ElectTunnel, Offer, SnapshotRequest
 from segue.protocol.wire.codec import TunnelCodec
 from segue.protocol.wire.merging import merge_runs
 from segue.service.logs import get_logger
-from segue.supervision import spawn
+from segue.supervision import spawn, wait_until_set
 from segue.tunnel import (
     Carrier,
+    ChannelFullError,
     Closed,
     CloseReason,
     Handlers,
@@ -28,6 +29,7 @@ from segue.tunnel import (
     RouteClosedError,
     Side,
     Tunnel,
+    TunnelClosedError,
     TunnelConfig,
 )
 from segue.tunnel.grpc_carrier import serve_tunnel
@@ -63,6 +65,8 @@ class AttachServer:
         self._tunnels: dict[int, Tunnel] = {}
         self._readers: set[asyncio.Task[None]] = set()
         self._close_reason: CloseReason | None = None
+        self._has_no_tunnel = asyncio.Event()
+        self._has_no_tunnel.set()
 
     async def __aenter__(self) -> Self:
         await self.registry.__aenter__()
@@ -88,6 +92,23 @@ class AttachServer:
         for tunnel in tuple(self._tunnels.values()):
             tunnel.close(self._close_reason, "the worker is shutting down")
 
+    def report_crash(self, report: CrashReport) -> None:
+        """Send the report on every tunnel, and close them all.
+
+        Every tunnel carries it, so that no router sees an assignment end before it has read the report.
+        """
+        for tunnel in tuple(self._tunnels.values()):
+            try:
+                tunnel.try_control(self.codec.encode(report))
+            except (ChannelFullError, TunnelClosedError):
+                continue
+            tunnel.close(CloseReason.SHUTDOWN, "the worker's engine has failed")  # This reason sends what is queued.
+        self.close(crashed=True)
+
+    async def wait_closed(self, timeout_s: float) -> None:
+        """Wait until every tunnel has ended, for at most `timeout_s`."""
+        await wait_until_set(self._has_no_tunnel, timeout_s)
+
     async def serve(self, carrier: Carrier, context: Any) -> None:
         """Handle one Attach call until its tunnel closes."""
         handlers = Handlers(
@@ -95,6 +116,7 @@ class AttachServer:
         )
         tunnel = Tunnel(carrier, self.registry, Side.ACCEPTING, handlers, self._config)
         self._tunnels[tunnel.tunnel_id] = tunnel
+        self._has_no_tunnel.clear()
         metadata: Mapping[str, str | bytes] = dict(context.invocation_metadata() or ())
         self._heartbeats.add_tunnel(tunnel, str(metadata.get(ROUTER_KEY, "")))
         if self._close_reason is not None:
@@ -104,6 +126,8 @@ class AttachServer:
         finally:
             del self._tunnels[tunnel.tunnel_id]
             self._heartbeats.remove_tunnel(tunnel)
+            if not self._tunnels:
+                self._has_no_tunnel.set()
 
     def _on_tunnel_lost(self, tunnel: Tunnel, closed: Closed) -> None:
         log.info("tunnel closed", peer=tunnel.peer, reason=closed.reason.label, detail=closed.detail)

@@ -74,7 +74,9 @@ from segue_worker.engines.base import (
     AdmissionError,
     Engine,
     EngineEvent,
+    EngineFailed,
     JobEnded,
+    JobEvent,
     JobStarted,
     PrefillFinished,
     RangeCompleted,
@@ -104,6 +106,7 @@ class Interpreter:
         accepted: Offers accepted since startup.
         results: Results since startup, by status, without those of warm-ups.
         on_admitted: Called with each offered request that has got pages or waits for them.
+        on_engine_failed: Called when the engine has died, before its jobs end.
     """
 
     def __init__(
@@ -118,6 +121,7 @@ class Interpreter:
         self.machine = machine
         self.results = {status.name.lower(): 0 for status in ResultStatus if status}
         self.on_admitted: Callable[[GenerationRequest], None] = lambda request: None
+        self.on_engine_failed: Callable[[], None] = lambda: None
         self._engine = engine
         self._restores = restores
         self._checkpointer = checkpointer
@@ -210,7 +214,10 @@ class Interpreter:
         self._held_results, self._step_pages = [], None
         try:
             for event in events:
-                self._on_engine_event(event)
+                if isinstance(event, EngineFailed):
+                    self.on_engine_failed()
+                else:
+                    self._on_job_event(event)
         finally:
             results, self._held_results = self._held_results, None
             if results:
@@ -219,7 +226,7 @@ class Interpreter:
                 sink.send(result)
                 sink.close()
 
-    def _on_engine_event(self, event: EngineEvent) -> None:
+    def _on_job_event(self, event: JobEvent) -> None:
         assignment = event.assignment
         if isinstance(event, TokensGenerated):
             if run := self.machine.next_run(assignment, event.tokens, event.logprobs):

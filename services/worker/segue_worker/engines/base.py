@@ -269,7 +269,13 @@ class JobEnded:
         return cls(assignment, error=str(error) or type(error).__name__, invalid=isinstance(error, InvalidJobError))
 
 
-EngineEvent = JobStarted | PrefillProgress | PrefillFinished | TokensGenerated | RangeCompleted | JobEnded
+@dataclass(frozen=True, slots=True)
+class EngineFailed:
+    """The engine can no longer compute. This precedes the jobs' ends, so the worker knows which were running."""
+
+
+JobEvent = JobStarted | PrefillProgress | PrefillFinished | TokensGenerated | RangeCompleted | JobEnded
+EngineEvent = JobEvent | EngineFailed
 EventSink = Callable[[Sequence[EngineEvent]], None]
 
 
@@ -380,8 +386,8 @@ class Engine(KVConnector, Protocol):
     def start(self, sink: EventSink) -> None:
         """Start the engine. It passes each step's events to `sink` as one batch, never from inside another method.
 
-        An engine that can no longer compute must end its jobs and crash a supervised task or thread, which stops the
-        worker.
+        An engine that can no longer compute must send `EngineFailed`, end its jobs, and crash a supervised task or
+        thread, which stops the worker.
         """
         ...
 

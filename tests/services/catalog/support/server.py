@@ -178,16 +178,14 @@ async def running_catalog(settings: CatalogSettings) -> AsyncIterator[RunningCat
     server = GrpcServer("127.0.0.1:0", Transport())
     server.add(servicer, catalog_pb2_grpc.add_CatalogServicer_to_server, "segue.v1.Catalog")
     await server.start()
-    watchers = (servicer.endpoint_watcher, servicer.crashes)
-    watches = [asyncio.create_task(watcher.run()) for watcher in watchers]
+    watch = asyncio.create_task(servicer.endpoint_watcher.run())
     channel = open_channel(server.target, Transport())
     try:
         yield RunningCatalog(catalog_pb2_grpc.CatalogStub(channel), server.target, settings, servicer, registry, clock)
     finally:
         await channel.close(None)
-        for task in watches:
-            task.cancel()
-        await asyncio.wait(watches, timeout=5)
+        watch.cancel()
+        await asyncio.wait([watch], timeout=5)
         await server.stop(1.0)
         await etcd.close()
         await store.close()

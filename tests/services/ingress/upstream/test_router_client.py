@@ -9,7 +9,7 @@ import pytest
 
 from segue.contracts.v1.common_pb2 import FinishReason
 from segue.contracts.v1.router_pb2 import CompletedDelivery, TokensDelivery
-from segue.protocol.messages import FORGIVING_TOKENS
+from segue.protocol.messages import CRASH_RESET_TOKENS
 from segue.tunnel import CloseReason
 from tests.services.ingress.support.fakes import VARIANT, WEIGHTS, RouterCall, generates, stalls_after
 from tests.services.ingress.support.harness import eventually, parse_events, running, streamed_text
@@ -115,12 +115,12 @@ async def test_failovers_are_limited(folder: Path, stream: bool) -> None:
 
 async def test_a_long_answer_outlasts_any_number_of_router_restarts(folder: Path) -> None:
     async def script(call: RouterCall) -> None:
-        call.tokens(TOKENS[:1] * FORGIVING_TOKENS, call.submit.delivered)
+        call.tokens(TOKENS[:1] * CRASH_RESET_TOKENS, call.submit.delivered)
         call.route.close(CloseReason.SHUTDOWN)
 
     async with running(folder, script) as harness:
-        response = (await harness.chat(max_tokens=8 * FORGIVING_TOKENS)).json()
-        assert (response["usage"]["completion_tokens"], response["segue"]["routers"]) == (8 * FORGIVING_TOKENS, 8)
+        response = (await harness.chat(max_tokens=8 * CRASH_RESET_TOKENS)).json()
+        assert (response["usage"]["completion_tokens"], response["segue"]["routers"]) == (8 * CRASH_RESET_TOKENS, 8)
 
 
 async def test_failover_avoids_the_failed_router(folder: Path) -> None:

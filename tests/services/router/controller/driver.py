@@ -24,7 +24,6 @@ from segue.protocol.messages import (
     Usage,
 )
 from segue_router.controller import effects, events
-from segue_router.controller.fair_queue import WaitReason
 from segue_router.controller.knobs import RouterKnobs
 from segue_router.controller.machine import RouterMachine
 from segue_router.routing.discovery import Loss, WorkerUnavailable
@@ -39,15 +38,11 @@ class Driver:
     def __init__(self, knobs: RouterKnobs | None = None) -> None:
         self.machine = RouterMachine(knobs or RouterKnobs())
         self.now = 0.0
-        self._due_ms: dict[str, float] = {}  # The end of each request's latest timed wait.
         self.log: list[effects.RouterEffect] = []
 
     def feed(self, event: events.RouterEvent) -> list[effects.RouterEffect]:
         emitted = self.machine.handle(event, self.now)
         self.log += emitted
-        for effect in emitted:
-            if isinstance(effect, effects.SetTimer) and effect.timer.kind is effects.TimerKind.WAIT:
-                self._due_ms[effect.timer.request_id] = self.now + effect.after_ms
         return emitted
 
     def last(self, kind: type[E]) -> E:
@@ -67,11 +62,8 @@ class Driver:
         demand: Demand | None = None,
         max_wait_ms: float = math.inf,
     ) -> None:
-        """Answer the latest plan request, optionally the latest one for `request_id`. A quarantine ends first."""
-        request_id = request_id or self._latest_to_plan()
-        if self.quarantine_ms(request_id):
-            self.now = max(self.now, self._due_ms[request_id])
-            self.feed(self.wait_timer(request_id).timer.event())
+        """Answer the latest plan request, optionally the latest one for `request_id`."""
+        request_id = request_id or self.last(effects.PlanRequested).request_id
         plan_request = next(
             planned for planned in reversed(self.all(effects.PlanRequested)) if planned.request_id == request_id
         )
@@ -87,19 +79,6 @@ class Driver:
         """Return the latest timer that was set for the request's wait in the queue."""
         timers = (each for each in reversed(self.all(effects.SetTimer)) if each.timer.kind is effects.TimerKind.WAIT)
         return next(each for each in timers if each.timer.request_id == request_id)
-
-    def quarantine_ms(self, request_id: str = "r") -> float:
-        """Return the time for which the request is quarantined before its next plan, or 0."""
-        is_quarantined = self.machine.wait_reason(request_id) is WaitReason.QUARANTINE
-        return self.wait_timer(request_id).after_ms if is_quarantined else 0.0
-
-    def _latest_to_plan(self) -> str:
-        for effect in reversed(self.log):
-            if isinstance(effect, effects.PlanRequested):
-                return effect.request_id
-            if isinstance(effect, effects.SetTimer) and self.quarantine_ms(effect.timer.request_id):
-                return effect.timer.request_id
-        raise AssertionError("no request needs a plan")
 
     @property
     def offer(self) -> Offer:

@@ -8,7 +8,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
-from segue.protocol.messages import Heartbeat
+from segue.protocol.messages import CrashReport, Heartbeat
 from segue_router.routing.discovery import (
     AskSnapshot,
     Elect,
@@ -36,6 +36,20 @@ def test_the_first_election_is_the_only_request_for_a_snapshot() -> None:
     first = heartbeat(1, snapshot=True, held_reset=True)
     assert registry.heartbeat_received(1, first, 2) == [HeartbeatAccepted(first, True, True)]
     assert registry.heartbeat_received(1, heartbeat(2), 3) == [HeartbeatAccepted(heartbeat(2), False, True)]
+
+
+def test_a_crash_report_counts_once_and_removes_the_process_for_good() -> None:
+    registry = WorkerRegistry()
+    for tunnel in (1, 2):
+        registry.tunnel_opened(tunnel, "w", 0, epoch=2)
+    registry.heartbeat_received(1, heartbeat(1, epoch=2, snapshot=True), 1)
+    assert registry.crash_reported(1, CrashReport(epoch=1, prompts=(7,))) == []
+    report = CrashReport(epoch=2, prompts=(7,))
+    unavailable = WorkerUnavailable("w", 2, Loss.ENGINE, named_prompts=(7,))
+    assert registry.crash_reported(2, report) == [WorkerRemoved("w", 2), unavailable]
+    assert registry.heartbeat_received(1, heartbeat(2, epoch=2), 2) == []
+    assert registry.crash_reported(1, report) == []
+    assert "HeartbeatAccepted" in type_names(registry.heartbeat_received(1, heartbeat(1, epoch=3, snapshot=True), 3))
 
 
 def test_heartbeats_that_are_lost_in_an_election_and_repeated_leave_no_gap() -> None:

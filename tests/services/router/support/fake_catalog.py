@@ -10,7 +10,7 @@ import grpc
 
 from segue.continuation.chain import chunks_after, root, tails_after
 from segue.continuation.chunking import NATIVE_CHUNKING
-from segue.contracts.v1 import catalog_pb2_grpc, chunks_pb2, crashes_pb2, decisions_pb2, registration_pb2
+from segue.contracts.v1 import catalog_pb2_grpc, chunks_pb2, decisions_pb2, registration_pb2
 from segue.service.transport import Transport
 from segue.service.version import VersionInterceptor
 from tests.services.router.support.pki import bind
@@ -47,7 +47,6 @@ class FakeCatalog(catalog_pb2_grpc.CatalogServicer):
         """The number of AppendDecisions calls, including failed ones."""
         self.revision = 1
         self.watchers = 0
-        self.crashes: list[crashes_pb2.CrashReport] = []
         self.address = ""
         self._port = 0
         self._changed = asyncio.Condition()
@@ -66,16 +65,6 @@ class FakeCatalog(catalog_pb2_grpc.CatalogServicer):
                     await self._changed.wait_for(lambda last=revision: self.revision != last)
         finally:
             self.watchers -= 1
-
-    async def WatchCrashes(self, request: object, context: object) -> AsyncIterator[crashes_pb2.CrashReports]:
-        yield crashes_pb2.CrashReports()
-        await asyncio.Event().wait()
-
-    async def ReportCrash(
-        self, request: crashes_pb2.ReportCrashRequest, context: object
-    ) -> crashes_pb2.ReportCrashResponse:
-        self.crashes.append(request.report)
-        return crashes_pb2.ReportCrashResponse()
 
     async def ResolveName(
         self, request: registration_pb2.ResolveNameRequest, context: grpc.aio.ServicerContext

@@ -16,6 +16,7 @@ import grpc
 from segue.contracts.v1 import registration_pb2
 from segue.protocol.messages import (
     Cancel,
+    CrashReport,
     DeclineReason,
     Delta,
     ElectTunnel,
@@ -195,6 +196,14 @@ class ScriptedWorker:
             task.cancel()
         if self._server is not None:
             await self._server.stop(None)
+
+    def report_crash(self, *named: Job) -> None:
+        """Name these jobs' prompts on every tunnel and shut down, as a real worker does when its engine fails."""
+        report = CrashReport(self.epoch, tuple(job.offer.prompt_key for job in named))
+        for tunnel in self.tunnels:
+            with suppress(TunnelClosedError):
+                tunnel.try_control(self.codec.encode(report))
+        self.shut_down()
 
     def shut_down(self) -> None:
         """Close all tunnels in an orderly way, and each new one until the next `start`, as a real worker does."""

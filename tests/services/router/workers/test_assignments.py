@@ -155,10 +155,10 @@ async def test_worker_crash_in_mid_stream_is_resumed() -> None:
         assert harness.metric("resumes_total") == 1
 
 
-async def test_a_quarantine_past_the_deadline_fails_the_request_and_logs_its_owner(
+async def test_two_crash_reports_fail_the_request_and_log_its_owner(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    async with running(Job.accept, Job.accept, Job.accept, prompt_quarantine_s=3_600) as harness:
+    async with running(Job.accept, Job.accept, Job.accept) as harness:
         logged = Mock()
         monkeypatch.setattr(requests, "log", logged)
         submitted = request()
@@ -170,7 +170,8 @@ async def test_a_quarantine_past_the_deadline_fails_the_request_and_logs_its_own
             )
             victim = next(worker for worker in harness.workers if worker.jobs and worker not in killed)
             killed.append(victim)
-            await victim.kill()
+            assert victim.jobs[0].offer.suspect == (number == 2)
+            victim.report_crash(victim.jobs[0])
         end = await stream.end()
         assert isinstance(end, ErrorDelivery)
         assert end.code is StatusCode.FAILED_PRECONDITION and submitted.request_id in end.message
@@ -182,7 +183,7 @@ async def test_a_quarantine_past_the_deadline_fails_the_request_and_logs_its_own
         assert harness.metric("requests_total", outcome="failed_precondition") == 2
         owner = tenancy.owner(submitted.tenant_salt or requests.DEFAULT_TENANT_SALT)
         logged.warning.assert_called_once_with(ANY, owner=owner, request_id=submitted.request_id)
-        await eventually(lambda: len(harness.catalog.crashes) == 2, "both reports")
+        assert harness.router.monitor.losses == {"engine": 2}
 
 
 async def test_a_crash_is_logged_with_its_owner_even_if_the_request_is_never_refused() -> None:
@@ -340,7 +341,7 @@ async def test_graceful_shutdown_does_not_count_as_a_crash() -> None:
         end = await stream.completed(4)
         assert end.served.workers == ("w0", "w1")
         assert harness.metric("worker_losses_total", loss="retired") == 1
-        assert harness.metric("worker_losses_total", loss="process") == 0 and not harness.catalog.crashes
+        assert harness.metric("worker_losses_total", loss="process") == 0
 
 
 async def test_result_just_before_a_tunnel_closes_is_delivered() -> None:

@@ -51,7 +51,7 @@ class Device:
         prompt: int = 10,
         budget: int = 990,
         weight: float = 1.0,
-        suspect: int = 0,
+        suspect: bool = False,
         overdue_ms: int = 0,
         name: str = "",
         **fields: Any,

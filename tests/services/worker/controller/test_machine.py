@@ -383,10 +383,3 @@ def test_another_router_can_reuse_an_attempt_number_after_quiescence(first_tunne
 def test_a_resumed_stream_is_not_declined_for_a_long_queue() -> None:
     resumed = replace(make_offer().request, output_start=3)
     assert isinstance(Driver().offer(make_offer(request=resumed), 1e6)[0], effects.Reserve)
-
-
-def test_only_one_suspect_prompt_is_admitted_at_a_time() -> None:
-    driver = Driver()
-    for name, suspect in (("suspect", 1), ("its choice", 1), ("unsuspected", 0)):
-        assert isinstance(driver.offer(make_offer(name, suspect=suspect))[0], effects.Reserve)
-    assert declined(driver.offer(make_offer("other", suspect=2))).reason is DeclineReason.QUEUE_FULL

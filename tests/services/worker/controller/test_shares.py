@@ -109,12 +109,21 @@ def test_a_later_slice_does_not_overtake_a_waiting_request() -> None:
     assert device.running() == [waiting]
 
 
-def test_a_crash_suspect_is_tried_before_its_tenants_queue() -> None:
-    device = Device(lanes=1)
-    running, *_ = device.fill("a", 5)
-    suspect = device.offer("a", suspect=1)
-    device.finish(running)
-    assert device.running() == [suspect]
+@pytest.mark.parametrize("end", ["first token", "cancel"])
+def test_one_suspect_runs_at_a_time_until_its_first_token(end: str) -> None:
+    device = Device(lanes=8)
+    first = device.offer("a", suspect=True)
+    second = device.offer("b", suspect=True)
+    third = device.offer("a", suspect=True)
+    ordinary = device.offer("a")
+    assert device.running() == [first, ordinary] and not device.declined
+    if end == "cancel":
+        device.feed(events.CancelReceived(Cancel(first, device.machine.epoch)))
+    else:
+        device.decode(first)
+    assert device.started == [first, ordinary, second]
+    device.decode(second)
+    assert device.started[-1] == third
 
 
 def test_tenants_alternate_on_a_single_lane() -> None:

@@ -20,6 +20,7 @@ from segue_worker.engines.base import (
     ChunkLoad,
     Engine,
     EngineEvent,
+    EngineFailed,
     JobEnded,
     PrefillFinished,
     RangeCompleted,
@@ -72,6 +73,7 @@ class Driver:
         self.info = engine.describe()
         self.runs: dict[AssignmentId, Run] = {}
         self.sink_threads: set[threading.Thread] = set()
+        self.running_at_failure: list[AssignmentId] | None = None  # Set by `EngineFailed`.
         engine.start(self._record)
 
     @classmethod
@@ -88,7 +90,10 @@ class Driver:
     def _record(self, events: Sequence[EngineEvent]) -> None:
         self.sink_threads.add(threading.current_thread())
         for event in events:
-            self.runs[event.assignment].events.append(event)
+            if isinstance(event, EngineFailed):
+                self.running_at_failure = [key for key, run in self.runs.items() if not run.events_of(JobEnded)]
+            else:
+                self.runs[event.assignment].events.append(event)
 
     def reserve(self, tokens, max_new_tokens=4, *, output_tokens=None, min_cached_tokens=0, chain=(), **fields) -> Run:
         assignment = AssignmentId(f"r{len(self.runs)}", 1)

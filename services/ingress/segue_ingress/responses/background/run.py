@@ -51,6 +51,8 @@ REPLAY_TOKENS = 128
 
 _RETRY = Backoff(initial_s=0.2, max_s=3.0)
 _MAX_TOKENS_PER_WRITE = 4_096  # This bounds the write that follows an outage.
+# Each later submission of a quarantined prompt would crash workers again, for as long as the response may run.
+_FINAL_CODES = ("cancelled", "prompt_quarantined")
 # A model can be unlisted or without workers for a while, such as after a restart of the cluster.
 _TEMPORARY_STATUSES = (404, 429, 503, 504)
 _MAX_ROUTER_LOSSES = 16  # Without a new token. A request that crashes routers must not do so until its deadline.
@@ -278,7 +280,7 @@ class _Generator:
             try:
                 await self._api.router_client.generate(self._progress, self, SharedPrompt(), output.thinking)
             except ApiError as error:
-                if error.status not in _TEMPORARY_STATUSES or error.code == "cancelled":
+                if error.status not in _TEMPORARY_STATUSES or error.code in _FINAL_CODES:
                     raise
                 if self.tokens > tokens_before:
                     failures, losses = 1, 0

@@ -8,7 +8,8 @@ forbidden token it closes the stream, has the server draw that one token from th
 stream. An `unresumable` job fails instead.
 
 A server that fails its health checks stops the worker, whose streams then continue on other workers. The restarted
-worker waits for the server and probes it again, because it may come back with another model or version.
+worker waits for the server and probes it again, because it may come back with another model or version. The server
+does not say when it starts a prefill, so the worker's crash report names every job that has no token yet.
 """
 
 from __future__ import annotations
@@ -46,6 +47,7 @@ from segue_worker.engines.base import (
     CheckpointRange,
     ChunkLoad,
     EngineEvent,
+    EngineFailed,
     EngineInfo,
     EngineStats,
     EventSink,
@@ -504,4 +506,6 @@ class RemoteEngine:
             except ServerError as error:
                 problem = str(error)
         message = f"the vLLM server at {self._client.url} is down: {problem}; a restarted worker waits for it"
+        self._emit(EngineFailed())
+        self._flush()
         report_crash("the engine failed", ServerError(message))

@@ -45,6 +45,7 @@ from segue_worker.engines.base import (
     ChunkLoad,
     Engine,
     EngineEvent,
+    EngineFailed,
     EngineInfo,
     EngineStats,
     EventSink,
@@ -172,6 +173,7 @@ class VllmEngine(Engine):
             await self._images.store.close()
 
     def _on_failure(self, error: EngineFailedError) -> None:
+        self._sink([EngineFailed()])
         report_crash("the engine failed", error)
         self._end_all_jobs(str(error))
 

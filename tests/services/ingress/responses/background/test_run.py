@@ -5,7 +5,6 @@ from __future__ import annotations
 import grpc
 import pytest
 
-from segue.contracts.v1.router_pb2 import ErrorDelivery
 from segue.tunnel import CloseReason
 from segue_ingress.responses.background import run
 from tests.services.ingress.responses.background.support import BackgroundApi, Cluster, text_of
@@ -27,17 +26,13 @@ async def test_a_temporary_error_is_retried_from_the_last_token(api: BackgroundA
     assert (first.submit.request.weights, second.submit.request.weights) == ("", WEIGHTS)
 
 
-async def test_a_quarantined_response_is_submitted_again(api: BackgroundApi) -> None:
-    stream, first = await api.start_stalled("")
-    api.reply_with("hello")
-    first.send(error=ErrorDelivery(code=Code.FAILED_PRECONDITION.value[0], retry_after_ms=1))
-    first.route.close(CloseReason.DONE)
-    await stream.read()
-    assert len(api.harness.router.calls) == 2
-
-
 @pytest.mark.parametrize(
-    ("code", "reported"), [(Code.INVALID_ARGUMENT, "invalid_prompt"), (Code.INTERNAL, "server_error")]
+    ("code", "reported"),
+    [
+        (Code.INVALID_ARGUMENT, "invalid_prompt"),
+        (Code.INTERNAL, "server_error"),
+        (Code.FAILED_PRECONDITION, "server_error"),
+    ],
 )
 async def test_a_permanent_error_is_stored_as_a_failure(api: BackgroundApi, code: Code, reported: str) -> None:
     stream, call = await api.start_stalled("hel")

@@ -17,6 +17,7 @@ from transformers import AutoModelForCausalLM
 from segue.protocol.messages import GenerationRequest, Sampling
 from segue_worker.engines.base import (
     EngineEvent,
+    EngineFailed,
     JobEnded,
     TokensGenerated,
 )
@@ -134,7 +135,8 @@ class Harness:
             self.changed.notify_all()
 
     def events(self, key: Hashable) -> list[EngineEvent]:
-        return [event for batch in list(self.batches) for event in batch if event.assignment == key]
+        events = (event for batch in list(self.batches) for event in batch)
+        return [event for event in events if not isinstance(event, EngineFailed) and event.assignment == key]
 
     def output(self, key: Hashable) -> list[int]:
         return [event.tokens[0] for event in self.events(key) if isinstance(event, TokensGenerated)]

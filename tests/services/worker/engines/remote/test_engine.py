@@ -144,6 +144,7 @@ async def test_an_idle_worker_stops_when_its_server_is_down(driver: Driver, serv
         await until(lambda: crashes)
         await driver.engine.aclose()
     assert f"{server.url} is down" in str(crashes[0])
+    assert driver.running_at_failure == []
 
 
 @pytest.mark.matrix

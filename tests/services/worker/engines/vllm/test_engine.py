@@ -180,6 +180,7 @@ async def test_a_dead_host_fails_its_jobs_and_stops_the_worker() -> None:
             host.die()
             ended = (await driver.finish(run)).events[-1]
             assert "was killed by signal 9" in ended.error and not ended.invalid and crashes == [ended.error]
+            assert driver.running_at_failure == [run.assignment]
             assert (await driver.generate(prompt(20))).events[-1].error
             assert_no_pages_in_use(driver.engine)
 

@@ -30,6 +30,7 @@ from segue.protocol.messages import AssignmentId
 from segue_worker.engines.base import (
     NAN_ERROR,
     EngineEvent,
+    EngineFailed,
     EventSink,
     InvalidJobError,
     JobEnded,
@@ -220,15 +221,20 @@ class DeviceLoop:
     def _run(self) -> None:
         if self._threads:
             torch.set_num_threads(self._threads)
+        unsent: list[EngineEvent] = []
         try:
             with torch.inference_mode(), _compute_stream(self._model.device):
                 while self._wait_for_work():
-                    self._emit([*self._end_cancelled_jobs(), *self._fill_lanes(), *self._step()])
+                    unsent = [*self._end_cancelled_jobs(), *self._fill_lanes(), *self._step()]
                     if self._job_errors and not self._costs.warming_up:  # A failed warm-up already aborts startup.
                         check_device(self._model, self._job_errors)
                     self._job_errors.clear()
+                    self._emit(unsent)
+                    unsent = []
+        except BaseException:
+            self._emit([EngineFailed(), *unsent])
+            raise
         finally:
-            # After a crash, this lets routers resume the remaining jobs on other workers at once.
             with self._lock:
                 self._closing = True
                 self._cancelled.update(self._assignments())

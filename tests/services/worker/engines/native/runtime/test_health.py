@@ -6,6 +6,7 @@ from unittest.mock import Mock
 import pytest
 import torch
 
+from segue_worker.engines.base import EngineFailed, JobEnded, JobStarted
 from segue_worker.engines.native.attention.backend import StepState
 from segue_worker.engines.native.model.load import LoadedModel
 from segue_worker.engines.native.runtime.errors import DeviceFailedError, JobRejectedError
@@ -30,6 +31,8 @@ async def test_a_broken_device_ends_all_jobs_and_stops_the_worker(
         assert symptom in str(error)
         assert harness.ended("running").error
         assert harness.ended("waiting").cancelled
+        kinds = [type(event) for batch in harness.batches for event in batch]
+        assert kinds == [JobStarted, EngineFailed, JobEnded, JobEnded]
         with pytest.raises(JobRejectedError):
             harness.loop.submit(harness.job("late", tiny.prompt(20, seed=1), 5))
 

@@ -1,0 +1,50 @@
+"""Choose the worker for a prompt that may have crashed an engine (see `controller.quarantine`).
+
+Every router chooses the newest worker, so all copies of the prompt meet there and can kill only that one. The newest
+worker is usually the crashed one after its restart, and so has the least to lose.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from segue.protocol.messages import GenerationRequest
+from segue_router.routing.filters import filter_workers
+from segue_router.routing.fleet import Fleet, WorkerView
+from segue_router.routing.match import PrefixMatch, Variant
+from segue_router.routing.plan import Obstacle, ObstacleKind
+
+
+@dataclass(frozen=True, slots=True)
+class Suspect:
+    """What routing must know about a suspect.
+
+    Attributes:
+        crashed_at_ms: When the crash was reported, on the router's clock.
+        may_wait: Whether the request has enough of its deadline left to wait for another worker.
+    """
+
+    crashed_at_ms: float
+    may_wait: bool
+
+
+def choose_worker(
+    suspect: Suspect, request: GenerationRequest, variants: Sequence[Variant], fleet: Fleet, now_ms: float
+) -> WorkerView | Obstacle | None:
+    """Return the only worker on which a suspect may run, or the reason to wait, or None if no worker suits it.
+
+    The choice ignores free room, on which routers do not agree.
+    """
+    suspended = fleet.suspensions.closed_workers(request, now_ms)
+    suitable: dict[str, WorkerView] = {}
+    for variant in variants:
+        match = PrefixMatch(request, variant, fleet, (), suspended)
+        views, _ = filter_workers(fleet.views().values(), match, ignore_room=True)
+        suitable.update((view.worker, view) for view in views)
+    # An epoch is the Unix time at which a worker registered.
+    newest = max(suitable.values(), key=lambda view: (view.heartbeat.epoch, view.worker), default=None)
+    is_only_survivor = newest is not None and len(suitable) == 1 and newest.first_seen_ms <= suspect.crashed_at_ms
+    if suspect.may_wait and (newest is None or is_only_survivor):
+        return Obstacle(ObstacleKind.SUSPECT, "its prompt may have crashed a worker, so it waits for a restarted one")
+    return newest

@@ -1,0 +1,68 @@
+"""Where a prompt that may have crashed an engine is tried again."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from segue.protocol.messages import Load, Pages
+from segue_router.routing.fleet import Fleet
+from segue_router.routing.match import make_variant
+from segue_router.routing.plan import ObstacleKind, Plan
+from segue_router.routing.steps import plan_steps
+from segue_router.routing.suspects import Suspect
+from tests.services.router.routing.support import MODEL, device_pages, fleet_of, heartbeat, make_request, observe
+
+REQUEST = make_request(1_000)
+CRASHED_AT_MS = 100.0
+RESTARTED_AT_MS = 200.0
+FULL = Load(pages=Pages(1_000, free=0), queue_full=True)
+
+
+def plan_suspect(fleet: Fleet, *, may_wait: bool = True, save_room: bool = False) -> Plan:
+    request = replace(REQUEST, preferred_worker="old")
+    variants = [make_variant(MODEL, request)]
+    suspect = Suspect(CRASHED_AT_MS, may_wait)
+    *_, plan = plan_steps(request, variants, fleet, lambda: RESTARTED_AT_MS, save_room=save_room, suspect=suspect)
+    assert isinstance(plan, Plan)
+    return plan
+
+
+def outcome(plan: Plan) -> set[str] | ObstacleKind:
+    return plan.obstacle.kind if plan.obstacle else {option.candidate.worker for option in plan.ranked}
+
+
+def test_only_the_newest_worker_is_offered_it_although_another_has_its_prefix() -> None:
+    fleet = fleet_of(heartbeat("old", resident=device_pages(REQUEST, 999)), heartbeat("new", epoch=2))
+    assert outcome(plan_suspect(fleet)) == {"new"}
+
+
+@pytest.mark.parametrize("unsuitable", [{"draining": True}, {"max_context": 100}, {"models": ("other",)}])
+def test_a_worker_that_cannot_run_it_is_neither_chosen_nor_a_spare(unsuitable: dict[str, object]) -> None:
+    fleet = fleet_of(heartbeat("old"), heartbeat("newest", epoch=3, **unsuitable))
+    assert outcome(plan_suspect(fleet)) is ObstacleKind.SUSPECT
+    assert outcome(plan_suspect(observe(fleet, heartbeat("new", epoch=2)))) == {"new"}
+
+
+def test_it_waits_for_room_on_the_newest_worker() -> None:
+    fleet = fleet_of(heartbeat("old"), heartbeat("new", epoch=2, load=FULL))
+    assert outcome(plan_suspect(fleet)) is ObstacleKind.NO_CAPACITY
+    overdue = plan_suspect(fleet, save_room=True)
+    assert (outcome(overdue), overdue.save_room_on) == ({"new"}, "new")
+
+
+def test_it_spares_the_only_survivor_until_another_worker_starts_or_its_wait_ends() -> None:
+    fleet = fleet_of(heartbeat("old"))
+    assert outcome(plan_suspect(fleet)) is ObstacleKind.SUSPECT
+    assert outcome(plan_suspect(fleet, may_wait=False)) == {"old"}
+    observe(fleet, heartbeat("restarted", epoch=2), now_ms=RESTARTED_AT_MS)
+    assert outcome(plan_suspect(fleet)) == {"restarted"}
+
+
+def test_with_one_worker_it_runs_as_soon_as_that_is_back() -> None:
+    fleet = Fleet()
+    assert outcome(plan_suspect(fleet)) is ObstacleKind.SUSPECT
+    assert outcome(plan_suspect(fleet, may_wait=False)) is ObstacleKind.NO_WORKER
+    observe(fleet, heartbeat("restarted", epoch=2), now_ms=RESTARTED_AT_MS)
+    assert outcome(plan_suspect(fleet)) == {"restarted"}

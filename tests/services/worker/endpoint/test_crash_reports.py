@@ -1,0 +1,30 @@
+"""What a worker tells its routers when its engine fails."""
+
+from __future__ import annotations
+
+import pytest
+
+from segue.protocol.messages import CrashReport
+from segue_worker.controller.state import Phase
+from segue_worker.engines.base import EngineFailed
+from tests.services.worker.harness import EPOCH, connect, running, until
+
+
+@pytest.mark.parametrize("cancelled", [False, True])
+async def test_every_router_learns_which_prompts_were_in_their_first_step(cancelled: bool) -> None:
+    async with running(paused=True, lanes=2) as worker, connect(worker, "a") as router, connect(worker, "b") as idle:
+        decoding = await router.offer((1, 2, 3), max_new_tokens=50, prompt_key=1)
+        await worker.wait_for_phase(decoding, Phase.PREFILLING)
+        prefilling = await router.offer((4, 5, 6), prompt_key=2)
+        queued = await router.offer((7, 8, 9), prompt_key=3)
+        await worker.engine.step()
+        await worker.wait_for_phase(prefilling, Phase.PREFILLING)
+        assert (worker.phase(decoding), worker.phase(queued)) == (Phase.DECODING, Phase.WAITING)
+        if cancelled:
+            prefilling.cancel()
+            await worker.wait_for_phase(prefilling, Phase.FENCED)
+
+        worker.interpreter.on_engine_events([EngineFailed()])
+
+        await until(lambda: router.tunnel.closed and idle.tunnel.closed)
+        assert router.crash_reports == idle.crash_reports == [CrashReport(EPOCH, prompts=(2,))]
