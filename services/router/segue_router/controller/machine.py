@@ -209,6 +209,8 @@ MAX_MISSES = 128
 """Woken requests that may find no room within `MISS_WINDOW_MS`. With 200 workers, each costs about 1 ms of CPU."""
 MISS_WINDOW_MS = 500.0
 PROGRESS_CHECK_MS = 10_000.0
+MAX_HANDOVERS_PER_EVENT = 4
+"""Planning a long stream's warm-up takes about 5 ms of CPU, and a hundred workers can miss a heartbeat together."""
 
 
 class RouterMachine:
@@ -696,7 +698,9 @@ class RouterMachine:
         self._may_begin_handover = True
 
     def _begin_handovers(self) -> None:
+        """Begin a few handovers. The next report of leaving workers, or the end of a handover, begins more."""
         self._may_begin_handover = False
+        begun = 0
         for process in self._handovers.leaving.processes:
             # The warm-up of a suspect could crash its successor, while the stream itself runs well where it is.
             streams = [
@@ -704,8 +708,11 @@ class RouterMachine:
                 for stream in self._requests_on(process)
                 if self._quarantine.is_ordinary(stream.prompt_key, self._now)
             ]
-            while (handover := self._handovers.begin_next(process, streams, self._now)) is not None:
+            while streams and (handover := self._handovers.begin_next(process, streams, self._now)) is not None:
                 self._start_warm_up(handover)
+                begun += 1
+                if begun == MAX_HANDOVERS_PER_EVENT:
+                    return
 
     def _start_warm_up(self, handover: Handover) -> None:
         stream = handover.stream

@@ -250,6 +250,7 @@ class Fleet:
                 self._drop_assumed_load(view, assignment)
         view.claims = {tenant: claim for tenant, claim in view.claims.items() if now_ms < claim[1] + _CLAIM_BACKOFF_MS}
         view.heartbeat = heartbeat
+        view.unresponsive = False
         view.costs.update(heartbeat)
         view.set_load(heartbeat.load, now_ms)
         if before != (heartbeat.draining, heartbeat.models):

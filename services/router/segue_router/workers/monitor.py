@@ -189,7 +189,7 @@ class WorkerMonitor:
             view.expired = not pool.has_endpoint(heartbeat.worker)
         if view is not None and (view.draining or not self._covered.issuperset(_coverage(heartbeat))):
             self._replan_if_coverage_changed()
-        if view is not None and (view.draining or view.unresponsive):
+        if heartbeat.draining:
             self._report_leaving_workers()
         if self._machine.waiting:
             # Wake at least one request on every heartbeat. A needless wake-up only costs one plan.
@@ -200,9 +200,8 @@ class WorkerMonitor:
         self.fleet.set_unresponsive(self.registry.unresponsive(self.listening_ms()))
         before = self._leaving
         self._leaving = self.fleet.leaving()
-        for worker, epoch in self._leaving.unresponsive:
-            if (worker, epoch) not in before.unresponsive:
-                log.info("worker unresponsive", worker=worker, epoch=epoch)
+        for worker, epoch in sorted(set(self._leaving.unresponsive).difference(before.unresponsive)):
+            log.info("worker unresponsive", worker=worker, epoch=epoch)
         if self._leaving.processes or before.processes:
             self._feed(self._leaving)
 

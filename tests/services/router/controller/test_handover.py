@@ -37,6 +37,7 @@ from segue_router.controller.handovers import (
     stream_id,
 )
 from segue_router.controller.knobs import RouterKnobs
+from segue_router.controller.machine import MAX_HANDOVERS_PER_EVENT
 from segue_router.controller.state import Phase
 from segue_router.routing.discovery import Loss, WorkerUnavailable
 from segue_router.routing.fleet import LeavingWorkers
@@ -259,6 +260,18 @@ def test_warm_ups_that_fit_nowhere_make_way_for_a_shorter_stream() -> None:
 
 def test_a_router_that_hears_from_no_worker_begins_no_handover() -> None:
     assert not leaving(replace(UNRESPONSIVE, staying_workers=0)).warmed()
+
+
+def test_many_workers_that_fall_silent_together_begin_their_handovers_a_few_at_a_time() -> None:
+    driver = Driver()
+    processes = tuple((f"w{number}", 1) for number in range(3 * MAX_HANDOVERS_PER_EVENT))
+    for origin, (worker, _) in enumerate(processes):
+        driver.submit(GenerationRequest(f"on {worker}", "m", (origin,), 1, 1_000), origin)
+        driver.plan(candidate_on(worker))
+        driver.delta(7)
+    for reports in (1, 2, 3):
+        driver.feed(LeavingWorkers(unresponsive=processes, staying_workers=100))
+        assert driver.machine.handovers == reports * MAX_HANDOVERS_PER_EVENT
 
 
 def test_a_warm_up_does_not_overtake_another_tenants_waiting_request() -> None:
