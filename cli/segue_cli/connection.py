@@ -18,8 +18,9 @@ from rich.console import Console
 
 from segue.contracts.v1 import catalog_pb2_grpc
 from segue.service.access import Role
-from segue.service.channel import open_channel
+from segue.service.channel import open_catalog_channel, open_channel
 from segue.service.errors import StartError, read_error
+from segue.service.failover import FailoverChannel
 from segue.service.transport import Transport
 from segue_cli.discovery import DiscoveryError, LocalCluster, find_cluster
 from segue_cli.embedded.state import load_tenant_secret
@@ -47,6 +48,8 @@ class Target:
         """Open a channel to a service that must prove the role `server`. The caller must close it."""
         assert self.address is not None
         transport = Transport(ca_file=self.ca_file, cert_file=self.cert_file, key_file=self.key_file)
+        if server is Role.CATALOG:
+            return open_catalog_channel(self.address, transport)
         return open_channel(self.address, transport, server)
 
 
@@ -79,7 +82,7 @@ Catalog = Annotated[
         metavar="HOST:PORT",
         envvar="SEGUE_CATALOG",
         callback=_check_address,
-        help="Address of the catalog.",
+        help="Address of the catalog, or several with commas.",
         show_default=LOCAL_DEFAULT,
     ),
 ]
@@ -149,6 +152,8 @@ def run(
     async def run_on_channel() -> T:
         channel = target.open_channel(Role(service))
         try:
+            if isinstance(channel, FailoverChannel):
+                await channel.choose_server()
             return await command(stub(channel))
         finally:
             await channel.close(None)

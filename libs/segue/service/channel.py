@@ -3,14 +3,21 @@
 from __future__ import annotations
 
 from functools import partial
-from typing import cast
+from typing import Any, cast
 
 import grpc
+from grpc_health.v1 import health_pb2, health_pb2_grpc
 
+from segue.backoff import Backoff
 from segue.service import telemetry, version
 from segue.service.access import Role
 from segue.service.auth.reloading_channel import ReloadingChannel
+from segue.service.failover import SHUFFLE_ADDRESSES, FailoverChannel
 from segue.service.transport import Transport
+
+_CATALOG_PROBE_TIMEOUT_S = 2.0
+# While etcd is down, no catalog works. 200 workers then open about 27 connections per second in all.
+_CATALOG_SEARCH_BACKOFF = Backoff(initial_s=0.5, max_s=10.0)
 
 
 def open_channel(
@@ -29,6 +36,8 @@ def open_channel(
     """
     options, interceptors = transport.client_options(), telemetry.client_interceptors()
     options.append(("grpc.primary_user_agent", version.user_agent()))
+    if server is Role.CATALOG:
+        options.append(SHUFFLE_ADDRESSES)
     # After a failed call, even a closed channel redials every second until Python has collected that call, which its
     # traceback's reference cycles can delay by hours. This timeout ends that, and also the dialing of departed peers.
     options.append(("grpc.client_idle_timeout_ms", 1_000 if one_call else 60_000))
@@ -39,3 +48,27 @@ def open_channel(
     options.append(("grpc.ssl_target_name_override", server.server_name))
     connect = partial(grpc.aio.secure_channel, target, options=options, interceptors=interceptors)
     return cast(grpc.aio.Channel, ReloadingChannel(transport.tls, connect))
+
+
+def open_catalog_channel(addresses: str, transport: Transport) -> grpc.aio.Channel:
+    """Open a `FailoverChannel` to the catalogs at `addresses`, which commas separate. The caller must close it.
+
+    Raises:
+        TlsFileError: If the TLS files cannot be used.
+    """
+    connect = partial(open_channel, transport=transport, server=Role.CATALOG)
+    channel = FailoverChannel(
+        addresses, connect, _is_serving, probe_timeout_s=_CATALOG_PROBE_TIMEOUT_S, backoff=_CATALOG_SEARCH_BACKOFF
+    )
+    return cast(grpc.aio.Channel, channel)
+
+
+async def _is_serving(channel: grpc.aio.Channel) -> bool:
+    call: Any = health_pb2_grpc.HealthStub(channel).Check(health_pb2.HealthCheckRequest())
+    try:
+        # Awaiting a failed call would raise, and the traceback would keep a closed channel dialing.
+        if await call.code() is not grpc.StatusCode.OK:
+            return False
+        return bool((await call).status == health_pb2.HealthCheckResponse.SERVING)
+    finally:
+        call.cancel()

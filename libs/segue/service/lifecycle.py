@@ -148,6 +148,14 @@ class Service:
         self.metrics.set_ready(unready_reason)
         await self._grpc.set_serving(unready_reason is None)
 
+    async def set_serving(self, serving: bool) -> None:
+        """Set only the gRPC health status, which makes clients prefer another replica. `/readyz` does not change.
+
+        Use this for the loss of a dependency that all replicas share. If they all turned unready, Kubernetes would
+        refuse every new connection, even for the calls that do not need the dependency.
+        """
+        await self._grpc.set_serving(serving)
+
     @property
     def failed(self) -> bool:
         """Whether the service is shutting down because of a failure."""

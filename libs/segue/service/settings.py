@@ -105,6 +105,12 @@ def _check_address(value: str) -> str:
     return value
 
 
+def _check_addresses(value: str) -> str:
+    for address in value.split(","):
+        _check_address(address.strip())
+    return value
+
+
 def _check_http_endpoint(value: str) -> str:
     refuse_login(value)
     parts = urlsplit(value)
@@ -127,6 +133,9 @@ AnyAddress = Annotated[str, AfterValidator(refuse_login)]
 
 Address = Annotated[str, AfterValidator(_check_address)]
 """HOST:PORT."""
+
+Addresses = Annotated[str, AfterValidator(_check_addresses)]
+"""One HOST:PORT, or several with commas between them."""
 
 HttpEndpoint = Annotated[str, AfterValidator(_check_http_endpoint)]
 """http://HOST:PORT or https://HOST:PORT."""

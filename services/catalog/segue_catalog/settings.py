@@ -28,7 +28,7 @@ class CatalogSettings(ServiceSettings):
     )
 
     etcd_endpoint: Annotated[AnyAddress, ETCD] = Field(
-        "127.0.0.1:2379", description="Address of etcd, as HOST:PORT or a gRPC name such as dns:///etcd:2379."
+        "127.0.0.1:2379", description="HOST:PORT of each etcd member, separated by commas, or one name for them all."
     )
     etcd_prefix: Annotated[str, ETCD] = Field(
         "segue/", description="Prefix of all etcd keys, ending in '/'. Each cluster needs its own."

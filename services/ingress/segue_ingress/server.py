@@ -6,8 +6,7 @@ import asyncio
 from contextlib import aclosing, suppress
 from dataclasses import dataclass
 
-from segue.service.access import Role
-from segue.service.channel import open_channel
+from segue.service.channel import open_catalog_channel
 from segue.service.errors import StartError
 from segue.service.lifecycle import Service
 from segue.service.logs import get_logger
@@ -96,7 +95,7 @@ async def build(settings: IngressSettings, service: Service) -> Ingress:
     tenants = _load_tenants(settings)
     registry = await service.enter(Registry())
     tunnels = RouterTunnels(settings.routers, service.transport, registry)
-    catalog = await service.enter(open_channel(settings.catalog, service.transport, Role.CATALOG))
+    catalog = await service.enter(open_catalog_channel(settings.catalog, service.transport))
     tokenizers = await service.enter(aclosing(TokenizerCache(catalog, int(settings.tokenizer_memory_bytes))))
     response_store = ResponseStoreClient(catalog)
     directory = ModelDirectory(catalog, tokenizers)

@@ -8,7 +8,7 @@ from typing import Annotated, ClassVar, Self
 from pydantic import AfterValidator, ByteSize, Field, SecretStr, model_validator
 
 from segue.continuation.tenancy import SECRET_BYTES
-from segue.service.settings import Address, Group, ServiceSettings, is_loopback
+from segue.service.settings import Address, Addresses, Group, ServiceSettings, is_loopback
 
 LIMITS = Group("Request limits")
 
@@ -34,7 +34,7 @@ class IngressSettings(ServiceSettings):
     routers: tuple[Address, ...] = Field(
         min_length=1, description="Routers as HOST:PORT; the ingress connects to every address of each host"
     )
-    catalog: Address = Field(description="Address of the catalog")
+    catalog: Addresses = Field(description="HOST:PORT of the catalog, or of several, separated by commas")
     tenant_secret: Annotated[SecretStr, AfterValidator(_check_secret)] = Field(
         description="64 hex digits from which tenant cache salts are derived; changing it invalidates all KV cache"
     )

@@ -16,7 +16,7 @@ from segue.models.bundle import MAX_ALIASES, ToolCallParser
 from segue.models.template_variables import check_defaults
 from segue.s3.settings import Encryption, check_s3_settings
 from segue.service import machine
-from segue.service.settings import Address, Group, HttpEndpoint, ServiceSettings, refuse_login
+from segue.service.settings import Addresses, Group, HttpEndpoint, ServiceSettings, refuse_login
 from segue_worker.models.reference import BucketModel
 
 MODEL = Group("Model")
@@ -51,7 +51,9 @@ class WorkerSettings(ServiceSettings):
     worker_id: str = Field("", max_length=253, description="Id that is unique in the cluster; unset: the host name")
     advertise: str = Field("", description="HOST:PORT that routers and peers dial; unset: the listen address")
     zone: str = Field("", description="Failure domain, such as a cloud zone")
-    catalog: Address = Field("127.0.0.1:7004", description="HOST:PORT of the catalog")
+    catalog: Addresses = Field(
+        "127.0.0.1:7004", description="HOST:PORT of the catalog, or of several, separated by commas"
+    )
 
     engine: Annotated[Literal["native", "vllm", "remote", "echo"], MODEL] = Field(
         "native",

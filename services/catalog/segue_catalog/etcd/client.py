@@ -3,6 +3,9 @@
 Every call has a deadline and raises an `EtcdError` on failure. Only `retrying` clients retry: a write whose response
 was lost may have been committed, and callers of a failed read would rather recompute a prefix than wait. The exception
 is a request rejected for a stale auth token: etcd has not executed it, so the client logs in again and resends it once.
+
+The client uses one member at a time, and moves to another if that one cannot reach a quorum (`segue.service.failover`).
+Leases, revisions and auth tokens belong to the cluster, so they stay valid.
 """
 
 from __future__ import annotations
@@ -14,14 +17,17 @@ import time
 from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 import grpc
 from aetcd import rpc
 
 from segue.backoff import Backoff
+from segue.service.failover import SHUFFLE_ADDRESSES, FailoverChannel
 from segue.service.transport import IGNORE_PROXY
 from segue_catalog.etcd.errors import (
+    TRANSIENT_CODES,
     EtcdCompactedError,
     EtcdFullError,
     EtcdUnavailableError,
@@ -54,10 +60,16 @@ _MAX_SEPARATE_READS = 16
 _RETRIES = 6
 _RETRY_BACKOFF = Backoff(initial_s=0.1, max_s=2.0)
 
+# The leases of workers are running out meanwhile, and a few catalogs cannot overload etcd with connections.
+_SEARCH_BACKOFF = Backoff(initial_s=0.25, max_s=1.0)
+
+# With this metadata, a member without a leader refuses a call at once, and cancels a stream.
+_REQUIRE_LEADER = ("hasleader", "true")
+
 # grpc's type stubs omit the value that `read()` returns at the end of a stream.
 END_OF_STREAM: Any = grpc.aio.EOF  # type: ignore[attr-defined]
 
-_CHANNEL_OPTIONS: tuple[tuple[str, int], ...] = (
+_CHANNEL_OPTIONS: tuple[tuple[str, int | str], ...] = (
     # gRPC's default reconnect backoff grows to 120 s, which would prolong every outage.
     ("grpc.initial_reconnect_backoff_ms", 100),
     ("grpc.max_reconnect_backoff_ms", 1_000),
@@ -73,7 +85,10 @@ _CHANNEL_OPTIONS: tuple[tuple[str, int], ...] = (
     ("grpc.max_receive_message_length", 64 << 20),
     # Each client gets its own connection, so that clients in one process fail independently.
     ("grpc.use_local_subchannel_pool", 1),
+    # A channel that has been replaced would otherwise keep dialing until Python has collected its failed calls.
+    ("grpc.client_idle_timeout_ms", 60_000),
     IGNORE_PROXY,
+    SHUFFLE_ADDRESSES,
 )
 
 
@@ -115,11 +130,14 @@ class EtcdClient:
     """A connection to one etcd cluster. Create it inside the event loop and call `close` when done.
 
     Args:
-        endpoint: `host:port`, or a gRPC name such as `dns:///etcd.default.svc:2379` to fail over between members.
+        endpoint: The members as `host:port`, separated by commas. A host name may stand for several members.
         timeout_s: Deadline of each request.
         tls: Enables TLS.
         login: Enables password authentication.
         observe: Called after each request with the operation, its duration in seconds and whether etcd responded.
+
+    Attributes:
+        channel: Tells which address is in use, and for how long no member has worked.
     """
 
     def __init__(
@@ -138,16 +156,14 @@ class EtcdClient:
         self._token_lock = asyncio.Lock()
         self._observe = observe
         self._retries = 0
-        if tls is None:
-            self._channel = grpc.aio.insecure_channel(endpoint, options=_CHANNEL_OPTIONS)
-        else:
-            credentials = grpc.ssl_channel_credentials(tls.ca, tls.key, tls.certificate)
-            self._channel = grpc.aio.secure_channel(endpoint, credentials, options=_CHANNEL_OPTIONS)
-        self._kv = rpc.KVStub(self._channel)
-        self._lease = rpc.LeaseStub(self._channel)
-        self._auth = rpc.AuthStub(self._channel)
-        self._watch = rpc.WatchStub(self._channel)
-        self._maintenance = rpc.MaintenanceStub(self._channel)
+        self.channel = FailoverChannel(
+            endpoint, partial(_connect, tls), _has_quorum, probe_timeout_s=timeout_s, backoff=_SEARCH_BACKOFF
+        )
+        self._kv = rpc.KVStub(self.channel)
+        self._lease = rpc.LeaseStub(self.channel)
+        self._auth = rpc.AuthStub(self.channel)
+        self._watch = rpc.WatchStub(self.channel)
+        self._maintenance = rpc.MaintenanceStub(self.channel)
 
     def retrying(self) -> EtcdClient:
         """Return a client on the same connection for long jobs. Its writes must be conditional or safe to repeat."""
@@ -156,7 +172,7 @@ class EtcdClient:
         return client
 
     async def close(self) -> None:
-        await self._channel.close(grace=None)
+        await self.channel.close(grace=None)
 
     async def transact(
         self,
@@ -250,7 +266,7 @@ class EtcdClient:
 
     async def open_watch(self) -> Any:
         """Open a raw Watch stream for `watch_prefix`. etcd cancels it if the member loses its leader."""
-        metadata = (*await self._auth_metadata(), ("hasleader", "true"))
+        metadata = (*await self._auth_metadata(), _REQUIRE_LEADER)
         return self._watch.Watch(metadata=metadata)
 
     def forget_token(self) -> None:
@@ -323,3 +339,23 @@ class EtcdClient:
                     raise from_rpc_error(error, self.endpoint) from None
                 self._token = str(response.token)
             return (("token", self._token),)
+
+
+def _connect(tls: Tls | None, address: str) -> grpc.aio.Channel:
+    if tls is None:
+        return grpc.aio.insecure_channel(address, options=_CHANNEL_OPTIONS)
+    credentials = grpc.ssl_channel_credentials(tls.ca, tls.key, tls.certificate)
+    return grpc.aio.secure_channel(address, credentials, options=_CHANNEL_OPTIONS)
+
+
+async def _has_quorum(channel: grpc.aio.Channel) -> bool:
+    """Return whether a member can serve a linearizable read, which even a full etcd does.
+
+    etcd consults the quorum before it checks permissions. A denial is thus as good as a result, and no login is needed.
+    Only this probe and watches require a leader, because other calls should rather wait for an election than fail.
+    """
+    call = rpc.KVStub(channel).Range(rpc.RangeRequest(key=b"health"), metadata=(_REQUIRE_LEADER,))
+    try:
+        return await call.code() not in TRANSIENT_CODES
+    finally:
+        call.cancel()

@@ -10,7 +10,7 @@ _DENIED_MESSAGES = ("user name is empty", "invalid user ID or password", "authen
 _STALE_TOKEN_MESSAGES = ("invalid auth token", "revision of auth store is old")
 
 _DENIED_CODES = (grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.UNAUTHENTICATED)
-_TRANSIENT_CODES = (
+TRANSIENT_CODES = (
     grpc.StatusCode.UNAVAILABLE,
     grpc.StatusCode.DEADLINE_EXCEEDED,
     grpc.StatusCode.CANCELLED,
@@ -73,6 +73,6 @@ def from_rpc_error(error: grpc.aio.AioRpcError, endpoint: str) -> EtcdError:
         return EtcdCompactedError(reason)
     if code in _DENIED_CODES or any(text in details for text in _DENIED_MESSAGES):
         return EtcdDeniedError(endpoint, reason)
-    if code in _TRANSIENT_CODES:
+    if code in TRANSIENT_CODES:
         return EtcdUnavailableError(endpoint, reason)
     return EtcdError(f"etcd at {endpoint} failed: {reason}")

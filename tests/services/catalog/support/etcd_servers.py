@@ -126,11 +126,11 @@ async def secured_etcd(folder: Path) -> AsyncIterator[SecuredEtcd]:
                 with suppress(EtcdUnavailableError):
                     await client.revision()
                     break
-            await _enable_authentication(client._auth)
+            await enable_authentication(client._auth)
         yield SecuredEtcd(endpoint, tls, folder)
 
 
-async def _enable_authentication(auth: Any) -> None:
+async def enable_authentication(auth: Any) -> None:
     for name in ("root", "segue"):
         await auth.UserAdd(rpc.AuthUserAddRequest(name=name, password="secret"))
         await auth.RoleAdd(rpc.AuthRoleAddRequest(name=name))

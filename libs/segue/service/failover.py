@@ -1,0 +1,186 @@
+"""A client channel that leaves a server which cannot work, for one that can.
+
+gRPC keeps a connection for as long as its server answers pings. An etcd member that is cut off from its peers does
+that, and so does a catalog that has lost etcd. This channel therefore probes its server every two seconds:
+
+1. After two failed probes in a row, it opens a second connection, to the next address, and probes that.
+2. If that probe succeeds, new calls use the new connection. Watches end with UNAVAILABLE, so that their callers open
+   them again. Other running calls finish where they are.
+3. Otherwise it keeps the old connection and tries again, with backoff. So if no server works, calls go where they
+   would have gone anyway, and those that need nothing of the broken part still succeed.
+
+One address may stand for several servers, as a DNS name or a load balancer does. Each attempt then meets one by chance.
+
+gRPC's own health checking cannot replace this. It needs the address of every server, fails all calls when none is
+healthy, and moves no watch. etcd also reports an isolated member as healthy.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import random
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import grpc
+
+from segue.backoff import Backoff
+from segue.service.logs import get_logger
+from segue.service.switching_channel import SwitchingChannel
+from segue.silence import silence_timeout
+from segue.supervision import spawn
+
+SHUFFLE_ADDRESSES = ("grpc.service_config", '{"loadBalancingConfig": [{"pick_first": {"shuffleAddressList": true}}]}')
+"""An option for the channels that `connect` opens. Without it, each would choose the same address of a DNS name."""
+
+_PROBE_INTERVAL_S = 2.0
+
+log = get_logger(__name__)
+
+
+class FailoverChannel(SwitchingChannel):
+    """A channel to any one of several equivalent servers. Create it inside the event loop, and close it when done.
+
+    Args:
+        addresses: gRPC targets, separated by commas. The first one to use is chosen at random.
+        connect: Opens a channel to one target, with a TCP connection of its own.
+        probe: Returns whether the server on a channel can work. It must not raise.
+        probe_timeout_s: Time after which an unanswered probe has failed, including the time to connect.
+        backoff: Delays between the attempts to find a working server. Each attempt opens one connection.
+
+    Attributes:
+        address: The target that new calls go to.
+    """
+
+    def __init__(
+        self,
+        addresses: str,
+        connect: Callable[[str], grpc.aio.Channel],
+        probe: Callable[[grpc.aio.Channel], Awaitable[bool]],
+        *,
+        probe_timeout_s: float,
+        backoff: Backoff,
+    ) -> None:
+        targets = [address.strip() for address in addresses.split(",")]
+        random.shuffle(targets)
+        self._target_count = len(targets)
+        self._targets = itertools.cycle(targets)
+        self._connect = connect
+        self._probe = probe
+        self._probe_timeout_s = probe_timeout_s
+        self._backoff = backoff
+        self._failing_since: float | None = None
+        self._watches: set[_Watch] = set()
+        self.address = next(self._targets)
+        super().__init__(connect(self.address))
+        self._monitor = spawn(self._keep_working_server(), name=f"probe {addresses}")
+
+    @property
+    def failing_s(self) -> float:
+        """Seconds for which all probes have failed, or 0 if the latest one succeeded."""
+        return 0.0 if self._failing_since is None else time.monotonic() - self._failing_since
+
+    async def choose_server(self) -> None:
+        """Try each listed address now, until one works. This is for callers that do not retry their first call."""
+        if self._target_count == 1 or await self._works(self._current.channel):
+            return
+        for _ in range(self._target_count - 1):
+            if await self._try_next_address():
+                return
+
+    async def close(self, grace: float | None = None) -> None:
+        self._monitor.cancel()
+        await asyncio.wait([self._monitor])
+        await super().close(grace)
+
+    def _start_call(self, method: str, bind: Callable[[grpc.aio.Channel], Any], *args: Any, **options: Any) -> Any:
+        call = super()._start_call(method, bind, *args, **options)
+        if not method.rpartition("/")[2].startswith("Watch"):
+            return call
+        watch = _Watch(call)
+        self._watches.add(watch)
+        call.add_done_callback(lambda _call: self._watches.discard(watch))
+        return watch
+
+    async def _keep_working_server(self) -> None:
+        while True:
+            await asyncio.sleep(_PROBE_INTERVAL_S * random.uniform(0.8, 1.0))  # noqa: S311 - jitter
+            if await self._works(self._current.channel):
+                continue
+            self._failing_since = time.monotonic()
+            for failures in itertools.count(1):
+                await asyncio.sleep(self._backoff.delay_s(failures, random.random()))  # noqa: S311 - jitter
+                if await self._works(self._current.channel) or await self._try_next_address():
+                    break
+            self._failing_since = None
+
+    async def _try_next_address(self) -> bool:
+        """Move to the next address if its server works, and return whether it does."""
+        address = next(self._targets)
+        candidate = self._connect(address)
+        works = False
+        try:
+            works = await self._works(candidate)
+        finally:
+            if not works:
+                await candidate.close(None)
+        if works:
+            log.info("left a server that does not work", previous=self.address, address=address)
+            self.address = address
+            self._switch_to(candidate)
+            for watch in tuple(self._watches):
+                watch.interrupt()
+        return works
+
+    async def _works(self, channel: grpc.aio.Channel) -> bool:
+        try:
+            async with silence_timeout(self._probe_timeout_s):
+                return await self._probe(channel)
+        except TimeoutError:
+            return False
+
+
+class _Watch:
+    """A streaming call that the channel can end with UNAVAILABLE.
+
+    gRPC reports a cancelled call as `asyncio.CancelledError`, which would silently end the task that reads it.
+    """
+
+    def __init__(self, call: Any) -> None:
+        self._call = call
+        self._interrupted = False
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._call, name)
+
+    def interrupt(self) -> None:
+        self._interrupted = True
+        self._call.cancel()
+
+    async def __aiter__(self) -> AsyncIterator[Any]:
+        with self._reporting_interruption():
+            async for response in self._call:
+                yield response
+
+    async def read(self) -> Any:
+        with self._reporting_interruption():
+            return await self._call.read()
+
+    async def write(self, request: Any) -> None:
+        with self._reporting_interruption():
+            await self._call.write(request)
+
+    @contextmanager
+    def _reporting_interruption(self) -> Iterator[None]:
+        try:
+            yield
+        except asyncio.CancelledError:
+            task = asyncio.current_task()
+            if not self._interrupted or (task is not None and task.cancelling()):
+                raise
+            metadata = grpc.aio.Metadata()
+            reason = "the client has moved to another server"
+            raise grpc.aio.AioRpcError(grpc.StatusCode.UNAVAILABLE, metadata, metadata, reason, None) from None
