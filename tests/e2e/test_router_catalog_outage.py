@@ -87,7 +87,7 @@ async def test_router_survives_a_catalog_crash(
             service = Service(settings, tasks)
             router = Router(settings, service)
             await router.start()
-            pool_status = router.workers.pool.status
+            pool = router.workers.pool
             try:
                 async with ingress_to(service.target) as ingress:
                     await eventually(lambda: bool(router.monitor.fleet.views()), "first heartbeat")
@@ -98,10 +98,10 @@ async def test_router_survives_a_catalog_crash(
                     # The fake worker does not renew its lease, so the restarted catalog has an empty map.
                     await catalog.start()
                     await eventually(lambda: bool(router.endpoints.counters.catalog_connected), "followed again")
-                    await eventually(lambda: pool_status().pool.map.empty_refused_s is not None, "empty map refused")
+                    await eventually(lambda: not pool.expected_workers(), "unlisted")
                     await (await ingress.submit()).completed(4)
                     await register(stub, worker.endpoint, worker.epoch)
-                    await eventually(lambda: pool_status().pool.map.empty_refused_s is None, "listed again")
+                    await eventually(lambda: pool.expected_workers() == {"w0"}, "listed again")
                     await (await ingress.submit()).completed(4)
                     assert len(worker.tunnels) == 2 and not any(tunnel.closed for tunnel in worker.tunnels)
                 # Decisions made during the outage are recorded exactly once.

@@ -45,8 +45,6 @@ def _header(pool: pb.PoolStatus, target: str) -> Text:
     text.append(f"   generation {pool.generation}   map {pool.map.hash[:_HASH_CHARS]} r{pool.map.revision}")
     if pool.map.hash != pool.map.committed_hash:
         text.append(f" (committed r{pool.map.committed_revision})", style="yellow")
-    if pool.map.empty_refused_ms:
-        text.append(f"   empty map refused for {format_age(pool.map.empty_refused_ms)}", style="bold yellow")
     text.append(f"   {pool.routes} routes, {pool.held} held\n")
     text.append("tunnels ")
     for contour in CONTOURS:

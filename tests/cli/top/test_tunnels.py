@@ -26,9 +26,7 @@ def test_screen_shows_coverage_generations_and_counters() -> None:
         readiness="degraded",
         generation=7,
         missing_cells=[CELL],
-        map=pb.EndpointMapStatus(
-            hash="new", committed_hash="old", revision=9, committed_revision=8, empty_refused_ms=65_000
-        ),
+        map=pb.EndpointMapStatus(hash="new", committed_hash="old", revision=9, committed_revision=8),
         pending=pb.PendingGeneration(generation=8, ratio=0.5, deficit=3, triggers=["map"], obstacle="ratio"),
         missing=[group],
         missing_at_commit=[group],
@@ -49,7 +47,7 @@ def test_screen_shows_coverage_generations_and_counters() -> None:
     previous = pb.PoolStatus(counters=pb.PoolCounters(route_ends={"done": 10}))
     text = render_text(pool, previous)
     for expected in (
-        "degraded", "generation 7", "map new r9 (committed r8)", "empty map refused for 1m05s", "12 routes, 4 held",
+        "degraded", "generation 7", "map new r9 (committed r8)", "12 routes, 4 held",
         "warm 0 active 1 draining 1", "cell unreachable: abababab@north", "over ipv6 (since the last commit)",
         "generation 8 pending (map change)", "covers 50%, lacks 3 tunnels (ratio)", "drained",
         "left the map 5s ago, quarantined, 3 failures", "ping_slow", "retiring", "lost 1", "done 30 (10.0 /s)",

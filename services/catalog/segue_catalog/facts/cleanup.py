@@ -21,7 +21,7 @@ from segue_catalog.etcd.transaction import Get, GetPrefix, KeyValue, Put, Unchan
 from segue_catalog.facts.retention import Retentions, cleanup_version, new_cleanup_version
 from segue_catalog.facts.schema import Keys, encode_proto
 from segue_catalog.facts.validation import check_volume_id, check_worker_id
-from segue_catalog.facts.workers import read_endpoints
+from segue_catalog.facts.workers import read_serving_workers
 
 _AGE_LEASE_TTL_S = 86_400
 _MAX_AGE_READS = 32
@@ -89,7 +89,7 @@ class Cleanup:
             await self._etcd.transact(compare=[unchanged], success=[Put(key, encode_proto(stored))])
 
     async def pending(self, owner: str) -> list[maintenance_pb2.PendingPurge]:
-        """Return the registered workers and the volumes that have not finished the owner's latest purge."""
+        """Return the serving workers and the volumes that have not finished the owner's latest purge."""
         keys = self._keys
         purges, confirmations = (await self._etcd.read([Get(keys.purge(owner)), GetPrefix(keys.confirmations)])).reads
         if not purges:
@@ -102,15 +102,18 @@ class Cleanup:
             return _progress(confirmation).unfinished.get(owner)
 
         pending = []
-        for endpoint in await read_endpoints(self._etcd, keys):
+        unused = dict(by_key)
+        for endpoint in await read_serving_workers(self._etcd, keys):
             worker, volume_id = endpoint.worker, endpoint.volume_id
-            if found := reason(by_key.pop(keys.confirmation(worker, volume_id), None)):
+            key = keys.confirmation(worker, volume_id)
+            unused.pop(key, None)  # Another worker may have taken over the volume, so `by_key` keeps it.
+            if found := reason(by_key.get(key)):
                 pending.append(maintenance_pb2.PendingPurge(worker=worker, volume_id=volume_id, reason=found))
         # A stopped worker without a volume has lost its cache, or loses it with its ephemeral directory.
         down = maintenance_pb2.PENDING_REASON_WORKER_DOWN
         return pending + [
             maintenance_pb2.PendingPurge(worker=stopped.worker, volume_id=stopped.volume_id, reason=down)
-            for kv in by_key.values()
+            for kv in unused.values()
             if (stopped := _progress(kv)).volume_id and reason(kv)
         ]
 

@@ -5,6 +5,9 @@ An epoch identifies one process of a worker, and routers use it to reject older 
 if etcd is restored from a backup or garbage collection has deleted the epoch.
 
 An expired lease removes only the endpoint. The process can register again under its epoch unless a newer one exists.
+
+Routers go on using such a worker for up to `MAX_UNLISTED_S`, so purges must still wait for it. Each worker therefore
+also has a key under `serving/`, whose lease is longer by that time.
 """
 
 from __future__ import annotations
@@ -17,6 +20,7 @@ from functools import partial
 
 from segue.contracts.v1 import registration_pb2
 from segue.models.bundle import MAX_ALIASES
+from segue.protocol.catalog_facts import MAX_UNLISTED_S
 from segue.service.errors import ServiceError
 from segue_catalog.errors import DuplicateWorkerError, InvalidRequestError, NotRegisteredError
 from segue_catalog.etcd.client import EtcdClient
@@ -50,17 +54,18 @@ class WorkerRegistrar:
         """
         _check_registration(request)
         lease, ttl_s = await self._etcd.grant_lease(self._lease_ttl_s)
+        serving_lease, _ = await self._etcd.grant_lease(ttl_s + MAX_UNLISTED_S)
         try:
-            return await retry_on_conflict(
-                f"registration of {request.endpoint.worker}", partial(self._try_register, request, lease, ttl_s)
-            )
+            attempt = partial(self._try_register, request, lease, serving_lease, ttl_s)
+            return await retry_on_conflict(f"registration of {request.endpoint.worker}", attempt)
         except ServiceError:
-            with suppress(EtcdError):  # The unused lease would also expire on its own.
+            with suppress(EtcdError):  # The unused leases would also expire on their own.
                 await self._etcd.revoke_lease(lease)
+                await self._etcd.revoke_lease(serving_lease)
             raise
 
     async def _try_register(
-        self, request: registration_pb2.RegisterRequest, lease: int, ttl_s: int
+        self, request: registration_pb2.RegisterRequest, lease: int, serving_lease: int, ttl_s: int
     ) -> registration_pb2.RegisterResponse | None:
         keys, worker = self._keys, request.endpoint.worker
         fingerprints = [model.fingerprint for model in request.models]
@@ -97,6 +102,8 @@ class WorkerRegistrar:
         endpoint.models[:] = fingerprints
         endpoint.names[:] = fingerprints_by_name
         writes.append(Put(keys.endpoint(worker), encode_proto(endpoint), lease))
+        serving = registration_pb2.Endpoint(worker=worker, epoch=epoch, volume_id=endpoint.volume_id)
+        writes.append(Put(keys.serving_worker(worker), encode_proto(serving), serving_lease))
         writes += self._keep_bundles(endpoint)
 
         compare = [Unchanged.since_read(key, stored.get(key)) for key in read_keys]
@@ -116,14 +123,17 @@ class WorkerRegistrar:
         worker, epoch, lease = request.worker, request.epoch, request.lease_id
         _check_process(worker, epoch)
         ttl_s = await self._etcd.extend_lease(lease)
-        keys = (self._keys.epoch(worker), self._keys.endpoint(worker), self._keys.cleanup_version)
-        epochs, endpoints, versions = (await self._etcd.read([Get(key) for key in keys])).reads
+        keys = self._keys
+        read_keys = (keys.epoch(worker), keys.endpoint(worker), keys.serving_worker(worker), keys.cleanup_version)
+        epochs, endpoints, serving, versions = (await self._etcd.read([Get(key) for key in read_keys])).reads
         latest_epoch = int(epochs[0].value) if epochs else 0
         if latest_epoch <= epoch:
             if not ttl_s:
                 raise NotRegisteredError(worker, epoch, f"lease {lease} has expired")
             if not endpoints or endpoints[0].lease != lease:
                 raise NotRegisteredError(worker, epoch, f"lease {lease} holds no endpoint")
+            if not serving or not await self._etcd.extend_lease(serving[0].lease):
+                raise NotRegisteredError(worker, epoch, "the lease that makes purges wait for it has expired")
         version = cleanup_version(versions[0] if versions else None)
         return registration_pb2.KeepAliveResponse(
             ttl_ms=ttl_s * 1_000, latest_epoch=latest_epoch, cleanup_version=version
@@ -133,21 +143,30 @@ class WorkerRegistrar:
         """Remove the worker's endpoint if it belongs to the caller's epoch."""
         _check_process(request.worker, request.epoch)
         key = self._keys.endpoint(request.worker)
+        serving_key = self._keys.serving_worker(request.worker)
 
         async def try_deregister() -> registration_pb2.DeregisterResponse | None:
             stored = await self._etcd.get(key)
             endpoint = None if stored is None else registration_pb2.Endpoint.FromString(stored.value)
             if endpoint is None or endpoint.epoch != request.epoch:
+                await self._forget_lapsed(request.worker, request.epoch)
                 return registration_pb2.DeregisterResponse()
             # The workers that stay may crash, and their names must not then fall back to a bundle that was replaced.
             staying = [
                 other for other in await read_endpoints(self._etcd, self._keys) if other.worker != request.worker
             ]
-            writes: list[Put | Delete] = [Delete(key), *self._keep_bundles(endpoint, staying)]
+            writes: list[Put | Delete] = [Delete(key), Delete(serving_key), *self._keep_bundles(endpoint, staying)]
             result = await self._etcd.transact(compare=[Unchanged.since_read(key, stored)], success=writes)
             return registration_pb2.DeregisterResponse() if result.succeeded else None
 
         return await retry_on_conflict(f"deregistration of {request.worker}", try_deregister)
+
+    async def _forget_lapsed(self, worker: str, epoch: int) -> None:
+        """Stop purges from waiting for a process that has deregistered after its lease expired."""
+        key = self._keys.serving_worker(worker)
+        stored = await self._etcd.get(key)
+        if stored is not None and registration_pb2.Endpoint.FromString(stored.value).epoch == epoch:
+            await self._etcd.transact(compare=[Unchanged.since_read(key, stored)], success=[Delete(key)])
 
     def _keep_bundles(
         self, endpoint: registration_pb2.Endpoint, preferred: Sequence[registration_pb2.Endpoint] = ()
@@ -167,6 +186,12 @@ class WorkerRegistrar:
 async def read_endpoints(etcd: EtcdClient, keys: Keys) -> list[registration_pb2.Endpoint]:
     """Return the endpoints of all registered workers."""
     stored = [kv async for page in etcd.scan(keys.workers) for kv in page if last_part(kv.key) == "endpoint"]
+    return [registration_pb2.Endpoint.FromString(kv.value) for kv in stored]
+
+
+async def read_serving_workers(etcd: EtcdClient, keys: Keys) -> list[registration_pb2.Endpoint]:
+    """Return the id, epoch and volume of each worker that is registered, or that routers may still use without that."""
+    stored = [kv async for page in etcd.scan(keys.serving_workers) for kv in page]
     return [registration_pb2.Endpoint.FromString(kv.value) for kv in stored]
 
 

@@ -41,7 +41,7 @@ def measure(status: PoolStatus) -> PoolMetrics:
         degraded=sum(bool(writer.degraded) for writer in pool.writers),
         routes={"bound": status.routes, "held": status.held},
         missing_cell_families=len(pool.missing_groups),
-        map_current=pool.map.hash == pool.map.committed_hash and pool.map.empty_refused_s is None,
+        map_current=pool.map.hash == pool.map.committed_hash,
         orphan_warm=pool.orphan_warm,
         replacements={"preparing": pool.preparing, "retiring": pool.retiring},
         dial_failures=pool.dial_failures,

@@ -55,6 +55,7 @@ from segue_router.tunnel_pool.core.events import (
     Effects,
     EndReason,
     HealthChanged,
+    HeartbeatReceived,
     Identified,
     MapRead,
     Notice,
@@ -305,6 +306,10 @@ class TunnelPool:
         """Return the worker's addresses that an operator has drained."""
         return self._core.drained(worker)
 
+    def has_endpoint(self, worker: str) -> bool:
+        """Return whether a connected worker is in the endpoint map, or in its grace period after leaving it."""
+        return self._core.has_endpoint(worker)
+
     def expected_workers(self) -> frozenset[str]:
         """Return the listed workers, except those that are drained or could not be dialed."""
         return self._core.expected_workers()
@@ -314,6 +319,10 @@ class TunnelPool:
         writer = self._by_tunnel.get(tunnel.tunnel_id)
         if writer is not None:
             self._feed(Identified(writer.writer, epoch))
+
+    def note_heartbeat(self, worker: str) -> None:
+        """Record that a worker is alive and not draining, which extends its grace period if it has left the map."""
+        self._feed(HeartbeatReceived(worker))
 
     def drain(self, worker: str, address: str = "", *, drained: bool = True) -> None:
         """Stop (or resume) opening routes to a worker, at one address or at all. Open routes continue."""

@@ -64,7 +64,6 @@ def _map(view: MapView) -> pool_pb2.EndpointMapStatus:
         committed_revision=view.committed_revision,
         revision_read=view.revision_read,
         read_age_ms=_ms(view.read_age_s),
-        empty_refused_ms=_ms(view.empty_refused_s),
     )
 
 

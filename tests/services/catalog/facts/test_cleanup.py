@@ -14,6 +14,7 @@ from segue.contracts.v1.maintenance_pb2 import (
     PENDING_REASON_UNCONFIRMED,
     PENDING_REASON_WORKER_DOWN,
 )
+from segue.protocol.catalog_facts import MAX_UNLISTED_S
 from tests.services.catalog.support.factories import DAY_MS, HOUR_MS, make_model, registration
 from tests.services.catalog.support.memory_catalog import FINGERPRINT, TENANTS, MemoryCatalog, chain_of
 from tests.services.catalog.support.memory_stores import EtcdState
@@ -112,6 +113,38 @@ async def test_purge_is_pending_until_each_worker_and_volume_has_confirmed() -> 
     assert await pending(cluster) == {"ssd": PENDING_REASON_IN_USE} | down
     await confirm(cluster, "ssd", "a")
     await confirm(cluster, "renamed", "b")
+    assert not await pending(cluster)
+
+
+@pytest.mark.parametrize("volume_id", ["", "a"])
+async def test_purge_waits_for_a_worker_without_a_lease_while_routers_may_use_it(volume_id: str) -> None:
+    cluster = MemoryCatalog()
+    workers = cluster.process().workers
+    registered = await workers.register(registration("w", make_model(FINGERPRINT), volume_id=volume_id))
+    await confirm(cluster, "w", volume_id)
+    (longer_lease,) = cluster.etcd.leases - {registered.lease_id}
+    assert cluster.etcd.remaining_s[longer_lease] == registered.ttl_ms / 1_000 + MAX_UNLISTED_S
+    with patch.object(workers._etcd, "extend_lease", wraps=workers._etcd.extend_lease) as extend:
+        keep_alive = registration_pb2.KeepAliveRequest(worker="w", epoch=registered.epoch, lease_id=registered.lease_id)
+        await workers.keep_alive(keep_alive)
+    assert [call.args for call in extend.call_args_list] == [(registered.lease_id,), (longer_lease,)]
+
+    cluster.etcd.revoke(registered.lease_id)
+    await cluster.purge(0)
+    assert await pending(cluster) == {"w": PENDING_REASON_UNCONFIRMED}
+    cluster.etcd.revoke(longer_lease)
+    assert await pending(cluster) == ({"w": PENDING_REASON_WORKER_DOWN} if volume_id else {})
+
+
+async def test_purge_does_not_wait_for_a_worker_that_deregistered_after_losing_its_lease() -> None:
+    cluster = MemoryCatalog()
+    workers = cluster.process().workers
+    registered = await workers.register(registration("w", make_model(FINGERPRINT), volume_id=""))
+    cluster.etcd.revoke(registered.lease_id)
+    await cluster.purge(0)
+    await workers.deregister(registration_pb2.DeregisterRequest(worker="w", epoch=registered.epoch - 1))
+    assert await pending(cluster) == {"w": PENDING_REASON_UNCONFIRMED}
+    await workers.deregister(registration_pb2.DeregisterRequest(worker="w", epoch=registered.epoch))
     assert not await pending(cluster)
 
 

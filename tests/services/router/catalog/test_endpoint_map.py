@@ -10,16 +10,15 @@ from tests.services.router.support.fake_worker import Job, scripted_worker
 from tests.services.router.support.harness import Harness, eventually, request, running
 
 
-def refuses_empty_map(harness: Harness) -> bool:
-    refused_s = harness.router.workers.pool.status().pool.map.empty_refused_s
-    return refused_s is not None and harness.metric("pool_map_current") == 0
+def is_unlisted(harness: Harness) -> bool:
+    return harness.metric("pool_endpoints", state="vanished") == 1 and harness.metric("pool_map_current") == 0
 
 
 async def test_briefly_unlisted_worker_keeps_its_tunnels() -> None:
     async with running(Job.run) as harness:
         worker = harness.worker
         await harness.catalog.remove("w0")
-        await eventually(lambda: refuses_empty_map(harness), "an empty map is not taken")
+        await eventually(lambda: is_unlisted(harness), "unlisted")
         assert harness.router.endpoints.endpoints == ()
         await (await harness.ingress.submit()).completed(4)
         await harness.catalog.put(worker.endpoint)
@@ -56,12 +55,48 @@ async def test_unlisted_worker_drains_after_the_grace_period() -> None:
         await eventually(lambda: all(tunnel.closed for tunnel in removed.tunnels), "both tunnels")
         assert {tunnel.closed.reason for tunnel in removed.tunnels if tunnel.closed} == {CloseReason.RETIRED}
         await eventually(lambda: harness.metric("worker_losses_total", loss="retired") == 1, "retired")
-        assert harness.metric("worker_losses_total", loss="process") == 0 and not harness.catalog.crashes
+        assert harness.metric("worker_losses_total", loss="process") == 0
         # It is not dialled again, until it is listed again.
         assert len(removed.tunnels) == 2
         await harness.catalog.put(removed.endpoint)
         await harness.wait_for_heartbeats(*harness.workers)
         await eventually(lambda: len(removed.tunnels) == 4, "dialled again")
+
+
+@pytest.mark.parametrize("draining", [False, True])
+async def test_only_heartbeats_of_a_worker_that_stays_extend_its_grace_period(draining: bool) -> None:
+    async with running(None) as harness:
+        await harness.catalog.remove("w0")
+        await eventually(lambda: is_unlisted(harness), "unlisted")
+        record = harness.router.monitor.registry.record("w0")
+        assert record is not None
+        sequence = record.sequence
+        harness.worker.send_heartbeat(draining=draining)
+        await eventually(lambda: record.sequence > sequence, "the heartbeat")
+        (entry,) = harness.router.workers.pool._core.endpoints
+        assert (entry.heartbeat_at is None) == draining
+
+
+async def test_streams_are_handed_over_when_the_grace_period_ends() -> None:
+    async with running(None, None) as harness:
+        unlisted, other = harness.workers
+        stream = await harness.ingress.submit(request(preferred_worker=unlisted.name))
+        job = await unlisted.next()
+        job.accept()
+        job.delta(1)
+        await stream.until(1)
+        await harness.catalog.remove(unlisted.name)
+        pool = harness.router.workers.pool
+        pool.set_policy(pool.policy.updated(endpoint_grace_s=0))
+        await eventually(lambda: harness.metric("pool_writers", contour="draining") > 0, "expired")
+        # The heartbeats move to the tunnel that the stream keeps open, if they were on the other one.
+        unlisted.send_heartbeat()
+        warm_up = await other.next()
+        assert warm_up.offer.request.warm_up and job.closed is None
+        warm_up.run()
+        (await other.next()).run()
+        end = await stream.completed(4)
+        assert end.served.workers == (unlisted.name, other.name)
 
 
 async def test_unlisted_worker_is_redialed_during_the_grace_period() -> None:
@@ -152,7 +187,7 @@ async def test_serving_continues_during_a_catalog_outage() -> None:
         # The catalog returns with an empty map.
         endpoint = harness.catalog.endpoints.pop("w0")
         await harness.catalog.start()
-        await eventually(lambda: refuses_empty_map(harness), "empty map")
+        await eventually(lambda: is_unlisted(harness), "empty map")
         await eventually(lambda: bool(harness.router.models._entries["new"].models), "resolved in the background")
         await (await harness.ingress.submit(request(model="new"))).completed(4)
         await harness.catalog.put(endpoint)

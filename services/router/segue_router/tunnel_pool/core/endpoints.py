@@ -3,8 +3,12 @@
 The input is the endpoint map from service discovery (the catalog). Two stages keep a discovery glitch from closing
 healthy tunnels:
 
-1. `MapDebouncer` accepts a changed map only once it is stable, and refuses an empty map while any tunnel is alive.
-2. `EndpointSet` keeps an endpoint that vanished from the map for `endpoint_grace_s`.
+1. `MapDebouncer` accepts a changed map only once it is stable.
+2. `EndpointSet` keeps an endpoint that vanished from the map for a grace period of `endpoint_grace_s`. Each heartbeat
+   starts that period again, because a worker that has only lost the catalog can still serve. But such a worker misses
+   purges, so the period ends `MAX_UNLISTED_S` after the endpoint vanished, even if the map is empty.
+
+A worker process that a newer one has replaced gets no grace period, and a map that still lists it is out of date.
 
 Times are the caller's monotonic seconds.
 """
@@ -12,16 +16,20 @@ Times are the caller's monotonic seconds.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 
+from cachetools import LRUCache
+
+from segue.protocol.catalog_facts import MAX_UNLISTED_S
 from segue_router.tunnel_pool.core.model import Endpoint, EndpointKey, PoolBugError
 from segue_router.tunnel_pool.core.policy import PoolPolicy
 
 MAP_STABLE_READS = 2
 MAP_COALESCE_S = 0.2
 MAP_UNSETTLED_S = 10.0
+_WORKERS_REMEMBERED = 4_096
 
 
 @dataclass(frozen=True)
@@ -75,13 +83,10 @@ class MapDebouncer:
         self.revision_read = 0
         self.candidate: CandidateMap | None = None
         self.unsettled_since: float | None = None
-        self.empty_since: float | None = None  # Set while an empty map is being refused.
 
     def read(self, desired: DesiredMap, now: float) -> None:
         """Record a map received from the source."""
         self.read_at, self.revision_read = now, desired.revision
-        if desired.endpoints:
-            self.empty_since = None
         if self.accepted is not None and desired.hash == self.accepted.hash:
             self.candidate = self.unsettled_since = None
             return
@@ -93,27 +98,19 @@ class MapDebouncer:
         if self.unsettled_since is None:
             self.unsettled_since = now
 
-    def settle(self, has_writers: bool, now: float) -> DesiredMap | None:
-        """Accept and return the candidate map if it is stable; otherwise return None.
-
-        An empty map is refused while the pool `has_writers` (live tunnels), because they show that the source lost its
-        data and the workers are still there.
-        """
+    def settle(self, now: float) -> DesiredMap | None:
+        """Accept and return the candidate map if it is stable; otherwise return None."""
         candidate = self.candidate
         if candidate is None or not self._settled(candidate, now):
             return None
-        if not candidate.map.endpoints and has_writers and self.accepted is not None:
-            if self.empty_since is None:
-                self.empty_since = now
-            return None
         self.accepted, self.accepted_at = candidate.map, now
-        self.candidate = self.unsettled_since = self.empty_since = None
+        self.candidate = self.unsettled_since = None
         return self.accepted
 
     def wake_at(self) -> float | None:
         """Return when to call `settle` again if no further map is read, or None if there is no need."""
         candidate = self.candidate
-        if candidate is None or self.empty_since is not None:
+        if candidate is None:
             return None
         reads_needed = max(1, MAP_STABLE_READS - candidate.reads)
         return candidate.last_read + reads_needed * MAP_COALESCE_S
@@ -137,6 +134,7 @@ class EndpointEntry:
 
     endpoint: Endpoint
     vanished_at: float | None = None  # When the endpoint left the map; None while it is listed.
+    heartbeat_at: float | None = None  # The worker's last heartbeat since the endpoint vanished.
     drained: bool = False  # An operator took the endpoint out of use.
     leaving: bool = False  # The worker closed a tunnel because it is shutting down.
 
@@ -144,6 +142,13 @@ class EndpointEntry:
     def listed(self) -> bool:
         """Whether the endpoint is in the accepted map."""
         return self.vanished_at is None
+
+    def expires_at(self, policy: PoolPolicy) -> float | None:
+        """Return when the endpoint's grace period ends, or None while it is listed."""
+        if self.vanished_at is None:
+            return None
+        grace_from = self.vanished_at if self.heartbeat_at is None else self.heartbeat_at
+        return min(grace_from + policy.endpoint_grace_s, self.vanished_at + MAX_UNLISTED_S)
 
 
 @dataclass(frozen=True, slots=True)
@@ -165,6 +170,7 @@ class EndpointSet:
 
     def __init__(self) -> None:
         self._entries: dict[EndpointKey, EndpointEntry] = {}
+        self._newest_epochs: LRUCache[str, int] = LRUCache(_WORKERS_REMEMBERED)  # By worker id.
         # Cache of (all entries, dialable endpoints, listed endpoints). Every mutation resets it.
         self._views: tuple[tuple[EndpointEntry, ...], tuple[Endpoint, ...], tuple[Endpoint, ...]] | None = None
 
@@ -183,8 +189,18 @@ class EndpointSet:
         """Return the dialable endpoints that are in the accepted map."""
         return self._sorted_views()[2]
 
-    def apply(self, accepted: DesiredMap, now: float) -> MapChanges:
-        """Update the set to a newly accepted map and return the differences."""
+    def fence(self, endpoints: Sequence[Endpoint]) -> list[Endpoint]:
+        """Remember the epochs in a map that was read, and return its endpoints without those of replaced processes."""
+        for endpoint in endpoints:
+            self._newest_epochs[endpoint.worker] = max(endpoint.epoch, self._newest_epochs.get(endpoint.worker, 0))
+        return [endpoint for endpoint in endpoints if not self.is_superseded(endpoint.worker, endpoint.epoch)]
+
+    def is_superseded(self, worker: str, epoch: int) -> bool:
+        """Return whether any map has listed a newer process of the worker. An epoch of 0 is unknown."""
+        return 0 < epoch < self._newest_epochs.get(worker, 0)
+
+    def apply(self, accepted: DesiredMap, changed_at: float) -> MapChanges:
+        """Update the set to a newly accepted map and return the differences. Grace periods start at `changed_at`."""
         self._views = None
         changes = MapChanges()
         for key, endpoint in accepted.by_key.items():
@@ -212,7 +228,7 @@ class EndpointSet:
                 del self._entries[key]
             elif entry.listed:
                 changes.vanished.append(key)
-                self._entries[key] = replace(entry, vanished_at=now)
+                self._entries[key] = replace(entry, vanished_at=changed_at)
         return changes
 
     def set_drained(self, key: EndpointKey, drained: bool) -> None:
@@ -245,14 +261,22 @@ class EndpointSet:
             self._views = None
             self._entries[key] = replace(entry, leaving=False)
 
+    def extend_grace(self, key: EndpointKey, now: float) -> None:
+        """Start a vanished endpoint's grace period again, because its worker has sent a heartbeat."""
+        entry = self._entries.get(key)
+        if entry is not None and not entry.listed:
+            self._views = None
+            self._entries[key] = replace(entry, heartbeat_at=now)
+
     def overdue(self, policy: PoolPolicy, now: float) -> list[EndpointKey]:
-        """Return the vanished endpoints whose grace period is over, in the order in which they vanished."""
-        expired = [
-            (entry.vanished_at, entry.endpoint.key)
-            for entry in self
-            if entry.vanished_at is not None and now - entry.vanished_at >= policy.endpoint_grace_s
-        ]
-        return [key for _, key in sorted(expired)]
+        """Return the vanished endpoints whose grace period is over."""
+        ends = {entry.endpoint.key: entry.expires_at(policy) for entry in self}
+        return [key for key, expires_at in ends.items() if expires_at is not None and now >= expires_at]
+
+    def superseded(self) -> list[EndpointKey]:
+        """Return the vanished endpoints whose worker has a newer process."""
+        vanished = [entry.endpoint for entry in self if not entry.listed]
+        return [endpoint.key for endpoint in vanished if self.is_superseded(endpoint.worker, endpoint.epoch)]
 
     def expire(self, key: EndpointKey) -> None:
         """Remove a vanished endpoint."""

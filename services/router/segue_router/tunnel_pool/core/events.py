@@ -116,6 +116,13 @@ class Identified:
 
 
 @dataclass(frozen=True, slots=True)
+class HeartbeatReceived:
+    """A worker that is not draining sent a heartbeat."""
+
+    worker: str
+
+
+@dataclass(frozen=True, slots=True)
 class DrainWorker:
     """An operator took a worker out of use, or put it back. An empty `address` means all of its addresses."""
 
@@ -163,6 +170,7 @@ PoolEvent = (
     | BindHeld
     | HealthChanged
     | Identified
+    | HeartbeatReceived
     | DrainWorker
     | SwapGeneration
     | CommitGeneration
@@ -175,7 +183,6 @@ class NoticeKind(StrEnum):
     """The conditions that the pool reports to the operator."""
 
     DRAIN_TTL = "drain-ttl"  # A writer has been draining for longer than `drain_ttl_s`.
-    EMPTY_MAP_REFUSED = "empty-map-refused"
     ENDPOINT_VANISHED = "endpoint-vanished"
     ENDPOINT_EXPIRED = "endpoint-expired"  # The grace period of a vanished endpoint ended.
     ENDPOINT_RETURNED = "endpoint-returned"

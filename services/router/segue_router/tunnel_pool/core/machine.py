@@ -30,6 +30,7 @@ from segue_router.tunnel_pool.core.events import (
     Effects,
     EndReason,
     HealthChanged,
+    HeartbeatReceived,
     Identified,
     MapRead,
     Notice,
@@ -154,6 +155,10 @@ class PoolCore:
             entry.endpoint.address for entry in self.endpoints if entry.drained and entry.endpoint.worker == worker
         )
 
+    def has_endpoint(self, worker: str) -> bool:
+        """Return whether any of the worker's writers leads to an endpoint that is listed or in its grace period."""
+        return any(self.endpoints.get(record.key) is not None for record in self.inventory.of_worker(worker))
+
     def expected_workers(self) -> frozenset[str]:
         """Return the listed workers that have an endpoint which is neither drained nor failing."""
         return frozenset(endpoint.worker for endpoint in self.endpoints.listed() if not self._has_failed(endpoint.key))
@@ -224,12 +229,16 @@ class PoolCore:
                 return self._on_route_bound(event)
             case RouteUnbound():
                 return self._on_route_unbound(event)
+            case HeartbeatReceived():
+                for writer in self.inventory.of_worker(event.worker):
+                    self.endpoints.extend_grace(writer.key, self._now)
+                return False
             case BindHeld():
                 self._on_bind_held(event.target)
             case Tick():
                 pass
             case MapRead():
-                self.debouncer.read(DesiredMap.of(event.endpoints, event.revision), self._now)
+                self.debouncer.read(DesiredMap.of(self.endpoints.fence(event.endpoints), event.revision), self._now)
             case Connected():
                 self._on_connected(event.writer)
             case DialFailed():
@@ -264,6 +273,7 @@ class PoolCore:
         wake_times = [self._now + self._tick_s, self.shutdown.deadline]
         if self.running:
             self._accept_stable_map()
+            self._remove_superseded_endpoints()
             self._expire_vanished_endpoints()
             self._update_floors()
             self._run_generation_timers()
@@ -275,6 +285,7 @@ class PoolCore:
             self._start_probes()
             self._propose_commit()
             wake_times.append(self.debouncer.wake_at())
+            wake_times.extend(entry.expires_at(self.policy) for entry in self.endpoints)
         else:
             self._sweep_draining_writers()
             self._advance_shutdown()
@@ -453,12 +464,11 @@ class PoolCore:
     # --- Endpoint map ---
 
     def _accept_stable_map(self) -> None:
-        was_refusing = self.debouncer.empty_since is not None
-        accepted = self.debouncer.settle(any(record.live for record in self.inventory), self._now)
-        if self.debouncer.empty_since is not None and not was_refusing:
-            self._notify(NoticeKind.EMPTY_MAP_REFUSED, f"revision {self.debouncer.revision_read}")
+        changed_at = self.debouncer.unsettled_since  # Waiting for a stable map must not lengthen a grace period.
+        accepted = self.debouncer.settle(self._now)
         if accepted is not None:
-            self._apply_map_changes(self.endpoints.apply(accepted, self._now))
+            assert changed_at is not None
+            self._apply_map_changes(self.endpoints.apply(accepted, changed_at))
             self._update_generation_for(accepted)
 
     def _apply_map_changes(self, changes: MapChanges) -> None:
@@ -475,19 +485,21 @@ class PoolCore:
         for key in changes.removed:
             self._release_endpoint(key)
 
+    def _remove_superseded_endpoints(self) -> None:
+        """End the grace period of a process whose worker has restarted at another address, and close its writers."""
+        if self.debouncer.candidate is not None:
+            return  # The next map may list the new process at the same address.
+        for key in self.endpoints.superseded():
+            self.endpoints.expire(key)
+            for record in self.inventory.of_endpoint(key):
+                if self.endpoints.is_superseded(key.worker, record.epoch):
+                    record.superseded = True
+                    self._evict(record, Transition.REPLACED)
+            self._release_endpoint(key)
+
     def _expire_vanished_endpoints(self) -> None:
-        """Remove endpoints whose grace period is over, unless a cell of a remaining endpoint depends on them."""
-        expiring = self.endpoints.overdue(self.policy, self._now)
-        # Keeping an endpoint makes its other cells required too, so repeat until no cell falls short.
-        while expiring:
-            required = cells_of(endpoint for endpoint in self.endpoints.dialable() if endpoint.key not in expiring)
-            writers = [record for key in expiring for record in self.inventory.of_endpoint(key) if record.serving]
-            short_cells = self.coverage().cells_short_without(writers, required, self.policy.survivability_min)
-            if not short_cells:
-                break
-            needed = {record.key for record in writers if short_cells.intersection(record.endpoint.cells)}
-            expiring.remove(next(key for key in reversed(expiring) if key in needed))  # Keep the last to vanish.
-        for key in expiring:
+        """Remove the endpoints whose grace period is over, even if that leaves a cell without writers."""
+        for key in self.endpoints.overdue(self.policy, self._now):
             self.endpoints.expire(key)
             self._notify(NoticeKind.ENDPOINT_EXPIRED, key)
             self._release_endpoint(key)
@@ -512,7 +524,7 @@ class PoolCore:
         """Cancel the dials, retire the writers and drop the history of an endpoint that is no longer tracked."""
         self._cancel_dials(self.refill.of_endpoint(key))
         for record in self.inventory.of_endpoint(key):
-            self._retire(record, Transition.ENDPOINT_GONE)
+            self._withdraw(record, Transition.ENDPOINT_GONE)
         self.refill.reset(key)
         self._rotation.forget(key)
 

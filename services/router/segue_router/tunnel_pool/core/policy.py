@@ -63,7 +63,7 @@ class PoolPolicy(BaseModel):
     endpoint_grace_s: float = Field(
         default=30.0,
         ge=0,
-        description="Time for which a worker missing from the map keeps its tunnels; use twice the catalog's lease TTL",
+        description="Time for which a worker missing from the map keeps its tunnels; heartbeats extend it up to 120",
     )
 
     # Draining (inventory.py)

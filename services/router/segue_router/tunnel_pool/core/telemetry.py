@@ -68,7 +68,6 @@ class MapView:
     committed_revision: int
     revision_read: int
     read_age_s: float | None
-    empty_refused_s: float | None  # How long an empty map has been refused; None if none is.
 
 
 @dataclass(frozen=True, slots=True)
@@ -199,7 +198,6 @@ def _map_view(core: PoolCore, now: float) -> MapView:
         committed.revision if committed else 0,
         debouncer.revision_read,
         None if debouncer.read_at is None else now - debouncer.read_at,
-        None if debouncer.empty_since is None else now - debouncer.empty_since,
     )
 
 

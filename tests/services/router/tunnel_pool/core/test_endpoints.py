@@ -13,30 +13,30 @@ def test_changed_map_is_accepted_once_stable() -> None:
     debouncer = MapDebouncer()
     first, second = DesiredMap.of([endpoint(0)], 1), DesiredMap.of([endpoint(0), endpoint(1)], 2)
     debouncer.read(first, 0.0)
-    assert debouncer.settle(False, 0.0) is first  # The first map is accepted immediately.
+    assert debouncer.settle(0.0) is first  # The first map is accepted immediately.
     debouncer.read(second, 10.0)
-    assert debouncer.settle(True, 10.0) is None
+    assert debouncer.settle(10.0) is None
     debouncer.read(second, 10.1)
-    assert debouncer.settle(True, 10.1) is None  # There are two equal reads, but the window is still open.
-    assert debouncer.settle(True, 10.2) is second
+    assert debouncer.settle(10.1) is None  # There are two equal reads, but the window is still open.
+    assert debouncer.settle(10.2) is second
 
 
 @given(st.lists(st.integers(0, 2), min_size=1, max_size=30), st.floats(0.01, 1.0))
 def test_last_map_is_accepted_when_the_source_goes_silent(reads: list[int], gap: float) -> None:
     debouncer = MapDebouncer()
     debouncer.read(DesiredMap.of([endpoint(9)], 0), 0.0)
-    debouncer.settle(True, 0.0)
+    debouncer.settle(0.0)
     now = 100.0
     for revision, kind in enumerate(reads):
         now += gap
         debouncer.read(DesiredMap.of([endpoint(index) for index in range(kind + 1)], revision), now)
-        debouncer.settle(True, now)
+        debouncer.settle(now)
     for _ in range(10):
         wake = debouncer.wake_at()
         if wake is None:
             break
         now = max(now, wake)
-        debouncer.settle(True, now)
+        debouncer.settle(now)
     assert debouncer.candidate is None
     assert debouncer.accepted is not None
     assert len(debouncer.accepted.endpoints) == reads[-1] + 1
@@ -45,12 +45,12 @@ def test_last_map_is_accepted_when_the_source_goes_silent(reads: list[int], gap:
 def test_unstable_map_is_accepted_after_a_timeout() -> None:
     debouncer = MapDebouncer()
     debouncer.read(DesiredMap.of([endpoint(9)], 0), 0.0)
-    debouncer.settle(True, 0.0)
+    debouncer.settle(0.0)
     accepted_at = None
     for step in range(200):
         now = 1.0 + step * 0.1
         debouncer.read(DesiredMap.of([endpoint(step % 3)], step), now)
-        if debouncer.settle(True, now):
+        if debouncer.settle(now):
             accepted_at = now
             break
     assert accepted_at is not None

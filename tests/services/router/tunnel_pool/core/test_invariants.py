@@ -22,6 +22,7 @@ from segue_router.tunnel_pool.core.events import (
     DrainWorker,
     EndReason,
     HealthChanged,
+    HeartbeatReceived,
     Identified,
     SetPolicy,
     SwapGeneration,
@@ -79,7 +80,7 @@ class PoolMachine(RuleBasedStateMachine):
     def start(self, listed: set[int]) -> None:
         self.sim = Simulation(EAGER_POLICY)
         self.checker = InvariantChecker(self.sim)
-        self.epochs = [1] * len(ENDPOINTS)
+        self.epochs = {entry.worker: 1 for entry in ENDPOINTS}
         self.keys: list[GenerationKey] = []
         self.shutting_down = False
         self.publish_map(listed)
@@ -88,7 +89,7 @@ class PoolMachine(RuleBasedStateMachine):
     # --- the map ---
 
     def listed(self, indexes: set[int]) -> list[Endpoint]:
-        return [replace(ENDPOINTS[index], epoch=self.epochs[index]) for index in sorted(indexes)]
+        return [replace(ENDPOINTS[index], epoch=self.epochs[ENDPOINTS[index].worker]) for index in sorted(indexes)]
 
     def publish_map(self, indexes: set[int]) -> None:
         self.sim.publish_map(*self.listed(indexes))
@@ -109,7 +110,7 @@ class PoolMachine(RuleBasedStateMachine):
     @rule(index=INDEXES)
     def process_replaced(self, index: int) -> None:
         """Restart a worker: its tunnels break, and it is listed with a new epoch."""
-        self.epochs[index] += 1
+        self.epochs[ENDPOINTS[index].worker] += 1
         key = ENDPOINTS[index].key
         self.sim.fail(key)
         self.sim.up[key] = True
@@ -142,6 +143,10 @@ class PoolMachine(RuleBasedStateMachine):
         if self.sim.tunnels:
             writer = data.draw(st.sampled_from(sorted(self.sim.tunnels)))
             self.sim.feed(Identified(writer, self.sim.tunnels[writer].endpoint.epoch))
+
+    @rule(worker=WORKERS)
+    def heartbeat(self, worker: str) -> None:
+        self.sim.feed(HeartbeatReceived(worker))
 
     # --- time ---
 

@@ -108,66 +108,6 @@ def test_generation_stays_pending_through_six_hours_of_partial_coverage(coarse_s
     assert len(sim.active()) == 8
 
 
-def test_discovery_outage_closes_no_tunnel(coarse_sim: Simulation) -> None:
-    sim = coarse_sim
-    listed = connect_workers(sim, 4)
-    before = {record.writer for record in sim.active()}
-    for endpoints, seconds in ((listed, 1), ([], 3600), (listed[:1], 29), (listed, 600)):
-        sim.publish_map(*endpoints)
-        sim.run(seconds)
-        assert sim.core.readiness.ready
-        assert {record.writer for record in sim.active()} == before
-    assert not sim.closed_writers
-    assert sim.notices[NoticeKind.EMPTY_MAP_REFUSED] == 1
-    assert sim.notices[NoticeKind.ENDPOINT_RETURNED] == 3
-
-
-def test_vanished_endpoint_expires_unless_its_cell_needs_it(sim: Simulation) -> None:
-    sim.publish_map(endpoint(0, "A"), endpoint(1, "A"), endpoint(2, "B"), endpoint(3, "B"))
-    sim.run(1)
-    sim.fail(endpoint(3).key)
-    # w1 and w2 vanish, so cell B lists only an unreachable endpoint.
-    sim.publish_map(endpoint(0, "A"), endpoint(3, "B"))
-    sim.run(300)
-    assert not sim.active(endpoint(1).key)
-    assert len(sim.active(endpoint(2).key)) == 4  # w2 compensates for the unreachable endpoint.
-    assert sim.core.readiness.ready
-    sim.fail(endpoint(3).key, up=True)
-    sim.run(120)
-    assert len(sim.active(endpoint(3).key)) == 2
-    assert not sim.active(endpoint(2).key)
-
-
-def test_cell_stays_covered_until_its_last_grace_period_ends(sim: Simulation) -> None:
-    a, first, second = endpoint(0, "A"), endpoint(1, "B"), endpoint(2, "B")
-    sim.publish_map(a, first, second)
-    sim.run(1)
-    sim.publish_map(a, second)
-    sim.run(20)
-    sim.fail(second.key)  # Cell B now depends on the endpoint that vanished first.
-    sim.publish_map(a)
-    sim.run(20)
-    assert sim.bind(WorkerTarget(first.worker)) is not None
-    for session in sim.sessions:
-        sim.finish(session)
-    sim.run(20)
-    assert not sim.active(first.key)
-
-
-def test_keeping_a_vanished_endpoint_protects_all_of_its_cells(sim: Simulation) -> None:
-    sim.feed(SetPolicy(STATIC.updated(survivability_min=2, writers_per_endpoint=1)))
-    first, second, third = endpoint(1, "B"), endpoint(2, "A", "B"), endpoint(3, "A")
-    sim.publish_map(first, second, third)
-    sim.run(1)
-    sim.publish_map(third)  # Cell A needs `second` for its minimum. That keeps cell B required, which needs `first`.
-    sim.run(300)
-    assert len(sim.active(first.key)) == len(sim.active(second.key)) == 1
-    sim.publish_map(third, endpoint(4, "A"))
-    sim.run(60)
-    assert not sim.active(first.key)
-    assert not sim.active(second.key)
-
-
 @pytest.mark.slow
 def test_repeated_swaps_keep_draining_writers_bounded(sim: Simulation) -> None:
     connect_workers(sim, 4)

@@ -3,6 +3,7 @@
 from collections import Counter
 from collections.abc import Callable
 
+from segue.protocol.catalog_facts import MAX_UNLISTED_S
 from segue.tunnel import CloseReason
 from segue_router.tunnel_pool.core.events import (
     BeginShutdown,
@@ -41,6 +42,11 @@ class InvariantChecker:
             for record in core.inventory
             if (entry := core.endpoints.get(record.key)) is not None and entry.leaving
         }
+        vanished = {
+            record.writer
+            for record in core.inventory
+            if (entry := core.endpoints.get(record.key)) is not None and not entry.listed
+        }
         phases = dict(core.replacements.phases())
         assessment = core.assess_pending() if isinstance(event, CommitGeneration) else None
         effects = handle()
@@ -53,9 +59,21 @@ class InvariantChecker:
             # This applies to all tunnels of the endpoint.
             if isinstance(event, WriterEnded) and event.reason is EndReason.LEAVING:
                 lost |= {writer for writer, key in keys.items() if key == keys.get(event.writer)}
+            # The end of a grace period does not depend on coverage.
+            lost |= {writer for writer in vanished if core.endpoints.get(keys[writer]) is None}
             self.check_coverage(serving, cells & core.served_cells(), lost)
         self.check_retiring(phases)
+        self.check_unlisted()
         return effects
+
+    def check_unlisted(self) -> None:
+        """Assert that no writer accepts routes for a worker that has been out of the map for too long."""
+        core = self.sim.core
+        for record in core.inventory:
+            if record.serving:
+                entry = core.endpoints.get(record.key)
+                assert entry is not None, f"writer {record.writer} serves an endpoint that was removed"
+                assert entry.vanished_at is None or self.sim.now <= entry.vanished_at + MAX_UNLISTED_S
 
     def check_bindings(self) -> None:
         """Assert that each conn_id has one route and that every binding and permit belongs to an open route."""

@@ -2,8 +2,8 @@
 
 An offer names the workers that hold each object. This module follows the catalog's list of workers to map each id to
 its current process. During a catalog outage the last list stays in use. That is safe, since a restarted worker refuses
-requests that name its old epoch. For the same reason a worker can stay known for a while after it has left the list,
-which is briefly empty when etcd returns from an outage and the workers' leases have expired.
+requests that name its old epoch. For the same reason a worker that has left the list can stay known for as long as
+routers may use it. It may only have lost its lease.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ import time
 from collections.abc import Callable
 
 from segue.contracts.v1 import registration_pb2
+from segue.protocol.catalog_facts import MAX_UNLISTED_S
 from segue.service.logs import get_logger
 from segue_worker.kv_transfer.catalog.client import CatalogClient
 from segue_worker.kv_transfer.tiers.errors import TierError
@@ -22,7 +23,6 @@ from segue_worker.kv_transfer.tiers.peer.client import Peer, PeerClient
 
 log = get_logger(__name__)
 
-KEEP_VANISHED_S = 30.0
 _PROBES_PER_ROUND = 4
 _PROBE_RETRY_S = 1.0
 
@@ -63,7 +63,7 @@ class PeerDirectory:
                 peer = self.client.peer(endpoint.address, endpoint.epoch)
             peers[endpoint.worker] = peer
         vanished = {worker: peer for worker, peer in self._peers.items() if worker not in peers and self.find(worker)}
-        self._forget_at = {worker: self._forget_at.get(worker, self._clock() + KEEP_VANISHED_S) for worker in vanished}
+        self._forget_at = {worker: self._forget_at.get(worker, self._clock() + MAX_UNLISTED_S) for worker in vanished}
         self._peers = peers | vanished
         if peers:
             self._peer_found.set()

@@ -6,13 +6,13 @@ from unittest.mock import Mock, patch
 import pytest
 
 from segue.contracts.v1 import registration_pb2, worker_pb2_grpc
-from segue.protocol.catalog_facts import Replica
+from segue.protocol.catalog_facts import MAX_UNLISTED_S, Replica
 from segue.protocol.messages import Tier
 from segue.service.grpc_server import GrpcServer
 from segue.service.transport import Transport
 from segue_worker.kv_transfer.tiers.hedged_read import SharedReads
 from segue_worker.kv_transfer.tiers.peer.client import Peer, PeerClient
-from segue_worker.kv_transfer.tiers.peer.directory import KEEP_VANISHED_S, PeerDirectory
+from segue_worker.kv_transfer.tiers.peer.directory import PeerDirectory
 from tests.services.catalog.support.server import until
 from tests.services.worker.kv_transfer.support.fake_engine import RESTORED_OBJECTS
 from tests.services.worker.kv_transfer.support.faults import break_link, corrupt, sampled
@@ -93,9 +93,9 @@ async def test_a_worker_that_leaves_the_endpoint_map_stays_a_peer_for_a_while():
         return {name: peer.epoch for name in ("gone", "back", "restarted") if (peer := peers.find(name))}
 
     deliver(gone=1, back=2, restarted=3)
-    now += 10 * KEEP_VANISHED_S
+    now += 10 * MAX_UNLISTED_S
     deliver()
-    now += KEEP_VANISHED_S - 1
+    now += MAX_UNLISTED_S - 1
     assert known() == {"gone": 1, "back": 2, "restarted": 3}
     deliver(back=2, restarted=4)
     assert known() == {"gone": 1, "back": 2, "restarted": 4}
