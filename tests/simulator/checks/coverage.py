@@ -35,6 +35,16 @@ HANDOVER_PATHS = {
     "continued-on-draining": "A draining worker accepted an offer.",
 }
 """The paths of a handover that have no transition of their own, by the name of their counter."""
+CRASH_PATHS = {
+    "named": "A crash report named a prompt.",
+    "named-twice": "A crash report named a suspect.",
+    "warm-up-named": "A crash report named the prompt of a warm-up on that worker.",
+    "suspect-waited": "A suspect waited at its router for a worker that can be spared.",
+    "suspect-offered": "A suspect was offered to a worker.",
+    "five-losses": "A request lost its fifth worker without enough progress.",
+    "refused": "A request ended because its prompt is quarantined.",
+}
+"""The same for the quarantine. Each router counts for itself."""
 
 
 class Coverage:
@@ -78,6 +88,7 @@ def coverage_targets() -> list[str]:
     names += [f"worker fence/{fence.value}" for fence in WorkerFence]
     names += ["pause/GrowthRefused", "pause/TokensSampled"]  # For lack of room, and at the end of a turn or a worker.
     names += [f"handover/{name}" for name in HANDOVER_PATHS]
+    names += [f"crash/{name}" for name in CRASH_PATHS]
     for category, union in (
         ("router event", RouterEvent),
         ("worker event", WorkerEvent),

@@ -1,118 +1,175 @@
-"""Checks that a router delays and isolates a request that keeps losing workers, and fails no other request for it."""
+"""Checks that a router treats prompts as crash reports and lost workers demand, and otherwise leaves them alone.
+
+- A prompt is a suspect exactly from its first name until a first token, for at most ten minutes.
+- A prompt that is named twice is not offered for ten minutes. Neither is one whose request has lost five workers.
+- No other prompt is refused.
+- A name stops the prompt's plans, warm-ups and attempts without a token, but no stream on another worker.
+"""
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
-from collections.abc import Mapping
+import math
+from collections import defaultdict
 from dataclasses import dataclass, field
 
-from segue.protocol.messages import FORGIVING_TOKENS, ErrorDelivery, Process, StatusCode, TokensDelivery
+from segue.protocol.messages import ErrorDelivery, Process, StatusCode, TokensDelivery
 from segue_router.controller import events
-from segue_router.controller.effects import Deliver, RouterEffect, SendOffer, ShareCrash
+from segue_router.controller.effects import Deliver, PlanRequested, RouterEffect, SendOffer
 from segue_router.controller.handovers import stream_id
 from segue_router.controller.quarantine import prompt_key
 from segue_router.routing.discovery import Loss, WorkerUnavailable
+from segue_router.routing.feedback import LoadReleased
+from segue_router.routing.plan import ObstacleKind
+from tests.simulator.checks.coverage import Coverage
 from tests.simulator.checks.invariants import Invariant
-from tests.simulator.checks.router import ActiveAttempt
+from tests.simulator.checks.router import RouterChecker
 
-_QUARANTINE_CRASHES = 2
-_SUSPECT_CRASHES = 3
-_TOLERANCE_MS = 100.0  # Another router may have seen a crash earlier.
+_TEN_MINUTES_MS = 600_000.0
+_MAX_LOSSES = 5
+_RESET_TOKENS = 256
+
+_violated = Invariant.CRASH_LIMIT.violated
 
 
 @dataclass(slots=True)
-class _Request:
-    origin: int
-    prompt: int
-    prompt_tokens: int
-    lost: dict[Process, float] = field(default_factory=dict)  # With the time of each crash.
+class _Prompt:
+    suspect_until_ms: float = -math.inf
+    must_refuse_until_ms: float = -math.inf
+    may_refuse_until_ms: float = -math.inf
+
+
+@dataclass(slots=True)
+class _Losses:
+    """The workers that one submission has lost, each with the tokens delivered by then.
+
+    A router also counts an attempt that broke off just before its worker was lost. The model therefore has two bounds.
+    """
+
+    offered: set[Process] = field(default_factory=set)
+    possible: list[tuple[Process, int]] = field(default_factory=list)  # It had been offered to them at some time.
+    certain: list[tuple[Process, int]] = field(default_factory=list)  # It was running on them.
 
 
 class CrashChecker:
-    """Checks every event of one router process.
+    """Checks every event of one router process, before `router` has recorded it."""
 
-    A router also counts attempts that broke off just before a crash, and other requests with the same prompt. The model
-    therefore keeps a lower bound, from which a retry must be late and a suspect, and an upper bound, below which the
-    request may neither fail nor be a suspect.
-    """
+    def __init__(self, router: RouterChecker, coverage: Coverage) -> None:
+        self._router = router
+        self._coverage = coverage
+        self._prompts: defaultdict[int, _Prompt] = defaultdict(_Prompt)  # By key.
+        self._keys: dict[str, int] = {}  # By request id.
+        self._losses: dict[str, _Losses] = {}  # By request id, for the latest submission.
+        self._now_ms = 0.0
 
-    def __init__(self, first_quarantine_ms: float) -> None:
-        self._first_quarantine_ms = first_quarantine_ms
-        self._requests: dict[str, _Request] = {}  # A warm-up shares its stream's entry.
-        self._offered: defaultdict[int, set[Process]] = defaultdict(set)  # By prompt.
-        self._reported: defaultdict[int, set[Process]] = defaultdict(set)  # By prompt, from other routers.
-        self._furthest: Counter[int] = Counter()  # By prompt, the highest position in any report.
-        self._crashed: set[Process] = set()
-
-    def check(
-        self,
-        event: events.RouterEvent,
-        effects: list[RouterEffect],
-        active: Mapping[str, ActiveAttempt],
-        now_ms: float,
-    ) -> None:
-        """Check the reaction to `event`, before which the attempts in `active` were running."""
-        reports = [effect.report for effect in effects if isinstance(effect, ShareCrash)]
+    def check(self, event: events.RouterEvent, effects: list[RouterEffect], now_ms: float) -> None:
+        """Check the machine's reaction to `event` and update the model. Raises `ViolationError`."""
+        self._now_ms = now_ms
         match event:
-            case events.Submitted(submission):
-                submitted = _Request(event.origin, prompt_key(submission.request), submission.request.output_start)
-                self._requests.setdefault(submission.request.request_id, submitted)
-            case WorkerUnavailable() if event.loss is not Loss.RETIRED and not event.draining:
-                process = (event.worker, event.epoch)
-                self._crashed.add(process)
-                for request_id, attempt in active.items():
-                    if stream_id(request_id) and attempt.bound:  # The warm-up had done all its work.
-                        continue
-                    request = self._requests[request_id]
-                    is_first = process not in self._reported[request.prompt]
-                    if (attempt.worker, attempt.epoch) == process and attempt.accepted and is_first:
-                        request.lost.setdefault(process, now_ms)
-            case events.WorkerConnected():
-                for request in self._requests.values():
-                    request.lost.pop((event.worker, event.epoch), None)
-            case events.CrashReported(report):
-                reports.append(report)
-                for prompt in report.prompts:
-                    self._reported[prompt].add((report.worker, report.epoch))
-        for report in reports:
-            for prompt, position in zip(report.prompts, report.positions, strict=True):
-                self._furthest[prompt] = max(self._furthest[prompt], position)
+            case events.Submitted(submission) if submission.request.request_id not in self._router.requests:
+                self._keys[submission.request.request_id] = prompt_key(submission.request)
+                self._losses[submission.request.request_id] = _Losses()
+            case events.Planned(plan=plan) if plan.obstacle and plan.obstacle.kind is ObstacleKind.SUSPECT:
+                self._coverage.add("crash", "suspect-waited")
+            case WorkerUnavailable():
+                for key in event.named_prompts:
+                    self._record_name(self._prompts[key])
+                if event.loss is not Loss.RETIRED and not event.draining:
+                    self._record_loss((event.worker, event.epoch))
+                self._check_named_requests(event, effects)
         for effect in effects:
-            if isinstance(effect, SendOffer):
-                self._check_offer(effect, now_ms)
-            elif isinstance(effect, Deliver):
-                self._check_delivery(effect)
+            match effect:
+                case PlanRequested():
+                    self._check_suspicion(effect.request_id, is_suspect=effect.suspect is not None)
+                case SendOffer():
+                    self._check_offer(effect)
+                case Deliver(delivery=TokensDelivery() as delivery):
+                    self._prompt(delivery.request_id).suspect_until_ms = -math.inf
+                case Deliver(delivery=ErrorDelivery(code=StatusCode.FAILED_PRECONDITION) as delivery):
+                    self._coverage.add("crash", "refused")
+                    if now_ms >= self._prompt(delivery.request_id).may_refuse_until_ms:
+                        raise _violated(f"{delivery} follows neither two names nor five losses")
 
-    def _check_offer(self, effect: SendOffer, now_ms: float) -> None:
-        assignment = effect.offer.assignment
-        if effect.offer.request.warm_up:
-            self._requests[assignment.request_id] = self._requests[stream_id(assignment.request_id)]
-        request = self._requests[assignment.request_id]
-        self._offered[request.prompt].add((effect.worker, effect.offer.epoch))
-        offered, suspect = effect.offer.request, effect.offer.suspect
-        if suspect and (suspect != request.prompt or len(self._possible_crashes(request)) < _SUSPECT_CRASHES):
-            raise Invariant.CRASH_LIMIT.violated(f"{assignment} was wrongly offered as suspect {suspect}")
-        # Progress may forgive a crash, and so does the position `CLEARED`, which is the highest of all.
-        excused = max(len(offered.tokens) - request.prompt_tokens, self._furthest[request.prompt]) >= FORGIVING_TOKENS
-        if len(request.lost) < _QUARANTINE_CRASHES or excused:
-            return
-        first_ms, last_ms = min(request.lost.values()), max(request.lost.values())
-        if now_ms + _TOLERANCE_MS < last_ms + self._first_quarantine_ms:
-            raise Invariant.CRASH_LIMIT.violated(f"{assignment} was offered soon after losing {sorted(request.lost)}")
-        together = last_ms - first_ms < self._first_quarantine_ms + _TOLERANCE_MS
-        if len(request.lost) >= _SUSPECT_CRASHES and not (together or suspect):
-            raise Invariant.CRASH_LIMIT.violated(f"{assignment} is no suspect after losing {sorted(request.lost)}")
+    def _key(self, request_id: str) -> int:
+        """Return the key of a request's prompt. A warm-up has that of its stream."""
+        return self._keys[stream_id(request_id) or request_id]
 
-    def _possible_crashes(self, request: _Request) -> set[Process]:
-        return (self._offered[request.prompt] & self._crashed) | self._reported[request.prompt]
+    def _prompt(self, request_id: str) -> _Prompt:
+        return self._prompts[self._key(request_id)]
 
-    def _check_delivery(self, effect: Deliver) -> None:
-        delivery = effect.delivery
-        request = self._requests.get(delivery.request_id)
-        if request is None or request.origin != effect.origin or isinstance(delivery, TokensDelivery):
-            return
-        del self._requests[delivery.request_id]
-        if isinstance(delivery, ErrorDelivery) and delivery.code is StatusCode.FAILED_PRECONDITION:
-            crashed = self._possible_crashes(request)
-            if len(crashed) < _QUARANTINE_CRASHES:
-                raise Invariant.CRASH_LIMIT.violated(f"{delivery} although its prompt lost only {sorted(crashed)}")
+    def _record_name(self, prompt: _Prompt) -> None:
+        until_ms = self._now_ms + _TEN_MINUTES_MS
+        if self._now_ms < prompt.suspect_until_ms:
+            self._coverage.add("crash", "named-twice")
+            prompt.must_refuse_until_ms = until_ms
+        if self._now_ms < max(prompt.suspect_until_ms, prompt.may_refuse_until_ms):
+            prompt.may_refuse_until_ms = until_ms
+        self._coverage.add("crash", "named")
+        prompt.suspect_until_ms = until_ms
+
+    def _record_loss(self, process: Process) -> None:
+        until_ms = self._now_ms + _TEN_MINUTES_MS
+        for request_id, request in self._router.requests.items():
+            if stream_id(request_id) or process not in self._losses[request_id].offered:
+                continue
+            losses = self._losses[request_id]
+            losses.possible.append((process, request.delivered))
+            if _count_without_progress(losses.possible) >= _MAX_LOSSES:
+                self._prompt(request_id).may_refuse_until_ms = until_ms
+            attempt = self._router.active.get(request_id)
+            is_running = attempt is not None and attempt.accepted and (attempt.worker, attempt.epoch) == process
+            if is_running and not request.has_all_tokens:
+                losses.certain.append((process, request.delivered))
+                if _count_without_progress(losses.certain) >= _MAX_LOSSES:
+                    self._coverage.add("crash", "five-losses")
+                    self._prompt(request_id).must_refuse_until_ms = until_ms
+
+    def _check_named_requests(self, event: WorkerUnavailable, effects: list[RouterEffect]) -> None:
+        """Check what becomes of the requests with a named prompt that were not on the crashed worker."""
+        planned = {effect.request_id for effect in effects if isinstance(effect, PlanRequested)}
+        answered = {effect.delivery.request_id for effect in effects if isinstance(effect, Deliver)}
+        for request_id, request in self._router.requests.items():
+            if self._key(request_id) not in event.named_prompts:
+                continue
+            is_warm_up = bool(stream_id(request_id))
+            attempt = self._router.active.get(request_id)
+            if attempt is None:
+                if request.planning and not is_warm_up and request_id not in planned | answered:
+                    raise _violated(f"{request_id} keeps a plan that was requested before {event}")
+            elif (attempt.worker, attempt.epoch) != (event.worker, event.epoch):
+                must_stop = is_warm_up or not attempt.bound
+                if must_stop != (LoadReleased(attempt.assignment) in effects):
+                    raise _violated(f"{attempt} {'runs on' if must_stop else 'was stopped'} after {event}")
+            elif is_warm_up:
+                self._coverage.add("crash", "warm-up-named")
+
+    def _check_suspicion(self, request_id: str, *, is_suspect: bool) -> None:
+        prompt = self._prompt(request_id)
+        if self._now_ms < prompt.must_refuse_until_ms:
+            raise _violated(f"{request_id} goes on although its prompt must be refused")
+        if is_suspect != (self._now_ms < prompt.suspect_until_ms):
+            raise _violated(f"{request_id} is wrongly treated as {'a' if is_suspect else 'no'} suspect")
+        if is_suspect and stream_id(request_id):
+            raise _violated(f"{request_id} is a warm-up for a named prompt")
+
+    def _check_offer(self, effect: SendOffer) -> None:
+        offer = effect.offer
+        request_id = offer.assignment.request_id
+        self._check_suspicion(request_id, is_suspect=offer.suspect)
+        if offer.prompt_key != self._key(request_id):
+            raise _violated(f"{offer.assignment} has the key of another prompt")
+        if offer.suspect:
+            self._coverage.add("crash", "suspect-offered")
+        if not offer.request.warm_up:
+            self._losses[request_id].offered.add((effect.worker, offer.epoch))
+
+
+def _count_without_progress(losses: list[tuple[Process, int]]) -> int:
+    """Count the processes among the latest losses that have fewer than `_RESET_TOKENS` between each and the next."""
+    processes = set()
+    next_index = losses[-1][1]
+    for process, index in reversed(losses):
+        if next_index - index >= _RESET_TOKENS:
+            break
+        processes.add(process)
+        next_index = index
+    return len(processes)

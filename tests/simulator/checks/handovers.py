@@ -26,7 +26,6 @@ from segue_router.controller.effects import (
     SendCancel,
     SendOffer,
     SetTimer,
-    ShareCrash,
     TimerKind,
 )
 from segue_router.controller.handovers import MAX_HANDOVERS_PER_WORKER, stream_id
@@ -109,8 +108,6 @@ class HandoverChecker:
             is_stream_ended = isinstance(effect, CloseRoute) and not stream_id(effect.assignment.request_id)
             if is_stream_ended and not (isinstance(event, events.Planned) and _is_switch(effect)):
                 raise _violated(f"{event} caused {effect}")
-            if isinstance(effect, ShareCrash) and isinstance(event, LeavingWorkers):
-                raise _violated(f"{event} blamed a prompt: {effect}")
 
     def _begin_warm_up(self, request_id: str) -> None:
         name = stream_id(request_id)

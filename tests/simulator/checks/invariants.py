@@ -49,7 +49,9 @@ class Invariant(StrEnum):
     """A router accepts a heartbeat exactly if it is the newest from the newest process, on that worker's tunnel."""
 
     CRASH_LIMIT = "crash-limit"
-    """A request that crashes workers is retried only a bounded number of times, and no other fails for it."""
+    """A crash report names the prompts in their first step. Only those become suspects, which a worker tries one at a
+    time. A prompt is refused exactly after two names or five losses, so it crashes a bounded number of workers.
+    """
 
     NO_EXCEPTION = "no-exception"
     """Neither the code under test nor the simulator raises an unexpected exception."""

@@ -71,6 +71,10 @@ class TrackedRequest:
     plan_id: int = 0
     planning: bool = False
 
+    @property
+    def has_all_tokens(self) -> bool:
+        return 0 < workload.output_length(self.spec) <= self.delivered
+
 
 class RouterChecker:
     """Checks every event that one router process handles.
@@ -103,10 +107,6 @@ class RouterChecker:
             if self.phase_for(event) is not phase_before:
                 raise Invariant.FENCING.violated(f"stale {event} changed its request's phase")
             return
-        if isinstance(event, WorkerUnavailable | events.CrashReported):  # A quarantine may stop other attempts.
-            self._had_interruption |= {
-                (each.worker, each.cancel.epoch) for each in effects if isinstance(each, SendCancel)
-            }
         ends = isinstance(event, events.RequestCancelled)
         if isinstance(event, events.DeadlineReached):
             request = self.requests[event.request_id]
@@ -182,8 +182,8 @@ class RouterChecker:
             case WorkerUnavailable():
                 process = (event.worker, event.epoch)
                 applies = bool(self._attempts_on(process))
-                if not applies and process in self._had_interruption:
-                    return _Expected.ANYTHING
+                if not applies and (event.named_prompts or process in self._had_interruption):
+                    return _Expected.ANYTHING  # It may blame a prompt, which `CrashChecker` checks.
             case _:
                 return _Expected.ANYTHING
         return _Expected.APPLY if applies else _Expected.IGNORE
@@ -316,7 +316,7 @@ class RouterChecker:
         if (phase is Phase.WAITING) != (reason is not None):
             return f"is {'' if reason else 'not '}queued"
         # Every heartbeat wakes requests that wait for capacity. The other reasons each need an event of their own.
-        if reason in (WaitReason.NO_WORKER, WaitReason.QUARANTINE, WaitReason.WARM_UP):
+        if reason in (WaitReason.NO_WORKER, WaitReason.SUSPECT, WaitReason.WARM_UP):
             return "" if TimerId(TimerKind.WAIT, request_id, request.plan_id) in self._timers else "has no wait timer"
         if reason is WaitReason.OFFER_SLOT and not (
             any(not other.accepted for other in self.active.values())

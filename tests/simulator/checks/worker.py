@@ -4,6 +4,7 @@ Every offer must get one justified answer, and every cancel must stop its assign
 been cancelled must not send or start anything. An attempt sends one delta and then token runs, and its result
 counts them. Lanes must be shared evenly, since simulated tenants have equal weights. A reservation must cover
 its output and grow before it runs out, and every pause needs a reason, which a warm-up never is.
+Suspects run one at a time until their first token, and a crash report names the prompts in their first step.
 """
 
 from __future__ import annotations
@@ -12,9 +13,9 @@ from collections import Counter
 from dataclasses import dataclass, replace
 
 from segue.protocol.messages import (
-    FORGIVING_TOKENS,
     LONG_CONVERSATION_TOKENS,
     AssignmentId,
+    CrashReport,
     DeclineReason,
     GenerationRequest,
     Offer,
@@ -55,7 +56,8 @@ class _TrackedAssignment:
     tunnel: int
     request: GenerationRequest
     received_ms: float
-    suspect: int = 0  # Reset after `FORGIVING_TOKENS`.
+    prompt_key: int
+    suspect: bool
     overdue: bool = False
     reserved: int = 0  # Output tokens, counting the last `Grow` unless it was refused.
     reserved_before: int = 0
@@ -65,6 +67,7 @@ class _TrackedAssignment:
     accepted: bool = False
     restoring: bool = False
     submitted: bool = False
+    started: bool = False  # The engine has reported that its prefill has begun.
     closed: bool = False  # Ended or cancelled, but not yet released.
 
     @property
@@ -74,6 +77,10 @@ class _TrackedAssignment:
     @property
     def input_tokens(self) -> int:
         return len(self.request.tokens)
+
+    @property
+    def awaits_first_token(self) -> bool:
+        return self.submitted and not self.generated
 
     @property
     def pausable(self) -> bool:
@@ -106,6 +113,8 @@ class WorkerChecker:
                 effects = self._check_admission(event, effects)
             case events.RestoreDone() | events.RestoreFailed() if not self.assignments[event.assignment].closed:
                 self.assignments[event.assignment].restoring = False
+            case events.LaneGranted() if not self.assignments[event.assignment].closed:
+                self.assignments[event.assignment].started = True
             case events.ReservationMade() | events.ReservationRefused():
                 self.assignments[event.assignment].reserving = False
             case events.CancelReceived() | events.DrainRequested() | events.DrainExpired() if effects and not cancelled:
@@ -152,6 +161,12 @@ class WorkerChecker:
         for key in _pauses(effects):
             if key not in cancelled:
                 self._check_pause(event, before[key])
+
+    def check_report(self, report: CrashReport) -> None:
+        """Check that a report names exactly the prompts that the engine has begun and that have no token."""
+        prompts = {state.prompt_key for state in self.assignments.values() if state.started and not state.generated}
+        if set(report.prompts) != prompts:
+            raise Invariant.CRASH_LIMIT.violated(f"{self._spec.name} sent {report} instead of naming {prompts}")
 
     def _record_saved_room(self, event: events.WorkerEvent, effects: list[WorkerEffect], now_ms: float) -> None:
         """Note for which requests the worker may be saving room, and check that its replies list no others."""
@@ -208,7 +223,12 @@ class WorkerChecker:
         if lanes.total() > self._spec.lanes:
             raise Invariant.FAIRNESS.violated(f"{self._spec.name} submitted more requests than it has lanes: {lanes}")
         most = max((lanes[state.tenant] for state in live if state.submitted and state.pausable), default=0)
+        on_trial = [state.request.request_id for state in live if state.suspect and state.awaits_first_token]
+        if len(on_trial) > 1:
+            raise Invariant.CRASH_LIMIT.violated(f"{self._spec.name} runs the suspects {on_trial} at once")
         for state in live:
+            if state.suspect and on_trial:
+                continue
             waits = state.accepted and not (state.restoring or state.submitted or _may_await_prefills(state, live))
             may_claim = lanes[state.tenant] + 1 < most and not state.request.warm_up
             if waits and (lanes.total() < self._spec.lanes or may_claim):
@@ -239,11 +259,9 @@ class WorkerChecker:
         request = victim.request
         live = [state for state in self._live() if not state.request.warm_up]
         own = [state for state in live if state.tenant == victim.tenant]
-        is_ordinary = not request.warm_up and (request.priority >= 0 or victim.suspect)
+        is_ordinary = not request.warm_up and request.priority >= 0
         if isinstance(event, events.GrowthRefused) and is_ordinary:
-            peers = (
-                one for one in own if one.request.priority == request.priority and not (one.overdue or one.suspect)
-            )
+            peers = (one for one in own if one.request.priority == request.priority and not one.overdue)
             younger = (one for one in peers if one.received_ms > victim.received_ms and one.pausable and one.accepted)
             if victim.submitted and len(own) == len(live) and any(younger):
                 raise Invariant.FAIRNESS.violated(f"{request.request_id} lost its room before a younger answer")
@@ -292,9 +310,7 @@ class WorkerChecker:
         if offer.candidate.tier in (Tier.GPU, Tier.INFLIGHT, Tier.RAM, Tier.SSD):
             margin_ms = max(margin_ms, offer.candidate.cached_tokens * offer.candidate.prefill_ms_per_token)
         has_begun = len(offer.request.tokens) > offer.request.output_start or offer.request.warm_up
-        is_new = not (has_begun or self._draining or offer.overdue_ms)
-        suspects = {state.suspect for state in self.assignments.values()}
-        has_other_suspect = bool(offer.suspect and suspects - {0, offer.suspect})
+        is_new = not (has_begun or self._draining or offer.overdue_ms or offer.suspect)
         has_too_many_warm_ups = self._loads_context(offer.request) and self._loading_warm_ups() >= spec.max_warm_ups
         is_full = len(self.assignments) >= spec.max_requests
         conditions = {
@@ -304,17 +320,17 @@ class WorkerChecker:
             DeclineReason.DEADLINE_PASSED: offer.request.deadline_ms < 1,
             DeclineReason.DUPLICATE: offer.assignment in self.assignments,
             DeclineReason.DRAINING: self._draining and (self._drain_expired or not _is_continuation(offer)),
-            DeclineReason.QUEUE_FULL: is_full or has_other_suspect or has_too_many_warm_ups,
+            DeclineReason.QUEUE_FULL: is_full or has_too_many_warm_ups,
             DeclineReason.QUEUE_LONGER: is_new and event.queue_ms > offer.candidate.queue_ms + margin_ms,
         }
         reasons = [reason for reason, applies in conditions.items() if applies]
-        may_claim = reasons[0] is DeclineReason.QUEUE_FULL and not has_other_suspect if reasons else may_grow
+        may_claim = reasons[0] is DeclineReason.QUEUE_FULL if reasons else may_grow
         claims = may_claim and bool(_pauses(effects))
         match answers:
             case [] | [Reserve()] if claims or (answers and not reasons):
                 received_ms = self._now_ms - offer.request.age_ms
                 self.assignments[offer.assignment] = _TrackedAssignment(
-                    event.tunnel, offer.request, received_ms, offer.suspect, bool(offer.overdue_ms)
+                    event.tunnel, offer.request, received_ms, offer.prompt_key, offer.suspect, bool(offer.overdue_ms)
                 )
                 return effects
             case [Reply(reply=reply) as decline] if reply.assignment == offer.assignment and not reply.accepted:
@@ -372,8 +388,6 @@ class WorkerChecker:
         if isinstance(effect, EmitRun) != bool(state.generated):
             raise self._violation(f"{effect} follows {state.generated} tokens")
         state.generated += count
-        if state.generated >= FORGIVING_TOKENS:
-            state.suspect = 0
 
     def _open_assignment(self, key: AssignmentId, effect: WorkerEffect) -> _TrackedAssignment:
         state = self.assignments.get(key)

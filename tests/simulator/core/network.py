@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from itertools import count
 from typing import Protocol
 
-from segue.protocol.messages import AssignmentId, Heartbeat, TunnelValue
+from segue.protocol.messages import AssignmentId, CrashReport, Heartbeat, TunnelValue
 from segue.protocol.wire.codec import TunnelCodec
 from tests.simulator.core.event_queue import Action, EventQueue
 from tests.simulator.core.schedule import Settings
@@ -106,6 +106,16 @@ class Network:
         tunnel.broken = True
         receiver = tunnel.worker if sender is tunnel.router else tunnel.router
         self.link(sender.name, receiver.name).send(receiver.tunnel_closed, tunnel, orderly, once=True)
+
+    def report_crash(self, tunnel: Tunnel, report: CrashReport) -> None:
+        """Send a worker's last message, and close the tunnel gracefully. The close cannot overtake the report."""
+
+        def arrive(data: bytes) -> None:
+            tunnel.router.receive(tunnel, data)
+            tunnel.router.tunnel_closed(tunnel, orderly=True)
+
+        if not tunnel.broken:
+            self.link(tunnel.worker.name, tunnel.router.name).send(arrive, self.codec.encode(report))
 
     def send(self, tunnel: Tunnel, sender: Endpoint, message: TunnelValue, route: AssignmentId | None = None) -> None:
         """Send a message, which is lost if the tunnel is broken. A `TokenRun` names no attempt, so it needs `route`."""

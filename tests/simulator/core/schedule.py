@@ -26,7 +26,7 @@ class FaultKind(Enum):
     DELAY_HEARTBEATS = "delay-heartbeats"
 
     # On the router or worker `target`.
-    CRASH = "crash"  # The process restarts after `duration_ms`.
+    CRASH = "crash"  # The process is killed, and restarts after `duration_ms`.
 
     # On the router `target`.
     LOSE_TUNNEL = "lose-tunnel"  # Its `n`-th tunnel to worker `peer` breaks. The worker notices after `duration_ms`.
@@ -40,6 +40,7 @@ class FaultKind(Enum):
     WAKE = "wake"  # It is notified of `n` free slots that may not exist, and of a change of coverage.
 
     # On the worker `target`.
+    ENGINE_CRASH = "engine-crash"  # Like CRASH, but it sends a report first. Router `peer`, if any, misses that.
     DRAIN = "drain"  # It drains with a grace period of `duration_ms`.
     FREEZE = "freeze"  # It does nothing for `duration_ms`, as after SIGSTOP, while its tunnels stay open.
     SLOW = "slow"  # The operation named by `peer` takes `n` times as long for `duration_ms`.
@@ -73,6 +74,7 @@ class RequestSpec:
         crashes_worker: Whether a worker crashes when it finishes the prefill (a "query of death").
         crashes_every: If not 0, a worker crashes when it has generated this many tokens for the request.
         crashes_at: If not 0, a worker crashes instead of generating the output token with this index.
+        kills_container: Whether those crashes kill the whole worker, which then sends no crash report.
         unresumable: Whether the request must fail, rather than be resumed, after its first token.
     """
 
@@ -91,6 +93,7 @@ class RequestSpec:
     crashes_worker: bool = False
     crashes_every: int = 0
     crashes_at: int = 0
+    kills_container: bool = False
     unresumable: bool = False
 
     @property
@@ -157,6 +160,7 @@ class Settings:
     Attributes:
         tunnels: Tunnels from each router to each worker.
         tokens_per_delta: Tokens that the engine reports at a time, or 0 for the whole output at once.
+        restart_ms: The downtime of a worker that a request has crashed.
         settle_ms: Time to keep running after the last request and fault, before checking for leaks.
         start_within_ms: If not 0, every request that fits a worker must get a token this soon after its arrival.
     """
@@ -179,7 +183,7 @@ class Settings:
     max_queue_wait_ms: float = 15_000.0
     overdue_ms: float = 2_000.0
     no_coverage_wait_ms: float = 60_000.0
-    prompt_quarantine_ms: float = 2_000.0
+    restart_ms: float = 300.0
     checkpoints: bool = True
     settle_ms: float = 3_000.0
     start_within_ms: float = 0.0
@@ -253,6 +257,7 @@ def validate(schedule: Schedule) -> Schedule:
             raise ScheduleError(where, f"router is {request.router}; it must be less than {settings.routers}")
     names_by_role = {
         "router": routers,
+        "router or none": [*routers, ""],
         "worker": workers,
         "node": [*routers, *workers],
         "request": requests,
@@ -314,6 +319,7 @@ _FAULT_ROLES: dict[FaultKind, tuple[str, ...]] = {
     FaultKind.STRAY_CANCEL: ("router",),
     FaultKind.BAD_ROUTER_MESSAGE: ("router",),
     FaultKind.WAKE: ("router",),
+    FaultKind.ENGINE_CRASH: ("worker", "router or none"),
     FaultKind.DRAIN: ("worker",),
     FaultKind.FREEZE: ("worker",),
     FaultKind.SLOW: ("worker", "operation"),

@@ -111,6 +111,8 @@ def _inject_worker_fault(worker: WorkerNode, fault: Fault) -> bool:
     match fault.kind:
         case FaultKind.CRASH:
             worker.crash(fault.duration_ms)
+        case FaultKind.ENGINE_CRASH:
+            worker.crash_engine(fault.duration_ms, uninformed_router=fault.peer)
         case FaultKind.DRAIN:
             worker.drain(fault.duration_ms)
         case FaultKind.FREEZE:

@@ -60,6 +60,7 @@ def generate(seed: int) -> Schedule:
 
     In a quarter of the others, long answers grow their reservations in small steps, and take short turns.
     In a quarter of all schedules, workers drain or freeze under streams that last long enough to be handed over.
+    In a quarter of all schedules, engines crash under several copies of one prompt.
     """
     rng = random.Random(seed)
     burst = rng.random() < 0.2
@@ -79,7 +80,11 @@ def generate(seed: int) -> Schedule:
     if not burst and rng.random() < 0.25:
         settings, requests = _add_long_answers(rng, settings, requests)
     schedule = Schedule(f"seed-{seed}", settings, requests, faults, seed=seed)
-    return _add_handovers(rng, schedule) if rng.random() < 0.25 else schedule
+    if rng.random() < 0.25:
+        schedule = _add_handovers(rng, schedule)
+    if rng.random() < 0.25:
+        schedule = _add_crashes(rng, schedule)
+    return schedule
 
 
 def _settings(rng: random.Random, large_cache: bool) -> Settings:
@@ -252,6 +257,43 @@ def _add_handovers(rng: random.Random, schedule: Schedule) -> Schedule:
         begins_ms = at_ms if kind is FaultKind.DRAIN else at_ms + settings.unresponsive_ms
         further = (_fault(rng, settings, requests), _fault(rng, settings, requests), _stray_event(rng, settings))
         faults += [replace(fault, at_ms=round(begins_ms + rng.uniform(0, 200), 1)) for fault in further]
+    faults.sort(key=lambda fault: fault.at_ms)
+    return replace(schedule, settings=settings, requests=requests, faults=tuple(faults))
+
+
+def _add_crashes(rng: random.Random, schedule: Schedule) -> Schedule:
+    """Make the last few requests copies of one prompt, which may be a query of death, and crash engines at random."""
+    settings = replace(schedule.settings, restart_ms=rng.choice((30.0, 300.0, 1_200.0)))
+    innocent = replace(schedule.requests[-1], unique_tokens=0, crashes_worker=False, crashes_every=0, crashes_at=0)
+    innocent = replace(innocent, prefix_tokens=max(16, innocent.prefix_tokens), kills_container=rng.random() < 0.25)
+    original = rng.choice(
+        (
+            innocent,
+            replace(innocent, crashes_worker=True),
+            replace(innocent, crashes_every=1),
+            replace(innocent, crashes_at=2),
+        )
+    )
+    kept = len(schedule.requests) - rng.randint(2, 5)
+    copies = tuple(
+        replace(
+            original,
+            name=request.name,
+            at_ms=round(original.at_ms + rng.choice((20.0, 150.0, 1_000.0)) * rng.random(), 1),
+            deadline_ms=rng.choice((400.0, 4_000.0, 4_000.0)),
+            router=request.router,
+        )
+        for request in schedule.requests[kept:]
+    )
+    requests = schedule.requests[:kept] + copies
+    times_ms = [_busy_time(rng, requests) for _ in range(rng.randint(1, 4))]
+    # The warm-ups of a draining worker's streams begin at once.
+    times_ms += [fault.at_ms + rng.uniform(25, 80) for fault in schedule.faults if fault.kind is FaultKind.DRAIN]
+    faults = list(schedule.faults)
+    for at_ms in times_ms:
+        worker = rng.choice(settings.workers).name
+        uninformed = f"r{rng.randrange(settings.routers)}" if rng.random() < 0.2 else ""
+        faults.append(Fault(round(at_ms, 1), FaultKind.ENGINE_CRASH, worker, uninformed, settings.restart_ms))
     faults.sort(key=lambda fault: fault.at_ms)
     return replace(schedule, settings=settings, requests=requests, faults=tuple(faults))
 

@@ -25,7 +25,6 @@ from tests.simulator.nodes.heartbeats import TIER_LATENCY_MS
 from tests.simulator.nodes.kv_cache import KVCache
 
 _PREFILL_STEP_TOKENS = 16  # A prefill can be stopped only between steps.
-_CRASH_DOWNTIME_MS = 300.0
 
 
 class EngineHost(Protocol):
@@ -40,6 +39,8 @@ class EngineHost(Protocol):
     def send_heartbeats_soon(self) -> None: ...
 
     def crash(self, downtime_ms: float) -> None: ...
+
+    def crash_engine(self, downtime_ms: float) -> None: ...
 
 
 class _Stage(Enum):
@@ -288,7 +289,10 @@ class Engine:
 
     def _crash(self, job: _Job) -> None:
         self._env.record_worker_crash(job.spec.name)
-        self._host.crash(_CRASH_DOWNTIME_MS)
+        if job.spec.kills_container:
+            self._host.crash(self._env.settings.restart_ms)
+        else:
+            self._host.crash_engine(self._env.settings.restart_ms)
 
     def _compute(self, job: _Job, end: int, sampled: tuple[int, ...] = ()) -> None:
         self._host.checkpoint(self._cache.compute(job.assignment, job.tokens[:end], job.computed, sampled))

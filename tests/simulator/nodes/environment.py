@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Sequence
+from dataclasses import dataclass
 
-from segue.protocol.catalog_facts import CrashReport, Endpoint
+from segue.protocol.catalog_facts import Endpoint
+from segue.protocol.messages import CRASH_RESET_TOKENS
 from tests.simulator.checks.coverage import Coverage
 from tests.simulator.checks.invariants import Invariant
 from tests.simulator.core import workload
@@ -52,8 +53,6 @@ class Environment:
         self.accepted_at_ms: dict[str, float] = {}  # The latest acceptance, by request id.
         self.submissions: Counter[str] = Counter()  # By request id.
         self.worker_crashes: Counter[str] = Counter()  # By the id of the request that caused them.
-        self._crash_reports: list[tuple[float, CrashReport]] = []  # With the time at which the catalog got each.
-        self._crash_watchers: dict[str, Callable[[CrashReport], None]] = {}  # By router.
 
     def new_epoch(self, worker: str) -> int:
         """Register a new process of `worker` and return its epoch."""
@@ -72,24 +71,10 @@ class Environment:
         for effect in effects:
             self.coverage.add(f"{role} effect", type(effect).__name__)
 
-    def share_crash(self, report: CrashReport) -> None:
-        """Pass a router's report to all routers, as soon as the catalog is available."""
-        catalog = self.storage.catalog
-        self.queue.at(max(self.queue.now, catalog.unavailable_until) + self.settings.catalog_ms, self._announce, report)
-
-    def watch_crashes(self, router: str, on_report: Callable[[CrashReport], None]) -> None:
-        """Pass all earlier and later reports to a router that has just started."""
-        self._crash_watchers[router] = on_report
-        for at_ms, report in self._crash_reports:
-            on_report(replace(report, ttl_ms=max(0, report.ttl_ms - int(self.queue.now - at_ms))))
-
-    def _announce(self, report: CrashReport) -> None:
-        self._crash_reports.append((self.queue.now, report))
-        for on_report in self._crash_watchers.values():
-            on_report(report)
-
     def record_worker_crash(self, request_id: str) -> None:
         """Count a crash that a request caused. Raises `ViolationError` if it has caused too many."""
         self.worker_crashes[request_id] += 1
+        if self.requests[request_id].crashes_every >= CRASH_RESET_TOKENS:
+            return  # Only the length of its answer limits such a request.
         if self.worker_crashes[request_id] > _MAX_CRASHES_PER_SUBMISSION * self.submissions[request_id]:
             raise Invariant.CRASH_LIMIT.violated(f"{request_id} crashed {self.worker_crashes[request_id]} workers")

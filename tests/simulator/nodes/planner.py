@@ -64,6 +64,7 @@ class Planner:
             effect.avoid,
             skip_fast_path=effect.skip_fast_path,
             save_room=effect.save_room,
+            suspect=effect.suspect,
         )
         self._router.call_later(_PLAN_MS, self._advance, effect, steps)
 

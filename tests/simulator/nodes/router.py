@@ -6,11 +6,11 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import replace
 
-from segue.protocol.catalog_facts import CrashReport
 from segue.protocol.inbox import Inbox
 from segue.protocol.messages import (
     AssignmentId,
     Candidate,
+    CrashReport,
     DeclineReason,
     Delivery,
     Delta,
@@ -35,7 +35,6 @@ from segue_router.controller.effects import (
     SendCancel,
     SendOffer,
     SetTimer,
-    ShareCrash,
     TimerId,
 )
 from segue_router.controller.knobs import RouterKnobs
@@ -70,7 +69,6 @@ class RouterNode(SimulatedProcess):
             max_queue_size=settings.max_queue_size,
             max_queue_wait_ms=settings.max_queue_wait_ms,
             overdue_ms=settings.overdue_ms,
-            prompt_quarantine_ms=settings.prompt_quarantine_ms,
         )
         self.machine = RouterMachine(knobs, fence=coverage.fence)
         self.machine.reached = coverage.router_transitions
@@ -83,7 +81,7 @@ class RouterNode(SimulatedProcess):
         )
         self.planner = Planner(self, self.fleet, self._deliver_plan)
         self.checker = RouterChecker(self.machine, self.env.requests, settings.always_fits)
-        self._crash_checker = CrashChecker(knobs.prompt_quarantine_ms)
+        self._crash_checker = CrashChecker(self.checker, coverage)
         self._handover_checker = HandoverChecker(self.checker, coverage)
         self._heartbeat_checker = HeartbeatChecker()
         self._inbox = Inbox(self._handle)
@@ -101,8 +99,6 @@ class RouterNode(SimulatedProcess):
         self.cancelled_timers: deque[TimerId] = deque(maxlen=8)
         self.understate_next_usage = False
 
-        self._id = f"{self.name}/{self.incarnation}"
-        self.env.watch_crashes(self.name, self._on_crash_report)
         self._tick()
         for worker in self.env.network.workers:
             self.env.network.connect(self, worker)
@@ -169,12 +165,10 @@ class RouterNode(SimulatedProcess):
                 effects = self.registry.heartbeat_received(tunnel.id, message, now)
                 self._heartbeat_checker.check(worker, message, effects)
                 self.apply_discovery(effects)
+            case CrashReport():
+                self.apply_discovery(self.registry.crash_reported(tunnel.id, message))
             case _:
                 self.env.coverage.add("wire", "unexpected-type")
-
-    def _on_crash_report(self, report: CrashReport) -> None:
-        if self.alive and report.router != self._id:
-            self.feed(events.CrashReported(report))
 
     def _is_fully_delivered(self, result: Result) -> bool:
         # Understating usage while tokens are still missing would truncate the output, which no router could detect.
@@ -221,11 +215,8 @@ class RouterNode(SimulatedProcess):
                     self.send(effect.tunnel, SnapshotRequest())
                 case discovery.HeartbeatAccepted(heartbeat):
                     self.fleet.observe(effect, self.env.queue.now)
-                    if heartbeat.snapshot:
-                        self.feed(events.WorkerConnected(heartbeat.worker, heartbeat.epoch))
                     self._replan_if_coverage_changed()
-                    view = self.fleet.view(heartbeat.worker)
-                    if view is not None and (view.draining or view.unresponsive):
+                    if heartbeat.draining:
                         self._report_leaving_workers()
                     if self.machine.waiting:
                         self.feed(events.CapacityFreed(max(1, heartbeat.lanes - heartbeat.load.active)))
@@ -256,7 +247,7 @@ class RouterNode(SimulatedProcess):
         phase_before = self.checker.phase_for(event)
         effects = self.machine.handle(event, self.env.queue.now)
         self.env.record("router", self.name, event, effects)
-        self._crash_checker.check(event, effects, self.checker.active, self.env.queue.now)
+        self._crash_checker.check(event, effects, self.env.queue.now)
         self.checker.check(event, effects, phase_before)
         self._handover_checker.check(event, effects)
         for effect in effects:
@@ -278,8 +269,6 @@ class RouterNode(SimulatedProcess):
                     self.cancelled_timers.append(effect.timer)
             case PlanRequested():
                 self.planner.plan(effect)
-            case ShareCrash():
-                self.env.share_crash(replace(effect.report, router=self._id))
             case SendOffer():
                 self._send_offer(effect)
             case SendCancel(cancel=cancel) if cancel.assignment in self._cancel_tunnels:

@@ -12,6 +12,7 @@ from segue.protocol.messages import (
     LONG_CONVERSATION_TOKENS,
     AssignmentId,
     Cancel,
+    CrashReport,
     DeclineReason,
     ElectTunnel,
     Offer,
@@ -112,6 +113,17 @@ class WorkerNode(SimulatedProcess):
         self.engine.shut_down()
         del self.env.storage.ram[self.name]
 
+    def crash_engine(self, downtime_ms: float, uninformed_router: str = "") -> None:
+        """Report a crash of the engine on every tunnel, except those of `uninformed_router`, and exit."""
+        prompts = {offer.prompt_key for offer in self.machine.offers_in_first_step()}
+        report = CrashReport(self.machine.epoch, tuple(sorted(prompts)))
+        self.env.log.append((self.env.queue.now, self.name, report, ()))
+        self._checker.check_report(report)
+        for tunnel in self.tunnels.values():
+            if tunnel.router.name != uninformed_router:
+                self.env.network.report_crash(tunnel, report)
+        self.crash(downtime_ms)
+
     def drain(self, grace_ms: float) -> None:
         """Drain as the real worker does, on a shorter time scale, and then restart."""
         self.feed(events.DrainRequested())
@@ -151,12 +163,13 @@ class WorkerNode(SimulatedProcess):
         return True
 
     def check_idle(self) -> None:
+        if not self.alive:  # Its restart will reset the machine.
+            return
         if leaked := [*self.machine.assignments(), *self._checker.assignments]:
             raise Invariant.FENCING.violated(f"idle worker {self.name} still has {leaked[0]}")
-        if self.alive:
-            if self._warm_ups or self._stopped_warm_ups:
-                raise Invariant.HANDOVER.violated(f"idle worker {self.name} still has a warm-up or its result")
-            self.cache.check_idle()
+        if self._warm_ups or self._stopped_warm_ups:
+            raise Invariant.HANDOVER.violated(f"idle worker {self.name} still has a warm-up or its result")
+        self.cache.check_idle()
 
     # --- Messages ---
 

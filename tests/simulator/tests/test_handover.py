@@ -40,7 +40,6 @@ SETTINGS = Settings(
     tokens_per_delta=2,
     heartbeat_ms=200.0,
     expiry_ms=600.0,
-    prompt_quarantine_ms=200.0,
     settle_ms=100.0,
 )
 # The first stream's successor restores a chunk, and the second one's has to prefill.
@@ -92,6 +91,7 @@ COMMON = {
 }
 DISRUPTIONS = {
     **{(departure, name): disruption for departure in DEPARTURES for name, disruption in COMMON.items()},
+    ("drain", "successor-crashes"): Disruption(adding(FaultKind.ENGINE_CRASH, "successor"), ("crash/warm-up-named",)),
     ("drain", "deadline-passes"): Disruption(ending_the_departure, ("handover/waited-for-warm-up",)),
     ("drain", "old-freezes"): Disruption(
         adding(FaultKind.FREEZE, "old", duration_ms=800.0), ("handover/left-draining",)
@@ -156,7 +156,6 @@ def test_a_fault_at_every_step_loses_no_token_and_leaks_nothing(departure: str, 
             else:
                 assert (call.outcome, len(call.delivered)) == ("completed", OUTPUT_TOKENS), faults
         if name == "old-recovers":
-            assert "router effect/ShareCrash" not in counts, faults
             offers = sum(call.served.attempts for call in world.cluster.ingress.calls.values() if call.served)
             assert offers == len(STREAMS) + counts.get("handover/left-unresponsive", 0), faults
     assert [counter for counter in disruption.reaches if not reached[counter]] == []
