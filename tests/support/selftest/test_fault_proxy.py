@@ -98,6 +98,52 @@ async def test_blackhole_is_silent_in_one_direction(direction: Direction) -> Non
         writer.close()
 
 
+async def test_a_partition_holds_back_only_the_chosen_clients_until_it_ends() -> None:
+    async with proxied_echo() as (echo, proxy):
+        spared = await asyncio.open_connection(proxy.host, proxy.port)
+        spared_port = spared[1].get_extra_info("sockname")[1]
+        old_reader, old_writer = await asyncio.open_connection(proxy.host, proxy.port)
+        await exchange(old_reader, old_writer, b"x")
+        assert proxy.active_client_ports(TIMEOUT_S) == [old_writer.get_extra_info("sockname")[1]]
+        with proxy.partition(lambda port: port != spared_port):
+            new_reader, new_writer = await asyncio.open_connection(proxy.host, proxy.port)
+            old_writer.write(b"old")
+            old_writer.write_eof()
+            with pytest.raises(TimeoutError):
+                await exchange(new_reader, new_writer, b"new", SILENCE_S)
+            assert await exchange(*spared, b"y") == b"y"
+            assert echo.received == b"xy" and echo.ends.empty()
+        async with asyncio.timeout(TIMEOUT_S):
+            assert await old_reader.read() == b"oldbye"
+            assert await new_reader.readexactly(3) == b"new"
+        for writer in (spared[1], old_writer, new_writer):
+            writer.close()
+
+
+async def test_a_dropped_connection_stays_silent_while_new_ones_work() -> None:
+    async with proxied_echo() as (echo, proxy):
+        reader, writer = await asyncio.open_connection(proxy.host, proxy.port)
+        await exchange(reader, writer, b"x")
+        with proxy.drop_connections():
+            with proxy.partition(lambda _port: True):
+                pass  # The end of a partition must not revive the connection.
+            with pytest.raises(TimeoutError):
+                await exchange(reader, writer, b"lost", SILENCE_S)
+            assert proxy.unnoticed_drops == 1
+            writer.close()
+            async for _ in poll("the proxy has seen the client close"):
+                if not proxy.unnoticed_drops:
+                    break
+            reader, writer = await asyncio.open_connection(proxy.host, proxy.port)
+            assert await exchange(reader, writer, b"y") == b"y"
+            assert echo.ends.empty()
+        async with asyncio.timeout(TIMEOUT_S):
+            assert await echo.ends.get() == "reset"
+        assert await exchange(reader, writer, b"z") == b"z"
+        assert echo.received == b"xyz"
+        writer.close()
+
+
 async def test_reset_aborts_both_sides() -> None:
     async with proxied_echo() as (echo, proxy):
         reader, writer = await asyncio.open_connection(proxy.host, proxy.port)
