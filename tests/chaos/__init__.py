@@ -1,14 +1,17 @@
 """`make chaos`: inject faults into a loaded cluster and check every token. docs/chaos.md describes a run.
 
 - `schedule`: the kinds of fault, and their order for a seed.
-- `cluster`, `disks`: two replicas of each service, with connections and disks that can be broken.
+- `cluster`, `disks`: two replicas of each service and three of etcd, with connections and disks that can be broken.
 - `load`: the users, and the record of each request.
 - `background`: the clients of background responses, and the checks of their answers.
 - `faults`: injects each fault, heals it and times the recovery.
+- `network`, `writer_rotation`: partitions, silent drops and the replacement of writers, each with proof of its effect.
+- `sockets`: finds the process behind a connection, so that a partition can single it out.
+- `log`: the output of all processes.
 - `checks`: examines the cluster after the last fault.
 - `report`: the figures and the verdict.
 - `run`: runs all of these together, and compares the tokens with transformers.
 - `soak`: `make soak`, the long mode, which also looks for growth.
 
-Only `test_harness` and `soak/test_soak`, which start no cluster, run with the other tests.
+Only the `test_` modules, which start no cluster, run with the other tests.
 """

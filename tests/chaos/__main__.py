@@ -27,12 +27,12 @@ from tests.chaos.cluster import ChaosCluster, run_chaos_cluster
 from tests.chaos.disks import enter_mount_namespace
 from tests.chaos.faults import Injector
 from tests.chaos.load import Load
+from tests.chaos.log import Log
 from tests.chaos.report import Report
 from tests.chaos.run import (
     INGRESS_SETTINGS,
     ROUTER_SETTINGS,
     WORKER_SETTINGS,
-    Log,
     check_at_rest,
     positive,
     run_under_load,
@@ -77,7 +77,7 @@ async def run_seed(options: argparse.Namespace, seed: int, state: Path, log: Log
     ):
         load = Load(cluster, seed, options.users)
         background = BackgroundLoad(cluster, seed)
-        injector = Injector(cluster, load, background, log.announce)
+        injector = Injector(cluster, load, background, log)
         schedule = make_schedule(
             seed, options.rounds, options.round_s, supported_kinds(cluster, log), options.max_outage_s
         )

@@ -19,16 +19,22 @@ from segue.contracts.v1 import router_pb2, router_pb2_grpc, worker_pb2
 from segue.secrets.api_keys import generate_key
 from segue.service.access import Role
 from segue_cli.demo.admin_client import describe, is_routable
+from segue_cli.embedded.binaries import ensure
 from segue_cli.embedded.children import Child, ChildFailedError, ChildSpec, Sink, Supervisor
 from segue_cli.embedded.cluster import Cluster, ClusterSpec
+from segue_cli.embedded.etcd import ETCD
+from segue_cli.embedded.minio import MINIO, MinioServer
 from segue_cli.embedded.polling import poll
 from segue_cli.embedded.services import ServiceAddress, service_spec
+from tests.chaos import writer_rotation
 from tests.chaos.disks import Disk, mounted_disk
 from tests.chaos.schedule import STORES
 from tests.support.busy import with_busy_switch
+from tests.support.etcd_cluster import EtcdCluster, etcd_cluster
 from tests.support.fault_proxy import FaultProxy
 from tests.support.hang import with_hang_switch
 from tests.support.paths import REPO_ROOT
+from tests.support.wrapping import wrap_spec
 
 GREEDY_TENANT = "greedy"
 TEAMS = (DEFAULT_TENANT, "blue", "green")
@@ -46,7 +52,7 @@ class Replica:
     Attributes:
         child: The current process.
         address: Where a service really listens. Stores have None.
-        healthy: False from the start of a fault until the replica has recovered.
+        healthy: False from the start of a fault until the replica has recovered. Users avoid such an ingress.
     """
 
     component: str
@@ -68,8 +74,11 @@ class ChaosCluster(Cluster):
     """A cluster in which nothing restarts by itself, so that an unexpected exit is noticed.
 
     Attributes:
-        proxies: The proxy in front of each replica, by name. The catalogs share one, like a Kubernetes Service.
+        proxies: The proxy in front of each replica, by name. Clients get the addresses of all catalogs, or of all etcd
+            members, and must find one that works.
     """
+
+    etcd_cluster: EtcdCluster
 
     def __init__(self, spec: ClusterSpec, supervisor: Supervisor, stack: AsyncExitStack, http: httpx2.AsyncClient):
         super().__init__(replace(spec, routers=2, restart=False), supervisor, lambda _step, _fraction: None)
@@ -91,18 +100,21 @@ class ChaosCluster(Cluster):
 
     async def start(self) -> None:
         await self._start_stores_and_fetch_models()
-        self.replicas = {"etcd": Replica("etcd", self.etcd), "minio": Replica("minio", self.s3)}
-        etcd = await self._proxy("etcd", self.etcd_server.endpoint)
+        members = []
+        for member in self.etcd_cluster.members:
+            self.replicas[member.name] = Replica("etcd", member.child)
+            members.append(await self._proxy(member.name, member.endpoint))
+        self.replicas["minio"] = Replica("minio", self.s3)
         minio = await self._proxy("minio", self.s3_server.endpoint)
         s3 = self.s3_server.service_settings | {"s3_endpoint": f"http://{minio}"}
 
-        catalog = {"catalog": await self._proxy("catalog-0", self.catalog_target)}
-        self.proxies["catalog-1"] = self.proxies["catalog-0"]
+        catalogs = []
         for index, address in enumerate((self._catalog_address, ServiceAddress.allocate())):
-            self._add("catalog", index, address, {"etcd_endpoint": etcd, **s3})
+            self._add("catalog", index, address, {"etcd_endpoint": ",".join(members), **s3})
+            catalogs.append(await self._proxy(f"catalog-{index}", address.target))
+        catalog = {"catalog": ",".join(catalogs)}
         for replica in self.healthy("catalog"):
             await replica.child.wait_started()
-            self.set_healthy(replica, True)
 
         routers = [await self._proxy(f"router-{index}", target) for index, target in enumerate(self.router_targets)]
         keys_file = self.spec.state / "keys.json"
@@ -121,14 +133,12 @@ class ChaosCluster(Cluster):
             await replica.child.wait_started()
             await self.wait_in_service(replica)
 
+    def named(self, target: str) -> list[Replica]:
+        """Return the replica with this name, or all replicas of this component."""
+        return [replica for replica in self.replicas.values() if target in (replica.name, replica.component)]
+
     def healthy(self, component: str) -> list[Replica]:
         return [replica for replica in self.replicas.values() if replica.component == component and replica.healthy]
-
-    def set_healthy(self, replica: Replica, healthy: bool) -> None:
-        """Mark a replica. Only healthy catalogs and ingresses get new connections, but existing ones stay."""
-        replica.healthy = healthy
-        if catalogs := self.healthy("catalog"):
-            self.proxies["catalog-0"].targets = [_split(catalog.address.target) for catalog in catalogs]
 
     async def restart(self, replica: Replica) -> None:
         """Replace an exited process. A service may refuse to start during another fault, so this keeps trying."""
@@ -144,11 +154,11 @@ class ChaosCluster(Cluster):
             replicas = [replica for replica in self.replicas.values() if replica.component in components]
             await asyncio.gather(*map(self.restart, replicas))
             for replica in replicas:
-                self.set_healthy(replica, replica.component != "ingress")
+                replica.healthy = replica.component != "ingress"
         for replica in self.replicas.values():
             await self.wait_in_service(replica)
         for replica in self.replicas.values():
-            self.set_healthy(replica, True)
+            replica.healthy = True
 
     async def wait_in_service(self, replica: Replica) -> None:
         """Wait until a replica is ready and connected to all its healthy neighbours."""
@@ -179,24 +189,34 @@ class ChaosCluster(Cluster):
     async def describe(self, worker: Replica) -> worker_pb2.DescribeResponse:
         return await describe(worker.address.target, self)
 
+    async def can_route(self, router: Replica, worker: Replica) -> bool:
+        async with asyncio.timeout(_PROBE_TIMEOUT_S), self.open_channel(router.address.target, Role.ROUTER) as channel:
+            process = (worker.worker_id, (await self.describe(worker)).endpoint.epoch)
+            listing = await router_pb2_grpc.RouterStub(channel).ListWorkers(router_pb2.ListWorkersRequest())
+        return process in {(item.endpoint.worker, item.endpoint.epoch) for item in listing.workers if is_routable(item)}
+
     async def _is_connected(self, replica: Replica) -> bool:
         workers, routers, ingresses = ({*self.healthy(component)} for component in ("worker", "router", "ingress"))
         match replica.component:
             case "worker":
-                return all([await self._can_route(router, replica) for router in routers])
+                return all([await self.can_route(router, replica) for router in routers])
             case "router":
                 tunnels = [(await self.metrics(ingress))["router_tunnels_up"] for ingress in ingresses]
-                routes = [await self._can_route(replica, worker) for worker in workers]
+                routes = [await self.can_route(replica, worker) for worker in workers]
                 return all(up == 2 for up in tunnels) and all(routes)
             case "ingress":
                 return (await self.metrics(replica))["router_tunnels_up"] >= len(routers)
         return True
 
-    async def _can_route(self, router: Replica, worker: Replica) -> bool:
-        async with asyncio.timeout(_PROBE_TIMEOUT_S), self.open_channel(router.address.target, Role.ROUTER) as channel:
-            process = (worker.worker_id, (await self.describe(worker)).endpoint.epoch)
-            listing = await router_pb2_grpc.RouterStub(channel).ListWorkers(router_pb2.ListWorkersRequest())
-        return process in {(item.endpoint.worker, item.endpoint.epoch) for item in listing.workers if is_routable(item)}
+    async def _start_stores_and_fetch_models(self) -> None:
+        for program in (ETCD, MINIO):
+            await ensure(program, self._progress)
+        self.s3_server = MinioServer.in_dir(self.spec.state / "s3")
+        self.s3 = self._supervisor.spawn(self.s3_server.spec(restart=False))
+        self.etcd_cluster = await self._stack.enter_async_context(etcd_cluster(self.spec.state, self._supervisor))
+        self.etcd_server = self.etcd_cluster.members[0].server
+        self.model_folders = {name: await self._prepare(name) for name in self._models}
+        await self.s3.wait_started()
 
     async def _proxy(self, name: str, target: str) -> str:
         """Start the proxy in front of a replica, in place of any earlier one, and return its address."""
@@ -237,7 +257,11 @@ class ChaosCluster(Cluster):
         self.replicas[spec.name] = Replica(service, self._supervisor.spawn(self._wrap(service, spec)), address)
 
     def _wrap(self, service: str, spec: ChildSpec) -> ChildSpec:
-        return with_busy_switch(with_hang_switch(spec) if service == "worker" else spec)
+        if service == "worker":
+            spec = with_hang_switch(spec)
+        if service == "router":
+            spec = wrap_spec(spec, writer_rotation.__name__)
+        return with_busy_switch(spec)
 
 
 _Cluster = TypeVar("_Cluster", bound=ChaosCluster)

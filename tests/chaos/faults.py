@@ -1,6 +1,6 @@
 """Inject the scheduled faults. Those of one component run in turn, and those of different components overlap.
 
-Killing the whole cluster overlaps with no other fault.
+A partition counts as a fault of two components. Killing the whole cluster overlaps with no other fault.
 """
 
 from __future__ import annotations
@@ -9,8 +9,9 @@ import asyncio
 import math
 import signal
 import time
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections import defaultdict
+from collections.abc import Sequence
+from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass, field
 from itertools import groupby
 
@@ -22,11 +23,14 @@ from segue.contracts.v1.worker_pb2 import WorkerGenerateRequest
 from segue.contracts.v1.worker_pb2_grpc import WorkerStub
 from segue.service.access import Role
 from segue_cli.embedded.children import State
+from segue_cli.embedded.polling import WaitTimeoutError
 from tests.chaos.background import Answer, BackgroundLoad
 from tests.chaos.cluster import ChaosCluster, Replica
 from tests.chaos.disks import Disk
 from tests.chaos.load import Load, Outcome, Stream
-from tests.chaos.schedule import GREEDY, KILL_ALL, Fault
+from tests.chaos.log import Log
+from tests.chaos.network import NetworkFaults
+from tests.chaos.schedule import GREEDY, KILL_ALL, NETWORK_KINDS, WORKER_FROM_ROUTER, Fault
 from tests.support import busy, hang
 
 _AIM_TIMEOUT_S = 8.0
@@ -93,21 +97,26 @@ class Injection:
     def may_freeze(self, stream: Stream) -> bool:
         component, action = self.fault.kind
         overlaps = self.started < stream.times[-1] and stream.times[0] < self.started + self.duration_s
-        return overlaps and action in ("SIGSTOP", "hang") and component in ("worker", "router", "ingress")
+        silences = action in ("SIGSTOP", "hang", "drop") or self.fault.kind == WORKER_FROM_ROUTER
+        return overlaps and silences and component in ("worker", "router", "ingress")
 
 
 class Injector:
-    """Run a schedule. `problems` collects crashes that were not injected, and unclean exits after SIGTERM."""
+    """Run a schedule.
 
-    def __init__(
-        self, cluster: ChaosCluster, load: Load, background: BackgroundLoad, announce: Callable[[str], None]
-    ) -> None:
+    Attributes:
+        problems: Crashes that were not injected, unclean exits after SIGTERM, and missing reactions to network faults.
+    """
+
+    def __init__(self, cluster: ChaosCluster, load: Load, background: BackgroundLoad, log: Log) -> None:
         self.injections: list[Injection] = []
         self.problems: list[str] = []
         self._cluster = cluster
         self._load = load
         self._background = background
-        self._announce = announce
+        self._announce = log.announce
+        self._network = NetworkFaults(cluster, log)
+        self._component_locks = defaultdict[str, asyncio.Lock](asyncio.Lock)
 
     async def run(self, schedule: Sequence[Fault], deadline: float = math.inf) -> None:
         """Return when the last fault is healed, or raise an ExceptionGroup if a replica does not recover.
@@ -129,17 +138,24 @@ class Injector:
             if max(start + fault.at_s, time.monotonic()) > deadline:
                 return
             await asyncio.sleep(start + fault.at_s - time.monotonic())
-            await self._restart_crashed(fault.kind.component)
-            before = await self._count_symptoms(fault)
-            await self._aim(fault)
-            injection = Injection(fault, time.monotonic(), self._load.running, answers=self._answers_at(fault))
-            self.injections.append(injection)
-            duration = f" for {fault.duration_s:.0f} s" if fault.duration_s else ""
-            self._announce(f"{fault.target}: {fault.kind.action}{duration}")
-            await self._inject(injection)
-            self._announce(f"{fault.target}: recovered")
-            after = await self._count_symptoms(fault)
-            injection.symptoms = int(sum(after[pid] - before[pid] for pid in before.keys() & after.keys()))
+            async with AsyncExitStack() as stack:
+                for component in sorted(fault.components):  # A common order rules out a deadlock.
+                    await stack.enter_async_context(self._component_locks[component])
+                    await self._restart_crashed(component)
+                if time.monotonic() <= deadline:
+                    await self._run_fault(fault)
+
+    async def _run_fault(self, fault: Fault) -> None:
+        before = await self._count_symptoms(fault)
+        await self._aim(fault)
+        injection = Injection(fault, time.monotonic(), self._load.running, answers=self._answers_at(fault))
+        self.injections.append(injection)
+        duration = f" for {fault.duration_s:.0f} s" if fault.duration_s else ""
+        self._announce(f"{fault.target}: {fault.kind.action}{duration}")
+        await self._inject(injection)
+        self._announce(f"{fault.target}: recovered")
+        after = await self._count_symptoms(fault)
+        injection.symptoms = int(sum(after[pid] - before[pid] for pid in before.keys() & after.keys()))
 
     async def _inject(self, injection: Injection) -> None:
         fault = injection.fault
@@ -149,8 +165,13 @@ class Injector:
             await self._load.flood(fault.duration_s)
         elif fault.kind == KILL_ALL:
             injection.recovery_s = await self._kill_all()
+        elif fault.kind in NETWORK_KINDS:
+            injection.recovery_s = await self._break_network(fault)
+            injection.healed = time.monotonic() - injection.recovery_s
         else:
-            injection.recovery_s = await self._break_replica(self._cluster.replicas[fault.target], fault)
+            # An outage of etcd takes all of its members.
+            outages = [self._break_replica(replica, fault) for replica in self._cluster.named(fault.target)]
+            injection.recovery_s = max(await asyncio.gather(*outages))
             injection.healed = time.monotonic() - injection.recovery_s
 
     async def _aim(self, fault: Fault) -> None:
@@ -201,9 +222,9 @@ class Injector:
             await asyncio.sleep(fault.duration_s)
             process.kill(busy.STOP)
             return 0.0
-        self._cluster.set_healthy(replica, False)
+        replica.healthy = False
         if action == "reset":
-            self._cluster.proxies[fault.target].reset()
+            self._cluster.proxies[replica.name].reset()
         elif action == "hang":
             self.problems += await _hang_until_exit(self._cluster, replica)
         else:
@@ -218,7 +239,20 @@ class Injector:
                 self.problems.append(f"{fault.target} exited with status {process.exit_code} after SIGTERM")
             await self._cluster.restart(replica)
         await self._cluster.wait_in_service(replica)
-        self._cluster.set_healthy(replica, True)
+        replica.healthy = True
+        return time.monotonic() - healed
+
+    async def _break_network(self, fault: Fault) -> float:
+        """Inject and heal one of `NETWORK_KINDS`, and return the recovery time in seconds."""
+        replica = await self._network.choose_replica(fault)
+        replica.healthy = False
+        try:
+            await self._network.inject(fault, replica)
+        except WaitTimeoutError as error:
+            self.problems.append(f"{fault.kind}: {error}")
+        healed = time.monotonic()
+        await self._cluster.wait_in_service(replica)
+        replica.healthy = True
         return time.monotonic() - healed
 
     async def _kill_all(self) -> float:
@@ -228,7 +262,7 @@ class Injector:
         replicas = sorted(self._cluster.replicas.values(), key=lambda replica: replica.component != "ingress")
         for replica in replicas:
             replica.child.kill(signal.SIGKILL)
-            self._cluster.set_healthy(replica, False)
+            replica.healthy = False
         for replica in replicas:
             await replica.child.wait_crashed()
         await self._cluster.restart_all()

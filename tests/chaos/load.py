@@ -6,7 +6,6 @@ import asyncio
 import enum
 import json
 import random
-import re
 import signal
 import time
 from collections.abc import AsyncIterator, Mapping, Sequence
@@ -36,7 +35,6 @@ _GREEDY_TOKENS = 1_000
 _GREEDY_RETRY_S = 2.0
 _DEFERRED_RETRY_S = 2.0
 _MAX_UNCHECKED = 200
-_QUARANTINE = re.compile("prompt quarantined")
 
 
 class Outcome(enum.StrEnum):
@@ -45,7 +43,6 @@ class Outcome(enum.StrEnum):
     ABANDONED = "abandoned"  # The user hung up on purpose.
     RETRIED = "retried"  # The ingress was killed, and another stream repeats the request.
     DEFERRED = "deferred"  # Its new image could not be stored during an outage, and another stream repeats the request.
-    QUARANTINED = "quarantined"
     REFUSED = "refused"  # HTTP 429.
     FAILED = "failed"
     HUNG = "hung"
@@ -196,7 +193,7 @@ class Load:
             self._finished.put_nowait(stream)
 
     def _outcome_of_error(self, stream: Stream, ingress: Replica) -> Outcome:
-        return Outcome.QUARANTINED if _QUARANTINE.search(stream.error) else Outcome.FAILED
+        return Outcome.FAILED
 
     async def _run_user(self, user: int, rng: random.Random) -> None:
         await self._converse(rng, self.conversations[user :: self._users], DEFAULT_TENANT)
@@ -241,7 +238,7 @@ class Load:
             stream.request_id = response.headers["x-request-id"]
             if response.status_code != 200:
                 stream.error = f"HTTP {response.status_code}: {(await response.aread()).decode()}"
-                if response.status_code == 429 and not _QUARANTINE.search(stream.error):
+                if response.status_code == 429:
                     return Outcome.REFUSED
                 raise _ApiError(stream.error)
             async for line in response.aiter_lines():

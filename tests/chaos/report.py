@@ -11,12 +11,13 @@ from tests.chaos.background import Answer
 from tests.chaos.cluster import GREEDY_TENANT
 from tests.chaos.faults import Injection
 from tests.chaos.load import HUNG_AFTER_S, Outcome, Stream
-from tests.chaos.schedule import GREEDY, KINDS, SPOT_WAVE, STORES, Kind
+from tests.chaos.schedule import GREEDY, KINDS, SPOT_WAVE, STORES, WORKER_FROM_ROUTER, Kind
 
 MIN_COMPLETION = 0.995
 _MUST_SHOW = (
     *(Kind(component, "SIGKILL") for component in ("worker", "router", "ingress", "etcd", "minio")),
-    *(Kind(component, "reset") for component in ("worker", "router")),
+    *(Kind(component, action) for component in ("worker", "router") for action in ("reset", "drop")),
+    WORKER_FROM_ROUTER,
     Kind("worker", "hang"),
     *(Kind("disk", action) for action in ("full", "vanished")),
     GREEDY,
@@ -36,7 +37,7 @@ class Report:
         problems: The findings about single requests, and those of the injector and the final checks.
         outcomes: Counts the requests that the users sent while the schedule ran.
         greedy_outcomes: Counts the requests of the greedy tenant. They may be refused, but their tokens must be right.
-        unserved: One sentence for each user's request that failed or was quarantined.
+        unserved: One sentence for each user's request that failed.
         answers: Counts the requests for background responses, by the words of `markdown`.
         restored_tokens: By tier.
         checked_tokens: Output tokens that were compared with the reference.
@@ -75,7 +76,7 @@ class Report:
                 self.problems.append(f"{request} of an ordinary user was refused: {stream.error}")
             case Outcome.COMPLETED if len(stream.output) != stream.max_tokens:
                 self.problems.append(f"{request} got {len(stream.output)} tokens instead of {stream.max_tokens}")
-            case Outcome.FAILED | Outcome.QUARANTINED:
+            case Outcome.FAILED:
                 self.unserved.append(f"{request} {stream.outcome}: {stream.error}")
 
     def add_answer(self, answer: Answer) -> None:
@@ -95,7 +96,7 @@ class Report:
 
     @property
     def completion(self) -> float:
-        """The share of requests that completed, leaving out abandoned and quarantined ones."""
+        """The share of requests that completed, leaving out abandoned ones."""
         completed, failed, hung = (self.outcomes[key] for key in (Outcome.COMPLETED, Outcome.FAILED, Outcome.HUNG))
         return completed / max(1, completed + failed + hung)
 
@@ -139,7 +140,6 @@ class Report:
             f"{outcomes[Outcome.FAILED]} failed, {outcomes[Outcome.HUNG]} hung, "
             f"{outcomes[Outcome.ABANDONED]} abandoned on purpose",
             f"- Retries after the death of an ingress: {outcomes[Outcome.RETRIED]}",
-            f"- Refused by the crash quarantine, all of them innocent: {outcomes[Outcome.QUARANTINED]}",
             f"- Greedy tenant: {greedy.total():,} requests, {greedy[Outcome.REFUSED]:,} refused with 429, "
             f"{paused:,} attempts paused",
             f"- Background answers: {answers['accepted']:,} accepted ({answers['polled']:,} polled), "

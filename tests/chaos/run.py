@@ -4,18 +4,15 @@ from __future__ import annotations
 
 import argparse
 import asyncio
-import time
-from collections import Counter
 from collections.abc import Awaitable
-from typing import TextIO
 
 from segue_cli.exactness import ReferenceModel, reference_model
-from segue_router.controller.effects import Outcome
 from tests.chaos import checks
 from tests.chaos.background import Answer, BackgroundLoad
 from tests.chaos.cluster import ChaosCluster
 from tests.chaos.disks import can_mount
 from tests.chaos.load import Load, Stream
+from tests.chaos.log import Log
 from tests.chaos.report import Report
 from tests.chaos.schedule import KILL_ALL, KINDS, Kind
 from tests.support.engines import DEVICE
@@ -34,28 +31,6 @@ WORKER_SETTINGS = {
 }
 ROUTER_SETTINGS = {"lookup_budget_ms": "300"}  # Lookups pass through two proxies on a busy machine.
 INGRESS_SETTINGS = {"shutdown_delay_s": "2"}  # As in Kubernetes, for connections that are on their way.
-
-
-class Log:
-    """One file with the faults and the output of all processes, in order of time."""
-
-    def __init__(self, file: TextIO, seed: int) -> None:
-        self.tracebacks = Counter[str]()
-        self.handovers = 0  # Counted here, because a router's metrics end with its process.
-        self._file = file
-        self._seed = seed
-        self._start = time.monotonic()
-
-    def write(self, process: str, line: str) -> None:
-        if "Traceback (most recent call last)" in line:
-            self.tracebacks[process] += 1
-        if f":{Outcome.HANDED_OVER.value}" in line:
-            self.handovers += 1
-        print(f"{time.monotonic() - self._start:7.2f} {process:<9} | {line}", file=self._file, flush=True)
-
-    def announce(self, line: str) -> None:
-        self.write("chaos", line)
-        print(f"seed {self._seed} {time.monotonic() - self._start:5.0f} s  {line}", flush=True)
 
 
 def supported_kinds(cluster: ChaosCluster, log: Log) -> list[Kind]:

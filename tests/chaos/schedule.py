@@ -34,7 +34,24 @@ class Kind(NamedTuple):
         return f"{self.component} {self.action}"
 
 
-KINDS = tuple(Kind(component, action) for component, actions in _ACTIONS.items() for action in actions)
+ETCD_FROM_PEERS = Kind("etcd", "member cut from its peers")
+CATALOG_FROM_ETCD = Kind("catalog", "cut from etcd")
+WORKER_FROM_ROUTER = Kind("worker", "cut from a router")
+WORKER_FROM_CATALOG = Kind("worker", "cut from the catalog")
+WRITER_REPLACEMENT = Kind("router", "replacement of writers")
+DROPS = tuple(Kind(component, "drop") for component in ("worker", "router", "catalog", "etcd"))
+# Another fault of the second component could cause the reaction that proves the effect of one of these, or prevent it.
+_SECOND_COMPONENT = {
+    ETCD_FROM_PEERS: "catalog",
+    CATALOG_FROM_ETCD: "etcd",
+    WORKER_FROM_ROUTER: "router",
+    WORKER_FROM_CATALOG: "router",
+    WRITER_REPLACEMENT: "worker",
+}
+NETWORK_KINDS = (*_SECOND_COMPONENT, *DROPS)
+_LASTING_NETWORK_KINDS = (ETCD_FROM_PEERS, CATALOG_FROM_ETCD, WORKER_FROM_ROUTER, WRITER_REPLACEMENT)
+
+KINDS = (*(Kind(component, action) for component, actions in _ACTIONS.items() for action in actions), *NETWORK_KINDS)
 GREEDY = Kind("tenant", "greedy")
 KILL_ALL = Kind("cluster", "SIGKILL")
 SPOT_WAVE = Kind("worker", "wave")
@@ -46,8 +63,9 @@ class Fault:
     """One entry of the schedule.
 
     Attributes:
-        at_s: Earliest start, from the beginning of the run. The fault also waits for the component's previous one.
-        target: The name of a replica or a disk, such as `worker-1`. A wave has several, separated by commas.
+        at_s: Earliest start, from the beginning of the run. The fault also waits for the others of its `components`.
+        target: The name of a replica, a disk or a whole component, such as `worker-1` or `etcd`. A wave has several,
+            separated by commas.
         duration_s: Time until the fault is healed. With 0, a process is restarted as soon as it has exited.
     """
 
@@ -60,6 +78,11 @@ class Fault:
     def targets(self) -> list[str]:
         return self.target.split(",")
 
+    @property
+    def components(self) -> set[str]:
+        """The components that get no other fault meanwhile."""
+        return {self.kind.component, _SECOND_COMPONENT.get(self.kind, self.kind.component)}
+
 
 def make_schedule(
     seed: int, rounds: int, round_s: float, kinds: Sequence[Kind] = KINDS, max_outage_s: float = MAX_OUTAGE_S
@@ -69,9 +92,18 @@ def make_schedule(
     order = [kind for _ in range(rounds) for kind in rng.sample(kinds, len(kinds))]
     faults = []
     for slot, kind in enumerate(order):
-        is_store = kind.component in STORES
-        lasts = kind.action in _LASTING_ACTIONS or (is_store and kind.action == "SIGKILL")
-        target = kind.component if is_store or kind in (GREEDY, KILL_ALL) else f"{kind.component}-{rng.randrange(2)}"
+        target = f"{kind.component}-{rng.randrange(2)}" if _has_fixed_replica(kind) else kind.component
         at_s = (slot + rng.random()) * round_s / len(kinds)
-        faults.append(Fault(at_s, kind, target, rng.uniform(0.1, 1) * max_outage_s if lasts else 0.0))
+        faults.append(Fault(at_s, kind, target, rng.uniform(0.1, 1) * max_outage_s if _lasts(kind) else 0.0))
     return faults
+
+
+def _has_fixed_replica(kind: Kind) -> bool:
+    if kind.component == "catalog":
+        return kind not in NETWORK_KINDS  # These hit the catalog that has the most clients at the time.
+    return kind.component not in STORES and kind not in (GREEDY, KILL_ALL)
+
+
+def _lasts(kind: Kind) -> bool:
+    is_store_outage = kind.component in STORES and kind.action == "SIGKILL"
+    return is_store_outage or kind.action in _LASTING_ACTIONS or kind in _LASTING_NETWORK_KINDS

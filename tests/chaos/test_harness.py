@@ -59,10 +59,10 @@ def test_a_seed_fixes_the_schedule_and_each_round_has_every_fault() -> None:
     assert 890 < schedule[-1].at_s < 900
 
 
-def test_one_failure_in_200_passes_and_quarantined_requests_are_counted_apart() -> None:
-    report = GOOD + report_of([replace(PLAIN, outcome=outcome) for outcome in (Outcome.FAILED, Outcome.QUARANTINED)])
+def test_one_failure_in_200_passes_and_is_reported() -> None:
+    report = GOOD + report_of([replace(PLAIN, outcome=Outcome.FAILED, error="prompt quarantined")])
     assert not list(report.failures())
-    assert "innocent: 1" in report.markdown()
+    assert "failed: prompt quarantined" in report.markdown()
     assert "| worker SIGKILL | 1 | 1 |  | 2.0 / 2.0 | 9.0 / 9.0 |" in report.markdown()
 
 

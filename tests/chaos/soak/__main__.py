@@ -38,7 +38,7 @@ async def run_soak(seed: int, duration_s: float, state: Path, samples: Path, log
         async with run_chaos_cluster(SoakCluster, spec, log.write) as cluster:
             survivors = [cluster.replicas[name].child for name in SURVIVORS]
             load, background = SoakLoad(cluster, seed), SoakBackgroundLoad(cluster, seed)
-            injector = SoakInjector(cluster, load, background, log.announce)
+            injector = SoakInjector(cluster, load, background, log)
             report.injections, report.problems = injector.injections, injector.problems
             schedule = soak_schedule(seed, duration_s, supported_kinds(cluster, log))
 

@@ -95,7 +95,7 @@ class SoakCluster(ChaosCluster):
         worker.child.spec = replace(worker.child.spec, env={**worker.child.spec.env, **identity})
         await self.restart(worker)
         await self.wait_in_service(worker)
-        self.set_healthy(worker, True)
+        worker.healthy = True
 
     def _new_proxy(self, name: str, host: str, port: int) -> FaultProxy:
         if name == "minio":
@@ -120,7 +120,7 @@ class SoakInjector(Injector):
         # The first worker vanishes, and the second gets a short notice while it takes over the first one's streams.
         first, second = workers = [self._cluster.replicas[name] for name in injection.fault.targets]
         for worker in workers:
-            self._cluster.set_healthy(worker, False)
+            worker.healthy = False
         first.child.kill(signal.SIGKILL)
         await asyncio.sleep(1)
         second.child.kill(signal.SIGTERM)

@@ -22,8 +22,8 @@ from segue.s3.async_client import AsyncS3Client
 from segue.s3.errors import StoreError
 from segue.s3.settings import S3Config
 from tests.chaos.cluster import Replica
+from tests.chaos.log import Log
 from tests.chaos.report import Report
-from tests.chaos.run import Log
 from tests.chaos.soak import shortened
 from tests.chaos.soak.cluster import SERVICES, SURVIVORS, SoakCluster
 from tests.chaos.soak.load import SoakLoad
@@ -52,7 +52,6 @@ _COUNTED = {
 }
 _REMOVED = {
     "expiry of deleted responses' markers": "/deleted-responses/",
-    "expiry of crash reports": "/crashes/",
     "expiry of lost workers' epochs": "/epoch",
     "expiry of lost volumes' confirmations": "/confirmations/",
 }

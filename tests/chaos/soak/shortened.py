@@ -8,11 +8,9 @@ that already run at least every minute. So do the router's tier index and its ca
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
 from importlib import import_module
-from typing import Any
 
-from tests.support.wrapping import run_wrapped_module
+from tests.support.wrapping import log_calls, replace_attribute, run_wrapped_module
 
 DAY_S = 60
 _DAY_MS = 1_000 * DAY_S
@@ -48,7 +46,7 @@ CONSTANTS: dict[str, dict[str, dict[str, float]]] = {
         "segue_catalog.gc.upkeep": {"_COMPACTION_INTERVAL_S": 10},
     },
     "router": {
-        "segue_router.controller.quarantine": {"MAX_QUARANTINE_MS": _DAY_MS, "REMEMBERED_MS": _DAY_MS},
+        "segue_router.controller.quarantine": {"QUARANTINE_MS": _DAY_MS},
         "segue_router.routing.prefix_index": {"_MAX_OFFERED_PROMPTS": 256},
     },
     "worker": {
@@ -72,15 +70,15 @@ def install(service: str) -> None:
     """Shorten a service's constants, and make it log the jobs that have neither a metric nor a log line."""
     for module, constants in CONSTANTS[service].items():
         for name, value in constants.items():
-            _replace(import_module(module), name, value)
+            replace_attribute(import_module(module), name, value)
     if service == "router":
         from segue_router.tunnel_pool.core.machine import PoolCore, Trigger
 
-        _log_calls(PoolCore, "_request_generation", TUNNELS_DUE, lambda args, _: args[1] is Trigger.PERIODIC)
+        log_calls(PoolCore, "_request_generation", TUNNELS_DUE, lambda args, _: args[1] is Trigger.PERIODIC)
     if service == "worker":
         from segue_worker.kv_transfer.cleanup.eraser import Eraser
 
-        _log_calls(Eraser, "_find_expired", CHUNKS_EXPIRED, lambda _, expired: bool(expired))
+        log_calls(Eraser, "_find_expired", CHUNKS_EXPIRED, lambda _, expired: bool(expired))
         _take_images()
 
 
@@ -94,26 +92,9 @@ def _take_images() -> None:
 
     rule = ImageRule("gemma4", {"cell": 48, "max_cells": 64}, IMAGE_MARKER)
     read_bundle, embed = server._read_bundle, Embedding.forward
-    _replace(server, "_read_bundle", lambda settings, folder, _images: read_bundle(settings, folder, rule))
-    _replace(loop, "validate_tokens", lambda _tokens, _vocab: None)
-    _replace(Embedding, "forward", lambda self, ids: embed(self, ids % self.num_embeddings))
-
-
-def _log_calls(owner: type, name: str, line: str, counts: Callable[[tuple[Any, ...], Any], bool]) -> None:
-    method = getattr(owner, name)
-
-    def call_and_log(*args: Any) -> Any:
-        result = method(*args)
-        if counts(args, result):
-            print(line, file=sys.stderr, flush=True)
-        return result
-
-    _replace(owner, name, call_and_log)
-
-
-def _replace(owner: object, name: str, value: object) -> None:
-    getattr(owner, name)  # After a renaming, setting the old name would silently do nothing.
-    setattr(owner, name, value)
+    replace_attribute(server, "_read_bundle", lambda settings, folder, _images: read_bundle(settings, folder, rule))
+    replace_attribute(loop, "validate_tokens", lambda _tokens, _vocab: None)
+    replace_attribute(Embedding, "forward", lambda self, ids: embed(self, ids % self.num_embeddings))
 
 
 if __name__ == "__main__":

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.chaos.schedule import KILL_ALL, KINDS, SPOT_WAVE
+from tests.chaos.schedule import KILL_ALL, KINDS, SPOT_WAVE, WORKER_FROM_CATALOG, WORKER_FROM_ROUTER, WRITER_REPLACEMENT
 from tests.chaos.soak.cluster import SURVIVORS, soak_schedule
 from tests.chaos.soak.samples import BUDGETS, JOBS, Sample, read_samples
 from tests.chaos.soak.shortened import CONSTANTS
@@ -48,8 +48,9 @@ def test_the_schedule_has_every_fault_that_leaves_the_survivors_alive() -> None:
     schedule = soak_schedule(1, 90 * 60, KINDS)
     assert len(schedule) > 500
     assert {fault.kind for fault in schedule} == {*KINDS, SPOT_WAVE} - {KILL_ALL}
+    cuts = (WORKER_FROM_ROUTER, WORKER_FROM_CATALOG, WRITER_REPLACEMENT)
     on_survivors = {fault.kind.action for fault in schedule if set(fault.targets) & set(SURVIVORS)}
-    assert on_survivors == {"SIGSTOP", "reset", "busy"}
+    assert on_survivors == {"SIGSTOP", "reset", "busy", "drop", *(kind.action for kind in cuts)}
 
 
 @pytest.mark.parametrize("minutes", [20, 90])

@@ -1,0 +1,232 @@
+"""Partitions, connections that drop silently, and the replacement of writers.
+
+These faults could easily miss: a catalog may use another etcd member, or a lease may outlast the partition. Each one
+therefore aims at what is in use, and lasts until the services have shown the expected reaction. Its scheduled duration
+begins only then.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import Counter
+from collections.abc import AsyncIterator, Iterator, Sequence
+from contextlib import AbstractContextManager, ExitStack, asynccontextmanager, contextmanager
+from functools import partial
+from typing import Any
+
+from segue.contracts.v1 import pool_pb2, router_pb2, router_pb2_grpc
+from segue.service.access import Role
+from segue_cli.embedded.polling import poll
+from segue_router.tunnel_pool.core.policy import PoolPolicy
+from tests.chaos import writer_rotation
+from tests.chaos.cluster import ChaosCluster, Replica
+from tests.chaos.log import Log
+from tests.chaos.schedule import (
+    CATALOG_FROM_ETCD,
+    DROPS,
+    ETCD_FROM_PEERS,
+    WORKER_FROM_CATALOG,
+    WORKER_FROM_ROUTER,
+    WRITER_REPLACEMENT,
+    Fault,
+)
+from tests.chaos.sockets import has_connection
+
+# Outages of other components delay a reaction, and several can follow each other.
+_REACTION_TIMEOUT_S = 150.0
+_POLL_INTERVAL_S = 0.25
+_CALL_TIMEOUT_S = 30.0
+# Clients probe their server every two seconds. gRPC can leave the connection to an earlier one open for minutes.
+_IN_USE_S = 3.0
+_MIN_REPLACEMENTS = 3
+# After this time without a lease, only a worker's heartbeats can have kept its tunnels open.
+_PAST_GRACE_MS = 1_000 * (PoolPolicy().endpoint_grace_s + 3)
+_MOVED = "left a server that does not work"
+_CLIENTS = {"etcd": ("catalog",), "catalog": ("worker", "router", "ingress")}
+
+
+class NetworkFaults:
+    """Injects the faults of `schedule.NETWORK_KINDS`."""
+
+    def __init__(self, cluster: ChaosCluster, log: Log) -> None:
+        self._cluster = cluster
+        self._log = log
+
+    async def choose_replica(self, fault: Fault) -> Replica:
+        """Return the fault's target, or else the catalog or the etcd member that has the most clients now."""
+        if fault.target in self._cluster.replicas:
+            return self._cluster.replicas[fault.target]
+        replicas = self._cluster.named(fault.target)
+        async for _ in _until(f"{fault.target} has a client"):
+            clients = {replica: len(self._clients_of(replica)) for replica in replicas}
+            if any(clients.values()):
+                break
+        return max(replicas, key=clients.__getitem__)
+
+    async def inject(self, fault: Fault, replica: Replica) -> None:
+        """Inject a fault, and heal it.
+
+        Raises:
+            WaitTimeoutError: If the services do not react as expected. The fault is healed in that case too.
+        """
+        begin = {
+            ETCD_FROM_PEERS: self._cut_member_from_peers,
+            CATALOG_FROM_ETCD: self._cut_catalog_from_etcd,
+            WORKER_FROM_ROUTER: self._cut_worker_from_router,
+            WORKER_FROM_CATALOG: self._cut_worker_from_catalog,
+            WRITER_REPLACEMENT: self._replace_writers,
+            **dict.fromkeys(DROPS, self._drop_connections),
+        }[fault.kind]
+        started = time.monotonic()
+        async with begin(replica) as reaction:
+            self._log.announce(f"{replica.name}: after {time.monotonic() - started:.1f} s, {reaction}")
+            await asyncio.sleep(fault.duration_s)
+
+    # Each of the following context managers yields a description of the reaction, once that has been seen.
+
+    @asynccontextmanager
+    async def _cut_member_from_peers(self, replica: Replica) -> AsyncIterator[str]:
+        etcd = self._cluster.etcd_cluster
+        (member,) = (member for member in etcd.members if member.name == replica.name)
+        role = "leader" if await etcd.leader() is member else "follower"
+        catalogs = self._clients_of(replica)
+        etcd.isolate(member)
+        try:
+            moved = await self._wait_until_left(replica, catalogs)
+            async for _ in _until(f"{member.name} has lost its leader"):
+                if not await member.has_leader():
+                    break
+            yield f"{moved} had left this {role}"
+        finally:
+            etcd.heal()
+
+    @asynccontextmanager
+    async def _cut_catalog_from_etcd(self, catalog: Replica) -> AsyncIterator[str]:
+        clients = self._clients_of(catalog)
+        with self._partition(catalog, self._cluster.named("etcd")):
+            moved = await self._wait_until_left(catalog, clients)
+            yield f"{moved} had left it"
+
+    @asynccontextmanager
+    async def _cut_worker_from_router(self, worker: Replica) -> AsyncIterator[str]:
+        routes = {router: _routes_to(worker, await self._pool(router)) for router in self._cluster.named("router")}
+        other, router = sorted(routes, key=routes.__getitem__)
+        loss = ("worker unavailable", f"worker={worker.worker_id} ", "reason=silence")
+        with self._log.watch(*loss) as reports, self._partition(router, [worker]):
+            async for _ in _until(f"{router.name} has lost {worker.name}, and {other.name} has not"):
+                if reports[router.name] and await self._cluster.can_route(other, worker):
+                    break
+            yield f"only {router.name} had lost it, with {routes[router]} routes"
+
+    @asynccontextmanager
+    async def _cut_worker_from_catalog(self, worker: Replica) -> AsyncIterator[str]:
+        with self._partition(worker, self._cluster.named("catalog")):
+            for router in self._cluster.named("router"):
+                async for _ in _until(f"{router.name} keeps {worker.name} although its lease has lapsed"):
+                    pool = await self._pool(router)
+                    endpoints = [endpoint for endpoint in pool.endpoints if endpoint.worker == worker.worker_id]
+                    if any(endpoint.vanished_ms > _PAST_GRACE_MS and endpoint.active for endpoint in endpoints):
+                        break
+            yield "its lease had lapsed, and both routers had kept it beyond the grace period"
+
+    @asynccontextmanager
+    async def _drop_connections(self, server: Replica) -> AsyncIterator[str]:
+        proxy = self._cluster.proxies[server.name]
+        async for _ in _until(f"{server.name} has a connection"):
+            if proxy.connections:
+                break
+        dropped = proxy.connections
+        # These clients have an alternative. Once they have moved, it does not matter when they close the connection.
+        clients = self._clients_of(server) if server.component in _CLIENTS else []
+        with self._watch_moves_from(server) as moves, proxy.drop_connections():
+            async for _ in _until(f"the clients of {server.name} have given up their silent connections"):
+                if _have_moved(clients, moves) or not proxy.unnoticed_drops:
+                    break
+            yield f"its clients had given up {dropped} silent connections"
+
+    @asynccontextmanager
+    async def _replace_writers(self, router: Replica) -> AsyncIterator[str]:
+        """Give the router spare writers, and drain all workers but its busiest, which becomes its cell's only one."""
+        pool = await self._pool(router)
+        busiest = max(self._cluster.named("worker"), key=lambda worker: _routes_to(worker, pool))
+        others = {endpoint.worker for endpoint in pool.endpoints} - {busiest.worker_id}
+        async with self._admin(router) as admin:
+
+            async def configure(*, rotating: bool) -> None:
+                policy = router_pb2.SetPoolPolicyRequest(knobs={"shadow_writers": "1" if rotating else "0"})
+                await admin.SetPoolPolicy(policy, timeout=_CALL_TIMEOUT_S)
+                # A drained endpoint is forgotten when it leaves the map, and the router refuses to drain unknown ones.
+                known = {endpoint.worker for endpoint in (await self._pool(router)).endpoints}
+                for worker in others & known:
+                    drain = router_pb2.DrainEndpointRequest(worker=worker, resume=not rotating)
+                    await admin.DrainEndpoint(drain, timeout=_CALL_TIMEOUT_S)
+
+            await configure(rotating=True)
+            try:
+                with self._log.watch(writer_rotation.REPLACED) as replacements:
+                    async for _ in _until(f"{router.name} has replaced {_MIN_REPLACEMENTS} writers"):
+                        if replacements[router.name] >= _MIN_REPLACEMENTS:
+                            break
+                yield f"it had replaced {replacements[router.name]} writers to {busiest.name}"
+            finally:
+                await configure(rotating=False)
+
+    @contextmanager
+    def _partition(self, client: Replica, servers: Sequence[Replica]) -> Iterator[None]:
+        with ExitStack() as stack:
+            for server in servers:
+                proxy = self._cluster.proxies[server.name]
+                stack.enter_context(proxy.partition(partial(has_connection, client.child.pid, remote_port=proxy.port)))
+            yield
+
+    def _clients_of(self, server: Replica) -> list[Replica]:
+        """Return the healthy replicas that use this catalog or etcd member, and no other."""
+        servers = self._cluster.named(server.component)
+        clients = [client for component in _CLIENTS[server.component] for client in self._cluster.healthy(component)]
+        return [client for client in clients if [other for other in servers if self._uses(client, other)] == [server]]
+
+    def _uses(self, client: Replica, server: Replica) -> bool:
+        proxy = self._cluster.proxies[server.name]
+        return any(has_connection(client.child.pid, port, proxy.port) for port in proxy.active_client_ports(_IN_USE_S))
+
+    async def _wait_until_left(self, server: Replica, clients: list[Replica]) -> str:
+        """Wait until the clients have moved to another server by themselves, and return their names."""
+        with self._watch_moves_from(server) as moves:
+            async for _ in _until(f"{_names(clients)} have left {server.name}"):
+                if _have_moved(clients, moves):
+                    break
+        return ", ".join(sorted(moves))
+
+    def _watch_moves_from(self, server: Replica) -> AbstractContextManager[Counter[str]]:
+        return self._log.watch(_MOVED, f"previous={self._cluster.proxies[server.name].address} ")
+
+    async def _pool(self, router: Replica) -> pool_pb2.PoolStatus:
+        async with self._admin(router) as admin:
+            return (await admin.GetPool(router_pb2.GetPoolRequest(), timeout=_CALL_TIMEOUT_S)).pool
+
+    @asynccontextmanager
+    async def _admin(self, router: Replica) -> AsyncIterator[Any]:
+        async with self._cluster.open_channel(router.address.target, Role.ROUTER) as channel:
+            yield router_pb2_grpc.RouterStub(channel)
+
+
+def _until(condition: str) -> AsyncIterator[None]:
+    return poll(condition, _REACTION_TIMEOUT_S, _POLL_INTERVAL_S)
+
+
+def _have_moved(clients: list[Replica], moves: Counter[str]) -> bool:
+    """Return whether at least one client has moved, and all of `clients` have.
+
+    A client that another fault has hit is removed from `clients`, because it may come back with another server.
+    """
+    clients[:] = [client for client in clients if client.healthy]
+    return bool(moves) and all(moves[client.name] for client in clients)
+
+
+def _routes_to(worker: Replica, pool: pool_pb2.PoolStatus) -> int:
+    return sum(writer.routes for writer in pool.writers if writer.worker == worker.worker_id)
+
+
+def _names(replicas: Sequence[Replica]) -> str:
+    return ", ".join(replica.name for replica in replicas)
