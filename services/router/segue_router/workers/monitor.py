@@ -189,7 +189,7 @@ class WorkerMonitor:
             view.expired = not pool.has_endpoint(heartbeat.worker)
         if view is not None and (view.draining or not self._covered.issuperset(_coverage(heartbeat))):
             self._replan_if_coverage_changed()
-        if heartbeat.draining:
+        if heartbeat.draining or (view is not None and view.expired):
             self._report_leaving_workers()
         if self._machine.waiting:
             # Wake at least one request on every heartbeat. A needless wake-up only costs one plan.

@@ -89,8 +89,7 @@ async def test_streams_are_handed_over_when_the_grace_period_ends() -> None:
         pool = harness.router.workers.pool
         pool.set_policy(pool.policy.updated(endpoint_grace_s=0))
         await eventually(lambda: harness.metric("pool_writers", contour="draining") > 0, "expired")
-        # The heartbeats move to the tunnel that the stream keeps open, if they were on the other one.
-        unlisted.send_heartbeat()
+        unlisted.send_heartbeat()  # If this is lost on the idle tunnel as it closes, the election brings another.
         warm_up = await other.next()
         assert warm_up.offer.request.warm_up and job.closed is None
         warm_up.run()
