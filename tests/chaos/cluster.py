@@ -212,7 +212,7 @@ class ChaosCluster(Cluster):
         for program in (ETCD, MINIO):
             await ensure(program, self._progress)
         self.s3_server = MinioServer.in_dir(self.spec.state / "s3")
-        self.s3 = self._supervisor.spawn(self.s3_server.spec(restart=False))
+        self.s3 = self._supervisor.spawn(replace(self.s3_server.spec(restart=False), name="minio"))
         self.etcd_cluster = await self._stack.enter_async_context(etcd_cluster(self.spec.state, self._supervisor))
         self.etcd_server = self.etcd_cluster.members[0].server
         self.model_folders = {name: await self._prepare(name) for name in self._models}
