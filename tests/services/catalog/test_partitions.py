@@ -33,6 +33,11 @@ pytestmark = pytest.mark.slow
 LOGIN = {"etcd_user": "segue", "etcd_password": "secret"}
 
 
+@pytest.fixture(autouse=True)
+def start_on_the_first_address(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("segue.service.failover.random.shuffle", lambda _targets: None)
+
+
 @pytest.fixture(scope="module")
 async def members(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[EtcdCluster]:
     folder: Path = tmp_path_factory.mktemp("etcd")
@@ -53,10 +58,14 @@ async def cluster(members: EtcdCluster) -> EtcdCluster:
     return members
 
 
+@pytest.mark.parametrize("on_leader", [False, True])
 async def test_a_catalog_moves_its_calls_leases_and_watch_to_another_member(
-    cluster: EtcdCluster, s3_server: MinioServer
+    cluster: EtcdCluster, s3_server: MinioServer, on_leader: bool
 ) -> None:
-    settings = catalog_settings(cluster.endpoints, s3_server, f"segue/{hex_id(4)}/", etcd_timeout_s=2, **LOGIN)
+    leader = await cluster.leader()
+    members = sorted(cluster.members, key=lambda member: member is leader, reverse=on_leader)
+    endpoints = ",".join(member.endpoint for member in members)
+    settings = catalog_settings(endpoints, s3_server, f"segue/{hex_id(4)}/", etcd_timeout_s=2, **LOGIN)
     async with running_catalog(settings) as catalog:
         registered = await retry_unavailable(catalog.stub.Register, registration("before"))
         maps = catalog.stub.WatchEndpoints(registration_pb2.WatchEndpointsRequest())
@@ -76,9 +85,8 @@ async def test_a_catalog_moves_its_calls_leases_and_watch_to_another_member(
 
 
 async def test_clients_leave_a_catalog_whose_only_member_is_isolated(
-    cluster: EtcdCluster, s3_server: MinioServer, monkeypatch: pytest.MonkeyPatch
+    cluster: EtcdCluster, s3_server: MinioServer
 ) -> None:
-    monkeypatch.setattr("segue.service.failover.random.shuffle", lambda _targets: None)
     isolated, healthy, _ = cluster.members
     stranded, working = ServiceAddress.allocate(), ServiceAddress.allocate()
     shared = {**LOGIN, **s3_server.service_settings, "s3_bucket": f"new-{hex_id(4)}", "lease_ttl_s": "600"}

@@ -8,7 +8,7 @@ from contextlib import aclosing
 import pytest
 
 from segue.contracts.v1 import maintenance_pb2, registration_pb2
-from segue_catalog.etcd.client import Login, Tls
+from segue_catalog.etcd.client import Login, Tls, _has_quorum
 from segue_catalog.etcd.errors import EtcdDeniedError, EtcdError
 from segue_catalog.etcd.transaction import Put
 from segue_catalog.etcd.watch import Changes, Snapshot, watch_prefix
@@ -49,6 +49,11 @@ def restricted_settings(secured: SecuredEtcd, s3: MinioServer, prefix: str) -> C
         etcd_key_file=secured.folder / "client.key",
         s3_bucket=f"test-{hex_id(8)}",
     )
+
+
+async def test_a_member_passes_the_probe_with_tls_and_without_a_login(secured: SecuredEtcd) -> None:
+    async with etcd_client(secured.endpoint, tls=secured.tls) as client:
+        assert await _has_quorum(client.channel)
 
 
 async def test_client_logs_in_again_when_its_token_is_stale(secured: SecuredEtcd) -> None:

@@ -25,6 +25,7 @@ from segue.service.channel import open_channel
 from segue.service.lifecycle import Service
 from segue.service.settings import SettingsError, load
 from segue.service.transport import Transport
+from segue_catalog.etcd.client import _has_quorum
 from segue_catalog.etcd.errors import EtcdUnavailableError
 from segue_catalog.etcd.transaction import Put, build_request
 from segue_catalog.gc.ownership import MARKER_KEY, REGISTRY_KEY, BucketOwnership
@@ -35,7 +36,7 @@ from segue_cli.embedded.children import Supervisor
 from segue_cli.embedded.etcd import EtcdServer
 from segue_cli.embedded.minio import MinioServer
 from segue_cli.embedded.services import ServiceAddress, service_spec
-from tests.services.catalog.support.etcd_servers import disposable_etcd
+from tests.services.catalog.support.etcd_servers import disposable_etcd, etcd_client
 from tests.services.catalog.support.factories import hex_id, make_model, registration
 from tests.services.catalog.support.server import TIMEOUT_S, expect_error, until
 from tests.support.processes import run_command
@@ -222,5 +223,7 @@ async def test_start_on_a_full_etcd_serves_the_endpoints_and_reports_the_ratio(
             assert [endpoint.worker for endpoint in (await stream.read()).endpoints] == ["w"]
             assert models.names and (await stub.ListModels(registration_pb2.ListModelsRequest())).names == models.names
             await expect_error(stub.Register(registration("late")), "RESOURCE_EXHAUSTED")
+            async with etcd_client(server.endpoint) as etcd:
+                assert await _has_quorum(etcd.channel), "clients would leave the catalog"
             await until(lambda: service.metrics.registry.get_sample_value("segue_catalog_etcd_ratio") == 1)
             service.stop("the test is over")

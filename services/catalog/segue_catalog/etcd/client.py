@@ -27,7 +27,6 @@ from segue.backoff import Backoff
 from segue.service.failover import SHUFFLE_ADDRESSES, FailoverChannel
 from segue.service.transport import IGNORE_PROXY
 from segue_catalog.etcd.errors import (
-    TRANSIENT_CODES,
     EtcdCompactedError,
     EtcdFullError,
     EtcdUnavailableError,
@@ -65,6 +64,9 @@ _SEARCH_BACKOFF = Backoff(initial_s=0.25, max_s=1.0)
 
 # With this metadata, a member without a leader refuses a call at once, and cancels a stream.
 _REQUIRE_LEADER = ("hasleader", "true")
+
+# The results of a read without a login. etcd reports a missing user name as an invalid argument.
+_QUORUM_CODES = (grpc.StatusCode.OK, grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.INVALID_ARGUMENT)
 
 # grpc's type stubs omit the value that `read()` returns at the end of a stream.
 END_OF_STREAM: Any = grpc.aio.EOF  # type: ignore[attr-defined]
@@ -356,6 +358,6 @@ async def _has_quorum(channel: grpc.aio.Channel) -> bool:
     """
     call = rpc.KVStub(channel).Range(rpc.RangeRequest(key=b"health"), metadata=(_REQUIRE_LEADER,))
     try:
-        return await call.code() not in TRANSIENT_CODES
+        return await call.code() in _QUORUM_CODES
     finally:
         call.cancel()

@@ -8,9 +8,11 @@ import grpc
 # (api/v3rpc/rpctypes/error.go in etcd 3.4 and 3.5).
 _DENIED_MESSAGES = ("user name is empty", "invalid user ID or password", "authentication is not enabled")
 _STALE_TOKEN_MESSAGES = ("invalid auth token", "revision of auth store is old")
+# A member that notices a call's deadline before the client does can report it as UNKNOWN.
+_TIMEOUT_MESSAGES = ("context deadline exceeded", "context canceled")
 
 _DENIED_CODES = (grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.UNAUTHENTICATED)
-TRANSIENT_CODES = (
+_TRANSIENT_CODES = (
     grpc.StatusCode.UNAVAILABLE,
     grpc.StatusCode.DEADLINE_EXCEEDED,
     grpc.StatusCode.CANCELLED,
@@ -73,6 +75,6 @@ def from_rpc_error(error: grpc.aio.AioRpcError, endpoint: str) -> EtcdError:
         return EtcdCompactedError(reason)
     if code in _DENIED_CODES or any(text in details for text in _DENIED_MESSAGES):
         return EtcdDeniedError(endpoint, reason)
-    if code in TRANSIENT_CODES:
+    if code in _TRANSIENT_CODES or details in _TIMEOUT_MESSAGES:
         return EtcdUnavailableError(endpoint, reason)
     return EtcdError(f"etcd at {endpoint} failed: {reason}")

@@ -13,7 +13,7 @@ from aetcd.rpc import rpc_pb2_grpc
 
 from segue.backoff import Backoff
 from segue_catalog.etcd.client import EtcdClient
-from segue_catalog.etcd.errors import EtcdDeniedError, EtcdLeaseError, EtcdUnavailableError
+from segue_catalog.etcd.errors import EtcdDeniedError, EtcdLeaseError, EtcdUnavailableError, from_rpc_error
 from segue_catalog.etcd.transaction import (
     MAX_OPERATIONS,
     Exists,
@@ -163,3 +163,10 @@ async def test_write_is_not_resent_when_its_response_is_lost(etcd: EtcdClient, p
     await server.stop(None)
     assert len(requests) == 1
     assert (await etcd.get(key)).value == b"committed"
+
+
+def test_a_deadline_that_etcd_notices_first_counts_as_an_outage() -> None:
+    """An isolated member answers a lease's renewal in this way."""
+    metadata = grpc.aio.Metadata()
+    error = grpc.aio.AioRpcError(grpc.StatusCode.UNKNOWN, metadata, metadata, "context deadline exceeded")
+    assert isinstance(from_rpc_error(error, "etcd:2379"), EtcdUnavailableError)
