@@ -144,7 +144,8 @@ placement:
 secrets: job
 
 etcd:
-  # Your etcd, as HOST:PORT or dns:///HOST:PORT. Without one, the chart runs a single member, for evaluation only.
+  # Your etcd: the HOST:PORT of each member, separated by commas, or one name for them all.
+  # Without one, the chart runs a single member, for evaluation only.
   endpoint: ""
   # Whether your etcd uses TLS, with the files in the Secret segue-etcd-client-tls.
   tls: true

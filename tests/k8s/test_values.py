@@ -180,9 +180,9 @@ def test_only_workers_run_on_spot_nodes() -> None:
 
 
 def test_network_policies_follow_the_stores_ports() -> None:
-    stores = "{etcd: {endpoint: 'dns:///etcd:12379', tls: false}, s3: {endpoint: 'http://s3:9001'}}"
+    stores = "{etcd: {endpoint: 'dns:///etcd:12379,other:22379', tls: false}, s3: {endpoint: 'http://s3:9001'}}"
     rendering = rendered(stores, "production")
-    for port, roles in {12379: {"catalog"}, 9001: {"catalog", "worker"}, 2379: set()}.items():
+    for port, roles in {12379: {"catalog"}, 22379: {"catalog"}, 9001: {"catalog", "worker"}, 2379: set()}.items():
         assert {pod.role for pod in rendering.pods if allows(rendering, pod, "Egress", "stores", port)} == roles
     assert "segue-etcd-client-tls" not in str(rendering.objects)
 

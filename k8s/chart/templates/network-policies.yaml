@@ -125,7 +125,9 @@ spec:
   policyTypes: [Egress]
   egress:
     {{- with .Values.etcd.endpoint }}
+    {{- range splitList "," . }}
     - ports: [{port: {{ splitList ":" . | last }}}]
+    {{- end }}
     {{- else }}
     - ports: [{port: 2379}]
       to:
