@@ -43,6 +43,7 @@ from segue_router.routing.tier_index import TierIndex
 
 _MAX_REQUESTS_WITH_STALE_WORKERS = 4_096
 _MAX_BURSTS = 4_096
+_MAX_REMEMBERED_PROCESSES = 4_096
 _CLAIM_BACKOFF_MS = 1_000.0  # An offer carries the whole prompt, so a declined claim is not repeated sooner.
 _OVERLOAD_QUEUE_MS = 5_000.0  # Timings taken behind a longer queue describe the overload and are not learned from.
 
@@ -74,7 +75,7 @@ class WorkerView:
     Attributes:
         worker: The worker's id.
         heartbeat: Its latest heartbeat.
-        first_seen_ms: When its first heartbeat arrived.
+        first_seen_ms: When its process's first heartbeat arrived, even if the router has lost it since.
         costs: Its calibrated costs.
         load: Queue and page counts from its latest heartbeat or offer reply.
         load_received_ms: When `load` arrived.
@@ -173,6 +174,7 @@ class Fleet:
         self.held = TierIndex()
         self.overhead = OverheadEstimator()
         self._views: dict[str, WorkerView] = {}
+        self._first_seen_ms: LRUCache[Process, float] = LRUCache(_MAX_REMEMBERED_PROCESSES)
         self._assigned: dict[AssignmentId, WorkerView] = {}
         self._remote_loads: dict[AssignmentId, RemoteLoad] = {}
         self._stale_workers: LRUCache[str, frozenset[str]] = LRUCache(_MAX_REQUESTS_WITH_STALE_WORKERS)
@@ -239,7 +241,9 @@ class Fleet:
         if view is None:
             if worker in self._views:
                 self._remove(self._views[worker])
-            view = self._views[worker] = WorkerView(worker, heartbeat, first_seen_ms=now_ms)
+            # A process that returns from a silence or a broken link must not pass for a restarted one.
+            first_seen_ms = self._first_seen_ms.setdefault((worker, heartbeat.epoch), now_ms)
+            view = self._views[worker] = WorkerView(worker, heartbeat, first_seen_ms)
         if accepted.apply_resident:
             self.index.apply(heartbeat, now_ms, accepted.reset)
         elif accepted.reset:

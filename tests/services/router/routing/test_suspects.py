@@ -7,6 +7,7 @@ from dataclasses import replace
 import pytest
 
 from segue.protocol.messages import Load, Pages
+from segue_router.routing.discovery import WorkerRemoved
 from segue_router.routing.fleet import Fleet
 from segue_router.routing.match import make_variant
 from segue_router.routing.plan import ObstacleKind, Plan
@@ -58,6 +59,15 @@ def test_it_spares_the_only_survivor_until_another_worker_starts_or_its_wait_end
     assert outcome(plan_suspect(fleet, may_wait=False)) == {"old"}
     observe(fleet, heartbeat("restarted", epoch=2), now_ms=RESTARTED_AT_MS)
     assert outcome(plan_suspect(fleet)) == {"restarted"}
+
+
+def test_a_survivor_that_reconnects_does_not_pass_for_a_restarted_worker() -> None:
+    survivor = heartbeat("old")
+    fleet = fleet_of(survivor)
+    fleet.forget(WorkerRemoved(survivor.worker, survivor.epoch))
+    assert not fleet.views()
+    observe(fleet, survivor, now_ms=RESTARTED_AT_MS)
+    assert outcome(plan_suspect(fleet)) is ObstacleKind.SUSPECT
 
 
 def test_with_one_worker_it_runs_as_soon_as_that_is_back() -> None:
