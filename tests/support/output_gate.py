@@ -14,7 +14,7 @@ import json
 import os
 import sys
 import time
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import aclosing, contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -42,13 +42,15 @@ class OutputGate:
         return wrap_spec(spec, __name__, **{_PATH_VARIABLE: str(self.path)})
 
     @contextmanager
-    def on_all_workers(self) -> Iterator[None]:
-        """Open the gate, and wrap the workers of the clusters that start within the block."""
+    def on_all_workers(self, also_wrap: Callable[[ChildSpec], ChildSpec] | None = None) -> Iterator[None]:
+        """Open the gate, and wrap the workers of the clusters that start within the block, also with `also_wrap`."""
         from segue_cli.embedded.services import service_spec
 
         def spec(service: str, *arguments: Any, **options: Any) -> ChildSpec:
             child = service_spec(service, *arguments, **options)
-            return self.wrap(child) if service == "worker" else child
+            if service != "worker":
+                return child
+            return self.wrap(also_wrap(child) if also_wrap else child)
 
         self.open()
         with patch("segue_cli.embedded.cluster.service_spec", spec):
