@@ -89,7 +89,8 @@ async def test_purge_asks_for_confirmation_and_waits_for_workers(
 async def test_purge_fails_while_the_tenant_keeps_storing_data(
     catalog: RunningCatalog, tenant: Tenant, segue: CacheCommand, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    await catalog.etcd.transact(success=[DeletePrefix(catalog.keys.workers)])  # No worker keeps the purge pending.
+    # No worker keeps the purge pending.
+    await catalog.etcd.transact(success=[DeletePrefix(catalog.keys.serving_workers)])
     purge = Remover.purge
 
     async def store_and_purge(remover: Remover, owner: str) -> AsyncIterator[None]:
