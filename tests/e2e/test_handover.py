@@ -25,8 +25,8 @@ from tests.support.deployment import RELAXED_ROUTER_SETTINGS, Deployment, deploy
 from tests.support.handovers import (
     PAUSED_AT,
     assert_arrived_warm,
+    assert_handover_changes_no_token,
     draining,
-    record_handed_over_stream,
     wait_for_handover,
     warm_ups_of,
 )
@@ -89,11 +89,9 @@ async def test_a_handover_changes_no_token_of_a_seeded_answer_with_a_grammar(
     fields = {**SAMPLED, "max_tokens": 400, "frequency_penalty": 1.5, "response_format": response_format}
     prompt = random_prompt(300, seed=6_301)
 
-    moved = await record_handed_over_stream(deployment, shared_gate, prompt, fields)
-    await assert_arrived_warm(deployment, moved.request_id, moved.served, PAGE_SIZE + CAUGHT_UP_TOKENS)
-    undisturbed = await record_stream(deployment, prompt, fields)
-    assert undisturbed.served["attempts"] == 1
-    assert moved.tokens == undisturbed.tokens
+    moved = await assert_handover_changes_no_token(
+        deployment, shared_gate, prompt, fields, PAGE_SIZE + CAUGHT_UP_TOKENS
+    )
     assert (len(json.loads(moved.text)), moved.finish_reasons) == (15, ["stop"])
 
 

@@ -29,7 +29,12 @@ from tests.support.engines import (
     ngram_arguments,
     vllm_settings,
 )
-from tests.support.handovers import PAUSED_AT, assert_arrived_warm, record_handed_over_stream
+from tests.support.handovers import (
+    PAUSED_AT,
+    assert_arrived_warm,
+    assert_handover_changes_no_token,
+    record_handed_over_stream,
+)
 from tests.support.output_gate import OutputGate
 from tests.support.processes import alive, descendants
 from tests.support.random_models import (
@@ -46,7 +51,6 @@ from tests.support.streams import RecordedStream, record_stream
 
 pytestmark = [pytest.mark.vllm, pytest.mark.slow]
 
-# Each victim gets its own prompt, because the router quarantines a prompt that too many workers have died on.
 VICTIMS = ("engine", "worker")
 KILL_AFTER_DELTAS = 12
 
@@ -219,11 +223,9 @@ class TestV2Runner:
     ) -> None:
         await tiny_v2.wait_until_healthy()
         prompt = random_prompt(100, seed=len(VICTIMS))
-        moved = await record_handed_over_stream(tiny_v2, gate, prompt, fields)
-        await assert_arrived_warm(tiny_v2, moved.request_id, moved.served, VLLM_BLOCK_SIZE + CAUGHT_UP_TOKENS)
-        undisturbed = await record_stream(tiny_v2, prompt, fields)
-        assert undisturbed.served["attempts"] == 1
-        assert moved.tokens == undisturbed.tokens
+        moved = await assert_handover_changes_no_token(
+            tiny_v2, gate, prompt, fields, VLLM_BLOCK_SIZE + CAUGHT_UP_TOKENS
+        )
         assert (len(json.loads(moved.text)), moved.finish_reasons) == (15, ["stop"])
 
 

@@ -112,3 +112,19 @@ async def assert_arrived_warm(
     loaded = first_warm_up.attempts[-1].usage
     assert first_warm_up.worker == after["worker"]
     assert loaded.restored_tokens + loaded.computed_tokens > max_computed_tokens, loaded
+
+
+async def assert_handover_changes_no_token(
+    deployment: Deployment,
+    gate: OutputGate,
+    prompt: Sequence[int],
+    fields: Mapping[str, object],
+    max_computed_tokens: int,
+) -> RecordedStream:
+    """Assert that a handed-over stream arrives warm and equals an undisturbed one, and return it."""
+    moved = await record_handed_over_stream(deployment, gate, prompt, fields)
+    await assert_arrived_warm(deployment, moved.request_id, moved.served, max_computed_tokens)
+    undisturbed = await record_stream(deployment, prompt, fields)
+    assert undisturbed.served["attempts"] == 1
+    assert moved.tokens == undisturbed.tokens
+    return moved
