@@ -283,6 +283,7 @@ class TestSixEchoWorkers:
         async with run_site(folder, "tiny", engine="echo", workers=6, worker_settings=settings) as site:
             yield site
 
+    @pytest.mark.long
     async def test_streams_that_have_lost_four_workers_use_all_lanes(self, site: Site) -> None:
         """The router may use one worker at a time, so that each kill hits every stream."""
         deployment = site.deployment
