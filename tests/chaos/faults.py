@@ -23,7 +23,6 @@ from segue.contracts.v1.worker_pb2 import WorkerGenerateRequest
 from segue.contracts.v1.worker_pb2_grpc import WorkerStub
 from segue.service.access import Role
 from segue_cli.embedded.children import State
-from segue_cli.embedded.polling import WaitTimeoutError
 from tests.chaos.background import Answer, BackgroundLoad
 from tests.chaos.cluster import ChaosCluster, Replica
 from tests.chaos.disks import Disk
@@ -105,7 +104,7 @@ class Injector:
     """Run a schedule.
 
     Attributes:
-        problems: Crashes that were not injected, unclean exits after SIGTERM, and missing reactions to network faults.
+        problems: Crashes that were not injected, unclean exits after SIGTERM, and wrong reactions to network faults.
     """
 
     def __init__(self, cluster: ChaosCluster, load: Load, background: BackgroundLoad, log: Log) -> None:
@@ -115,7 +114,7 @@ class Injector:
         self._load = load
         self._background = background
         self._announce = log.announce
-        self._network = NetworkFaults(cluster, log)
+        self._network = NetworkFaults(cluster, log, self.problems)
         self._component_locks = defaultdict[str, asyncio.Lock](asyncio.Lock)
 
     async def run(self, schedule: Sequence[Fault], deadline: float = math.inf) -> None:
@@ -246,10 +245,7 @@ class Injector:
         """Inject and heal one of `NETWORK_KINDS`, and return the recovery time in seconds."""
         replica = await self._network.choose_replica(fault)
         replica.healthy = False
-        try:
-            await self._network.inject(fault, replica)
-        except WaitTimeoutError as error:
-            self.problems.append(f"{fault.kind}: {error}")
+        await self._network.inject(fault, replica)
         healed = time.monotonic()
         await self._cluster.wait_in_service(replica)
         replica.healthy = True

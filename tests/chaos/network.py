@@ -11,13 +11,16 @@ import asyncio
 import time
 from collections import Counter
 from collections.abc import AsyncIterator, Iterator, Sequence
-from contextlib import AbstractContextManager, ExitStack, asynccontextmanager, contextmanager
+from contextlib import AbstractContextManager, ExitStack, asynccontextmanager, contextmanager, suppress
 from functools import partial
 from typing import Any
 
-from segue.contracts.v1 import pool_pb2, router_pb2, router_pb2_grpc
+import grpc
+from grpc_health.v1 import health_pb2, health_pb2_grpc
+
+from segue.contracts.v1 import catalog_pb2_grpc, maintenance_pb2, pool_pb2, router_pb2, router_pb2_grpc
 from segue.service.access import Role
-from segue_cli.embedded.polling import poll
+from segue_cli.embedded.polling import WaitTimeoutError, poll
 from segue_router.tunnel_pool.core.policy import PoolPolicy
 from tests.chaos import writer_rotation
 from tests.chaos.cluster import ChaosCluster, Replica
@@ -47,16 +50,19 @@ _CLIENTS = {"etcd": ("catalog",), "catalog": ("worker", "router", "ingress")}
 
 
 class NetworkFaults:
-    """Injects the faults of `schedule.NETWORK_KINDS`."""
+    """Injects the faults of `schedule.NETWORK_KINDS`, and adds missing or wrong reactions to `problems`."""
 
-    def __init__(self, cluster: ChaosCluster, log: Log) -> None:
+    def __init__(self, cluster: ChaosCluster, log: Log, problems: list[str]) -> None:
         self._cluster = cluster
         self._log = log
+        self._problems = problems
 
     async def choose_replica(self, fault: Fault) -> Replica:
         """Return the fault's target, or else the catalog or the etcd member that has the most clients now."""
         if fault.target in self._cluster.replicas:
             return self._cluster.replicas[fault.target]
+        if fault.kind in (ETCD_FROM_PEERS, CATALOG_FROM_ETCD):
+            await self._wait_until_catalogs_work()
         replicas = self._cluster.named(fault.target)
         async for _ in _until(f"{fault.target} has a client"):
             clients = {replica: len(self._clients_of(replica)) for replica in replicas}
@@ -65,11 +71,7 @@ class NetworkFaults:
         return max(replicas, key=clients.__getitem__)
 
     async def inject(self, fault: Fault, replica: Replica) -> None:
-        """Inject a fault, and heal it.
-
-        Raises:
-            WaitTimeoutError: If the services do not react as expected. The fault is healed in that case too.
-        """
+        """Inject a fault, and heal it."""
         begin = {
             ETCD_FROM_PEERS: self._cut_member_from_peers,
             CATALOG_FROM_ETCD: self._cut_catalog_from_etcd,
@@ -79,9 +81,12 @@ class NetworkFaults:
             **dict.fromkeys(DROPS, self._drop_connections),
         }[fault.kind]
         started = time.monotonic()
-        async with begin(replica) as reaction:
-            self._log.announce(f"{replica.name}: after {time.monotonic() - started:.1f} s, {reaction}")
-            await asyncio.sleep(fault.duration_s)
+        try:
+            async with begin(replica) as reaction:
+                self._log.announce(f"{replica.name}: after {time.monotonic() - started:.1f} s, {reaction}")
+                await asyncio.sleep(fault.duration_s)
+        except WaitTimeoutError as error:
+            self._problems.append(f"{fault.kind}: {error}")
 
     # Each of the following context managers yields a description of the reaction, once that has been seen.
 
@@ -164,11 +169,16 @@ class NetworkFaults:
 
             await configure(rotating=True)
             try:
-                with self._log.watch(writer_rotation.REPLACED) as replacements:
+                with (
+                    self._log.watch(writer_rotation.REPLACED) as replacements,
+                    self._log.watch("worker disconnected", f"worker={busiest.worker_id} ") as losses,
+                ):
                     async for _ in _until(f"{router.name} has replaced {_MIN_REPLACEMENTS} writers"):
                         if replacements[router.name] >= _MIN_REPLACEMENTS:
                             break
-                yield f"it had replaced {replacements[router.name]} writers to {busiest.name}"
+                    yield f"it had replaced {replacements[router.name]} writers to {busiest.name}"
+                if losses[router.name]:
+                    self._problems.append(f"{router.name} lost a tunnel to {busiest.name} while it replaced writers")
             finally:
                 await configure(rotating=False)
 
@@ -198,6 +208,15 @@ class NetworkFaults:
                     break
         return ", ".join(sorted(moves))
 
+    async def _wait_until_catalogs_work(self) -> None:
+        """Wait until the catalogs are over any earlier outage of etcd, which would also cause moves."""
+        for catalog in self._cluster.named("catalog"):
+            async with self._cluster.open_channel(catalog.address.target, Role.CATALOG) as channel:
+                async for _ in _until(f"{catalog.name} can use etcd"):
+                    with suppress(grpc.aio.AioRpcError):
+                        if await _serves_from_etcd(channel):
+                            break
+
     def _watch_moves_from(self, server: Replica) -> AbstractContextManager[Counter[str]]:
         return self._log.watch(_MOVED, f"previous={self._cluster.proxies[server.name].address} ")
 
@@ -209,6 +228,14 @@ class NetworkFaults:
     async def _admin(self, router: Replica) -> AsyncIterator[Any]:
         async with self._cluster.open_channel(router.address.target, Role.ROUTER) as channel:
             yield router_pb2_grpc.RouterStub(channel)
+
+
+async def _serves_from_etcd(catalog: grpc.aio.Channel) -> bool:
+    """Return whether a catalog reads from etcd and reports itself as healthy, which it does with a delay."""
+    retentions = maintenance_pb2.ListRetentionsRequest()
+    await catalog_pb2_grpc.CatalogStub(catalog).ListRetentions(retentions, timeout=_CALL_TIMEOUT_S)
+    health = await health_pb2_grpc.HealthStub(catalog).Check(health_pb2.HealthCheckRequest(), timeout=_CALL_TIMEOUT_S)
+    return health.status == health_pb2.HealthCheckResponse.SERVING
 
 
 def _until(condition: str) -> AsyncIterator[None]:
