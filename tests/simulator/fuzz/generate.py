@@ -286,12 +286,14 @@ def _add_crashes(rng: random.Random, schedule: Schedule) -> Schedule:
         for request in schedule.requests[kept:]
     )
     requests = schedule.requests[:kept] + copies
-    times_ms = [_busy_time(rng, requests) for _ in range(rng.randint(1, 4))]
-    # The warm-ups of a draining worker's streams begin at once.
-    times_ms += [fault.at_ms + rng.uniform(25, 80) for fault in schedule.faults if fault.kind is FaultKind.DRAIN]
     faults = list(schedule.faults)
-    for at_ms in times_ms:
-        worker = rng.choice(settings.workers).name
+    crashes = [(_busy_time(rng, requests), rng.choice(settings.workers).name) for _ in range(rng.randint(1, 4))]
+    for drain in (fault for fault in schedule.faults if fault.kind is FaultKind.DRAIN):
+        # A slow prefill keeps the warm-ups of the draining worker's streams in flight until the crash.
+        successor = rng.choice([worker.name for worker in settings.workers if worker.name != drain.target])
+        faults.append(Fault(drain.at_ms, FaultKind.SLOW, successor, "prefill", duration_ms=200.0, n=30))
+        crashes.append((drain.at_ms + rng.uniform(40, 200), successor))
+    for at_ms, worker in crashes:
         uninformed = f"r{rng.randrange(settings.routers)}" if rng.random() < 0.2 else ""
         faults.append(Fault(round(at_ms, 1), FaultKind.ENGINE_CRASH, worker, uninformed, settings.restart_ms))
     faults.sort(key=lambda fault: fault.at_ms)

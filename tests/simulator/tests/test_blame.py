@@ -1,4 +1,4 @@
-"""Crashing prompts, dying workers and faulty workers in whole simulated clusters."""
+"""Dying and faulty workers cost no client an error. `test_crashes` covers the quarantine."""
 
 from __future__ import annotations
 
@@ -16,7 +16,6 @@ from tests.simulator.world import World
 
 pytestmark = pytest.mark.slow
 
-HOUR_MS = 3_600_000
 DEADLINE_MS = 600_000.0
 REQUEST = RequestSpec("", deadline_ms=DEADLINE_MS)
 
