@@ -22,7 +22,7 @@ from tokenizers import Tokenizer
 from segue.continuation import tenancy
 from segue.continuation.tenancy import DEFAULT_TENANT
 from segue.contracts.v1 import background_pb2
-from segue.protocol.messages import FORGIVING_TOKENS
+from segue.protocol.messages import CRASH_RESET_TOKENS
 from segue.s3.async_client import AsyncS3Client
 from segue.s3.settings import S3Config
 from segue.service.errors import read_error
@@ -260,7 +260,7 @@ async def test_a_response_that_advances_between_them_survives_five_worker_kills(
     response = await site.start(request("Outlive five workers.", form))
     (worker,) = site.deployment.cluster.workers.values()
     for kills in range(6):
-        tokens = PAUSED_AT + kills * FORGIVING_TOKENS
+        tokens = PAUSED_AT + kills * CRASH_RESET_TOKENS
         site.gate.pause_at(tokens)
         await site.wait_until_stored(response.id, tokens)
         if kills < 5:

@@ -15,6 +15,11 @@ from segue_router.routing.fleet import Fleet, WorkerView
 from segue_router.routing.match import PrefixMatch, Variant
 from segue_router.routing.plan import Obstacle, ObstacleKind
 
+CONNECT_MS = 1_000.0
+"""A new worker gets no suspect for this long. A router that has yet to connect to it would miss its crash report."""
+
+_WAIT = Obstacle(ObstacleKind.SUSPECT, "its prompt may have crashed a worker, so it waits for a restarted one")
+
 
 @dataclass(frozen=True, slots=True)
 class Suspect:
@@ -44,7 +49,10 @@ def choose_worker(
         suitable.update((view.worker, view) for view in views)
     # An epoch is the Unix time at which a worker registered.
     newest = max(suitable.values(), key=lambda view: (view.heartbeat.epoch, view.worker), default=None)
-    is_only_survivor = newest is not None and len(suitable) == 1 and newest.first_seen_ms <= suspect.crashed_at_ms
-    if suspect.may_wait and (newest is None or is_only_survivor):
-        return Obstacle(ObstacleKind.SUSPECT, "its prompt may have crashed a worker, so it waits for a restarted one")
-    return newest
+    if not suspect.may_wait:
+        return newest
+    if newest is None:
+        return _WAIT
+    is_only_survivor = len(suitable) == 1 and newest.first_seen_ms <= suspect.crashed_at_ms
+    is_connecting = now_ms < newest.first_seen_ms + CONNECT_MS
+    return _WAIT if is_only_survivor or is_connecting else newest

@@ -12,12 +12,13 @@ from segue_router.routing.fleet import Fleet
 from segue_router.routing.match import make_variant
 from segue_router.routing.plan import ObstacleKind, Plan
 from segue_router.routing.steps import plan_steps
-from segue_router.routing.suspects import Suspect
+from segue_router.routing.suspects import CONNECT_MS, Suspect
 from tests.services.router.routing.support import MODEL, device_pages, fleet_of, heartbeat, make_request, observe
 
 REQUEST = make_request(1_000)
 CRASHED_AT_MS = 100.0
 RESTARTED_AT_MS = 200.0
+NOW_MS = RESTARTED_AT_MS + CONNECT_MS
 FULL = Load(pages=Pages(1_000, free=0), queue_full=True)
 
 
@@ -25,7 +26,7 @@ def plan_suspect(fleet: Fleet, *, may_wait: bool = True, save_room: bool = False
     request = replace(REQUEST, preferred_worker="old")
     variants = [make_variant(MODEL, request)]
     suspect = Suspect(CRASHED_AT_MS, may_wait)
-    *_, plan = plan_steps(request, variants, fleet, lambda: RESTARTED_AT_MS, save_room=save_room, suspect=suspect)
+    *_, plan = plan_steps(request, variants, fleet, lambda: NOW_MS, save_room=save_room, suspect=suspect)
     assert isinstance(plan, Plan)
     return plan
 
@@ -67,6 +68,11 @@ def test_a_survivor_that_reconnects_does_not_pass_for_a_restarted_worker() -> No
     fleet.forget(WorkerRemoved(survivor.worker, survivor.epoch))
     assert not fleet.views()
     observe(fleet, survivor, now_ms=RESTARTED_AT_MS)
+    assert outcome(plan_suspect(fleet)) is ObstacleKind.SUSPECT
+
+
+def test_it_waits_until_the_other_routers_have_connected_to_a_restarted_worker() -> None:
+    fleet = observe(fleet_of(heartbeat("old")), heartbeat("restarted", epoch=2), now_ms=NOW_MS - CONNECT_MS + 1)
     assert outcome(plan_suspect(fleet)) is ObstacleKind.SUSPECT
 
 
