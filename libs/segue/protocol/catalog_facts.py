@@ -12,8 +12,6 @@ from dataclasses import dataclass
 from segue.continuation.chunking import NATIVE_CHUNKING, Chunking, common_chunking
 from segue.continuation.layout import DTYPES, OpaqueGroup, restorable_chunks, sparse_groups
 
-MAX_UNLISTED_S = 120
-"""The longest time for which a worker gets new requests after its lease has lapsed. SECURITY.md promises it."""
 SHORT_HASH_DIGITS = 16
 """Hex digits of a chunk hash that suffice to tell one tenant's chunks apart, as in a `Use`."""
 REMOTE_DEVICE = "remote"

@@ -19,8 +19,8 @@ from contextlib import suppress
 from functools import partial
 
 from segue.contracts.v1 import registration_pb2
+from segue.leases import MAX_UNLISTED_S
 from segue.models.bundle import MAX_ALIASES
-from segue.protocol.catalog_facts import MAX_UNLISTED_S
 from segue.service.errors import ServiceError
 from segue_catalog.errors import DuplicateWorkerError, InvalidRequestError, NotRegisteredError
 from segue_catalog.etcd.client import EtcdClient

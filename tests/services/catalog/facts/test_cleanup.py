@@ -14,7 +14,7 @@ from segue.contracts.v1.maintenance_pb2 import (
     PENDING_REASON_UNCONFIRMED,
     PENDING_REASON_WORKER_DOWN,
 )
-from segue.protocol.catalog_facts import MAX_UNLISTED_S
+from segue.leases import MAX_UNLISTED_S
 from tests.services.catalog.support.factories import DAY_MS, HOUR_MS, make_model, registration
 from tests.services.catalog.support.memory_catalog import FINGERPRINT, TENANTS, MemoryCatalog, chain_of
 from tests.services.catalog.support.memory_stores import EtcdState

@@ -22,7 +22,7 @@ from functools import cached_property
 
 from cachetools import LRUCache
 
-from segue.protocol.catalog_facts import MAX_UNLISTED_S
+from segue.leases import MAX_UNLISTED_S
 from segue_router.tunnel_pool.core.model import Endpoint, EndpointKey, PoolBugError
 from segue_router.tunnel_pool.core.policy import PoolPolicy
 

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from segue.protocol.catalog_facts import MAX_UNLISTED_S
+from segue.leases import MAX_UNLISTED_S
 from segue_router.tunnel_pool.core.events import HeartbeatReceived, Identified, NoticeKind, SwapGeneration
 from segue_router.tunnel_pool.core.model import Endpoint, WorkerTarget
 from segue_router.tunnel_pool.core.policy import FloorMode, PoolPolicy, StaleMode

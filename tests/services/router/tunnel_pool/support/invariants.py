@@ -3,7 +3,7 @@
 from collections import Counter
 from collections.abc import Callable
 
-from segue.protocol.catalog_facts import MAX_UNLISTED_S
+from segue.leases import MAX_UNLISTED_S
 from segue.tunnel import CloseReason
 from segue_router.tunnel_pool.core.events import (
     BeginShutdown,

@@ -15,7 +15,7 @@ import time
 from collections.abc import Callable
 
 from segue.contracts.v1 import registration_pb2
-from segue.protocol.catalog_facts import MAX_UNLISTED_S
+from segue.leases import MAX_UNLISTED_S
 from segue.service.logs import get_logger
 from segue_worker.kv_transfer.catalog.client import CatalogClient
 from segue_worker.kv_transfer.tiers.errors import TierError

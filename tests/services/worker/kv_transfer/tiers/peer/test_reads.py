@@ -6,7 +6,8 @@ from unittest.mock import Mock, patch
 import pytest
 
 from segue.contracts.v1 import registration_pb2, worker_pb2_grpc
-from segue.protocol.catalog_facts import MAX_UNLISTED_S, Replica
+from segue.leases import MAX_UNLISTED_S
+from segue.protocol.catalog_facts import Replica
 from segue.protocol.messages import Tier
 from segue.service.grpc_server import GrpcServer
 from segue.service.transport import Transport
