@@ -25,6 +25,7 @@ from segue.protocol.messages import (
 )
 from segue.protocol.wire.codec import read_run
 from segue.protocol.wire.convert import from_proto
+from segue.silence import STEPS
 from segue_router.controller import events
 from segue_router.controller.effects import (
     CancelTimer,
@@ -54,6 +55,8 @@ from tests.simulator.core import workload
 from tests.simulator.core.network import Tunnel
 from tests.simulator.nodes.planner import Planner
 from tests.simulator.nodes.process import SimulatedProcess
+
+_QUIET_TICKS = 10  # Per expiry time. More would slow every run.
 
 
 class RouterNode(SimulatedProcess):
@@ -195,7 +198,9 @@ class RouterNode(SimulatedProcess):
         self._tunnels_with_frames.clear()
         self.apply_discovery(self.registry.tick(self.env.queue.now))
         self._report_leaving_workers()
-        self.call_later(self.env.settings.expiry_ms / 10, self._tick)
+        # Only a tick reports that a worker responds again, so ticks are as frequent as a real router's until then.
+        ticks = STEPS if self._leaving.unresponsive else _QUIET_TICKS
+        self.call_later(self.env.settings.expiry_ms / ticks, self._tick)
 
     def _report_leaving_workers(self) -> None:
         self.fleet.set_unresponsive(self.registry.unresponsive(self.env.queue.now))
