@@ -26,6 +26,7 @@ from segue.contracts.v1 import (
     router_pb2_grpc,
 )
 from segue.service.access import Role
+from segue.service.failover import FailoverChannel
 from segue_cli.connection import Target, describe_error
 from segue_cli.decisions.records import outcome_name, tier_name
 from segue_cli.output import tier_label
@@ -197,6 +198,9 @@ async def open_reader(router: Target, catalog_address: str | None) -> AsyncItera
             if target.address:
                 channels[role] = target.open_channel(role)
                 stack.push_async_callback(channels[role].close, None)
+        catalog_channel = channels.get(Role.CATALOG)
+        if isinstance(catalog_channel, FailoverChannel):
+            await catalog_channel.choose_server()
         yield ClusterReader(router, catalog, channels)
 
 

@@ -355,7 +355,7 @@ class Offer:
     shared_tokens: int = 0  # Where to store sliding windows or recurrent state; see worker.proto.
     overdue_ms: int = 0
     save_room: bool = False  # See `segue_worker.controller.saved_room`.
-    prompt_key: int = 0  # Names the prompt in a `CrashReport`.
+    prompt_key: int = 0  # The router's hash of the prompt, by which a `CrashReport` names it.
 
 
 @dataclass(frozen=True, slots=True)

@@ -184,6 +184,11 @@ class Tunnel:
         """Start closing the tunnel. Queued payloads are sent first unless `reason` is a failure. Idempotent."""
         self._end(Closed(reason, detail))
 
+    def close_with_control(self, payload: bytes, detail: str = "") -> None:
+        """Send one last, small control message, even if the queue is full, and then close gracefully."""
+        self.writer.send_beyond_limit(CONTROL, payload)
+        self.close(CloseReason.SHUTDOWN, detail)
+
     async def run(self) -> Closed:
         """Run the tunnel, once, and return how it ended. After an early `close`, this only sends the reason."""
         if self._running:

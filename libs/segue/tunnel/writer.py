@@ -88,6 +88,11 @@ class WriterTask:
         if self._idle is not None:
             self._wake()
 
+    def send_beyond_limit(self, conn_id: int, payload: bytes) -> None:
+        """Enqueue a small payload even if the queue is full. The caller ends the tunnel next."""
+        if self._ending is None:
+            self._append(conn_id, payload)
+
     def add_backlog(self, route: Backlogged) -> None:
         """Schedule a route's outbound buffer to be drained when there is room."""
         self._backlog[route] = None

@@ -226,8 +226,10 @@ class WorkerChecker:
         on_trial = [state.request.request_id for state in live if state.suspect and state.awaits_first_token]
         if len(on_trial) > 1:
             raise Invariant.CRASH_LIMIT.violated(f"{self._spec.name} runs the suspects {on_trial} at once")
+        # A suspect that is being stopped holds back the others until it has been released.
+        is_stopping = any(state.suspect and not state.generated for state in self.assignments.values() if state.closed)
         for state in live:
-            if state.suspect and on_trial:
+            if state.suspect and (on_trial or is_stopping):
                 continue
             waits = state.accepted and not (state.restoring or state.submitted or _may_await_prefills(state, live))
             may_claim = lanes[state.tenant] + 1 < most and not state.request.warm_up

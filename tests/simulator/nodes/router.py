@@ -25,7 +25,6 @@ from segue.protocol.messages import (
 )
 from segue.protocol.wire.codec import read_run
 from segue.protocol.wire.convert import from_proto
-from segue.silence import STEPS
 from segue_router.controller import events
 from segue_router.controller.effects import (
     CancelTimer,
@@ -56,6 +55,7 @@ from tests.simulator.core.network import Tunnel
 from tests.simulator.nodes.planner import Planner
 from tests.simulator.nodes.process import SimulatedProcess
 
+_TICKS = 50  # Per expiry time, as in a real router (`segue.silence.STEPS`).
 _QUIET_TICKS = 10  # Per expiry time. More would slow every run.
 
 
@@ -199,7 +199,7 @@ class RouterNode(SimulatedProcess):
         self.apply_discovery(self.registry.tick(self.env.queue.now))
         self._report_leaving_workers()
         # Only a tick reports that a worker responds again, so ticks are as frequent as a real router's until then.
-        ticks = STEPS if self._leaving.unresponsive else _QUIET_TICKS
+        ticks = _TICKS if self._leaving.unresponsive else _QUIET_TICKS
         self.call_later(self.env.settings.expiry_ms / ticks, self._tick)
 
     def _report_leaving_workers(self) -> None:

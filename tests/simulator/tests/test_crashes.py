@@ -143,6 +143,18 @@ def test_a_flood_of_copies_after_the_first_crash_kills_one_more_worker(workers: 
     assert len({each.worker for each in suspects}) == 1
 
 
+def test_with_three_workers_the_second_crash_names_none_of_the_first_ones_streams(rngs: list[random.Random]) -> None:
+    for rng in rngs:
+        long_streams = [
+            replace(stream, unique_tokens=2_000, at_ms=rng.uniform(300, 5_000)) for stream in streams(12, tokens=1_500)
+        ]
+        poison = replace(CRASHES_PREFILL, name="poison", at_ms=12_000.0, prefix_tokens=1_000)
+        world = run(cluster(3, replace(WORKER, pages=256, prefill_ms=0.1)), [*long_streams, poison])
+        assert len(crashed_workers(world)) == 2
+        assert outcomes(world, "stream") == {"completed"}
+        assert max(call.max_gap_ms for call in calls(world, "stream")) < SHORT_STALL_MS
+
+
 def test_a_broken_tunnel_does_not_make_the_only_survivor_look_restarted() -> None:
     breaks = [Fault(10_000.0, FaultKind.LOSE_TUNNEL, "r0", worker) for worker in ("w0", "w1")]
     world = run(cluster(2), [replace(CRASHES_PREFILL, name="poison", at_ms=2_000.0)], breaks)
@@ -313,11 +325,11 @@ def all_waiting(_shares: TenantShares, tenant: Any, **_: bool) -> list[Any]:
         (Quarantine, "refuse", lambda *_: None, "must be refused"),
         (Quarantine, "clear_suspect", lambda *_: None, "as a suspect"),
         (quarantine, "MAX_LOST_WORKERS", 2, "neither two names nor five losses"),
-        (RouterMachine, "_recall", lambda *_: None, "runs on after"),
+        (RouterMachine, "_stop_copy", lambda *_: None, "runs on after"),
         (TenantShares, "_waiting", all_waiting, "at once"),
         (WorkerMachine, "offers_in_first_step", lambda _: [], "instead of naming"),
     ],
-    ids=["unnamed", "refused-early", "not-refused", "not-cleared", "two-losses", "not-recalled", "together", "report"],
+    ids=["unnamed", "refused-early", "not-refused", "not-cleared", "two-losses", "copy-not-stopped", "together", "report"],
 )
 def test_the_checkers_detect_a_broken_quarantine(
     monkeypatch: pytest.MonkeyPatch, owner: object, attribute: str, defect: object, detail: str

@@ -45,7 +45,7 @@ from segue_ingress.upstream.router_tunnels import NoRouterError, RouterTunnels
 
 # The router enforces the deadline too. The slack lets its more specific error arrive first.
 _DEADLINE_SLACK_S = 0.5
-_MAX_ROUTER_LOSSES = 5  # Stops a request that crashes routers. Output forgives them, so that rollouts do not add up.
+_MAX_ROUTER_LOSSES = 5  # Stops a request that crashes routers. Output resets the count, so rollouts do not add up.
 _MAX_CLOSINGS = 8  # Each costs a submission, so a model that keeps reopening its reasoning is stopped.
 _FULL_RETRY_RANGE_S = (0.05, 0.45)
 _REFUSED_RETRY_RANGE_S = (0.5, 1.5)
@@ -294,8 +294,8 @@ class RouterClient:
                     reason=str(error),
                 )
                 progress.router_lost()
-                is_forgiven = len(progress.delivered) - delivered_before >= CRASH_RESET_TOKENS
-                call.router_losses = 1 if is_forgiven else call.router_losses + 1
+                has_advanced = len(progress.delivered) - delivered_before >= CRASH_RESET_TOKENS
+                call.router_losses = 1 if has_advanced else call.router_losses + 1
                 lost_router = True
             except _RouterRefusedError as error:
                 log.debug("router refused a request", router=tunnel.peer, reason=str(error))

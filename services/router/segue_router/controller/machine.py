@@ -34,7 +34,7 @@ Passing the slot on could starve a large request. Each tenant's oldest blocked r
 A stream leaves a draining or unresponsive worker once another worker has its KV cache (see `handovers`). The warm-ups
 that bring it there go through the same phases as other requests, but nothing is delivered for them.
 
-A prompt that may have crashed a worker is tried once more with care, and then refused (see `quarantine`).
+A prompt that may have crashed a worker is tried once more on one chosen worker, and then refused (see `quarantine`).
 
 Request ids can repeat, so each submission has its own number, its *origin*. Whatever workers and the network do, each
 submission gets:
@@ -48,6 +48,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
+from collections.abc import Iterator
 from dataclasses import replace
 from enum import StrEnum
 
@@ -147,7 +148,7 @@ class Trigger(StrEnum):
     WORKER_LOST = "worker-lost"
     WORKER_RETIRED = "worker-retired"
     ROUTE_DROPPED = "route-dropped"
-    PROMPT_BLAMED = "prompt-blamed"  # Another request with the same prompt may have crashed a worker.
+    COPY_CRASHED = "copy-crashed"  # Another request with the same prompt may have crashed a worker.
     CANCELLED = "cancelled"
     DEADLINE = "deadline"
 
@@ -166,7 +167,7 @@ TABLE: dict[tuple[Phase, Trigger], frozenset[Phase]] = {
     (Phase.OFFERED, Trigger.REPLY_DECLINED): _RETRY_OR_END,
     (Phase.OFFERED, Trigger.OFFER_TIMEOUT): _RETRY_OR_END,
     (Phase.STREAMING, Trigger.HANDED_OVER): _RETRY_OR_END,
-    **{(phase, Trigger.PROMPT_BLAMED): _RETRY_OR_END for phase in (Phase.PLANNING, Phase.OFFERED, Phase.ACCEPTED)},
+    **{(phase, Trigger.COPY_CRASHED): _RETRY_OR_END for phase in (Phase.PLANNING, Phase.OFFERED, Phase.ACCEPTED)},
     # A delta or result that overtakes the reply implies acceptance.
     **{(phase, Trigger.DELTA): frozenset({Phase.STREAMING}) for phase in (Phase.OFFERED, Phase.ACCEPTED)},
     **{
@@ -585,7 +586,8 @@ class RouterMachine:
             # Avoid the worker only if it never answered. Otherwise it has the KV cache and is the best place to resume.
             unanswered = state.phase is Phase.OFFERED
             self._end_attempt(state, Outcome.ROUTE_DROPPED, event.reason, cancel=True, avoid=unanswered)
-            state.interrupted_on = (event.worker, event.epoch)
+            if not unanswered:
+                state.interrupted_on = (event.worker, event.epoch)
             self._offer_next(state)
 
     def _on_cancelled(self, event: RequestCancelled) -> None:
@@ -617,18 +619,18 @@ class RouterMachine:
         """Retry the process's requests elsewhere, after recording which prompts may have crashed it."""
         lost = event.loss is not Loss.RETIRED
         process = (event.worker, event.epoch)
-        blamed = set(event.named_prompts)
-        for prompt in blamed:
+        dangerous_prompts = set(event.named_prompts)
+        for prompt in dangerous_prompts:
             self._quarantine.name(prompt, self._now)
         if lost and not event.draining:
-            blamed |= self._count_loss(process, event.loss)
+            dangerous_prompts |= self._count_loss(process)
         copies = [
             state
             for state in self._requests.values()
-            if state.prompt_key in blamed and (state.active is None or state.active.process != process)
+            if state.prompt_key in dangerous_prompts and (state.active is None or state.active.process != process)
         ]
         for state in copies:
-            self._recall(state)
+            self._stop_copy(state)
         trigger = Trigger.WORKER_LOST if lost else Trigger.WORKER_RETIRED
         outcome = Outcome.WORKER_LOST if lost else Outcome.WORKER_RETIRED
         detail = f"worker {event.worker} became unavailable, reason: {event.loss.value}"
@@ -637,17 +639,17 @@ class RouterMachine:
                 continue
             # A worker that only missed heartbeats may still be computing, so send a cancel anyway.
             self._end_attempt(state, outcome, detail, cancel=True, avoid=True)
-            if state.prompt_key in blamed:
+            if state.prompt_key in dangerous_prompts:
                 state.remaining = []
             self._offer_next(state)
 
     # --- Crashes ---
 
-    def _count_loss(self, process: Process, loss: Loss) -> set[int]:
+    def _count_loss(self, process: Process) -> set[int]:
         """Count a lost process against the requests that ran on it, and return the prompts that this quarantines."""
         for state in self._requests_on(process):
-            # An unanswered offer was sent after the worker had fallen silent, so it cannot be the cause.
-            if loss is not Loss.SILENCE or state.phase is not Phase.OFFERED:
+            # When a node is lost, a request may be offered to each of its workers in turn. It has run on none of them.
+            if state.phase is not Phase.OFFERED:
                 state.interrupted_on = process
         quarantined = set()
         # A dying process may fail its requests or break their tunnel first, so they need not be on it any more.
@@ -659,11 +661,11 @@ class RouterMachine:
                 quarantined.add(state.prompt_key)
         return quarantined
 
-    def _recall(self, state: RequestState) -> None:
-        """Stop a request with a blamed prompt before it crashes another worker, unless it is already streaming."""
+    def _stop_copy(self, state: RequestState) -> None:
+        """Keep another request with a dangerous prompt from crashing its worker, unless it is already streaming."""
         if state.request.warm_up:
             self._cancel_handover(_handover_of(state), "its prompt may have crashed a worker")
-        elif self._begin_transition(state, Trigger.PROMPT_BLAMED):
+        elif self._begin_transition(state, Trigger.COPY_CRASHED):
             if state.active is not None:
                 detail = "its prompt may have crashed a worker"
                 self._end_attempt(state, Outcome.CANCELLED, detail, cancel=True, count_failure=False)
@@ -702,17 +704,17 @@ class RouterMachine:
         self._may_begin_handover = False
         begun = 0
         for process in self._handovers.leaving.processes:
-            # The warm-up of a suspect could crash its successor, while the stream itself runs well where it is.
-            streams = [
-                stream
-                for stream in self._requests_on(process)
-                if self._quarantine.is_ordinary(stream.prompt_key, self._now)
-            ]
-            while streams and (handover := self._handovers.begin_next(process, streams, self._now)) is not None:
+            while (handover := self._handovers.begin_next(process, self._movable(process), self._now)) is not None:
                 self._start_warm_up(handover)
                 begun += 1
                 if begun == MAX_HANDOVERS_PER_EVENT:
                     return
+
+    def _movable(self, process: Process) -> Iterator[RequestState]:
+        """Yield a worker's requests, except those whose warm-ups could crash a successor while they run well here."""
+        for state in self._requests_on(process):
+            if self._quarantine.is_ordinary(state.prompt_key, self._now):
+                yield state
 
     def _start_warm_up(self, handover: Handover) -> None:
         stream = handover.stream

@@ -15,10 +15,12 @@ from segue_router.routing.fleet import Fleet, WorkerView
 from segue_router.routing.match import PrefixMatch, Variant
 from segue_router.routing.plan import Obstacle, ObstacleKind
 
-CONNECT_MS = 1_000.0
+WAIT_AFTER_CRASH_MS = 5_000.0
+"""The crashed worker's streams resume first. A second crash during their prefill would make them suspects too."""
+WAIT_AFTER_START_MS = 1_000.0
 """A new worker gets no suspect for this long. A router that has yet to connect to it would miss its crash report."""
 
-_WAIT = Obstacle(ObstacleKind.SUSPECT, "its prompt may have crashed a worker, so it waits for a restarted one")
+_WAIT = Obstacle(ObstacleKind.SUSPECT, "its prompt may have crashed a worker, so it waits for one that can be spared")
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,8 +53,8 @@ def choose_worker(
     newest = max(suitable.values(), key=lambda view: (view.heartbeat.epoch, view.worker), default=None)
     if not suspect.may_wait:
         return newest
-    if newest is None:
+    if newest is None or now_ms < suspect.crashed_at_ms + WAIT_AFTER_CRASH_MS:
         return _WAIT
     is_only_survivor = len(suitable) == 1 and newest.first_seen_ms <= suspect.crashed_at_ms
-    is_connecting = now_ms < newest.first_seen_ms + CONNECT_MS
+    is_connecting = now_ms < newest.first_seen_ms + WAIT_AFTER_START_MS
     return _WAIT if is_only_survivor or is_connecting else newest

@@ -763,6 +763,7 @@ class WorkerMachine:
     def _remove(self, state: AssignmentState, release: bool, trigger: Trigger) -> None:
         self._transition(state, trigger, Phase.GONE)
         del self._assignments[state.offer.assignment]
+        self._shares.release(state)
         if release:
             self._effects.append(Release(state.offer.assignment))
 

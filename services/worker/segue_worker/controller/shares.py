@@ -42,7 +42,7 @@ MIN_RUN_TOKENS = 32
 """Tokens that a tenant's only assignment generates before it may be paused."""
 PREFILL_STEPS_AHEAD = 4  # Enough that the engine never waits for the next prompt.
 _OUTPUT_PER_HEADROOM_TOKEN = 16
-_SUBMITTED = (Phase.QUEUED, Phase.PREFILLING, Phase.DECODING)
+_IN_ENGINE = (Phase.QUEUED, Phase.PREFILLING, Phase.DECODING, Phase.FENCED)
 
 
 class Resource(Enum):
@@ -175,11 +175,14 @@ class TenantShares:
         if tenant is None or state not in tenant.assignments:
             return 0
         freed = tenant.free(state, Resource.KV_TOKENS)
-        self._suspects.discard(state)
         self.headroom_tokens -= self._headroom(state)
         if not tenant.assignments:
             del self._tenants[name]
         return freed
+
+    def release(self, state: AssignmentState) -> None:
+        """Forget an assignment that is gone. A cancelled suspect holds back the others until then."""
+        self._suspects.discard(state)
 
     def resize(self, state: AssignmentState, reserved_tokens: int) -> None:
         """Change the reserved output of a counted assignment."""
@@ -240,7 +243,7 @@ class TenantShares:
         if not has_free_lane:
             waiting = [state for state in waiting if not state.offer.request.warm_up]
         # If two suspects were in their first step at a crash, the innocent one would be quarantined too.
-        if any(state.phase in _SUBMITTED and not state.generated_tokens for state in self._suspects):
+        if any(state.phase in _IN_ENGINE and not state.generated_tokens for state in self._suspects):
             waiting = [state for state in waiting if not state.offer.suspect]
         return waiting
 

@@ -20,7 +20,6 @@ from segue.service.logs import get_logger
 from segue.supervision import spawn, wait_until_set
 from segue.tunnel import (
     Carrier,
-    ChannelFullError,
     Closed,
     CloseReason,
     Handlers,
@@ -29,7 +28,6 @@ from segue.tunnel import (
     RouteClosedError,
     Side,
     Tunnel,
-    TunnelClosedError,
     TunnelConfig,
 )
 from segue.tunnel.grpc_carrier import serve_tunnel
@@ -98,11 +96,7 @@ class AttachServer:
         Every tunnel carries it, so that no router sees an assignment end before it has read the report.
         """
         for tunnel in tuple(self._tunnels.values()):
-            try:
-                tunnel.try_control(self.codec.encode(report))
-            except (ChannelFullError, TunnelClosedError):
-                continue
-            tunnel.close(CloseReason.SHUTDOWN, "the worker's engine has failed")  # This reason sends what is queued.
+            tunnel.close_with_control(self.codec.encode(report), "the worker's engine has failed")
         self.close(crashed=True)
 
     async def wait_closed(self, timeout_s: float) -> None:

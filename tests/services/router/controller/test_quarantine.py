@@ -176,6 +176,8 @@ def test_five_losses_without_progress_quarantine_the_prompt(tokens: int) -> None
         assert status_of(driver) == "ordinary"
         if driver.machine.phase("r") is Phase.PLANNING:
             run(driver, f"w{number}", tokens)
+        else:
+            driver.reply()  # Without a token, the old plan's second choice has the offer.
         driver.lose()
     assert driver.machine.phase("r") is Phase.DONE and status_of(driver) == "quarantined"
 
@@ -216,9 +218,10 @@ def test_interruptions_that_are_not_separate_crashes_do_not_count(cause: str) ->
     assert status_of(driver) == "ordinary"
 
 
-def test_offers_to_the_workers_of_a_vanished_node_do_not_count() -> None:
+@pytest.mark.parametrize("loss", [Loss.SILENCE, Loss.PROCESS])
+def test_unanswered_offers_to_the_workers_of_a_lost_node_do_not_count(loss: Loss) -> None:
     driver = started()
     driver.plan(*(candidate_on(f"w{number}") for number in range(MAX_LOST_WORKERS + 1)))
     for _ in range(MAX_LOST_WORKERS):
-        driver.lose(Loss.SILENCE)
+        driver.lose(loss)
     assert driver.worker_of(driver.offer) == f"w{MAX_LOST_WORKERS}" and status_of(driver) == "ordinary"

@@ -12,13 +12,13 @@ from segue_router.routing.fleet import Fleet
 from segue_router.routing.match import make_variant
 from segue_router.routing.plan import ObstacleKind, Plan
 from segue_router.routing.steps import plan_steps
-from segue_router.routing.suspects import CONNECT_MS, Suspect
+from segue_router.routing.suspects import WAIT_AFTER_CRASH_MS, WAIT_AFTER_START_MS, Suspect
 from tests.services.router.routing.support import MODEL, device_pages, fleet_of, heartbeat, make_request, observe
 
 REQUEST = make_request(1_000)
 CRASHED_AT_MS = 100.0
-RESTARTED_AT_MS = 200.0
-NOW_MS = RESTARTED_AT_MS + CONNECT_MS
+RESTARTED_AT_MS = CRASHED_AT_MS + WAIT_AFTER_CRASH_MS
+NOW_MS = RESTARTED_AT_MS + WAIT_AFTER_START_MS
 FULL = Load(pages=Pages(1_000, free=0), queue_full=True)
 
 
@@ -72,7 +72,9 @@ def test_a_survivor_that_reconnects_does_not_pass_for_a_restarted_worker() -> No
 
 
 def test_it_waits_until_the_other_routers_have_connected_to_a_restarted_worker() -> None:
-    fleet = observe(fleet_of(heartbeat("old")), heartbeat("restarted", epoch=2), now_ms=NOW_MS - CONNECT_MS + 1)
+    fleet = observe(
+        fleet_of(heartbeat("old")), heartbeat("restarted", epoch=2), now_ms=NOW_MS - WAIT_AFTER_START_MS + 1
+    )
     assert outcome(plan_suspect(fleet)) is ObstacleKind.SUSPECT
 
 

@@ -31,6 +31,7 @@ from segue_router.api import requests
 from segue_router.controller.effects import CloseRoute, Outcome, SendOffer
 from segue_router.controller.output import Output
 from segue_router.decisions import recorder
+from segue_router.routing import suspects
 from tests.services.router.support.fake_catalog import FINGERPRINT, model
 from tests.services.router.support.fake_worker import TIMEOUT_S, Job, ScriptedWorker, scripted_worker
 from tests.services.router.support.harness import Harness, eventually, request, running
@@ -159,6 +160,7 @@ async def test_two_crash_reports_fail_the_request_and_log_its_owner(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async with running(Job.accept, Job.accept, Job.accept) as harness:
+        monkeypatch.setattr(suspects, "WAIT_AFTER_CRASH_MS", 0.0)
         logged = Mock()
         monkeypatch.setattr(requests, "log", logged)
         submitted = request()

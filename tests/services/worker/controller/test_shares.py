@@ -119,6 +119,8 @@ def test_one_suspect_runs_at_a_time_until_its_first_token(end: str) -> None:
     assert device.running() == [first, ordinary] and not device.declined
     if end == "cancel":
         device.feed(events.CancelReceived(Cancel(first, device.machine.epoch)))
+        assert device.started == [first, ordinary]
+        device.step()
     else:
         device.decode(first)
     assert device.started == [first, ordinary, second]

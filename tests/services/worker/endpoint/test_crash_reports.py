@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 import pytest
 
-from segue.protocol.messages import CrashReport
+from segue.protocol.messages import CrashReport, Heartbeat
+from segue.tunnel import ChannelFullError
 from segue_worker.controller.state import Phase
 from segue_worker.engines.base import EngineFailed
-from tests.services.worker.harness import EPOCH, connect, running, until
+from tests.services.worker.harness import CODEC, EPOCH, connect, running, until
 
 
 @pytest.mark.parametrize("cancelled", [False, True])
@@ -28,3 +31,14 @@ async def test_every_router_learns_which_prompts_were_in_their_first_step(cancel
 
         await until(lambda: router.tunnel.closed and idle.tunnel.closed)
         assert router.crash_reports == idle.crash_reports == [CrashReport(EPOCH, prompts=(2,))]
+
+
+async def test_a_full_send_queue_does_not_lose_the_report() -> None:
+    async with running() as worker, connect(worker) as router:
+        (tunnel,) = worker.attach._tunnels.values()
+        with suppress(ChannelFullError):
+            while True:
+                tunnel.try_control(CODEC.encode(Heartbeat("w", EPOCH, sequence=1)))
+        worker.report_engine_failure()
+        await until(lambda: router.tunnel.closed)
+        assert router.crash_reports == [CrashReport(EPOCH)]

@@ -117,7 +117,7 @@ class MapDebouncer:
 
     def _settled(self, candidate: CandidateMap, now: float) -> bool:
         if self.accepted is None or not self.accepted.endpoints:
-            return True  # There are no tunnels that a premature change could disrupt.
+            return True  # The change can only add endpoints, or bring back vanished ones.
         if self.unsettled_since is not None and now - self.unsettled_since >= MAP_UNSETTLED_S:
             return True
         # Use the same arithmetic as `wake_at`, so that rounding cannot make the wake-up come too early.
