@@ -329,7 +329,16 @@ def all_waiting(_shares: TenantShares, tenant: Any, **_: bool) -> list[Any]:
         (TenantShares, "_waiting", all_waiting, "at once"),
         (WorkerMachine, "offers_in_first_step", lambda _: [], "instead of naming"),
     ],
-    ids=["unnamed", "refused-early", "not-refused", "not-cleared", "two-losses", "copy-not-stopped", "together", "report"],
+    ids=[
+        "unnamed",
+        "refused-early",
+        "not-refused",
+        "not-cleared",
+        "two-losses",
+        "copy-not-stopped",
+        "together",
+        "report",
+    ],
 )
 def test_the_checkers_detect_a_broken_quarantine(
     monkeypatch: pytest.MonkeyPatch, owner: object, attribute: str, defect: object, detail: str
