@@ -37,4 +37,5 @@ async def test_stored_keys_and_values_are_stable() -> None:
         "last-collection": f'{{"finished_ms":{now_ms},"orphan_cursor":""}}',
     }
     assert {key: stored.pop(key.encode()).decode() for key in expected} == expected
-    assert set(map(bytes.decode, stored)) == {f"models/{FINGERPRINT}", "workers/w/endpoint", "workers/cleanup-version"}
+    other_keys = {f"models/{FINGERPRINT}", "workers/w/endpoint", "workers/cleanup-version", "serving/w"}
+    assert set(map(bytes.decode, stored)) == other_keys
