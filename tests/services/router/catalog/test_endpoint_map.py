@@ -4,14 +4,21 @@ from __future__ import annotations
 
 import pytest
 
-from segue.protocol.messages import CompletedDelivery, ErrorDelivery
+from segue.protocol.messages import CompletedDelivery, DeclineReason, ErrorDelivery
 from segue.tunnel import CloseReason
-from tests.services.router.support.fake_worker import Job, scripted_worker
+from tests.services.router.support.fake_worker import Job, ScriptedWorker, scripted_worker
 from tests.services.router.support.harness import Harness, eventually, request, running
 
 
 def is_unlisted(harness: Harness) -> bool:
     return harness.metric("pool_endpoints", state="vanished") == 1 and harness.metric("pool_map_current") == 0
+
+
+async def next_request(worker: ScriptedWorker) -> Job:
+    """Return the worker's next job that is no warm-up. It declines those, so that no stream is handed over."""
+    while (job := await worker.next()).offer.request.warm_up:
+        job.decline(DeclineReason.QUEUE_FULL)
+    return job
 
 
 async def test_briefly_unlisted_worker_keeps_its_tunnels() -> None:
@@ -44,11 +51,11 @@ async def test_unlisted_worker_drains_after_the_grace_period() -> None:
         assert job.closed is None
         # New requests avoid the draining worker.
         second = await harness.ingress.submit()
-        (await other.next()).run()
+        (await next_request(other)).run()
         await second.completed(4)
         pool = harness.router.workers.pool
         pool.set_policy(pool.policy.updated(drain_ttl_s=0.1, force_close_s=0.1))
-        resumed = await other.next()  # The drain deadline forces the first request to move.
+        resumed = await next_request(other)  # The drain deadline forces the first request to move.
         resumed.run()
         end = await stream.completed(4)
         assert end.served.workers == (removed.name, other.name)
@@ -56,6 +63,7 @@ async def test_unlisted_worker_drains_after_the_grace_period() -> None:
         assert {tunnel.closed.reason for tunnel in removed.tunnels if tunnel.closed} == {CloseReason.RETIRED}
         await eventually(lambda: harness.metric("worker_losses_total", loss="retired") == 1, "retired")
         assert harness.metric("worker_losses_total", loss="process") == 0
+        assert harness.metric("attempts_total", outcome="handed-over") == 0
         # It is not dialled again, until it is listed again.
         assert len(removed.tunnels) == 2
         await harness.catalog.put(removed.endpoint)
