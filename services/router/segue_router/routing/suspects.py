@@ -1,7 +1,7 @@
 """Choose the worker for a prompt that may have crashed an engine (see `controller.quarantine`).
 
-Every router chooses the newest worker, so all copies of the prompt meet there and can kill only that one. The newest
-worker is usually the crashed one after its restart, and so has the least to lose.
+Every router chooses the newest worker, so all copies of the prompt meet there and can kill only that one. With one
+or two workers, it is the crashed one after its restart. With more, it is usually the newest survivor.
 """
 
 from __future__ import annotations
