@@ -105,7 +105,7 @@ class Endpoint:
     tokenizer: str = ""
     names: tuple[str, ...] = ()
     aliases: tuple[str, ...] = ()
-    unresumable: tuple[str, ...] = ()
+    non_preemptible_features: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

@@ -156,7 +156,7 @@ class GenerationRequest:
     preferred_worker: str = ""
     interrupted: bool = False
     tokenizer: str = ""
-    unresumable: bool = False
+    non_preemptible: bool = False
     age_ms: int = 0  # Time since the ingress received the request, when this message was sent.
     warm_up: bool = False  # It only brings a stream's context onto the worker that will take the stream over.
     weights: str = ""  # In a resubmitted stream, the `Model.weights` that generated its tokens.
@@ -182,13 +182,13 @@ class GenerationRequest:
     @property
     def shortest_sequence(self) -> int:
         """The tokens that a worker must be able to hold. An answer that outgrows one worker can move to another."""
-        return len(self.tokens) + (self.max_new_tokens if self.unresumable else 1)
+        return len(self.tokens) + (self.max_new_tokens if self.non_preemptible else 1)
 
     def first_step(self, growth_tokens: int = GROWTH_TOKENS) -> int:
         """Return the output tokens that a worker reserves at first. An answer that cannot pause needs all of them."""
         if self.warm_up:
             return growth_tokens  # Its worker must have room for the stream that follows.
-        return self.max_new_tokens if self.unresumable else min(self.max_new_tokens, growth_tokens)
+        return self.max_new_tokens if self.non_preemptible else min(self.max_new_tokens, growth_tokens)
 
     def predicted_tokens(self, generated: int = 0) -> int:
         """Return the output to expect after `generated` tokens, for predicting waits.

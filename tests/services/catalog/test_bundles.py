@@ -115,16 +115,16 @@ async def test_a_name_that_is_set_to_other_variants_gets_their_bundle(catalog: R
     assert await listed(catalog, "a", "b") == [NEW.digest]
 
 
-async def test_a_name_is_as_unresumable_as_any_of_its_current_workers(catalog: RunningCatalog) -> None:
+async def test_a_name_is_as_non_preemptible_as_any_of_its_current_workers(catalog: RunningCatalog) -> None:
     async def features(*workers: str) -> list[str]:
         await catalog.wait_for_workers(*workers)
         (served,) = (await catalog.stub.ListModels(registration_pb2.ListModelsRequest())).names
-        return list(served.unresumable)
+        return list(served.non_preemptible_features)
 
     bundle = {"bundle": OLD.digest, "tokenizer": OLD.tokenizer}
-    remote = registration("remote", make_model(), unresumable=["grammar"], **bundle)
+    remote = registration("remote", make_model(), non_preemptible_features=["grammar"], **bundle)
     await catalog.etcd.revoke_lease((await catalog.stub.Register(remote)).lease_id)
-    assert await features() == ["grammar"], "requests that wait for the worker's restart must be unresumable"
+    assert await features() == ["grammar"], "requests that wait for the worker's restart must be non-preemptible"
     await catalog.stub.Register(registration("native", make_model(), **bundle))
     assert await features("native") == []
     await catalog.stub.Register(remote)

@@ -14,8 +14,8 @@ class Invariant(StrEnum):
     EXACT_TOKENS = "exact-tokens"
     """The client receives the expected tokens once each and in order, and the reported usage matches them."""
 
-    UNRESUMABLE = "unresumable"
-    """An unresumable request is neither paused nor offered again once it has a token."""
+    NON_PREEMPTIBLE = "non_preemptible"
+    """A non-preemptible request is neither paused nor offered again once it has a token."""
 
     FENCING = "fencing"
     """Events about the active attempt take effect, other events do not, and abandoned attempts are cancelled."""

@@ -84,7 +84,7 @@ class _TrackedAssignment:
 
     @property
     def pausable(self) -> bool:
-        return not (self.request.unresumable and self.generated)
+        return not (self.request.non_preemptible and self.generated)
 
 
 class WorkerChecker:
@@ -152,7 +152,9 @@ class WorkerChecker:
             if not state.accepted and not state.reserving:  # It was waiting for room, and had no pages.
                 del self.assignments[key]
         if not all(before[key].pausable for key in _pauses(effects)):
-            raise Invariant.UNRESUMABLE.violated(f"{event} paused an unresumable answer among {_pauses(effects)}")
+            raise Invariant.NON_PREEMPTIBLE.violated(
+                f"{event} paused a non-preemptible answer among {_pauses(effects)}"
+            )
         if _pauses(effects):
             self._paused_ms = now_ms
         self._check_warm_ups(event, effects, before)
@@ -243,7 +245,7 @@ class WorkerChecker:
             if state.accepted and state.generated == state.reserved < whole:
                 if not (state.starved and self._has_growth_timer):
                     raise violated(f"{name} has used up its reservation, and nothing will extend it")
-            elif state.generated > state.reserved or (state.request.unresumable and 0 < state.reserved < whole):
+            elif state.generated > state.reserved or (state.request.non_preemptible and 0 < state.reserved < whole):
                 raise violated(f"{name} has {state.generated} of {whole} tokens, but {state.reserved} are reserved")
         if not isinstance(event, events.TokensSampled) or self._draining:
             return
@@ -305,7 +307,7 @@ class WorkerChecker:
         answers = [
             one for one in effects if isinstance(one, Reply) or (isinstance(one, Reserve) and one.offer is offer)
         ]
-        shortest = len(offer.request.tokens) + (offer.request.max_new_tokens if offer.request.unresumable else 1)
+        shortest = len(offer.request.tokens) + (offer.request.max_new_tokens if offer.request.non_preemptible else 1)
         # Growing answers get headroom. An offer that would take it is declined or claims room, without a reservation.
         may_grow = any(state.accepted and state.reserved < state.request.max_new_tokens for state in self._live())
         margin_ms = max(_QUEUE_MARGIN_RATIO * offer.candidate.queue_ms, spec.queue_margin_ms)
@@ -404,7 +406,7 @@ class WorkerChecker:
 def _is_continuation(offer: Offer) -> bool:
     """Return whether a draining worker must take an offer: a stream that has begun, or a conversation that it holds."""
     request, candidate = offer.request, offer.candidate
-    if request.warm_up or request.unresumable:
+    if request.warm_up or request.non_preemptible:
         return False
     is_local = candidate.tier in (Tier.GPU, Tier.INFLIGHT, Tier.RAM, Tier.SSD)
     has_begun = len(request.tokens) > request.output_start

@@ -75,7 +75,7 @@ class RequestSpec:
         crashes_every: If not 0, a worker crashes when it has generated this many tokens for the request.
         crashes_at: If not 0, a worker crashes instead of generating the output token with this index.
         kills_container: Whether those crashes kill the whole worker, which then sends no crash report.
-        unresumable: Whether the request must fail, rather than be resumed, after its first token.
+        non_preemptible: Whether the request must fail, rather than be resumed, after its first token.
     """
 
     name: str
@@ -94,7 +94,7 @@ class RequestSpec:
     crashes_every: int = 0
     crashes_at: int = 0
     kills_container: bool = False
-    unresumable: bool = False
+    non_preemptible: bool = False
 
     @property
     def prompt_tokens(self) -> int:

@@ -80,5 +80,5 @@ def build_request(spec: RequestSpec, delivered: tuple[int, ...], deadline_ms: in
         deadline_ms=max(1, deadline_ms),
         priority=spec.priority,
         interrupted=bool(delivered),
-        unresumable=spec.unresumable,
+        non_preemptible=spec.non_preemptible,
     )

@@ -161,7 +161,7 @@ def _requests(rng: random.Random, settings: Settings) -> tuple[RequestSpec, ...]
                 crashes_worker=(poison := rng.random()) < 0.03,
                 crashes_every=int(0.03 <= poison < 0.04),
                 crashes_at=2 * int(0.04 <= poison < 0.05),
-                unresumable=poison > 0.9,
+                non_preemptible=poison > 0.9,
             )
         )
     return tuple(requests)
@@ -202,7 +202,7 @@ def _add_long_answers(
     )
 
     def lengthen(request: RequestSpec) -> RequestSpec:
-        if request.crashes_every or request.unresumable or rng.random() < 0.2:
+        if request.crashes_every or request.non_preemptible or rng.random() < 0.2:
             return request
         limit = rng.choice((40, 70, 1_000))
         length = rng.randint(20, 140) if limit > 140 else -1

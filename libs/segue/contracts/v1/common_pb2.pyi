@@ -123,7 +123,7 @@ class TraceContext(_message.Message):
     def __init__(self, traceparent: _Optional[str] = ..., tracestate: _Optional[str] = ...) -> None: ...
 
 class GenerationRequest(_message.Message):
-    __slots__ = ("request_id", "tenant", "tenant_salt", "model", "tokens", "output_start", "max_new_tokens", "sampling", "stop_token_ids", "choice_index", "deadline_ms", "priority", "trace", "preferred_worker", "interrupted", "tokenizer", "unresumable", "age_ms", "warm_up", "weights")
+    __slots__ = ("request_id", "tenant", "tenant_salt", "model", "tokens", "output_start", "max_new_tokens", "sampling", "stop_token_ids", "choice_index", "deadline_ms", "priority", "trace", "preferred_worker", "interrupted", "tokenizer", "non_preemptible", "age_ms", "warm_up", "weights")
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     TENANT_FIELD_NUMBER: _ClassVar[int]
     TENANT_SALT_FIELD_NUMBER: _ClassVar[int]
@@ -140,7 +140,7 @@ class GenerationRequest(_message.Message):
     PREFERRED_WORKER_FIELD_NUMBER: _ClassVar[int]
     INTERRUPTED_FIELD_NUMBER: _ClassVar[int]
     TOKENIZER_FIELD_NUMBER: _ClassVar[int]
-    UNRESUMABLE_FIELD_NUMBER: _ClassVar[int]
+    NON_PREEMPTIBLE_FIELD_NUMBER: _ClassVar[int]
     AGE_MS_FIELD_NUMBER: _ClassVar[int]
     WARM_UP_FIELD_NUMBER: _ClassVar[int]
     WEIGHTS_FIELD_NUMBER: _ClassVar[int]
@@ -160,11 +160,11 @@ class GenerationRequest(_message.Message):
     preferred_worker: str
     interrupted: bool
     tokenizer: str
-    unresumable: bool
+    non_preemptible: bool
     age_ms: int
     warm_up: bool
     weights: str
-    def __init__(self, request_id: _Optional[str] = ..., tenant: _Optional[str] = ..., tenant_salt: _Optional[str] = ..., model: _Optional[str] = ..., tokens: _Optional[_Iterable[int]] = ..., output_start: _Optional[int] = ..., max_new_tokens: _Optional[int] = ..., sampling: _Optional[_Union[Sampling, _Mapping]] = ..., stop_token_ids: _Optional[_Iterable[int]] = ..., choice_index: _Optional[int] = ..., deadline_ms: _Optional[int] = ..., priority: _Optional[int] = ..., trace: _Optional[_Union[TraceContext, _Mapping]] = ..., preferred_worker: _Optional[str] = ..., interrupted: _Optional[bool] = ..., tokenizer: _Optional[str] = ..., unresumable: _Optional[bool] = ..., age_ms: _Optional[int] = ..., warm_up: _Optional[bool] = ..., weights: _Optional[str] = ...) -> None: ...
+    def __init__(self, request_id: _Optional[str] = ..., tenant: _Optional[str] = ..., tenant_salt: _Optional[str] = ..., model: _Optional[str] = ..., tokens: _Optional[_Iterable[int]] = ..., output_start: _Optional[int] = ..., max_new_tokens: _Optional[int] = ..., sampling: _Optional[_Union[Sampling, _Mapping]] = ..., stop_token_ids: _Optional[_Iterable[int]] = ..., choice_index: _Optional[int] = ..., deadline_ms: _Optional[int] = ..., priority: _Optional[int] = ..., trace: _Optional[_Union[TraceContext, _Mapping]] = ..., preferred_worker: _Optional[str] = ..., interrupted: _Optional[bool] = ..., tokenizer: _Optional[str] = ..., non_preemptible: _Optional[bool] = ..., age_ms: _Optional[int] = ..., warm_up: _Optional[bool] = ..., weights: _Optional[str] = ...) -> None: ...
 
 class AssignmentId(_message.Message):
     __slots__ = ("request_id", "attempt")

@@ -96,7 +96,7 @@ def bundle_value(endpoint: registration_pb2.Endpoint) -> bytes:
         bundle=endpoint.bundle,
         tokenizer=endpoint.tokenizer,
         aliases=endpoint.aliases,
-        unresumable=endpoint.unresumable,
+        non_preemptible_features=endpoint.non_preemptible_features,
     )
     return encode_proto(kept)
 
@@ -195,7 +195,9 @@ class ModelRegistry:
             # A name that SetName has given to another name's variants has no workers of its own.
             served = response.names.add(name=name, fingerprints=fingerprints, bundles=_rank_bundles(own or able))
             served.has_workers = bool(able)
-            served.unresumable.extend(sorted({feature for worker in able or own for feature in worker.unresumable}))
+            served.non_preemptible_features.extend(
+                sorted({feature for worker in able or own for feature in worker.non_preemptible_features})
+            )
             for borrowed in () if own else served.bundles:
                 borrowed.ClearField("aliases")  # They belong to the other name.
         response.models.extend(registration_pb2.Model.FromString(kv.value) for kv in models)

@@ -242,7 +242,7 @@ class _ChoiceRun:
     @asynccontextmanager
     async def slice(self, max_tokens: int) -> AsyncIterator[None]:
         asked_at, timeout_s = time.monotonic(), self.generation.api.settings.request_deadline_s
-        whole = self.choice.progress.request.unresumable
+        whole = self.choice.progress.request.non_preemptible
         async with self.allowance.slice(self.choice.index, max_tokens, timeout_s, whole=whole):
             # The latency metrics describe the cluster, so they leave out the wait for a tenant's own limit.
             waited_s = time.monotonic() - asked_at
@@ -323,7 +323,7 @@ async def _plan_thinking(
     """Return the thinking budget that applies. Closing the reasoning takes a resume, without which it is ignored."""
     if request.thinking_token_budget is None or plan.reasoning is None:
         return None
-    if routed.unresumable:
+    if routed.non_preemptible:
         exchange.name_ignored(request.budget_param)
         return None
     return await plan_budget(model.tokenizer, plan, request.thinking_token_budget, routed.max_new_tokens)

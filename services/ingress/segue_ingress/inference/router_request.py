@@ -53,17 +53,17 @@ def build_router_request(
         stop_token_ids=_stop_token_ids(request, grammar, model),
         deadline_ms=math.ceil(settings.request_deadline_s * 1_000),
         priority=max(-_MAX_INT32, min(-request.priority, _MAX_INT32)),  # Routers serve higher values first.
-        unresumable=_is_unresumable(request, plan, sampling, model),
+        non_preemptible=_is_non_preemptible(request, plan, sampling, model),
     )
 
 
-def _is_unresumable(request: InferenceRequest, plan: OutputPlan, sampling: Sampling, model: ServedModel) -> bool:
+def _is_non_preemptible(request: InferenceRequest, plan: OutputPlan, sampling: Sampling, model: ServedModel) -> bool:
     used = {
         SamplingFeature.GRAMMAR: plan.fully_constrained,  # Every engine can resume the grammar of strict tools.
         SamplingFeature.PENALTIES: bool(sampling.presence_penalty or sampling.frequency_penalty),
         SamplingFeature.SEED: request.seed is not None and sampling.temperature > 0,
     }
-    return any(is_used and feature in model.unresumable for feature, is_used in used.items())
+    return any(is_used and feature in model.non_preemptible_features for feature, is_used in used.items())
 
 
 def _sampling(request: InferenceRequest, grammar: str, model: ServedModel) -> Sampling:

@@ -48,7 +48,7 @@ class ListedModel:
     """In order of preference. There are several while a rollout changes the tokenizer or the chat template."""
     aliases: tuple[str, ...]
     """Those of all its bundles, so that an alias works from the first worker that has it to the last."""
-    unresumable: frozenset[str]
+    non_preemptible_features: frozenset[str]
     """The `SamplingFeature`s with which one of its workers cannot resume an answer."""
     has_workers: bool
     first_seen_s: int
@@ -207,7 +207,7 @@ class ModelDirectory:
                 fingerprints=tuple(model.fingerprint for model in variants),
                 bundles=tuple(name.bundles),
                 aliases=tuple(sorted({alias for bundle in name.bundles for alias in bundle.aliases})),
-                unresumable=frozenset(name.unresumable),
+                non_preemptible_features=frozenset(name.non_preemptible_features),
                 has_workers=name.has_workers,
                 first_seen_s=previous.first_seen_s if previous is not None else int(time.time()),
             )

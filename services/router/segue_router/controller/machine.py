@@ -22,7 +22,7 @@ rationed: beyond `MAX_MISSES`, a round wakes only the first request, and each ac
 A new request is planned at once, so that an impossible one fails fast, but it then queues behind the requests that
 already wait, and so does a later slice of an answer. A new request whose predicted wait is too long is shed (see
 `backlog`). A request that a worker pauses is resumed like one whose worker failed, except that nothing counts against
-it, and that it ends with LENGTH if it has outgrown every worker. An `unresumable` request is retried only until its
+it, and that it ends with LENGTH if it has outgrown every worker. A `non_preemptible` request is retried only until its
 first token, and fails if it is interrupted later.
 
 The deadline bounds the wait for the next token. Tokens bypass the machine, so it looks at a stream every

@@ -169,7 +169,7 @@ class RequestState:
     @property
     def resumable(self) -> bool:
         """Whether another attempt could continue the answer."""
-        return not (self.request.unresumable and self.delivered)
+        return not (self.request.non_preemptible and self.delivered)
 
     @property
     def delivered(self) -> int:

@@ -119,7 +119,7 @@ def draining_holders(matches: Sequence[PrefixMatch], fleet: Fleet) -> set[str]:
         for worker, tokens in match.local_tokens.items()
         if tokens >= LONG_CONVERSATION_TOKENS and views[worker].heartbeat.draining
     }
-    if not draining_tokens or matches[0].request.warm_up or matches[0].request.unresumable:
+    if not draining_tokens or matches[0].request.warm_up or matches[0].request.non_preemptible:
         return set()
     staying_tokens = [
         match.local_tokens.get(view.worker, 0)

@@ -271,7 +271,7 @@ class TunnelPool:
         first_payload: bytes,
         on_closed: OnClosed | None = None,
         *,
-        unresumable: bool = False,
+        non_preemptible: bool = False,
     ) -> Route:
         """Open a route to `target` and queue its first payload. No route exists if this raises.
 
@@ -281,7 +281,7 @@ class TunnelPool:
             target: The worker to reach.
             first_payload: The message that opens the route.
             on_closed: Called exactly once when the route ends.
-            unresumable: The route's work cannot continue on another tunnel, so a periodic swap waits for it.
+            non_preemptible: The route's work cannot continue on another tunnel, so a periodic swap waits for it.
 
         Raises:
             PoolClosingError: If the pool is shutting down.
@@ -291,7 +291,7 @@ class TunnelPool:
         """
         while True:
             async with self._registry.binding_lock:
-                route = self._try_bind(target, first_payload, on_closed, unresumable)
+                route = self._try_bind(target, first_payload, on_closed, non_preemptible)
             if route is not None:
                 return route
             if not self._core.running:
@@ -506,7 +506,7 @@ class TunnelPool:
     # --- Binding and callbacks ---
 
     def _try_bind(
-        self, target: WorkerTarget, first_payload: bytes, on_closed: OnClosed | None, unresumable: bool
+        self, target: WorkerTarget, first_payload: bytes, on_closed: OnClosed | None, non_preemptible: bool
     ) -> Route | None:
         """Open a route on the best writer with room, or return None if there is no writer. Needs the binding lock."""
         full: ChannelFullError | None = None
@@ -514,14 +514,14 @@ class TunnelPool:
             writer = self._writers[record.writer]
             try:
                 route = writer.tunnel.open_locked(
-                    first_payload, self._track_close(RouteUnbound(writer.writer, unresumable), on_closed)
+                    first_payload, self._track_close(RouteUnbound(writer.writer, non_preemptible), on_closed)
                 )
             except ChannelFullError as error:
                 full = error
                 continue
             except TunnelClosedError:
                 continue  # The tunnel is closing, and the core has not been notified yet.
-            self._feed(RouteBound(writer.writer, unresumable))
+            self._feed(RouteBound(writer.writer, non_preemptible))
             return route
         if full is not None:
             raise full

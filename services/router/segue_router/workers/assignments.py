@@ -169,7 +169,7 @@ class Assignments:
                     self._report_dropped(assignment, f"no tunnel to worker {assignment.worker}")
                     return
             assignment.route = await self._pool.bind(
-                target, self._codec.encode(offer), unresumable=offer.request.unresumable
+                target, self._codec.encode(offer), non_preemptible=offer.request.non_preemptible
             )
         except (PoolClosingError, ChannelFullError, TooManyRoutesError, PayloadTooLargeError) as error:
             self._report_dropped(assignment, str(error))

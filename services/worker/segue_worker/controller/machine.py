@@ -418,7 +418,7 @@ class WorkerMachine:
     def _new_state(self, event: OfferReceived) -> AssignmentState:
         offer, request = event.offer, event.offer.request
         max_tokens = request.max_new_tokens
-        if not request.unresumable:
+        if not request.non_preemptible:
             context = self._contexts.get(offer.fingerprint, 0)
             longest = min(context, event.pages.total * self.knobs.page_tokens or context)
             max_tokens = min(max_tokens, max(1, longest - len(request.tokens)))
@@ -771,7 +771,7 @@ class WorkerMachine:
 def _continues_here(offer: Offer) -> bool:
     """Return whether an offer continues a stream, or a conversation that this worker holds, and can leave again."""
     request = offer.request
-    if request.warm_up or request.unresumable:
+    if request.warm_up or request.non_preemptible:
         return False
     is_held_here = offer.candidate.tier < Tier.PEER and offer.candidate.cached_tokens >= LONG_CONVERSATION_TOKENS
     return is_held_here or (request.resumed and request.interrupted)

@@ -17,7 +17,7 @@ A reservation that cannot grow takes room from the tenant with the highest usage
 the youngest answer. An answer that has had its *turn* of `turn_tokens` also yields to requests that could otherwise
 wait for its end: see `successor` and `saved_room_victim`.
 
-An `unresumable` answer is never paused once it has a token, so a claim may have to wait for it to end.
+A `non_preemptible` answer is never paused once it has a token, so a claim may have to wait for it to end.
 
 A warm-up waits for a lane in its tenant's order, but claims nothing. It is paused in place of an answer wherever that
 is enough, and it gives up its KV cache to an interrupted stream, whose client is waiting.

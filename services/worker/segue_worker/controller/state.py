@@ -62,7 +62,7 @@ class AssignmentState:
     @property
     def pausable(self) -> bool:
         """Whether another attempt could continue the answer."""
-        return not (self.offer.request.unresumable and self.generated_tokens)
+        return not (self.offer.request.non_preemptible and self.generated_tokens)
 
     @property
     def sequence_tokens(self) -> int:

@@ -76,7 +76,7 @@ class Observer:
             bundle=self._bundle.digest if self._bundle else "",
             tokenizer=self._machine.tokenizer,
             aliases=self._bundle.aliases if self._bundle else (),
-            unresumable=tuple(feature.value for feature in self.info.unresumable),
+            non_preemptible_features=tuple(feature.value for feature in self.info.non_preemptible_features),
         )
 
     def load(self) -> Load:

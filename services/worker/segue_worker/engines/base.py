@@ -24,7 +24,7 @@ Checkpoints outlive their assignment. The engine announces each completed token 
 An engine honours every field of `Sampling` (see common.proto) or ends the job as invalid. In particular:
 
 - A request that is `resumed` counts its earlier output for penalties, `min_tokens` and the grammar. An engine that
-  cannot do so lists the feature in `EngineInfo.unresumable`, and the ingress then marks such requests `unresumable`.
+  cannot do so lists the feature in `EngineInfo.non_preemptible_features`, and the ingress then marks such requests `non_preemptible`.
   The exception is the grammar of strict tools that the model may choose to call, which every engine must resume.
 - A grammar is compiled and evaluated without stalling the event loop or other jobs. The request's stop tokens are
   allowed wherever it may end, even before `min_tokens` if nothing else is.
@@ -87,7 +87,7 @@ class EngineInfo:
         lanes: Maximum sequences in one batch.
         max_num_batched_tokens: Maximum tokens in one step.
         folder: The model's files, or None if the engine reads none.
-        unresumable: The features for which the engine cannot honour a `resumed` request.
+        non_preemptible_features: The features for which the engine cannot honour a `resumed` request.
         images: How the model shows an image, or why it is text-only. A prompt with an image's run is then invalid.
     """
 
@@ -98,7 +98,7 @@ class EngineInfo:
     lanes: int
     max_num_batched_tokens: int
     folder: Path | None = None
-    unresumable: tuple[SamplingFeature, ...] = ()
+    non_preemptible_features: tuple[SamplingFeature, ...] = ()
     images: ImageRule | str = "only workers with --engine vllm take images"
 
 

@@ -282,9 +282,9 @@ async def test_a_background_response_is_taken_over_with_its_budget(
 
 
 @pytest.mark.slow
-async def test_an_unresumable_answer_names_its_budget_as_ignored(spelt_folder: Path) -> None:
+async def test_a_non_preemptible_answer_names_its_budget_as_ignored(spelt_folder: Path) -> None:
     async with fake_catalog(spelt_folder) as catalog:
-        catalog.unresumable = ["grammar"]
+        catalog.non_preemptible_features = ["grammar"]
         script = generates([*spelt_out("<think>xxxxxxxx</think>{}"), END])
         async with running(spelt_folder, script, shared_catalog=catalog) as harness:
             response = await harness.chat(thinking_token_budget=2, response_format=JSON_OBJECT, verbosity="low")

@@ -239,7 +239,7 @@ class FakeCatalog(catalog_pb2_grpc.CatalogServicer):
 
     def __init__(self, bundle: Bundle, max_context: int) -> None:
         self.bundles = {"m": [bundle]}
-        self.unresumable: list[str] = []
+        self.non_preemptible_features: list[str] = []
         self.without_workers: set[str] = set()
         self.lost_bundles: set[str] = set()
         self.fetched: list[str] = []
@@ -262,7 +262,7 @@ class FakeCatalog(catalog_pb2_grpc.CatalogServicer):
             ]
             served = response.names.add(name=name, fingerprints=[model.fingerprint], bundles=references)
             served.has_workers = name not in self.without_workers
-            served.unresumable.extend(self.unresumable)
+            served.non_preemptible_features.extend(self.non_preemptible_features)
         return response
 
     async def GetBundle(self, request: Any, context: Any) -> AsyncIterator[registration_pb2.GetBundleResponse]:

@@ -25,25 +25,27 @@ async def test_an_answer_of_any_length_is_one_submission(folder: Path) -> None:
         assert [call.submit.request.max_new_tokens for call in harness.router.calls] == [3_000]
 
 
-async def list_as_unresumable(harness: Harness, *features: str) -> None:
-    harness.catalog.unresumable = list(features)
+async def list_as_non_preemptible(harness: Harness, *features: str) -> None:
+    harness.catalog.non_preemptible_features = list(features)
     models = harness.ingress.api.directory
-    await eventually(lambda: models.list_models()[0].unresumable == set(features), "the model list is refreshed")
+    await eventually(
+        lambda: models.list_models()[0].non_preemptible_features == set(features), "the model list is refreshed"
+    )
 
 
 async def test_only_an_answer_that_the_engine_cannot_resume_is_marked(folder: Path) -> None:
     async def is_resumable(**fields: object) -> bool:
         assert (await harness.chat(max_tokens=20, **fields)).json()["usage"]["completion_tokens"] == 20
-        return not harness.router.calls[-1].submit.request.unresumable
+        return not harness.router.calls[-1].submit.request.non_preemptible
 
     async with running(folder, generates(TOKENS)) as harness:
-        await list_as_unresumable(harness, "grammar", "penalties")
+        await list_as_non_preemptible(harness, "grammar", "penalties")
         assert await is_resumable(temperature=1, seed=1, min_tokens=9, repetition_penalty=1.5)
         assert not await is_resumable(response_format={"type": "json_object"})
         assert await is_resumable(tools=[{"function": {"name": "f", "strict": True}}])
         assert harness.router.calls[-1].submit.request.sampling.grammar
         assert not await is_resumable(presence_penalty=0.5) and not await is_resumable(frequency_penalty=-0.5)
-        await list_as_unresumable(harness, "seed")
+        await list_as_non_preemptible(harness, "seed")
         assert await is_resumable(temperature=1) and await is_resumable(temperature=0, seed=1)
         assert not await is_resumable(temperature=1, seed=1)
 

@@ -77,7 +77,7 @@ async def test_a_terminal_error_is_delivered_and_ends_the_call_with_its_status()
             (generate_request(model="unknown"), grpc.StatusCode.NOT_FOUND),
             (generate_request(0), grpc.StatusCode.INVALID_ARGUMENT),
             (generate_request(tenant_salt="xy"), grpc.StatusCode.INVALID_ARGUMENT),
-            (generate_request(max_tokens=1 << 20, unresumable=True), grpc.StatusCode.OUT_OF_RANGE),
+            (generate_request(max_tokens=1 << 20, non_preemptible=True), grpc.StatusCode.OUT_OF_RANGE),
         ):
             call = harness.stub.Generate(invalid, timeout=TIMEOUT_S)
             deliveries: list[router_pb2.Delivery] = []

@@ -296,7 +296,7 @@ def test_few_streams_move_at_a_time_with_tenants_in_turn_and_short_ones_first() 
 
 
 def test_a_request_moves_only_from_its_first_token_and_only_if_it_can_resume() -> None:
-    driver = Streams().begin("unresumable", unresumable=True)
+    driver = Streams().begin("non_preemptible", non_preemptible=True)
     driver.submit(GenerationRequest("r", "m", (1,), 1, 10), origin=9)
     driver.plan(candidate_on("old"))
     driver.reply()

@@ -11,7 +11,7 @@ from segue_router.controller import effects, events
 from tests.libs.protocol.builders import request
 from tests.services.router.controller.driver import Driver, candidate_on
 
-REQUEST = replace(request("r", budget=3), unresumable=True)
+REQUEST = replace(request("r", budget=3), non_preemptible=True)
 
 
 @pytest.mark.parametrize("status", [None, ResultStatus.FAILED, ResultStatus.CANCELLED])

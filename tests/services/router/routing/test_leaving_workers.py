@@ -31,7 +31,9 @@ def test_a_draining_worker_serves_a_conversation_until_another_worker_has_most_o
     assert {option.candidate.worker for option in plan.ranked} == {"new"}
 
 
-@pytest.mark.parametrize("changes", [{"warm_up": True}, {"unresumable": True}], ids=lambda changes: next(iter(changes)))
+@pytest.mark.parametrize(
+    "changes", [{"warm_up": True}, {"non_preemptible": True}], ids=lambda changes: next(iter(changes))
+)
 def test_a_draining_worker_gets_nothing_that_could_not_leave_it(changes: dict[str, Any]) -> None:
     plan = plan_for(fleet_of(HOLDER, heartbeat("new")), replace(NEXT_TURN, **changes))
     assert {option.candidate.worker for option in plan.ranked} == {"new"}

@@ -27,9 +27,9 @@ def test_an_undisturbed_answer_reserves_little_and_never_waits() -> None:
     assert device.growths == 100 and device.load().pages.free == 10_000 - 3_210 - GROWTH_TOKENS
 
 
-def test_an_unresumable_answer_reserves_everything_and_keeps_it() -> None:
+def test_a_non_preemptible_answer_reserves_everything_and_keeps_it() -> None:
     device = growing(tokens=1_200)
-    older, whole = device.offer("a", budget=ENDLESS), device.offer("a", unresumable=True)
+    older, whole = device.offer("a", budget=ENDLESS), device.offer("a", non_preemptible=True)
     assert device.load().pages.free == 1_200 - 1_010 - GROWTH_TOKENS
     assert device.run(990) == 0 and device.paused == [older] and device.generated[whole] == 990
 

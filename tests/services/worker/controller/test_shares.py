@@ -43,14 +43,14 @@ def test_priority_orders_and_protects_only_within_a_tenant() -> None:
 def test_background_work_gives_its_lanes_to_its_own_tenant_only() -> None:
     device = Device(lanes=4)
     other = device.offer("b", priority=-1)
-    unresumable = device.offer("a", priority=-1, unresumable=True)
-    device.decode(unresumable)
+    non_preemptible = device.offer("a", priority=-1, non_preemptible=True)
+    device.decode(non_preemptible)
     older, newer = device.fill("a", 2, priority=-1)
     resumed = device.offer("a", priority=-1, interrupted=True)
     assert not device.paused
 
     first, second, third = device.fill("a", 3)
-    assert device.paused == [newer, older] and device.running() == [other, unresumable, first, second]
+    assert device.paused == [newer, older] and device.running() == [other, non_preemptible, first, second]
     device.finish(first)
     device.finish(second)
     assert device.started[-2:] == [third, resumed]
@@ -59,8 +59,8 @@ def test_background_work_gives_its_lanes_to_its_own_tenant_only() -> None:
 @pytest.mark.parametrize("limit", [{"tokens": 4_000}, {"max_requests": 4}], ids=["kv-cache", "max-requests"])
 def test_background_work_gives_its_room_to_its_own_tenant_and_does_not_take_it_back(limit: dict[str, int]) -> None:
     device = Device(**limit)
-    interactive, unresumable = device.offer("a"), device.offer("a", priority=-1, unresumable=True)
-    device.decode(unresumable)
+    interactive, non_preemptible = device.offer("a"), device.offer("a", priority=-1, non_preemptible=True)
+    device.decode(non_preemptible)
     older, newer = device.fill("a", 2, priority=-2)
     assert device.offer("a", priority=-1) in device.declined and not device.paused
     assert device.load().background_tenants == (device.offers[older].request.tenant_tag,)
@@ -71,7 +71,7 @@ def test_background_work_gives_its_room_to_its_own_tenant_and_does_not_take_it_b
     device.step()
     second = device.offer("a")
     device.step()
-    assert device.running() == [interactive, unresumable, first, second] and not device.load().background_tenants
+    assert device.running() == [interactive, non_preemptible, first, second] and not device.load().background_tenants
     assert device.offer("a") in device.declined and device.paused == [newer, older]
 
 
@@ -90,9 +90,9 @@ def test_background_work_does_not_cost_its_tenant_the_claim_to_one_answer() -> N
     assert device.paused[:3] == background[::-1] and device.running() == [*others[:4], large]
 
 
-def test_an_unresumable_answer_is_paused_only_before_its_first_token() -> None:
+def test_a_non_preemptible_answer_is_paused_only_before_its_first_token() -> None:
     device = Device(lanes=4)
-    silent, *begun = device.fill("a", 4, unresumable=True)
+    silent, *begun = device.fill("a", 4, non_preemptible=True)
     for assignment in begun:
         device.decode(assignment, MIN_RUN_TOKENS)
     device.fill("b", 2)

@@ -79,8 +79,8 @@ async def test_an_answer_grows_until_it_fills_the_kv_cache_and_is_then_paused() 
     [
         (DeclineReason.WRONG_EPOCH, {"epoch": 7}),
         (DeclineReason.MODEL_NOT_LOADED, {"fingerprint": "cd" * 32}),
-        (DeclineReason.CONTEXT_EXCEEDED, {"max_new_tokens": 1 << 20, "unresumable": True}),
-        (DeclineReason.INSUFFICIENT_PAGES, {"max_new_tokens": 8_000, "unresumable": True}),
+        (DeclineReason.CONTEXT_EXCEEDED, {"max_new_tokens": 1 << 20, "non_preemptible": True}),
+        (DeclineReason.INSUFFICIENT_PAGES, {"max_new_tokens": 8_000, "non_preemptible": True}),
         (DeclineReason.DEADLINE_PASSED, {"deadline_ms": 0}),
         (DeclineReason.PREFIX_GONE, {"tier": Tier.GPU, "cached_tokens": 16}),
     ],

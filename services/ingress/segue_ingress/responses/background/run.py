@@ -269,7 +269,7 @@ class _Generator:
         """Submit the request until its output ends, retrying the errors that a foreground client would retry."""
         output, failures = self._transcript.output, 0
         while not (output.ended_by_text or self._progress.finished):
-            if self._progress.request.unresumable and self.tokens:
+            if self._progress.request.non_preemptible and self.tokens:
                 raise self._last_error or unavailable(
                     "The answer was interrupted, and this model's engine cannot resume its grammar, penalties or "
                     "seed; send the request again."
@@ -308,7 +308,7 @@ class _Generator:
         pass
 
     def slice(self, max_tokens: int) -> AbstractAsyncContextManager[None]:
-        timeout_s, whole = self._api.settings.request_deadline_s, self._progress.request.unresumable
+        timeout_s, whole = self._api.settings.request_deadline_s, self._progress.request.non_preemptible
         return self._allowance.slice(0, max_tokens, timeout_s, whole=whole)
 
     def allowed_tokens(self) -> int:

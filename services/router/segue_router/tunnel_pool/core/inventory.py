@@ -100,7 +100,7 @@ class WriterRecord:
     since: float = 0.0  # When the writer entered its contour.
     last_transition: Transition | None = None
     bound: int = 0  # The number of open routes.
-    unresumable: int = 0  # The number of open routes whose work cannot continue on another tunnel.
+    non_preemptible: int = 0  # The number of open routes whose work cannot continue on another tunnel.
     routine: bool = False  # Whether it drains only because a timer replaced it.
     idle_since: float | None = 0.0  # None while a route is open.
     degraded: frozenset[str] = frozenset()  # The reasons for poor health; empty if healthy.
@@ -133,7 +133,7 @@ class WriterRecord:
     @property
     def postponed(self) -> bool:
         """Whether the writer is the last to be closed, because routine work must end no answer."""
-        return self.routine and self.unresumable > 0
+        return self.routine and self.non_preemptible > 0
 
     @property
     def serving(self) -> bool:
@@ -212,10 +212,10 @@ class Inventory:
         self.version += 1
         return record
 
-    def count_bound(self, record: WriterRecord, change: int, now: float, unresumable: bool = False) -> None:
+    def count_bound(self, record: WriterRecord, change: int, now: float, non_preemptible: bool = False) -> None:
         """Adjust the writer's route count: +1 when a route is bound, -1 when one ends."""
         record.bound += change
-        record.unresumable += change * unresumable
+        record.non_preemptible += change * non_preemptible
         if record.bound < 0:
             raise PoolBugError(f"writer {record.writer} has a negative route count")
         if record.bound:

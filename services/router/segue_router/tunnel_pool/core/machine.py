@@ -309,14 +309,14 @@ class PoolCore:
         record = self.inventory.get(event.writer)
         if record is None:
             return False
-        self.inventory.count_bound(record, 1, self._now, event.unresumable)
+        self.inventory.count_bound(record, 1, self._now, event.non_preemptible)
         return self.floors.record_demand(record.endpoint.cells, self._now)
 
     def _on_route_unbound(self, event: RouteUnbound) -> bool:
         record = self.inventory.get(event.writer)
         if record is None:
             return False
-        self.inventory.count_bound(record, -1, self._now, event.unresumable)
+        self.inventory.count_bound(record, -1, self._now, event.non_preemptible)
         return not record.bound and record.contour is Contour.DRAINING
 
     def _on_bind_held(self, target: WorkerTarget) -> None:

@@ -5,7 +5,7 @@ The engine cannot see the server's KV cache, so it accepts every reservation, an
 
 The server cannot start a grammar in the middle, so the engine checks every token itself before it emits it. At a
 forbidden token it closes the stream, has the server draw that one token from the grammar's mask, and starts another
-stream. An `unresumable` job fails instead.
+stream. A `non_preemptible` job fails instead.
 
 A server that fails its health checks stops the worker, whose streams then continue on other workers. The restarted
 worker waits for the server and probes it again, because it may come back with another model or version. The server
@@ -408,7 +408,7 @@ class RemoteEngine:
         assert job.grammar is not None
         job.grammar.advance()
         mask = unpack(await asyncio.wrap_future(job.grammar.mask), self._info.model.vocab_size)
-        if not job.request.unresumable:
+        if not job.request.non_preemptible:
             rest = job.remainder()
             body = await asyncio.wrap_future(self._grammar_threads.submit(restricted, self._body(rest), mask))
             reason, _ = await self._receive(job, rest, body)
@@ -423,7 +423,7 @@ class RemoteEngine:
         # Unless its draws follow the position, a resumed answer would repeat the random numbers of its beginning.
         seeded = self._capabilities.draws_by_position or not request.resumed
         body = request_body(request, self._info.model.vocab_size, seeded=seeded) | {"model": self._model}
-        if not self._capabilities.follows_grammars and body.pop("structured_outputs", None) and request.unresumable:
+        if not self._capabilities.follows_grammars and body.pop("structured_outputs", None) and request.non_preemptible:
             raise InvalidJobError(_GRAMMAR_IGNORED)
         return body
 

@@ -69,7 +69,7 @@ async def _load(settings: WorkerSettings, client: Client) -> RemoteEngine:
         version=found.version,
         model=served.name,
         context=info.model.max_context,
-        unresumable=",".join(info.unresumable),
+        non_preemptible_features=",".join(info.non_preemptible_features),
     )
     if not found.follows_grammars:
         log.warning(f"structured output and forced tool calls are refused; start vLLM with {GRAMMAR_FLAG}")
@@ -109,7 +109,7 @@ def _describe(
         vocab,
     )
     given = settings.model_fields_set
-    unresumable = (SamplingFeature.GRAMMAR, SamplingFeature.PENALTIES)
+    non_preemptible_features = (SamplingFeature.GRAMMAR, SamplingFeature.PENALTIES)
     return EngineInfo(
         model,
         settings.model_name,
@@ -118,5 +118,5 @@ def _describe(
         settings.lanes if "lanes" in given else _DEFAULT_LANES,
         settings.max_num_batched_tokens if "max_num_batched_tokens" in given else _DEFAULT_STEP_TOKENS,
         folder,
-        unresumable if found.draws_by_position else (*unresumable, SamplingFeature.SEED),
+        non_preemptible_features if found.draws_by_position else (*non_preemptible_features, SamplingFeature.SEED),
     )

@@ -27,23 +27,27 @@ def sim() -> Iterator[Simulation]:
         yield sim
 
 
-def bind(sim: Simulation, worker: str = "w0", unresumable: bool = True) -> Session:
-    session = sim.bind(WorkerTarget(worker), unresumable)
+def bind(sim: Simulation, worker: str = "w0", non_preemptible: bool = True) -> Session:
+    session = sim.bind(WorkerTarget(worker), non_preemptible)
     assert session is not None
     return session
 
 
 @pytest.mark.parametrize("close_covered", [False, True])
-def test_a_periodic_swap_waits_for_routes_and_with_close_covered_only_for_unresumable_ones(
+def test_a_periodic_swap_waits_for_routes_and_with_close_covered_only_for_non_preemptible_ones(
     sim: Simulation, close_covered: bool
 ) -> None:
     sim.feed(SetPolicy(POLICY.updated(close_covered=close_covered)))
-    unresumable, neighbour, resumable = bind(sim), bind(sim, unresumable=False), bind(sim, "w1", unresumable=False)
+    non_preemptible, neighbour, resumable = (
+        bind(sim),
+        bind(sim, non_preemptible=False),
+        bind(sim, "w1", non_preemptible=False),
+    )
     sim.run(3 * SWAP_S)
     assert sim.core.generations.active == 4
     assert sim.contours() == {Contour.ACTIVE: 4, Contour.DRAINING: 1 if close_covered else 2}
-    assert bool(resumable.closes) == close_covered and not unresumable.closes and not neighbour.closes
-    for session in (unresumable, neighbour, resumable):
+    assert bool(resumable.closes) == close_covered and not non_preemptible.closes and not neighbour.closes
+    for session in (non_preemptible, neighbour, resumable):
         sim.finish(session)
     sim.run(20)
     assert sim.contours() == {Contour.ACTIVE: 4}

@@ -149,10 +149,10 @@ async def test_an_idle_worker_stops_when_its_server_is_down(driver: Driver, serv
 
 @pytest.mark.matrix
 @pytest.mark.parametrize(("answer", "allowed"), [((10, 11, 1), 3), ((10, 1), 1), ((12, 11, 1), 0), ((10, 11, 600), 2)])
-async def test_an_unresumable_answer_fails_before_a_token_that_breaks_its_grammar(
+async def test_a_non_preemptible_answer_fails_before_a_token_that_breaks_its_grammar(
     driver: Driver, server: ScriptedServer, answer: tuple[int, ...], allowed: int
 ) -> None:
-    run, call = await start(driver, server, unresumable=True, **GRAMMAR)
+    run, call = await start(driver, server, non_preemptible=True, **GRAMMAR)
     call.finish(*answer, reason="stop")
     ended = await ending(driver, run)
     assert "structured_outputs" in call.body and server.calls.empty()
@@ -162,7 +162,7 @@ async def test_an_unresumable_answer_fails_before_a_token_that_breaks_its_gramma
 async def test_a_server_that_ignores_grammars_runs_only_resumable_answers(server: ScriptedServer) -> None:
     server.follows_grammars = False
     async with driving(server) as driver:
-        ended = await ending(driver, driver.submit(driver.reserve(prompt(10), unresumable=True, **GRAMMAR)))
+        ended = await ending(driver, driver.submit(driver.reserve(prompt(10), non_preemptible=True, **GRAMMAR)))
         assert ended.invalid and "--structured-outputs-config" in ended.error and server.calls.empty()
         _, call = await start(driver, server, **GRAMMAR)
         assert "structured_outputs" not in call.body

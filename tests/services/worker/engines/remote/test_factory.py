@@ -30,13 +30,13 @@ async def describe(url: str, **settings: object) -> EngineInfo:
 async def test_the_url_alone_is_enough(server: ScriptedServer, folder: Path) -> None:
     info = await describe(server.url + "/v1/")
     assert (info.served_model_name, info.folder, info.model.max_context, info.lanes) == ("served", folder, 200_000, 256)
-    assert info.unresumable == ("grammar", "penalties")
+    assert info.non_preemptible_features == ("grammar", "penalties")
 
 
 async def test_equal_servers_share_a_fingerprint_and_other_names_do_not(server: ScriptedServer, folder: Path) -> None:
     async with listening(replace(server, root="/elsewhere", draws_by_position=False)) as other:
         info = await describe(other.url, model=str(folder), served_model_name="served", max_context=100, lanes=2)
-    assert (info.model.max_context, info.unresumable) == (100, ("grammar", "penalties", "seed"))
+    assert (info.model.max_context, info.non_preemptible_features) == (100, ("grammar", "penalties", "seed"))
     assert info.model.fingerprint == (await describe(server.url)).model.fingerprint
     assert info.model.fingerprint != (await describe(server.url, served_model_name="tuned")).model.fingerprint
 
