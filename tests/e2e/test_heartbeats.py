@@ -84,7 +84,7 @@ async def test_heartbeats_arrive_once_and_in_order_across_tunnel_losses(monkeypa
                 assert harness.metric("worker_losses_total", loss=loss) == 0
 
 
-async def test_periodic_swaps_under_load_fetch_no_snapshot_and_end_no_non_preemptible_answer() -> None:
+async def test_periodic_swaps_under_load_fetch_no_snapshot_and_end_no_answer() -> None:
     policy = {"reinit_interval_s": 0.1, "drain_ttl_s": 0, "force_close_s": 0.001}
     async with worker_running(heartbeat_s=0.002, num_pages=4_096) as worker, router_running(pool=policy) as harness:
         router = harness.router
@@ -96,7 +96,7 @@ async def test_periodic_swaps_under_load_fetch_no_snapshot_and_end_no_non_preemp
 
         async def generate(number: int, max_tokens: int) -> None:
             prompt = tuple(range(number, number + 300))
-            submitted = request(300, max_tokens, tokens=prompt, tenant_salt=SALT, non_preemptible=True)
+            submitted = request(300, max_tokens, tokens=prompt, tenant_salt=SALT)
             route = (await harness.ingress.submit(submitted)).route
             while not isinstance(
                 end := harness.ingress.codec.decode(await route.receive()), CompletedDelivery | ErrorDelivery

@@ -98,7 +98,7 @@ class StatusCode(IntEnum):
 
 
 class SamplingFeature(StrEnum):
-    """A sampling feature that carries state from token to token, which an engine may be unable to resume."""
+    """A sampling feature that carries state from token to token, which an engine may resume imperfectly."""
 
     GRAMMAR = "grammar"
     PENALTIES = "penalties"  # Presence and frequency. The repetition penalty treats prompt and output alike.
@@ -179,16 +179,11 @@ class GenerationRequest:
         """Whether the request is background work, which yields to its tenant's other requests."""
         return self.priority < 0
 
-    @property
-    def shortest_sequence(self) -> int:
-        """The tokens that a worker must be able to hold. An answer that outgrows one worker can move to another."""
-        return len(self.tokens) + (self.max_new_tokens if self.non_preemptible else 1)
-
     def first_step(self, growth_tokens: int = GROWTH_TOKENS) -> int:
-        """Return the output tokens that a worker reserves at first. An answer that cannot pause needs all of them."""
+        """Return the output tokens that a worker reserves at first."""
         if self.warm_up:
             return growth_tokens  # Its worker must have room for the stream that follows.
-        return self.max_new_tokens if self.non_preemptible else min(self.max_new_tokens, growth_tokens)
+        return min(self.max_new_tokens, growth_tokens)
 
     def predicted_tokens(self, generated: int = 0) -> int:
         """Return the output to expect after `generated` tokens, for predicting waits.

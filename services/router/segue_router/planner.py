@@ -220,7 +220,7 @@ def _can_continue(model: Model, request: GenerationRequest, weights: str) -> boo
     """Return whether a variant has a stream's weights and enough context. Tokenizers are compared per worker."""
     if not weights or model.weights != weights:
         return False
-    return not model.max_context or request.shortest_sequence <= model.max_context
+    return not model.max_context or len(request.tokens) < model.max_context
 
 
 def _has_free_room(plan: Plan, avoid: Collection[str]) -> bool:

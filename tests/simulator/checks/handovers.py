@@ -115,8 +115,6 @@ class HandoverChecker:
         if attempt is None or not attempt.bound or (attempt.worker, attempt.epoch) not in self._leaving:
             raise _violated(f"{request_id} began although its stream is not streaming from a worker that is leaving")
         stream = self._router.requests[name]
-        if stream.spec.non_preemptible:
-            raise Invariant.NON_PREEMPTIBLE.violated(f"{request_id} began for a stream that cannot move")
         source = self._sources.get(attempt.assignment)
         if source is None or source.stream is not stream:
             source = _Source(stream, attempt.assignment, (attempt.worker, attempt.epoch))

@@ -14,8 +14,8 @@ class Invariant(StrEnum):
     EXACT_TOKENS = "exact-tokens"
     """The client receives the expected tokens once each and in order, and the reported usage matches them."""
 
-    NON_PREEMPTIBLE = "non_preemptible"
-    """A non-preemptible request is neither paused nor offered again once it has a token."""
+    NON_PREEMPTIBLE = "non-preemptible"
+    """A non-preemptible request that has a token is paused neither for a claim nor after its turn."""
 
     FENCING = "fencing"
     """Events about the active attempt take effect, other events do not, and abandoned attempts are cancelled."""

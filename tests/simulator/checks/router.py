@@ -251,10 +251,6 @@ class RouterChecker:
                     raise Invariant.FENCING.violated(f"{assignment} was offered while another attempt is active")
                 if assignment.attempt <= request.last_attempt:
                     raise Invariant.FENCING.violated(f"{assignment} reuses an attempt number")
-                if request.spec.non_preemptible and request.delivered:
-                    raise Invariant.NON_PREEMPTIBLE.violated(
-                        f"{assignment} was offered after {request.delivered} tokens"
-                    )
                 request.last_attempt = assignment.attempt
                 self.active[assignment.request_id] = ActiveAttempt(assignment, effect.worker, effect.offer.epoch)
             case OfferAccepted() | LoadReleased():

@@ -83,7 +83,7 @@ class _TrackedAssignment:
         return self.submitted and not self.generated
 
     @property
-    def pausable(self) -> bool:
+    def preemptible(self) -> bool:
         return not (self.request.non_preemptible and self.generated)
 
 
@@ -151,10 +151,6 @@ class WorkerChecker:
                 raise self._violation(f"{event} did not stop {key}")
             if not state.accepted and not state.reserving:  # It was waiting for room, and had no pages.
                 del self.assignments[key]
-        if not all(before[key].pausable for key in _pauses(effects)):
-            raise Invariant.NON_PREEMPTIBLE.violated(
-                f"{event} paused a non-preemptible answer among {_pauses(effects)}"
-            )
         if _pauses(effects):
             self._paused_ms = now_ms
         self._check_warm_ups(event, effects, before)
@@ -224,7 +220,7 @@ class WorkerChecker:
         lanes = Counter(state.tenant for state in live if state.submitted)
         if lanes.total() > self._spec.lanes:
             raise Invariant.FAIRNESS.violated(f"{self._spec.name} submitted more requests than it has lanes: {lanes}")
-        most = max((lanes[state.tenant] for state in live if state.submitted and state.pausable), default=0)
+        most = max((lanes[state.tenant] for state in live if state.submitted and state.preemptible), default=0)
         on_trial = [state.request.request_id for state in live if state.suspect and state.awaits_first_token]
         if len(on_trial) > 1:
             raise Invariant.CRASH_LIMIT.violated(f"{self._spec.name} runs the suspects {on_trial} at once")
@@ -245,7 +241,7 @@ class WorkerChecker:
             if state.accepted and state.generated == state.reserved < whole:
                 if not (state.starved and self._has_growth_timer):
                     raise violated(f"{name} has used up its reservation, and nothing will extend it")
-            elif state.generated > state.reserved or (state.request.non_preemptible and 0 < state.reserved < whole):
+            elif state.generated > state.reserved:
                 raise violated(f"{name} has {state.generated} of {whole} tokens, but {state.reserved} are reserved")
         if not isinstance(event, events.TokensSampled) or self._draining:
             return
@@ -266,14 +262,17 @@ class WorkerChecker:
         is_ordinary = not request.warm_up and request.priority >= 0
         if isinstance(event, events.GrowthRefused) and is_ordinary:
             peers = (one for one in own if one.request.priority == request.priority and not one.overdue)
-            younger = (one for one in peers if one.received_ms > victim.received_ms and one.pausable and one.accepted)
+            younger = (one for one in peers if one.received_ms > victim.received_ms and one.accepted)
             if victim.submitted and len(own) == len(live) and any(younger):
                 raise Invariant.FAIRNESS.violated(f"{request.request_id} lost its room before a younger answer")
+        is_too_long = victim.input_tokens + victim.generated >= self._spec.longest_sequence
+        is_unavoidable = is_too_long or isinstance(event, events.GrowthRefused)
+        if not (victim.preemptible or is_unavoidable):
+            raise Invariant.NON_PREEMPTIBLE.violated(f"{event} paused {request.request_id}, which could have run on")
         has_reason = (
             len(own) < len(live)
             or (request.is_background and not all(state.request.is_background for state in own))
-            or isinstance(event, events.GrowthRefused)
-            or victim.input_tokens + victim.generated >= self._spec.longest_sequence
+            or is_unavoidable
             or (victim.generated >= self._spec.turn_tokens and bool(own or self._may_save_until_ms))
         )
         if not has_reason:
@@ -307,7 +306,6 @@ class WorkerChecker:
         answers = [
             one for one in effects if isinstance(one, Reply) or (isinstance(one, Reserve) and one.offer is offer)
         ]
-        shortest = len(offer.request.tokens) + (offer.request.max_new_tokens if offer.request.non_preemptible else 1)
         # Growing answers get headroom. An offer that would take it is declined or claims room, without a reservation.
         may_grow = any(state.accepted and state.reserved < state.request.max_new_tokens for state in self._live())
         margin_ms = max(_QUEUE_MARGIN_RATIO * offer.candidate.queue_ms, spec.queue_margin_ms)
@@ -320,7 +318,7 @@ class WorkerChecker:
         conditions = {
             DeclineReason.WRONG_EPOCH: offer.epoch != self._epoch,
             DeclineReason.MODEL_NOT_LOADED: offer.fingerprint != workload.FINGERPRINT,
-            DeclineReason.CONTEXT_EXCEEDED: shortest > spec.context,
+            DeclineReason.CONTEXT_EXCEEDED: len(offer.request.tokens) >= spec.context,
             DeclineReason.DEADLINE_PASSED: offer.request.deadline_ms < 1,
             DeclineReason.DUPLICATE: offer.assignment in self.assignments,
             DeclineReason.DRAINING: self._draining and (self._drain_expired or not _is_continuation(offer)),
@@ -406,7 +404,7 @@ class WorkerChecker:
 def _is_continuation(offer: Offer) -> bool:
     """Return whether a draining worker must take an offer: a stream that has begun, or a conversation that it holds."""
     request, candidate = offer.request, offer.candidate
-    if request.warm_up or request.non_preemptible:
+    if request.warm_up:
         return False
     is_local = candidate.tier in (Tier.GPU, Tier.INFLIGHT, Tier.RAM, Tier.SSD)
     has_begun = len(request.tokens) > request.output_start

@@ -75,7 +75,7 @@ class RequestSpec:
         crashes_every: If not 0, a worker crashes when it has generated this many tokens for the request.
         crashes_at: If not 0, a worker crashes instead of generating the output token with this index.
         kills_container: Whether those crashes kill the whole worker, which then sends no crash report.
-        non_preemptible: Whether the request must fail, rather than be resumed, after its first token.
+        non_preemptible: Whether claims and turns must spare the request after its first token.
     """
 
     name: str

@@ -202,7 +202,7 @@ def _add_long_answers(
     )
 
     def lengthen(request: RequestSpec) -> RequestSpec:
-        if request.crashes_every or request.non_preemptible or rng.random() < 0.2:
+        if request.crashes_every or rng.random() < 0.2:
             return request
         limit = rng.choice((40, 70, 1_000))
         length = rng.randint(20, 140) if limit > 140 else -1

@@ -8,6 +8,7 @@ import pytest
 
 from segue_worker.controller.machine import WorkerMachine
 from segue_worker.controller.shares import TenantShares
+from segue_worker.controller.state import AssignmentState
 from tests.simulator.checks.invariants import Invariant
 from tests.simulator.core.schedule import RequestSpec, Schedule, Settings, WorkerSpec
 from tests.simulator.world import World
@@ -67,6 +68,22 @@ def test_an_answer_moves_to_a_larger_worker_and_ends_when_it_fills_that() -> Non
 
 def test_an_overdue_request_does_not_wait_for_the_end_of_long_answers() -> None:
     assert {result[0] for result in outcomes(overdue()).values()} == {"completed"}
+
+
+def test_non_preemptible_answers_complete_in_a_cache_that_is_too_small_for_all() -> None:
+    answers = (replace(answer(f"a{number}", 300, 500 + number), non_preemptible=True) for number in range(2))
+    simulation = world(*answers, overdue_ms=60_000)
+    assert {result[:2] for result in outcomes(simulation).values()} == {("completed", 300)}
+    assert simulation.env.coverage.counts()["pause/GrowthRefused"] > 0
+
+
+def test_the_checks_notice_if_a_non_preemptible_answer_gives_up_its_lane(monkeypatch: pytest.MonkeyPatch) -> None:
+    requests = (replace(answer("a", 200), non_preemptible=True), replace(answer("b", 8, 510), tenant="u"))
+    workers = (replace(WORKER, lanes=1),)
+    assert outcomes(world(*requests, workers=workers))["a"] == ("completed", 200, 1)
+    monkeypatch.setattr(AssignmentState, "preemptible", True)
+    failure = world(*requests, workers=workers).run()
+    assert failure is not None and failure.invariant is Invariant.NON_PREEMPTIBLE
 
 
 def test_the_checks_notice_growth_into_saved_room(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -10,6 +10,7 @@ from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import cache
+from unittest.mock import patch
 
 import pytest
 
@@ -137,6 +138,33 @@ def test_both_streams_switch_to_a_warm_successor(departure: str, path: str) -> N
     for call in world.cluster.ingress.calls.values():
         assert call.served is not None
         assert (call.served.workers, call.served.attempts) == (("old", "successor"), 2)
+
+
+@pytest.mark.parametrize(
+    "fault",
+    [
+        DEPARTURES["drain"],
+        Fault(LEAVES_AT_MS, FaultKind.CRASH, "old", duration_ms=800.0),
+        Fault(LEAVES_AT_MS, FaultKind.CRASH, "r0", duration_ms=800.0),
+    ],
+    ids=["drain", "worker-loss", "router-loss"],
+)
+def test_a_non_preemptible_stream_completes_after_a_drain_or_a_loss(fault: Fault) -> None:
+    stream = replace(STREAMS[0], non_preemptible=True)
+    world = World(Schedule("non-preemptible", SETTINGS, (stream,), (fault,)))
+    resumed_offers = []
+    on_offer = WorkerMachine._on_offer
+
+    def record(machine: WorkerMachine, event: OfferReceived) -> None:
+        if event.offer.request.resumed:
+            resumed_offers.append(event.offer)
+        on_offer(machine, event)
+
+    with patch.object(WorkerMachine, "_on_offer", record):
+        assert world.run() is None
+    call = world.cluster.ingress.calls[stream.name]
+    assert (call.outcome, len(call.delivered)) == ("completed", OUTPUT_TOKENS)
+    assert resumed_offers
 
 
 @pytest.mark.matrix

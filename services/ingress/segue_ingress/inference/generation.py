@@ -320,7 +320,7 @@ def _plan_output(request: InferenceRequest, model: ServedModel, chat: ChatPrompt
 async def _plan_thinking(
     exchange: Exchange, request: InferenceRequest, model: ServedModel, plan: OutputPlan, routed: GenerationRequest
 ) -> ThinkingBudget | None:
-    """Return the thinking budget that applies. Closing the reasoning takes a resume, without which it is ignored."""
+    """Return the thinking budget that applies. A non-preemptible answer has none, because a budget interrupts it."""
     if request.thinking_token_budget is None or plan.reasoning is None:
         return None
     if routed.non_preemptible:

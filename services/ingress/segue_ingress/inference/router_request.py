@@ -59,7 +59,7 @@ def build_router_request(
 
 def _is_non_preemptible(request: InferenceRequest, plan: OutputPlan, sampling: Sampling, model: ServedModel) -> bool:
     used = {
-        SamplingFeature.GRAMMAR: plan.fully_constrained,  # Every engine can resume the grammar of strict tools.
+        SamplingFeature.GRAMMAR: plan.fully_constrained,  # A resume does not slow the grammar of strict tools.
         SamplingFeature.PENALTIES: bool(sampling.presence_penalty or sampling.frequency_penalty),
         SamplingFeature.SEED: request.seed is not None and sampling.temperature > 0,
     }

@@ -7,8 +7,8 @@ whole context.
 Output is set aside in *installments*, and an answer gets one only if the bucket holds more than the running answers'
 installments may still use. Any number of requests and choices therefore overdraw the bucket by at most one installment,
 plus the prompts that were admitted meanwhile. An answer that gets its next installment at once is not disturbed.
-Otherwise its slice ends, and it holds nothing on a worker while it waits. A non-preemptible answer cannot wait, so all of
-it is one installment.
+Otherwise its slice ends, and it holds nothing on a worker while it waits. A non-preemptible answer must not be
+interrupted, so all of it is one installment.
 
 Background responses yield to the tenant's other requests. They use only the upper half of each bucket, which shortens
 their bursts and leaves their steady rate as it is, and they have `concurrent_requests` of their own.

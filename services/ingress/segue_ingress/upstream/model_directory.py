@@ -49,7 +49,7 @@ class ListedModel:
     aliases: tuple[str, ...]
     """Those of all its bundles, so that an alias works from the first worker that has it to the last."""
     non_preemptible_features: frozenset[str]
-    """The `SamplingFeature`s with which one of its workers cannot resume an answer."""
+    """The `SamplingFeature`s that one of its workers resumes only approximately or slowly."""
     has_workers: bool
     first_seen_s: int
     """The Unix time at which this ingress first saw the model."""

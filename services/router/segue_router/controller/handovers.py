@@ -179,7 +179,7 @@ class Handovers:
         # A prompt that freezes workers would otherwise leave each of them before the loss is counted against it.
         if stream.left_unresponsive_worker and process in self.leaving.unresponsive:
             return False
-        return stream.resumable and stream.finished_early() is None and now_ms >= stream.next_handover_ms
+        return stream.finished_early() is None and now_ms >= stream.next_handover_ms
 
 
 def warm_up_request(handover: Handover, request_id: str, now_ms: float) -> GenerationRequest:

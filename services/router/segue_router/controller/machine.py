@@ -22,8 +22,7 @@ rationed: beyond `MAX_MISSES`, a round wakes only the first request, and each ac
 A new request is planned at once, so that an impossible one fails fast, but it then queues behind the requests that
 already wait, and so does a later slice of an answer. A new request whose predicted wait is too long is shed (see
 `backlog`). A request that a worker pauses is resumed like one whose worker failed, except that nothing counts against
-it, and that it ends with LENGTH if it has outgrown every worker. A `non_preemptible` request is retried only until its
-first token, and fails if it is interrupted later.
+it, and that it ends with LENGTH if it has outgrown every worker.
 
 The deadline bounds the wait for the next token. Tokens bypass the machine, so it looks at a stream every
 `PROGRESS_CHECK_MS`, and may notice a stall that much too late.
@@ -871,18 +870,12 @@ class RouterMachine:
     # --- Actions ---
 
     def _request_plan(self, state: RequestState, *, query_catalog: bool, skip_fast_path: bool = False) -> None:
-        """Request a new plan, unless the request is complete, cannot be resumed, is out of retries or must wait."""
+        """Request a new plan, unless the request is complete, is quarantined, is out of retries or must wait."""
         finish_reason = state.finished_early()
         if finish_reason is not None:
             self._complete(state, finish_reason)
         elif (error := self._quarantine_error(state)) is not None:
             self._end_request(state, error)
-        elif not state.resumable:
-            text = (
-                f"the answer was interrupted after {state.delivered} tokens ({state.last_failure or 'router lost'}), "
-                "and this model's engine cannot resume its grammar, penalties or seed; send the request again"
-            )
-            self._fail(state, StatusCode.UNAVAILABLE, text)
         elif state.failed_attempts >= self.knobs.max_attempts:
             text = f"{state.failed_attempts} attempts failed, the last one: {state.last_failure}; try again later"
             self._fail(state, StatusCode.UNAVAILABLE, text)

@@ -167,11 +167,6 @@ class RequestState:
         return self.request.model, self.request.tenant
 
     @property
-    def resumable(self) -> bool:
-        """Whether another attempt could continue the answer."""
-        return not (self.request.non_preemptible and self.delivered)
-
-    @property
     def delivered(self) -> int:
         """The number of output tokens the client has, which is also the index of the next token."""
         return self.output.next_index

@@ -48,13 +48,13 @@ def is_responsive(view: WorkerView, _match: PrefixMatch) -> bool:
 def fits_context(view: WorkerView, match: PrefixMatch) -> bool:
     """Accept a worker whose context limit lets the answer begin. A limit of 0 means none was reported."""
     limit = view.heartbeat.max_context
-    return not limit or match.shortest_sequence <= limit
+    return not limit or match.prompt_tokens < limit
 
 
 def fits_kv_cache(view: WorkerView, match: PrefixMatch) -> bool:
     """Accept a worker whose KV cache would let the answer begin if it were empty."""
     capacity = view.load.pages.total * (view.heartbeat.page_tokens or 1)
-    return not capacity or match.shortest_sequence <= capacity
+    return not capacity or match.prompt_tokens < capacity
 
 
 def has_not_failed(view: WorkerView, match: PrefixMatch) -> bool:
@@ -119,7 +119,7 @@ def draining_holders(matches: Sequence[PrefixMatch], fleet: Fleet) -> set[str]:
         for worker, tokens in match.local_tokens.items()
         if tokens >= LONG_CONVERSATION_TOKENS and views[worker].heartbeat.draining
     }
-    if not draining_tokens or matches[0].request.warm_up or matches[0].request.non_preemptible:
+    if not draining_tokens or matches[0].request.warm_up:
         return set()
     staying_tokens = [
         match.local_tokens.get(view.worker, 0)

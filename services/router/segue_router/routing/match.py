@@ -99,7 +99,6 @@ class PrefixMatch:
     Attributes:
         prompt_tokens: Length of the input.
         first_step: The output tokens that a worker reserves with the input.
-        shortest_sequence: The tokens that a worker must be able to hold.
         stored: The prompt's chunks, up to the last one that has a copy outside GPU pages and whole sparse windows.
         gpu: Each worker's longest prefix in device pages.
         inflight: Each worker's longest prefixes in running prefills, longest first. Empty with sparse groups.
@@ -129,7 +128,6 @@ class PrefixMatch:
         self.fingerprint = variant.model.fingerprint
         self.prompt_tokens = len(request.tokens)
         self.first_step = request.first_step()
-        self.shortest_sequence = request.shortest_sequence
         groups, sparse = variant.model.groups, variant.model.sparse_groups
         self._bytes_per_token = sum(group.bytes_per_token for group in groups if group.name not in sparse)
         self._window_bytes = sum(group.stored_bytes(group.window) for group in groups if group.name in sparse)

@@ -218,16 +218,16 @@ def _obstacle(request: GenerationRequest, variants: Sequence[Variant], rejected:
     if not variants:
         detail = f"model {request.model!r} is not known: list the served names with ListModels"
         return Obstacle(ObstacleKind.UNKNOWN_MODEL, detail)
-    tokens = request.shortest_sequence
+    tokens = len(request.tokens)
     max_context = max(variant.model.max_context for variant in variants)
-    if max_context and tokens > max_context:
-        detail = f"{tokens} tokens (prompt plus output) exceed the model's context of {max_context}: shorten either"
+    if max_context and tokens >= max_context:
+        detail = f"{tokens} tokens leave no room for output in the model's context of {max_context}: shorten the prompt"
         return Obstacle(ObstacleKind.TOO_LONG, detail)
     workers = rejected.total()
     if workers == rejected["draining"]:
         return no_worker(request)
     if workers == sum(rejected[constraint.name] for constraint in FILTERS if constraint.is_length_limit):
-        detail = f"{tokens} tokens (prompt plus output) exceed what any of {workers} workers can hold: shorten either"
+        detail = f"{tokens} tokens leave no room for output on any of {workers} workers: shorten the prompt"
         return Obstacle(ObstacleKind.TOO_LONG, detail)
     reasons = ", ".join(f"{count} {reason}" for reason, count in sorted(rejected.items()) if count)
     return Obstacle(ObstacleKind.NO_CAPACITY, f"none of the model's {workers} workers has room now ({reasons})")

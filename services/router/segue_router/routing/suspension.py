@@ -126,7 +126,7 @@ class Suspensions:
 
     def _probe_delay_ms(self, worker: str, request: GenerationRequest) -> float:
         """Return how long a due probe waits for a request that is likelier than this one to survive a failure."""
-        if request.non_preemptible or self.failed_workers(request):
+        if self.failed_workers(request):
             return PROBE_FALLBACK_MS
         timeout_ms = self._engine_timeout_ms(worker) or _UNREPORTED_ENGINE_TIMEOUT_MS
         if request.deadline_ms < PROBE_DEADLINE_FACTOR * timeout_ms:

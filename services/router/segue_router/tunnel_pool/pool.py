@@ -265,14 +265,7 @@ class TunnelPool:
         """Give the pool the complete endpoint map. Call this whenever the map is read."""
         self._feed(MapRead(tuple(endpoints), revision))
 
-    async def bind(
-        self,
-        target: WorkerTarget,
-        first_payload: bytes,
-        on_closed: OnClosed | None = None,
-        *,
-        non_preemptible: bool = False,
-    ) -> Route:
+    async def bind(self, target: WorkerTarget, first_payload: bytes, on_closed: OnClosed | None = None) -> Route:
         """Open a route to `target` and queue its first payload. No route exists if this raises.
 
         If the worker has no tunnel, this waits until it has one. The caller limits the wait by cancelling it.
@@ -281,7 +274,6 @@ class TunnelPool:
             target: The worker to reach.
             first_payload: The message that opens the route.
             on_closed: Called exactly once when the route ends.
-            non_preemptible: The route's work cannot continue on another tunnel, so a periodic swap waits for it.
 
         Raises:
             PoolClosingError: If the pool is shutting down.
@@ -291,7 +283,7 @@ class TunnelPool:
         """
         while True:
             async with self._registry.binding_lock:
-                route = self._try_bind(target, first_payload, on_closed, non_preemptible)
+                route = self._try_bind(target, first_payload, on_closed)
             if route is not None:
                 return route
             if not self._core.running:
@@ -505,23 +497,21 @@ class TunnelPool:
 
     # --- Binding and callbacks ---
 
-    def _try_bind(
-        self, target: WorkerTarget, first_payload: bytes, on_closed: OnClosed | None, non_preemptible: bool
-    ) -> Route | None:
+    def _try_bind(self, target: WorkerTarget, first_payload: bytes, on_closed: OnClosed | None) -> Route | None:
         """Open a route on the best writer with room, or return None if there is no writer. Needs the binding lock."""
         full: ChannelFullError | None = None
         for record in self._core.candidates(target, self._load_of):
             writer = self._writers[record.writer]
             try:
                 route = writer.tunnel.open_locked(
-                    first_payload, self._track_close(RouteUnbound(writer.writer, non_preemptible), on_closed)
+                    first_payload, self._track_close(RouteUnbound(writer.writer), on_closed)
                 )
             except ChannelFullError as error:
                 full = error
                 continue
             except TunnelClosedError:
                 continue  # The tunnel is closing, and the core has not been notified yet.
-            self._feed(RouteBound(writer.writer, non_preemptible))
+            self._feed(RouteBound(writer.writer))
             return route
         if full is not None:
             raise full

@@ -168,9 +168,7 @@ class Assignments:
                 case NoCoverage.FAIL:
                     self._report_dropped(assignment, f"no tunnel to worker {assignment.worker}")
                     return
-            assignment.route = await self._pool.bind(
-                target, self._codec.encode(offer), non_preemptible=offer.request.non_preemptible
-            )
+            assignment.route = await self._pool.bind(target, self._codec.encode(offer))
         except (PoolClosingError, ChannelFullError, TooManyRoutesError, PayloadTooLargeError) as error:
             self._report_dropped(assignment, str(error))
         except EncodingError as error:

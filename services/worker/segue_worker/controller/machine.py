@@ -417,11 +417,9 @@ class WorkerMachine:
 
     def _new_state(self, event: OfferReceived) -> AssignmentState:
         offer, request = event.offer, event.offer.request
-        max_tokens = request.max_new_tokens
-        if not request.non_preemptible:
-            context = self._contexts.get(offer.fingerprint, 0)
-            longest = min(context, event.pages.total * self.knobs.page_tokens or context)
-            max_tokens = min(max_tokens, max(1, longest - len(request.tokens)))
+        context = self._contexts.get(offer.fingerprint, 0)
+        longest = min(context, event.pages.total * self.knobs.page_tokens or context)
+        max_tokens = min(request.max_new_tokens, max(1, longest - len(request.tokens)))
         self._arrivals += 1
         reserved = min(request.first_step(self.knobs.growth_tokens), max_tokens)
         return AssignmentState(offer, event.tunnel, self._arrivals, self._now - request.age_ms, max_tokens, reserved)
@@ -437,8 +435,8 @@ class WorkerMachine:
             return DeclineReason.MODEL_NOT_LOADED, f"{offer.fingerprint[:16]} is not loaded"
         if not request.suits_tokenizer(self.tokenizer):
             return DeclineReason.MODEL_NOT_LOADED, f"tokenizer {request.tokenizer[:16]} is not loaded"
-        if request.shortest_sequence > context:
-            return DeclineReason.CONTEXT_EXCEEDED, f"{request.shortest_sequence} tokens exceed the context of {context}"
+        if len(request.tokens) >= context:
+            return DeclineReason.CONTEXT_EXCEEDED, f"{len(request.tokens)} tokens fill the context of {context}"
         if request.deadline_ms <= 0:
             return DeclineReason.DEADLINE_PASSED, "the deadline has passed"
         known = max(self._attempts.get((request.request_id, tunnel), 0) for tunnel in (event.tunnel, _ANY_TUNNEL))
@@ -570,7 +568,7 @@ class WorkerMachine:
             state.review_at = state.max_tokens + (state.max_tokens == state.offer.request.max_new_tokens)
         elif state.generated_tokens < state.reserved_tokens - self.knobs.growth_tokens // 2:
             state.review_at = state.reserved_tokens - self.knobs.growth_tokens // 2
-        elif state.generated_tokens >= self.knobs.turn_tokens and (next_up := self._shares.successor(state, self._now)):
+        elif next_up := self._shares.successor(state, self._now):
             self._start(next_up, [state])
         else:
             self._yield_saved_room(state, pages)
@@ -771,7 +769,7 @@ class WorkerMachine:
 def _continues_here(offer: Offer) -> bool:
     """Return whether an offer continues a stream, or a conversation that this worker holds, and can leave again."""
     request = offer.request
-    if request.warm_up or request.non_preemptible:
+    if request.warm_up:
         return False
     is_held_here = offer.candidate.tier < Tier.PEER and offer.candidate.cached_tokens >= LONG_CONVERSATION_TOKENS
     return is_held_here or (request.resumed and request.interrupted)

@@ -17,7 +17,8 @@ A reservation that cannot grow takes room from the tenant with the highest usage
 the youngest answer. An answer that has had its *turn* of `turn_tokens` also yields to requests that could otherwise
 wait for its end: see `successor` and `saved_room_victim`.
 
-A `non_preemptible` answer is never paused once it has a token, so a claim may have to wait for it to end.
+Once a `non_preemptible` answer has a token, it is paused neither for a claim nor after its turn, so others may have to
+wait for its end. A reservation that cannot grow does not spare it, because such answers could then deadlock.
 
 A warm-up waits for a lane in its tenant's order, but claims nothing. It is paused in place of an answer wherever that
 is enough, and it gives up its KV cache to an interrupted stream, whose client is waiting.
@@ -113,7 +114,7 @@ class _Tenant:
 
     def background(self, resource: Resource) -> list[AssignmentState]:
         """Return the background work that holds a resource and can be paused."""
-        return [state for state in self.holders(resource) if _is_background(state) and state.pausable]
+        return [state for state in self.holders(resource) if _is_background(state) and state.preemptible]
 
     def usage(self, resource: Resource) -> float:
         return self.held(resource) / self.weight
@@ -257,10 +258,12 @@ class TenantShares:
         return None
 
     def successor(self, state: AssignmentState, now_ms: float) -> AssignmentState | None:
-        """Give the lane of an answer that has had its turn to a waiting assignment, and return that one, if any.
+        """If an answer has had its turn, give its lane to a waiting assignment, and return that one, if any.
 
         It belongs to a tenant without a lane, or is of the same tenant and is more urgent or has waited too long.
         """
+        if not self._has_had_turn(state):
+            return None
         knobs, own = self._knobs, self._tenants[state.offer.request.tenant]
         if sum(len(tenant.submitted) for tenant in self._tenants.values()) < knobs.lanes:
             return None
@@ -284,29 +287,32 @@ class TenantShares:
         """Return the answer to pause if `state` may not grow into `rooms`, among all answers that may not."""
 
         def must_yield(one: AssignmentState) -> bool:
-            has_had_turn = one.generated_tokens >= self._knobs.turn_tokens and one.pausable
-            return has_had_turn and any(room.holds_back(one.offer.request, 1) for room in rooms)
+            return self._has_had_turn(one) and any(room.holds_back(one.offer.request, 1) for room in rooms)
 
         if not must_yield(state):
             return None
         states = (one for tenant in self._tenants.values() for one in tenant.assignments)
         return max(filter(must_yield, states), key=_pause_order)
 
+    def _has_had_turn(self, state: AssignmentState) -> bool:
+        """Return whether an answer's turn is over. That of a non-preemptible answer lasts until its end."""
+        return state.preemptible and state.generated_tokens >= self._knobs.turn_tokens
+
     def growth_victim(self, state: AssignmentState) -> AssignmentState:
         """Return the assignment to pause because a reservation cannot grow. It may be the one with that reservation."""
         warm_ups = [one for tenant in self._tenants.values() for one in tenant.assignments if one.offer.request.warm_up]
         if warm_ups:
             return max(warm_ups, key=_pause_order)
-        background = self._tenants[state.offer.request.tenant].background(Resource.KV_TOKENS)
+        background = [one for one in self._tenants[state.offer.request.tenant].assignments if _is_background(one)]
         if background and not _is_background(state):
             return max(background, key=_pause_order)
-        donors = [tenant for tenant in self._tenants.values() if any(one.pausable for one in tenant.assignments)]
+        donors = self._tenants.values()
         donor = max(donors, key=lambda tenant: tenant.usage(Resource.KV_TOKENS))
         if len(donor.assignments) == 1:  # Under the second rule, it would claim its room back at once.
-            others = sum(tenant.held(Resource.KV_TOKENS) for tenant in self._tenants.values() if tenant is not donor)
+            others = sum(tenant.held(Resource.KV_TOKENS) for tenant in donors if tenant is not donor)
             majority = (tenant for tenant in donors if 2 * tenant.held(Resource.KV_TOKENS) > others)
             donor = next((tenant for tenant in majority if len(tenant.assignments) > 1), donor)
-        return max((one for one in donor.assignments if one.pausable), key=_pause_order)
+        return max(donor.assignments, key=_pause_order)
 
     def victims(self, state: AssignmentState, resource: Resource, shortfall: int) -> list[AssignmentState]:
         """Return the assignments to pause so that `shortfall` of a resource is freed, or none if no rule allows it."""
@@ -359,11 +365,11 @@ class TenantShares:
             else:
                 has_run = any(last.generated_tokens >= MIN_RUN_TOKENS for last in holders)
                 may_pause = name == majority and has_run and not request.resumed
-            pausable = [one for one in holders if one.pausable]
-            if not (may_pause and pausable):
+            preemptible = [one for one in holders if one.preemptible]
+            if not (may_pause and preemptible):
                 del donors[name]
                 continue
-            victim = max(pausable, key=_pause_order)
+            victim = max(preemptible, key=_pause_order)
             victims[victim] = donor.free(victim, resource)
             shortfall -= victims[victim]
         return list(victims)

@@ -60,8 +60,8 @@ class AssignmentState:
         return len(self.offer.request.tokens) - self.offer.request.output_start
 
     @property
-    def pausable(self) -> bool:
-        """Whether another attempt could continue the answer."""
+    def preemptible(self) -> bool:
+        """Whether the assignment may be paused for a claim, or after its turn."""
         return not (self.offer.request.non_preemptible and self.generated_tokens)
 
     @property

@@ -23,9 +23,9 @@ Checkpoints outlive their assignment. The engine announces each completed token 
 
 An engine honours every field of `Sampling` (see common.proto) or ends the job as invalid. In particular:
 
-- A request that is `resumed` counts its earlier output for penalties, `min_tokens` and the grammar. An engine that
-  cannot do so lists the feature in `EngineInfo.non_preemptible_features`, and the ingress then marks such requests `non_preemptible`.
-  The exception is the grammar of strict tools that the model may choose to call, which every engine must resume.
+- A request that is `resumed` counts its earlier output for penalties, `min_tokens` and the grammar. An engine that does
+  so only approximately or slowly lists the feature in `EngineInfo.non_preemptible_features`. The ingress then marks
+  such requests `non_preemptible`, so that they are resumed only when that cannot be avoided.
 - A grammar is compiled and evaluated without stalling the event loop or other jobs. The request's stop tokens are
   allowed wherever it may end, even before `min_tokens` if nothing else is.
 - A request that `scores_prompt` reuses no KV cache, but leaves its own for others.
@@ -87,7 +87,7 @@ class EngineInfo:
         lanes: Maximum sequences in one batch.
         max_num_batched_tokens: Maximum tokens in one step.
         folder: The model's files, or None if the engine reads none.
-        non_preemptible_features: The features for which the engine cannot honour a `resumed` request.
+        non_preemptible_features: The features that the engine resumes only approximately or slowly.
         images: How the model shows an image, or why it is text-only. A prompt with an image's run is then invalid.
     """
 

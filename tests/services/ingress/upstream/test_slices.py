@@ -33,21 +33,21 @@ async def list_as_non_preemptible(harness: Harness, *features: str) -> None:
     )
 
 
-async def test_only_an_answer_that_the_engine_cannot_resume_is_marked(folder: Path) -> None:
-    async def is_resumable(**fields: object) -> bool:
+async def test_only_an_answer_with_a_listed_feature_is_non_preemptible(folder: Path) -> None:
+    async def is_preemptible(**fields: object) -> bool:
         assert (await harness.chat(max_tokens=20, **fields)).json()["usage"]["completion_tokens"] == 20
         return not harness.router.calls[-1].submit.request.non_preemptible
 
     async with running(folder, generates(TOKENS)) as harness:
         await list_as_non_preemptible(harness, "grammar", "penalties")
-        assert await is_resumable(temperature=1, seed=1, min_tokens=9, repetition_penalty=1.5)
-        assert not await is_resumable(response_format={"type": "json_object"})
-        assert await is_resumable(tools=[{"function": {"name": "f", "strict": True}}])
+        assert await is_preemptible(temperature=1, seed=1, min_tokens=9, repetition_penalty=1.5)
+        assert not await is_preemptible(response_format={"type": "json_object"})
+        assert await is_preemptible(tools=[{"function": {"name": "f", "strict": True}}])
         assert harness.router.calls[-1].submit.request.sampling.grammar
-        assert not await is_resumable(presence_penalty=0.5) and not await is_resumable(frequency_penalty=-0.5)
+        assert not await is_preemptible(presence_penalty=0.5) and not await is_preemptible(frequency_penalty=-0.5)
         await list_as_non_preemptible(harness, "seed")
-        assert await is_resumable(temperature=1) and await is_resumable(temperature=0, seed=1)
-        assert not await is_resumable(temperature=1, seed=1)
+        assert await is_preemptible(temperature=1) and await is_preemptible(temperature=0, seed=1)
+        assert not await is_preemptible(temperature=1, seed=1)
 
 
 async def test_each_token_renews_the_deadline(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:

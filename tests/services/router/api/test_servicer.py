@@ -15,7 +15,7 @@ from segue.continuation.chunking import NATIVE_CHUNKING
 from segue.contracts.v1 import common_pb2, router_pb2
 from segue.protocol.messages import Resident, Tier, TierCost
 from segue.service.errors import read_error
-from tests.services.router.support.fake_catalog import FINGERPRINT, model
+from tests.services.router.support.fake_catalog import CONTEXT, FINGERPRINT, model
 from tests.services.router.support.fake_worker import TIMEOUT_S, Job
 from tests.services.router.support.harness import Harness, eventually, request, running, status
 
@@ -77,7 +77,7 @@ async def test_a_terminal_error_is_delivered_and_ends_the_call_with_its_status()
             (generate_request(model="unknown"), grpc.StatusCode.NOT_FOUND),
             (generate_request(0), grpc.StatusCode.INVALID_ARGUMENT),
             (generate_request(tenant_salt="xy"), grpc.StatusCode.INVALID_ARGUMENT),
-            (generate_request(max_tokens=1 << 20, non_preemptible=True), grpc.StatusCode.OUT_OF_RANGE),
+            (generate_request(CONTEXT), grpc.StatusCode.OUT_OF_RANGE),
         ):
             call = harness.stub.Generate(invalid, timeout=TIMEOUT_S)
             deliveries: list[router_pb2.Delivery] = []

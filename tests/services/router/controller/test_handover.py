@@ -295,9 +295,10 @@ def test_few_streams_move_at_a_time_with_tenants_in_turn_and_short_ones_first() 
     assert driver.warmed()[4:] == ["r40"]
 
 
-def test_a_request_moves_only_from_its_first_token_and_only_if_it_can_resume() -> None:
-    driver = Streams().begin("non_preemptible", non_preemptible=True)
-    driver.submit(GenerationRequest("r", "m", (1,), 1, 10), origin=9)
+@pytest.mark.parametrize("non_preemptible", [False, True])
+def test_a_request_moves_only_from_its_first_token(non_preemptible: bool) -> None:
+    driver = Streams()
+    driver.submit(GenerationRequest("r", "m", (1,), 1, 10, non_preemptible=non_preemptible), origin=9)
     driver.plan(candidate_on("old"))
     driver.reply()
     driver.feed(DRAINING)

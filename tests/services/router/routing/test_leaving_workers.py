@@ -3,9 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import Any
-
-import pytest
 
 from segue.protocol.messages import LONG_CONVERSATION_TOKENS, Load, Pages, Tier, TierCost
 from segue_router.routing.plan import ObstacleKind
@@ -31,11 +28,8 @@ def test_a_draining_worker_serves_a_conversation_until_another_worker_has_most_o
     assert {option.candidate.worker for option in plan.ranked} == {"new"}
 
 
-@pytest.mark.parametrize(
-    "changes", [{"warm_up": True}, {"non_preemptible": True}], ids=lambda changes: next(iter(changes))
-)
-def test_a_draining_worker_gets_nothing_that_could_not_leave_it(changes: dict[str, Any]) -> None:
-    plan = plan_for(fleet_of(HOLDER, heartbeat("new")), replace(NEXT_TURN, **changes))
+def test_a_draining_worker_gets_no_warm_up() -> None:
+    plan = plan_for(fleet_of(HOLDER, heartbeat("new")), replace(NEXT_TURN, warm_up=True))
     assert {option.candidate.worker for option in plan.ranked} == {"new"}
 
 

@@ -135,8 +135,8 @@ def test_probes_back_off_until_one_completes() -> None:
     assert site.changes == [("w1", True), ("w1", False)]
 
 
-@pytest.mark.parametrize("risky", [replace(REQUEST, non_preemptible=True), replace(REQUEST, deadline_ms=5_000)])
-def test_a_request_that_might_not_survive_a_failure_probes_only_if_no_other_comes(risky: GenerationRequest) -> None:
+def test_a_request_that_might_not_survive_a_failure_probes_only_if_no_other_comes() -> None:
+    risky = replace(REQUEST, deadline_ms=5_000)
     site = Site(2)
     site.fail("w1")
     site.now += FIRST_BACKOFF_MS

@@ -27,17 +27,29 @@ def test_an_undisturbed_answer_reserves_little_and_never_waits() -> None:
     assert device.growths == 100 and device.load().pages.free == 10_000 - 3_210 - GROWTH_TOKENS
 
 
-def test_a_non_preemptible_answer_reserves_everything_and_keeps_it() -> None:
+def test_non_preemptible_answers_that_cannot_grow_do_not_deadlock() -> None:
     device = growing(tokens=1_200)
-    older, whole = device.offer("a", budget=ENDLESS), device.offer("a", non_preemptible=True)
-    assert device.load().pages.free == 1_200 - 1_010 - GROWTH_TOKENS
-    assert device.run(990) == 0 and device.paused == [older] and device.generated[whole] == 990
+    older, younger = device.fill("a", 2, non_preemptible=True)
+    assert device.load().pages.free == 1_200 - 2 * (10 + GROWTH_TOKENS)
+    assert device.run(990) == 0
+    assert device.paused == [younger]
+    assert device.generated[older] == 990
 
 
+@pytest.mark.parametrize("non_preemptible", [False, True])
+def test_only_a_preemptible_answer_gives_up_its_lane_after_its_turn(non_preemptible: bool) -> None:
+    device = growing(lanes=1)
+    answer = device.offer("a", budget=ENDLESS, non_preemptible=non_preemptible)
+    urgent = device.offer("a", priority=1)
+    device.run(TURN_TOKENS + 2 * GROWTH_TOKENS)
+    assert device.running() == [answer if non_preemptible else urgent]
+
+
+@pytest.mark.parametrize("non_preemptible", [False, True])
 @pytest.mark.parametrize("limit", ["tokens", "context"])
-def test_an_answer_is_paused_when_it_fills_the_worker(limit: str) -> None:
+def test_an_answer_is_paused_when_it_fills_the_worker(limit: str, non_preemptible: bool) -> None:
     device = growing(**{limit: 500})
-    answer = device.offer("a", budget=ENDLESS)
+    answer = device.offer("a", budget=ENDLESS, non_preemptible=non_preemptible)
     assert device.run(600) == 0 and device.paused == [answer] and device.generated[answer] == 490
 
 

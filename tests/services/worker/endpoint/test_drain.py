@@ -22,9 +22,9 @@ async def test_a_draining_worker_accepts_only_what_continues_its_own_work() -> N
         worker.interpreter.drain()
         held = {"tier": Tier.GPU, "cached_tokens": LONG_CONVERSATION_TOKENS}
         returning = {"output_start": 30, "interrupted": True}
-        for tokens, options in [(HISTORY, held), (PROMPT, returning)]:
+        for tokens, options in [(HISTORY, held), (PROMPT, returning), (PROMPT, returning | {"non_preemptible": True})]:
             assert (await router.generate(tokens, **options)).status is ResultStatus.COMPLETED
-        for options in [{}, held | {"warm_up": True}, held | {"non_preemptible": True}]:
+        for options in [{}, held | {"warm_up": True}]:
             assert (await router.offer(HISTORY, **options)).reply.reason is DeclineReason.DRAINING
         worker.interpreter.expire_drain()
         assert (await router.offer(HISTORY, **held)).reply.reason is DeclineReason.DRAINING

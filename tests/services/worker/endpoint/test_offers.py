@@ -79,15 +79,15 @@ async def test_an_answer_grows_until_it_fills_the_kv_cache_and_is_then_paused() 
     [
         (DeclineReason.WRONG_EPOCH, {"epoch": 7}),
         (DeclineReason.MODEL_NOT_LOADED, {"fingerprint": "cd" * 32}),
-        (DeclineReason.CONTEXT_EXCEEDED, {"max_new_tokens": 1 << 20, "non_preemptible": True}),
-        (DeclineReason.INSUFFICIENT_PAGES, {"max_new_tokens": 8_000, "non_preemptible": True}),
+        (DeclineReason.CONTEXT_EXCEEDED, {"tokens": (1,) * 8_192}),
+        (DeclineReason.INSUFFICIENT_PAGES, {"tokens": (1,) * 8_000}),
         (DeclineReason.DEADLINE_PASSED, {"deadline_ms": 0}),
         (DeclineReason.PREFIX_GONE, {"tier": Tier.GPU, "cached_tokens": 16}),
     ],
 )
 async def test_decline_reasons_of_an_idle_worker(reason: DeclineReason, options: dict[str, object]) -> None:
-    async with running() as worker, connect(worker) as router:
-        exchange = await router.offer(PROMPT, **options)
+    async with running(max_context=8_192) as worker, connect(worker) as router:
+        exchange = await router.offer(**{"tokens": PROMPT} | options)
         assert (exchange.reply.accepted, exchange.reply.reason) == (False, reason)
         assert exchange.reply.detail and exchange.reply.load.pages.total == 256
         assert await close_reason(exchange.route) is CloseReason.DONE

@@ -36,7 +36,7 @@ async def test_generate_streams_acceptance_tokens_and_result() -> None:
 async def test_generate_reports_a_decline_as_resource_exhausted() -> None:
     async with running() as worker:
         with pytest.raises(grpc.aio.AioRpcError) as declined:
-            await worker.stub.Generate(generate_request(PROMPT, max_new_tokens=8_000, non_preemptible=True)).read()
+            await worker.stub.Generate(generate_request((1,) * 8_000)).read()
         details = read_error(declined.value)
         assert (details.code, details.values["reason"]) == (grpc.StatusCode.RESOURCE_EXHAUSTED, "INSUFFICIENT_PAGES")
         assert details.retry_after_s

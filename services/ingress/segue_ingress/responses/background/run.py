@@ -269,11 +269,6 @@ class _Generator:
         """Submit the request until its output ends, retrying the errors that a foreground client would retry."""
         output, failures = self._transcript.output, 0
         while not (output.ended_by_text or self._progress.finished):
-            if self._progress.request.non_preemptible and self.tokens:
-                raise self._last_error or unavailable(
-                    "The answer was interrupted, and this model's engine cannot resume its grammar, penalties or "
-                    "seed; send the request again."
-                )
             if self._cancelled or unix_ms() >= self._transcript.job.deadline_ms:
                 raise TimeoutError  # The timeout in `run` could fire only after the request has reached a router.
             tokens_before = self.tokens

@@ -81,7 +81,6 @@ class RouteBound:
     """A route was opened on the writer. Must be sent under the registry's binding lock."""
 
     writer: WriterId
-    non_preemptible: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,7 +88,6 @@ class RouteUnbound:
     """A route on the writer ended. Ignored if the writer has already been removed."""
 
     writer: WriterId
-    non_preemptible: bool = False
 
 
 @dataclass(frozen=True, slots=True)

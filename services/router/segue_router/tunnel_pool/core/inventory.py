@@ -100,7 +100,6 @@ class WriterRecord:
     since: float = 0.0  # When the writer entered its contour.
     last_transition: Transition | None = None
     bound: int = 0  # The number of open routes.
-    non_preemptible: int = 0  # The number of open routes whose work cannot continue on another tunnel.
     routine: bool = False  # Whether it drains only because a timer replaced it.
     idle_since: float | None = 0.0  # None while a route is open.
     degraded: frozenset[str] = frozenset()  # The reasons for poor health; empty if healthy.
@@ -129,11 +128,6 @@ class WriterRecord:
     def active(self) -> bool:
         """Whether the writer is live and Active."""
         return self.contour is Contour.ACTIVE and self.closing is None
-
-    @property
-    def postponed(self) -> bool:
-        """Whether the writer is the last to be closed, because routine work must end no answer."""
-        return self.routine and self.non_preemptible > 0
 
     @property
     def serving(self) -> bool:
@@ -212,10 +206,9 @@ class Inventory:
         self.version += 1
         return record
 
-    def count_bound(self, record: WriterRecord, change: int, now: float, non_preemptible: bool = False) -> None:
+    def count_bound(self, record: WriterRecord, change: int, now: float) -> None:
         """Adjust the writer's route count: +1 when a route is bound, -1 when one ends."""
         record.bound += change
-        record.non_preemptible += change * non_preemptible
         if record.bound < 0:
             raise PoolBugError(f"writer {record.writer} has a negative route count")
         if record.bound:
@@ -380,7 +373,7 @@ def sweep_draining(records: Sequence[WriterRecord], policy: PoolPolicy, now: flo
 
     A writer is closed when it has no routes, at the force-close deadline, or when it is among the oldest of an endpoint
     that exceeds `drain_threshold`. Reaching `drain_ttl_s` only causes a warning. A writer that a timer replaced has no
-    deadline, since an answer can run for an hour. If it is postponed, it is the last to be closed for the threshold.
+    deadline, since an answer can run for an hour. It is also the last to be closed for the threshold.
     """
     draining = [r for r in records if r.contour is Contour.DRAINING and r.live and not r.fallback]
     close: dict[WriterRecord, Transition] = {}
@@ -401,6 +394,6 @@ def sweep_draining(records: Sequence[WriterRecord], policy: PoolPolicy, now: flo
             by_endpoint.setdefault(record.key, []).append(record)
     for staying in by_endpoint.values():
         excess = len(staying) - policy.drain_threshold
-        for record in sorted(staying, key=lambda r: (r.postponed, r.since, r.writer))[: max(0, excess)]:
+        for record in sorted(staying, key=lambda r: (r.routine, r.since, r.writer))[: max(0, excess)]:
             close[record] = Transition.THRESHOLD
     return DrainSweep(tuple(close.items()), tuple(warn))

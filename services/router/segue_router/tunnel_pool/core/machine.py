@@ -309,14 +309,14 @@ class PoolCore:
         record = self.inventory.get(event.writer)
         if record is None:
             return False
-        self.inventory.count_bound(record, 1, self._now, event.non_preemptible)
+        self.inventory.count_bound(record, 1, self._now)
         return self.floors.record_demand(record.endpoint.cells, self._now)
 
     def _on_route_unbound(self, event: RouteUnbound) -> bool:
         record = self.inventory.get(event.writer)
         if record is None:
             return False
-        self.inventory.count_bound(record, -1, self._now, event.non_preemptible)
+        self.inventory.count_bound(record, -1, self._now)
         return not record.bound and record.contour is Contour.DRAINING
 
     def _on_bind_held(self, target: WorkerTarget) -> None:
@@ -829,7 +829,7 @@ class PoolCore:
         elif is_replaced(assessment, record):
             self._drain(record, Transition.COVERED)
             record.routine = routine
-            if self.policy.close_covered and not record.postponed:
+            if self.policy.close_covered and not routine:
                 self._close(record, Transition.EVICTED)
         else:
             self._drain(record, Transition.LEFT_STALE)

@@ -77,7 +77,8 @@ class PoolPolicy(BaseModel):
 
     # Generations (generation.py)
     close_covered: bool = Field(
-        default=False, description="Close the tunnels that a new generation replaces instead of draining them"
+        default=False,
+        description="Close the tunnels that a swap replaces instead of draining them, except in a periodic swap",
     )
     min_fresh_ratio: float = Field(
         default=0.8, ge=0, le=1, description="Fraction of the endpoint map that a new generation must cover"

@@ -157,15 +157,17 @@ async def test_a_response_ends_even_if_the_next_holder_parses_fewer_of_its_token
     assert text_of(await second.result(stream.id)) == "one"
 
 
-async def test_a_non_preemptible_response_fails_at_a_takeover(cluster: Cluster) -> None:
+async def test_a_non_preemptible_response_continues_after_a_takeover(cluster: Cluster) -> None:
     cluster.catalog.non_preemptible_features = ["penalties"]
     first = await cluster.add_ingress()
     stream, call = await first.start_stalled("hel", presence_penalty=0.5)
     assert call.submit.request.non_preemptible
     await drain(first, stream)
-    second = await cluster.add_ingress()
-    assert "cannot resume" in (await second.result(stream.id))["error"]["message"]
-    assert not second.harness.router.calls
+    second = await cluster.add_ingress("hello")
+    assert text_of(await second.result(stream.id)) == "hello"
+    [resumed] = second.harness.router.calls
+    assert resumed.submit.delivered > 0
+    assert resumed.submit.request.non_preemptible
 
 
 async def test_an_ingress_that_loses_its_lease_stops_and_claims_under_a_new_one(cluster: Cluster) -> None:

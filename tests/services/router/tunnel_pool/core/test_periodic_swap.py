@@ -27,28 +27,21 @@ def sim() -> Iterator[Simulation]:
         yield sim
 
 
-def bind(sim: Simulation, worker: str = "w0", non_preemptible: bool = True) -> Session:
-    session = sim.bind(WorkerTarget(worker), non_preemptible)
+def bind(sim: Simulation, worker: str = "w0") -> Session:
+    session = sim.bind(WorkerTarget(worker))
     assert session is not None
     return session
 
 
 @pytest.mark.parametrize("close_covered", [False, True])
-def test_a_periodic_swap_waits_for_routes_and_with_close_covered_only_for_non_preemptible_ones(
-    sim: Simulation, close_covered: bool
-) -> None:
+def test_a_periodic_swap_waits_for_routes(sim: Simulation, close_covered: bool) -> None:
     sim.feed(SetPolicy(POLICY.updated(close_covered=close_covered)))
-    non_preemptible, neighbour, resumable = (
-        bind(sim),
-        bind(sim, non_preemptible=False),
-        bind(sim, "w1", non_preemptible=False),
-    )
+    session = bind(sim)
     sim.run(3 * SWAP_S)
     assert sim.core.generations.active == 4
-    assert sim.contours() == {Contour.ACTIVE: 4, Contour.DRAINING: 1 if close_covered else 2}
-    assert bool(resumable.closes) == close_covered and not non_preemptible.closes and not neighbour.closes
-    for session in (non_preemptible, neighbour, resumable):
-        sim.finish(session)
+    assert sim.contours() == {Contour.ACTIVE: 4, Contour.DRAINING: 1}
+    assert not session.closes
+    sim.finish(session)
     sim.run(20)
     assert sim.contours() == {Contour.ACTIVE: 4}
 
@@ -75,8 +68,9 @@ def test_every_other_retirement_keeps_the_deadline(
     assert session.closes and sim.core.inventory.removals[Transition.DEADLINE] == 1
 
 
-def test_the_threshold_bounds_the_old_tunnels_that_swaps_wait_for(sim: Simulation) -> None:
-    sim.feed(SetPolicy(POLICY.updated(drain_threshold=2)))
+@pytest.mark.parametrize("close_covered", [False, True])
+def test_the_threshold_bounds_the_old_tunnels_that_swaps_wait_for(sim: Simulation, close_covered: bool) -> None:
+    sim.feed(SetPolicy(POLICY.updated(drain_threshold=2, close_covered=close_covered)))
     sessions = []
     for _ in range(4):
         sessions.append(bind(sim))

@@ -77,7 +77,6 @@ class Session:
 
     route: Route
     tunnel: FakeTunnel
-    non_preemptible: bool = False
     stopped: bool = False  # Whether the consumer has stopped reading.
     sent: bytes = b""
     received: bytes = b""
@@ -232,7 +231,7 @@ class Simulation:
 
     # --- routes ---
 
-    def bind(self, target: WorkerTarget, non_preemptible: bool = False) -> Session | None:
+    def bind(self, target: WorkerTarget) -> Session | None:
         """Open a route as `TunnelPool.bind` does, or return None if there is no writer."""
         candidates = self.core.candidates(target, lambda writer: len(self.tunnels[writer].entry.routes))
         if not candidates:
@@ -242,16 +241,16 @@ class Simulation:
         permit = self.registry.reserve_permit()
         route = Route(self.registry.next_conn_id(), tunnel, LIMITS, merge, 4096, permit)  # type: ignore[arg-type]
         self.registry.bind(tunnel.entry, route)
-        session = Session(route, tunnel, non_preemptible)
+        session = Session(route, tunnel)
         route.on_closed = lambda _route, closed: self._closed(session, closed)
         self.sessions.append(session)
-        self.feed(RouteBound(writer, non_preemptible))
+        self.feed(RouteBound(writer))
         return session
 
     def _closed(self, session: Session, closed: Closed) -> None:
         session.closes.append(closed)
         try:
-            self.feed(RouteUnbound(session.tunnel.writer_id, session.non_preemptible))
+            self.feed(RouteUnbound(session.tunnel.writer_id))
         except Exception as error:
             self.cleanup_errors.append(error)
 

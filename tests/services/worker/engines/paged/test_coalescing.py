@@ -85,8 +85,8 @@ async def test_an_offer_may_count_on_a_prefix_that_is_still_being_computed() -> 
 
 async def test_a_declined_request_has_no_followers() -> None:
     async with paused_worker(num_pages=128) as worker, connect(worker) as router:
-        whole = await router.offer(PROMPT, 2_000, non_preemptible=True)  # It must reserve all of its output.
-        assert whole.reply.reason is DeclineReason.INSUFFICIENT_PAGES
+        too_long = await router.offer(PROMPT * 2)
+        assert too_long.reply.reason is DeclineReason.INSUFFICIENT_PAGES
         exchange = await router.offer(branch())
         assert not waiting(worker)
         assert await computed_tokens(worker, exchange) == [1_401]

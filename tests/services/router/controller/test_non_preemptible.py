@@ -1,4 +1,4 @@
-"""An answer that the engine cannot resume is retried until its first token, and fails if it is interrupted later."""
+"""A router resumes a non-preemptible answer like any other."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from segue.protocol.messages import FinishReason, Result, ResultStatus, StatusCode, Usage
+from segue.protocol.messages import FinishReason, Result, ResultStatus, Usage
 from segue_router.controller import effects, events
 from tests.libs.protocol.builders import request
 from tests.services.router.controller.driver import Driver, candidate_on
@@ -15,7 +15,7 @@ REQUEST = replace(request("r", budget=3), non_preemptible=True)
 
 
 @pytest.mark.parametrize("status", [None, ResultStatus.FAILED, ResultStatus.CANCELLED])
-def test_only_an_attempt_without_tokens_is_retried(status: ResultStatus | None) -> None:
+def test_it_continues_on_another_worker(status: ResultStatus | None) -> None:
     def interrupt() -> None:
         offer = driver.offer
         if status is None:
@@ -31,15 +31,17 @@ def test_only_an_attempt_without_tokens_is_retried(status: ResultStatus | None) 
     driver.plan(candidate_on("v"), candidate_on("u"))
     driver.delta(7)
     interrupt()
-    assert [sent.worker for sent in driver.all(effects.SendOffer)] == ["w", "v"]
-    assert driver.terminal.code is StatusCode.UNAVAILABLE and "cannot resume" in driver.terminal.message
-    assert status is not None or "worker v became unavailable" in driver.terminal.message
+    driver.plan(candidate_on("u"))
+    assert [sent.worker for sent in driver.all(effects.SendOffer)] == ["w", "v", "u"]
+    assert list(driver.offer.request.tokens) == [*REQUEST.tokens, 7]
+    assert driver.offer.request.non_preemptible
 
 
-def test_it_does_not_move_to_another_router() -> None:
+def test_it_continues_on_another_router() -> None:
     driver = Driver()
     driver.submit(replace(REQUEST, output_start=3), delivered=2)
-    assert driver.terminal.code is StatusCode.UNAVAILABLE and not driver.all(effects.PlanRequested)
+    driver.plan(candidate_on("w"))
+    assert driver.offer.request.resumed
 
 
 def test_it_completes_if_only_the_result_is_lost() -> None:
