@@ -149,7 +149,7 @@ class WorkerSettings(ServiceSettings):
         ge=1,
         le=1_024,
         description="Maximum sequences in a batch (vLLM's max_num_seqs); 1 runs requests one after another; "
-        "the remote engine's default is 256",
+        "on the remote engine it applies to each data-parallel rank, and the default is 256",
     )
     max_num_batched_tokens: Annotated[int, BATCHING] = Field(
         512, ge=2, le=65_536, description="Maximum tokens in one step, over all lanes"

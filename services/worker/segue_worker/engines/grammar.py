@@ -63,6 +63,12 @@ def allows(mask: Mask, token: int) -> bool:
     return bool(mask[token >> 3] >> (token & 7) & 1)
 
 
+def only_token(mask: Mask) -> int | None:
+    """Return the token that a mask allows, or None if it allows several."""
+    bits = int.from_bytes(mask, "little")
+    return bits.bit_length() - 1 if bits.bit_count() == 1 else None
+
+
 def _allow(mask: Mask, tokens: Sequence[int]) -> None:
     for token in tokens:
         mask[token >> 3] |= 1 << (token & 7)

@@ -5,8 +5,10 @@ The server owns the model, the scheduler and the KV cache, so this engine stores
 
 - `factory` finds the model on the server and builds the engine.
 - `probes` tests at startup what the server can do.
-- `engine` runs each job as one streamed request, and watches the server's health.
+- `engine` runs the jobs, and watches the server's health.
+- `ranks` chooses the data-parallel rank for each job.
+- `answer` generates one job's tokens. A resumed grammar or penalty takes it several requests.
 - `client` speaks HTTP.
-- `completions` and `lark` translate requests, answers and grammars. They do no I/O.
+- `completions`, `lark` and `penalties` translate requests, events, grammars and penalties. They do no I/O.
 - `prefixes` remembers which prefixes the server has probably cached, for routing.
 """

@@ -20,6 +20,15 @@ _GET_TIMEOUT_S = 5.0
 _MAX_EVENT_BYTES = 128 << 20  # The first event repeats the prompt, and may have all its logprobs.
 _MAX_MESSAGE_CHARS = 300
 _INVALID_STATUSES = (400, 413, 422)
+_UNKNOWN_RANK = re.compile(r"data_parallel_rank \d+ is out of range \[0, (\d+)\)")
+
+
+class UnknownRankError(ServerError):
+    """A request named a data-parallel rank that the server lacks. The server has `ranks` of them."""
+
+    def __init__(self, ranks: int) -> None:
+        super().__init__(f"the vLLM server now has only {ranks} data-parallel ranks; restart the worker")
+        self.ranks = ranks
 
 
 class Client:
@@ -58,15 +67,21 @@ class Client:
         except (httpx2.HTTPError, OSError) as error:
             raise ServerError(f"no answer from the vLLM server ({_describe(error)})") from error
 
-    async def complete(self, body: Json) -> AsyncGenerator[Json, None]:
+    async def complete(self, body: Json, rank: int | None = None) -> AsyncGenerator[Json, None]:
         """Yield the events of a streamed completion. Closing the generator aborts the request.
+
+        Args:
+            body: The request.
+            rank: The data-parallel rank that must run it. With None, the server chooses.
 
         Raises:
             InvalidJobError: If the server refuses the request as invalid.
+            UnknownRankError: If it has no such rank.
             ServerError: If it fails the request, or the stream breaks off.
         """
+        headers = {} if rank is None else {"X-data-parallel-rank": str(rank)}
         try:
-            async with self._http.stream("POST", "/v1/completions", json=body) as response:
+            async with self._http.stream("POST", "/v1/completions", json=body, headers=headers) as response:
                 if response.status_code != httpx2.codes.OK:
                     raise _refusal(response.status_code, _parse(await response.aread()), body)
                 async for line in _lines(response.aiter_bytes()):
@@ -107,9 +122,12 @@ def _parse(data: bytes) -> Json:
 
 def _refusal(status: object, answer: Mapping[str, Any], body: Json) -> Exception:
     """Describe an error without tenant data, because the description reaches logs and traces."""
+    message = str(answer["error"].get("message", "")) if isinstance(answer.get("error"), dict) else ""
+    unknown_rank = _UNKNOWN_RANK.match(message)
+    if unknown_rank:
+        return UnknownRankError(int(unknown_rank[1]))
     if status not in _INVALID_STATUSES:
         return ServerError(f"the vLLM server answered with status {status}; see its log")
-    message = str(answer["error"].get("message", "")) if isinstance(answer.get("error"), dict) else ""
     if "structured_outputs" in body and "grammar" in message.lower():
         return InvalidJobError("the vLLM server cannot compile the grammar; simplify it")
     # vLLM quotes a request's input only as an object or on further lines.

@@ -2,8 +2,8 @@
 
 Every sampling parameter is sent, and the server's EOS is ignored, because the ingress has already applied the model's
 defaults. A resumed job's earlier output can only be sent as part of the prompt. That is faithful for the repetition
-penalty and `min_tokens`, but not for presence and frequency penalties. The server would begin a grammar anew, so a
-resumed job is sent without it.
+penalty and `min_tokens`. The server would begin a grammar anew, so a resumed job is sent without it. The modules
+`answer` and `penalties` make up for that, and for the presence and frequency penalties.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ import numpy.typing as npt
 
 from segue.protocol.messages import NO_PROMPT_LOGPROBS, FinishReason, GenerationRequest, PromptLogprobs, TokenLogprobs
 from segue_worker.engines.base import MIN_LOGPROB
-from segue_worker.engines.remote.lark import to_lark
+from segue_worker.engines.remote.lark import mask_grammar, to_lark
 from segue_worker.engines.validation import validate_prompt_logprobs, validate_sampling, validate_tokens
 from segue_worker.engines.vllm_sampling import choice_seed, clamped_bias, distribution_parameters
 
@@ -90,18 +90,37 @@ def request_body(request: GenerationRequest, vocab: int, *, seeded: bool) -> Jso
     return body
 
 
-def restricted(body: Json, mask: npt.NDArray[np.bool_]) -> Json:
-    """Return the body of a request for the next token alone, which the server must draw from `mask`."""
+def restrict_first_token(body: Json, mask: npt.NDArray[np.bool_]) -> Json:
+    """Return the body of a request that must draw its first token from `mask`, and is free afterwards.
+
+    The server must follow grammars.
+    """
+    allowed, min_tokens = _allowed_tokens(body, mask)
+    grammar = mask_grammar(allowed, vocab=len(mask))
+    return body | {"min_tokens": min_tokens, "structured_outputs": {"grammar": grammar}}
+
+
+def restrict_to_one_token(body: Json, mask: npt.NDArray[np.bool_]) -> Json:
+    """Return the body of a request for the next token alone, which the server must draw from `mask`.
+
+    Unless the mask is large, this works on a server that does not follow grammars.
+    """
+    allowed, _ = _allowed_tokens(body, mask)
+    if allowed.size <= _MAX_ALLOWED_IDS:
+        body = body | {"allowed_token_ids": allowed.tolist()}
+        body.pop("structured_outputs", None)
+    else:
+        body = restrict_first_token(body, mask)
+    return body | {"max_tokens": 1, "min_tokens": 0}
+
+
+def _allowed_tokens(body: Json, mask: npt.NDArray[np.bool_]) -> tuple[npt.NDArray[np.intp], int]:
+    """Return the tokens that may come next, and `min_tokens`. That limit gives way if the answer can only stop."""
     allowed = np.flatnonzero(mask)
-    if body["min_tokens"] and (others := np.setdiff1d(allowed, body["stop_token_ids"])).size:
-        allowed = others
-    body = body | {"max_tokens": 1, "min_tokens": 0}
-    body.pop("structured_outputs", None)
-    if allowed.size <= _MAX_ALLOWED_IDS:  # This also works on a server that does not enforce grammars.
-        return body | {"allowed_token_ids": allowed.tolist()}
-    gaps = np.diff(allowed) > 1
-    ranges = map("{}-{}".format, allowed[np.r_[True, gaps]].tolist(), allowed[np.r_[gaps, True]].tolist())
-    return body | {"structured_outputs": {"grammar": to_lark(f"start: <[{','.join(ranges)}]>", body["stop_token_ids"])}}
+    if not body["min_tokens"]:
+        return allowed, 0
+    others = np.setdiff1d(allowed, body["stop_token_ids"])
+    return (others, body["min_tokens"]) if others.size else (allowed, 0)
 
 
 def read_event(event: Mapping[str, Any], request: GenerationRequest, vocab: int, *, first: bool) -> Step:
@@ -147,9 +166,6 @@ def _validate(request: GenerationRequest, vocab: int) -> None:
     sampling = request.sampling
     validate_sampling(sampling, vocab)
     validate_prompt_logprobs(request)
-    if request.resumed and (sampling.presence_penalty or sampling.frequency_penalty):
-        # The ingress submitted the answer before it learned that the model has such a worker.
-        raise ServerError("the remote engine cannot resume an answer with penalties")
 
 
 def _logprobs(table: Mapping[str, Any], row: int, width: int) -> TokenLogprobs:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import re
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from tokenizers import Tokenizer
@@ -20,6 +21,7 @@ from segue.service.errors import StartError
 from segue.service.logs import get_logger
 from segue_worker.engines.base import EngineInfo, catalog_groups
 from segue_worker.engines.grammar import load_grammar_tokenizer
+from segue_worker.engines.remote.answer import Server
 from segue_worker.engines.remote.client import Client
 from segue_worker.engines.remote.engine import RemoteEngine
 from segue_worker.engines.remote.probes import GRAMMAR_FLAG, Capabilities, Prober, ServedModel, find_model
@@ -28,6 +30,7 @@ from segue_worker.settings import WorkerSettings
 
 log = get_logger(__name__)
 
+_GRAMMAR_THREADS = 2
 _PAGE_TOKENS = 256
 LAYOUT = Layout((OpaqueGroup(None, _PAGE_TOKENS, page_bytes=1),))
 """The server's layout is unknown, and nothing is stored. This one only sets the length of the chunks for routing."""
@@ -68,6 +71,7 @@ async def _load(settings: WorkerSettings, client: Client) -> RemoteEngine:
         url=client.url,
         version=found.version,
         model=served.name,
+        ranks=found.ranks,
         context=info.model.max_context,
         non_preemptible_features=",".join(info.non_preemptible_features),
     )
@@ -76,7 +80,9 @@ async def _load(settings: WorkerSettings, client: Client) -> RemoteEngine:
     if not found.reports_cached_tokens:
         log.warning("responses will report 0 cached tokens; start vLLM with --enable-prompt-tokens-details")
     grammar_tokenizer = await asyncio.to_thread(load_grammar_tokenizer, folder, (), settings.tokenizer)
-    return RemoteEngine(info, client, served.name, found, grammar_tokenizer, settings.effective_engine_timeout_s)
+    grammar_threads = ThreadPoolExecutor(_GRAMMAR_THREADS, thread_name_prefix="grammar")
+    server = Server(client, served.name, vocab, found, grammar_tokenizer, grammar_threads)
+    return RemoteEngine(info, server, settings.effective_engine_timeout_s)
 
 
 def _read_model(settings: WorkerSettings, folder: Path) -> tuple[Tokenizer, int]:
@@ -109,14 +115,17 @@ def _describe(
         vocab,
     )
     given = settings.model_fields_set
-    non_preemptible_features = (SamplingFeature.GRAMMAR, SamplingFeature.PENALTIES)
+    lanes_per_rank = settings.lanes if "lanes" in given else _DEFAULT_LANES
+    non_preemptible_features = [SamplingFeature.GRAMMAR, SamplingFeature.PENALTIES]
+    if not found.draws_by_position:
+        non_preemptible_features.append(SamplingFeature.SEED)
     return EngineInfo(
         model,
         settings.model_name,
         LAYOUT,
         _PAGE_TOKENS,
-        settings.lanes if "lanes" in given else _DEFAULT_LANES,
+        lanes_per_rank * found.ranks,
         settings.max_num_batched_tokens if "max_num_batched_tokens" in given else _DEFAULT_STEP_TOKENS,
         folder,
-        non_preemptible_features if found.draws_by_position else (*non_preemptible_features, SamplingFeature.SEED),
+        tuple(non_preemptible_features),
     )

@@ -7,6 +7,9 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+import numpy as np
+import numpy.typing as npt
+
 from segue_worker.engines.base import InvalidJobError
 
 # vLLM prefers XGrammar for any grammar that it can parse, and XGrammar ignores parts of a schema. It cannot parse this.
@@ -35,6 +38,15 @@ def to_lark(grammar: str, stop_token_ids: Sequence[int]) -> str:
         raise InvalidJobError("the grammar is invalid; correct it") from None
     stop = f"<[{','.join(map(str, stop_token_ids))}]>"
     return f"{_SELECT_LLGUIDANCE}\nstart: answer {stop}?\nanswer: {answer}"
+
+
+def mask_grammar(allowed: npt.NDArray[np.intp], vocab: int) -> str:
+    """Return a grammar whose first token is one of the ascending ids in `allowed`, and whose others are free."""
+    is_gap = np.diff(allowed) > 1
+    firsts = allowed[np.r_[True, is_gap]].tolist()
+    lasts = allowed[np.r_[is_gap, True]].tolist()
+    ranges = ",".join(f"{first}-{last}" for first, last in zip(firsts, lasts, strict=True))
+    return f"{_SELECT_LLGUIDANCE}\nstart: <[{ranges}]> <[0-{vocab - 1}]>*"
 
 
 def _parts(grammar: str) -> list[dict[str, Any]]:

@@ -1,7 +1,8 @@
-"""Remember which prefixes the server has probably cached, so that routers send a conversation's turns to it again.
+"""Remember which prefixes the server has probably cached, so that a conversation's turns go to the same place.
 
-The server reports no evictions, so this is a least-recently-used list of the size of its cache. It is only a hint for
-routing: admission ignores it, and a response's cached tokens come from the server.
+The server reports no evictions, so each of its ranks has a least-recently-used list of the size of its cache. Routers
+learn the prefixes of all ranks together. The lists are only a hint: admission ignores them, and a response's cached
+tokens come from the server.
 """
 
 from __future__ import annotations
@@ -18,34 +19,39 @@ DEFAULT_CHUNKS = 8_192
 
 
 class RecentPrefixes:
-    """The last `capacity` chunks that the server has computed or reused for this worker."""
+    """The last `capacity` chunks that each of the server's `ranks` has computed or reused for this worker."""
 
-    def __init__(self, fingerprint: str, chunk_tokens: int, capacity: int) -> None:
+    def __init__(self, fingerprint: str, chunk_tokens: int, capacity: int, ranks: int) -> None:
         self._fingerprint = fingerprint
         self._capacity = min(capacity, MAX_CHUNKS)
-        self._owners: OrderedDict[str, str] = OrderedDict()  # By hash, least recently used first.
+        # For each rank, the owners of its chunks by hash, least recently used first.
+        self._owners_by_rank: list[OrderedDict[str, str]] = [OrderedDict() for _ in range(ranks)]
         self.advertised = AdvertisedPrefixes(chunk_tokens)
 
-    def cached_tokens(self, chunks: Sequence[Node]) -> int:
-        """Return the length of the longest listed prefix of a sequence."""
-        return max((chunk.end for chunk in takewhile(lambda chunk: chunk.hash in self._owners, chunks)), default=0)
+    def cached_tokens(self, rank: int, chunks: Sequence[Node]) -> int:
+        """Return the length of the longest prefix of a sequence that is listed for a rank."""
+        owners = self._owners_by_rank[rank]
+        return max((chunk.end for chunk in takewhile(lambda chunk: chunk.hash in owners, chunks)), default=0)
 
-    def add(self, owner: str, chunks: Sequence[Node]) -> None:
-        """List a sequence's chunks. Like vLLM, the list then forgets the sequence from its end."""
+    def add(self, rank: int, owner: str, chunks: Sequence[Node]) -> None:
+        """List a sequence's chunks for a rank. Like vLLM, the list then forgets the sequence from its end."""
+        owners = self._owners_by_rank[rank]
         chunks = chunks[: self._capacity]
         for chunk in reversed(chunks):
-            self._owners[chunk.hash] = owner
-            self._owners.move_to_end(chunk.hash)
-        while len(self._owners) > self._capacity:
-            self._remove(next(iter(self._owners)))
+            owners[chunk.hash] = owner
+            owners.move_to_end(chunk.hash)
+        while len(owners) > self._capacity:
+            self._remove(owners, next(iter(owners)))
         for chunk in chunks:
             self.advertised.add(chunk.hash, chunk.end, self._fingerprint)
 
     def purge(self, owner: str) -> None:
         """Forget a tenant's chunks."""
-        for key in [key for key, chunk_owner in self._owners.items() if chunk_owner == owner]:
-            self._remove(key)
+        for owners in self._owners_by_rank:
+            for key in [key for key, chunk_owner in owners.items() if chunk_owner == owner]:
+                self._remove(owners, key)
 
-    def _remove(self, key: str) -> None:
-        del self._owners[key]
-        self.advertised.discard(key)
+    def _remove(self, owners: OrderedDict[str, str], key: str) -> None:
+        del owners[key]
+        if not any(key in others for others in self._owners_by_rank):
+            self.advertised.discard(key)

@@ -18,7 +18,7 @@ from segue.service.errors import StartError
 from segue.service.startup import wait_for_dependency
 from segue.token_ids import TokenIds
 from segue_worker.engines.base import InvalidJobError
-from segue_worker.engines.remote.client import Client
+from segue_worker.engines.remote.client import Client, UnknownRankError
 from segue_worker.engines.remote.completions import ServerError, Step, read_event, request_body
 from segue_worker.settings import WorkerSettings
 
@@ -27,6 +27,7 @@ GRAMMAR_FLAG = """--structured-outputs-config '{"backend": "guidance", "enable_i
 _TEXT = "Seven wizards quickly judged 1984 boxes of frozen plums"
 _PROMPT_TOKENS = 8
 _DRAWS = 6
+_IMPOSSIBLE_RANK = 1_000_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,17 +45,21 @@ class Capabilities:
 
     Attributes:
         version: vLLM's version, or an empty string if the server does not tell.
-        cache_tokens: The size of its prefix cache, or None if it does not tell.
+        ranks: The number of data-parallel ranks that a request can name.
+        cache_tokens: The size of each rank's prefix cache, or None if it does not tell.
         reports_cached_tokens: Whether its usage includes cache hits.
         follows_grammars: Whether it enforces llguidance grammars from the first token.
         draws_by_position: Whether a seeded draw depends only on the position, so that a resume repeats it.
+        takes_logit_bias: Whether it accepts a logit bias. With speculative decoding it does not.
     """
 
     version: str
+    ranks: int
     cache_tokens: int | None
     reports_cached_tokens: bool
     follows_grammars: bool
     draws_by_position: bool
+    takes_logit_bias: bool
 
 
 async def find_model(client: Client, settings: WorkerSettings) -> ServedModel:
@@ -138,11 +143,13 @@ class Prober:
             await self._check_tokenizer()
             greedy = await self._run(self._request(Sampling(), 1))
             return Capabilities(
-                await self._version(),
-                await self._cache_tokens(),
-                greedy[-1].cached_tokens is not None,
-                await self._follows_grammars(),
-                await self._draws_by_position(),
+                version=await self._version(),
+                ranks=await self._count_ranks(),
+                cache_tokens=await self._cache_tokens(),
+                reports_cached_tokens=greedy[-1].cached_tokens is not None,
+                follows_grammars=await self._follows_grammars(),
+                draws_by_position=await self._draws_by_position(),
+                takes_logit_bias=await self._takes_logit_bias(),
             )
         except (ServerError, InvalidJobError, TimeoutError) as error:
             problem = str(error) or f"no answer within {self._timeout_s:g} s"
@@ -158,10 +165,10 @@ class Prober:
             "probe", "", TokenIds(tokens), len(tokens), new_tokens, tenant_salt=self._salt, sampling=sampling
         )
 
-    async def _run(self, request: GenerationRequest) -> list[Step]:
+    async def _run(self, request: GenerationRequest, rank: int | None = None) -> list[Step]:
         body = request_body(request, self._vocab, seeded=True) | {"model": self._model}
         async with asyncio.timeout(self._timeout_s):
-            events = self._client.complete(body)
+            events = self._client.complete(body, rank)
             steps = [read_event(event, request, self._vocab, first=False) async for event in events]
         if not _tokens(steps):
             raise ServerError("it generated no token")
@@ -202,6 +209,23 @@ class Prober:
             resumed = replace(request, tokens=request.tokens + answer[:index], max_new_tokens=1)
             repeated += _tokens(await self._run(resumed)) == (answer[index],)
         return 2 * repeated >= _DRAWS
+
+    async def _takes_logit_bias(self) -> bool:
+        try:
+            await self._run(self._request(Sampling(logit_bias=((self._vocab // 2, 1.0),)), 1))
+        except InvalidJobError:
+            return False
+        return True
+
+    async def _count_ranks(self) -> int:
+        """Read the number of ranks from the refusal of an impossible one. The metrics may be turned off."""
+        try:
+            await self._run(self._request(Sampling(), 1), _IMPOSSIBLE_RANK)
+        except UnknownRankError as error:
+            return error.ranks
+        except InvalidJobError:
+            pass
+        return 1  # The server, or a proxy in front of it, does not let a request name its rank.
 
     async def _version(self) -> str:
         found = re.search(r'"version":\s*"([^"]*)"', (await self._client.get("/version")).text)

@@ -11,6 +11,8 @@ from tokenizers import Tokenizer
 
 from segue_worker.engines.remote import client
 from segue_worker.models.tiny import write_tiny_without_weights
+from tests.services.worker.engines.driver import Driver
+from tests.services.worker.engines.remote.jobs import driving
 from tests.services.worker.engines.remote.scripted_server import ScriptedServer, listening
 
 
@@ -30,3 +32,9 @@ async def server(folder: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator
     monkeypatch.setattr(client, "_CONNECT_TIMEOUT_S", 100.0)
     async with listening(ScriptedServer(Tokenizer.from_file(str(folder / "tokenizer.json")), str(folder))) as server:
         yield server
+
+
+@pytest.fixture
+async def driver(server: ScriptedServer) -> AsyncIterator[Driver]:
+    async with driving(server) as driver:
+        yield driver

@@ -13,6 +13,13 @@ from typing import Any
 from tokenizers import Tokenizer
 
 
+def first_tokens(body: dict[str, Any]) -> list[int]:
+    """Return the tokens with which a request that is restricted to a mask may begin."""
+    ranges = body["structured_outputs"]["grammar"].partition("<[")[2].partition("]>")[0]
+    bounds = [part.split("-") for part in ranges.split(",")]
+    return [token for first, last in bounds for token in range(int(first), int(last) + 1)]
+
+
 @dataclass
 class Call:
     """One completion request, which the test answers."""
@@ -21,6 +28,7 @@ class Call:
     writer: asyncio.StreamWriter
     closed: asyncio.Event = field(default_factory=asyncio.Event)
     started: bool = False
+    rank: int | None = None
 
     def event(self, event: object) -> None:
         if not self.started:
@@ -57,6 +65,8 @@ class ScriptedServer:
     automatic: bool = True
     follows_grammars: bool = True
     draws_by_position: bool = True
+    takes_logit_bias: bool = True
+    ranks: int = 1
     version: str = "0.36.0"
     calls: asyncio.Queue[Call] = field(default_factory=asyncio.Queue)
 
@@ -72,6 +82,8 @@ class ScriptedServer:
         writer.close()
 
     def _route(self, path: str, headers: dict[str, str], call: Call) -> None:
+        if "x-data-parallel-rank" in headers:
+            call.rank = int(headers["x-data-parallel-rank"])
         pages = {
             "/v1/models": {"data": [{"id": "served", "root": self.root, "max_model_len": 200_000}]},
             "/version": {"version": self.version},
@@ -85,6 +97,11 @@ class ScriptedServer:
             call.respond(200, pages[path])
         elif path != "/v1/completions":
             call.respond(404, "")
+        elif call.rank is not None and call.rank >= self.ranks:
+            message = f"data_parallel_rank {call.rank} is out of range [0, {self.ranks})."
+            call.event({"error": {"message": message, "code": 400}})
+        elif "logit_bias" in call.body and not self.takes_logit_bias:
+            call.respond(400, {"error": {"message": "logit_bias is not supported with speculative decoding"}})
         elif self.automatic:
             prompt = call.body["prompt"]
             ids = self.tokenizer.encode(prompt).ids if isinstance(prompt, str) else prompt

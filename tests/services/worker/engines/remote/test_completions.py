@@ -12,8 +12,16 @@ from llguidance import LLMatcher, LLTokenizer
 
 from segue.protocol.messages import GenerationRequest, PromptLogprobs, Sampling, TokenLogprobs
 from segue_worker.engines.base import MIN_LOGPROB, InvalidJobError
-from segue_worker.engines.remote.completions import Json, ServerError, read_event, request_body, restricted
-from segue_worker.engines.remote.lark import to_lark
+from segue_worker.engines.remote.completions import (
+    Json,
+    ServerError,
+    read_event,
+    request_body,
+    restrict_first_token,
+    restrict_to_one_token,
+)
+from segue_worker.engines.remote.lark import mask_grammar, to_lark
+from tests.services.worker.engines.remote.scripted_server import first_tokens
 
 REQUEST = GenerationRequest("r", "m", (5, 6, 7), 3, 10, "tenant-name", "ab" * 32, stop_token_ids=(1, 9_999))
 
@@ -43,25 +51,39 @@ def test_values_stay_within_the_apis_ranges() -> None:
         body_of(tokens=(5, 6, 100))
 
 
-def test_a_resumed_answer_counts_its_output_or_is_refused() -> None:
+def test_a_resumed_answer_counts_its_output_and_has_no_grammar() -> None:
     resumed = body_of(Sampling(min_tokens=5, repetition_penalty=1.5, prompt_logprobs=2), output_start=1)
     assert resumed["min_tokens"] == 3 and "echo" not in resumed
     assert "structured_outputs" not in body_of(Sampling(grammar='start: "a"'), output_start=1)
-    for sampling in (Sampling(presence_penalty=1), Sampling(frequency_penalty=-1)):
-        with pytest.raises(ServerError, match="cannot resume"):
-            body_of(sampling, output_start=1)
 
 
-@pytest.mark.parametrize(("min_tokens", "mask", "allowed"), [(0, [1, 7], [1, 7]), (5, [1, 7], [7]), (5, [1], [1])])
-def test_a_redraw_stops_before_min_tokens_only_if_it_must(min_tokens: int, mask: list[int], allowed: list[int]) -> None:
-    body = restricted(body_of(Sampling(grammar='start: "a"', min_tokens=min_tokens)), np.isin(range(100), mask))
-    assert (body["allowed_token_ids"], body["min_tokens"], "structured_outputs" in body) == (allowed, 0, False)
+@pytest.mark.parametrize(
+    ("min_tokens", "mask", "allowed", "sent_min_tokens"),
+    [(0, [1, 7], [1, 7], 0), (5, [1, 7], [7], 5), (5, [1], [1], 0)],
+)
+def test_a_restricted_request_stops_before_min_tokens_only_if_it_must(
+    min_tokens: int, mask: list[int], allowed: list[int], sent_min_tokens: int
+) -> None:
+    body = body_of(Sampling(grammar='start: "a"', min_tokens=min_tokens))
+    one = restrict_to_one_token(body, np.isin(range(100), mask))
+    assert (one["allowed_token_ids"], one["min_tokens"], "structured_outputs" in one) == (allowed, 0, False)
+    rest = restrict_first_token(body, np.isin(range(100), mask))
+    assert (first_tokens(rest), rest["min_tokens"]) == (allowed, sent_min_tokens)
 
 
 def test_a_mask_beyond_the_servers_limit_becomes_a_grammar() -> None:
-    assert len(restricted(body_of(), np.arange(2_000) < 1_024)["allowed_token_ids"]) == 1_024
-    body = restricted(body_of(), ~np.isin(range(1_028), [0, 2, 500]))
+    assert len(restrict_to_one_token(body_of(), np.arange(2_000) < 1_024)["allowed_token_ids"]) == 1_024
+    body = restrict_to_one_token(body_of(), ~np.isin(range(1_028), [0, 2, 500]))
     assert "<[1-1,3-499,501-1027]>" in body["structured_outputs"]["grammar"] and "allowed_token_ids" not in body
+
+
+def test_a_masks_grammar_restricts_only_the_first_token() -> None:
+    tokenizer = LLTokenizer("byte")
+    matcher = LLMatcher(tokenizer, mask_grammar(np.array([3, 4, 200]), tokenizer.vocab_size), log_level=0)
+    assert np.flatnonzero(list(matcher.compute_logit_bias())).tolist() == [3, 4, 200]
+    for token in (200, 9, 255):
+        assert matcher.consume_token(token)
+        assert all(matcher.compute_logit_bias())
 
 
 def test_an_echo_supplies_the_prompts_logprobs_at_their_own_width() -> None:

@@ -3,49 +3,20 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
-from contextlib import aclosing, asynccontextmanager
-from typing import Any
 
 import pytest
 
 from segue.continuation.tenancy import owner
 from segue.protocol.messages import FinishReason, Sampling
 from segue.supervision import handle_crashes
-from segue_worker.engines.base import JobEnded, TokensGenerated
-from segue_worker.engines.remote.factory import load_remote_engine
-from segue_worker.settings import WorkerSettings
+from segue_worker.engines.base import JobEnded
 from tests.services.worker.engines.driver import Driver, Run, prompt
-from tests.services.worker.engines.remote.scripted_server import Call, ScriptedServer
-from tests.services.worker.harness import SALT, until
+from tests.services.worker.engines.remote.jobs import ending, start
+from tests.services.worker.engines.remote.scripted_server import ScriptedServer
+from tests.services.worker.harness import SALT
+from tests.support.polling import until
 
 GRAMMAR = {"sampling": Sampling(grammar="start: <[10]> <[11]>"), "stop_token_ids": (1,)}
-CALLS = "start: (TEXT | <[4]> <[10]> <[11-12]> <[5]>)*\nTEXT: /(?s:.*)/"
-
-
-@asynccontextmanager
-async def driving(server: ScriptedServer, **settings: object) -> AsyncIterator[Driver]:
-    engine = await load_remote_engine(WorkerSettings(engine="remote", engine_url=server.url, **settings))
-    async with aclosing(engine):
-        driver = Driver(engine)
-        await engine.warm_up()
-        server.automatic = False
-        yield driver
-
-
-@pytest.fixture
-async def driver(server: ScriptedServer) -> AsyncIterator[Driver]:
-    async with driving(server) as driver:
-        yield driver
-
-
-async def start(driver: Driver, server: ScriptedServer, length: int = 10, **fields: object) -> tuple[Run, Call]:
-    return driver.submit(driver.reserve(prompt(length), **fields)), await server.calls.get()
-
-
-async def ending(driver: Driver, run: Run) -> JobEnded:
-    (event,) = (await driver.finish(run)).events_of(JobEnded)
-    return event
 
 
 async def test_a_long_prompt_streams_and_ends_with_the_servers_hits(driver: Driver, server: ScriptedServer) -> None:
@@ -115,20 +86,6 @@ async def test_a_broken_stream_fails_only_its_job(driver: Driver, server: Script
             assert (run.tokens, ended.invalid, crashes) == ((7,), False, [])
 
 
-async def test_a_stream_is_delayed_until_the_server_answers_its_redraw(driver: Driver, server: ScriptedServer) -> None:
-    run, call = await start(driver, server, sampling=Sampling(grammar=CALLS), stop_token_ids=(1,), max_new_tokens=9)
-    call.tokens(4)
-    await until(lambda: run.tokens == (4,))
-    assert run.assignment not in driver.engine.stats().delayed_jobs
-    call.tokens(20)
-    for token in (10, 11):
-        call = await server.calls.get()
-        assert run.assignment in driver.engine.stats().delayed_jobs
-        (call.finish if call.body["max_tokens"] == 1 else call.tokens)(token)
-    await until(lambda: run.tokens == (4, 10, 11))
-    assert run.assignment not in driver.engine.stats().delayed_jobs
-
-
 async def test_a_refusal_is_invalid_and_quotes_no_input(driver: Driver, server: ScriptedServer) -> None:
     for fields, message in (({}, "temperature is too high {'input': 'secret'}"), (GRAMMAR, "Grammar error: secret")):
         run, call = await start(driver, server, **fields)
@@ -145,109 +102,6 @@ async def test_an_idle_worker_stops_when_its_server_is_down(driver: Driver, serv
         await driver.engine.aclose()
     assert f"{server.url} is down" in str(crashes[0])
     assert driver.running_at_failure == []
-
-
-@pytest.mark.matrix
-@pytest.mark.parametrize(("answer", "allowed"), [((10, 11, 1), 3), ((10, 1), 1), ((12, 11, 1), 0), ((10, 11, 600), 2)])
-async def test_a_non_preemptible_answer_fails_before_a_token_that_breaks_its_grammar(
-    driver: Driver, server: ScriptedServer, answer: tuple[int, ...], allowed: int
-) -> None:
-    run, call = await start(driver, server, non_preemptible=True, **GRAMMAR)
-    call.finish(*answer, reason="stop")
-    ended = await ending(driver, run)
-    assert "structured_outputs" in call.body and server.calls.empty()
-    assert (run.tokens, "enable_in_reasoning" in ended.error) == (answer[:allowed], allowed < len(answer))
-
-
-async def test_a_server_that_ignores_grammars_runs_only_resumable_answers(server: ScriptedServer) -> None:
-    server.follows_grammars = False
-    async with driving(server) as driver:
-        ended = await ending(driver, driver.submit(driver.reserve(prompt(10), non_preemptible=True, **GRAMMAR)))
-        assert ended.invalid and "--structured-outputs-config" in ended.error and server.calls.empty()
-        _, call = await start(driver, server, **GRAMMAR)
-        assert "structured_outputs" not in call.body
-
-
-async def resume_in_call(driver: Driver, server: ScriptedServer, limit: int = 10, **sampling: Any) -> tuple[Run, Call]:
-    """Resume an answer that has written some text and the start token of a call."""
-    fields = {"sampling": Sampling(grammar=CALLS, **sampling), "stop_token_ids": (1,), "output_start": 1}
-    return driver.submit(driver.reserve((9, 50, 4), limit, **fields)), await server.calls.get()
-
-
-def scored(*logprobs: float) -> dict[str, object]:
-    return {"token_logprobs": logprobs, "top_logprobs": [{}] * len(logprobs)}
-
-
-async def test_a_resumed_answer_that_follows_its_grammar_is_one_request(driver: Driver, server: ScriptedServer) -> None:
-    run, call = await resume_in_call(driver, server)
-    call.tokens(10, 12)
-    call.finish(5, 51, 1, reason="stop", cached_tokens=2)
-    assert await ending(driver, run) == JobEnded(run.assignment, FinishReason.STOP, cached_tokens=2)
-    assert run.tokens == (10, 12, 5, 51, 1) and "structured_outputs" not in call.body and server.calls.empty()
-
-
-@pytest.mark.matrix
-@pytest.mark.parametrize("forbidden", [13, 1, 4, 600])
-async def test_a_forbidden_token_is_drawn_again(driver: Driver, server: ScriptedServer, forbidden: int) -> None:
-    run, first = await resume_in_call(driver, server, logprobs=1, min_tokens=6)
-    first.tokens(10, forbidden, 5, logprobs=scored(-1, -9, -9))
-    await first.closed.wait()
-
-    redraw = await server.calls.get()
-    assert redraw.body.items() >= {"prompt": [9, 50, 4, 10], "max_tokens": 1, "allowed_token_ids": [11, 12]}.items()
-    redraw.finish(12, logprobs=scored(-2), cached_tokens=3)
-
-    rest = await server.calls.get()
-    assert rest.body == first.body | {"prompt": [9, 50, 4, 10, 12], "max_tokens": 8, "min_tokens": 2}
-    rest.finish(5, 51, 1, reason="stop", logprobs=scored(-3, -4, -5), cached_tokens=4)
-    assert await ending(driver, run) == JobEnded(run.assignment, FinishReason.STOP)
-    logprobs = [entry.logprob for event in run.events_of(TokensGenerated) for entry in event.logprobs]
-    assert (run.tokens, logprobs) == ((10, 12, 5, 51, 1), [-1, -2, -3, -4, -5])
-    assert (run.computed_tokens, redraw.body["cache_salt"]) == (3, first.body["cache_salt"])
-
-
-@pytest.mark.parametrize(
-    ("limit", "answer", "redrawn", "reason"),
-    [(1, (13,), 10, FinishReason.LENGTH), (10, (10, 11, 5, 5), 1, FinishReason.STOP)],
-)
-async def test_a_redrawn_token_can_end_the_answer(
-    driver: Driver, server: ScriptedServer, limit: int, answer: tuple[int, ...], redrawn: int, reason: FinishReason
-) -> None:
-    run, call = await resume_in_call(driver, server, limit)
-    call.finish(*answer)
-    (await server.calls.get()).finish(redrawn, reason=reason.name.lower())
-    assert await ending(driver, run) == JobEnded(run.assignment, reason)
-    assert run.tokens == (*answer[:-1], redrawn) and server.calls.empty()
-
-
-async def test_a_server_that_ignores_the_mask_fails_the_answer(driver: Driver, server: ScriptedServer) -> None:
-    run, call = await resume_in_call(driver, server)
-    call.tokens(13)
-    (await server.calls.get()).finish(13)
-    ended = await ending(driver, run)
-    assert ended.invalid and "enable_in_reasoning" in ended.error and not run.events_of(TokensGenerated)
-
-
-@pytest.mark.matrix
-@pytest.mark.parametrize("turns", range(8))
-async def test_a_job_can_be_cancelled_at_a_forbidden_token(driver: Driver, server: ScriptedServer, turns: int) -> None:
-    run, call = await resume_in_call(driver, server)
-    call.tokens(10, 13)
-    while not run.tokens:  # noqa: ASYNC110
-        await asyncio.sleep(0)
-    for _ in range(turns):
-        await asyncio.sleep(0)
-    driver.engine.cancel(run.assignment)
-    assert (await ending(driver, run)).cancelled and run.tokens == (10,)
-    await call.closed.wait()
-
-
-@pytest.mark.parametrize("by_position", [True, False])
-async def test_a_resumed_answer_never_repeats_its_first_draws(server: ScriptedServer, by_position: bool) -> None:
-    server.draws_by_position = by_position
-    async with driving(server) as driver:
-        (_, first), (_, resumed) = await start(driver, server), await start(driver, server, output_start=5)
-    assert resumed.body.get("seed") == (first.body["seed"] if by_position else None)
 
 
 async def test_routers_learn_recent_prefixes_up_to_the_size_of_the_cache(

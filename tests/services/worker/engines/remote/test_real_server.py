@@ -5,15 +5,16 @@ from __future__ import annotations
 import json
 from contextlib import aclosing
 from pathlib import Path
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from tokenizers import Tokenizer
 
 from segue.protocol.messages import FinishReason, Sampling
 from segue_worker.engines.base import JobEnded, TokensGenerated
-from segue_worker.engines.remote import completions, engine
+from segue_worker.engines.remote import answer, completions
 from segue_worker.engines.remote.factory import load_remote_engine
+from segue_worker.engines.remote.probes import Prober
 from segue_worker.settings import WorkerSettings
 from tests.services.worker import harness
 from tests.services.worker.engines.driver import Driver, Run, prompt
@@ -41,7 +42,8 @@ async def test_redraws_repeat_the_servers_own_constrained_answer(
 ) -> None:
     folder = write_random_model(tmp_path / "model")
     monkeypatch.setattr(harness, "TIMEOUT_S", 900.0)
-    monkeypatch.setattr(engine, "restricted", redraws := Mock(wraps=completions.restricted))
+    requests = Mock(wraps=completions.request_body)
+    monkeypatch.setattr(answer, "request_body", requests)
     # Only the V2 runner's draws depend on the position alone. The bias makes a random model begin calls.
     draws = {"temperature": 1.0, "seed": 7} if build.runner == "v2" else {}
     sampling = Sampling(grammar=json.dumps({"grammars": CALLS}), logit_bias=((OPEN, 8.0),), logprobs=1, **draws)
@@ -51,18 +53,22 @@ async def test_redraws_repeat_the_servers_own_constrained_answer(
         async with aclosing(await load_remote_engine(settings)) as remote:
             driver = Driver(remote)
             whole = await driver.generate(prompt(20), LENGTH, **fields)
-            assert whole.events[-1].finish_reason is FinishReason.LENGTH and not redraws.called
+            assert whole.events[-1].finish_reason is FinishReason.LENGTH and requests.call_count == 1
             opened = whole.tokens.index(OPEN) + 1
             call = whole.tokens[opened : whole.tokens.index(CLOSE)]
             assert len(json.loads(Tokenizer.from_file(str(folder / "tokenizer.json")).decode(call))) == 2
             scored = await driver.generate(prompt(20) + whole.tokens, 1, sampling=Sampling(prompt_logprobs=1))
             expected = list(scored.events_of(TokensGenerated)[0].prompt_logprobs.logprobs)
 
-            for max_allowed_ids in (1_024, 0):  # With 0, each mask is sent as a grammar.
-                monkeypatch.setattr(completions, "_MAX_ALLOWED_IDS", max_allowed_ids)
-                redraws.reset_mock()
-                rest = await driver.generate(prompt(20) + whole.tokens[:opened], LENGTH - opened, **fields)
-                assert rest.events[-1] == JobEnded(rest.assignment, FinishReason.LENGTH) and redraws.called
+            # Without grammars, a forbidden token is replaced by a request of its own.
+            for follows_grammars in (True, False):
+                monkeypatch.setattr(Prober, "_follows_grammars", AsyncMock(return_value=follows_grammars))
+                async with aclosing(await load_remote_engine(settings)) as resuming:
+                    requests.reset_mock()
+                    rest = await Driver(resuming).generate(
+                        prompt(20) + whole.tokens[:opened], LENGTH - opened, **fields
+                    )
+                assert rest.events[-1] == JobEnded(rest.assignment, FinishReason.LENGTH) and requests.call_count > 1
                 assert rest.tokens == whole.tokens[opened:]
-                if max_allowed_ids:  # The server reports logprobs after a grammar's mask, but before this one.
+                if not follows_grammars:  # The server reports logprobs after a grammar's mask, but before this one.
                     assert logprobs(rest) == pytest.approx(expected[-len(rest.tokens) :], abs=1e-3)

@@ -1,0 +1,66 @@
+"""Carry the presence and frequency penalties of a resumed answer over to a new request, as a logit bias. No I/O.
+
+The server penalizes only the tokens that a request has generated itself. With a presence penalty of 0.5 and a frequency
+penalty of 0.25, a request that continues the output `7 7 9` therefore gets the bias {7: -1.0, 9: -0.75}.
+
+The server's own frequency penalty stays on, because counts add up. Its presence penalty is turned off, because it would
+penalize a token of the earlier output for the second time. A token that is new to the answer thus lacks its presence
+penalty until the next request. That changes nothing until the token is drawn again, which `RepeatFinder` detects.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import replace
+
+from segue.protocol.messages import GenerationRequest, Sampling
+
+MAX_BIASED_TOKENS = 1_024
+"""A longer `logit_bias` raises an error inside vLLM's V2 model runner, which ends the server."""
+_MAX_CLIENT_BIASED_TOKENS = MAX_BIASED_TOKENS // 2
+
+
+def can_carry_penalties(request: GenerationRequest) -> bool:
+    """Return whether the request continues a penalized answer, and its own logit bias leaves room for the penalties."""
+    sampling = request.sampling
+    is_penalized = bool(sampling.presence_penalty or sampling.frequency_penalty)
+    return is_penalized and request.resumed and len(sampling.logit_bias) <= _MAX_CLIENT_BIASED_TOKENS
+
+
+def carry_penalties(request: GenerationRequest) -> Sampling:
+    """Return the sampling parameters with the penalties of the earlier output in their logit bias.
+
+    If the output has more distinct tokens than fit, those that it has not used for the longest time are left out.
+    """
+    sampling = request.sampling
+    output = request.tokens[request.output_start :].tolist()
+    bias = dict(sampling.logit_bias)
+    # A Counter keeps its keys in the order of their first occurrence, so the latest token comes first.
+    for token, count in Counter(reversed(output)).items():
+        if token in bias or len(bias) < MAX_BIASED_TOKENS:
+            bias[token] = bias.get(token, 0.0) - sampling.presence_penalty - count * sampling.frequency_penalty
+    return replace(sampling, presence_penalty=0.0, logit_bias=tuple(sorted(bias.items())))
+
+
+class RepeatFinder:
+    """Finds the first token of one request that the server drew without the presence penalty that it had earned.
+
+    Args:
+        request: The rest of the answer, with the client's sampling parameters.
+        carried: The result of `carry_penalties` for it.
+    """
+
+    def __init__(self, request: GenerationRequest, carried: Sampling) -> None:
+        earlier_output = request.tokens[request.output_start :].tolist()
+        self._penalized = {token for token, _ in carried.logit_bias}.intersection(earlier_output)
+        self._new: set[int] = set()
+
+    def find(self, tokens: Sequence[int]) -> int | None:
+        """Take the request's next tokens, and return the index of the first such repeat among them, if there is one."""
+        for index, token in enumerate(tokens):
+            if token in self._new:
+                return index
+            if token not in self._penalized:
+                self._new.add(token)
+        return None
