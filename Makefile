@@ -56,7 +56,7 @@ help:
 $(VENV)/.runtime: pyproject.toml requirements.lock
 	@echo "setting up $(VENV) (once; a few minutes)"
 	@$(CREATE_VENV) $(if $(wildcard $@),,--clear) --torch requirements.lock $(VENV)
-	@$(BIN)/python -m pip install --constraint requirements.lock --editable '.[embedded]'
+	@$(BIN)/python -m pip install --constraint requirements.lock --editable '.[embedded,native]'
 	@$(MARK_INSTALLED)
 
 $(VENV)/.installed: $(VENV)/.runtime $(REQUIREMENTS)/ingress.lock
@@ -67,11 +67,20 @@ $(VENV)/.installed: $(VENV)/.runtime $(REQUIREMENTS)/ingress.lock
 
 setup: $(VENV)/.installed
 
-up: $(ENGINE_SETUP) $(VENV)/.runtime
-	@$(BIN)/segue up $(ENGINE_ARGS) $(ARGS)
+# The remote engine needs no torch, so it runs from a small environment of its own.
+ifeq ($(ENGINE),remote)
+SEGUE_SETUP := $(call environment,remote)
+SEGUE := .venvs/remote/bin/segue
+else
+SEGUE_SETUP := $(VENV)/.runtime
+SEGUE := $(BIN)/segue
+endif
 
-demo: $(ENGINE_SETUP) $(VENV)/.runtime
-	@$(BIN)/segue demo $(ENGINE_ARGS) $(ARGS)
+up: $(ENGINE_SETUP) $(SEGUE_SETUP)
+	@$(SEGUE) up $(ENGINE_ARGS) $(ARGS)
+
+demo: $(ENGINE_SETUP) $(SEGUE_SETUP)
+	@$(SEGUE) demo $(ENGINE_ARGS) $(ARGS)
 
 # The tests start hundreds of Python processes. Without cached bytecode, each would compile the sources again.
 unexport PYTHONDONTWRITEBYTECODE

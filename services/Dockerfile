@@ -1,6 +1,7 @@
 # Image of one service: router, worker, catalog or ingress. Build it from the repository root:
 #   docker build -f services/Dockerfile --build-arg SERVICE=router -t segue-router .
 # For a worker on NVIDIA GPUs, add --build-arg TORCH=cuda (several GB; the driver comes from the node).
+# For a worker that runs only the remote engine, add --build-arg TORCH=none.
 ARG SERVICE
 
 FROM docker.io/library/python:3.11-slim AS build
@@ -10,11 +11,14 @@ ENV PATH=/venv/bin:$PATH PIP_NO_CACHE_DIR=1 PIP_DISABLE_PIP_VERSION_CHECK=1
 COPY pyproject.toml requirements.lock ./
 ARG SERVICE
 ARG TORCH=cpu
+# These are the packages of the extra `native`.
 # PyPI's torch for Linux brings CUDA; the CPU build of the same version is in PyTorch's own index.
 RUN [ "$SERVICE" != worker ] || case "$TORCH" in \
-      cpu) pip install -c requirements.lock --extra-index-url https://download.pytorch.org/whl/cpu torch ;; \
-      cuda) pip install -c requirements.lock torch ;; \
-      *) echo "TORCH is cpu or cuda, not $TORCH" >&2; exit 1 ;; \
+      cpu) pip install -c requirements.lock --extra-index-url https://download.pytorch.org/whl/cpu torch \
+        && pip install -c requirements.lock transformers ;; \
+      cuda) pip install -c requirements.lock torch transformers ;; \
+      none) ;; \
+      *) echo "TORCH is cpu, cuda or none, not $TORCH" >&2; exit 1 ;; \
     esac
 # Install only this service's locked dependencies, before the source, so that the layer stays cached.
 RUN python -c "import tomllib; p = tomllib.load(open('pyproject.toml', 'rb'))['project']; \

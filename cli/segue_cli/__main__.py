@@ -9,6 +9,7 @@ import shlex
 import sys
 from datetime import datetime
 from importlib import metadata
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
@@ -131,6 +132,14 @@ def _choose_engine(
     return engine, {"vllm_python": python, "vllm_args": arguments}
 
 
+def _require_torch(user: str) -> None:
+    if find_spec("torch") is None:
+        raise typer.BadParameter(
+            f"{user} needs PyTorch, which this environment lacks: use `make up` or `make demo`, "
+            "or install Segue's extra `native`"
+        )
+
+
 def _find_servers(engine: EngineName, urls: list[str], models: list[str], workers: int | None) -> list[RemoteServer]:
     """Check the remote engine's options, and ask each server for its model."""
     if (engine == "remote") != bool(urls):
@@ -229,7 +238,9 @@ def up(
     ingress_settings = {"keys_file": str(keys.absolute())} if keys else {}
     # There is only one router, so streams must outlast its restart.
     ingress_settings["router_wait_s"] = os.environ.get("SEGUE_INGRESS_ROUTER_WAIT_S") or "30"
+    servers = _find_servers(engine_name, engine_url or [], model or [], workers)
     if engine_name == "native":
+        _require_torch("the native engine")
         settings = {**settings, "quantization": os.environ.get("SEGUE_WORKER_QUANTIZATION") or "auto"}
     if chat_template_date:
         settings = {**settings, "chat_template_date": chat_template_date.date().isoformat()}
@@ -241,7 +252,7 @@ def up(
         threads=threads,
         port=up_command.default_port() if port is None else port,
         engine=engine_name,
-        servers=tuple(_find_servers(engine_name, engine_url or [], model or [], workers)),
+        servers=tuple(servers),
         worker_settings=settings,
         model_options={
             "--alias": alias or (),
@@ -292,6 +303,8 @@ def demo(
     from segue_cli.demo import command
 
     engine_name, settings = _choose_engine(engine, echo, vllm_python, vllm_args)
+    if not echo:
+        _require_torch("the comparison with transformers")
     raise typer.Exit(
         command.run(
             model=model, device=device, engine=engine_name, settings=settings, threads=threads, report_dir=report

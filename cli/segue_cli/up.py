@@ -131,7 +131,10 @@ async def _serve(spec: ClusterSpec, logs: ClusterLogs) -> None:
         with announce(addresses):
             print(_summary(cluster, dashboard_link, logs.folder), flush=True)
             await stop.wait()
-        _report("stopping; the workers save their KV cache first (Ctrl-C again to skip that)")
+        if spec.engine == "remote":
+            _report("stopping; the vLLM servers keep running (Ctrl-C again to stop at once)")
+        else:
+            _report("stopping; the workers save their KV cache first (Ctrl-C again to skip that)")
 
 
 @contextmanager
@@ -153,26 +156,43 @@ def _startup_progress() -> Iterator[Callable[[str, float], None]]:
 
 
 def _summary(cluster: Cluster, dashboard_link: str, log_folder: Path) -> str:
+    workers = {name: f"{worker.target} (gRPC)" for name, worker in cluster.workers.items()}
+    for name, server in zip(cluster.workers, cluster.spec.servers, strict=False):
+        workers[name] += f", in front of {server.url}"
     rows = {
         "API": cluster.base_url,
         "dashboard": dashboard_link,
         "model": ", ".join(cluster.model_folders),
         "router": f"{cluster.router_target} (gRPC)",
         "catalog": f"{cluster.catalog_target} (gRPC)",
-        **{name: f"{worker.target} (gRPC)" for name, worker in cluster.workers.items()},
+        **workers,
         "logs": _short_path(log_folder),
     }
     table = "\n".join(f"  {label:<11}{value}" for label, value in rows.items())
     # `make up` runs this command from a virtual environment that the user has not activated.
     segue = "segue" if shutil.which("segue") else _short_path(Path(sys.executable).with_name("segue"))
     condition = ", after `export SEGUE_API_KEY=<your key>`" if _requires_key(cluster) else ""
+    if cluster.spec.engine == "remote":
+        inspection = "top         # see which worker is answering"
+    else:
+        inspection = "cache ls    # list the stored KV cache"
     return (
         f"\nSegue is ready. Ctrl-C stops it.\n\n{table}\n\n"
         f"Try these in another terminal{condition}:\n\n"
         f"{segue} chat        # chat, and see what each turn reused\n"
-        f"{segue} cache ls    # list the stored KV cache\n"
+        f"{segue} {inspection}\n"
         f"{curl_example(cluster, next(iter(cluster.model_folders)))}\n"
+        f"{_failover_hint(cluster.spec)}"
     )
+
+
+def _failover_hint(spec: ClusterSpec) -> str:
+    """Say how to see a failover between remote servers. The other engines have `segue demo` for that."""
+    if not spec.servers:
+        return ""
+    if len({server.name for server in spec.servers}) == len(spec.servers):
+        return "\nAn answer survives the loss of its server only if a second --engine-url serves the same model.\n"
+    return "\nTo see a failover, ask for a long answer, and kill the vLLM server of the worker that is answering.\n"
 
 
 def _requires_key(cluster: Cluster) -> bool:

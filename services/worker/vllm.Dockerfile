@@ -7,9 +7,8 @@ WORKDIR /src
 RUN python3 -m venv /venv
 ENV PATH=/venv/bin:$PATH PIP_NO_CACHE_DIR=1 PIP_DISABLE_PIP_VERSION_CHECK=1
 COPY pyproject.toml requirements.lock ./
-# Only the native engine needs torch, and a second copy would add gigabytes.
 RUN python -c "import tomllib; p = tomllib.load(open('pyproject.toml', 'rb'))['project']; \
-    print(*p['dependencies'], *p['optional-dependencies']['worker'], sep='\n')" | grep -v '^torch=' > requirements.txt \
+    print(*p['dependencies'], *p['optional-dependencies']['worker'], sep='\n')" > requirements.txt \
     && pip install -c requirements.lock -r requirements.txt
 COPY README.md LICENSE ./
 COPY libs libs

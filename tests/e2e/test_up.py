@@ -7,16 +7,19 @@ import json
 import os
 import re
 import signal
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
 import httpx2
 import pytest
+from tokenizers import Tokenizer
 
 from segue_cli.embedded.polling import poll
+from segue_worker.models.tiny import write_tiny_without_weights
 from tests.e2e.support import SEGUE, TIMEOUT_S
+from tests.services.worker.engines.remote.scripted_server import ScriptedServer, listening
 from tests.support.paths import REPO_ROOT
 from tests.support.processes import alive, descendants, run_command, start_process
 
@@ -62,8 +65,8 @@ class UpProcess:
 
 
 @asynccontextmanager
-async def segue_up(*flags: str) -> AsyncIterator[UpProcess]:
-    async with start_process([*UP, *flags]) as process:
+async def segue_up(*flags: str, command: Sequence[str] = UP) -> AsyncIterator[UpProcess]:
+    async with start_process([*command, *flags]) as process:
         up = UpProcess(process)
         collecting = asyncio.gather(up.collect(process.stdout), up.collect(process.stderr))
         yield up
@@ -148,6 +151,41 @@ async def test_second_cluster_is_refused_and_second_ctrl_c_skips_the_drain() -> 
         await up.wait_for_output("Ctrl-C again")
         assert await up.stop(signal.SIGINT) == 130
     assert "after SIGTERM" not in up.output
+
+
+@pytest.mark.slow
+async def test_a_cluster_on_remote_servers_runs_without_torch(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "sitecustomize.py").write_text(
+        "import sys\n"
+        "sys.modules.update(torch=None, transformers=None)\n"
+        "print('torch cannot be imported', file=sys.stderr)\n"
+    )
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
+    model = tmp_path / "model"
+    model.mkdir()
+    write_tiny_without_weights(model)
+    tokenizer = Tokenizer.from_file(str(model / "tokenizer.json"))
+    command = (*SEGUE, "up", "--engine", "remote", "--port", "0")
+    async with (
+        listening(ScriptedServer(tokenizer, str(model))) as first,
+        listening(ScriptedServer(tokenizer, str(model))) as second,
+        segue_up("--engine-url", first.url, "--engine-url", second.url, command=command) as up,
+    ):
+        example = await up.wait_for_output(CURL_EXAMPLE)
+        curl = await run_command(["bash", "-c", example[0]], TIMEOUT_S)
+        assert re.search('"finish_reason": ?"(length|stop)"', curl.stdout), curl.output
+
+        await up.wait_for_output("To see a failover")
+        assert re.findall(r"(worker-\d) .* in front of (\S+)", up.output) == [
+            ("worker-0", first.url),
+            ("worker-1", second.url),
+        ]
+        top = await run_command([*SEGUE, "top", "--once"], TIMEOUT_S)
+        assert "2 of 2 ready" in top.stdout, top.output
+        assert await up.stop(signal.SIGINT) == 0
+    assert "KV cache" not in up.output
+    for name in ("catalog", "router", "ingress", "worker-0", "worker-1"):
+        assert "torch cannot be imported" in (tmp_path / f".segue/logs/{name}.log").read_text()
 
 
 async def test_chat_template_without_a_model_name_is_refused() -> None:

@@ -33,7 +33,7 @@ SITE_PACKAGES = $$(echo $(@D)/lib/python*/site-packages)
 
 # Segue itself
 
-$(call environment,$(SERVICES) newest): pyproject.toml requirements.lock
+$(call environment,$(SERVICES) newest remote): pyproject.toml requirements.lock
 $(call environment,newest): $(REQUIREMENTS)/ingress.lock
 $(call environment,site): requirements.lock
 TORCH_worker := requirements.lock

@@ -9,6 +9,7 @@ import tomllib
 from pathlib import Path
 
 import pytest
+from packaging.requirements import Requirement
 
 from k8s.render import MANIFESTS
 from segue.service.settings import SERVICES
@@ -75,17 +76,20 @@ def test_an_image_ends_with_its_services_stage_on_the_shared_base(service: str) 
     assert arguments_of(service, "FROM") == stages
 
 
-def test_only_the_worker_brings_torch() -> None:
+@pytest.mark.parametrize("torch", ["cpu", "cuda", "none"])
+def test_only_a_worker_for_the_native_engine_brings_torch(torch: str) -> None:
     extras = tomllib.loads((REPO_ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
-    with_torch = {
-        service for service in SERVICES if any(re.match("torch|transformers", entry) for entry in extras[service])
-    }
-    assert with_torch == {"worker"}
+    native = {Requirement(entry).name for entry in extras["native"]}
+    assert "torch" in native
     for service in SERVICES:
+        assert not native & {Requirement(entry).name for entry in extras[service]}, service
         runs = [run for run in arguments_of(service, "RUN") if "torch" in run]
-        script = "\n".join(["pip() { echo installed; }", "TORCH=cpu", *runs])
+        script = "\n".join(['pip() { echo "$@"; }', f"TORCH={torch}", *runs])
         output = subprocess.run(["sh", "-c", script], check=True, capture_output=True, text=True).stdout
-        assert bool(output) == (service == "worker"), service
+        if service == "worker" and torch != "none":
+            assert native <= set(output.split())
+        else:
+            assert not output, service
 
 
 @pytest.mark.parametrize("missing", ["", "licenses/LICENSE", "recipe/meta.yaml"])

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import sys
 import tomllib
-from importlib.metadata import packages_distributions
+from importlib.metadata import packages_distributions, requires
 
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
@@ -14,7 +14,14 @@ from tests.support.paths import REPO_ROOT
 
 PROJECT = tomllib.loads((REPO_ROOT / "pyproject.toml").read_text())["project"]
 SERVICES = ["router", "worker", "catalog", "ingress"]
-EXTRAS = {"libs": SERVICES, "cli": [*SERVICES, "embedded"]} | {f"services/{name}": [name] for name in SERVICES}
+EXTRAS = {
+    "libs": SERVICES,
+    "cli": [*SERVICES, "embedded", "native"],
+    "services/router": ["router"],
+    "services/worker": ["worker", "native"],
+    "services/catalog": ["catalog"],
+    "services/ingress": ["ingress"],
+}
 IMPORT = re.compile(r"^ *(?:from (?=\S+ import )|import (?=[\w.]+(?: as \w+)?(?:  #.*)?$))(?!segue)(\w+)", re.MULTILINE)
 # vLLM has an environment of its own, and only the type checker imports the other two.
 EXEMPT = {"vllm", "_typeshed", "typing_extensions", *sys.stdlib_module_names}
@@ -29,3 +36,33 @@ def test_every_imported_package_is_declared() -> None:
         assert "grpc" in imported
         for name in imported - EXEMPT:
             assert declared & set(map(canonicalize_name, providers.get(name, []))), f"{folder} imports {name}"
+
+
+def installed_with(requirement: str) -> set[str]:
+    """Return the names of all packages that pip installs for a requirement, directly or through other packages."""
+    visited: set[tuple[str, str]] = set()
+    pending = [Requirement(requirement)]
+    while pending:
+        package = pending.pop()
+        name = canonicalize_name(package.name)
+        for extra in ("", *package.extras):
+            if (name, extra) in visited:
+                continue
+            visited.add((name, extra))
+            if name == "segue":
+                lines = PROJECT["optional-dependencies"][extra] if extra else PROJECT["dependencies"]
+            else:
+                lines = requires(name) or []
+            for dependency in map(Requirement, lines):
+                applies = dependency.marker is None or dependency.marker.evaluate({"extra": extra})
+                if applies:
+                    pending.append(dependency)
+    return {name for name, _ in visited}
+
+
+def test_the_remote_engines_environment_gets_neither_torch_nor_cuda() -> None:
+    requirements = (REPO_ROOT / "tests/environments/remote.txt").read_text()
+    (extras,) = re.findall(r"(?m)^--editable \.(\[.*\])$", requirements)
+    packages = installed_with(f"segue{extras}")
+    assert "markupsafe" in packages  # Only jinja2 requires it, so indirect dependencies were followed.
+    assert not [name for name in packages if re.match("torch|transformers|triton|nvidia|cuda", name)]
