@@ -249,7 +249,8 @@ class WorkerChecker:
             return
         # The machine also counts on the pages of recent pauses, so only a worker without any is checked.
         state, available = self.assignments[event.assignment], event.pages.free + event.pages.evictable
-        if state.generated >= spec.turn_tokens and not state.closed and self._now_ms > self._paused_ms + _SETTLE_MS:
+        has_had_turn = state.preemptible and state.generated >= spec.turn_tokens
+        if has_had_turn and not state.closed and self._now_ms > self._paused_ms + _SETTLE_MS:
             for room, tokens in self._saved.values() if len(self._live()) == len(self.assignments) else ():
                 is_unmet = room.request_id in self._may_save_until_ms and available * spec.page_tokens < tokens
                 if is_unmet and room.tenant == state.request.tenant_tag and room.holds_back(state.request, 1):
