@@ -24,8 +24,8 @@ from segue_cli.embedded.models import DEMO_MODEL, default_cache
 from segue_worker.engines.base import CheckpointRange
 from segue_worker.models.source import resolve
 from tests.services.worker.exactness.model_worker import ModelWorker, run_worker
-from tests.services.worker.harness import until
 from tests.services.worker.processes import catalog_process
+from tests.support.polling import until
 from tests.support.prompts import PromptGenerator
 from tests.support.servers import BackgroundSupervisor
 

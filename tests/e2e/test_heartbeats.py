@@ -13,11 +13,12 @@ from segue.protocol.messages import CompletedDelivery, ErrorDelivery, Heartbeat
 from segue.protocol.wire.convert import to_proto
 from segue_router.routing.discovery import DiscoveryEffect, HeartbeatAccepted, WorkerRegistry
 from segue_worker.endpoint.observer import ResidencyCursor
-from tests.services.router.support.harness import eventually, request
+from tests.services.router.support.harness import request
 from tests.services.router.support.harness import running as router_running
 from tests.services.worker.harness import EPOCH, SALT
 from tests.services.worker.harness import running as worker_running
 from tests.support.fault_proxy import FaultProxy
+from tests.support.polling import until
 
 pytestmark = pytest.mark.slow
 
@@ -64,13 +65,13 @@ async def test_heartbeats_arrive_once_and_in_order_across_tunnel_losses(monkeypa
                 )
             )
             for losses in range(LOSSES + 1):
-                await eventually(lambda: harness.metric("pool_writers", contour="active") == 2, "two tunnels")
+                await until(lambda: harness.metric("pool_writers", contour="active") == 2, "two tunnels")
                 count = len(recorder.received)
-                await eventually(lambda since=count: len(recorder.received) >= since + 5, "heartbeats")  # type: ignore[misc]
+                await until(lambda since=count: len(recorder.received) >= since + 5, "heartbeats")  # type: ignore[misc]
                 assert len(recorder.tunnels()) >= losses
                 if losses < LOSSES:
                     proxy.reset(oldest=1)
-                    await eventually(lambda: proxy.accepted == 3 + losses, "a replacement tunnel")  # noqa: B023
+                    await until(lambda: proxy.accepted == 3 + losses, "a replacement tunnel")  # noqa: B023
             sequences = [heartbeat.sequence for _, heartbeat, _ in recorder.received]
             assert all(after > before for before, after in pairwise(sequences)), "duplicated or reordered"
             assert all(accepted for _, _, accepted in recorder.received)
@@ -106,11 +107,11 @@ async def test_periodic_swaps_under_load_fetch_no_snapshot_and_end_no_answer() -
 
         async def wait_for_swaps(count: int) -> None:
             generation = router.workers.pool.status().pool.generation + count
-            await eventually(lambda: router.workers.pool.status().pool.generation >= generation, "swaps")
+            await until(lambda: router.workers.pool.status().pool.generation >= generation, "swaps")
 
         worker.engine.pause()
         long_answer = asyncio.create_task(generate(0, 4))
-        await eventually(lambda: len(worker.machine) == 1, "an assignment")
+        await until(lambda: len(worker.machine) == 1, "an assignment")
         await wait_for_swaps(3)  # Its tunnel is now long past the force-close deadline.
         worker.engine.resume()
         await long_answer
@@ -122,4 +123,4 @@ async def test_periodic_swaps_under_load_fetch_no_snapshot_and_end_no_answer() -
         assert [heartbeat.sequence for _, heartbeat, _ in recorder.received if heartbeat.snapshot] == [1]
         assert len(recorder.tunnels()) > 1 and not router.monitor.losses and not router.monitor.registry.rejected
         advertised = len(worker.observer.heartbeat(0, ResidencyCursor())[0].resident)
-        await eventually(lambda: router.monitor.fleet.index.count("w") == advertised, "the router knows every prefix")
+        await until(lambda: router.monitor.fleet.index.count("w") == advertised, "the router knows every prefix")

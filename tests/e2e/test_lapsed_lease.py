@@ -22,11 +22,12 @@ from segue_cli.embedded.ports import free_ports
 from segue_router.server import Router
 from segue_router.settings import RouterSettings
 from tests.e2e.support import TIMEOUT_S, random_prompt
-from tests.services.catalog.support.server import RunningCatalog, empty_catalog, job_result, until
+from tests.services.catalog.support.server import RunningCatalog, empty_catalog, job_result
 from tests.services.router.support.harness import shut_down
 from tests.services.worker.processes import Process
 from tests.support.deployment import RELAXED_ROUTER_SETTINGS
 from tests.support.fault_proxy import FaultProxy
+from tests.support.polling import until
 from tests.support.router_client import Tenant, generate, generate_request
 
 if TYPE_CHECKING:

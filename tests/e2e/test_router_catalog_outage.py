@@ -20,8 +20,9 @@ from segue_router.server import Router
 from segue_router.settings import RouterSettings
 from tests.services.router.support.fake_catalog import model
 from tests.services.router.support.fake_worker import Job, scripted_worker
-from tests.services.router.support.harness import eventually, ingress_to, shut_down
+from tests.services.router.support.harness import ingress_to, shut_down
 from tests.support.paths import REPO_ROOT
+from tests.support.polling import until
 
 if TYPE_CHECKING:
     from segue_cli.embedded.etcd import EtcdServer
@@ -90,23 +91,23 @@ async def test_router_survives_a_catalog_crash(
             pool = router.workers.pool
             try:
                 async with ingress_to(service.target) as ingress:
-                    await eventually(lambda: bool(router.monitor.fleet.views()), "first heartbeat")
+                    await until(lambda: bool(router.monitor.fleet.views()), "first heartbeat")
                     await (await ingress.submit()).completed(4)
                     await catalog.kill()
-                    await eventually(lambda: not router.endpoints.counters.catalog_connected, "noticed")
+                    await until(lambda: not router.endpoints.counters.catalog_connected, "noticed")
                     await (await ingress.submit()).completed(4)
                     # The fake worker does not renew its lease, so the restarted catalog has an empty map.
                     await catalog.start()
-                    await eventually(lambda: bool(router.endpoints.counters.catalog_connected), "followed again")
-                    await eventually(lambda: not pool.expected_workers(), "unlisted")
+                    await until(lambda: bool(router.endpoints.counters.catalog_connected), "followed again")
+                    await until(lambda: not pool.expected_workers(), "unlisted")
                     await (await ingress.submit()).completed(4)
                     await register(stub, worker.endpoint, worker.epoch)
-                    await eventually(lambda: pool.expected_workers() == {"w0"}, "listed again")
+                    await until(lambda: pool.expected_workers() == {"w0"}, "listed again")
                     await (await ingress.submit()).completed(4)
                     assert len(worker.tunnels) == 2 and not any(tunnel.closed for tunnel in worker.tunnels)
                 # Decisions made during the outage are recorded exactly once.
                 decisions = router.decision_writer.counters.decisions
-                await eventually(lambda: decisions["appended"] == 4, "decisions appended")
+                await until(lambda: decisions["appended"] == 4, "decisions appended")
                 stored = await stub.ListDecisions(decisions_pb2.ListDecisionsRequest())
                 assert len(stored.records) == 4 == len({record.request_id for record in stored.records})
                 assert all(record.worker == "w0" and record.ranked for record in stored.records)

@@ -7,10 +7,11 @@ import pytest
 from segue.contracts.v1 import registration_pb2
 from segue.protocol.messages import CompletedDelivery, Tier
 from segue.protocol.wire.convert import to_proto
-from tests.services.router.support.harness import eventually, request
+from tests.services.router.support.harness import request
 from tests.services.router.support.harness import running as router_running
 from tests.services.worker.harness import EPOCH, SALT
 from tests.services.worker.harness import running as worker_running
+from tests.support.polling import until
 
 pytestmark = pytest.mark.slow
 
@@ -27,7 +28,7 @@ async def test_different_conversations_find_a_short_system_prompt() -> None:
                 worker="w", epoch=EPOCH, address=worker.target, family="ipv4", models=[worker.model.fingerprint]
             )
         )
-        await eventually(lambda: harness.metric("workers") == 1, "the worker is known")
+        await until(lambda: harness.metric("workers") == 1, "the worker is known")
         index = harness.router.monitor.fleet.index
 
         def is_up_to_date() -> bool:
@@ -41,8 +42,8 @@ async def test_different_conversations_find_a_short_system_prompt() -> None:
             end = await stream.end()
             assert isinstance(end, CompletedDelivery)
             cached.append(end.usage.cached_tokens)
-            await eventually(is_up_to_date, "the router knows the worker's prefixes")
-        await eventually(lambda: len(harness.decisions) == 3, "three decisions")
+            await until(is_up_to_date, "the router knows the worker's prefixes")
+        await until(lambda: len(harness.decisions) == 3, "three decisions")
         matched = [
             [option.candidate.cached_tokens for option in decision.ranked if option.candidate.tier is Tier.GPU]
             for decision in harness.decisions

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -25,6 +25,7 @@ from segue.service.version import checked_stream
 from segue.service.watch import watch_forever
 from tests.support.certificates import Pki
 from tests.support.fault_proxy import FaultProxy
+from tests.support.polling import until
 
 TIMEOUT_S = 60.0
 NO_DELAY = Backoff(initial_s=0.001, max_s=0.001)
@@ -88,11 +89,6 @@ def renew(channel: Any) -> Any:
 async def answering(channel: Any) -> int:
     """Return the number of the catalog that new calls reach."""
     return (await renew(channel)).latest_epoch
-
-
-async def until(condition: Callable[[], object]) -> None:
-    while not condition():  # noqa: ASYNC110 - there is no event to wait for
-        await asyncio.sleep(0.005)
 
 
 @asynccontextmanager

@@ -14,8 +14,9 @@ from segue.tunnel import (
     TunnelConfig,
     never_merge,
 )
-from tests.libs.tunnel.support.harness import FAST, TIMEOUT_S, concatenate, memory_tunnels, until, until_done
+from tests.libs.tunnel.support.harness import FAST, TIMEOUT_S, concatenate, memory_tunnels, until_done
 from tests.libs.tunnel.support.virtual_time import virtual_time
+from tests.support.polling import until
 
 SMALL = ChannelLimits(max_items=16, max_bytes=4096, high_items=8, high_bytes=3000, congested_s=0.15)
 CONFIG = TunnelConfig(ping_interval_s=60, ping_jitter_s=0, close_timeout_s=0.5, route=SMALL)

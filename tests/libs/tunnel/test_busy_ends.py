@@ -5,8 +5,9 @@ import dataclasses
 
 from segue.tunnel import CloseReason, TunnelConfig
 from tests.libs.tunnel.support.carriers import MemoryCarrier
-from tests.libs.tunnel.support.harness import TIMEOUT_S, memory_tunnels, until, until_done
+from tests.libs.tunnel.support.harness import TIMEOUT_S, memory_tunnels, until_done
 from tests.libs.tunnel.support.virtual_time import block_loop, virtual_time
+from tests.support.polling import until
 
 CONFIG = TunnelConfig()
 FRAME_S = 0.1

@@ -30,11 +30,11 @@ from tests.libs.tunnel.support.harness import (
     grpc_dial,
     grpc_server,
     proxied_tunnel,
-    until,
     until_done,
 )
 from tests.support.attach_server import SERVICE
 from tests.support.fault_proxy import Direction, FaultProxy
+from tests.support.polling import until
 
 
 def set_health(end: TunnelEnd, **limits: float) -> None:

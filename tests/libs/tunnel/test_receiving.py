@@ -5,8 +5,9 @@ import asyncio
 import pytest
 
 from segue.tunnel import CloseReason, RouteClosedError, TunnelConfig
-from tests.libs.tunnel.support.harness import memory_tunnels, until
+from tests.libs.tunnel.support.harness import memory_tunnels
 from tests.libs.tunnel.support.virtual_time import virtual_time
+from tests.support.polling import until
 
 CONFIG = TunnelConfig(ping_interval_s=60, ping_jitter_s=0, close_timeout_s=0.5)
 

@@ -16,7 +16,8 @@ from segue.tunnel import (
 )
 from segue.tunnel.route import Permit
 from tests.libs.tunnel.support.callbacks import callback_failures
-from tests.libs.tunnel.support.harness import TIMEOUT_S, TOLERANT, memory_tunnels, until
+from tests.libs.tunnel.support.harness import TIMEOUT_S, TOLERANT, memory_tunnels
+from tests.support.polling import until
 
 DONE = Closed(CloseReason.DONE)
 

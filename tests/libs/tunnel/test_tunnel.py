@@ -25,8 +25,9 @@ from segue.tunnel import (
 )
 from segue.tunnel.frames import decode, encode, encode_u64
 from tests.libs.tunnel.support.callbacks import callback_failures
-from tests.libs.tunnel.support.harness import FAST, TIMEOUT_S, TunnelEnd, memory_tunnels, until, until_done
+from tests.libs.tunnel.support.harness import FAST, TIMEOUT_S, TunnelEnd, memory_tunnels, until_done
 from tests.libs.tunnel.support.virtual_time import settle, virtual_time
+from tests.support.polling import until
 
 NO_PINGS = TunnelConfig(ping_interval_s=60, ping_jitter_s=0, close_timeout_s=0.3)
 

@@ -23,9 +23,9 @@ from tests.services.catalog.support.server import (
     listed_epochs,
     read_until,
     retry_unavailable,
-    until,
 )
 from tests.support.fault_proxy import FaultProxy
+from tests.support.polling import until
 
 
 @pytest.fixture

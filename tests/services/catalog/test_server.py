@@ -38,7 +38,8 @@ from segue_cli.embedded.minio import MinioServer
 from segue_cli.embedded.services import ServiceAddress, service_spec
 from tests.services.catalog.support.etcd_servers import disposable_etcd, etcd_client
 from tests.services.catalog.support.factories import hex_id, make_model, registration
-from tests.services.catalog.support.server import TIMEOUT_S, expect_error, until
+from tests.services.catalog.support.server import TIMEOUT_S, expect_error
+from tests.support.polling import until
 from tests.support.processes import run_command
 
 

@@ -9,14 +9,15 @@ from pathlib import Path
 import pytest
 
 from tests.services.ingress.support.fakes import generates
-from tests.services.ingress.support.harness import eventually, running
+from tests.services.ingress.support.harness import running
+from tests.support.polling import until
 
 ORIGIN = "https://app.example"
 
 
 async def test_health_version_and_openapi(folder: Path) -> None:
     async with running(folder, generates([50])) as harness:
-        await eventually(lambda: not harness.ingress.api.not_ready_reason, "ready")
+        await until(lambda: not harness.ingress.api.not_ready_reason, "ready")
         assert (await harness.http.get("/health")).status_code == 200
         assert (await harness.http.get("/version")).json() == {"version": version("segue")}
         response = await harness.http.get("/openapi.json")
@@ -41,5 +42,5 @@ async def test_model_is_required_if_several_are_served(folder: Path) -> None:
     async with running(folder, generates([50])) as harness:
         assert (await harness.chat(model=None)).json()["model"] == "m"
         harness.catalog.bundles["other"] = harness.catalog.bundles["m"]
-        await eventually(lambda: len(harness.ingress.api.directory.list_models()) == 2, "both models listed")
+        await until(lambda: len(harness.ingress.api.directory.list_models()) == 2, "both models listed")
         assert (await harness.chat(model=None)).json()["error"]["param"] == "model"

@@ -28,9 +28,10 @@ from segue_ingress.tokenizing import token_cache
 from segue_ingress.tokenizing import tokenizer as tokenizer_module
 from segue_ingress.tokenizing.tokenizer import LocalTokenizer
 from tests.services.ingress.support.fakes import RouterCall, generates
-from tests.services.ingress.support.harness import TIMEOUT_S, eventually, running
+from tests.services.ingress.support.harness import TIMEOUT_S, running
 from tests.services.ingress.support.hostile import ATTACKS, TEXT, ingress_process, post
 from tests.services.ingress.support.models import load_model
+from tests.support.polling import until
 
 HEAD = b"POST /tokenize HTTP/1.1\r\nhost: x\r\n"
 
@@ -162,7 +163,7 @@ async def test_stalled_uploads_hold_bounded_memory_and_small_requests_pass(folde
         budget, port = harness.ingress.api.memory, harness.ingress.server.port
         _, writer = await asyncio.open_connection("127.0.0.1", port)
         writer.write(HEAD + b"content-length: 8000000\r\n\r\n" + b" " * (3 << 20))
-        await eventually(lambda: budget.reserved == 3 << 20, "upload received")
+        await until(lambda: budget.reserved == 3 << 20, "upload received")
         assert (await post(port, TEXT, b" " * (8 << 20)))[0] == 429
         assert (await harness.chat()).status_code == 200
         writer.close()
@@ -221,7 +222,7 @@ async def test_stalled_uploads_cannot_hold_all_slots_or_connections(
         memory = harness.ingress.api.memory
         for count, (_, writer) in enumerate(reversed(uploads), 1):
             writer.write(HEAD + b"content-length: 100\r\n\r\n{")
-            await eventually(lambda count=count: memory.reserved == count, "upload started")
+            await until(lambda count=count: memory.reserved == count, "upload started")
 
         assert (await harness.chat()).status_code == 200
 
@@ -238,8 +239,8 @@ async def test_small_stalled_uploads_cannot_hold_all_memory(folder: Path) -> Non
         memory, port = harness.ingress.api.memory, harness.ingress.server.port
         _, writer = await asyncio.open_connection("127.0.0.1", port)
         writer.write(HEAD + b"content-length: 2000000\r\n\r\n" + b" " * (896 << 10))
-        await eventually(lambda: memory.reserved == 896 << 10, "upload holds seven eighths of the budget")
+        await until(lambda: memory.reserved == 896 << 10, "upload holds seven eighths of the budget")
         assert (await harness.chat()).status_code == 200
         writer.write(b" ")
-        await eventually(lambda: memory.reserved == 0, "upload rejected")
+        await until(lambda: memory.reserved == 0, "upload rejected")
         writer.close()

@@ -19,9 +19,10 @@ from segue_ingress.http.json_limits import measure_json
 from segue_ingress.limits import PIPELINED_STEPS, Reservation, offload
 from segue_ingress.sharing import Budget, FairSemaphore
 from tests.services.ingress.support.fakes import generates, stalls_after
-from tests.services.ingress.support.harness import eventually, running
+from tests.services.ingress.support.harness import running
 from tests.services.ingress.support.hostile import TEXT, TOKENIZE, post
 from tests.services.ingress.support.tenants import raw_post, two_tenants
+from tests.support.polling import until
 
 SCHEMA = {"model": "m", "prompt": [50], "guided_json": {"description": "a" * 8_000}}
 
@@ -41,7 +42,7 @@ async def test_slow_schemas_leave_slots_to_others(folder: Path, limits: dict[str
     async with two_tenants(folder, generates([80]), limits, max_requests=32) as tenants:
         for _ in range(40):
             await tenants.connect(raw_post(TEXT, SCHEMA, "alice"))
-        await eventually(lambda: tenants.responses(429) >= 40 - held, "the surplus refused")
+        await until(lambda: tenants.responses(429) >= 40 - held, "the surplus refused")
         assert tenants.harness.metric("requests_in_flight") == held
         assert (await tenants.post("bob", prompt=[50] * 3_000)).status_code == 200
 
@@ -52,7 +53,7 @@ async def test_stalled_uploads_leave_memory_to_others(folder: Path, limits: dict
         memory, upload = tenants.harness.ingress.api.memory, raw_post(TEXT, "a" * (size - 2), "alice", missing_bytes=1)
         for sent in count(1):
             await tenants.connect(upload)
-            await eventually(lambda sent=sent: tenants.responses(429) or memory.reserved == sent * size, "uploaded")
+            await until(lambda sent=sent: tenants.responses(429) or memory.reserved == sent * size, "uploaded")
             if tenants.responses(429):
                 break
         assert memory.held_by("alice") == (size if limits else 12 << 20)
@@ -65,7 +66,7 @@ async def test_running_requests_leave_memory_to_others(folder: Path) -> None:
         calls = tenants.harness.router.calls
         for sent in count(1):
             await tenants.connect(raw_post(TEXT, {"model": "m", "prompt": [50] * 4_000}, "alice"))
-            await eventually(lambda sent=sent: tenants.responses(429) or len(calls) == sent, "submitted")
+            await until(lambda sent=sent: tenants.responses(429) or len(calls) == sent, "submitted")
             if tenants.responses(429):
                 break
         assert 13 << 20 < tenants.harness.ingress.api.memory.reserved <= 14 << 20
@@ -75,7 +76,7 @@ async def test_running_requests_leave_memory_to_others(folder: Path) -> None:
 async def test_every_route_takes_a_slot_before_it_reads_the_body(folder: Path) -> None:
     async with two_tenants(folder, generates([80]), {"concurrent_requests": 1}) as tenants:
         await tenants.connect(raw_post(TOKENIZE, {}, "alice", missing_bytes=1))
-        await eventually(lambda: tenants.alice.running == 1, "the stalled upload holds the slot")
+        await until(lambda: tenants.alice.running == 1, "the stalled upload holds the slot")
         paths, public = (await tenants.harness.http.get("/openapi.json")).json()["paths"], set()
         for path, method in [(name, verb) for name in paths for verb in paths[name]]:
             head = f"{method.upper()} {path} HTTP/1.1\r\nhost: x\r\nx-api-key: alice\r\ncontent-length: 9\r\n\r\n"
@@ -91,7 +92,7 @@ async def test_rate_limits_precede_the_upload_and_the_compiler(folder: Path) -> 
         assert (await tenants.post("alice", **SCHEMA | {"prompt": [50] * 11})).status_code == 429
         assert (await tenants.post("alice")).status_code == 200
         await tenants.connect(raw_post(TEXT, {}, "alice", missing_bytes=1))
-        await eventually(lambda: tenants.responses(429) == 2, "refused without its body")
+        await until(lambda: tenants.responses(429) == 2, "refused without its body")
         assert (await tenants.post("alice", TOKENIZE, prompt="a")).status_code == 200
 
 
@@ -131,14 +132,14 @@ async def test_a_backlog_on_the_prompt_thread_does_not_delay_another_tenant(fold
         # Each of these takes a step on the thread to find that it is not a JSON object.
         for _ in range(20):
             await tenants.connect(raw_post(TEXT, "a" * 40_000, "alice"))
-        await eventually(lambda: slots.reserved == 20, "alice's steps queued")
+        await until(lambda: slots.reserved == 20, "alice's steps queued")
         await tenants.connect(raw_post(TEXT, "b" * 40_000, "bob"))
-        await eventually(lambda: slots.reserved == 21, "bob's step queued")
+        await until(lambda: slots.reserved == 21, "bob's step queued")
         order: list[bytes] = []
         with patch("segue_ingress.http.endpoint.measure_json", lambda raw: order.append(raw[1:2]) or measure_json(raw)):
             busy.set()
             await blocker
-            await eventually(lambda: tenants.responses(400) == 21, "all steps done")
+            await until(lambda: tenants.responses(400) == 21, "all steps done")
         assert order.index(b"b") <= PIPELINED_STEPS
 
 
@@ -154,12 +155,12 @@ async def test_a_flood_of_small_requests_does_not_delay_another_tenant(folder: P
     async with two_tenants(folder, generates([80])) as tenants:
         api, keys, order = tenants.harness.ingress.api, ["alice"] * 50 + ["bob"], []
         clients = [await tenants.connect(raw_post(TOKENIZE, {"prompt": "a"}, key)) for key in keys]
-        await eventually(lambda: tenants.responses(200, TOKENIZE) == len(keys), "all connections accepted")
+        await until(lambda: tenants.responses(200, TOKENIZE) == len(keys), "all connections accepted")
         take = api.request_slots.try_take
         with patch.object(api.request_slots, "try_take", lambda tenant: order.append(tenant) or take(tenant)):
             for key, client in zip(keys, clients, strict=True):  # All arrive in one iteration of the loop.
                 client.send(raw_post(TOKENIZE, {"prompt": "a"}, key))
-            await eventually(lambda: tenants.responses(200, TOKENIZE) == 2 * len(keys), "all answered")
+            await until(lambda: tenants.responses(200, TOKENIZE) == 2 * len(keys), "all answered")
         assert order.index("bob") <= 2 * 8  # A request takes its slot before and after the upload.
 
 

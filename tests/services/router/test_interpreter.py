@@ -11,13 +11,14 @@ from segue_router.controller.effects import TimerKind
 from segue_router.controller.events import Planned
 from segue_router.routing.plan import Plan
 from tests.services.router.support.fake_worker import TIMEOUT_S
-from tests.services.router.support.harness import eventually, request, running
+from tests.services.router.support.harness import request, running
+from tests.support.polling import until
 
 
 async def test_unanswered_offer_times_out() -> None:
     async with running(None, offer_timeout_ms=50) as harness:
         stream = await harness.ingress.submit()
-        await eventually(lambda: harness.router.machine.waiting == 1, "queued after the timeout")
+        await until(lambda: harness.router.machine.waiting == 1, "queued after the timeout")
         stream.cancel()
         await stream.end()
         assert harness.metric("attempts_total", outcome="timed-out") >= 1
@@ -37,7 +38,7 @@ async def test_accepting_an_offer_cancels_its_timer() -> None:
         harness.expire_offer()  # This fails if the accepted offer still has a timer.
         await asyncio.wait_for(unanswered.cancelled.wait(), TIMEOUT_S)
         unanswered.route.close()
-        await eventually(lambda: harness.router.machine.waiting == 1, "queued until the next heartbeat")
+        await until(lambda: harness.router.machine.waiting == 1, "queued until the next heartbeat")
         harness.worker.send_heartbeat()
         (await harness.worker.next()).run()
         await other.completed(4)

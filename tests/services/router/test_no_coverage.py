@@ -16,7 +16,8 @@ from segue_router.routing import steps
 from tests.services.router.catalog.test_chunk_lookup import PROMPT, TIER_COSTS
 from tests.services.router.support.fake_catalog import FINGERPRINT, model
 from tests.services.router.support.fake_worker import TIMEOUT_S, Job, scripted_worker
-from tests.services.router.support.harness import Harness, Stream, eventually, request, running
+from tests.services.router.support.harness import Harness, Stream, request, running
+from tests.support.polling import until
 
 POOL = {"no_coverage_wait_s": 900}
 
@@ -25,7 +26,7 @@ async def hold(harness: Harness, name: str = "m") -> Stream:
     harness.catalog.names.setdefault(name, [model("cd" * 32)])
     held = harness.metric("uncovered")
     stream = await harness.ingress.submit(request(len(PROMPT), tokens=PROMPT, model=name))
-    await eventually(lambda: harness.metric("uncovered") == held + 1, "held")
+    await until(lambda: harness.metric("uncovered") == held + 1, "held")
     return stream
 
 
@@ -40,11 +41,11 @@ async def test_a_request_that_ends_during_its_lookup_is_never_held() -> None:
     async with running(pool=POOL) as harness:
         harness.catalog.lookup_gate.clear()
         stream = await harness.ingress.submit(request(len(PROMPT), tokens=PROMPT))
-        await eventually(lambda: bool(harness.catalog.lookups), "the lookup")
+        await until(lambda: bool(harness.catalog.lookups), "the lookup")
         stream.cancel()
         await stream.end()
         harness.catalog.lookup_gate.set()
-        await eventually(lambda: harness.fenced("unknown-request") == 1, "the late plan")
+        await until(lambda: harness.fenced("unknown-request") == 1, "the late plan")
         assert harness.metric("uncovered") == 0
 
 
@@ -59,7 +60,7 @@ async def test_the_offer_has_the_chunks_that_were_stored_during_the_hold(monkeyp
     async with running(pool=POOL, lookup_budget_ms=0) as harness, scripted_worker("late", Job.run) as late:
         harness.catalog.publish(PROMPT[:256])
         stream = await hold(harness)
-        await eventually(lambda: len(harness.router.lookups.cache) == 1, "the first lookup")
+        await until(lambda: len(harness.router.lookups.cache) == 1, "the first lookup")
         harness.catalog.publish(PROMPT[:-1])  # As the last worker does in its drain.
         late.heartbeat = replace(late.heartbeat, tiers=TIER_COSTS)
         await harness.catalog.put(late.endpoint)
@@ -90,7 +91,7 @@ async def hold_conversations(harness: Harness, count: int) -> list[Stream]:
     """Hold requests that share no prefix, and then store their chunks."""
     prompts = [type(PROMPT)([index + 1, *PROMPT[1:]]) for index in range(count)]
     streams = [await harness.ingress.submit(request(len(prompt), tokens=prompt)) for prompt in prompts]
-    await eventually(lambda: harness.metric("uncovered") == count, "held")
+    await until(lambda: harness.metric("uncovered") == count, "held")
     for prompt in prompts:
         harness.catalog.publish(prompt[:-1])
     return streams
@@ -125,11 +126,11 @@ async def test_a_worker_with_new_weights_that_arrives_during_the_lookup_gets_the
         new, harness.catalog.names["m"] = harness.catalog.names["m"], [model("cd" * 32)]
         harness.catalog.lookup_gate.clear()
         stream = await harness.ingress.submit(request(len(PROMPT), tokens=PROMPT))
-        await eventually(lambda: bool(harness.catalog.lookups), "the lookup")
+        await until(lambda: bool(harness.catalog.lookups), "the lookup")
         harness.catalog.names["m"] = new
         await harness.catalog.put(late.endpoint)
-        await eventually(lambda: harness.metric("workers") == 1, "the heartbeat")
-        await eventually(lambda: harness.router.models.model(new[0].fingerprint) is not None, "the new weights")
+        await until(lambda: harness.metric("workers") == 1, "the heartbeat")
+        await until(lambda: harness.router.models.model(new[0].fingerprint) is not None, "the new weights")
         harness.catalog.lookup_gate.set()
         await stream.completed(4)
 
@@ -139,7 +140,7 @@ async def test_a_requests_timer_plans_no_other_request() -> None:
         other = await hold(harness, "other")
         with patch.object(planner, "no_worker", wraps=planner.no_worker) as no_worker:
             resumed = await harness.ingress.submit(request(40, output_start=39), delivered=1, fingerprint=FINGERPRINT)
-            await eventually(lambda: no_worker.call_count >= 4, "the periodic checks")
+            await until(lambda: no_worker.call_count >= 4, "the periodic checks")
         assert {call.args[0].model for call in no_worker.call_args_list} == {"m"}
         other.cancel()
         resumed.cancel()

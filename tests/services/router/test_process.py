@@ -22,9 +22,10 @@ from segue.service.channel import open_channel
 from segue.service.transport import Transport
 from tests.services.router.support.fake_catalog import fake_catalog
 from tests.services.router.support.fake_worker import Job, scripted_worker
-from tests.services.router.support.harness import eventually, ingress_to, request
+from tests.services.router.support.harness import ingress_to, request
 from tests.support.otlp import otlp_receiver
 from tests.support.paths import REPO_ROOT
+from tests.support.polling import until
 
 pytestmark = pytest.mark.slow
 
@@ -172,7 +173,7 @@ async def test_startup_waits_for_the_catalog() -> None:
             await router.wait_for_log("catalog unavailable")
             await catalog.start()
             await router.wait_for_log("serving listen=")
-            await eventually(lambda: bool(worker.tunnels), "worker dialled")
+            await until(lambda: bool(worker.tunnels), "worker dialled")
 
 
 async def test_a_port_in_use_and_wrong_settings_are_clear_errors() -> None:

@@ -9,7 +9,8 @@ from unittest.mock import AsyncMock, patch
 import pytest
 
 from tests.services.router.support.fake_worker import ScriptedWorker
-from tests.services.router.support.harness import Harness, eventually, running
+from tests.services.router.support.harness import Harness, running
+from tests.support.polling import until
 
 
 def readyz(harness: Harness) -> str:
@@ -32,7 +33,7 @@ async def starting(workers: int, max_start_s: float = 600) -> AsyncIterator[Harn
         stack.enter_context(patch("segue_router.readiness._MAX_START_S", max_start_s))
         stack.enter_context(patch("segue_router.tunnel_pool.pool.CONNECT_TIMEOUT_S", 600))
         harness = await stack.enter_async_context(running(*[None] * workers))
-        await eventually(lambda: all(worker._elected for worker in harness.workers), "elections")
+        await until(lambda: all(worker._elected for worker in harness.workers), "elections")
         yield harness
 
 
@@ -46,7 +47,7 @@ def unmute(*workers: ScriptedWorker) -> None:
 async def test_a_new_router_waits_for_nine_in_ten_reachable_workers(event: str) -> None:
     async with starting(10) as harness:
         unmute(*harness.workers[:8])
-        await eventually(lambda: readyz(harness).startswith("not ready: only 8 of 10 reachable workers"), "8 known")
+        await until(lambda: readyz(harness).startswith("not ready: only 8 of 10 reachable workers"), "8 known")
         if event == "a heartbeat":
             unmute(harness.workers[8])
         for worker in harness.workers[8:]:
@@ -54,10 +55,10 @@ async def test_a_new_router_waits_for_nine_in_ten_reachable_workers(event: str) 
                 await worker.kill()
             elif event == "a silent worker":
                 harness.expire_heartbeat(worker)
-        await eventually(lambda: readyz(harness) == "ready", "ready")
+        await until(lambda: readyz(harness) == "ready", "ready")
 
 
 async def test_workers_cannot_keep_a_new_router_unready_beyond_its_deadline() -> None:
     async with starting(1, max_start_s=0.1) as harness:
-        await eventually(lambda: readyz(harness) == "ready", "ready")
+        await until(lambda: readyz(harness) == "ready", "ready")
         assert harness.metric("workers") == 0

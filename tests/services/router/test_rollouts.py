@@ -17,7 +17,8 @@ from segue.tunnel.grpc_carrier import dial
 from segue_router.routing import coverage
 from tests.services.router.support.fake_catalog import FINGERPRINT, model
 from tests.services.router.support.fake_worker import TIMEOUT_S, Job, ScriptedWorker, scripted_worker
-from tests.services.router.support.harness import Harness, Stream, eventually, request, running
+from tests.services.router.support.harness import Harness, Stream, request, running
+from tests.support.polling import until
 
 NEW_WEIGHTS = "cd" * 32
 FUTURE_FIELD = b"\xf8\x07\x01"  # Field 127 with the value 1.
@@ -54,7 +55,7 @@ async def test_a_worker_without_a_version_gets_no_request() -> None:
         old.interceptors = []
         await old.start()
         await harness.catalog.put(old.endpoint)
-        await eventually(lambda: any(subject == old.address for subject, _ in version._recently_logged), "refused")
+        await until(lambda: any(subject == old.address for subject, _ in version._recently_logged), "refused")
         await assert_unavailable(await harness.ingress.submit(), "no worker can be reached", refused=False)
         assert old.tunnels and not old.jobs and not harness.router.monitor.fleet.views()
 
@@ -100,7 +101,7 @@ async def test_a_request_is_held_without_a_worker_only_if_no_other_router_is_lef
     async with running(pool=NEVER) as harness, scripted_worker("late", Job.run) as late:
         await assert_unavailable(await submit_with_alternative(harness), "no worker serves", refused=True)
         held = await harness.ingress.submit()
-        await eventually(lambda: harness.router.machine.uncovered == 1, "held")
+        await until(lambda: harness.router.machine.uncovered == 1, "held")
         await harness.catalog.put(late.endpoint)
         await held.completed(4)
 
@@ -109,7 +110,7 @@ async def test_a_name_that_was_unknown_before_a_catalog_outage_is_refused() -> N
     async with running(Job.run) as harness:
         assert (await (await harness.ingress.submit(request(model="new"))).end()).code is StatusCode.NOT_FOUND
         await harness.catalog.stop()
-        await eventually(lambda: harness.router.models._entries["new"].models is None, "a refresh has failed")
+        await until(lambda: harness.router.models._entries["new"].models is None, "a refresh has failed")
         await assert_unavailable(await harness.ingress.submit(request(model="new")), "not cached", refused=True)
 
 
@@ -130,9 +131,9 @@ async def test_queued_requests_time_out_once_their_only_worker_is_unusable(cause
             job = await begin(harness, busy)  # Its route keeps the worker connected.
         worker.load = Load(active=4, pages=Pages(total=1_000))
         worker.send_heartbeat()
-        await eventually(lambda: not router.monitor.fleet.view("w0").load.pages.free, "full")
+        await until(lambda: not router.monitor.fleet.view("w0").load.pages.free, "full")
         queued = [await harness.ingress.submit(request(100)) for _ in range(20)]
-        await eventually(lambda: router.machine.waiting == len(queued), "queued")
+        await until(lambda: router.machine.waiting == len(queued), "queued")
         if cause == "drained":
             worker.send_heartbeat(draining=True)
         elif cause == "withheld":
@@ -187,7 +188,7 @@ def short_wait(monkeypatch: pytest.MonkeyPatch) -> None:
 async def test_a_stream_ends_when_the_last_worker_with_its_weights_drains() -> None:
     async with stream_beside(epoch=6) as (harness, stream, job):
         harness.worker.send_heartbeat(draining=True)
-        await eventually(lambda: harness.router.monitor.fleet.view("w0").draining, "draining")
+        await until(lambda: harness.router.monitor.fleet.view("w0").draining, "draining")
         job.result(ResultStatus.CANCELLED)
         await assert_unavailable(stream, "have been replaced", refused=False)
 
@@ -226,9 +227,9 @@ async def test_a_stream_waits_for_a_worker_that_restarts(other_epoch: int | None
     async with stream_beside(other_epoch) as (harness, stream, _):
         await (harness.worker.kill() if stays_listed else stop(harness))
         machine = harness.router.machine
-        await eventually(lambda: harness.router.machine.uncovered == 1, "held")
+        await until(lambda: harness.router.machine.uncovered == 1, "held")
         plans = machine._last_plan_id
-        await eventually(lambda: machine._last_plan_id > plans + 5, "held for several times REPLACED_WAIT_S")
+        await until(lambda: machine._last_plan_id > plans + 5, "held for several times REPLACED_WAIT_S")
         harness.worker.epoch = 7
         await harness.worker.start()
         await harness.catalog.put(harness.worker.endpoint)

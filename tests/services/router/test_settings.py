@@ -7,7 +7,8 @@ import pytest
 from segue.service.settings import SettingsError, load
 from segue_router.settings import RouterSettings
 from tests.services.router.support.fake_worker import scripted_worker
-from tests.services.router.support.harness import eventually, request, running
+from tests.services.router.support.harness import request, running
+from tests.support.polling import until
 
 
 @pytest.mark.parametrize("weights", ["gold", "gold=", "=2", "gold=0", "gold=nan", "gold=inf", "gold=1,gold=2"])
@@ -20,7 +21,7 @@ def test_invalid_tenant_weights_are_rejected(weights: str) -> None:
 async def test_queued_tenants_are_served_by_weight(weights: tuple[str, ...], share: int) -> None:
     async with running(tenant_weights=weights) as harness:
         streams = [await harness.ingress.submit(request(tenant=tenant)) for tenant in ("trial", "gold") * 8]
-        await eventually(lambda: harness.router.machine.waiting == len(streams), "waiting")
+        await until(lambda: harness.router.machine.waiting == len(streams), "waiting")
         async with scripted_worker("late", None) as late:
             await harness.catalog.put(late.endpoint)
             served = []

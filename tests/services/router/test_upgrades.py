@@ -13,8 +13,9 @@ from segue.protocol.messages import DeclineReason, Load, Pages, ResultStatus, Ti
 from segue_router.routing import coverage
 from tests.services.router.support.fake_catalog import FINGERPRINT, model
 from tests.services.router.support.fake_worker import Job, ScriptedWorker, scripted_worker, token
-from tests.services.router.support.harness import Harness, Stream, eventually, request, running
+from tests.services.router.support.harness import Harness, Stream, request, running
 from tests.services.router.test_rollouts import NEVER, assert_unavailable
+from tests.support.polling import until
 
 OLD = FINGERPRINT
 NEW = "cd" * 32
@@ -47,13 +48,13 @@ class Upgrade:
             view = self.harness.router.monitor.fleet.view(worker.name)
             return view is not None and view.heartbeat.load == load and view.draining == draining
 
-        await eventually(is_reported, f"the load of {worker.name}")
+        await until(is_reported, f"the load of {worker.name}")
 
     async def stop(self, *workers: ScriptedWorker) -> None:
         for worker in workers:
             await self.harness.catalog.remove(worker.name)
             await worker.kill()
-            await eventually(lambda name=worker.name: name not in self.harness.router.monitor.fleet.views(), "gone")
+            await until(lambda name=worker.name: name not in self.harness.router.monitor.fleet.views(), "gone")
 
     async def continues_on_new(self) -> Job:
         """Check that the new variant is asked to prefill the stream, and let it deliver one token."""
@@ -95,9 +96,9 @@ async def upgrading(tokenizer: str = TOKENIZER, **new_model: Any) -> AsyncIterat
         await harness.catalog.put(endpoint)
         await harness.wait_for_heartbeats(first, second, new)
         views = harness.router.monitor.fleet.views
-        await eventually(lambda: all(view.heartbeat.tokenizer for view in views().values()), "the tokenizers")
+        await until(lambda: all(view.heartbeat.tokenizer for view in views().values()), "the tokenizers")
         await harness.router.models.resolve("m")
-        await eventually(lambda: harness.router.models.model(NEW) is not None, "the new variant is known")
+        await until(lambda: harness.router.models.model(NEW) is not None, "the new variant is known")
 
         stream = await harness.ingress.submit(request(preferred_worker=first.name, tokenizer=TOKENIZER))
         stream.fingerprints = (OLD, NEW)
@@ -130,7 +131,7 @@ async def test_a_stream_moves_to_the_same_weights_if_its_variant_has_no_room(obs
         await upgrade.stop(upgrade.first)
         if obstacle == "declining":
             (await upgrade.second.next()).decline(DeclineReason.INSUFFICIENT_PAGES)
-            await eventually(lambda: upgrade.harness.router.machine.waiting == 1, "the stream waits for a heartbeat")
+            await until(lambda: upgrade.harness.router.machine.waiting == 1, "the stream waits for a heartbeat")
             upgrade.new.send_heartbeat()
         (await upgrade.continues_on_new()).finish()
         completed = await upgrade.stream.completed(4)
@@ -158,9 +159,9 @@ async def test_a_stream_waits_for_a_listed_worker_with_the_same_weights() -> Non
         await upgrade.harness.wait_for_heartbeats(upgrade.first, upgrade.second)
         await upgrade.stop(upgrade.second, upgrade.first)
         machine = upgrade.harness.router.machine
-        await eventually(lambda: machine.uncovered == 1, "held")
+        await until(lambda: machine.uncovered == 1, "held")
         plans = machine._last_plan_id
-        await eventually(lambda: machine._last_plan_id > plans + 5, "held for several times REPLACED_WAIT_S")
+        await until(lambda: machine._last_plan_id > plans + 5, "held for several times REPLACED_WAIT_S")
         await upgrade.new.start()
         (await upgrade.continues_on_new()).finish()
         await upgrade.stream.completed(4)
@@ -183,7 +184,7 @@ async def test_a_router_that_never_knew_the_old_variant_goes_by_the_submitted_we
     async with running(Job.run, pool=NEVER) as harness:
         harness.catalog.names["m"] = [model(weights=WEIGHTS)]
         await harness.router.models.resolve("m")
-        await eventually(lambda: harness.router.models.weights(FINGERPRINT) == WEIGHTS, "the weights are known")
+        await until(lambda: harness.router.models.weights(FINGERPRINT) == WEIGHTS, "the weights are known")
         resumed = request(8, 3, tokens=(*range(1, 9), token(0)), weights=weights)
         stream = await harness.ingress.submit(resumed, delivered=1, fingerprint=FORGOTTEN)
         if weights == WEIGHTS:

@@ -56,19 +56,13 @@ from segue_worker.server import SERVICE
 from segue_worker.settings import WorkerSettings
 from segue_worker.worker import Worker
 from tests.simulator.checks.pool_integrity import check_integrity
+from tests.support.polling import until
 
 SALT = "ab" * 32
 EPOCH = 1_000
 TIMEOUT_S = 60.0
 CODEC = TunnelCodec()
 _request_numbers = itertools.count(1)
-
-
-async def until(condition: Callable[[], object], timeout_s: float | None = None) -> None:
-    """Poll until the condition is true, by default for at most `TIMEOUT_S`."""
-    async with asyncio.timeout(timeout_s or TIMEOUT_S):
-        while not condition():  # noqa: ASYNC110
-            await asyncio.sleep(0.002)
 
 
 def stored_chain(model: Model, tokens: tuple[int, ...], start: int = 0) -> tuple[ChunkEntry, ...]:

@@ -17,11 +17,9 @@ import pytest
 
 from segue.contracts.v1 import catalog_pb2_grpc, registration_pb2
 from segue_cli.embedded.ports import free_ports
-from tests.services.worker.harness import (
-    TIMEOUT_S,
-    until,
-)
+from tests.services.worker.harness import TIMEOUT_S
 from tests.support.paths import REPO_ROOT
+from tests.support.polling import until
 
 
 class Process:

@@ -2,7 +2,8 @@
 
 from segue.service.metrics import Metrics
 from segue_worker.metrics import export_metrics
-from tests.services.worker.harness import generate_request, running, until
+from tests.services.worker.harness import generate_request, running
+from tests.support.polling import until
 
 PAGES = 64
 

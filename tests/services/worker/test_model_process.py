@@ -13,14 +13,10 @@ import grpc
 import pytest
 
 from segue.contracts.v1 import catalog_pb2_grpc, chunks_pb2, common_pb2, worker_pb2_grpc
-from tests.services.worker.harness import (
-    SALT,
-    TIMEOUT_S,
-    generate_request,
-    until,
-)
+from tests.services.worker.harness import SALT, TIMEOUT_S, generate_request
 from tests.services.worker.processes import Process, wait_for_endpoint, worker_process
 from tests.support.engines import DEVICE, vllm_settings
+from tests.support.polling import until
 from tests.support.random_models import write_random_model
 
 PROMPT = [3 + (position * 7919) % 200 for position in range(700)]

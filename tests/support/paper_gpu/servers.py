@@ -52,9 +52,10 @@ from segue_worker.engines.vllm.serve_command import adopt_serve_command
 from segue_worker.kv_transfer.null import NullStorage
 from segue_worker.settings import WorkerSettings
 from segue_worker.worker import Worker
-from tests.services.worker.harness import SALT, FakeRegistration, until
+from tests.services.worker.harness import SALT, FakeRegistration
 from tests.support.paper_gpu.families import CONVERTED_TOKENIZER
 from tests.support.paper_gpu.store import MEMORY_BYTES, MemoryStore
+from tests.support.polling import until
 
 PYTHON = str(Path(__file__).with_name("python"))
 STOP_TOKEN = 5  # As in site/paper_runner.py.

@@ -49,13 +49,6 @@ TOLERANT = TunnelConfig(
 )
 
 
-async def until(condition: Callable[[], bool]) -> None:
-    """Poll until the condition holds. Raises TimeoutError."""
-    async with asyncio.timeout(TIMEOUT_S):
-        while not condition():  # noqa: ASYNC110 - the condition has no event to wait on
-            await asyncio.sleep(0.001)
-
-
 async def until_done(route: Route) -> AsyncIterator[bytes]:
     """Yield the route's payloads. Raises RouteClosedError unless the route ends with DONE."""
     try:

@@ -20,8 +20,9 @@ from segue_catalog.etcd.transaction import Delete, GetPrefix, Put
 from segue_catalog.etcd.watch import Changes, Lost, Resumed, Snapshot, WatchEvent, watch_prefix
 from segue_cli.embedded.etcd import EtcdServer
 from tests.services.catalog.support.etcd_servers import DisposableEtcd, disposable_etcd, etcd_client
-from tests.services.catalog.support.server import TIMEOUT_S, until
+from tests.services.catalog.support.server import TIMEOUT_S
 from tests.support.fault_proxy import FaultProxy
+from tests.support.polling import until
 
 
 def created(revision: int) -> Any:

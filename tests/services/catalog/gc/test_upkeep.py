@@ -21,7 +21,8 @@ from segue_catalog.gc.collector import Collector
 from segue_catalog.gc.upkeep import Upkeep
 from tests.services.catalog.support.factories import DAY_MS, HOUR_MS, TOKENS, Tenant, hashes, make_tokens
 from tests.services.catalog.support.memory_catalog import MemoryCatalog, chain_of
-from tests.services.catalog.support.server import TIMEOUT_S, RunningCatalog, until
+from tests.services.catalog.support.server import TIMEOUT_S, RunningCatalog
+from tests.support.polling import until
 
 
 @pytest.fixture

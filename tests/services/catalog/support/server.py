@@ -226,13 +226,6 @@ async def read_until(stream: Any, condition: Callable[[Any], object]) -> Any:
     return message
 
 
-async def until(condition: Callable[[], object], timeout_s: float = TIMEOUT_S) -> None:
-    """Poll until `condition` holds, or raise `TimeoutError`."""
-    async with asyncio.timeout(timeout_s):
-        while not condition():  # noqa: ASYNC110 - there is no event to wait for
-            await asyncio.sleep(0.01)
-
-
 async def retry_unavailable(call: Callable[..., Awaitable[Any]], *arguments: Any) -> Any:
     """Repeat a call for as long as it fails with UNAVAILABLE."""
     async with asyncio.timeout(TIMEOUT_S):

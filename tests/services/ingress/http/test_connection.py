@@ -15,9 +15,9 @@ import pytest
 from segue_ingress.http import connection
 from segue_ingress.http import server as http_server
 from tests.services.ingress.support.fakes import generates
-from tests.services.ingress.support.harness import eventually
 from tests.services.ingress.support.hostile import TEXT, TOKENIZE
 from tests.services.ingress.support.tenants import TwoTenants, raw_post, two_tenants
+from tests.support.polling import until
 
 OPENAPI = b"GET /openapi.json HTTP/1.1\r\nhost: x\r\n\r\n"
 LONG_STREAM = {"model": "m", "prompt": [50], "max_tokens": 1_000, "logprobs": 20, "stream": True}
@@ -40,7 +40,7 @@ def server_side(tenants: TwoTenants, client: socket.socket) -> Any:
 
 async def connect_blocked(tenants: TwoTenants, data: bytes) -> socket.socket:
     client = await tenants.connect(data)
-    await eventually(lambda: (other := server_side(tenants, client)) and other.flow.write_paused, "writing blocked")
+    await until(lambda: (other := server_side(tenants, client)) and other.flow.write_paused, "writing blocked")
     return client
 
 
@@ -70,7 +70,7 @@ async def test_unread_connections_time_out(folder: Path, monkeypatch: pytest.Mon
     async with two_tenants(folder, SCRIPT) as tenants:
         client = await tenants.connect(UNREAD[attack])
         await read_until(client, b"HTTP")
-        await eventually(lambda: not connections(tenants), "connection dropped")
+        await until(lambda: not connections(tenants), "connection dropped")
 
 
 async def test_a_flood_evicts_neither_a_slow_stream_nor_another_tenants_upload(

@@ -16,8 +16,9 @@ from segue.tunnel import CloseReason
 from segue_ingress.conversation.messages import TurnTokens
 from segue_ingress.http import connection
 from tests.services.ingress.support.fakes import RouterCall, generates, stalls_after
-from tests.services.ingress.support.harness import Harness, eventually, parse_events, running, streamed_text
+from tests.services.ingress.support.harness import Harness, parse_events, running, streamed_text
 from tests.services.ingress.support.models import byte_level
+from tests.support.polling import until
 
 TEXT = "the quick brown fox jumps over the lazy dog"
 TOKENS = byte_level(()).encode(TEXT, add_special_tokens=False).ids
@@ -54,7 +55,7 @@ async def test_disconnect_while_waiting_for_a_router(folder: Path) -> None:
         tunnels = harness.ingress.tunnels
         with patch.object(tunnels, "pick", wraps=tunnels.pick) as pick:
             task = asyncio.create_task(harness.chat())
-            await eventually(lambda: pick.called, "waiting")
+            await until(lambda: pick.called, "waiting")
         task.cancel()
         await asyncio.gather(task, return_exceptions=True)
         await harness.wait_idle()

@@ -18,9 +18,9 @@ from segue_ingress.limits import offload
 from tests.services.ingress.http.test_omissions import CALL, CHAT, USER, image, result, text
 from tests.services.ingress.inference.test_image_intake import RULE, TEMPLATE
 from tests.services.ingress.responses.background.support import running_cluster
-from tests.services.ingress.support.harness import eventually
 from tests.services.ingress.support.hostile import ENCODERS, post
 from tests.services.ingress.support.models import byte_level, write_folder
+from tests.support.polling import until
 from tests.support.vision_models import picture
 
 SCRATCH_BYTES = 16 << 20  # The client's buffers, and the handling of one image.
@@ -49,7 +49,7 @@ async def test_four_bodies_of_100_screenshots_proceed_at_once(
         tracemalloc.start()
         try:
             requests = asyncio.gather(*(post(port, CHAT, body) for _ in range(4)))
-            await eventually(lambda: api.memory.reserved == 4 * len(body), "all bodies read")
+            await until(lambda: api.memory.reserved == 4 * len(body), "all bodies read")
             arrived.set()
             responses, (_, peak_bytes) = await requests, tracemalloc.get_traced_memory()
         finally:

@@ -19,8 +19,9 @@ from segue_ingress.inference.demand import ModelDemand
 from segue_ingress.upstream import model_directory, tokenizer_cache
 from tests.services.ingress.inference.test_keep_alives import Api, every_api, opened
 from tests.services.ingress.support.fakes import RouterCall, fake_catalog, generates, stalls_after
-from tests.services.ingress.support.harness import Harness, eventually, running
+from tests.services.ingress.support.harness import Harness, running
 from tests.services.ingress.support.models import END
+from tests.support.polling import until
 
 
 def demand(harness: Harness, model: str = "m") -> tuple[float | None, ...]:
@@ -34,17 +35,17 @@ async def test_an_ingress_is_ready_without_models_and_its_series_follow_the_cata
     async with fake_catalog(folder) as catalog:
         (bundle,) = catalog.bundles.pop("m")
         async with running(folder, generates([END]), shared_catalog=catalog) as harness:
-            await eventually(lambda: not harness.ingress.api.not_ready_reason, "ready")
+            await until(lambda: not harness.ingress.api.not_ready_reason, "ready")
             assert (await harness.http.get("/readyz")).status_code == 200
             catalog.bundles, catalog.without_workers = {"m": [replace(bundle, aliases=("gpt-*",))]}, {"m"}
-            await eventually(lambda: demand(harness) == (0, 0, 0), "the series exist")
+            await until(lambda: demand(harness) == (0, 0, 0), "the series exist")
             assert (await harness.chat(model="gpt-x", n=2)).status_code == 200
             assert (await harness.chat(model="unknown")).status_code == 404
             assert (await harness.chat(max_tokens=-5)).status_code == 400
             assert demand(harness) == (0, 1, 0)
             assert demand(harness, "gpt-x") == demand(harness, "unknown") == (None, None, None)
             catalog.bundles = {}
-            await eventually(lambda: demand(harness) == (None, None, None), "the series are gone")
+            await until(lambda: demand(harness) == (None, None, None), "the series are gone")
 
 
 @pytest.mark.parametrize(
@@ -61,9 +62,9 @@ async def test_a_request_wakes_a_model_whose_bundle_is_lost(
         catalog.without_workers, catalog.lost_bundles = {"m"}, {catalog.bundles["m"][0].digest}
         async with running(folder, generates([END]), shared_catalog=catalog) as harness:
             abandoned, held = (asyncio.create_task(harness.http.post(path, json=body)) for _ in range(2))
-            await eventually(lambda: demand(harness) == (2, 0, 0), "both are held")
+            await until(lambda: demand(harness) == (2, 0, 0), "both are held")
             abandoned.cancel()
-            await eventually(lambda: demand(harness) == (1, 0, 0), "one client has left")
+            await until(lambda: demand(harness) == (1, 0, 0), "one client has left")
             assert not harness.router.calls
             catalog.without_workers, catalog.lost_bundles = set(), set()
             assert (await held).status_code == 200 and demand(harness) == (0, 1, 0)
@@ -121,7 +122,7 @@ async def test_held_requests_leave_room_for_other_models(folder: Path, limit: di
         async with running(folder, script, shared_catalog=catalog, **limit) as harness:
             # With 16 choices, a request reserves just over a quarter of the memory.
             held = [asyncio.create_task(harness.chat(model="cold", n=16)) for _ in range(2)]
-            await eventually(lambda: demand(harness, "cold") == (2, 0, 0), "held")
+            await until(lambda: demand(harness, "cold") == (2, 0, 0), "held")
             statuses = [(await harness.chat(model=name)).status_code for name in ("cold", "m", "other")]
             assert statuses == [503, 200, 200]
             started.set()

@@ -12,8 +12,9 @@ from segue.tunnel import Route
 from segue_ingress.http.connection import Connection
 from tests.services.ingress.responses.support import TEMPLATE, spelt_out
 from tests.services.ingress.support.fakes import generates, stalls_after
-from tests.services.ingress.support.harness import eventually, parse_events, running, streamed_text
+from tests.services.ingress.support.harness import parse_events, running, streamed_text
 from tests.services.ingress.support.models import END, byte_level, write_folder
+from tests.support.polling import until
 
 
 async def test_a_run_is_not_buffered_and_takes_one_write(folder: Path) -> None:
@@ -28,7 +29,7 @@ async def test_a_run_is_not_buffered_and_takes_one_write(folder: Path) -> None:
         ):
             call.tokens(spelt_out("bcd"), 1)
             call.tokens(spelt_out("ef"), 4)
-            await eventually(lambda: write.call_count >= 2, "runs written")
+            await until(lambda: write.call_count >= 2, "runs written")
         assert not wake.called and [args[1].count(b"data: ") for args, _ in write.call_args_list] == [3, 2]
         call.complete(FinishReason.FINISH_REASON_LENGTH, 6)
         assert streamed_text(parse_events((await stream.aread()).decode())) == "abcdef"
@@ -77,5 +78,5 @@ async def test_a_disconnect_after_a_large_upload_cancels_the_request(folder: Pat
         writer.write(b"POST /v1/completions HTTP/1.1\r\nhost: x\r\ncontent-length: %d\r\n\r\n%b" % (len(body), body))
         call = await harness.router.next()
         writer.close()
-        await eventually(call.ended.is_set, "request cancelled")
+        await until(call.ended.is_set, "request cancelled")
         await harness.wait_idle()

@@ -11,8 +11,9 @@ import pytest
 
 from segue.continuation.tenancy import salt
 from tests.services.ingress.support.fakes import RouterCall, generates, stalls_after
-from tests.services.ingress.support.harness import SECRET, eventually, parse_events, running, streamed_text
+from tests.services.ingress.support.harness import SECRET, parse_events, running, streamed_text
 from tests.services.ingress.support.models import BOS, CONTEXT, END, EOS, byte_level
+from tests.support.polling import until
 
 TOKENIZER = byte_level()
 
@@ -254,13 +255,13 @@ async def test_model_list_follows_the_catalog(folder: Path) -> None:
     async with running(folder, generates(HELLO)) as harness:
         listed = harness.catalog.bundles = harness.catalog.bundles | {"without a bundle": []}
         calls_before = harness.catalog.call_count
-        await eventually(lambda: harness.catalog.call_count > calls_before + 1, "asked again")
+        await until(lambda: harness.catalog.call_count > calls_before + 1, "asked again")
         assert [model["id"] for model in (await harness.http.get("/v1/models")).json()["data"]] == ["m"]
         harness.catalog.bundles = {}
-        await eventually(lambda: not harness.ingress.api.directory.list_models(), "name gone")
+        await until(lambda: not harness.ingress.api.directory.list_models(), "name gone")
         assert (await harness.chat()).status_code == 404
         harness.catalog.bundles = listed
-        await eventually(lambda: bool(harness.ingress.api.directory.list_models()), "name back")
+        await until(lambda: bool(harness.ingress.api.directory.list_models()), "name back")
         assert (await harness.chat()).status_code == 200
 
 
@@ -268,7 +269,7 @@ async def test_serving_continues_without_the_catalog(folder: Path, caplog: pytes
     caplog.set_level("DEBUG", "segue_ingress.upstream.model_directory")
     async with running(folder, generates(HELLO)) as harness:
         await harness.catalog.stop()
-        await eventually(lambda: caplog.text.count("catalog unavailable") > 1, "catalog missed")
+        await until(lambda: caplog.text.count("catalog unavailable") > 1, "catalog missed")
         assert (await harness.chat()).status_code == 200
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 import pickle
-import time
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
@@ -28,17 +27,10 @@ from segue_ingress.tokenizing.isolated_tokenizer import IsolatedTokenizer
 from segue_ingress.tokenizing.tokenizer import LocalTokenizer
 from segue_ingress.upstream import model_directory, tokenizer_cache
 from tests.services.ingress.support.fakes import FakeCatalog, FakeRouter, Script, fake_catalog, fake_router
+from tests.support.polling import until
 
 SECRET = "5e" * 32
 TIMEOUT_S = 60.0
-
-
-async def eventually(condition: Callable[[], bool], description: str) -> None:
-    """Poll until `condition` holds."""
-    deadline = time.monotonic() + TIMEOUT_S
-    while not condition():
-        assert time.monotonic() < deadline, f"timed out waiting for: {description}"
-        await asyncio.sleep(0.005)
 
 
 @dataclass
@@ -74,9 +66,7 @@ class Harness:
     async def wait_idle(self) -> None:
         """Wait until the ingress and the routers have released the resources of all requests."""
         api, registry = self.ingress.api, self.ingress.registry
-        await eventually(
-            lambda: api.metrics.counters.requests_in_flight == api.memory.reserved == 0, "requests running"
-        )
+        await until(lambda: api.metrics.counters.requests_in_flight == api.memory.reserved == 0, "requests running")
         assert api.request_slots.reserved == api.choice_slots.reserved == 0
         await registry.wait_idle(TIMEOUT_S)
         assert registry.snapshot().routes == registry.snapshot().permits == 0
@@ -170,8 +160,8 @@ async def running(
             url = f"http://127.0.0.1:{ingress.server.port}"
             client = httpx2.AsyncClient(base_url=url, timeout=TIMEOUT_S, verify=False)
             try:
-                await eventually(lambda: ingress.tunnels.counters.up == len(routers), "routers connected")
-                await eventually(lambda: not ingress.tokenizers._loads, "the first loads of tokenizers ended")
+                await until(lambda: ingress.tunnels.counters.up == len(routers), "routers connected")
+                await until(lambda: not ingress.tokenizers._loads, "the first loads of tokenizers ended")
                 yield Harness(ingress, service, routers, catalog, client)
             finally:
                 await client.aclose()

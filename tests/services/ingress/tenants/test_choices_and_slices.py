@@ -10,8 +10,9 @@ import pytest
 
 from segue_ingress.inference.generation import _ChoiceRun
 from tests.services.ingress.support.fakes import RouterCall, generates, stalls_after
-from tests.services.ingress.support.harness import eventually, parse_events
+from tests.services.ingress.support.harness import parse_events
 from tests.services.ingress.support.tenants import TwoTenants, raw_post, two_tenants
+from tests.support.polling import until
 
 ENDLESS = generates([80] * 4_000, batch=250)
 GREEDY = {"model": "m", "prompt": [50, 51, 52], "n": 32, "max_tokens": 4_000, "ignore_eos": True}
@@ -35,7 +36,7 @@ def received(monkeypatch: pytest.MonkeyPatch) -> list[int]:
 async def wait_until_paused(tenants: TwoTenants) -> None:
     """Wait until alice has used up her allowance, and no router works for her."""
     quota, calls = tenants.alice, tenants.harness.router.calls
-    await eventually(
+    await until(
         lambda: (
             bool(quota._continuing and quota._tokens.wait_s(0))
             and not quota._promised_tokens
@@ -65,7 +66,7 @@ async def test_output_overdraws_the_allowance_by_at_most_one_installment(
     async with two_tenants(folder, script, limits | {"tokens_per_minute": 2_000}) as tenants:
         for _ in range(requests):
             await tenants.connect(raw_post("/v1/completions", GREEDY | {"n": n}, "alice"))
-        await eventually(lambda: tenants.alice._tokens._used == 3 * requests, "all prompts charged")
+        await until(lambda: tenants.alice._tokens._used == 3 * requests, "all prompts charged")
         admitted.set()
         for allowance in (2_000, 4_000, 6_000):
             await wait_until_paused(tenants)
@@ -135,13 +136,13 @@ async def test_choices_beyond_the_concurrency_limit_wait(folder: Path, slots: in
         body = {"model": "m", "prompt": [[50], [51]], "n": 3, "max_tokens": 1}
         request = raw_post("/v1/completions", body, "alice")
         clients = [await tenants.connect(request[:-1]) for _ in range(requests)]
-        await eventually(lambda: tenants.alice.running == requests, "all requests authenticated")
+        await until(lambda: tenants.alice.running == requests, "all requests authenticated")
         for client in clients:
             await loop.sock_sendall(client, b"}")
         for finished in range(6 * requests):
             call = await router.next()
             if not finished:
-                await eventually(lambda: tenants.alice.running == slots, "all slots taken")
+                await until(lambda: tenants.alice.running == slots, "all slots taken")
                 assert "concurrent" in (await tenants.post("alice")).text
             assert len(router.calls) - finished <= slots and tenants.alice.running <= slots
             await generates([80])(call)
@@ -153,7 +154,7 @@ async def test_one_tenant_cannot_take_all_routes_with_its_choices(folder: Path) 
     async with two_tenants(folder, stalls_after([80]), max_requests=16) as tenants:
         calls = tenants.harness.router.calls
         await tenants.connect(raw_post("/v1/completions", GREEDY, "alice"))
-        await eventually(lambda: len(calls) >= 1 + 14, "alice's choices running")
+        await until(lambda: len(calls) >= 1 + 14, "alice's choices running")
         tenants.harness.router.script = generates([80])
         assert (await tenants.post("bob", n=8)).status_code == 200
         assert sum(call.submit.request.tenant == "alice" for call in calls) == 1 + 14

@@ -12,8 +12,9 @@ from segue.contracts.v1.router_pb2 import CompletedDelivery, TokensDelivery
 from segue.protocol.messages import CRASH_RESET_TOKENS
 from segue.tunnel import CloseReason
 from tests.services.ingress.support.fakes import VARIANT, WEIGHTS, RouterCall, generates, stalls_after
-from tests.services.ingress.support.harness import eventually, parse_events, running, streamed_text
+from tests.services.ingress.support.harness import parse_events, running, streamed_text
 from tests.services.ingress.support.models import END, byte_level
+from tests.support.polling import until
 
 TEXT = "the quick brown fox jumps over the lazy dog"
 TOKENS = byte_level(()).encode(TEXT, add_special_tokens=False).ids
@@ -26,7 +27,7 @@ async def test_stream_resumes_on_another_router(folder: Path, count: int, gracef
     async with running(folder, stalls_after([]), stalls_after([])) as harness:
         fields = {"stream_options": {"include_usage": True}, "max_tokens": len(TOKENS), "seed": 9}
         stream = asyncio.create_task(harness.start_stream(**fields))
-        await eventually(lambda: any(router.calls for router in harness.routers), "request submitted")
+        await until(lambda: any(router.calls for router in harness.routers), "request submitted")
         survivor, victim = sorted(harness.routers, key=lambda router: len(router.calls))
         survivor.script = generates(TOKENS)
         if count:
@@ -59,7 +60,7 @@ async def test_stream_resumes_on_another_router(folder: Path, count: int, gracef
             request.ClearField("age_ms")
             request.ClearField("max_new_tokens")
         assert sent == resubmitted
-        await eventually(lambda: harness.ingress.registry.snapshot().routes == 0, "routes")
+        await until(lambda: harness.ingress.registry.snapshot().routes == 0, "routes")
 
 
 async def test_stream_resumes_on_the_restarted_router(folder: Path) -> None:
@@ -68,7 +69,7 @@ async def test_stream_resumes_on_the_restarted_router(folder: Path) -> None:
         (await harness.router.next()).tokens(TOKENS[:7], 0)
         stream = await starting
         await harness.router.kill()
-        await eventually(lambda: harness.ingress.tunnels.counters.up == 0, "router lost")
+        await until(lambda: harness.ingress.tunnels.counters.up == 0, "router lost")
         port = int(harness.router.address.rpartition(":")[2])
         harness.router.script = generates(TOKENS)
         await harness.router.start(port)

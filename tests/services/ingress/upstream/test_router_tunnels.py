@@ -14,7 +14,7 @@ from segue.service.transport import Transport
 from segue.tunnel import Registry
 from segue_ingress.upstream.router_tunnels import NoRouterError, RouterTunnels
 from tests.services.ingress.support.fakes import fake_router, generates
-from tests.services.ingress.support.harness import eventually
+from tests.support.polling import until
 
 
 class FakeDns:
@@ -47,7 +47,7 @@ async def test_tunnels_follow_dns_and_share_the_load(monkeypatch: pytest.MonkeyP
         tunnels = RouterTunnels(["routers.test:7000"], Transport(), registry)
         running = asyncio.create_task(tunnels.run())
         try:
-            await eventually(lambda: tunnels.counters.up == 2, "both up")
+            await until(lambda: tunnels.counters.up == 2, "both up")
             picked = Counter([(await tunnels.pick(1)).peer for _ in range(10)])
             assert set(picked.values()) == {5}
             first = await tunnels.pick(1)
@@ -55,16 +55,16 @@ async def test_tunnels_follow_dns_and_share_the_load(monkeypatch: pytest.MonkeyP
 
             # Healthy tunnels survive both removal from DNS and a DNS outage.
             dns.addresses = [address_of(router_b.address)]
-            await eventually(lambda: tunnels.counters.known == 1, "name looked up again")
+            await until(lambda: tunnels.counters.known == 1, "name looked up again")
             dns.broken = True
-            await eventually(lambda: dns.failures > 1, "name broken")
+            await until(lambda: dns.failures > 1, "name broken")
             assert tunnels.counters.up == 2
 
             # Only the address that is still in DNS is redialed.
             await router_a.kill()
-            await eventually(lambda: tunnels.counters.up == 1, "one lost")
+            await until(lambda: tunnels.counters.up == 1, "one lost")
             await router_b.kill()
-            await eventually(lambda: not tunnels.any_up, "both lost")
+            await until(lambda: not tunnels.any_up, "both lost")
             with pytest.raises(NoRouterError):
                 await tunnels.pick(0.05)
             waiting = asyncio.create_task(tunnels.pick(60))
@@ -73,7 +73,7 @@ async def test_tunnels_follow_dns_and_share_the_load(monkeypatch: pytest.MonkeyP
             assert (await waiting).peer == router_b.address
             dns.broken = False
             dns.addresses = [address_of(router_a.address), address_of(router_b.address)]
-            await eventually(lambda: tunnels.counters.up == 2, "back in the name, back in use")
+            await until(lambda: tunnels.counters.up == 2, "back in the name, back in use")
         finally:
             running.cancel()
             await asyncio.gather(running, return_exceptions=True)
@@ -95,7 +95,7 @@ async def test_redials_back_off_with_full_jitter(monkeypatch: pytest.MonkeyPatch
     async with Registry() as registry:
         tunnels = RouterTunnels(["127.0.0.1:1"], Transport(), registry)
         running = asyncio.create_task(tunnels.run())
-        await eventually(lambda: len(waits) >= 9, "dialled again and again")
+        await until(lambda: len(waits) >= 9, "dialled again and again")
         running.cancel()
         await asyncio.gather(running, return_exceptions=True)
     assert waits[:7] == pytest.approx([0.2, 0.4, 0.8, 1.6, 3.2, 5.0, 5.0])

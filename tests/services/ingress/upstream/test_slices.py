@@ -13,8 +13,9 @@ from segue.token_ids import TokenIds
 from segue_ingress.upstream import router_client
 from segue_ingress.upstream.progress import Progress
 from tests.services.ingress.support.fakes import generates
-from tests.services.ingress.support.harness import Harness, eventually, running
+from tests.services.ingress.support.harness import Harness, running
 from tests.services.ingress.support.models import byte_level
+from tests.support.polling import until
 
 TOKENS = byte_level(()).encode("the quick brown fox jumps over the lazy dog", add_special_tokens=False).ids
 
@@ -28,7 +29,7 @@ async def test_an_answer_of_any_length_is_one_submission(folder: Path) -> None:
 async def list_as_non_preemptible(harness: Harness, *features: str) -> None:
     harness.catalog.non_preemptible_features = list(features)
     models = harness.ingress.api.directory
-    await eventually(
+    await until(
         lambda: models.list_models()[0].non_preemptible_features == set(features), "the model list is refreshed"
     )
 

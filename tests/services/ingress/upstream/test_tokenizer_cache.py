@@ -19,8 +19,9 @@ from segue.models.bundle import CHAT_TEMPLATE, TOKENIZER, Bundle, pack, read_bun
 from segue.models.errors import ModelFilesError
 from segue_ingress.tokenizing import isolated_tokenizer
 from tests.services.ingress.support.fakes import FakeCatalog, generates
-from tests.services.ingress.support.harness import Harness, eventually, running
+from tests.services.ingress.support.harness import Harness, running
 from tests.services.ingress.support.models import END, byte_level, write_folder
+from tests.support.polling import until
 
 FOREVER = "{% for a in range(99999) %}{% for b in range(99999) %}{% endfor %}{% endfor %}"
 PLAIN = "{{ messages[-1].content }}"
@@ -44,7 +45,7 @@ def doubling(letter: str) -> dict[str, object]:
 async def publish(harness: Harness, **bundles: list[Bundle]) -> None:
     harness.catalog.bundles |= bundles
     calls = harness.catalog.call_count
-    await eventually(lambda: harness.catalog.call_count > calls + 1, "the new list is fetched")
+    await until(lambda: harness.catalog.call_count > calls + 1, "the new list is fetched")
 
 
 async def assert_only_bad_is_unusable(harness: Harness, reason: str) -> None:
@@ -55,8 +56,8 @@ async def assert_only_bad_is_unusable(harness: Harness, reason: str) -> None:
     assert (await harness.chat()).status_code == 200
     assert [model["id"] for model in (await harness.http.get("/v1/models")).json()["data"]] == ["bad", "m"]
     assert (await harness.http.get("/v1/models/bad")).status_code == 200
-    await eventually(lambda: harness.metric("models_broken") == 1, "the model is counted")
-    await eventually(lambda: not harness.ingress.api.not_ready_reason, "ready")
+    await until(lambda: harness.metric("models_broken") == 1, "the model is counted")
+    await until(lambda: not harness.ingress.api.not_ready_reason, "ready")
 
 
 @pytest.mark.slow
@@ -146,7 +147,7 @@ async def test_a_large_step_does_not_delay_a_small_one_and_killed_processes_are_
 
         processes = cache._loaded[bundle.digest].processes
         os.killpg(processes._process.pid, signal.SIGKILL)
-        await eventually(lambda: processes._small._writer is None, "the loss is noticed")
+        await until(lambda: processes._small._writer is None, "the loss is noticed")
         assert (await harness.chat()).status_code == 200
         assert harness.catalog.fetched.count(bundle.digest) == 2
 
@@ -163,7 +164,7 @@ async def test_a_frozen_process_is_replaced(folder: Path, monkeypatch: pytest.Mo
         with monkeypatch.context() as patched:
             patched.setattr(isolated_tokenizer, "_FROZEN_S", 0.05)
             steps = asyncio.gather(*(loaded.tokenizer.run(os_pid, small=False) for _ in range(6)))
-            await eventually(lambda: loaded.processes.is_lost, "the freeze is noticed")
+            await until(lambda: loaded.processes.is_lost, "the freeze is noticed")
         assert pid not in await steps and await loader.wait() == -signal.SIGKILL
         assert harness.catalog.fetched.count(digest) == 2
 
@@ -196,10 +197,10 @@ async def test_a_new_ingress_is_not_ready_without_the_bucket(folder: Path, monke
 
     monkeypatch.setattr(FakeCatalog, "_require_store", refuse)
     async with running(folder, generates([50])) as harness:
-        await eventually(lambda: harness.metric("models_broken") == 1, "the fetch fails")
-        await eventually(lambda: harness.ingress.api.not_ready_reason == "no tokenizer has been fetched", "not ready")
+        await until(lambda: harness.metric("models_broken") == 1, "the fetch fails")
+        await until(lambda: harness.ingress.api.not_ready_reason == "no tokenizer has been fetched", "not ready")
         monkeypatch.undo()
-        await eventually(lambda: not harness.ingress.api.not_ready_reason, "ready")
+        await until(lambda: not harness.ingress.api.not_ready_reason, "ready")
 
 
 async def test_a_model_is_served_once_the_bucket_is_back(folder: Path) -> None:
@@ -209,7 +210,7 @@ async def test_a_model_is_served_once_the_bucket_is_back(folder: Path) -> None:
         await publish(harness, bad=[changed(folder, {CHAT_TEMPLATE: PLAIN})])
         await assert_only_bad_is_unusable(harness, "object store unavailable")
         harness.catalog.store_available = True
-        await eventually(lambda: harness.metric("models_broken") == 0, "the bundle is fetched again")
+        await until(lambda: harness.metric("models_broken") == 0, "the bundle is fetched again")
         assert (await harness.chat(model="bad")).status_code == 200
 
 

@@ -12,7 +12,8 @@ from segue.protocol.messages import CancelledDelivery, CancelRequest, ErrorDeliv
 from segue.tunnel import Closed, CloseReason, RouteClosedError
 from tests.services.router.support.fake_catalog import FINGERPRINT
 from tests.services.router.support.fake_worker import TIMEOUT_S, TIMINGS, Job
-from tests.services.router.support.harness import Stream, eventually, ingress_to, request, running, slow_ingress, status
+from tests.services.router.support.harness import Stream, ingress_to, request, running, slow_ingress, status
+from tests.support.polling import until
 
 
 async def closed(stream: Stream) -> Closed:
@@ -62,7 +63,7 @@ async def test_closing_a_route_or_tunnel_cancels_its_requests() -> None:
 async def test_a_cancel_while_waiting_for_a_plan_or_for_capacity() -> None:
     async with running() as harness:
         stream = await harness.ingress.submit()
-        await eventually(lambda: harness.router.machine.waiting == 1, "waiting")
+        await until(lambda: harness.router.machine.waiting == 1, "waiting")
         stream.cancel()
         assert isinstance(await stream.end(), CancelledDelivery)
         immediate = await harness.ingress.submit()
@@ -106,7 +107,7 @@ async def test_resubmission_requires_its_model_variant(monkeypatch: pytest.Monke
     async with running(Job.run) as harness:
         submitted = request(8, 3, tokens=(*range(1, 9), 100, 101), output_start=8)
         other = await harness.ingress.submit(submitted, delivered=2, fingerprint="cd" * 32)
-        await eventually(lambda: harness.router.machine.waiting == 1, "waiting for a variant that is not here")
+        await until(lambda: harness.router.machine.waiting == 1, "waiting for a variant that is not here")
         again = request(8, 3, tokens=submitted.tokens, output_start=8)
         await (await harness.ingress.submit(again, delivered=2, fingerprint=FINGERPRINT)).completed(3)
         assert [job.offer.assignment.request_id for job in harness.worker.jobs] == [again.request_id]
@@ -182,7 +183,7 @@ async def test_drain_finishes_running_requests_and_refuses_new_ones() -> None:
         await asyncio.wait_for(draining, TIMEOUT_S)
         assert harness.ingress.run is not None
         assert (await asyncio.wait_for(harness.ingress.run, TIMEOUT_S)).reason is CloseReason.SHUTDOWN
-        await eventually(lambda: harness.worker.tunnels[0].closed is not None, "the worker's tunnel")
+        await until(lambda: harness.worker.tunnels[0].closed is not None, "the worker's tunnel")
         ends = {(tunnel.closed.reason, tunnel.closed.by_peer) for tunnel in harness.worker.tunnels if tunnel.closed}
         assert ends == {(CloseReason.SHUTDOWN, True)}
 

@@ -17,7 +17,8 @@ from segue.protocol.messages import Resident, Tier, TierCost
 from segue.service.errors import read_error
 from tests.services.router.support.fake_catalog import CONTEXT, FINGERPRINT, model
 from tests.services.router.support.fake_worker import TIMEOUT_S, Job
-from tests.services.router.support.harness import Harness, eventually, request, running, status
+from tests.services.router.support.harness import Harness, request, running, status
+from tests.support.polling import until
 
 
 def generate_request(prompt: int = 8, max_tokens: int = 4, **overrides: Any) -> router_pb2.GenerateRequest:
@@ -138,8 +139,8 @@ async def test_explain_reports_scores_chain_and_pruned_candidates() -> None:
         warm.send_heartbeat()
         cold.load = replace(cold.load, queue_ms=600_000.0)  # It drains with the clock, and must outlast the test.
         cold.send_heartbeat()
-        await eventually(lambda: harness.router.monitor.fleet.index.count("w0") == 1, "residency")
-        await eventually(lambda: harness.router.monitor.fleet.views()["w1"].load == cold.load, "load")
+        await until(lambda: harness.router.monitor.fleet.index.count("w0") == 1, "residency")
+        await until(lambda: harness.router.monitor.fleet.views()["w1"].load == cold.load, "load")
         response = await explain(harness, tokens)
         assert response.revision == harness.catalog.revision and response.infeasible == ""
         by_key = {
@@ -212,8 +213,8 @@ async def test_list_workers() -> None:
     async with running(None, None) as harness:
         harness.worker.resident = (Resident("ef" * 32, 256, Tier.GPU, FINGERPRINT),)
         harness.worker.send_heartbeat()
-        await eventually(lambda: harness.router.monitor.fleet.index.count("w0") == 1, "residency")
-        await eventually(lambda: harness.metric("pool_writers", contour="active") == 4, "all tunnels")
+        await until(lambda: harness.router.monitor.fleet.index.count("w0") == 1, "residency")
+        await until(lambda: harness.metric("pool_writers", contour="active") == 4, "all tunnels")
         response = await harness.stub.ListWorkers(router_pb2.ListWorkersRequest(), timeout=TIMEOUT_S)
         assert response.revision == harness.catalog.revision
         assert [worker.endpoint.worker for worker in response.workers] == ["w0", "w1"]

@@ -16,7 +16,8 @@ from segue_router import planner
 from segue_router.catalog import chunk_lookup, model_resolver
 from tests.services.router.support.fake_catalog import FINGERPRINT, model
 from tests.services.router.support.fake_worker import Job
-from tests.services.router.support.harness import Harness, eventually, request, running
+from tests.services.router.support.harness import Harness, request, running
+from tests.support.polling import until
 
 TIER_COSTS = (TierCost(Tier.OBJECT, 1.0, 1_000_000.0), TierCost(Tier.GPU, 0.1, 1_000_000.0))
 PROMPT = tuple(range(600))  # two chunks, a tail of 80, 7 left over, one pending
@@ -28,7 +29,7 @@ async def report_tier_costs(harness: Harness) -> None:
         worker.heartbeat = replace(worker.heartbeat, tiers=TIER_COSTS)
         worker.send_heartbeat()
     views = harness.router.monitor.fleet.views
-    await eventually(lambda: all(view.costs for view in views().values()), "tier costs")
+    await until(lambda: all(view.costs for view in views().values()), "tier costs")
 
 
 async def run_request(harness: Harness, tokens: Sequence[int] = PROMPT) -> Job:
@@ -63,7 +64,7 @@ async def test_resident_prefix_skips_the_lookup() -> None:
         chain = plan(root(FINGERPRINT, "00" * 32, NATIVE_CHUNKING), PROMPT[:-1])
         harness.worker.resident = (Resident(chain.chunks[-1].hash, 512, Tier.GPU, FINGERPRINT),)
         harness.worker.send_heartbeat()
-        await eventually(lambda: harness.router.monitor.fleet.index.count("w0") == 1, "residency")
+        await until(lambda: harness.router.monitor.fleet.index.count("w0") == 1, "residency")
         assert (await run_request(harness)).offer.candidate.tier is Tier.GPU
         assert harness.catalog.lookups == []
         assert harness.metric("lookups_total", result="covered") == 1
@@ -73,7 +74,7 @@ async def hold_on_device(harness: Harness, tokens: Sequence[int]) -> None:
     nodes = plan(root(FINGERPRINT, "00" * 32, NATIVE_CHUNKING), tokens).nodes
     harness.worker.resident = tuple(Resident(node.hash, node.end, Tier.GPU, FINGERPRINT) for node in nodes)
     await report_tier_costs(harness)
-    await eventually(lambda: harness.router.monitor.fleet.index.count("w0") == len(nodes), "residency")
+    await until(lambda: harness.router.monitor.fleet.index.count("w0") == len(nodes), "residency")
 
 
 async def test_an_agents_step_makes_no_lookup() -> None:
@@ -94,7 +95,7 @@ async def test_a_long_addition_asks_about_one_chunk() -> None:
         assert (await run_request(harness, prompt)).offer.candidate.tier is Tier.GPU
         assert [(query.start, len(query.tokens)) for query in harness.catalog.lookups] == [(1_536, 256)]
         harness.catalog.publish(prompt[:2_816])
-        await eventually(lambda: not harness.router.monitor.fleet.views()["w0"].assignments, "release")
+        await until(lambda: not harness.router.monitor.fleet.views()["w0"].assignments, "release")
         candidate = (await run_request(harness, prompt)).offer.candidate
         assert (candidate.tier, candidate.cached_tokens) == (Tier.OBJECT, 2_816)
 
@@ -139,16 +140,16 @@ async def test_decline_from_another_epoch_keeps_the_prefix_indexed() -> None:
         harness.worker.resident = (Resident(chain.chunks[-1].hash, 512, Tier.GPU, FINGERPRINT),)
         harness.worker.send_heartbeat()
         index = harness.router.monitor.fleet.index
-        await eventually(lambda: index.count("w0") == 1, "residency")
+        await until(lambda: index.count("w0") == 1, "residency")
         stream = await harness.ingress.submit(request(600, 2, tokens=PROMPT))
         job = await harness.worker.next()
         assert job.offer.candidate.tier is Tier.GPU
         for epoch in (2, 1):
             job.send(OfferReply(job.offer.assignment, epoch, False, DeclineReason.PREFIX_GONE, "scripted"))
             if epoch == 2:
-                await eventually(lambda: harness.fenced("wrong-epoch") == 1, "reply from the wrong epoch ignored")
+                await until(lambda: harness.fenced("wrong-epoch") == 1, "reply from the wrong epoch ignored")
                 assert index.count("w0") == 1
-        await eventually(lambda: index.count("w0") == 0, "prefix removed")
+        await until(lambda: index.count("w0") == 0, "prefix removed")
         (await harness.worker.next()).run()
         await stream.completed(2)
 
@@ -173,7 +174,7 @@ async def test_requests_with_a_common_prefix_share_a_lookup(durable: int, starts
             harness.catalog.publish(prompt[:durable])
         harness.catalog.lookup_gate.clear()
         streams = [await harness.ingress.submit(request(600, 2, tokens=prompt)) for prompt in prompts]
-        await eventually(lambda: harness.metric("lookups_total", result="shared") == 3, "three wait for the first")
+        await until(lambda: harness.metric("lookups_total", result="shared") == 3, "three wait for the first")
         harness.catalog.lookup_gate.set()
         jobs = [await harness.worker.next() for _ in streams]
         assert [lookup.start for lookup in harness.catalog.lookups] == starts
@@ -201,7 +202,7 @@ async def test_a_request_with_much_to_lose_outwaits_the_lookup_budget(
         delivered = 1 if fingerprint else 0
         submitted = request(600, 2, tokens=PROMPT, output_start=600 - delivered)
         stream = await harness.ingress.submit(submitted, delivered, fingerprint)
-        await eventually(lambda: bool(harness.catalog.lookups), "the lookup")
+        await until(lambda: bool(harness.catalog.lookups), "the lookup")
         harness.catalog.lookup_gate.set()
         job = await harness.worker.next()
         assert (job.offer.candidate.tier, job.offer.candidate.cached_tokens) == (Tier.OBJECT, 592)
@@ -218,7 +219,7 @@ async def test_late_response_fills_the_cache() -> None:
         assert (job.offer.candidate.tier, job.offer.chain) == (Tier.NONE, ())
         assert harness.metric("lookups_total", result="late") == 1
         harness.catalog.lookup_gate.set()
-        await eventually(lambda: len(harness.router.lookups.cache) == 3, "remembered")
+        await until(lambda: len(harness.router.lookups.cache) == 3, "remembered")
         assert (await run_request(harness)).offer.candidate.tier is Tier.OBJECT
         assert len(harness.catalog.lookups) == 1
 
@@ -300,10 +301,10 @@ async def test_a_model_that_was_never_requested_is_served_during_an_outage(monke
         endpoint = harness.catalog.endpoints["w0"]
         endpoint.names.append("idle")
         await harness.catalog.put(endpoint)
-        await eventually(lambda: harness.router.models.model("ef" * 32) is not None, "name resolved")
+        await until(lambda: harness.router.models.model("ef" * 32) is not None, "name resolved")
         monkeypatch.setattr(model_resolver, "_IDLE_TTL_S", 0.0)
         fetches = harness.catalog.resolves
-        await eventually(lambda: harness.catalog.resolves > fetches + 1, "idle name refreshed")
+        await until(lambda: harness.catalog.resolves > fetches + 1, "idle name refreshed")
         await harness.catalog.stop()
         await (await harness.ingress.submit(request(model="idle"))).completed(4)
 
@@ -314,11 +315,11 @@ async def test_model_names_are_refreshed_in_the_background() -> None:
         assert isinstance(end, ErrorDelivery) and end.code is StatusCode.NOT_FOUND
         harness.catalog.names["later"] = harness.catalog.names["m"]
         fetches = harness.catalog.resolves
-        await eventually(lambda: harness.catalog.resolves > fetches + 1, "model names refreshed")
+        await until(lambda: harness.catalog.resolves > fetches + 1, "model names refreshed")
         await (await harness.ingress.submit(request(model="later"))).completed(4)
         del harness.catalog.names["later"]
         fetches = harness.catalog.resolves
-        await eventually(lambda: harness.catalog.resolves > fetches + 2, "model names refreshed")
+        await until(lambda: harness.catalog.resolves > fetches + 2, "model names refreshed")
         await asyncio.sleep(0)
         gone = await (await harness.ingress.submit(request(model="later"))).end()
         assert isinstance(gone, ErrorDelivery) and gone.code is StatusCode.NOT_FOUND

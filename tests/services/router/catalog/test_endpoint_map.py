@@ -7,7 +7,8 @@ import pytest
 from segue.protocol.messages import CompletedDelivery, DeclineReason, ErrorDelivery
 from segue.tunnel import CloseReason
 from tests.services.router.support.fake_worker import Job, ScriptedWorker, scripted_worker
-from tests.services.router.support.harness import Harness, eventually, request, running
+from tests.services.router.support.harness import Harness, request, running
+from tests.support.polling import until
 
 
 def is_unlisted(harness: Harness) -> bool:
@@ -25,11 +26,11 @@ async def test_briefly_unlisted_worker_keeps_its_tunnels() -> None:
     async with running(Job.run) as harness:
         worker = harness.worker
         await harness.catalog.remove("w0")
-        await eventually(lambda: is_unlisted(harness), "unlisted")
+        await until(lambda: is_unlisted(harness), "unlisted")
         assert harness.router.endpoints.endpoints == ()
         await (await harness.ingress.submit()).completed(4)
         await harness.catalog.put(worker.endpoint)
-        await eventually(lambda: harness.metric("pool_map_current") == 1, "listed again")
+        await until(lambda: harness.metric("pool_map_current") == 1, "listed again")
         await (await harness.ingress.submit()).completed(4)
         assert len(worker.tunnels) == 2 and not any(tunnel.closed for tunnel in worker.tunnels)
 
@@ -39,7 +40,7 @@ async def test_unlisted_worker_drains_after_the_grace_period() -> None:
     short = {"pool": {"endpoint_grace_s": 0.3}}
     async with running(None, None, **short) as harness:
         stream = await harness.ingress.submit()
-        await eventually(lambda: any(worker.jobs for worker in harness.workers), "offered")
+        await until(lambda: any(worker.jobs for worker in harness.workers), "offered")
         removed = next(worker for worker in harness.workers if worker.jobs)
         other = next(worker for worker in harness.workers if worker is not removed)
         job = removed.jobs[0]
@@ -47,7 +48,7 @@ async def test_unlisted_worker_drains_after_the_grace_period() -> None:
         job.delta(1)
         await stream.until(1)
         await harness.catalog.remove(removed.name)
-        await eventually(lambda: harness.metric("pool_writers", contour="draining") > 0, "draining")
+        await until(lambda: harness.metric("pool_writers", contour="draining") > 0, "draining")
         assert job.closed is None
         # New requests avoid the draining worker.
         second = await harness.ingress.submit()
@@ -59,28 +60,28 @@ async def test_unlisted_worker_drains_after_the_grace_period() -> None:
         resumed.run()
         end = await stream.completed(4)
         assert end.served.workers == (removed.name, other.name)
-        await eventually(lambda: all(tunnel.closed for tunnel in removed.tunnels), "both tunnels")
+        await until(lambda: all(tunnel.closed for tunnel in removed.tunnels), "both tunnels")
         assert {tunnel.closed.reason for tunnel in removed.tunnels if tunnel.closed} == {CloseReason.RETIRED}
-        await eventually(lambda: harness.metric("worker_losses_total", loss="retired") == 1, "retired")
+        await until(lambda: harness.metric("worker_losses_total", loss="retired") == 1, "retired")
         assert harness.metric("worker_losses_total", loss="process") == 0
         assert harness.metric("attempts_total", outcome="handed-over") == 0
         # It is not dialled again, until it is listed again.
         assert len(removed.tunnels) == 2
         await harness.catalog.put(removed.endpoint)
         await harness.wait_for_heartbeats(*harness.workers)
-        await eventually(lambda: len(removed.tunnels) == 4, "dialled again")
+        await until(lambda: len(removed.tunnels) == 4, "dialled again")
 
 
 @pytest.mark.parametrize("draining", [False, True])
 async def test_only_heartbeats_of_a_worker_that_stays_extend_its_grace_period(draining: bool) -> None:
     async with running(None) as harness:
         await harness.catalog.remove("w0")
-        await eventually(lambda: is_unlisted(harness), "unlisted")
+        await until(lambda: is_unlisted(harness), "unlisted")
         record = harness.router.monitor.registry.record("w0")
         assert record is not None
         sequence = record.sequence
         harness.worker.send_heartbeat(draining=draining)
-        await eventually(lambda: record.sequence > sequence, "the heartbeat")
+        await until(lambda: record.sequence > sequence, "the heartbeat")
         (entry,) = harness.router.workers.pool._core.endpoints
         assert (entry.heartbeat_at is None) == draining
 
@@ -96,7 +97,7 @@ async def test_streams_are_handed_over_when_the_grace_period_ends() -> None:
         await harness.catalog.remove(unlisted.name)
         pool = harness.router.workers.pool
         pool.set_policy(pool.policy.updated(endpoint_grace_s=0))
-        await eventually(lambda: harness.metric("pool_writers", contour="draining") > 0, "expired")
+        await until(lambda: harness.metric("pool_writers", contour="draining") > 0, "expired")
         unlisted.send_heartbeat()  # If this is lost on the idle tunnel as it closes, the election brings another.
         warm_up = await other.next()
         assert warm_up.offer.request.warm_up and job.closed is None
@@ -109,7 +110,7 @@ async def test_streams_are_handed_over_when_the_grace_period_ends() -> None:
 async def test_unlisted_worker_is_redialed_during_the_grace_period() -> None:
     async with running(None, None) as harness:
         await harness.catalog.remove("w0")
-        await eventually(lambda: harness.metric("pool_endpoints", state="vanished") == 1, "unlisted")
+        await until(lambda: harness.metric("pool_endpoints", state="vanished") == 1, "unlisted")
         await harness.worker.restart()
         await harness.wait_for_heartbeats(*harness.workers)
         assert harness.router.monitor.registry.record("w0") is not None
@@ -118,15 +119,15 @@ async def test_unlisted_worker_is_redialed_during_the_grace_period() -> None:
 async def test_worker_that_shut_down_is_redialed_only_once_listed() -> None:
     async with running(None, None) as harness:
         await harness.catalog.remove("w0")
-        await eventually(lambda: harness.metric("pool_endpoints", state="vanished") == 1, "unlisted")
+        await until(lambda: harness.metric("pool_endpoints", state="vanished") == 1, "unlisted")
         for tunnel in harness.worker.tunnels:
             tunnel.close(CloseReason.SHUTDOWN)
-        await eventually(lambda: harness.metric("pool_endpoints", state="vanished") == 0, "given up")
+        await until(lambda: harness.metric("pool_endpoints", state="vanished") == 0, "given up")
         assert harness.metric("pool_endpoints", state="listed") == 1
         dialled = len(harness.worker.tunnels)
         await harness.catalog.put(harness.worker.endpoint)
         await harness.wait_for_heartbeats(*harness.workers)
-        await eventually(lambda: len(harness.worker.tunnels) == dialled + 2, "dialled again")
+        await until(lambda: len(harness.worker.tunnels) == dialled + 2, "dialled again")
 
 
 async def test_a_restarted_worker_under_the_same_address_is_a_new_process() -> None:
@@ -146,7 +147,7 @@ async def test_a_restarted_worker_under_the_same_address_is_a_new_process() -> N
         again = await harness.ingress.submit()
         (await harness.worker.next()).run()
         await again.completed(4)
-        await eventually(lambda: harness.metric("pool_writers", contour="active") == 2, "two tunnels")
+        await until(lambda: harness.metric("pool_writers", contour="active") == 2, "two tunnels")
 
 
 async def test_new_epoch_in_the_map_replaces_hung_tunnels() -> None:
@@ -159,7 +160,7 @@ async def test_new_epoch_in_the_map_replaces_hung_tunnels() -> None:
         await harness.catalog.put(harness.worker.endpoint)
         await harness.wait_for_heartbeats(harness.worker)
         old, new = harness.worker.tunnels[:2], harness.worker.tunnels[2:]
-        await eventually(lambda: all(tunnel.closed for tunnel in old), "both old tunnels")
+        await until(lambda: all(tunnel.closed for tunnel in old), "both old tunnels")
         assert {tunnel.closed.reason for tunnel in old if tunnel.closed} == {CloseReason.RETIRED}
         assert any(tunnel.closed is None for tunnel in new)
         (await harness.worker.next()).run()
@@ -173,7 +174,7 @@ async def test_unreachable_worker_is_redialed() -> None:
     async with running() as harness, scripted_worker("late", Job.run) as late:
         await late.kill()
         await harness.catalog.put(late.endpoint)
-        await eventually(lambda: harness.metric("pool_dial_failures_total") >= 3, "several dials")
+        await until(lambda: harness.metric("pool_dial_failures_total") >= 3, "several dials")
         stream = await harness.ingress.submit()
         await late.start()
         assert isinstance(await stream.end(), CompletedDelivery)
@@ -184,7 +185,7 @@ async def test_serving_continues_during_a_catalog_outage() -> None:
     async with running(Job.run) as harness:
         await (await harness.ingress.submit()).completed(4)
         await harness.catalog.stop()
-        await eventually(lambda: harness.metric("catalog_connected") == 0, "stream ended")
+        await until(lambda: harness.metric("catalog_connected") == 0, "stream ended")
         for _ in range(3):
             await (await harness.ingress.submit()).completed(4)
         # A request for an uncached model name is refused.
@@ -194,20 +195,20 @@ async def test_serving_continues_during_a_catalog_outage() -> None:
         # The catalog returns with an empty map.
         endpoint = harness.catalog.endpoints.pop("w0")
         await harness.catalog.start()
-        await eventually(lambda: is_unlisted(harness), "empty map")
-        await eventually(lambda: bool(harness.router.models._entries["new"].models), "resolved in the background")
+        await until(lambda: is_unlisted(harness), "empty map")
+        await until(lambda: bool(harness.router.models._entries["new"].models), "resolved in the background")
         await (await harness.ingress.submit(request(model="new"))).completed(4)
         await harness.catalog.put(endpoint)
-        await eventually(lambda: harness.metric("pool_map_current") == 1, "listed again")
+        await until(lambda: harness.metric("pool_map_current") == 1, "listed again")
         assert len(harness.worker.tunnels) == 2 and not any(tunnel.closed for tunnel in harness.worker.tunnels)
 
 
 async def test_tunnels_share_a_router_id_and_need_no_snapshot_request() -> None:
     async with running(None) as harness:
-        await eventually(lambda: len(harness.worker.routers) == 2, "both tunnels")
+        await until(lambda: len(harness.worker.routers) == 2, "both tunnels")
         asked_at_first = harness.worker.snapshots_asked  # The first election already fetches a snapshot.
         for tunnel in harness.worker.tunnels:
             tunnel.close(CloseReason.IDLE)
-        await eventually(lambda: len(harness.worker.routers) == 4, "redialled")
+        await until(lambda: len(harness.worker.routers) == 4, "redialled")
         assert len(set(harness.worker.routers)) == 1 and not asked_at_first
         await harness.wait_for_heartbeats(harness.worker)

@@ -25,7 +25,8 @@ from segue_router.routing.plan import TieBreak
 from tests.services.router.routing.support import random_case
 from tests.services.router.support.fake_catalog import FakeCatalog, fake_catalog
 from tests.services.router.support.fake_worker import Job, ScriptedWorker
-from tests.services.router.support.harness import eventually, request, running
+from tests.services.router.support.harness import request, running
+from tests.support.polling import until
 
 SALT = "5a17" * 16
 MAX_DELAY = "segue_router.decisions.writer._MAX_DELAY_S"
@@ -67,7 +68,7 @@ async def test_a_decision_is_stored_completely_and_without_tenant_data() -> None
         generation = request(300, 4, tenant="acme", tenant_salt=SALT)
         stream = await harness.ingress.submit(generation)
         await stream.completed(4)
-        await eventually(lambda: harness.metric("decisions_total", result="appended") >= 1, "appended")
+        await until(lambda: harness.metric("decisions_total", result="appended") >= 1, "appended")
         (record,) = harness.catalog.decisions
         assert (record.request_id, record.model, record.prompt_tokens) == (generation.request_id, "m", 300)
         assert before - 1 <= record.decided_ms <= time.time() * 1_000 + 1
@@ -99,7 +100,7 @@ async def test_a_worker_that_failed_a_request_is_recorded_as_avoided() -> None:
         second = await _next_offer([worker for worker in harness.workers if worker is not first.worker])
         second.run()
         await stream.completed(4)
-        await eventually(lambda: len(harness.catalog.decisions) == 2, "both plans")
+        await until(lambda: len(harness.catalog.decisions) == 2, "both plans")
         lost, resumed = harness.catalog.decisions
         assert (lost.attempts[-1].outcome, list(lost.avoid)) == (decisions_pb2.ATTEMPT_OUTCOME_WORKER_LOST, [])
         assert list(resumed.avoid) == [first.worker.name] and resumed.resumed_at == 2
@@ -120,12 +121,12 @@ async def test_a_full_queue_drops_the_oldest_decisions() -> None:
         catalog.append_error = grpc.StatusCode.UNAVAILABLE
         async with running_writer(catalog, queue=10) as writer:
             writer.add(decision("first"))
-            await eventually(lambda: catalog.appends >= 2, "two failed writes")
+            await until(lambda: catalog.appends >= 2, "two failed writes")
             for i in range(25):
                 writer.add(decision(f"r{i}"))
             assert writer.counters.decisions["dropped"] == 15
             catalog.append_error = None
-            await eventually(lambda: writer.counters.decisions["appended"] == 11, "appended")
+            await until(lambda: writer.counters.decisions["appended"] == 11, "appended")
             assert [record.request_id for record in catalog.decisions] == ["first", *(f"r{i}" for i in range(15, 25))]
             assert writer.counters.decisions == {"appended": 11, "dropped": 15, "refused": 0}
 
@@ -149,7 +150,7 @@ async def test_a_batch_is_sent_when_full_or_flushed(monkeypatch: pytest.MonkeyPa
         assert catalog.appends == 0
         for i in range(499, 1_100):
             writer.add(decision(f"r{i}"))
-        await eventually(lambda: writer.counters.decisions["appended"] == 1_000, "two full batches")
+        await until(lambda: writer.counters.decisions["appended"] == 1_000, "two full batches")
         assert (catalog.appends, len(catalog.decisions)) == (2, 1_000)
         await writer.flush(60)
         assert [record.request_id for record in catalog.decisions] == [f"r{i}" for i in range(1_100)]
@@ -159,10 +160,10 @@ async def test_a_rejected_batch_is_counted_and_not_retried() -> None:
     async with fake_catalog() as catalog, running_writer(catalog) as writer:
         catalog.append_error = grpc.StatusCode.INVALID_ARGUMENT
         writer.add(decision("bad"))
-        await eventually(lambda: writer.counters.decisions["refused"] == 1, "refused")
+        await until(lambda: writer.counters.decisions["refused"] == 1, "refused")
         catalog.append_error = None
         writer.add(decision("good"))
-        await eventually(lambda: writer.counters.decisions["appended"] == 1, "appended")
+        await until(lambda: writer.counters.decisions["appended"] == 1, "appended")
         assert [record.request_id for record in catalog.decisions] == ["good"] and catalog.appends == 2
 
 
@@ -172,7 +173,7 @@ async def test_flush_times_out_and_counts_the_lost_decisions() -> None:
         async with running_writer(catalog) as writer:
             for i in range(3):
                 writer.add(decision(f"r{i}"))
-            await eventually(lambda: catalog.appends >= 1, "tried")
+            await until(lambda: catalog.appends >= 1, "tried")
             await writer.flush(0.3)
             assert writer.counters.decisions == {"appended": 0, "dropped": 3, "refused": 0}
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field, replace
 from itertools import count
@@ -39,19 +39,10 @@ from tests.services.router.support.fake_catalog import FINGERPRINT, FakeCatalog,
 from tests.services.router.support.fake_worker import TIMEOUT_S, Script, ScriptedWorker, scripted_worker, token
 from tests.services.router.support.pki import Identity, plain
 from tests.support.grpc_noise import is_stale_grpc_event
+from tests.support.polling import until
 
 _IDS = count(1)
 TUNNEL_CONFIG = TunnelConfig()
-
-
-async def eventually(condition: Callable[[], bool], description: str) -> None:
-    """Poll until `condition` holds."""
-    try:
-        async with asyncio.timeout(TIMEOUT_S):
-            while not condition():  # noqa: ASYNC110
-                await asyncio.sleep(0.003)
-    except TimeoutError:
-        raise AssertionError(f"timed out waiting for: {description}") from None
 
 
 def request(prompt: int = 8, max_tokens: int = 4, **overrides: Any) -> GenerationRequest:
@@ -190,7 +181,7 @@ class Harness:
         def condition() -> bool:
             return {name: view.heartbeat.epoch for name, view in views().items()} == epochs
 
-        await eventually(condition, f"heartbeats of {epochs}")
+        await until(condition, f"heartbeats of {epochs}")
 
     async def offer_to_each_worker(self, per_worker: int, max_tokens: int) -> list[Stream]:
         """Submit `per_worker` requests for each worker, and wait until the router has offered them all.
@@ -202,7 +193,7 @@ class Harness:
             for worker in self.workers
             for _ in range(per_worker)
         ]
-        await eventually(lambda: all(len(worker.jobs) == per_worker for worker in self.workers), "all offered")
+        await until(lambda: all(len(worker.jobs) == per_worker for worker in self.workers), "all offered")
         return streams
 
     def expire_offer(self) -> None:
@@ -228,9 +219,7 @@ class Harness:
     async def wait_idle(self) -> None:
         """Wait for all requests to end, and check that they left no state behind."""
         router = self.router
-        await eventually(
-            lambda: not len(router.requests) and not router.assignments._active, "requests and assignments"
-        )
+        await until(lambda: not len(router.requests) and not router.assignments._active, "requests and assignments")
         await router.ingress_routes.wait_idle(TIMEOUT_S)
         await router.worker_routes.wait_idle(TIMEOUT_S)
         assert len(router.machine) == router.machine.waiting == len(router.interpreter._timers) == 0
@@ -322,7 +311,7 @@ async def running(
             await harness.wait_for_heartbeats(*workers)
             if "pool" not in overrides:
                 tunnels = len(workers) * settings.pool.writers_per_endpoint
-                await eventually(lambda: len(router.monitor._tunnels) >= tunnels, "all worker tunnels")
+                await until(lambda: len(router.monitor._tunnels) >= tunnels, "all worker tunnels")
             yield harness
             if check_idle:
                 await harness.wait_idle()

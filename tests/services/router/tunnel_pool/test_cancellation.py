@@ -17,8 +17,9 @@ from segue_router.tunnel_pool.core.generation import GenerationKey
 from segue_router.tunnel_pool.core.inventory import Contour, Transition
 from segue_router.tunnel_pool.core.model import WorkerTarget
 from segue_router.tunnel_pool.core.refill import Dial
-from tests.libs.tunnel.support.harness import TIMEOUT_S, until
+from tests.libs.tunnel.support.harness import TIMEOUT_S
 from tests.services.router.tunnel_pool.support.harness import TEST_POLICY, Harness, published, running_pool
+from tests.support.polling import until
 
 MAX_AWAITS = 200
 GUARD_LOCKS = 3

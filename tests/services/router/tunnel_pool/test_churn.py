@@ -8,8 +8,9 @@ import pytest
 
 from segue.tunnel import CloseReason, RouteClosedError
 from segue_router.tunnel_pool.core.model import WorkerTarget
-from tests.libs.tunnel.support.harness import until, until_done
+from tests.libs.tunnel.support.harness import until_done
 from tests.services.router.tunnel_pool.support.harness import TEST_POLICY, Harness, running_pool
+from tests.support.polling import until
 
 TOKENS = 40
 

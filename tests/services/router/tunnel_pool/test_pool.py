@@ -10,8 +10,9 @@ from segue_router.tunnel_pool.core.inventory import Contour
 from segue_router.tunnel_pool.core.model import WorkerTarget
 from segue_router.tunnel_pool.core.readiness import ReadinessState
 from segue_router.tunnel_pool.pool import PoolClosingError
-from tests.libs.tunnel.support.harness import TIMEOUT_S, TOLERANT, until
+from tests.libs.tunnel.support.harness import TIMEOUT_S, TOLERANT
 from tests.services.router.tunnel_pool.support.harness import TEST_POLICY, Harness, published, running_pool
+from tests.support.polling import until
 
 
 async def echo(harness: Harness, target: WorkerTarget, payload: bytes = b"hello") -> Route:

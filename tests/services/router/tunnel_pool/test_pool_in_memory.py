@@ -28,9 +28,10 @@ from segue_router.tunnel_pool.core.telemetry import EndpointView
 from segue_router.tunnel_pool.pool import Hooks, TunnelPool
 from tests.libs.tunnel.support.callbacks import callback_failures
 from tests.libs.tunnel.support.carriers import MemoryCarrier, pair
-from tests.libs.tunnel.support.harness import TIMEOUT_S, until
+from tests.libs.tunnel.support.harness import TIMEOUT_S
 from tests.libs.tunnel.support.virtual_time import virtual_time
 from tests.services.router.tunnel_pool.support.harness import TEST_POLICY, published
+from tests.support.polling import until
 
 
 @dataclass

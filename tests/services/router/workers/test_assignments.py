@@ -34,7 +34,8 @@ from segue_router.decisions import recorder
 from segue_router.routing import suspects
 from tests.services.router.support.fake_catalog import FINGERPRINT, model
 from tests.services.router.support.fake_worker import TIMEOUT_S, Job, ScriptedWorker, scripted_worker
-from tests.services.router.support.harness import Harness, eventually, request, running
+from tests.services.router.support.harness import Harness, request, running
+from tests.support.polling import until
 
 
 async def prefer(harness: Harness, preferred: ScriptedWorker) -> None:
@@ -49,7 +50,7 @@ async def prefer(harness: Harness, preferred: ScriptedWorker) -> None:
             view.load.queue_ms == (0.0 if name == preferred.name else 20_000.0) for name, view in views().items()
         )
 
-    await eventually(condition, "loads reported")
+    await until(condition, "loads reported")
 
 
 async def test_successful_request_is_delivered_and_measured() -> None:
@@ -73,7 +74,7 @@ async def test_successful_request_is_delivered_and_measured() -> None:
         assert harness.metric("ttft_error_ratio_count", tier="none") == 1
         error_ms = abs(decision.attempts[0].predicted_ttft_ms - decision.attempts[0].measured_ttft_ms)
         assert harness.metric("ttft_error_ratio_sum", tier="none") == error_ms / decision.attempts[0].measured_ttft_ms
-        await eventually(lambda: harness.metric("pool_writers", contour="active") == 2, "two tunnels")
+        await until(lambda: harness.metric("pool_writers", contour="active") == 2, "two tunnels")
         assert harness.metric("workers") == 1
 
 
@@ -112,7 +113,7 @@ async def test_late_acceptance_after_a_timeout_is_ignored_and_cancelled() -> Non
         late.delta(2)
         # The acceptance is answered by another cancel; neither it nor the delta changed anything.
         await asyncio.wait_for(late.cancelled.wait(), TIMEOUT_S)
-        await eventually(lambda: harness.fenced("stale-attempt") == 2, "fenced acceptance and delta")
+        await until(lambda: harness.fenced("stale-attempt") == 2, "fenced acceptance and delta")
         job.finish()
         end = await stream.completed(4)
         assert (end.served.worker, end.served.workers, end.served.attempts) == ("w1", ("w1",), 2)
@@ -167,7 +168,7 @@ async def test_two_crash_reports_fail_the_request_and_log_its_owner(
         stream = await harness.ingress.submit(submitted)
         killed: list[ScriptedWorker] = []
         for number in (1, 2):
-            await eventually(
+            await until(
                 lambda count=number: sum(len(worker.jobs) for worker in harness.workers) == count, f"attempt {number}"
             )
             victim = next(worker for worker in harness.workers if worker.jobs and worker not in killed)
@@ -247,7 +248,7 @@ async def test_resume_keeps_the_model_variant() -> None:
         await prefer(harness, other_variant)
         harness.catalog.names["m"] = [model("cd" * 32)]
         fetches = harness.catalog.resolves
-        await eventually(lambda: harness.catalog.resolves > fetches + 1, "model names refreshed")
+        await until(lambda: harness.catalog.resolves > fetches + 1, "model names refreshed")
         await first.kill()
         (await same_variant.next()).run()
         await stream.completed(4)
@@ -262,9 +263,9 @@ async def test_load_is_balanced_between_heartbeats() -> None:
             worker.heartbeat = replace(worker.heartbeat, prefill=slow_prefill)
             worker.send_heartbeat()
         views = harness.router.monitor.fleet.views
-        await eventually(lambda: all(view.heartbeat.prefill == slow_prefill for view in views().values()), "reported")
+        await until(lambda: all(view.heartbeat.prefill == slow_prefill for view in views().values()), "reported")
         streams = [await harness.ingress.submit(request(600, 2, tokens=(token,) * 600)) for token in range(40)]
-        await eventually(lambda: sum(len(worker.jobs) for worker in harness.workers) == 40, "all offered")
+        await until(lambda: sum(len(worker.jobs) for worker in harness.workers) == 40, "all offered")
         assert [len(worker.jobs) for worker in harness.workers] == [20, 20]
         for job in (job for worker in harness.workers for job in worker.jobs):
             job.run()
@@ -278,8 +279,8 @@ async def test_unanswered_offers_per_worker_are_limited() -> None:
         machine, answered = harness.router.machine, 0
         while answered < 20:
             due = min(20, answered + 3)
-            await eventually(lambda due=due: len(harness.worker.jobs) == due, "offered")  # type: ignore[misc]
-            await eventually(lambda due=due: machine.waiting == 20 - due, "the others are held")  # type: ignore[misc]
+            await until(lambda due=due: len(harness.worker.jobs) == due, "offered")  # type: ignore[misc]
+            await until(lambda due=due: machine.waiting == 20 - due, "the others are held")  # type: ignore[misc]
             harness.worker.jobs[answered].run()
             answered += 1
         for stream in streams:
@@ -293,7 +294,7 @@ async def test_offer_reply_updates_the_worker_load() -> None:
         job = await harness.workers[0].next()
         harness.workers[0].load = replace(harness.workers[0].load, queue_ms=60_000.0)  # Only the reply reports this.
         job.accept()
-        await eventually(lambda: harness.router.machine.phase(first.request_id).value == "accepted", "accepted")
+        await until(lambda: harness.router.machine.phase(first.request_id).value == "accepted", "accepted")
         second = await harness.ingress.submit()
         (await harness.workers[1].next()).run()
         assert (await second.completed(4)).served.attempts == 1
@@ -337,7 +338,7 @@ async def test_graceful_shutdown_does_not_count_as_a_crash() -> None:
         job.accept()
         job.delta(3)
         await stream.until(3)
-        await eventually(lambda: len(harness.workers[0].tunnels) == 2, "both tunnels")
+        await until(lambda: len(harness.workers[0].tunnels) == 2, "both tunnels")
         harness.workers[0].shut_down()
         (await harness.workers[1].next()).run()
         end = await stream.completed(4)
@@ -397,7 +398,7 @@ async def test_malformed_messages_are_counted_and_cost_one_attempt() -> None:
         harness.worker.tunnels[0].try_control(
             harness.worker.codec.encode(harness.worker.heartbeat)
         )  # Its epoch 0 is outdated.
-        await eventually(
+        await until(
             lambda: (
                 harness.metric("ignored_messages_total", peer="worker", reason="malformed") == 2
                 and harness.metric("ignored_messages_total", peer="worker", reason="old-epoch") == 1
@@ -410,7 +411,7 @@ async def test_malformed_messages_are_counted_and_cost_one_attempt() -> None:
 async def test_without_a_worker_a_request_waits_for_one() -> None:
     async with running() as harness:
         stream = await harness.ingress.submit()
-        await eventually(lambda: harness.router.machine.waiting == 1, "waiting")
+        await until(lambda: harness.router.machine.waiting == 1, "waiting")
         assert harness.metric("num_requests_waiting") == harness.metric("active", phase="waiting") == 1
         listed = await harness.stub.ListWorkers(router_pb2.ListWorkersRequest())
         assert listed.waiting == 1
@@ -432,7 +433,7 @@ async def test_full_worker_is_retried_after_its_next_heartbeat() -> None:
     async with running(None) as harness:
         stream = await harness.ingress.submit()
         (await harness.worker.next()).decline(DeclineReason.INSUFFICIENT_PAGES)
-        await eventually(lambda: harness.router.machine.waiting == 1, "waiting")
+        await until(lambda: harness.router.machine.waiting == 1, "waiting")
         harness.worker.send_heartbeat()
         (await harness.worker.next()).run()
         await stream.completed(4)

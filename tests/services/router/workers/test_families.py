@@ -15,8 +15,9 @@ from segue_router.routing.discovery import Rejection
 from segue_router.tunnel_pool.core.inventory import Contour
 from tests.services.router.support.fake_catalog import FINGERPRINT
 from tests.services.router.support.fake_worker import TIMEOUT_S, ScriptedWorker
-from tests.services.router.support.harness import Harness, eventually, request, running
+from tests.services.router.support.harness import Harness, request, running
 from tests.support.attach_server import attach_server
+from tests.support.polling import until
 
 SETTINGS = {
     "offer_timeout_ms": 20_000,
@@ -72,7 +73,7 @@ async def dual_stack_worker(harness: Harness) -> AsyncIterator[DualStackWorker]:
                 harness.catalog.endpoints[f"w0 over {family}"] = worker.endpoint_for(family)
             await harness.catalog.notify_watchers()
             await harness.wait_for_heartbeats(worker)
-            await eventually(lambda: active(harness) == {"ipv4": 2, "ipv6": 2}, "two tunnels per family")
+            await until(lambda: active(harness) == {"ipv4": 2, "ipv6": 2}, "two tunnels per family")
             yield worker
         finally:
             await worker.kill()
@@ -108,7 +109,7 @@ async def test_losing_one_family_resumes_only_its_requests_and_is_reported(lost:
         resumed = [await worker.next() for _ in range(on_family[lost])]
         assert all(job.index == 1 for job in resumed)
         resumed_ids = {job.offer.request.request_id for job in resumed}
-        await eventually(lambda: harness.metric("pool_missing_cell_families") == 1, "a cell-family is missing")
+        await until(lambda: harness.metric("pool_missing_cell_families") == 1, "a cell-family is missing")
         pool = await harness.pool()
         assert [(view.cell, view.family) for view in pool.missing] == [(f"{FINGERPRINT}@", lost)]
         assert pool.readiness == "ready" and not pool.missing_cells
@@ -123,13 +124,13 @@ async def test_losing_one_family_resumes_only_its_requests_and_is_reported(lost:
         for loss in ("process", "silence", "retired"):
             assert harness.metric("worker_losses_total", loss=loss) == 0
         worker.send_heartbeat()
-        await eventually(
+        await until(
             lambda: last_heartbeat_sequence(harness) == worker._sequence, "a heartbeat over the remaining family"
         )
         assert harness.router.monitor.registry.rejected[Rejection.OLD_SEQUENCE] == 0
         await worker.open(lost)
-        await eventually(lambda: harness.metric("pool_missing_cell_families") == 0, "covered again")
-        await eventually(lambda: min(active(harness)[family] for family in LOOPBACK) >= 2, "two tunnels per family")
+        await until(lambda: harness.metric("pool_missing_cell_families") == 0, "covered again")
+        await until(lambda: min(active(harness)[family] for family in LOOPBACK) >= 2, "two tunnels per family")
         again = await harness.ingress.submit()
         (await worker.next()).run()
         await again.completed(4)
@@ -141,19 +142,19 @@ async def test_draining_one_address_leaves_the_other_in_use() -> None:
         assert [(view.endpoint.worker, view.tunnels) for view in response.workers] == [("w0", 4)]
         ipv6_only = router_pb2.DrainEndpointRequest(worker="w0", address=worker.endpoint_for("ipv6").address)
         assert (await harness.stub.DrainEndpoint(ipv6_only, timeout=TIMEOUT_S)).endpoints == 1
-        await eventually(lambda: set(active(harness)) == {"ipv4"}, "no more tunnels over ipv6")
+        await until(lambda: set(active(harness)) == {"ipv4"}, "no more tunnels over ipv6")
         stream = await harness.ingress.submit()
         (await worker.next()).run()
         await stream.completed(4)
         both = router_pb2.DrainEndpointRequest(worker="w0")
         assert (await harness.stub.DrainEndpoint(both, timeout=TIMEOUT_S)).endpoints == 2
         waiting = await harness.ingress.submit()
-        await eventually(lambda: harness.router.machine.waiting == 1, "the request is queued")
+        await until(lambda: harness.router.machine.waiting == 1, "the request is queued")
         both.resume = True
         await harness.stub.DrainEndpoint(both, timeout=TIMEOUT_S)
         (await worker.next()).run()
         await waiting.completed(4)
-        await eventually(lambda: min(active(harness)[family] for family in LOOPBACK) >= 2, "two tunnels per family")
+        await until(lambda: min(active(harness)[family] for family in LOOPBACK) >= 2, "two tunnels per family")
 
 
 def last_heartbeat_sequence(harness: Harness) -> int:

@@ -8,8 +8,9 @@ from segue.contracts.v1 import registration_pb2
 from segue.protocol.messages import ResultStatus
 from segue_router.routing.discovery import Rejection
 from tests.services.router.support.fake_worker import TIMEOUT_S, scripted_worker
-from tests.services.router.support.harness import eventually, request, running
+from tests.services.router.support.harness import request, running
 from tests.services.worker.harness import running as running_worker
+from tests.support.polling import until
 
 
 async def test_heartbeat_timeout_resumes_requests_when_the_worker_recovers() -> None:
@@ -71,7 +72,7 @@ async def test_a_worker_that_sends_tokens_but_no_heartbeats_is_alive() -> None:
         harness.worker.mute = True
         sent_ms = monitor.listening_ms()
         job.delta()
-        await eventually(lambda: record.last_frame_ms > sent_ms, "the frame is noticed")
+        await until(lambda: record.last_frame_ms > sent_ms, "the frame is noticed")
         record.last_heartbeat_ms -= 2 * monitor.registry.knobs.expiry_ms
         assert monitor.registry.tick(monitor.listening_ms()) == []
         job.finish()
@@ -86,7 +87,7 @@ async def test_crash_and_slow_restart_is_reported_once() -> None:
         # The new process listens while it loads its model, and the endpoint map still has the old epoch.
         worker.mute, worker.epoch = True, 2
         await worker.start()
-        await eventually(lambda: worker._elected is not None, "redialed")
+        await until(lambda: worker._elected is not None, "redialed")
         harness.expire_heartbeat(worker)
         worker.mute = False
         worker.send_heartbeat()
@@ -123,7 +124,7 @@ async def test_worker_that_never_sends_a_heartbeat_is_reported() -> None:
     async with running(heartbeat_expiry_s=0.1) as harness, scripted_worker("mute") as worker:
         worker.mute = True
         await harness.catalog.put(worker.endpoint)
-        await eventually(lambda: harness.metric("worker_losses_total", loss="silence") == 1, "heartbeat timeout")
+        await until(lambda: harness.metric("worker_losses_total", loss="silence") == 1, "heartbeat timeout")
 
 
 async def test_heartbeats_continue_when_a_dead_worker_is_listed_at_the_same_address() -> None:
@@ -131,11 +132,11 @@ async def test_heartbeats_continue_when_a_dead_worker_is_listed_at_the_same_addr
         registry, name = harness.router.monitor.registry, worker.registration.worker_id
         shared = {"address": worker.target, "family": "ipv4", "epoch": worker.machine.epoch}
         await harness.catalog.put(registration_pb2.Endpoint(worker=name, models=["ab" * 32], **shared))
-        await eventually(lambda: name in harness.router.monitor.fleet.views(), "the first heartbeat")
+        await until(lambda: name in harness.router.monitor.fleet.views(), "the first heartbeat")
         await harness.catalog.put(registration_pb2.Endpoint(worker="dead", models=["cd" * 32], **shared))
-        await eventually(lambda: registry.rejected[Rejection.OTHER_WORKER] > 0, "the dead worker's tunnel is elected")
+        await until(lambda: registry.rejected[Rejection.OTHER_WORKER] > 0, "the dead worker's tunnel is elected")
         record = registry.record(name)
         assert record is not None
         sequence = record.sequence
-        await eventually(lambda: record.sequence > sequence + 3, "further heartbeats")
+        await until(lambda: record.sequence > sequence + 3, "further heartbeats")
         assert set(harness.router.monitor.fleet.views()) == {name}

@@ -13,8 +13,9 @@ from segue.tunnel import CloseReason
 from tests.services.router.support.direct_worker import direct_only_worker
 from tests.services.router.support.fake_catalog import FINGERPRINT
 from tests.services.router.support.fake_worker import Job, scripted_worker
-from tests.services.router.support.harness import Harness, eventually, request, running
+from tests.services.router.support.harness import Harness, request, running
 from tests.support.certificates import Pki
+from tests.support.polling import until
 
 SETTINGS = {"offer_timeout_ms": 20_000}
 """Offers do not time out on a busy machine."""
@@ -39,13 +40,13 @@ async def tunnels(harness: Harness) -> dict[str, int]:
 async def wait_for_failed_dials(harness: Harness, count: int = 3) -> None:
     """Wait until `count` further dials have failed."""
     before = harness.metric("pool_dial_failures_total")
-    await eventually(lambda: harness.metric("pool_dial_failures_total") >= before + count, "dials that fail")
+    await until(lambda: harness.metric("pool_dial_failures_total") >= before + count, "dials that fail")
 
 
 @pytest.mark.usefixtures("spread_routes")
 async def test_tunnels_connect_and_reconnect_over_mutual_tls(authority: Pki) -> None:
     async with running(None, None, identity=authority, **SETTINGS) as harness:
-        await eventually(lambda: harness.metric("pool_writers", contour="active") == 4, "two tunnels to each")
+        await until(lambda: harness.metric("pool_writers", contour="active") == 4, "two tunnels to each")
         for worker in harness.workers:
             assert len(worker.tunnels) == 2
         streams = await harness.offer_to_each_worker(4, max_tokens=3)
@@ -56,8 +57,8 @@ async def test_tunnels_connect_and_reconnect_over_mutual_tls(authority: Pki) -> 
         for stream in streams:
             await stream.completed(3)
         harness.worker.tunnels[0].close(CloseReason.PEER_LOST)
-        await eventually(lambda: len(harness.worker.tunnels) == 3, "redialed")
-        await eventually(lambda: harness.metric("pool_writers", contour="active") == 4, "two tunnels to each")
+        await until(lambda: len(harness.worker.tunnels) == 3, "redialed")
+        await until(lambda: harness.metric("pool_writers", contour="active") == 4, "two tunnels to each")
         assert harness.metric("pool_dial_failures_total") == 0
 
 
@@ -76,13 +77,13 @@ async def test_worker_with_another_roles_certificate_gets_no_tunnel(authority: P
         await impostor.kill()
         impostor.transport = authority(Role.WORKER)
         await impostor.start()
-        await eventually(lambda: len(impostor.tunnels) == 2, "two tunnels with the correct certificate")
+        await until(lambda: len(impostor.tunnels) == 2, "two tunnels with the correct certificate")
 
 
 async def test_address_reused_by_another_service_gets_no_tunnel(authority: Pki) -> None:
     """The endpoint map is outdated: a router now listens at the address of w0."""
     async with running(None, identity=authority, **SETTINGS) as harness:
-        await eventually(lambda: harness.metric("pool_writers", contour="active") == 2, "two tunnels")
+        await until(lambda: harness.metric("pool_writers", contour="active") == 2, "two tunnels")
         before = len(harness.worker.tunnels)
         await harness.worker.kill()
         harness.worker.transport = authority(Role.ROUTER)
@@ -95,7 +96,7 @@ async def test_address_reused_by_another_service_gets_no_tunnel(authority: Pki) 
         await harness.worker.restart()
         (await harness.worker.next()).run()
         await stream.completed(4)
-        await eventually(lambda: harness.metric("pool_writers", contour="active") == 2, "two tunnels")
+        await until(lambda: harness.metric("pool_writers", contour="active") == 2, "two tunnels")
 
 
 @pytest.mark.parametrize(("role", "served"), [(Role.WORKER, True), (Role.ROUTER, False)])
@@ -109,7 +110,7 @@ async def test_direct_call_verifies_the_role(authority: Pki, role: Role, served:
         await harness.catalog.put(
             registration_pb2.Endpoint(worker="w9", epoch=1, address=address, family="ipv4", models=[FINGERPRINT])
         )
-        await eventually(lambda: bool(harness.router.endpoints.endpoints), "listed")
+        await until(lambda: bool(harness.router.endpoints.endpoints), "listed")
         stream = await harness.ingress.submit(request(8, 5))
         if served:
             assert (await stream.completed(5)).served.workers == ("w9",)

@@ -24,8 +24,9 @@ from segue_router.tunnel_pool.core.policy import PoolPolicy
 from tests.services.router.support.direct_worker import direct_only_worker
 from tests.services.router.support.fake_catalog import FINGERPRINT
 from tests.services.router.support.fake_worker import TIMEOUT_S, Job, ScriptedWorker, scripted_worker
-from tests.services.router.support.harness import Harness, Stream, eventually, request, running, status
+from tests.services.router.support.harness import Harness, Stream, request, running, status
 from tests.support.fault_proxy import FaultProxy
+from tests.support.polling import until
 
 SETTINGS = {"offer_timeout_ms": 20_000}
 """Offers do not time out on a busy machine."""
@@ -37,7 +38,7 @@ async def set_policy(harness: Harness, **knobs: str) -> Any:
 
 async def wait_connected(harness: Harness) -> None:
     active = 2 * len(harness.workers)
-    await eventually(lambda: harness.metric("pool_writers", contour="active") == active, "two tunnels to each worker")
+    await until(lambda: harness.metric("pool_writers", contour="active") == active, "two tunnels to each worker")
 
 
 async def start_streams(
@@ -92,7 +93,7 @@ async def test_worker_crash_counts_once_although_its_tunnels_break_separately() 
         await wait_connected(harness)
         harness.router.assignments.settle_s = TIMEOUT_S
         stream = await harness.ingress.submit(request(8, 6))
-        await eventually(lambda: sum(len(worker.jobs) for worker in harness.workers) == 1, "an offer")
+        await until(lambda: sum(len(worker.jobs) for worker in harness.workers) == 1, "an offer")
         dying = next(worker for worker in harness.workers if worker.jobs)
         other = next(worker for worker in harness.workers if worker is not dying)
         job = await dying.next()
@@ -105,7 +106,7 @@ async def test_worker_crash_counts_once_although_its_tunnels_break_separately() 
 
         before = broken()
         tunnel_of(dying, job).close(CloseReason.PEER_LOST)
-        await eventually(lambda: broken() > before, "the router sees the first one break")
+        await until(lambda: broken() > before, "the router sees the first one break")
         assert (len(dying.jobs), len(other.jobs)) == (1, 0), "not resumed while the process may be dying"
         await dying.kill()
         resumed = await other.next()
@@ -131,14 +132,14 @@ async def test_heartbeats_continue_without_duplicates_after_reelection() -> None
             def reelected(term: int = before[0]) -> bool:
                 return worker._elected is not None and worker._elected[0] > term
 
-            await eventually(reelected, "another tunnel is elected")
+            await until(reelected, "another tunnel is elected")
             worker.send_heartbeat()
 
             def heartbeat_received() -> bool:
                 view = harness.router.monitor.fleet.view("w0")
                 return view is not None and view.heartbeat.sequence == worker._sequence
 
-            await eventually(heartbeat_received, "a heartbeat on the new tunnel")
+            await until(heartbeat_received, "a heartbeat on the new tunnel")
             await wait_connected(harness)
         assert harness.router.monitor.registry.rejected[Rejection.OLD_SEQUENCE] == 0
         assert harness.metric("worker_losses_total", loss="process") == 0 and harness.metric("workers") == 1
@@ -159,13 +160,13 @@ async def test_result_waits_for_the_heartbeat_it_overtook(event: str) -> None:
             order.timeout_s = 0.01
         job[1].result(heartbeat=worker._sequence + 1)
         if event != "nothing":
-            await eventually(lambda: sum(map(len, order._waiters.values())) == 1, "the result is held back")
+            await until(lambda: sum(map(len, order._waiters.values())) == 1, "the result is held back")
             assert harness.metric("requests_total", outcome="completed") == 0
         if event == "the heartbeat":
             worker.send_heartbeat()
         elif event == "the loss of its tunnel":
             tunnel_of(worker, job[1]).close(CloseReason.PEER_LOST)
-            await eventually(lambda: sum(not tunnel.closed for tunnel in worker.tunnels) == 2, "redialed")
+            await until(lambda: sum(not tunnel.closed for tunnel in worker.tunnels) == 2, "redialed")
             worker.send_heartbeat()
         elif event == "another election":
             assert worker._elected is not None
@@ -187,7 +188,7 @@ async def test_tunnels_learn_a_new_epoch_before_the_map_does() -> None:
             record = harness.router.monitor.registry.record("w0")
             return record is not None and record.epoch == 2 and len(record.tunnels) == 2
 
-        await eventually(identified, "both tunnels have the new epoch")
+        await until(identified, "both tunnels have the new epoch")
         known = {writer.epoch for writer in (await harness.pool()).writers if not writer.closing}
         assert known == {2}
 
@@ -207,7 +208,7 @@ async def test_drain_and_resume_an_endpoint_under_load() -> None:
         assert (response.endpoints, response.routes) == (1, len(draining_jobs))
         # Even requests that prefer the drained worker go to the other.
         late = [await harness.ingress.submit(request(8, 1, preferred_worker="w0")) for _ in range(6)]
-        await eventually(lambda: len(second.jobs) + len(draining_jobs) == 14, "all offered to the other")
+        await until(lambda: len(second.jobs) + len(draining_jobs) == 14, "all offered to the other")
         assert first.jobs == draining_jobs
         reported = {view.worker: view for view in (await harness.pool()).endpoints}
         assert reported["w0"].drained and not reported["w1"].drained
@@ -220,7 +221,7 @@ async def test_drain_and_resume_an_endpoint_under_load() -> None:
             job.finish()
         for stream in streams:
             assert (await stream.completed(4)).served.attempts == 1
-        await eventually(lambda: all(tunnel.closed for tunnel in first.tunnels), "its tunnels close once empty")
+        await until(lambda: all(tunnel.closed for tunnel in first.tunnels), "its tunnels close once empty")
         assert harness.metric("worker_losses_total", loss="process") == 0
         await harness.stub.DrainEndpoint(router_pb2.DrainEndpointRequest(worker="w0", resume=True), timeout=TIMEOUT_S)
         await wait_connected(harness)
@@ -231,10 +232,10 @@ async def test_drain_and_resume_an_endpoint_under_load() -> None:
             view = harness.router.monitor.fleet.view("w0")
             return view is not None and view.load.queue_ms == 1
 
-        await eventually(heartbeat_received, "a heartbeat after the resume")
+        await until(heartbeat_received, "a heartbeat after the resume")
         await make_busy(harness, second)
         again = await harness.ingress.submit(request(8, 1))
-        await eventually(lambda: len(first.jobs) == len(draining_jobs) + 1, "offered there again")
+        await until(lambda: len(first.jobs) == len(draining_jobs) + 1, "offered there again")
         first.jobs[-1].run()
         await again.completed(1)
 
@@ -256,7 +257,7 @@ async def swap_tunnels(harness: Harness) -> None:
     before = (await harness.pool()).generation
     response = await harness.stub.SwapGeneration(router_pb2.SwapGenerationRequest(), timeout=TIMEOUT_S)
     assert response.generation > before
-    await eventually(lambda: harness.router.workers.pool.status().pool.generation >= response.generation, "committed")
+    await until(lambda: harness.router.workers.pool.status().pool.generation >= response.generation, "committed")
 
 
 async def test_replaced_tunnels_close_their_connections_without_a_garbage_collection() -> None:
@@ -268,9 +269,9 @@ async def test_replaced_tunnels_close_their_connections_without_a_garbage_collec
             gc.disable()
             try:
                 await harness.catalog.put(endpoint)
-                await eventually(lambda: harness.metric("pool_writers", contour="active") == 2, "two tunnels")
+                await until(lambda: harness.metric("pool_writers", contour="active") == 2, "two tunnels")
                 await swap_tunnels(harness)
-                await eventually(lambda: proxy.accepted >= 4 and proxy.connections == 2, "only the new connections")
+                await until(lambda: proxy.accepted >= 4 and proxy.connections == 2, "only the new connections")
             finally:
                 gc.enable()
 
@@ -288,7 +289,7 @@ async def test_a_swap_lets_routes_drain() -> None:
         for stream, job in (*streams, *newer):
             job.finish()
             assert (await stream.completed(6)).served.attempts == 1
-        await eventually(lambda: all(tunnel.closed for tunnel in old), "closed once empty")
+        await until(lambda: all(tunnel.closed for tunnel in old), "closed once empty")
         assert {tunnel.closed.reason for tunnel in old if tunnel.closed} == {CloseReason.RETIRED}
 
 
@@ -316,9 +317,9 @@ async def test_metrics_report_a_generation_that_cannot_be_committed() -> None:
         await harness.catalog.put(
             registration_pb2.Endpoint(worker="late", epoch=1, address=late.endpoint.address, models=["another model"])
         )
-        await eventually(lambda: harness.metric("pool_pending_writers", state="missing") == 2, "a pending generation")
+        await until(lambda: harness.metric("pool_pending_writers", state="missing") == 2, "a pending generation")
         await harness.stub.SwapGeneration(router_pb2.SwapGenerationRequest(), timeout=TIMEOUT_S)
-        await eventually(lambda: harness.metric("pool_pending_writers", state="connected") == 2, "new tunnels to w0")
+        await until(lambda: harness.metric("pool_pending_writers", state="connected") == 2, "new tunnels to w0")
         assert harness.metric("pool_writers", contour="warm") == 2 and harness.metric("pool_orphan_warm") == 0
         assert harness.metric("pool_missing_cell_families") == 1 and harness.metric("pool_map_current") == 0
         assert harness.metric("pool_pending_seconds") > 0
@@ -330,7 +331,7 @@ async def test_set_pool_policy_is_live_and_atomic() -> None:
         ((stream, job),) = await start_streams(harness, harness.worker, 1)
         response = await set_policy(harness, writers_per_endpoint="4", stale_mode="never")
         assert response.policy["writers_per_endpoint"] == "4" and response.policy["stale_mode"] == "never"
-        await eventually(lambda: harness.metric("pool_writers", contour="active") == 4, "four tunnels")
+        await until(lambda: harness.metric("pool_writers", contour="active") == 4, "four tunnels")
         job.finish()
         assert (await stream.completed(6)).served.attempts == 1
         for knobs, expected in (
@@ -377,7 +378,7 @@ async def make_busy(harness: Harness, worker: ScriptedWorker) -> None:
         view = harness.router.monitor.fleet.view(worker.name)
         return view is not None and view.load.queue_ms == 60_000
 
-    await eventually(load_reported, f"{worker.name} is known to be busy")
+    await until(load_reported, f"{worker.name} is known to be busy")
 
 
 # --- readiness and requests without a tunnel ---
@@ -389,7 +390,7 @@ def readyz(harness: Harness) -> str:
 
 async def test_a_router_stays_ready_when_its_last_worker_is_killed() -> None:
     async with running(None) as harness:
-        await eventually(lambda: readyz(harness) == "ready", "ready")
+        await until(lambda: readyz(harness) == "ready", "ready")
         await harness.worker.kill()
         await harness.wait_for_heartbeats()
         assert (await harness.pool()).readiness == "lost" and readyz(harness) == "ready"
@@ -403,14 +404,14 @@ async def test_without_serve_partial_readiness_follows_the_pool_while_workers_ar
         assert status(caught) is grpc.StatusCode.FAILED_PRECONDITION
         await late.kill()
         await harness.catalog.put(late.endpoint)
-        await eventually(lambda: readyz(harness).startswith("not ready: no tunnel to the workers of"), "starting")
+        await until(lambda: readyz(harness).startswith("not ready: no tunnel to the workers of"), "starting")
         assert FINGERPRINT in readyz(harness)
         await late.start()
-        await eventually(lambda: readyz(harness) == "ready", "ready")
+        await until(lambda: readyz(harness) == "ready", "ready")
         await late.kill()
-        await eventually(lambda: readyz(harness).startswith("not ready: the tunnels to the workers are lost"), "lost")
+        await until(lambda: readyz(harness).startswith("not ready: the tunnels to the workers are lost"), "lost")
         await harness.catalog.remove("late")
-        await eventually(lambda: readyz(harness) == "ready", "ready without workers")
+        await until(lambda: readyz(harness) == "ready", "ready without workers")
 
 
 @pytest.mark.parametrize("knobs", [{"no_coverage": "fail"}, {"no_coverage_wait_s": 0.3}])
@@ -425,7 +426,7 @@ async def test_request_without_a_tunnel_fails_as_unavailable(knobs: dict[str, An
 async def test_held_requests_are_limited() -> None:
     async with running(pool={"no_coverage_wait_s": TIMEOUT_S}, max_queue_size=2) as harness:
         held = [await harness.ingress.submit() for _ in range(2)]
-        await eventually(lambda: harness.router.machine.uncovered == 2, "held")
+        await until(lambda: harness.router.machine.uncovered == 2, "held")
         end = await (await harness.ingress.submit()).end()
         assert isinstance(end, ErrorDelivery) and end.code is StatusCode.RESOURCE_EXHAUSTED and end.retry_after_ms > 0
         assert harness.router.machine.uncovered == 2
@@ -437,7 +438,7 @@ async def test_held_requests_are_limited() -> None:
 async def test_held_request_runs_when_a_worker_appears() -> None:
     async with running(pool={"no_coverage_wait_s": TIMEOUT_S}) as harness, scripted_worker("late", Job.run) as late:
         stream, cancelled = await harness.ingress.submit(), await harness.ingress.submit()
-        await eventually(lambda: harness.router.machine.uncovered == 2, "held")
+        await until(lambda: harness.router.machine.uncovered == 2, "held")
         cancelled.cancel()
         await cancelled.end()
         await harness.catalog.put(late.endpoint)
@@ -451,7 +452,7 @@ async def test_offer_without_a_tunnel_is_dropped_at_once_in_mode_fail() -> None:
         with patch.object(harness.router.monitor.fleet, "withhold"):  # Routing has not noticed the drain yet.
             pool.drain("w0")
             second = await harness.ingress.submit()
-            await eventually(lambda: harness.metric("attempts_total", outcome="route-dropped") > 0, "dropped")
+            await until(lambda: harness.metric("attempts_total", outcome="route-dropped") > 0, "dropped")
         assert harness.metric("pool_routes", state="held") == 0
         second.cancel()
         await second.end()
@@ -466,11 +467,11 @@ async def test_offer_waits_for_a_tunnel_until_it_times_out() -> None:
         with patch.object(harness.router.monitor.fleet, "withhold"):  # Routing has not noticed the drain yet.
             pool.drain("w0")
             second = await harness.ingress.submit()
-            await eventually(lambda: harness.metric("pool_routes", state="held") == 1, "the offer waits")
+            await until(lambda: harness.metric("pool_routes", state="held") == 1, "the offer waits")
         harness.router.monitor.update_routable(pool)
         harness.expire_offer()
-        await eventually(lambda: harness.router.machine.waiting == 1, "the request is queued instead")
-        await eventually(lambda: harness.metric("pool_routes", state="held") == 0, "the offer has stopped waiting")
+        await until(lambda: harness.router.machine.waiting == 1, "the request is queued instead")
+        await until(lambda: harness.metric("pool_routes", state="held") == 0, "the offer has stopped waiting")
         second.cancel()
         await second.end()
         job.finish()
@@ -486,7 +487,7 @@ async def test_direct_call_bypasses_the_pool_and_can_be_resumed() -> None:
             worker="w9", epoch=1, address=address, family="ipv4", models=[FINGERPRINT], volume_id="n9"
         )
         await harness.catalog.put(endpoint)
-        await eventually(lambda: bool(harness.router.endpoints.endpoints), "listed")
+        await until(lambda: bool(harness.router.endpoints.endpoints), "listed")
         stream = await harness.ingress.submit(request(8, 5))
         end = await stream.completed(5)
         assert (end.served.workers, end.served.attempts) == (("w9",), 2)
@@ -512,10 +513,10 @@ async def test_direct_call_skips_a_drained_worker() -> None:
         def listed() -> bool:
             return any(view.key.worker == "w9" for view in harness.router.workers.pool.status().pool.endpoints)
 
-        await eventually(listed, "the pool tracks the worker")
+        await until(listed, "the pool tracks the worker")
         await harness.stub.DrainEndpoint(message, timeout=TIMEOUT_S)
         stream = await harness.ingress.submit(request(8, 5))
-        await eventually(lambda: harness.router.machine.uncovered == 1, "held")
+        await until(lambda: harness.router.machine.uncovered == 1, "held")
         assert not worker.requests
         message.resume = True
         await harness.stub.DrainEndpoint(message, timeout=TIMEOUT_S)
@@ -528,13 +529,13 @@ async def test_held_requests_react_to_policy_and_map_changes() -> None:
         running(pool={"no_coverage_wait_s": 10 * TIMEOUT_S}, offer_timeout_ms=20_000) as harness,
     ):
         held = [await harness.ingress.submit(request(8, 5)) for _ in range(2)]
-        await eventually(lambda: harness.router.machine.uncovered == 2, "held")
+        await until(lambda: harness.router.machine.uncovered == 2, "held")
         await set_policy(harness, no_coverage="fail")
         for stream in held:
             assert isinstance(await stream.end(), ErrorDelivery)
         await set_policy(harness, no_coverage="direct")
         stream = await harness.ingress.submit(request(8, 5))
-        await eventually(lambda: harness.router.machine.uncovered == 1, "held because the map is empty")
+        await until(lambda: harness.router.machine.uncovered == 1, "held because the map is empty")
         await harness.catalog.put(
             registration_pb2.Endpoint(worker="w9", epoch=1, address=address, family="ipv4", models=[FINGERPRINT])
         )

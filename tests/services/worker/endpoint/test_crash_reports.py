@@ -10,7 +10,8 @@ from segue.protocol.messages import CrashReport, Heartbeat
 from segue.tunnel import ChannelFullError
 from segue_worker.controller.state import Phase
 from segue_worker.engines.base import EngineFailed
-from tests.services.worker.harness import CODEC, EPOCH, connect, running, until
+from tests.services.worker.harness import CODEC, EPOCH, connect, running
+from tests.support.polling import until
 
 
 @pytest.mark.parametrize("cancelled", [False, True])

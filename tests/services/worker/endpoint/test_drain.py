@@ -8,7 +8,8 @@ from collections.abc import AsyncGenerator
 from segue.contracts.v1 import worker_pb2
 from segue.protocol.messages import LONG_CONVERSATION_TOKENS, DeclineReason, ResultStatus, Tier
 from segue_worker.controller.state import Phase
-from tests.services.worker.harness import connect, running, until
+from tests.services.worker.harness import connect, running
+from tests.support.polling import until
 
 PROMPT = tuple(range(100, 140))
 HISTORY = tuple(100 + index % 100 for index in range(LONG_CONVERSATION_TOKENS + 100))

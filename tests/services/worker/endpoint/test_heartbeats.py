@@ -14,14 +14,9 @@ from segue_worker.endpoint.observer import ResidencyCursor
 from segue_worker.kv_transfer.tiers.base import TierKind
 from segue_worker.kv_transfer.tiers.local.journal import TierJournal
 from segue_worker.paging.advertised import AdvertisedPrefixes
-from tests.services.worker.harness import (
-    EPOCH,
-    connect,
-    running,
-    stored_chain,
-    until,
-)
+from tests.services.worker.harness import EPOCH, connect, running, stored_chain
 from tests.services.worker.kv_transfer.tiers.local.test_journal import FINGERPRINT, LAYOUT, key_of
+from tests.support.polling import until
 
 PROMPT = tuple(range(600))
 

@@ -22,16 +22,9 @@ from segue.protocol.messages import (
 from segue.tunnel import CloseReason
 from segue_worker.controller.state import Phase
 from segue_worker.engines.base import JobEnded
-from tests.services.worker.harness import (
-    CODEC,
-    EPOCH,
-    close_reason,
-    connect,
-    generate_request,
-    running,
-    until,
-)
+from tests.services.worker.harness import CODEC, EPOCH, close_reason, connect, generate_request, running
 from tests.support.crashes import recorded_crashes
+from tests.support.polling import until
 
 PROMPT = tuple(range(100, 140))
 

@@ -23,11 +23,9 @@ from segue_worker.endpoint.registration import (
 )
 from segue_worker.engines.echo.model import echo_model
 from segue_worker.kv_transfer.catalog.client import CatalogClient, CatalogUnavailableError
-from tests.services.worker.harness import (
-    TIMEOUT_S,
-    until,
-)
+from tests.services.worker.harness import TIMEOUT_S
 from tests.services.worker.processes import Process, catalog_process, wait_for_endpoint
+from tests.support.polling import until
 
 MODEL = echo_model("echo", 100, 100)
 

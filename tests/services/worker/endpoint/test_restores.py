@@ -13,14 +13,10 @@ from segue_worker.engines.echo.model import LAYOUT
 from segue_worker.kv_transfer.base import (
     RestoreEnd,
 )
-from tests.services.worker.harness import (
-    connect,
-    running,
-    stored_chain,
-    until,
-)
+from tests.services.worker.harness import connect, running, stored_chain
 from tests.services.worker.scripted_restorer import PROMPT, ScriptedRestorer, offer_restore
 from tests.support.crashes import recorded_crashes
+from tests.support.polling import until
 
 
 async def test_a_complete_restore_is_reported_by_tier() -> None:

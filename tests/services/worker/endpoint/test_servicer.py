@@ -12,13 +12,8 @@ from segue.protocol.messages import DeclineReason, ResultStatus
 from segue.service.errors import read_error
 from segue_worker.controller.state import Phase
 from segue_worker.endpoint.observer import address_family
-from tests.services.worker.harness import (
-    EPOCH,
-    connect,
-    generate_request,
-    running,
-    until,
-)
+from tests.services.worker.harness import EPOCH, connect, generate_request, running
+from tests.support.polling import until
 
 PROMPT = tuple(range(100, 140))
 

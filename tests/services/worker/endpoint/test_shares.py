@@ -8,7 +8,8 @@ import pytest
 
 from segue.protocol.messages import DeclineReason, ResultStatus
 from segue_worker.controller.state import Phase
-from tests.services.worker.harness import connect, running, until
+from tests.services.worker.harness import connect, running
+from tests.support.polling import until
 
 LONG = 1_000
 FULL = {

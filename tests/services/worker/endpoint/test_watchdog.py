@@ -17,8 +17,9 @@ from segue_worker.endpoint.watchdog import EngineWatchdog
 from segue_worker.engines.base import EngineEvent, EngineStats, JobEnded, PrefillProgress, TokensGenerated
 from segue_worker.kv_transfer.base import RestoreEnd
 from segue_worker.settings import WorkerSettings
-from tests.services.worker.harness import connect, running, until
+from tests.services.worker.harness import connect, running
 from tests.services.worker.scripted_restorer import PROMPT, ScriptedRestorer, offer_restore
+from tests.support.polling import until
 
 TIMEOUT_S = WorkerSettings(engine="echo").effective_engine_timeout_s
 

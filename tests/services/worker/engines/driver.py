@@ -27,7 +27,8 @@ from segue_worker.engines.base import (
     Reservation,
     TokensGenerated,
 )
-from tests.services.worker.harness import SALT, until
+from tests.services.worker.harness import SALT
+from tests.support.polling import until
 
 StoredObjects = dict[tuple[str, str], bytes]
 """Encoded chunk objects by (chunk hash, layer group)."""

@@ -36,8 +36,9 @@ from segue_worker.models.tiny import write_tiny
 from segue_worker.settings import WorkerSettings
 from tests.services.worker.engines.driver import Driver, prompt
 from tests.services.worker.engines.vllm.shared_host import shared_host
-from tests.services.worker.harness import SALT, assert_no_pages_in_use, stored_chain, until
+from tests.services.worker.harness import SALT, assert_no_pages_in_use, stored_chain
 from tests.support.engines import DEVICE, vllm_settings
+from tests.support.polling import until
 from tests.support.random_models import SLIDING_WINDOW_MODEL, write_random_model
 
 SETTINGS = WorkerSettings(

@@ -44,10 +44,11 @@ from segue_worker.kv_transfer.storage import Storage, open_storage
 from segue_worker.server import SERVICE
 from segue_worker.settings import WorkerSettings
 from segue_worker.worker import Worker
-from tests.services.worker.harness import FakeRegistration, assert_no_pages_in_use, until
+from tests.services.worker.harness import FakeRegistration, assert_no_pages_in_use
 from tests.services.worker.kv_transfer.support.harness import fix_tier_order
 from tests.simulator.checks.pool_integrity import check_integrity
 from tests.support.engines import DEVICE
+from tests.support.polling import until
 
 TIMEOUT_S = 600.0
 TOKEN_RANGES = ((20, 99), (100, 199), (200, 299), (300, 399), (400, 449), (450, 499), (20, 499))

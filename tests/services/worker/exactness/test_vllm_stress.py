@@ -14,9 +14,10 @@ from segue_worker.engines.vllm.factory import load_vllm_engine
 from segue_worker.settings import WorkerSettings
 from tests.services.worker.exactness.model_worker import DEFAULT_SETTINGS, TIMEOUT_S, Turn, serve
 from tests.services.worker.exactness.vllm_worker import VllmWorker
-from tests.services.worker.harness import SALT, assert_no_pages_in_use, until
+from tests.services.worker.harness import SALT, assert_no_pages_in_use
 from tests.services.worker.kv_transfer.support.faults import stalled
 from tests.support.engines import VLLM_036, vllm_settings
+from tests.support.polling import until
 from tests.support.random_models import GATED_DELTA_MODEL, SLIDING_WINDOW_MODEL, write_random_model
 
 pytestmark = [pytest.mark.vllm, pytest.mark.slow]
@@ -59,7 +60,7 @@ class Traffic:
             turn.on_tokens = self._note_free_blocks
             turns.append(turn)
         # Their windows shrink after prefill, which leaves room for a shorter request.
-        await until(lambda: all(turn.output for turn in turns), TIMEOUT_S)
+        await until(lambda: all(turn.output for turn in turns), timeout_s=TIMEOUT_S)
         lengths = range(prompt_tokens - 32, 0, -32)
         shorter = [self._worker.submit(self._tokens(length, length), new_tokens) for length in lengths]
         await asyncio.gather(*turns, *(turn for turn in shorter if turn.reply.accepted))
@@ -88,7 +89,7 @@ class Traffic:
 
     async def _cancel(self, turn: Turn) -> None:
         machine, skipped = self._worker.machine, PHASES[: self._rng.randrange(len(PHASES))]
-        await until(lambda: machine.phase(turn.assignment) not in skipped, TIMEOUT_S)
+        await until(lambda: machine.phase(turn.assignment) not in skipped, timeout_s=TIMEOUT_S)
         for _ in range(self._rng.choice([0, 0, 1, 3])):
             await self._worker.wait_for_host()
         self.counts[f"cancelled {machine.phase(turn.assignment).name}"] += 1
@@ -124,9 +125,9 @@ async def test_500_mixed_requests(config, stores, tmp_path, soak: bool) -> None:
         clients, backlogs = asyncio.gather(*(traffic.run_client(goal) for _ in range(CLIENTS))), 0
         while not clients.done():
             with stalled(worker.storage.tiers.store, "put"):
-                await until(lambda: checkpoints.pending >= BACKLOG_CHUNKS or clients.done(), TIMEOUT_S)
+                await until(lambda: checkpoints.pending >= BACKLOG_CHUNKS or clients.done(), timeout_s=TIMEOUT_S)
                 backlogs += checkpoints.pending >= BACKLOG_CHUNKS
-            await until(lambda: not checkpoints.pending or clients.done(), TIMEOUT_S)
+            await until(lambda: not checkpoints.pending or clients.done(), timeout_s=TIMEOUT_S)
         await clients
         assert backlogs, "checkpoints waited for the store"
         await traffic.fill_every_block()

@@ -17,7 +17,7 @@ from segue_worker.engines.vllm.factory import load_vllm_engine
 from segue_worker.engines.vllm.host import protocol
 from segue_worker.settings import WorkerSettings
 from tests.services.worker.exactness.model_worker import DEFAULT_SETTINGS, TIMEOUT_S, ModelWorker, Turn, serve
-from tests.services.worker.harness import until
+from tests.support.polling import until
 
 
 class VllmWorker(ModelWorker):
@@ -30,7 +30,7 @@ class VllmWorker(ModelWorker):
     async def wait_for_host(self) -> None:
         """Wait for the host's next update, such as a step or a release. An idle host still answers pings."""
         last = self.engine.last_update
-        await until(lambda: self.engine.last_update is not last, TIMEOUT_S)
+        await until(lambda: self.engine.last_update is not last, timeout_s=TIMEOUT_S)
 
     async def evict_all(self) -> None:
         await self.wait_idle()

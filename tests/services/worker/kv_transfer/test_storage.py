@@ -15,11 +15,11 @@ from segue_worker.kv_transfer.checkpoint.checkpointer import ChunkCheckpointer
 from segue_worker.kv_transfer.settings import CheckpointSettings
 from segue_worker.kv_transfer.storage import StorageError
 from segue_worker.kv_transfer.tiers.peer.directory import PeerDirectory
-from tests.services.catalog.support.server import until
 from tests.services.worker.kv_transfer.support.fake_engine import FULL, WINDOWED, FakeEngine, random_tokens
 from tests.services.worker.kv_transfer.support.faults import break_link, sampled
 from tests.services.worker.kv_transfer.support.harness import RAM_BYTES
 from tests.support.crashes import recorded_crashes
+from tests.support.polling import until
 
 
 @pytest.mark.matrix

@@ -24,10 +24,10 @@ from segue_worker.models.repository import WEIGHTS_INDEX
 from segue_worker.models.source import ModelFolder
 from segue_worker.models.startup import fetch_metadata, fetch_weights
 from segue_worker.settings import WorkerSettings
-from tests.services.worker.harness import until
 from tests.services.worker.models.shards import shard, sharded_model, upload
 from tests.services.worker.processes import worker_process
 from tests.support.fault_proxy import Direction, FaultProxy, SlowDownProxy
+from tests.support.polling import until
 
 FILES = sharded_model(size=200_000)
 DOWN = frozenset({Direction.DOWN})

@@ -25,8 +25,9 @@ from segue_ingress.responses.background import feeds, holder, run
 from tests.services.catalog.support.memory_stores import EtcdState, MemoryEtcd, MemoryStore
 from tests.services.ingress.responses.support import Api, check_response, parse_stream, spelt_out
 from tests.services.ingress.support.fakes import FakeCatalog, RouterCall, generates, stalls_after
-from tests.services.ingress.support.harness import TIMEOUT_S, eventually, running
+from tests.services.ingress.support.harness import TIMEOUT_S, running
 from tests.services.ingress.support.models import CONTEXT
+from tests.support.polling import until
 
 _CALLS = (
     "PutResponse", "GetResponse", "DeleteResponse", "GetResponseUsage", "RenewBackgroundLease",
@@ -71,7 +72,7 @@ class StoringCatalog(FakeCatalog):
     async def wait_for_calls(self, name: str, count: int = 3) -> None:
         """Wait for further calls. The second one was made after the first one's reply had been handled."""
         target = self.calls[name] + count
-        await eventually(lambda: self.calls[name] >= target, f"calls of {name}")
+        await until(lambda: self.calls[name] >= target, f"calls of {name}")
 
     async def _delegate(self, name: str, request: Any, context: Any) -> Any:
         self.calls[name] += 1
@@ -132,7 +133,7 @@ class BackgroundApi(Api):
         held = self.harness.ingress.api.holder._memory.reserved
         limit = f"hold {held} of the" if text == LONG_INPUT else "running"
         assert response.status_code == 429 and f"background responses {limit}" in response.text
-        await eventually(lambda: len(self.harness.router.calls) >= len(ids), "the submissions")
+        await until(lambda: len(self.harness.router.calls) >= len(ids), "the submissions")
         return ids
 
     async def start_stalled(self, text: str, /, **fields: Any) -> tuple[Stream, RouterCall]:
@@ -142,7 +143,7 @@ class BackgroundApi(Api):
         calls_before, body = len(calls), {"model": "m", "input": "hi", "background": True, "stream": True, **fields}
         stream = Stream(await self.http.send(self.http.build_request("POST", "/v1/responses", json=body), stream=True))
         await stream.read(text)
-        await eventually(lambda: len(calls) > calls_before, "the submission")
+        await until(lambda: len(calls) > calls_before, "the submission")
         return stream, calls[-1]
 
     async def follow(self, response_id: str, after: int = -1) -> Stream:
@@ -168,7 +169,7 @@ class BackgroundApi(Api):
     async def wait_idle(self) -> None:
         """Wait until all responses have ended and given back what they held."""
         api = self.harness.ingress.api
-        await eventually(lambda: not api.holder.counters.running, "background responses ended")
+        await until(lambda: not api.holder.counters.running, "background responses ended")
         await self.harness.wait_idle()
         assert not api.holder._memory.reserved
         assert not api.holder._slots.reserved and not api.holder._runs and not api.feeds._feeds

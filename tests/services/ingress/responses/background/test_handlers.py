@@ -13,8 +13,8 @@ from segue.contracts.v1.common_pb2 import FinishReason
 from segue_ingress.responses import records
 from tests.services.ingress.responses.background.support import BackgroundApi, Cluster, running_cluster, text_of
 from tests.services.ingress.responses.support import spelt_out
-from tests.services.ingress.support.harness import eventually
 from tests.services.ingress.support.models import END
+from tests.support.polling import until
 
 
 async def test_a_response_passes_through_its_statuses_without_a_client(api: BackgroundApi) -> None:
@@ -41,7 +41,7 @@ async def test_cancelling_stops_the_router_and_keeps_the_output(api: BackgroundA
     stream, call = await api.start_stalled(text)
     response = await api.cancel(stream.id)
     assert (response["status"], text_of(response)) == ("cancelled", text)
-    await eventually(call.ended.is_set, "the router's request ended")
+    await until(call.ended.is_set, "the router's request ended")
     last = (await stream.read())[-1]
     assert (last["type"], last["response"]) == ("response.incomplete", response)
     assert await api.events(stream.id) == stream.events and await api.cancel(stream.id) == response
@@ -53,7 +53,7 @@ async def test_a_response_that_is_cancelled_before_it_has_loaded_reaches_no_rout
         response_id = await api.start()
         cancelling = asyncio.create_task(api.cancel(response_id))
         run, _ = api.harness.ingress.api.holder._runs[response_id]
-        await eventually(lambda: run._running.cancelled, "the holder learnt of the cancellation")
+        await until(lambda: run._running.cancelled, "the holder learnt of the cancellation")
         generate = run._generate
 
         async def generate_during_a_sync(*arguments: Any) -> Any:
@@ -71,7 +71,7 @@ async def test_deleting_stops_the_router_and_breaks_the_streams(api: BackgroundA
     assert (await api.http.delete(f"/v1/responses/{stream.id}")).status_code == 200
     with pytest.raises(httpx2.TransportError):
         await stream.read()
-    await eventually(call.ended.is_set, "the router's request ended")
+    await until(call.ended.is_set, "the router's request ended")
     await api.wait_idle()
     assert (await api.http.get(f"/v1/responses/{stream.id}")).status_code == 404
 

@@ -22,8 +22,9 @@ from tests.services.ingress.responses.background.support import (
 )
 from tests.services.ingress.responses.support import spelt_out
 from tests.services.ingress.support.fakes import VARIANT, WEIGHTS, stalls_after
-from tests.services.ingress.support.harness import TIMEOUT_S, eventually
+from tests.services.ingress.support.harness import TIMEOUT_S
 from tests.services.ingress.support.models import END
+from tests.support.polling import until
 
 
 async def drain(api: BackgroundApi, stream: Stream) -> None:
@@ -42,7 +43,7 @@ async def test_tokens_that_were_not_stored_are_never_seen_and_may_change(cluster
     with catalog.failing("SyncBackground"):
         call.tokens([*spelt_out("lo"), END], 3)
         call.complete(FinishReason.FINISH_REASON_STOP, 6)
-        await eventually(lambda: first.harness.metric("background_write_failures_total") > 0, "a failed write")
+        await until(lambda: first.harness.metric("background_write_failures_total") > 0, "a failed write")
         await catalog.wait_for_calls("ReadBackground")
         assert (await first.poll(stream.id))["status"] == "in_progress"
         await drain(first, stream)
@@ -59,7 +60,7 @@ async def test_a_takeover_ends_a_response_whose_tenant_has_a_new_salt(cluster: C
     second = await cluster.add_ingress()
     with patch.object(second.harness.ingress.api.tenants, "_secret", b"s" * 32):
         await drain(first, stream)
-        await eventually(lambda: second.harness.metric("background_claims_total") == 1, "the takeover")
+        await until(lambda: second.harness.metric("background_claims_total") == 1, "the takeover")
         await second.wait_idle()
     assert (await second.poll(stream.id))["status"] == "failed" and not second.harness.router.calls
 
@@ -110,10 +111,10 @@ async def test_a_response_whose_bundle_is_lost_counts_as_demand(cluster: Cluster
     await drain(first, stream)
     catalog.without_workers, catalog.lost_bundles = {"m"}, {catalog.bundles["m"][0].digest}
     second = await cluster.add_ingress("hello")
-    await eventually(lambda: demand(second.harness) == (1, 0, 0), "the response counts")
+    await until(lambda: demand(second.harness) == (1, 0, 0), "the response counts")
     assert not second.harness.router.calls
     catalog.lost_bundles = set()
-    await eventually(lambda: demand(second.harness) == (0, 1, 0), "the response has ended")
+    await until(lambda: demand(second.harness) == (0, 1, 0), "the response has ended")
     assert text_of(await second.result(stream.id)) == "hello"
 
 
@@ -176,7 +177,7 @@ async def test_an_ingress_that_loses_its_lease_stops_and_claims_under_a_new_one(
     api.reply_with("hello")
     cluster.catalog.etcd.expire_leases()
     assert await stream.read() == await api.events(stream.id) and stream.text == "hello"
-    await eventually(call.ended.is_set, "the first submission ended")
+    await until(call.ended.is_set, "the first submission ended")
     assert api.harness.metric("background_leases_lost_total") == api.harness.metric("background_claims_total") == 1
 
 
@@ -193,7 +194,7 @@ async def test_an_ingress_that_cannot_renew_its_lease_stops_once_it_has_expired(
             clock.return_value = now_s
             await catalog.wait_for_calls("RenewBackgroundLease")
             assert api.harness.metric("background_leases_lost_total") == leases_lost
-        await eventually(call.ended.is_set, "the submission ended")
+        await until(call.ended.is_set, "the submission ended")
 
 
 async def test_an_ingress_without_a_router_leaves_its_responses_to_another(
@@ -205,7 +206,7 @@ async def test_an_ingress_without_a_router_leaves_its_responses_to_another(
     stream, _ = await first.start_stalled("hel")
     second = await cluster.add_ingress("hello")
     await first.harness.router.kill()
-    await eventually(lambda: not first.harness.ingress.tunnels.any_up, "the router is lost")
+    await until(lambda: not first.harness.ingress.tunnels.any_up, "the router is lost")
     clock.return_value = TIMEOUT_S  # This is the ingress's `router_wait_s`.
     await catalog.wait_for_calls("RenewBackgroundLease", 6)
     assert not catalog.calls["ReleaseBackgroundLease"]
@@ -250,7 +251,7 @@ async def test_a_response_whose_client_got_503_is_deleted(
         await catalog.wait_for_calls("SyncBackground")
         assert not api.harness.metric("background_claims_total")
         await catalog.wait_for_calls("DeleteResponse", 2)
-    await eventually(lambda: not api.harness.ingress.api.holder._accepting, "the deletion")
+    await until(lambda: not api.harness.ingress.api.holder._accepting, "the deletion")
     await catalog.wait_for_calls("SyncBackground")
     assert not catalog.bucket.objects and not api.harness.router.calls
 

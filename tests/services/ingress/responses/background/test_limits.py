@@ -16,7 +16,7 @@ import pytest
 from segue.continuation.tenancy import DEFAULT_TENANT
 from segue_ingress.tenants import Tenants, quota
 from tests.services.ingress.responses.background.support import LONG_INPUT, BackgroundApi, Cluster, text_of
-from tests.services.ingress.support.harness import eventually
+from tests.support.polling import until
 
 Start = Callable[..., Awaitable[BackgroundApi]]
 
@@ -125,7 +125,7 @@ async def test_held_responses_leave_room_to_hold_interactive_requests(cluster: C
     cluster.catalog.bundles["other"], cluster.catalog.without_workers = cluster.catalog.bundles["m"], {"m"}
     api = await cluster.add_ingress(max_requests=4)
     ids = await api.fill("hi")
-    await eventually(lambda: len(api.harness.router.calls) == 4, "all are submitted")
+    await until(lambda: len(api.harness.router.calls) == 4, "all are submitted")
     api.reply_with("ok")
     await api.create()
     await asyncio.gather(*map(api.cancel, ids))
@@ -149,7 +149,7 @@ async def test_output_waits_for_the_tokens_per_minute(start: Start, clock: Clock
     api = await start({"tokens_per_minute": 100})
     api.reply_with("a" * 150)
     response_id, tenants = await api.start(), api.harness.ingress.api.tenants
-    await eventually(lambda: bool(tenants.quota(tenants.authenticate("Bearer alice"))._yielding), "a paused answer")
+    await until(lambda: bool(tenants.quota(tenants.authenticate("Bearer alice"))._yielding), "a paused answer")
     assert (
         25 <= tenants.quota(tenants.authenticate("Bearer alice"))._tokens._used <= 50 + 25
     )  # Half, and an installment.

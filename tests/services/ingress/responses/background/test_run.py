@@ -9,7 +9,7 @@ from segue.tunnel import CloseReason
 from segue_ingress.responses.background import run
 from tests.services.ingress.responses.background.support import BackgroundApi, Cluster, text_of
 from tests.services.ingress.support.fakes import VARIANT, WEIGHTS, RouterCall
-from tests.services.ingress.support.harness import eventually
+from tests.support.polling import until
 
 Code = grpc.StatusCode
 
@@ -102,4 +102,4 @@ async def test_a_response_fails_at_its_deadline(cluster: Cluster, monkeypatch: p
     api.stall_after("hel")
     *_, error, failed = await api.events(await api.start())
     assert (error["code"], failed["response"]["status"]) == ("deadline_exceeded", "failed")
-    await eventually(lambda: all(call.ended.is_set() for call in api.harness.router.calls), "the router stopped")
+    await until(lambda: all(call.ended.is_set() for call in api.harness.router.calls), "the router stopped")

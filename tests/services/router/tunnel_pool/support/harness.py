@@ -28,8 +28,9 @@ from segue_router.tunnel_pool.core.model import Endpoint
 from segue_router.tunnel_pool.core.policy import FloorMode, PoolPolicy
 from segue_router.tunnel_pool.pool import Hooks, TunnelPool, Writer, WriterLoss
 from tests.libs.tunnel.support.callbacks import callback_failures
-from tests.libs.tunnel.support.harness import TIMEOUT_S, TOLERANT, concatenate, until, until_done
+from tests.libs.tunnel.support.harness import TIMEOUT_S, TOLERANT, concatenate, until_done
 from tests.support.attach_server import SERVICE, attach_server
+from tests.support.polling import until
 
 # A fixed number of tunnels and no periodic swaps.
 TEST_POLICY = PoolPolicy(floor_mode=FloorMode.STATIC, reinit_interval_s=0, endpoint_grace_s=0.3)

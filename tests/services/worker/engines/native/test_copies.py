@@ -25,8 +25,9 @@ from segue_worker.engines.native.copies import PageCopier, pin_host_memory
 from segue_worker.engines.paged.engine import map_host_memory
 from segue_worker.paging.tables import GroupPages
 from tests.services.worker.engines.native.fake_streams import use_fake_streams
-from tests.services.worker.harness import TIMEOUT_S, until
+from tests.services.worker.harness import TIMEOUT_S
 from tests.support.engines import DEVICE
+from tests.support.polling import until
 
 PAGES = tuple(random.Random(2).sample(range(40), 32))
 LAYERS = (0, 2, 10)  # As text, which is how an object orders them, 10 precedes 2.

@@ -13,14 +13,9 @@ from segue_worker.kv_transfer.base import (
     RestoreEnd,
 )
 from segue_worker.kv_transfer.null import NullStorage
-from tests.services.worker.harness import (
-    Exchange,
-    RunningWorker,
-    connect,
-    running,
-    until,
-)
+from tests.services.worker.harness import Exchange, RunningWorker, connect, running
 from tests.services.worker.scripted_restorer import PROMPT, ScriptedRestorer, offer_restore
+from tests.support.polling import until
 
 PREFILL_MS = 100.0
 """The estimated cost per token. It is high enough that no follower times out during a test."""

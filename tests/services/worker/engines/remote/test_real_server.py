@@ -16,8 +16,8 @@ from segue_worker.engines.remote import answer, completions
 from segue_worker.engines.remote.factory import load_remote_engine
 from segue_worker.engines.remote.probes import Prober
 from segue_worker.settings import WorkerSettings
-from tests.services.worker import harness
 from tests.services.worker.engines.driver import Driver, Run, prompt
+from tests.support import polling
 from tests.support.engines import VLLM_032_V1, VLLM_036, VllmBuild, distinct
 from tests.support.random_models import write_random_model
 from tests.support.vllm_server import vllm_servers
@@ -41,7 +41,7 @@ async def test_redraws_repeat_the_servers_own_constrained_answer(
     build: VllmBuild, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     folder = write_random_model(tmp_path / "model")
-    monkeypatch.setattr(harness, "TIMEOUT_S", 900.0)
+    monkeypatch.setattr(polling, "TIMEOUT_S", 900.0)
     requests = Mock(wraps=completions.request_body)
     monkeypatch.setattr(answer, "request_body", requests)
     # Only the V2 runner's draws depend on the position alone. The bias makes a random model begin calls.

@@ -16,7 +16,7 @@ from segue_worker.engines.vllm.host import protocol
 from segue_worker.engines.vllm.host.needs import BlockNeeds, GroupNeeds
 from segue_worker.engines.vllm.images import ImageFetcher
 from tests.services.worker.engines.driver import Driver
-from tests.services.worker.harness import until
+from tests.support.polling import until
 
 PAGE = 32
 STEP_TOKENS = 128

@@ -15,7 +15,8 @@ from segue_worker.engines.base import AdmissionError, JobEnded, PrefillFinished
 from segue_worker.engines.vllm.host import protocol
 from tests.services.worker.engines.driver import Driver, Run, StoredObjects, prompt
 from tests.services.worker.engines.vllm.scripted_host import PAGE, ScriptedHost, sampled, scripted
-from tests.services.worker.harness import assert_no_pages_in_use, stored_chain, until
+from tests.services.worker.harness import assert_no_pages_in_use, stored_chain
+from tests.support.polling import until
 
 
 async def prefill(driver: Driver, host: ScriptedHost, tokens, step_ms: float = 10) -> tuple[Run, int]:

@@ -19,7 +19,7 @@ from segue.service.settings import SettingsError, load
 from segue_worker.engines.vllm.factory import _describe, host_environment, load_vllm_engine, vllm_arguments
 from segue_worker.settings import WorkerSettings
 from tests.services.worker.engines.vllm.scripted_host import make_ready
-from tests.services.worker.harness import until
+from tests.support.polling import until
 
 
 def with_interpreter(folder: Path, script: str | None) -> WorkerSettings:

@@ -26,7 +26,8 @@ from segue_worker.engines.vllm import images
 from segue_worker.engines.vllm.host import protocol
 from tests.services.worker.engines.driver import Driver, Run, prompt
 from tests.services.worker.engines.vllm.scripted_host import PAGE, ScriptedHost, make_ready, sampled, scripted
-from tests.services.worker.harness import SALT, assert_no_pages_in_use, stored_chain, until
+from tests.services.worker.harness import SALT, assert_no_pages_in_use, stored_chain
+from tests.support.polling import until
 
 FILE_BYTES = 100
 OTHER_SALT = "cd" * 32

@@ -12,10 +12,10 @@ from segue_worker.kv_transfer.checkpoint import checkpointer
 from segue_worker.kv_transfer.checkpoint.queue import CheckpointQueue, Stage
 from segue_worker.kv_transfer.settings import CheckpointSettings
 from segue_worker.kv_transfer.tiers.errors import UnreachableError
-from tests.services.catalog.support.server import until
 from tests.services.worker.kv_transfer.support.fake_engine import PROMPT, random_tokens
 from tests.services.worker.kv_transfer.support.faults import stalled
 from tests.services.worker.kv_transfer.support.harness import RAM_BYTES, chunk_objects, expire_all
+from tests.support.polling import until
 
 ONE_UPLOAD = CheckpointSettings(upload_concurrency=1, capture_threads=1)
 

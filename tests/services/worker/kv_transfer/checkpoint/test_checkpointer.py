@@ -13,10 +13,10 @@ from segue_worker.kv_transfer.checkpoint import capture
 from segue_worker.kv_transfer.checkpoint.queue import CheckpointQueue
 from segue_worker.kv_transfer.settings import CheckpointSettings
 from segue_worker.kv_transfer.tiers.errors import TierFullError
-from tests.services.catalog.support.server import until
 from tests.services.worker.kv_transfer.support.fake_engine import FULL, PROMPT, WINDOWED, Model, random_tokens
 from tests.services.worker.kv_transfer.support.faults import break_link, corrupt, sampled, stalled
 from tests.services.worker.kv_transfer.support.harness import RAM_BYTES, expire_all, failing_uploads
+from tests.support.polling import until
 
 # --- Deduplication ---
 

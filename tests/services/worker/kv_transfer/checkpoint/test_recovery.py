@@ -18,7 +18,6 @@ from segue_worker.kv_transfer.base import RestoreEnd
 from segue_worker.kv_transfer.checkpoint.queue import CheckpointQueue, Stage
 from segue_worker.kv_transfer.settings import CheckpointSettings
 from segue_worker.settings import WorkerSettings
-from tests.services.catalog.support.server import until
 from tests.services.worker.kv_transfer.support.fake_engine import Model, random_tokens
 from tests.services.worker.kv_transfer.support.faults import corrupt, stalled
 from tests.services.worker.kv_transfer.support.harness import (
@@ -29,6 +28,7 @@ from tests.services.worker.kv_transfer.support.harness import (
     fix_latency,
 )
 from tests.simulator.checks.pool_integrity import check_integrity
+from tests.support.polling import until
 
 pytestmark = pytest.mark.slow
 

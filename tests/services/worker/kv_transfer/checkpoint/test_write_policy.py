@@ -15,7 +15,6 @@ from segue_worker.kv_transfer.checkpoint.pacer import UploadPacer
 from segue_worker.kv_transfer.checkpoint.queue import Stage
 from segue_worker.kv_transfer.settings import CheckpointSettings, storage_settings
 from segue_worker.settings import WorkerSettings
-from tests.services.catalog.support.server import until
 from tests.services.worker.kv_transfer.support.fake_engine import (
     LAYOUT,
     PROMPT,
@@ -26,6 +25,7 @@ from tests.services.worker.kv_transfer.support.fake_engine import (
 )
 from tests.services.worker.kv_transfer.support.faults import sampled, stalled
 from tests.services.worker.kv_transfer.support.harness import RAM_BYTES, RESTORE, TIMEOUT_S, expire_all, failing_uploads
+from tests.support.polling import until
 
 ONE_UPLOAD = CheckpointSettings(upload_concurrency=1, capture_threads=1)
 

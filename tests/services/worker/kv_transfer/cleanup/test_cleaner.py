@@ -28,7 +28,7 @@ from segue_worker.kv_transfer.settings import SsdSettings
 from segue_worker.kv_transfer.tiers.errors import MissingObjectError
 from segue_worker.kv_transfer.tiers.ssd import erasure as ssd_erasure
 from segue_worker.kv_transfer.tiers.ssd.files import DirectoryFiles
-from tests.services.catalog.support.server import RunningCatalog, job_result, until
+from tests.services.catalog.support.server import RunningCatalog, job_result
 from tests.services.worker.kv_transfer.support.fake_engine import random_tokens
 from tests.services.worker.kv_transfer.support.faults import stalled
 from tests.services.worker.kv_transfer.support.harness import (
@@ -40,6 +40,7 @@ from tests.services.worker.kv_transfer.support.harness import (
     until_equal,
 )
 from tests.support.files import files_under, read_if_present
+from tests.support.polling import until
 
 SECRET, KEPT, NEWER = (random_tokens(256, seed) for seed in range(3))
 REQUEST = AssignmentId("request", 1)

@@ -20,7 +20,6 @@ from segue_worker.kv_transfer.restore.queue import QueuedRestore
 from segue_worker.kv_transfer.tiers import hedged_read
 from segue_worker.kv_transfer.tiers.base import TierKind
 from segue_worker.read_cost import ReadCost
-from tests.services.catalog.support.server import until
 from tests.services.worker.kv_transfer.support.fake_engine import PROMPT, RESTORED_OBJECTS, random_tokens
 from tests.services.worker.kv_transfer.support.faults import (
     CORRUPTIONS,
@@ -31,6 +30,7 @@ from tests.services.worker.kv_transfer.support.faults import (
     stalled,
 )
 from tests.services.worker.kv_transfer.support.harness import RAM_BYTES, RESTORE, fix_latency
+from tests.support.polling import until
 
 COMPLETE = (RestoreEnd.DONE, len(PROMPT))
 

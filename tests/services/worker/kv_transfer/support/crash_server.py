@@ -23,9 +23,9 @@ from segue.s3.settings import S3Config
 from segue_worker.kv_transfer.catalog.client import CatalogClient
 from segue_worker.kv_transfer.tiers import object_store
 from segue_worker.kv_transfer.tiers.ssd import files as ssd_files
-from tests.services.catalog.support.server import until
 from tests.services.worker.kv_transfer.support.fake_engine import Model, random_tokens
 from tests.services.worker.kv_transfer.support.harness import TIMEOUT_S, open_worker
+from tests.support.polling import until
 
 TOKENS = random_tokens(2 * 256 + 48)
 OBJECTS = 6

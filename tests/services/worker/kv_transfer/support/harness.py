@@ -30,9 +30,9 @@ from segue_worker.kv_transfer.tiers.errors import UnreachableError
 from segue_worker.kv_transfer.tiers.object_store import ObjectStoreTier
 from segue_worker.kv_transfer.tiers.ssd.tier import SsdTier
 from segue_worker.read_cost import CostMeter, ReadCost
-from tests.services.catalog.support.server import until
 from tests.services.worker.kv_transfer.support.fake_engine import PROMPT, FakeEngine, Model
 from tests.support.files import files_under
+from tests.support.polling import until
 
 TIMEOUT_S = 30.0
 RAM_BYTES = 64 << 20

@@ -22,10 +22,10 @@ from segue_worker.kv_transfer.tiers.local.ram import RamTier
 from segue_worker.kv_transfer.tiers.peer.client import Peer
 from segue_worker.kv_transfer.tiers.tier_set import ObjectRequest, ReadCandidate
 from segue_worker.read_cost import CostMeter, ReadCost
-from tests.services.catalog.support.server import until
 from tests.services.worker.kv_transfer.support.faults import corrupt
 from tests.services.worker.kv_transfer.support.harness import RESTORE, TIMEOUT_S
 from tests.services.worker.kv_transfer.tiers.support.samples import sample
+from tests.support.polling import until
 
 ENCODED, EXPECTED = sample(1)
 DATA = ENCODED.to_bytes()

@@ -7,9 +7,9 @@ from segue.protocol.messages import Tier
 from segue_worker.kv_transfer.checkpoint.capture import object_metadata
 from segue_worker.kv_transfer.tiers.base import ANY_CONTENT
 from segue_worker.kv_transfer.tiers.tier_set import ObjectRequest
-from tests.services.catalog.support.server import until
 from tests.services.worker.kv_transfer.support.fake_engine import PROMPT
 from tests.services.worker.kv_transfer.support.harness import TIMEOUT_S, fix_latency
+from tests.support.polling import until
 
 
 async def test_sources_are_listed_by_their_penalized_cost(start_worker, catalog, model):

@@ -12,7 +12,7 @@ from segue.service.errors import StartError
 from segue_worker.engines.vllm.host.protocol import VLLM_VERSION, Start, encode
 from segue_worker.engines.vllm.process import HostProcess
 from tests.services.worker.engines.vllm.host.driver import is_running, running_host, wait_until
-from tests.services.worker.harness import until
+from tests.support.polling import until
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="vLLM's host needs Linux")
 

@@ -16,10 +16,10 @@ from segue_worker.kv_transfer.tiers.base import TierKind
 from segue_worker.kv_transfer.tiers.local import cache as local_cache
 from segue_worker.kv_transfer.tiers.ssd import tier as ssd_module
 from segue_worker.kv_transfer.tiers.ssd.tier import SsdTier
-from tests.services.catalog.support.server import until
 from tests.services.worker.kv_transfer.support.fake_engine import FULL, RESTORED_OBJECTS, random_tokens
 from tests.services.worker.kv_transfer.support.faults import stalled
 from tests.services.worker.kv_transfer.support.harness import RAM_BYTES, RESTORE, TIMEOUT_S, fix_tier_order
+from tests.support.polling import until
 
 OBJECTS = 10
 

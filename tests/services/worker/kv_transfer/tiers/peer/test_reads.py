@@ -14,11 +14,11 @@ from segue.service.transport import Transport
 from segue_worker.kv_transfer.tiers.hedged_read import SharedReads
 from segue_worker.kv_transfer.tiers.peer.client import Peer, PeerClient
 from segue_worker.kv_transfer.tiers.peer.directory import PeerDirectory
-from tests.services.catalog.support.server import until
 from tests.services.worker.kv_transfer.support.fake_engine import RESTORED_OBJECTS
 from tests.services.worker.kv_transfer.support.faults import break_link, corrupt, sampled
 from tests.services.worker.kv_transfer.support.harness import RAM_BYTES, RESTORE, TIMEOUT_S
 from tests.services.worker.kv_transfer.tiers.support.peers import FetchOnly
+from tests.support.polling import until
 
 
 @pytest.fixture

@@ -13,11 +13,11 @@ from segue_worker.kv_transfer.metrics import PeerServerCounts
 from segue_worker.kv_transfer.tiers.peer.pieces import decode_piece
 from segue_worker.kv_transfer.tiers.peer.server import PeerServer
 from segue_worker.kv_transfer.tiers.ssd.tier import SsdTier
-from tests.services.catalog.support.server import until
 from tests.services.worker.kv_transfer.support.faults import stalled
 from tests.services.worker.kv_transfer.tiers.support.background import NEVER_S
 from tests.services.worker.kv_transfer.tiers.support.memory import commit, new_ram
 from tests.services.worker.kv_transfer.tiers.support.samples import sample
+from tests.support.polling import until
 
 # Each of these takes four pieces.
 IN_RAM, ON_SSD = (sample(seed, group=LayerGroup(None, 1, 256, "float32", tuple(range(6))))[0] for seed in range(2))
