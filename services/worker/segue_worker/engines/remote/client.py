@@ -20,15 +20,9 @@ _GET_TIMEOUT_S = 5.0
 _MAX_EVENT_BYTES = 128 << 20  # The first event repeats the prompt, and may have all its logprobs.
 _MAX_MESSAGE_CHARS = 300
 _INVALID_STATUSES = (400, 413, 422)
+_RANK_HEADER = "X-data-parallel-rank"
+_IMPOSSIBLE_RANK = 1_000_000
 _UNKNOWN_RANK = re.compile(r"data_parallel_rank \d+ is out of range \[0, (\d+)\)")
-
-
-class UnknownRankError(ServerError):
-    """A request named a data-parallel rank that the server lacks. The server has `ranks` of them."""
-
-    def __init__(self, ranks: int) -> None:
-        super().__init__(f"the vLLM server now has only {ranks} data-parallel ranks; restart the worker")
-        self.ranks = ranks
 
 
 class Client:
@@ -67,6 +61,25 @@ class Client:
         except (httpx2.HTTPError, OSError) as error:
             raise ServerError(f"no answer from the vLLM server ({_describe(error)})") from error
 
+    async def count_ranks(self, model: str) -> int:
+        """Return the number of data-parallel ranks, which the server states when it refuses an impossible one.
+
+        Its metrics show the ranks too, but may be turned off. If a proxy drops the header, the result is 1.
+
+        Raises:
+            ServerError: If there is no response.
+        """
+        # The request is not streamed, because the server would then log a traceback.
+        body = {"model": model, "prompt": [0], "max_tokens": 1}
+        try:
+            response = await self._http.post(
+                "/v1/completions", json=body, headers={_RANK_HEADER: str(_IMPOSSIBLE_RANK)}
+            )
+        except (httpx2.HTTPError, OSError) as error:
+            raise ServerError(f"no answer from the vLLM server ({_describe(error)})") from error
+        refusal = _UNKNOWN_RANK.match(_error_message(_parse(response.content)))
+        return int(refusal[1]) if refusal else 1
+
     async def complete(self, body: Json, rank: int | None = None) -> AsyncGenerator[Json, None]:
         """Yield the events of a streamed completion. Closing the generator aborts the request.
 
@@ -76,10 +89,9 @@ class Client:
 
         Raises:
             InvalidJobError: If the server refuses the request as invalid.
-            UnknownRankError: If it has no such rank.
             ServerError: If it fails the request, or the stream breaks off.
         """
-        headers = {} if rank is None else {"X-data-parallel-rank": str(rank)}
+        headers = {} if rank is None else {_RANK_HEADER: str(rank)}
         try:
             async with self._http.stream("POST", "/v1/completions", json=body, headers=headers) as response:
                 if response.status_code != httpx2.codes.OK:
@@ -120,12 +132,15 @@ def _parse(data: bytes) -> Json:
     return value if isinstance(value, dict) else {}
 
 
+def _error_message(answer: Mapping[str, Any]) -> str:
+    return str(answer["error"].get("message", "")) if isinstance(answer.get("error"), dict) else ""
+
+
 def _refusal(status: object, answer: Mapping[str, Any], body: Json) -> Exception:
     """Describe an error without tenant data, because the description reaches logs and traces."""
-    message = str(answer["error"].get("message", "")) if isinstance(answer.get("error"), dict) else ""
-    unknown_rank = _UNKNOWN_RANK.match(message)
-    if unknown_rank:
-        return UnknownRankError(int(unknown_rank[1]))
+    message = _error_message(answer)
+    if _UNKNOWN_RANK.match(message):
+        return ServerError("the vLLM server has fewer data-parallel ranks than before; restart the worker")
     if status not in _INVALID_STATUSES:
         return ServerError(f"the vLLM server answered with status {status}; see its log")
     if "structured_outputs" in body and "grammar" in message.lower():

@@ -18,7 +18,7 @@ from segue.service.errors import StartError
 from segue.service.startup import wait_for_dependency
 from segue.token_ids import TokenIds
 from segue_worker.engines.base import InvalidJobError
-from segue_worker.engines.remote.client import Client, UnknownRankError
+from segue_worker.engines.remote.client import Client
 from segue_worker.engines.remote.completions import ServerError, Step, read_event, request_body
 from segue_worker.settings import WorkerSettings
 
@@ -27,7 +27,6 @@ GRAMMAR_FLAG = """--structured-outputs-config '{"backend": "guidance", "enable_i
 _TEXT = "Seven wizards quickly judged 1984 boxes of frozen plums"
 _PROMPT_TOKENS = 8
 _DRAWS = 6
-_IMPOSSIBLE_RANK = 1_000_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -165,10 +164,10 @@ class Prober:
             "probe", "", TokenIds(tokens), len(tokens), new_tokens, tenant_salt=self._salt, sampling=sampling
         )
 
-    async def _run(self, request: GenerationRequest, rank: int | None = None) -> list[Step]:
+    async def _run(self, request: GenerationRequest) -> list[Step]:
         body = request_body(request, self._vocab, seeded=True) | {"model": self._model}
         async with asyncio.timeout(self._timeout_s):
-            events = self._client.complete(body, rank)
+            events = self._client.complete(body)
             steps = [read_event(event, request, self._vocab, first=False) async for event in events]
         if not _tokens(steps):
             raise ServerError("it generated no token")
@@ -218,14 +217,8 @@ class Prober:
         return True
 
     async def _count_ranks(self) -> int:
-        """Read the number of ranks from the refusal of an impossible one. The metrics may be turned off."""
-        try:
-            await self._run(self._request(Sampling(), 1), _IMPOSSIBLE_RANK)
-        except UnknownRankError as error:
-            return error.ranks
-        except InvalidJobError:
-            pass
-        return 1  # The server, or a proxy in front of it, does not let a request name its rank.
+        async with asyncio.timeout(self._timeout_s):
+            return await self._client.count_ranks(self._model)
 
     async def _version(self) -> str:
         found = re.search(r'"version":\s*"([^"]*)"', (await self._client.get("/version")).text)

@@ -99,7 +99,11 @@ class ScriptedServer:
             call.respond(404, "")
         elif call.rank is not None and call.rank >= self.ranks:
             message = f"data_parallel_rank {call.rank} is out of range [0, {self.ranks})."
-            call.event({"error": {"message": message, "code": 400}})
+            error = {"error": {"message": message, "code": 400}}
+            if call.body.get("stream"):
+                call.event(error)
+            else:
+                call.respond(400, error)
         elif "logit_bias" in call.body and not self.takes_logit_bias:
             call.respond(400, {"error": {"message": "logit_bias is not supported with speculative decoding"}})
         elif self.automatic:

@@ -121,4 +121,4 @@ async def test_a_rank_that_has_gone_is_not_the_clients_fault(driver: Driver, ser
     await complete(driver, server, conversation(0, 10))
     server.ranks = 1
     ended = await ending(driver, driver.submit(driver.reserve(conversation(1, 10))))
-    assert "only 1 data-parallel ranks" in ended.error and not ended.invalid
+    assert "fewer data-parallel ranks" in ended.error and not ended.invalid
