@@ -1,24 +1,30 @@
-"""Workers in front of stock `vllm serve` processes: the API, tenants, long answers, a drain and a server's death."""
+"""Workers in front of stock `vllm serve` processes: the API, tenants, data-parallel ranks, and answers under faults.
+
+A server takes long to start. Each fault therefore hits all kinds of answers at once, and a server's death comes last.
+"""
 
 from __future__ import annotations
 
-import json
-from collections.abc import AsyncIterator, Sequence
-from contextlib import AbstractAsyncContextManager
+import asyncio
+from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from pathlib import Path
 
 import pytest
 
+from segue_cli.embedded.children import State
+from segue_cli.embedded.cluster import WorkerHandle
 from segue_cli.embedded.models import default_cache, prepare
 from segue_cli.embedded.polling import poll
 from segue_router.controller.handovers import CAUGHT_UP_TOKENS
-from tests.e2e.support import print_log, random_prompt, run_segue
+from tests.e2e.support import kill, print_log, random_prompt, run_segue, withhold
+from tests.support.answer_kinds import FORCED_CALL, JSON_ANSWER, MAX_JSON_TOKENS, PENALTIES, ChatStream
 from tests.support.api_cases import CASES, MODEL, check_case
 from tests.support.deployment import RELAXED_ROUTER_SETTINGS, Deployment, deploy
 from tests.support.engines import VLLM_032_V1, VLLM_036, VLLM_BLOCK_SIZE, VllmBuild, distinct
-from tests.support.handovers import assert_arrived_warm, record_handed_over_stream
+from tests.support.handovers import assert_arrived_warm, draining, record_handed_over_stream, wait_for_handover
 from tests.support.output_gate import OutputGate
-from tests.support.random_models import write_random_model
+from tests.support.random_models import write_model_with_vocabulary
 from tests.support.router_client import Tenant, generate
 from tests.support.streams import RecordedStream, StreamCallback, record_stream
 from tests.support.vllm_server import VllmServer, vllm_servers
@@ -27,6 +33,27 @@ pytestmark = pytest.mark.vllm
 
 REPORT_HITS = "--enable-prompt-tokens-details"
 KILL_AFTER_DELTAS = 5
+TIMEOUT_S = 500.0
+
+MAX_LISTED_TOKENS = 1_024
+"""A longer `logit_bias` or `allowed_token_ids` kills an engine that has vLLM's V2 model runner."""
+VOCABULARY = 2 * MAX_LISTED_TOKENS
+"""Inside a JSON string, the grammar therefore allows more tokens than a request can list."""
+
+PAUSED_AT = 60
+"""The output tokens before a fault. A tool call has reached its arguments by then."""
+_JSON = {**JSON_ANSWER, "max_tokens": MAX_JSON_TOKENS}
+_TEXT = {"max_tokens": 2 * PAUSED_AT, "ignore_eos": True}
+_SEEDED = {"temperature": 1.5, "seed": 7}
+KINDS: dict[str, Mapping[str, object]] = {
+    "JSON": _JSON,
+    "JSON with penalties": {**_JSON, **PENALTIES},
+    "JSON with a seed": {**_JSON, **_SEEDED},
+    "forced call": {**FORCED_CALL, "max_tokens": MAX_JSON_TOKENS},
+    "penalties": {**_TEXT, **PENALTIES},
+    "seed": {**_TEXT, **_SEEDED},
+}
+Answers = dict[str, ChatStream]
 
 
 def deploy_remote(model: str, servers: Sequence[VllmServer]) -> AbstractAsyncContextManager[Deployment]:
@@ -36,15 +63,9 @@ def deploy_remote(model: str, servers: Sequence[VllmServer]) -> AbstractAsyncCon
         engine_urls=[server.url for server in servers],
         worker_settings={"engine_timeout_s": "900", "startup_wait_s": "900"},
         router_settings=RELAXED_ROUTER_SETTINGS,
+        ingress_settings={"router_wait_s": "600"},  # Streams must outlast the restart of the only router.
         sink=print_log,
     )
-
-
-def numbers(count: int) -> dict[str, object]:
-    """Return the request fields for a JSON array of `count` numbers."""
-    schema = {"type": "array", "items": {"enum": list(range(100, 200))}, "minItems": count, "maxItems": count}
-    response_format = {"type": "json_schema", "json_schema": {"name": "numbers", "schema": schema}}
-    return {"max_tokens": 3_000, "response_format": response_format}
 
 
 def kill_busy_server(deployment: Deployment, servers: Sequence[VllmServer]) -> StreamCallback:
@@ -59,38 +80,89 @@ def kill_busy_server(deployment: Deployment, servers: Sequence[VllmServer]) -> S
     return kill_once
 
 
-async def assert_json_is_one_attempt(deployment: Deployment) -> None:
-    stream = await record_stream(deployment, random_prompt(20, seed=1), numbers(10))
-    stream.assert_complete()
-    assert stream.served["attempts"] == 1
-    assert (len(json.loads(stream.text)), stream.finish_reasons) == (10, ["stop"])
+async def count_requests(servers: Sequence[VllmServer]) -> int:
+    return sum([await server.requests() for server in servers])
 
 
-async def assert_tenants_share_no_cache(deployment: Deployment) -> None:
-    """With several servers, the second request also shows that routing returns to the same one."""
-    prompt = random_prompt(300, seed=2)
-    for name in ("first", "second"):
-        tenant = Tenant(name, deployment.cluster.tenant_secret)
-        answers = [await generate(deployment.admin.router, deployment.model, tenant, prompt) for _ in range(2)]
-        assert [answer.usage.cached_tokens for answer in answers] == [0, 300 // VLLM_BLOCK_SIZE * VLLM_BLOCK_SIZE]
+async def undisturbed_answers(deployment: Deployment) -> Answers:
+    answers = {kind: ChatStream(fields) for kind, fields in KINDS.items()}
+    await asyncio.gather(*(answer.run(deployment) for answer in answers.values()))
+    return answers
 
 
-async def assert_json_fails_clearly(deployment: Deployment, on_delta: StreamCallback) -> None:
-    stream = await record_stream(deployment, random_prompt(20, seed=3), numbers(500), on_delta)
-    (error,) = stream.errors
-    assert "cannot resume its grammar" in error and not stream.finish_reasons
-    assert stream.text.count("[") == 1
+@asynccontextmanager
+async def only_first_worker(deployment: Deployment) -> AsyncIterator[WorkerHandle]:
+    """Within the block, new requests go to the worker of the first server."""
+    first, second = deployment.cluster.workers.values()
+    await withhold(deployment, second.name)
+    try:
+        yield first
+    finally:
+        await withhold(deployment, second.name, resume=True)
 
 
-async def test_one_server(tmp_path: Path) -> None:
-    folder = write_random_model(tmp_path / "model")
-    async with (
-        vllm_servers(VLLM_032_V1, folder, 1, REPORT_HITS, sink=print_log) as servers,
-        deploy_remote(str(folder), servers) as deployment,
-    ):
-        await assert_json_is_one_attempt(deployment)
-        await assert_tenants_share_no_cache(deployment)
-        await assert_json_fails_clearly(deployment, kill_busy_server(deployment, servers))
+@asynccontextmanager
+async def paused_answers(
+    deployment: Deployment,
+    gate: OutputGate,
+    kinds: Mapping[str, Mapping[str, object]] = KINDS,
+    paused_at: int = PAUSED_AT,
+) -> AsyncIterator[Answers]:
+    """Enter the block while the first worker holds an answer of each kind. On exit, wait for them to end validly.
+
+    The gate stays closed, so an answer cannot end on that worker unless the block opens it.
+    """
+    answers = {kind: ChatStream(fields) for kind, fields in kinds.items()}
+    gate.take_prompts()
+    try:
+        async with asyncio.TaskGroup() as tasks:
+            async with only_first_worker(deployment) as worker:
+                gate.pause_at(paused_at, worker.name)
+                for answer in answers.values():
+                    tasks.create_task(answer.run(deployment))
+                async for _ in poll("every answer has reached the gate", TIMEOUT_S):
+                    # The ingress holds back the few tokens of an incomplete character.
+                    if all(answer.text and len(answer.tokens) > paused_at - 8 for answer in answers.values()):
+                        break
+            assert not any(answer.finish_reasons for answer in answers.values())
+            yield answers
+    finally:
+        gate.open()
+
+
+async def drain_first_worker(deployment: Deployment, answers: Answers) -> None:
+    first, _ = deployment.cluster.workers.values()
+    async with draining(deployment, first):
+        for answer in answers.values():
+            await wait_for_handover(deployment, answer.request_id)
+
+
+def assert_moved_once(deployment: Deployment, answers: Answers, paused_at: int = PAUSED_AT) -> None:
+    """Assert that each answer went from the first worker to the second at the gate."""
+    for kind, answer in answers.items():
+        attempts = answer.served["attempt_details"]
+        assert [attempt["worker"] for attempt in attempts] == list(deployment.cluster.workers), kind
+        assert paused_at - 8 < attempts[-1]["resumed_at"] <= paused_at < len(answer.tokens), kind
+
+
+def assert_unchanged(answers: Answers, undisturbed: Answers, build: VllmBuild) -> None:
+    for kind, answer in answers.items():
+        expected = undisturbed[kind]
+        if "seed" in answer.fields and build.runner == "v1":  # Only the V2 runner's draws depend on the position alone.
+            resumed_at = answer.served["attempt_details"][-1]["resumed_at"]
+            assert answer.tokens[:resumed_at] == expected.tokens[:resumed_at], kind
+        else:
+            assert (answer.tokens, answer.text) == (expected.tokens, expected.text), kind
+
+
+def assert_tokens_were_redrawn(answers: Answers, gate: OutputGate) -> None:
+    """Assert that each resumed grammar took a further request. Without penalties, only a forbidden token causes one."""
+    prompts = gate.take_prompts()
+    for kind in ("JSON", "JSON with a seed", "forced call"):
+        answer = answers[kind]
+        tokens = answer.prompt + answer.tokens
+        resumed_length = len(answer.prompt) + answer.served["attempt_details"][-1]["resumed_at"]
+        assert any(len(prompt) > resumed_length and prompt == tokens[: len(prompt)] for prompt in prompts), kind
 
 
 @pytest.mark.slow
@@ -116,38 +188,67 @@ class TestSmolLM2:
         assert result.code == 0 and "cannot reach vLLM's own cache" in " ".join(result.output.split())
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("build", distinct(VLLM_032_V1, VLLM_036), ids=str, scope="class")
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return write_model_with_vocabulary(tmp_path_factory.mktemp("model"), VOCABULARY)
+
+
+@pytest.fixture(scope="module")
+def gate(tmp_path_factory: pytest.TempPathFactory) -> OutputGate:
+    return OutputGate(tmp_path_factory.mktemp("gate") / "gate")
+
+
+BUILDS = [
+    pytest.param(build, marks=() if build == VLLM_032_V1 else pytest.mark.slow)
+    for build in distinct(VLLM_032_V1, VLLM_036)
+]
+
+
+@pytest.mark.parametrize("build", BUILDS, ids=str, scope="class")
 class TestTwoServers:
     @pytest.fixture(scope="class")
     @staticmethod
-    def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
-        return write_random_model(tmp_path_factory.mktemp("model"))
-
-    @pytest.fixture(scope="class")
-    @staticmethod
     async def servers(build: VllmBuild, folder: Path) -> AsyncIterator[list[VllmServer]]:
-        async with vllm_servers(build, folder, 2, REPORT_HITS, sink=print_log) as servers:
+        async with vllm_servers(build, folder, 2, REPORT_HITS, "--max-num-seqs=8", sink=print_log) as servers:
             yield servers
 
     @pytest.fixture(scope="class")
     @staticmethod
-    def gate(tmp_path_factory: pytest.TempPathFactory) -> OutputGate:
-        return OutputGate(tmp_path_factory.mktemp("gate") / "gate")
-
-    @pytest.fixture(scope="class")
-    @staticmethod
-    async def cluster(folder: Path, servers: list[VllmServer], gate: OutputGate) -> AsyncIterator[Deployment]:
+    async def shared(folder: Path, servers: list[VllmServer], gate: OutputGate) -> AsyncIterator[Deployment]:
         with gate.on_all_workers():
             async with deploy_remote(str(folder), servers) as deployment:
                 yield deployment
 
-    async def test_a_json_answer_is_one_attempt(self, cluster: Deployment) -> None:
-        await assert_json_is_one_attempt(cluster)
+    @pytest.fixture(scope="class")
+    @staticmethod
+    async def undisturbed(shared: Deployment) -> Answers:
+        return await undisturbed_answers(shared)
+
+    @pytest.fixture
+    @staticmethod
+    async def cluster(shared: Deployment, servers: list[VllmServer]) -> Deployment:
+        """The shared cluster, after whatever an earlier test killed has returned."""
+        for index, server in enumerate(servers):
+            if server.child.state is State.ENDED:
+                servers[index] = await server.start_again()
+        await shared.wait_until_healthy()
+        return shared
+
+    async def test_an_undisturbed_answer_is_one_request(self, cluster: Deployment, servers: list[VllmServer]) -> None:
+        before = await count_requests(servers)
+        answers = await undisturbed_answers(cluster)
+        assert [answer.served["attempts"] for answer in answers.values()] == [1] * len(KINDS)
+        assert await count_requests(servers) - before == len(KINDS)
 
     async def test_tenants_share_no_cache(self, cluster: Deployment) -> None:
-        await assert_tenants_share_no_cache(cluster)
+        """The second request also shows that routing returns to the same server."""
+        prompt = random_prompt(300, seed=2)
+        for name in ("first", "second"):
+            tenant = Tenant(name, cluster.cluster.tenant_secret)
+            answers = [await generate(cluster.admin.router, cluster.model, tenant, prompt) for _ in range(2)]
+            assert [answer.usage.cached_tokens for answer in answers] == [0, 300 // VLLM_BLOCK_SIZE * VLLM_BLOCK_SIZE]
 
+    @pytest.mark.slow
     async def test_logprobs_agree_between_the_output_and_a_scored_prompt(self, cluster: Deployment) -> None:
         async def logprobs(prompt: list[int], **fields: object) -> tuple[list[int], dict[str, list[object]]]:
             body = {"model": cluster.model, "prompt": prompt, "logprobs": 3, "ignore_eos": True, **fields}
@@ -161,6 +262,7 @@ class TestTwoServers:
         assert scored["token_logprobs"][10:16] == pytest.approx(generated["token_logprobs"], abs=1e-3)
         assert scored["top_logprobs"][10:16] == [pytest.approx(top, abs=1e-3) for top in generated["top_logprobs"]]
 
+    @pytest.mark.slow
     async def test_a_cancelled_request_is_aborted(self, cluster: Deployment, servers: list[VllmServer]) -> None:
         async def total(metric: str) -> float:
             return sum([await server.metric(metric) for server in servers])
@@ -178,6 +280,7 @@ class TestTwoServers:
         assert 0 < await total("generation_tokens_total") - before < 2_000
         await cluster.assert_no_leaks()
 
+    @pytest.mark.slow
     async def test_a_draining_workers_stream_moves_to_a_warm_server(
         self, build: VllmBuild, cluster: Deployment, gate: OutputGate
     ) -> None:
@@ -192,6 +295,7 @@ class TestTwoServers:
         assert moved.tokens == undisturbed.tokens
         await cluster.assert_no_leaks()
 
+    @pytest.mark.slow
     async def test_a_stream_survives_its_server_and_the_worker_returns_with_it(
         self, build: VllmBuild, cluster: Deployment, servers: list[VllmServer]
     ) -> None:
@@ -211,5 +315,127 @@ class TestTwoServers:
         await servers[index].child.wait_ended(60)
         servers[index] = await servers[index].start_again()
         await cluster.wait_until_healthy()
-        # Another server could take the answer now, but it would begin the grammar anew.
-        await assert_json_fails_clearly(cluster, kill_busy_server(cluster, servers))
+
+    async def test_penalties_from_before_the_gate_change_the_rest(
+        self, cluster: Deployment, undisturbed: Answers
+    ) -> None:
+        """Otherwise the tests below would pass even if a resumed answer forgot its penalties."""
+        answer = undisturbed["penalties"]
+        fields = {**answer.fields, "max_tokens": len(answer.tokens) - PAUSED_AT}
+        forgetful = await record_stream(cluster, answer.prompt + answer.tokens[:PAUSED_AT], fields)
+        forgetful.assert_complete()
+        assert forgetful.tokens != answer.tokens[PAUSED_AT:]
+
+    async def test_every_answer_survives_the_loss_of_its_router(
+        self, build: VllmBuild, cluster: Deployment, gate: OutputGate, undisturbed: Answers
+    ) -> None:
+        async with paused_answers(cluster, gate) as answers:
+            await kill(cluster.cluster.routers[0])
+            gate.open()  # The restarted router may choose the same worker.
+        for kind, answer in answers.items():
+            assert answer.served["routers"] >= 2, kind
+            assert 0 < answer.served["attempt_details"][-1]["resumed_at"] <= PAUSED_AT < len(answer.tokens), kind
+        assert_unchanged(answers, undisturbed, build)
+        assert_tokens_were_redrawn(answers, gate)
+        await cluster.assert_no_leaks()
+
+    async def test_every_answer_survives_a_drain(
+        self, build: VllmBuild, cluster: Deployment, gate: OutputGate, undisturbed: Answers
+    ) -> None:
+        async with paused_answers(cluster, gate) as answers:
+            await drain_first_worker(cluster, answers)
+        assert_moved_once(cluster, answers)
+        assert_unchanged(answers, undisturbed, build)
+        assert_tokens_were_redrawn(answers, gate)
+        await cluster.wait_until_healthy()
+        await cluster.assert_no_leaks()
+
+    @pytest.mark.slow
+    async def test_a_penalized_answer_resumes_with_more_distinct_tokens_than_a_bias_can_list(
+        self, cluster: Deployment, gate: OutputGate
+    ) -> None:
+        paused_at = MAX_LISTED_TOKENS + 100
+        fields = {"max_tokens": paused_at + 40, "ignore_eos": True, "presence_penalty": 2, "frequency_penalty": 2}
+        async with paused_answers(cluster, gate, {"long": fields}, paused_at) as answers:
+            await drain_first_worker(cluster, answers)
+        assert_moved_once(cluster, answers, paused_at)
+        answer = answers["long"]
+        resumed_at = answer.served["attempt_details"][-1]["resumed_at"]
+        assert len(set(answer.tokens[:resumed_at])) > MAX_LISTED_TOKENS
+        # These are half of the vocabulary, so without their penalties about half of the rest would repeat them.
+        recent = set(answer.tokens[resumed_at - MAX_LISTED_TOKENS : resumed_at])
+        rest = answer.tokens[resumed_at:]
+        assert sum(token in recent for token in rest) < len(rest) / 8
+
+    async def test_every_answer_survives_the_death_of_its_server(
+        self, build: VllmBuild, cluster: Deployment, servers: list[VllmServer], gate: OutputGate, undisturbed: Answers
+    ) -> None:
+        async with paused_answers(cluster, gate) as answers:
+            await kill(servers[0].child)
+        assert_moved_once(cluster, answers)
+        assert_unchanged(answers, undisturbed, build)
+        assert_tokens_were_redrawn(answers, gate)
+
+
+RANKS = (0, 1)
+
+
+async def ranks_used_since(server: VllmServer, before: Sequence[int], requests: int) -> list[int]:
+    """Wait until the server has counted this many further requests, and return the rank of each, in ascending order."""
+    async for _ in poll(f"the server has counted {requests} requests", TIMEOUT_S):
+        ranks = [rank for rank in RANKS for _ in range(await server.requests(rank) - before[rank])]
+        if len(ranks) >= requests:
+            break
+    return ranks
+
+
+async def assert_turns_return_to_their_rank(deployment: Deployment, server: VllmServer, gate: OutputGate) -> None:
+    fields = {"max_tokens": 8, "ignore_eos": True}
+    conversations = []
+    # Each first turn begins while the earlier ones are running, so load decides its rank.
+    gate.pause_at(4)
+    async with asyncio.TaskGroup() as tasks:
+        for seed in range(6):
+            before = [await server.requests(rank) for rank in RANKS]
+            first_turn = tasks.create_task(record_stream(deployment, random_prompt(600, seed=10 + seed), fields))
+            (rank,) = await ranks_used_since(server, before, 1)
+            conversations.append((rank, first_turn))
+        gate.open()
+    assert {rank for rank, _ in conversations} == set(RANKS)
+
+    # The server is now idle, so only the prefix can decide. Sorting by rank keeps a round robin from passing.
+    for rank, first_turn in sorted(conversations, key=lambda conversation: conversation[0]):
+        previous = first_turn.result()
+        previous.assert_complete()
+        assert previous.served["cached_tokens"] == 0
+        before = [await server.requests(each) for each in RANKS]
+        hits = await server.metric("prefix_cache_hits_total", rank)
+        turn = await record_stream(deployment, [*previous.prompt, *previous.tokens, *range(10, 40)], fields)
+        turn.assert_complete()
+        assert await ranks_used_since(server, before, 1) == [rank]
+        cached = turn.usages[0]["prompt_tokens_details"]["cached_tokens"]
+        assert cached >= len(previous.prompt) // VLLM_BLOCK_SIZE * VLLM_BLOCK_SIZE
+        assert await server.metric("prefix_cache_hits_total", rank) - hits == cached
+
+
+@pytest.mark.slow
+async def test_data_parallel_ranks_keep_their_conversations_and_die_as_one_worker(
+    folder: Path, gate: OutputGate
+) -> None:
+    build = VLLM_032_V1
+    async with (
+        vllm_servers(build, folder, 1, REPORT_HITS, "--data-parallel-size=2", sink=print_log) as (parallel,),
+        vllm_servers(build, folder, 1, REPORT_HITS, sink=print_log) as (plain,),
+    ):
+        with gate.on_all_workers():
+            async with deploy_remote(str(folder), [parallel, plain]) as cluster:
+                await cluster.wait_until_healthy()
+                async with only_first_worker(cluster):
+                    await assert_turns_return_to_their_rank(cluster, parallel, gate)
+
+                before = [await parallel.requests(rank) for rank in RANKS]
+                async with paused_answers(cluster, gate) as answers:
+                    assert set(await ranks_used_since(parallel, before, len(KINDS))) == set(RANKS)
+                    await kill(parallel.child)
+                assert_moved_once(cluster, answers)  # No attempt was spent on the other rank.
+                assert_unchanged(answers, await undisturbed_answers(cluster), build)

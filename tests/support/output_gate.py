@@ -4,7 +4,7 @@ A test can then disturb an answer that is certainly unfinished, however fast the
 one still sends heartbeats, writes checkpoints and ends cancelled jobs.
 
 On the native and echo engines, a length of 0 also holds prefills and warm-ups. With vLLM, every attempt gets one token.
-The remote engine counts each attempt's tokens from 0.
+The remote engine counts the tokens of each request to its server from 0.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from segue_cli.embedded.children import ChildSpec
 
 _PATH_VARIABLE = "OUTPUT_GATE_FILE"
+_PROMPTS_SUFFIX = ".prompts"
 _ANY_WORKER = "*"
 _PAUSE_S = 0.01
 
@@ -66,6 +67,14 @@ class OutputGate:
 
     def open(self) -> None:
         self.pause_at(sys.maxsize)
+
+    def take_prompts(self) -> list[list[int]]:
+        """Return the token ids of the requests that remote engines have sent to their servers since the last call."""
+        path = self.path.with_suffix(_PROMPTS_SUFFIX)
+        path.touch()
+        lines = path.read_text().splitlines()
+        path.unlink()
+        return [json.loads(line) for line in lines]
 
 
 def _paused_at() -> int:
@@ -152,20 +161,43 @@ def _gate_vllm() -> None:
     VllmEngine.warm_up = warm_up_and_gate
 
 
+def _one_event_per_token(event: dict[str, Any]) -> Iterator[dict[str, Any]]:
+    """Split an event without logprobs. A busy server merges steps, which could carry a whole answer past the gate."""
+    choices = event.get("choices")
+    if not choices or choices[0].get("logprobs") or not choices[0].get("token_ids"):
+        yield event
+        return
+    (choice,) = choices
+    *earlier, last = choice["token_ids"]
+    for token in earlier:
+        yield event | {"choices": [choice | {"token_ids": [token], "finish_reason": None}]}
+    yield event | {"choices": [choice | {"token_ids": [last]}]}
+
+
 def _gate_remote() -> None:
     """Stop reading the server's answer. The server itself runs on."""
     from segue_worker.engines.remote.client import Client
 
     complete = Client.complete
+    prompts_path = Path(os.environ[_PATH_VARIABLE]).with_suffix(_PROMPTS_SUFFIX)
 
-    async def complete_gated(client: Client, body: dict[str, Any]) -> AsyncIterator[dict[str, Any]]:
+    def record(prompt: object) -> None:
+        if isinstance(prompt, list):  # A probe sends text.
+            with prompts_path.open("a") as file:
+                file.write(json.dumps(prompt) + "\n")
+
+    async def complete_gated(
+        client: Client, body: dict[str, Any], rank: int | None = None
+    ) -> AsyncIterator[dict[str, Any]]:
+        record(body["prompt"])
         tokens = 0
-        async with aclosing(complete(client, body)) as events:
-            async for event in events:
-                while tokens >= _paused_at():  # noqa: ASYNC110
-                    await asyncio.sleep(_PAUSE_S)
-                tokens += sum(len(choice.get("token_ids") or ()) for choice in event.get("choices", ()))
-                yield event
+        async with aclosing(complete(client, body, rank)) as events:
+            async for merged in events:
+                for event in _one_event_per_token(merged):
+                    while tokens >= _paused_at():  # noqa: ASYNC110
+                        await asyncio.sleep(_PAUSE_S)
+                    tokens += sum(len(choice.get("token_ids") or ()) for choice in event.get("choices", ()))
+                    yield event
 
     Client.complete = complete_gated
 

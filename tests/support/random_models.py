@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Sequence
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -28,6 +29,10 @@ _CONFIG = {
     "eos_token_id": 1,
     "bos_token_id": 2,
 }
+_CHAT_TEMPLATE = (
+    "<bos>{% for message in messages %}<start_of_turn>{{ message.role }}\n{{ message.content }}<eos>{% endfor %}"
+    "{% if add_generation_prompt %}<start_of_turn>assistant\n{% endif %}"
+)
 
 # Arguments for `write_random_model`, one set for each kind of KV cache. Each can be split over two ranks.
 FULL_ATTENTION_MODEL: dict[str, Any] = {"model_type": "qwen3"}
@@ -87,6 +92,21 @@ def write_random_model(folder: Path, model_type: str = "llama", **config: Any) -
         if name.endswith(".A_log"):  # With the initial decay rates, a recurrent state is forgotten within a few tokens.
             parameter.data.fill_(math.log(0.003))
     model.save_pretrained(folder)
+    return folder
+
+
+def write_model_with_vocabulary(folder: Path, size: int) -> Path:
+    """Write a random Llama for chats, with up to 2,717 tokens: those of `tiny`, and syllables such as "bat"."""
+    write_random_model(folder, vocab_size=size)
+    (folder / "chat_template.jinja").write_text(_CHAT_TEMPLATE)
+    tokenizer = json.loads((folder / "tokenizer.json").read_text())
+    vocab = tokenizer["model"]["vocab"]
+    consonants = "bcdfghjklmnpqrstvwxyz"
+    for first, vowel, last in list(product(consonants, "aeiou", consonants))[: size - VOCAB]:
+        vocab[first + vowel + last] = len(vocab)
+        tokenizer["model"]["merges"].append([first + vowel, last])
+    assert len(vocab) == size
+    (folder / "tokenizer.json").write_text(json.dumps(tokenizer))
     return folder
 
 

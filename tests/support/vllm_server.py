@@ -37,11 +37,16 @@ class VllmServer:
     async def start_again(self) -> VllmServer:
         return VllmServer(self.url, await self.supervisor.start(self.child.spec), self.supervisor)
 
-    async def metric(self, name: str) -> float:
-        """Return the sum of a metric over its labels."""
+    async def metric(self, name: str, rank: int | None = None) -> float:
+        """Return the sum of a metric over its labels, for one data-parallel rank or for all."""
         async with httpx2.AsyncClient(timeout=120) as http:
             text = (await http.get(f"{self.url}/metrics")).text
-        return sum(map(float, re.findall(rf"(?m)^vllm:{name}{{.*}} (\S+)$", text)))
+        label = "" if rank is None else f'engine="{rank}"'
+        return sum(map(float, re.findall(rf"(?m)^vllm:{name}{{.*{label}.*}} (\S+)$", text)))
+
+    async def requests(self, rank: int | None = None) -> int:
+        """Return the number of requests that have got a token, including those that were then aborted."""
+        return round(await self.metric("time_to_first_token_seconds_count", rank))
 
 
 @asynccontextmanager
