@@ -23,6 +23,7 @@ from segue_cli.exactness import Generation
 from segue_worker.models.tiny import VOCAB
 from tests.chaos.cluster import GREEDY_TENANT, KEYS, ChaosCluster, Replica
 from tests.e2e.support import SAMPLED, random_prompt
+from tests.support.answer_kinds import FORCED_CALL, JSON_ANSWER, MAX_JSON_TOKENS, PENALTIES
 
 HUNG_AFTER_S = 120.0
 _RESTART_TIMEOUT_S = 600.0  # Users wait while the whole cluster restarts.
@@ -30,6 +31,7 @@ _CONVERSATIONS_PER_USER = 3
 _MAX_HISTORY_TOKENS = 1_300
 _THINK_S = (3.0, 12.0)
 _ABANDON_SHARE = 0.04
+_GRAMMAR_SHARE = 0.4
 _GREEDY_CHOICES = (32, 32, *[1] * 96)  # The `n` of each client. The workers have 16 lanes and accept 128 requests.
 _GREEDY_TOKENS = 1_000
 _GREEDY_RETRY_S = 2.0
@@ -54,8 +56,9 @@ class Stream:
 
     Attributes:
         messages: If there are any, the request is a chat, and the response supplies `prompt`.
+        grammar: The request's fields for a JSON answer or a forced tool call. Its grammar then ends the answer.
         output: The tokens of the first choice.
-        text: The text of a chat's answer.
+        text: The text of a chat's answer, or the arguments of its tool call.
         times: Monotonic times of the start, of each chunk and of the end.
         served: The response's `segue` object, if the stream completed.
     """
@@ -67,6 +70,7 @@ class Stream:
     tenant: str = DEFAULT_TENANT
     choices: int = 1
     messages: Sequence[Mapping[str, object]] = ()
+    grammar: Mapping[str, object] = field(default_factory=dict)
     text: str = ""
     request_id: str = ""
     output: list[int] = field(default_factory=list)
@@ -82,6 +86,13 @@ class Stream:
     @property
     def attempts(self) -> list[dict[str, Any]]:
         return self.served.get("attempt_details", [])
+
+    @property
+    def feature(self) -> str:
+        """What the remote engine must carry over when it resumes this answer, if anything."""
+        if self.grammar:
+            return "a forced call" if "tools" in self.grammar else "JSON"
+        return "penalties" if "frequency_penalty" in (self.sampling or {}) else ""
 
     def longest_pause_s(self, since: float) -> float:
         return max((end - max(start, since) for start, end in pairwise(self.times) if end > since), default=0.0)
@@ -201,6 +212,9 @@ class Load:
     async def _converse(self, rng: random.Random, conversations: Sequence[list[int]], tenant: str) -> None:
         system_prompt = random_prompt(300, self._seed)
         while not self._stopping:
+            if self._cluster.spec.engine == "remote" and rng.random() < _GRAMMAR_SHARE:
+                await self._ask_for_json(rng, tenant)
+                continue
             history = rng.choice(conversations)
             if not 0 < len(history) < _MAX_HISTORY_TOKENS:
                 history[:] = system_prompt
@@ -210,11 +224,28 @@ class Load:
     async def _take_turn(
         self, rng: random.Random, prompt: list[int], tenant: str, messages: Sequence[Mapping[str, object]] = ()
     ) -> Stream:
-        """Ask for a short answer, and then think until the next fault is due, or for a few seconds."""
-        # The reference implements only the native engine's random numbers.
-        sampled = rng.random() < 0.5 and self._cluster.spec.engine == "native"
-        sampling = {**SAMPLED, "seed": rng.getrandbits(31)} if sampled else None
-        stream = Stream(prompt, rng.randint(24, 64), sampling, tenant=tenant, messages=messages)
+        """Ask for a short answer, and then think."""
+        sampling = self._choose_sampling(rng)
+        return await self._ask(rng, Stream(prompt, rng.randint(24, 64), sampling, tenant=tenant, messages=messages))
+
+    def _choose_sampling(self, rng: random.Random) -> Mapping[str, object] | None:
+        if rng.random() >= 0.5:
+            return None
+        match self._cluster.spec.engine:
+            case "native":  # The reference implements only this engine's random numbers.
+                return {**SAMPLED, "seed": rng.getrandbits(31)}
+            case "remote":
+                return {"temperature": 0, **PENALTIES}
+            case _:
+                return None
+
+    async def _ask_for_json(self, rng: random.Random, tenant: str) -> None:
+        messages = [{"role": "user", "content": f"List the items of order {rng.getrandbits(32)}."}]
+        grammar = rng.choice((JSON_ANSWER, FORCED_CALL))
+        await self._ask(rng, Stream([], MAX_JSON_TOKENS, tenant=tenant, messages=messages, grammar=grammar))
+
+    async def _ask(self, rng: random.Random, stream: Stream) -> Stream:
+        """Send a user's request, and then think until the next fault is due, or for a few seconds."""
         stream = await self.request(stream, abandon=rng.random() < _ABANDON_SHARE)
         with suppress(TimeoutError):
             await asyncio.wait_for(self._woken.wait(), 0 if self._stopping else rng.uniform(*_THINK_S))
@@ -226,7 +257,7 @@ class Load:
             **({"messages": stream.messages} if stream.messages else {"prompt": stream.prompt}),
             "max_tokens": stream.max_tokens,
             "n": stream.choices,
-            "ignore_eos": True,
+            **(stream.grammar or {"ignore_eos": True}),
             "return_token_ids": True,
             "stream": True,
             "stream_options": {"include_usage": True},
@@ -265,7 +296,10 @@ def _record_chunk(stream: Stream, chunk: Mapping[str, Any]) -> None:
     for choice in chunk["choices"]:
         if choice["index"] == 0:
             stream.output += choice.get("token_ids") or []
-            stream.text += choice.get("delta", {}).get("content") or ""
+            delta = choice.get("delta", {})
+            stream.text += delta.get("content") or ""
+            for call in delta.get("tool_calls", ()):
+                stream.text += call["function"]["arguments"]
 
 
 async def _was_killed(process: Child) -> bool:

@@ -12,6 +12,7 @@ from tests.chaos.cluster import GREEDY_TENANT
 from tests.chaos.faults import Injection
 from tests.chaos.load import HUNG_AFTER_S, Outcome, Stream
 from tests.chaos.schedule import GREEDY, KINDS, SPOT_WAVE, STORES, WORKER_FROM_ROUTER, Kind
+from tests.support.answer_kinds import fits_schema
 
 MIN_COMPLETION = 0.995
 _MUST_SHOW = (
@@ -27,6 +28,8 @@ _INGRESS_EXITS = (Kind("ingress", "SIGKILL"), Kind("ingress", "SIGTERM"))
 _WORKER_LEAVES = (Kind("worker", "SIGTERM"), Kind("worker", "SIGSTOP"))
 # One fault can be masked by another. For example, nothing is uploaded to MinIO while etcd is down.
 _MIN_TRIES = 4
+# Few answers meet a fault. Among this many of one kind, some must have.
+_MIN_ANSWERS = 100
 
 
 @dataclass
@@ -37,6 +40,8 @@ class Report:
         problems: The findings about single requests, and those of the injector and the final checks.
         outcomes: Counts the requests that the users sent while the schedule ran.
         greedy_outcomes: Counts the requests of the greedy tenant. They may be refused, but their tokens must be right.
+        features: Counts the completed answers by `Stream.feature`.
+        resumed_features: Counts those that were resumed after their first token.
         unserved: One sentence for each user's request that failed.
         answers: Counts the requests for background responses, by the words of `markdown`.
         restored_tokens: By tier.
@@ -50,6 +55,8 @@ class Report:
     problems: list[str] = field(default_factory=list)
     outcomes: Counter[Outcome] = field(default_factory=Counter)
     greedy_outcomes: Counter[Outcome] = field(default_factory=Counter)
+    features: Counter[str] = field(default_factory=Counter)
+    resumed_features: Counter[str] = field(default_factory=Counter)
     unserved: list[str] = field(default_factory=list)
     answers: Counter[str] = field(default_factory=Counter)
     restored_tokens: Counter[str] = field(default_factory=Counter)
@@ -68,12 +75,18 @@ class Report:
         self.outcomes[stream.outcome] += 1
         for attempt in stream.attempts:
             self.restored_tokens += {tier: share["tokens"] for tier, share in attempt["restored_by_tier"].items()}
+        if stream.feature and stream.outcome is Outcome.COMPLETED:
+            self.features[stream.feature] += 1
+            self.resumed_features[stream.feature] += any(attempt["resumed_at"] for attempt in stream.attempts)
         request = f"request {stream.request_id}"
         match stream.outcome:
             case Outcome.HUNG:
                 self.problems.append(f"{request} hung for {HUNG_AFTER_S:g} s")
             case Outcome.REFUSED:
                 self.problems.append(f"{request} of an ordinary user was refused: {stream.error}")
+            case Outcome.COMPLETED if stream.grammar:
+                if not fits_schema(stream.text):
+                    self.problems.append(f"{request} does not fit its schema: {stream.text!r}")
             case Outcome.COMPLETED if len(stream.output) != stream.max_tokens:
                 self.problems.append(f"{request} got {len(stream.output)} tokens instead of {stream.max_tokens}")
             case Outcome.FAILED:
@@ -109,6 +122,9 @@ class Report:
             yield "no KV cache was restored"
         if not any(item.moved for item in self.injections if item.fault.kind.component == "worker"):
             yield "no stream was resumed on another worker"
+        for feature, count in self.features.items():
+            if count >= _MIN_ANSWERS and not self.resumed_features[feature]:
+                yield f"none of {count} answers with {feature} was resumed"
         departures = sum(item.fault.kind in _WORKER_LEAVES for item in self.injections)
         if departures >= _MIN_TRIES and not self.handovers:
             yield f"no stream was handed over in {departures} drains and freezes of a worker"
@@ -147,6 +163,10 @@ class Report:
             f"{answers['reconnects']} reconnects, {answers['tokens']:,} tokens; "
             f"{answers['not accepted']} requests were not accepted",
             f"- Tokens compared with transformers: {self.checked_tokens:,}, of which {self.differing_tokens} differ",
+            *(
+                f"- Answers with {feature}: {count:,} completed, of which {self.resumed_features[feature]} were resumed"
+                for feature, count in sorted(self.features.items())
+            ),
             f"- Streams handed over to a warm successor: {self.handovers}",
             f"- Tokens restored: {restored or 'none'}",
             *(f"- Unserved: {sentence}" for sentence in self.unserved),

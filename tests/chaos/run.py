@@ -55,7 +55,10 @@ async def run_under_load(
     async def check_streams() -> None:
         async for stream in load.finished():
             report.add_stream(stream)
-            await _compare_tokens(reference, stream, report)
+            if (
+                not stream.grammar
+            ):  # The reference has no grammars. The report checks such an answer against its schema.
+                await _compare_tokens(reference, stream, report)
             stream.prompt = []  # An injection keeps the streams that it has met.
 
     async def check_answers() -> None:

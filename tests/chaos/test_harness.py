@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace
@@ -14,6 +15,7 @@ from tests.chaos.faults import Injection
 from tests.chaos.load import Outcome, Stream
 from tests.chaos.report import Report
 from tests.chaos.schedule import GREEDY, KINDS, Fault, Kind, make_schedule
+from tests.support.answer_kinds import FORCED_CALL, JSON_ANSWER, PENALTIES
 
 ATTEMPTS = [{"worker": f"worker-{index}", "restored_by_tier": {"ssd": {"tokens": 256}}} for index in range(2)]
 PLAIN = Stream([2], 2, output=[7, 8], times=[0.0, 3.0, 5.0], outcome=Outcome.COMPLETED)
@@ -77,6 +79,24 @@ def test_an_engine_without_storage_passes_with_handovers_and_without_restores() 
     report = report_of([PLAIN], [KILL, TAKEOVER, *[DRAIN, outage] * 4]) + Report(handovers=1, without_storage=True)
     assert not list(report.failures())
     assert "to a warm successor: 1" in report.markdown()
+
+
+def test_a_json_answer_must_fit_its_schema() -> None:
+    text = json.dumps({"items": [{"name": "a", "size": 10}] * 4})
+    moved = {"attempt_details": [attempt | {"resumed_at": index} for index, attempt in enumerate(ATTEMPTS)]}
+    valid = replace(PLAIN, max_tokens=600, grammar=JSON_ANSWER, text=text, served=moved)
+    report = GOOD + report_of([valid])
+    assert not list(report.failures())
+    assert "Answers with JSON: 1 completed, of which 1 were resumed" in report.markdown()
+
+    begun_anew = replace(valid, grammar=FORCED_CALL, text=text[:12] + text)
+    (failure,) = (GOOD + report_of([begun_anew])).failures()
+    assert "does not fit its schema" in failure
+
+
+def test_many_penalized_answers_prove_nothing_unless_one_was_resumed() -> None:
+    report = GOOD + report_of([replace(PLAIN, sampling=PENALTIES)] * 100)
+    assert list(report.failures()) == ["none of 100 answers with penalties was resumed"]
 
 
 def test_a_pause_counts_from_the_fault_unless_another_fault_froze_the_stream() -> None:
