@@ -173,6 +173,12 @@ RUNS = {
         {"WORKERS": 1, "ANSWER_TOKENS": 2, "ANSWER_S": 0, "WARM_UP_S": 0, "LIGHT_PER_S": 4, "CLOSED_LOOP_CLIENTS": 2},
         {"completed_per_s": lambda rate: lambda *args: rate(*args) or 1.0},  # So short a window may have no token.
     ),
+    # The other parts need vLLM.
+    "remote_engine": SmallRun(
+        "--parts relay --streams 2 --rounds 1",
+        ("relay", "json", "tokens_per_s_per_core", "median"),
+        {"RELAY_TOKENS": 4},
+    ),
     "routing_ablation": SmallRun(
         "--requests 20 --seeds 1",
         ("bursts", "complete", "simultaneous", "ttft.mean_ms"),
