@@ -21,7 +21,7 @@ from tests.e2e.support import kill, print_log, random_prompt, run_segue, withhol
 from tests.support.answer_kinds import FORCED_CALL, JSON_ANSWER, MAX_JSON_TOKENS, PENALTIES, ChatStream
 from tests.support.api_cases import CASES, MODEL, check_case
 from tests.support.deployment import RELAXED_ROUTER_SETTINGS, Deployment, deploy
-from tests.support.engines import VLLM_032_V1, VLLM_036, VLLM_BLOCK_SIZE, VllmBuild, distinct
+from tests.support.engines import VLLM_032_V1, VLLM_032_V2, VLLM_036, VLLM_BLOCK_SIZE, VllmBuild, distinct
 from tests.support.handovers import assert_arrived_warm, draining, record_handed_over_stream, wait_for_handover
 from tests.support.output_gate import OutputGate
 from tests.support.random_models import write_model_with_vocabulary
@@ -350,23 +350,6 @@ class TestTwoServers:
         await cluster.wait_until_healthy()
         await cluster.assert_no_leaks()
 
-    @pytest.mark.slow
-    async def test_a_penalized_answer_resumes_with_more_distinct_tokens_than_a_bias_can_list(
-        self, cluster: Deployment, gate: OutputGate
-    ) -> None:
-        paused_at = MAX_LISTED_TOKENS + 100
-        fields = {"max_tokens": paused_at + 40, "ignore_eos": True, "presence_penalty": 2, "frequency_penalty": 2}
-        async with paused_answers(cluster, gate, {"long": fields}, paused_at) as answers:
-            await drain_first_worker(cluster, answers)
-        assert_moved_once(cluster, answers, paused_at)
-        answer = answers["long"]
-        resumed_at = answer.served["attempt_details"][-1]["resumed_at"]
-        assert len(set(answer.tokens[:resumed_at])) > MAX_LISTED_TOKENS
-        # These are half of the vocabulary, so without their penalties about half of the rest would repeat them.
-        recent = set(answer.tokens[resumed_at - MAX_LISTED_TOKENS : resumed_at])
-        rest = answer.tokens[resumed_at:]
-        assert sum(token in recent for token in rest) < len(rest) / 8
-
     async def test_every_answer_survives_the_death_of_its_server(
         self, build: VllmBuild, cluster: Deployment, servers: list[VllmServer], gate: OutputGate, undisturbed: Answers
     ) -> None:
@@ -375,6 +358,30 @@ class TestTwoServers:
         assert_moved_once(cluster, answers)
         assert_unchanged(answers, undisturbed, build)
         assert_tokens_were_redrawn(answers, gate)
+
+
+@pytest.mark.slow
+async def test_a_penalized_answer_resumes_with_more_distinct_tokens_than_a_bias_can_list(
+    folder: Path, gate: OutputGate
+) -> None:
+    """This is the V2 runner's fastest build. Both workers share its server."""
+    paused_at = MAX_LISTED_TOKENS + 100
+    fields = {"max_tokens": paused_at + 40, "ignore_eos": True, "presence_penalty": 2, "frequency_penalty": 2}
+    async with vllm_servers(VLLM_032_V2, folder, 1, sink=print_log) as (server,):
+        with gate.on_all_workers():
+            async with (
+                deploy_remote(str(folder), [server, server]) as cluster,
+                paused_answers(cluster, gate, {"long": fields}, paused_at) as answers,
+            ):
+                await drain_first_worker(cluster, answers)
+    assert_moved_once(cluster, answers, paused_at)
+    answer = answers["long"]
+    resumed_at = answer.served["attempt_details"][-1]["resumed_at"]
+    assert len(set(answer.tokens[:resumed_at])) > MAX_LISTED_TOKENS
+    # These are half of the vocabulary, so without their penalties about half of the rest would repeat them.
+    recent = set(answer.tokens[resumed_at - MAX_LISTED_TOKENS : resumed_at])
+    rest = answer.tokens[resumed_at:]
+    assert sum(token in recent for token in rest) < len(rest) / 8
 
 
 RANKS = (0, 1)
