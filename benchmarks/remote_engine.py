@@ -329,11 +329,11 @@ async def measure_redraw(args: argparse.Namespace) -> dict[str, object]:
 
 
 async def relay_cpu_s_per_token(
-    runner: Runner, source: asyncio.subprocess.Process, request: GenerationRequest, streams: int, step_s: float
+    runner: Runner, source: asyncio.subprocess.Process, request: GenerationRequest, streams: int
 ) -> float:
     """Run one batch. The source sends nothing until it has all the requests, so their cost is not counted."""
     assert source.stdin is not None and source.stdout is not None
-    source.stdin.write(f"{streams} {step_s}\n".encode())
+    source.stdin.write(f"{streams} {RELAY_STEP_S}\n".encode())
     await source.stdout.readline()
     runner.first_token_cpu_s = None
     answers = await asyncio.gather(*(runner.generate(request) for _ in range(streams)))
@@ -349,7 +349,12 @@ async def measure_relay(args: argparse.Namespace) -> dict[str, object]:
         prompt = tokenizer.encode('"' + " a" * (RELAY_TOKENS - 1), add_special_tokens=False).ids
         text = new_request(prompt, len(prompt), Sampling(), TINY_STOP_IDS)
         string = replace(text, sampling=Sampling(grammar=json_grammar({"type": "string"})))
-        cases = {"text": (text, RELAY_STEP_S), "json": (string, RELAY_STEP_S), "text_backlog": (text, 0.0)}
+        cases = {
+            "text": (text, args.streams),
+            "json": (string, args.streams),
+            "text_on_all_ranks": (text, args.streams * token_source.RANKS),
+            "json_on_all_ranks": (string, args.streams * token_source.RANKS),
+        }
         pipe = asyncio.subprocess.PIPE
         source = await asyncio.create_subprocess_exec(
             sys.executable, "-m", token_source.__name__, folder, stdin=pipe, stdout=pipe, cwd=REPO_ROOT
@@ -358,11 +363,10 @@ async def measure_relay(args: argparse.Namespace) -> dict[str, object]:
             assert source.stdout is not None
             async with remote_runner((await source.stdout.readline()).decode().strip()) as runner:
                 gc.freeze()
-                for name, (request, step_s) in cases.items():
-                    progress(f"relaying {args.streams} streams: {name}")
+                for name, (request, streams) in cases.items():
+                    progress(f"relaying {streams} streams: {name}")
                     costs_s = [
-                        await relay_cpu_s_per_token(runner, source, request, args.streams, step_s)
-                        for _ in range(args.rounds)
+                        await relay_cpu_s_per_token(runner, source, request, streams) for _ in range(args.rounds)
                     ]
                     results[name] = {
                         "cpu_us_per_token": spread(1e6 * cost_s for cost_s in costs_s),
@@ -390,7 +394,7 @@ def main() -> None:
     parser.add_argument("--schemas", type=int, default=len(CASES), help="for `resume`: use only the first ones")
     parser.add_argument("--block-size", type=int, default=VLLM_BLOCK_SIZE, help="vLLM's; default: %(default)s")
     parser.add_argument("--prompt-tokens", type=int, default=100_000, help="for `redraw`")
-    parser.add_argument("--streams", type=int, default=256, help="for `relay`")
+    parser.add_argument("--streams", type=int, default=256, help="for `relay`: the streams of one full rank")
     parser.add_argument("--rounds", type=int, default=3, help="for `redraw` and `relay`")
     args = parser.parse_args()
     results = uvloop.run(measure(args))

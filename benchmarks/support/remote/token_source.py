@@ -17,6 +17,7 @@ from tokenizers import Tokenizer
 
 from tests.services.worker.engines.remote.scripted_server import Call, ScriptedServer, listening
 
+RANKS = 8
 _HEAD = b"HTTP/1.1 200 OK\r\ncontent-type: text/event-stream\r\ntransfer-encoding: chunked\r\n\r\n"
 _ENVELOPE = {"id": "cmpl-0123456789abcdef", "object": "text_completion", "created": 1_800_000_000, "model": "served"}
 
@@ -26,25 +27,41 @@ def _chunk(data: str) -> bytes:
     return b"%x\r\n%b\r\n" % (len(event), event)
 
 
-def _token_event(token: int, finish_reason: str | None) -> bytes:
-    choice = {"index": 0, "text": " word", "logprobs": None, "finish_reason": finish_reason, "stop_reason": None}
-    choices = [choice | {"prompt_token_ids": None, "token_ids": [token]}]
+def _token_event(tokens: Sequence[int], finish_reason: str | None) -> bytes:
+    text = " word" * len(tokens)
+    choice = {"index": 0, "text": text, "logprobs": None, "finish_reason": finish_reason, "stop_reason": None}
+    choices = [choice | {"prompt_token_ids": None, "token_ids": tokens}]
     return _chunk(json.dumps(_ENVELOPE | {"choices": choices, "usage": None}, separators=(",", ":")))
 
 
-async def _stream(calls: Sequence[Call], step_s: float) -> None:
-    """Send one token to every stream in each step. All the calls have the same prompt."""
-    *tokens, last = calls[0].body["prompt"]
+def _events_by_step(tokens: Sequence[int], interval: int) -> list[bytes]:
+    """Return what a stream gets in each step. Like vLLM, this sends the first and the last token at once."""
+    events = []
+    sent = 0
+    for generated in range(1, len(tokens)):
+        if sent and generated - sent < interval:
+            events.append(b"")
+        else:
+            events.append(_token_event(tokens[sent:generated], None))
+            sent = generated
     usage = _chunk(json.dumps(_ENVELOPE | {"choices": [], "usage": {}}))
-    ending = _token_event(last, "length") + usage + _chunk("[DONE]") + b"0\r\n\r\n"
-    for data in (_HEAD, *(_token_event(token, None) for token in tokens), ending):
-        for call in calls:
-            call.writer.write(data)
+    return [*events, _token_event(tokens[sent:], "length") + usage + _chunk("[DONE]") + b"0\r\n\r\n"]
+
+
+async def _stream(calls: Sequence[Call], step_s: float) -> None:
+    """Generate one token for every stream in each step. All the calls have the same prompt."""
+    tokens = calls[0].body["prompt"]
+    intervals = [call.body.get("stream_interval", 1) for call in calls]
+    data = {interval: [_HEAD, *_events_by_step(tokens, interval)] for interval in set(intervals)}
+    for step in range(len(tokens) + 1):
+        for call, interval in zip(calls, intervals, strict=True):
+            call.writer.write(data[interval][step])
         await asyncio.sleep(step_s)
 
 
 async def serve(folder: Path) -> None:
-    async with listening(ScriptedServer(Tokenizer.from_file(str(folder / "tokenizer.json")), str(folder))) as server:
+    tokenizer = Tokenizer.from_file(str(folder / "tokenizer.json"))
+    async with listening(ScriptedServer(tokenizer, str(folder), ranks=RANKS)) as server:
         print(server.url, flush=True)
         while line := await asyncio.to_thread(sys.stdin.readline):
             streams, step_s = line.split()

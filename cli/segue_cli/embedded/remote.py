@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-from contextlib import aclosing
 from dataclasses import dataclass
 
 from segue.service.settings import load
@@ -44,7 +43,6 @@ async def find_server(url: str, model: str | None) -> RemoteServer:
         flags += [f"--model={model}", f"--served-model-name={served_name(model)}"]
     variables = {name: value for name, value in os.environ.items() if name.startswith("SEGUE_WORKER_ENGINE_")}
     settings = load(WorkerSettings, flags, variables)
-    async with aclosing(Client(settings)) as client:
-        found = await find_model(client, settings)
+    found = await find_model(Client(settings), settings)
     name = served_name(model) if model else found.name
     return RemoteServer(settings.engine_url, found.name, model or found.root, name)

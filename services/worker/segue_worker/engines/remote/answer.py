@@ -18,6 +18,7 @@ A repeat that lacks its presence penalty ends a request too (see `penalties`).
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import aclosing
@@ -71,10 +72,12 @@ class Answer:
         request: The job. Its tokens may end with the output of earlier attempts.
         rank: The data-parallel rank that gets all its requests, or None if the server has only one.
         salt_suffix: The end of its cache salt.
+        stream_interval: The tokens that the server may collect in one event, after the first token.
 
     Attributes:
         output: The tokens that have been emitted.
         requests: The number of requests that have been sent.
+        requested_at: When the latest of them was sent, in seconds of `time.monotonic`.
         cached_tokens: The server's cache hits, once the first request has reported them. Later requests only find what
             the first one computed.
         is_delayed: Whether it waits for the grammar threads, or in the server's queue, where each request starts at the
@@ -82,9 +85,12 @@ class Answer:
         cancelled: Set this before cancelling `generate`. The HTTP client can swallow a cancellation as it connects.
     """
 
-    def __init__(self, server: Server, request: GenerationRequest, rank: int | None, salt_suffix: str) -> None:
+    def __init__(
+        self, server: Server, request: GenerationRequest, rank: int | None, salt_suffix: str, stream_interval: int
+    ) -> None:
         self.output: list[int] = []
         self.requests = 0
+        self.requested_at = 0.0
         self.cached_tokens: int | None = None
         self.is_delayed = False
         self.cancelled = False
@@ -92,6 +98,7 @@ class Answer:
         self._request = request
         self._rank = rank
         self._salt_suffix = salt_suffix
+        self._stream_interval = stream_interval
         self._on_step: Callable[[Step], None] = lambda _: None
         self._grammar: Grammar | None = None
         self._server_follows_grammar = server.capabilities.follows_grammars
@@ -112,11 +119,12 @@ class Answer:
             dictated = await self._dictated_token()
             if dictated is not None:
                 await self._check_mask((dictated,))
+                self._is_at_forbidden_token = False
                 self._emit(Step((dictated,)))
             elif self._is_at_forbidden_token and not self._server_follows_grammar:
                 await self._request_one_token()
             else:
-                await self._request_rest()
+                await self._request_remainder()
         return self._finish_reason
 
     def _start_grammar(self) -> None:
@@ -124,7 +132,7 @@ class Answer:
         request = self._request
         validate_grammar(request, server.grammar_tokenizer)
         assert server.grammar_tokenizer is not None
-        # Strict tools are preemptible. They constrain so little of an answer that checking its tokens is enough.
+        # Structured output is non-preemptible. Strict tools by themselves are not, and run on such a server too.
         if request.non_preemptible and not request.resumed and not self._server_follows_grammar:
             raise InvalidJobError(_GRAMMAR_IGNORED)
         self._grammar = Grammar(request, server.grammar_tokenizer, server.vocab, server.grammar_threads)
@@ -138,9 +146,9 @@ class Answer:
 
     # --- Requests ---
 
-    async def _request_rest(self) -> None:
+    async def _request_remainder(self) -> None:
         """Request the rest of the answer, and emit it up to the first token that needs a new request."""
-        rest = self._rest()
+        rest = self._remainder()
         body, repeats = self._body(rest)
         if self._grammar is None or not self._server_follows_grammar:
             body.pop("structured_outputs", None)
@@ -148,6 +156,7 @@ class Answer:
         elif rest.resumed:
             output_length = len(self.output)
             await self._receive(rest, await self._restricted(restrict_first_token, body), repeats)
+            # A forbidden first token shows that the server has ignored the mask.
             self._server_follows_grammar = len(self.output) > output_length
         else:
             await self._receive(rest, body, repeats, has_own_grammar=True)
@@ -157,13 +166,13 @@ class Answer:
 
     async def _request_one_token(self) -> None:
         """Replace a forbidden token on a server that does not follow grammars."""
-        rest = self._rest()
+        rest = self._remainder()
         body, repeats = self._body(rest)
         await self._receive(rest, await self._restricted(restrict_to_one_token, body), repeats)
         if self._is_at_forbidden_token:
             raise InvalidJobError(_GRAMMAR_IGNORED)
 
-    def _rest(self) -> GenerationRequest:
+    def _remainder(self) -> GenerationRequest:
         """Return the job that continues after the output."""
         request = self._request
         remaining = request.max_new_tokens - len(self.output)
@@ -183,6 +192,10 @@ class Answer:
         body = request_body(replace(rest, sampling=sampling), self._server.vocab, seeded=seeded)
         body["model"] = self._server.model
         body["cache_salt"] += self._salt_suffix
+        # If a token can end the request, the server would waste the rest of its event.
+        may_end_early = repeats is not None or (self._grammar is not None and rest.resumed)
+        if self._stream_interval > 1 and not may_end_early:
+            body["stream_interval"] = self._stream_interval
         return body, repeats
 
     async def _restricted(self, restrict: Callable[..., Json], body: Json) -> Json:
@@ -196,6 +209,7 @@ class Answer:
     ) -> None:
         """Send one request and emit its tokens. Returning early closes the connection, which aborts the request."""
         self.requests += 1
+        self.requested_at = time.monotonic()
         self.is_delayed = True
         received = 0
         last = Step()
@@ -209,8 +223,15 @@ class Answer:
                 received += len(step.tokens)
                 if received > body["max_tokens"] or (step.tokens and last.finish_reason):
                     raise ServerError("the vLLM server generated more tokens than were requested")
-                if step.tokens and await self._ends_request(step, repeats, has_own_grammar):
-                    return
+                if step.tokens:
+                    self.is_delayed = True
+                    valid_count = await self._check(step.tokens, repeats, has_own_grammar)
+                    if valid_count is not None:
+                        self._emit(
+                            replace(step, tokens=step.tokens[:valid_count], logprobs=step.logprobs[:valid_count])
+                        )
+                        return
+                    self.is_delayed = False
                 if step.finish_reason:
                     last = step  # Held back, because a router completes the request once it has the last token.
                 else:
@@ -224,9 +245,12 @@ class Answer:
 
     # --- Checks ---
 
-    async def _ends_request(self, step: Step, repeats: RepeatFinder | None, has_own_grammar: bool) -> bool:
-        """Check a step's tokens. If one of them calls for a new request, emit the valid ones and return True."""
-        tokens = step.tokens
+    async def _check(self, tokens: Sequence[int], repeats: RepeatFinder | None, has_own_grammar: bool) -> int | None:
+        """Advance the checks over an event's tokens.
+
+        Returns:
+            None if the request can go on. Otherwise, the number of tokens to keep before it ends.
+        """
         repeat_index = repeats.find(tokens) if repeats else None
         if repeat_index is not None:
             # With new random numbers, the repeat would have to be drawn twice, which would make it far too rare.
@@ -235,18 +259,15 @@ class Answer:
 
         allowed = len(tokens)
         if self._grammar is not None:
-            self.is_delayed = True
             if has_own_grammar:  # This check is cheaper, and accepts the server's way to tokenize dictated text.
                 allowed = await asyncio.wrap_future(self._grammar.consume_allowed(tokens))
             else:
                 allowed = await self._check_mask(tokens)
 
-        if repeat_index is None and allowed == len(tokens):
-            self.is_delayed = False
-            return False
-        self._emit(replace(step, tokens=tokens[:allowed], logprobs=step.logprobs[:allowed]))
         self._is_at_forbidden_token = allowed < len(tokens)
-        return True
+        if self._is_at_forbidden_token or repeat_index is not None:
+            return allowed
+        return None
 
     async def _check_mask(self, tokens: Sequence[int]) -> int:
         """Advance the grammar over the tokens up to the first that its mask forbids, and return their number."""
@@ -262,7 +283,6 @@ class Answer:
         if not step.tokens:
             return
         self.output += step.tokens
-        self._is_at_forbidden_token = False
         if step.tokens[-1] in self._request.stop_token_ids:
             self._finish_reason = FinishReason.STOP
         elif len(self.output) == self._request.max_new_tokens:

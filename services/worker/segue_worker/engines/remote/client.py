@@ -29,7 +29,8 @@ class Client:
     """Opens one connection per request, without a limit: the worker's lanes bound them.
 
     Closing a stream's connection is how vLLM's API aborts a request. Idle connections are not kept either, because
-    reusing one races with the server's keep-alive timeout.
+    reusing one races with the server's keep-alive timeout. So there is no shared pool, which would also scan all its
+    connections whenever a request begins or ends.
 
     Raises:
         StartError: If `engine_ca_file` is unusable.
@@ -38,26 +39,27 @@ class Client:
     def __init__(self, settings: WorkerSettings) -> None:
         self.url = settings.engine_url
         key = settings.engine_api_key.get_secret_value()
+        self._headers = {"Authorization": f"Bearer {key}"} if key else None
         try:
-            tls = ssl.create_default_context(cafile=settings.engine_ca_file)
+            self._tls = ssl.create_default_context(cafile=settings.engine_ca_file)
         except OSError as error:
             raise StartError(f"{settings.engine_ca_file} is unusable ({error})", remedy="give a PEM file") from None
-        self._http = httpx2.AsyncClient(
+
+    def _connect(self) -> httpx2.AsyncClient:
+        """Return the HTTP client for one request."""
+        return httpx2.AsyncClient(
             base_url=self.url,
-            headers={"Authorization": f"Bearer {key}"} if key else None,
-            verify=tls,
+            headers=self._headers,
+            verify=self._tls,
             trust_env=False,  # A proxy that is meant for downloads must not see prompts.
-            limits=httpx2.Limits(max_connections=None, max_keepalive_connections=0),
             timeout=httpx2.Timeout(None, connect=_CONNECT_TIMEOUT_S),  # The worker's watchdog times the streams.
         )
-
-    async def aclose(self) -> None:
-        await self._http.aclose()
 
     async def get(self, path: str) -> httpx2.Response:
         """Return the response, whatever its status. Raises `ServerError` if there is none."""
         try:
-            return await self._http.get(path, timeout=_GET_TIMEOUT_S)
+            async with self._connect() as http:
+                return await http.get(path, timeout=_GET_TIMEOUT_S)
         except (httpx2.HTTPError, OSError) as error:
             raise ServerError(f"no answer from the vLLM server ({_describe(error)})") from error
 
@@ -72,9 +74,8 @@ class Client:
         # The request is not streamed, because the server would then log a traceback.
         body = {"model": model, "prompt": [0], "max_tokens": 1}
         try:
-            response = await self._http.post(
-                "/v1/completions", json=body, headers={_RANK_HEADER: str(_IMPOSSIBLE_RANK)}
-            )
+            async with self._connect() as http:
+                response = await http.post("/v1/completions", json=body, headers={_RANK_HEADER: str(_IMPOSSIBLE_RANK)})
         except (httpx2.HTTPError, OSError) as error:
             raise ServerError(f"no answer from the vLLM server ({_describe(error)})") from error
         refusal = _UNKNOWN_RANK.match(_error_message(_parse(response.content)))
@@ -93,7 +94,10 @@ class Client:
         """
         headers = {} if rank is None else {_RANK_HEADER: str(rank)}
         try:
-            async with self._http.stream("POST", "/v1/completions", json=body, headers=headers) as response:
+            async with (
+                self._connect() as http,
+                http.stream("POST", "/v1/completions", json=body, headers=headers) as response,
+            ):
                 if response.status_code != httpx2.codes.OK:
                     raise _refusal(response.status_code, _parse(await response.aread()), body)
                 async for line in _lines(response.aiter_bytes()):

@@ -96,7 +96,7 @@ def restrict_first_token(body: Json, mask: npt.NDArray[np.bool_]) -> Json:
     The server must follow grammars.
     """
     allowed, min_tokens = _allowed_tokens(body, mask)
-    grammar = mask_grammar(allowed, vocab=len(mask))
+    grammar = mask_grammar(allowed, len(mask), body["stop_token_ids"])
     return body | {"min_tokens": min_tokens, "structured_outputs": {"grammar": grammar}}
 
 

@@ -11,6 +11,7 @@ does not say when it starts a prefill, so the worker's crash report names every 
 from __future__ import annotations
 
 import asyncio
+import math
 import secrets
 import time
 from collections.abc import Collection, Container, Mapping, Sequence
@@ -66,23 +67,27 @@ _HEALTH_ATTEMPTS = 3
 _DECODE_SAMPLE_TOKENS = 32  # Tokens arrive in bursts, so only the mean of several gaps says how long a step takes.
 _WARMUP_PROMPT_TOKENS = 512
 _WARMUP_RUNS = 2
+_EVENTS_PER_STEP = 256
+"""One core reads about 10,000 events a second. With more streams than this, each event must carry several tokens."""
 _MAX_REQUESTS_PER_RANK = 4_096  # The limit of the setting `max_requests`.
 _NO_TENANT_SALT = "0" * 64
 
 
 @dataclass(frozen=True, slots=True)
 class _DelayedJobs:
-    """A live view of the jobs whose answers are delayed, so that `stats` need not look at every job."""
+    """A live view of the jobs that have a reason to be silent. The watchdog asks only about those that are."""
 
     jobs: Mapping[AssignmentId, Job]
 
     def __contains__(self, assignment: object) -> bool:
         job = self.jobs.get(assignment) if isinstance(assignment, AssignmentId) else None
-        return job is not None and job.answer is not None and job.answer.is_delayed
+        if job is None or job.answer is None or job.rank is None:
+            return False
+        return job.answer.is_delayed or job.rank.may_be_preempted(job)
 
 
 class RemoteEngine:
-    """Implements `Engine` for one model of a vLLM server. It closes the server's client and grammar threads."""
+    """Implements `Engine` for one model of a vLLM server. It stops the server's grammar threads when it closes."""
 
     def __init__(self, info: EngineInfo, server: Server, warmup_timeout_s: float) -> None:
         self._info = info
@@ -134,7 +139,7 @@ class RemoteEngine:
         started = time.monotonic()
         try:
             async with asyncio.timeout(self._warmup_timeout_s):
-                first, *_, last = [time.monotonic() async for _ in self._client.complete(body, self._header(rank))]
+                first, *_, last = [time.monotonic() async for _ in self._client.complete(body, self._named_rank(rank))]
         except (ServerError, ValueError, TimeoutError) as error:
             problem = str(error) or "no answer in time"
             raise StartError(
@@ -159,7 +164,6 @@ class RemoteEngine:
             await asyncio.wait(tasks)
         self._flush()
         self._server.grammar_threads.shutdown(wait=False, cancel_futures=True)
-        await self._client.aclose()
 
     # --- Requests ---
 
@@ -195,7 +199,8 @@ class RemoteEngine:
         rank = self._ranks.choose(job, now)
         self._expect_prefix(job, self._ranks.cached_tokens(rank, job))
         rank.add(job, now)
-        job.answer = Answer(self._server, job.request, self._header(rank), job.salt_suffix)
+        stream_interval = math.ceil(self._ranks.running_jobs / _EVENTS_PER_STEP)
+        job.answer = Answer(self._server, job.request, self._named_rank(rank), job.salt_suffix, stream_interval)
         job.task = spawn(self._run(job, rank, job.answer), "remote job")
         # A task that is cancelled before its first step runs none of its code, so the last event comes from here.
         job.task.add_done_callback(partial(self._on_job_done, job, rank))
@@ -241,9 +246,15 @@ class RemoteEngine:
         ranks = self._ranks.all
         waiting = [job for job in self._jobs.values() if job.task is None]
         prefill_ms = sum(rank.prefill_backlog_ms(now) for rank in ranks) + sum(job.prefill_ms for job in waiting)
-        running = [job.predicted_tokens for rank in ranks for job in rank.jobs]
-        steps = steps_until_free_lane(running, [job.predicted_tokens for job in waiting], self._info.lanes)
-        return prefill_ms / len(ranks) + steps * self._costs.decode_ms(self._info.lanes)
+        # One job in every `count` stands for that rank's jobs, so a large server costs no more time than a small one.
+        count = len(ranks)
+        running = [job for rank in ranks for job in rank.jobs]
+        steps = steps_until_free_lane(
+            [job.predicted_tokens for job in running[count - 1 :: count]],
+            [job.predicted_tokens for job in waiting[count - 1 :: count]],
+            self._info.lanes // count,
+        )
+        return prefill_ms / count + steps * self._costs.decode_ms(self._info.lanes)
 
     def stats(self) -> EngineStats:
         """Report room for every request to fill the context, so that pages never limit routing."""
@@ -320,7 +331,7 @@ class RemoteEngine:
             self._emit(task.result())
 
     def _on_step(self, job: Job, rank: Rank, answer: Answer, step: Step) -> None:
-        rank.record_token()
+        rank.record_tokens(job, len(step.tokens))
         if job in rank.prefilling:
             self._on_first_token(job, rank)
         elif answer.requests == 1:  # The gaps between requests say nothing about a step.
@@ -358,7 +369,7 @@ class RemoteEngine:
                 job.solo_prefill_ms, prefill_tokens=length - cached_tokens, context=length, first_token=True
             )
 
-    def _header(self, rank: Rank) -> int | None:
+    def _named_rank(self, rank: Rank) -> int | None:
         """Return the rank to name in a request. A server with one rank needs none."""
         return rank.number if len(self._ranks.all) > 1 else None
 

@@ -47,14 +47,6 @@ async def load_remote_engine(settings: WorkerSettings) -> RemoteEngine:
         StartError: If the server or the model's files cannot be used.
     """
     client = Client(settings)
-    try:
-        return await _load(settings, client)
-    except BaseException:
-        await client.aclose()
-        raise
-
-
-async def _load(settings: WorkerSettings, client: Client) -> RemoteEngine:
     served = await find_model(client, settings)
     if "model" not in settings.model_fields_set:
         name = settings.served_model_name or served.name

@@ -40,13 +40,16 @@ def to_lark(grammar: str, stop_token_ids: Sequence[int]) -> str:
     return f"{_SELECT_LLGUIDANCE}\nstart: answer {stop}?\nanswer: {answer}"
 
 
-def mask_grammar(allowed: npt.NDArray[np.intp], vocab: int) -> str:
+def mask_grammar(allowed: npt.NDArray[np.intp], vocab: int, stop_token_ids: Sequence[int]) -> str:
     """Return a grammar whose first token is one of the ascending ids in `allowed`, and whose others are free."""
     is_gap = np.diff(allowed) > 1
     firsts = allowed[np.r_[True, is_gap]].tolist()
     lasts = allowed[np.r_[is_gap, True]].tolist()
     ranges = ",".join(f"{first}-{last}" for first, last in zip(firsts, lasts, strict=True))
-    return f"{_SELECT_LLGUIDANCE}\nstart: <[{ranges}]> <[0-{vocab - 1}]>*"
+    rule = f"<[{ranges}]> <[0-{vocab - 1}]>*"
+    if np.isin(stop_token_ids, allowed).any():
+        rule = f"({rule})?"  # llguidance takes the tokenizer's EOS only where the grammar may end.
+    return f"{_SELECT_LLGUIDANCE}\nstart: {rule}"
 
 
 def _parts(grammar: str) -> list[dict[str, Any]]:

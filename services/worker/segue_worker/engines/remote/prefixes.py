@@ -1,12 +1,13 @@
 """Remember which prefixes the server has probably cached, so that a conversation's turns go to the same place.
 
 The server reports no evictions, so each of its ranks has a least-recently-used list of the size of its cache. Routers
-learn the prefixes of all ranks together. The lists are only a hint: admission ignores them, and a response's cached
-tokens come from the server.
+learn the prefixes of all ranks together, in steps of several chunks if they are too many. The lists are only a hint:
+admission ignores them, and a response's cached tokens come from the server.
 """
 
 from __future__ import annotations
 
+import math
 from collections import OrderedDict
 from collections.abc import Sequence
 from itertools import takewhile
@@ -24,6 +25,7 @@ class RecentPrefixes:
     def __init__(self, fingerprint: str, chunk_tokens: int, capacity: int, ranks: int) -> None:
         self._fingerprint = fingerprint
         self._capacity = min(capacity, MAX_CHUNKS)
+        self._advertised_step = max(1, math.ceil(ranks * self._capacity / MAX_CHUNKS))
         # For each rank, the owners of its chunks by hash, least recently used first.
         self._owners_by_rank: list[OrderedDict[str, str]] = [OrderedDict() for _ in range(ranks)]
         self.advertised = AdvertisedPrefixes(chunk_tokens)
@@ -42,7 +44,7 @@ class RecentPrefixes:
             owners.move_to_end(chunk.hash)
         while len(owners) > self._capacity:
             self._remove(owners, next(iter(owners)))
-        for chunk in chunks:
+        for chunk in chunks[:: self._advertised_step]:
             self.advertised.add(chunk.hash, chunk.end, self._fingerprint)
 
     def purge(self, owner: str) -> None:

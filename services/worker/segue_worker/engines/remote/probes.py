@@ -49,7 +49,7 @@ class Capabilities:
         reports_cached_tokens: Whether its usage includes cache hits.
         follows_grammars: Whether it enforces llguidance grammars from the first token.
         draws_by_position: Whether a seeded draw depends only on the position, so that a resume repeats it.
-        takes_logit_bias: Whether it accepts a logit bias. With speculative decoding it does not.
+        takes_logit_bias: Whether it accepts a logit bias. With speculative decoding, vLLM 0.32 does not.
     """
 
     version: str

@@ -8,15 +8,15 @@ parallelism has one rank.
 from __future__ import annotations
 
 import asyncio
-from bisect import bisect_left
+from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
+from itertools import takewhile
 
 from segue.continuation.chain import Node
 from segue.protocol.messages import AssignmentId, GenerationRequest
 from segue_worker.engines.base import JobEnded, PendingCall
 from segue_worker.engines.costs import StepCosts
-from segue_worker.engines.paged.scheduler import steps_until_free_lane
 from segue_worker.engines.remote.answer import Answer
 from segue_worker.engines.remote.prefixes import RecentPrefixes
 
@@ -27,6 +27,9 @@ _CONTEXT_WEIGHT = 0.25
 
 Each decode step reads that token's KV cache. On a GPU, a thousand such reads take about as long as its prefill, and an
 answer has a few hundred steps. This term makes a prefix that many conversations share spread to all ranks.
+
+With both weights, a job leaves the rank that has its prefix if that rank's running jobs hold more tokens than another
+rank's, by 16 times the length of the prefix.
 """
 
 
@@ -43,6 +46,7 @@ class Job:
         rank: Its rank, from its submission on. The same holds for `answer` and `task`.
         is_alone: Whether no other prompt was ahead of it on its rank.
         solo_prefill_ms: The time to its first token, in that case.
+        last_events: The rank's count of events at this job's last two events, the earlier one first.
         sampled_at: When the current sample of the decode rate began.
         sampled_tokens: The length of the output at that time.
     """
@@ -60,6 +64,7 @@ class Job:
     submitted_at: float = 0.0
     is_alone: bool = False
     solo_prefill_ms: float | None = None
+    last_events: tuple[int, int] = (0, 0)
     sampled_at: float = 0.0
     sampled_tokens: int = 0
 
@@ -68,47 +73,90 @@ class Job:
         return self.answer.output if self.answer else ()
 
     @property
+    def requested_at(self) -> float:
+        """When its current request was sent to the server."""
+        return self.answer.requested_at if self.answer else 0.0
+
+    @property
     def predicted_tokens(self) -> int:
         """The further output to expect."""
         return self.request.predicted_tokens(len(self.output))
 
 
-@dataclass(slots=True, eq=False)
 class Rank:
     """The jobs that this worker has sent to one rank. Times are in seconds of `time.monotonic`.
 
+    A server can have thousands of jobs, so the totals that each choice of a rank needs are kept up to date.
+
     Attributes:
         jobs: Its jobs, oldest first. This is an ordered set.
-        prefilling: Those of them that have no token yet.
+        prefilling: Its jobs that have no token yet, oldest first.
+        context_tokens: The input and the output of all its jobs.
     """
 
-    number: int
-    jobs: dict[Job, None] = field(default_factory=dict)
-    prefilling: set[Job] = field(default_factory=set)
-    last_submitted_at: float = 0.0
-    last_prefill_end: float = 0.0
-    _next_token: PendingCall | None = None
+    def __init__(self, number: int) -> None:
+        self.number = number
+        self.jobs: dict[Job, None] = {}
+        self.prefilling: dict[Job, None] = {}
+        self.context_tokens = 0
+        self.last_submitted_at = 0.0
+        self.last_prefill_end = 0.0
+        self._prefill_ms = 0.0
+        self._prefilling_chunks: Counter[str] = Counter()
+        self._events = 0
+        self._next_token: PendingCall | None = None
 
     def add(self, job: Job, now: float) -> None:
         job.rank = self
         job.submitted_at = now
         job.is_alone = not self.prefilling
         self.jobs[job] = None
-        self.prefilling.add(job)
+        self.context_tokens += len(job.request.tokens)
         self.last_submitted_at = now
+        self.prefilling[job] = None
+        self._prefill_ms += job.prefill_ms
+        self._prefilling_chunks.update(chunk.hash for chunk in job.chunks)
 
     def remove(self, job: Job) -> None:
         if job is next(iter(self.jobs)):  # The other jobs have not waited as long.
             self._next_token = None
         del self.jobs[job]
-        self.prefilling.discard(job)
+        self.context_tokens -= len(job.request.tokens) + len(job.output)
+        if job in self.prefilling:
+            self._leave_prefill(job)
 
     def finish_prefill(self, job: Job, now: float) -> None:
-        self.prefilling.remove(job)
+        self._leave_prefill(job)
         self.last_prefill_end = now
 
-    def record_token(self) -> None:
+    def _leave_prefill(self, job: Job) -> None:
+        del self.prefilling[job]
+        self._prefill_ms -= job.prefill_ms
+        for chunk in job.chunks:
+            self._prefilling_chunks[chunk.hash] -= 1
+            if not self._prefilling_chunks[chunk.hash]:
+                del self._prefilling_chunks[chunk.hash]
+
+    def record_tokens(self, job: Job, count: int) -> None:
+        """Record an event with tokens for one of its jobs."""
+        self.context_tokens += count
+        self._events += 1
+        job.last_events = (job.last_events[1], self._events)
         self._next_token = None
+
+    def prefill_backlog_ms(self, now: float) -> float:
+        """Predict the time until its prompts are computed. The server reports no progress, so time stands in for it."""
+        if not self.prefilling:
+            return 0.0
+        since = max(self.last_prefill_end, next(iter(self.prefilling)).submitted_at)
+        return max(0.0, self._prefill_ms - 1e3 * (now - since))
+
+    def prefilling_tokens(self, chunks: Sequence[Node]) -> int:
+        """Return the length of the longest prefix of a sequence that the rank is about to compute."""
+        shared = takewhile(lambda chunk: chunk.hash in self._prefilling_chunks, chunks)
+        return max((chunk.end for chunk in shared), default=0)
+
+    # --- For the watchdog, from which the other ranks' tokens would hide what happens on this one ---
 
     def next_token(self) -> PendingCall:
         """Return the wait for the next token. It stays the same object until there is one, or the oldest job ends."""
@@ -116,12 +164,14 @@ class Rank:
             self._next_token = PendingCall(f"generate a token on rank {self.number}")
         return self._next_token
 
-    def prefill_backlog_ms(self, now: float) -> float:
-        """Predict the time until its prompts are computed. The server reports no progress, so time stands in for it."""
-        if not self.prefilling:
-            return 0.0
-        since = max(self.last_prefill_end, min(job.submitted_at for job in self.prefilling))
-        return max(0.0, sum(job.prefill_ms for job in self.prefilling) - 1e3 * (now - since))
+    def may_be_preempted(self, job: Job) -> bool:
+        """Return whether a silent job may only be waiting for KV cache.
+
+        A rank preempts its latest request first, and continues it before any later one. One event of a later request
+        proves nothing, because it may belong to the silent job's last step.
+        """
+        later = (other for other in self.jobs if other.requested_at > job.requested_at)
+        return not any(other.last_events[0] > job.last_events[1] for other in later)
 
 
 class Ranks:
@@ -141,6 +191,10 @@ class Ranks:
         self._costs = costs
 
     @property
+    def running_jobs(self) -> int:
+        return sum(len(rank.jobs) for rank in self.all)
+
+    @property
     def decoding_jobs(self) -> int:
         """The jobs on all ranks that have a token. Routers take this for the worker's batch size."""
         return sum(len(rank.jobs) - len(rank.prefilling) for rank in self.all)
@@ -154,24 +208,17 @@ class Ranks:
     def cached_tokens(self, rank: Rank, job: Job) -> int:
         """Return the prefix of a job that a rank has cached, or will have once its earlier prompts are computed."""
         listed = self._prefixes.cached_tokens(rank.number, job.chunks)
-        in_prefill = max((_common_tokens(job.chunks, other.chunks) for other in rank.prefilling), default=0)
-        return min(max(listed, in_prefill), max(0, job.request.processed))
+        return max(listed, rank.prefilling_tokens(job.chunks))
 
     def _cost_ms(self, rank: Rank, job: Job, now: float) -> float:
         length = len(job.request.tokens)
-        prefill_ms = self._costs.prefill_ms(self.cached_tokens(rank, job), length)
+        ms_per_token = self._costs.prefill_ms(0, length) / max(1, length)
+        cached_tokens = min(self.cached_tokens(rank, job), job.request.processed)
+        prefill_ms = ms_per_token * (length - cached_tokens)
+        context_ms = ms_per_token * rank.context_tokens
 
-        predicted = [other.predicted_tokens for other in rank.jobs]
-        steps = steps_until_free_lane(predicted[: self._lanes], predicted[self._lanes :], self._lanes)
-        wait_ms = rank.prefill_backlog_ms(now) + steps * self._costs.decode_ms(self._lanes * len(self.all))
-
-        context_tokens = sum(len(other.request.tokens) + len(other.output) for other in rank.jobs)
-        context_ms = context_tokens * self._costs.prefill_ms(0, length) / max(1, length)
+        # If the other answers are as long as this one, all of a full rank's lanes become free during one such answer.
+        missing_lanes = max(0, len(rank.jobs) + 1 - self._lanes)
+        answer_ms = job.predicted_tokens * self._costs.decode_ms(self._lanes * len(self.all))
+        wait_ms = rank.prefill_backlog_ms(now) + answer_ms * missing_lanes / self._lanes
         return wait_ms + _PREFILL_WEIGHT * prefill_ms + _CONTEXT_WEIGHT * context_ms
-
-
-def _common_tokens(first: Sequence[Node], second: Sequence[Node]) -> int:
-    """Return the length of the chunks with which both sequences begin. Each hash covers all earlier chunks too."""
-    indices = range(min(len(first), len(second)))
-    common = bisect_left(indices, True, key=lambda index: first[index].hash != second[index].hash)
-    return first[common - 1].end if common else 0

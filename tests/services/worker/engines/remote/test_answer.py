@@ -36,6 +36,14 @@ async def resume_in_call(driver: Driver, server: ScriptedServer, limit: int = 10
     return await resume(driver, server, (TEXT, 4), limit, grammar=CALLS, **sampling)
 
 
+async def overtake(driver: Driver, server: ScriptedServer) -> None:
+    """Let a new request generate for two steps."""
+    run, call = await start(driver, server)
+    call.tokens(7)
+    call.tokens(7)
+    await until(lambda: len(run.tokens) == 2)
+
+
 def scored(*logprobs: float) -> dict[str, object]:
     return {"token_logprobs": logprobs, "top_logprobs": [{}] * len(logprobs)}
 
@@ -114,12 +122,16 @@ async def test_a_stream_is_delayed_until_the_server_answers_its_next_request(
     run, call = await resume_in_call(driver, server)
     call.tokens(10)
     await until(lambda: run.tokens == (10,))
+    await overtake(driver, server)
     assert run.assignment not in driver.engine.stats().delayed_jobs
     call.tokens(TEXT)
     call = await server.calls.get()
+    await overtake(driver, server)
     assert run.assignment in driver.engine.stats().delayed_jobs
     call.tokens(11)
     await until(lambda: run.tokens == (10, 11))
+    assert run.assignment in driver.engine.stats().delayed_jobs, "the server may have preempted its latest request"
+    await overtake(driver, server)
     assert run.assignment not in driver.engine.stats().delayed_jobs
 
 

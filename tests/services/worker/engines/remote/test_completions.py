@@ -79,11 +79,19 @@ def test_a_mask_beyond_the_servers_limit_becomes_a_grammar() -> None:
 
 def test_a_masks_grammar_restricts_only_the_first_token() -> None:
     tokenizer = LLTokenizer("byte")
-    matcher = LLMatcher(tokenizer, mask_grammar(np.array([3, 4, 200]), tokenizer.vocab_size), log_level=0)
+    matcher = LLMatcher(tokenizer, mask_grammar(np.array([3, 4, 200]), tokenizer.vocab_size, [0]), log_level=0)
     assert np.flatnonzero(list(matcher.compute_logit_bias())).tolist() == [3, 4, 200]
     for token in (200, 9, 255):
         assert matcher.consume_token(token)
         assert all(matcher.compute_logit_bias())
+
+
+def test_a_masks_grammar_takes_the_tokenizers_eos_as_its_first_token() -> None:
+    tokenizer = LLTokenizer("byte")
+    eos = tokenizer.eos_token
+    matcher = LLMatcher(tokenizer, mask_grammar(np.array([3, eos]), tokenizer.vocab_size, [eos]), log_level=0)
+    assert np.flatnonzero(list(matcher.compute_logit_bias())).tolist() == [3, eos]
+    assert matcher.validate_tokens([eos]) == 1
 
 
 def test_an_echo_supplies_the_prompts_logprobs_at_their_own_width() -> None:

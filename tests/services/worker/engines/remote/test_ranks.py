@@ -4,12 +4,15 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import AsyncIterator, Sequence
+from types import SimpleNamespace
 
 import pytest
 
 from segue.continuation.tenancy import owner
 from segue.protocol.messages import Sampling
 from segue_worker.endpoint.watchdog import EngineWatchdog
+from segue_worker.engines.remote import engine
+from segue_worker.engines.remote.prefixes import RecentPrefixes
 from tests.services.worker.engines.driver import Driver, Run
 from tests.services.worker.engines.remote.jobs import driving, ending, start
 from tests.services.worker.engines.remote.scripted_server import Call, ScriptedServer
@@ -103,6 +106,16 @@ async def test_all_requests_of_an_answer_go_to_its_rank(driver: Driver, server: 
     assert (await server.calls.get()).rank == first.rank == 1
 
 
+async def test_many_streams_get_several_tokens_in_each_event_unless_they_are_checked(
+    driver: Driver, server: ScriptedServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(engine, "_EVENTS_PER_STEP", 2)
+    calls = [(await start(driver, server))[1] for _ in range(5)]
+    assert [call.body.get("stream_interval", 1) for call in calls] == [1, 1, 2, 2, 3]
+    _, checked = await start(driver, server, output_start=5, sampling=Sampling(presence_penalty=1.0))
+    assert "stream_interval" not in checked.body
+
+
 async def test_a_rank_that_hangs_is_noticed_while_another_generates(driver: Driver, server: ScriptedServer) -> None:
     watchdog = EngineWatchdog(driver.engine, timeout_s=10)
     _, hung = await start(driver, server)
@@ -115,6 +128,36 @@ async def test_a_rank_that_hangs_is_noticed_while_another_generates(driver: Driv
         findings.append(watchdog.check(now_s))
     assert findings[:2] == [None, None]
     assert f"did not generate a token on rank {hung.rank} within 10 s" in findings[2]
+
+
+async def test_only_a_later_request_on_its_own_rank_shows_that_a_stream_has_stalled(
+    driver: Driver, server: ScriptedServer
+) -> None:
+    async def generate_twice(tokens: Sequence[int]) -> int | None:
+        run = driver.submit(driver.reserve(tuple(tokens), 100))
+        call = await server.calls.get()
+        call.tokens(7)
+        call.tokens(7)
+        await until(lambda: len(run.tokens) == 2)
+        return call.rank
+
+    silent, call = await begin(driver, server, conversation(0, 600))
+    assert await generate_twice(conversation(1, 600)) != call.rank
+    assert silent.assignment in driver.engine.stats().delayed_jobs
+    assert await generate_twice(conversation(0, 700)) == call.rank
+    assert silent.assignment not in driver.engine.stats().delayed_jobs
+
+
+def test_routers_learn_of_every_long_conversation_on_a_large_server() -> None:
+    ranks, chunks_per_conversation, conversations_per_rank = 32, 400, 10
+    prefixes = RecentPrefixes("model", 256, chunks_per_conversation * conversations_per_rank, ranks)
+    for number in range(ranks * conversations_per_rank):
+        ends = range(256, 256 * chunks_per_conversation + 1, 256)
+        prefixes.add(number % ranks, "owner", [SimpleNamespace(hash=f"{number} {end}", end=end) for end in ends])
+    advertised = prefixes.advertised.changes_since(None).added
+    assert (
+        len({prefix.hash.split()[0] for prefix in advertised if prefix.end > 100_000}) == ranks * conversations_per_rank
+    )
 
 
 async def test_a_rank_that_has_gone_is_not_the_clients_fault(driver: Driver, server: ScriptedServer) -> None:

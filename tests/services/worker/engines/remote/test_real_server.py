@@ -12,7 +12,7 @@ from tokenizers import Tokenizer
 
 from segue.protocol.messages import FinishReason, Sampling
 from segue_worker.engines.base import JobEnded, TokensGenerated
-from segue_worker.engines.remote import answer, completions
+from segue_worker.engines.remote import answer, completions, engine
 from segue_worker.engines.remote.factory import load_remote_engine
 from segue_worker.engines.remote.probes import Prober
 from segue_worker.settings import WorkerSettings
@@ -60,6 +60,12 @@ async def test_redraws_repeat_the_servers_own_constrained_answer(
             scored = await driver.generate(prompt(20) + whole.tokens, 1, sampling=Sampling(prompt_logprobs=1))
             expected = list(scored.events_of(TokensGenerated)[0].prompt_logprobs.logprobs)
 
+            with monkeypatch.context() as patch:  # One stream now counts as many, so events carry several tokens.
+                patch.setattr(engine, "_EVENTS_PER_STEP", 1 / 4)
+                batched = await driver.generate(prompt(20), LENGTH, **fields)
+            assert len(batched.events_of(TokensGenerated)) <= 4 and batched.tokens == whole.tokens
+            assert logprobs(batched) == pytest.approx(logprobs(whole), abs=1e-3)
+
             # Without grammars, a forbidden token is replaced by a request of its own.
             for follows_grammars in (True, False):
                 monkeypatch.setattr(Prober, "_follows_grammars", AsyncMock(return_value=follows_grammars))
@@ -72,3 +78,8 @@ async def test_redraws_repeat_the_servers_own_constrained_answer(
                 assert rest.tokens == whole.tokens[opened:]
                 if not follows_grammars:  # The server reports logprobs after a grammar's mask, but before this one.
                     assert logprobs(rest) == pytest.approx(expected[-len(rest.tokens) :], abs=1e-3)
+
+            # A request that begins with the tokenizer's EOS needs a grammar that may end there.
+            ending = {"sampling": Sampling(grammar="start: <[10]>"), "stop_token_ids": (1,), "output_start": 20}
+            ended = await driver.generate((*prompt(20), 10), LENGTH, **ending)
+            assert ended.tokens == (1,) and ended.events[-1].finish_reason is FinishReason.STOP
