@@ -68,7 +68,7 @@ _DECODE_SAMPLE_TOKENS = 32  # Tokens arrive in bursts, so only the mean of sever
 _WARMUP_PROMPT_TOKENS = 512
 _WARMUP_RUNS = 2
 _EVENTS_PER_STEP = 256
-"""One core reads fewer than 10,000 events a second. With more streams than this, each event must carry several tokens."""
+"""One core reads fewer than 10,000 events a second. With more streams than this, an event carries several tokens."""
 _MAX_REQUESTS_PER_RANK = 4_096  # The limit of the setting `max_requests`.
 _NO_TENANT_SALT = "0" * 64
 
