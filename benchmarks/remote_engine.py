@@ -256,7 +256,8 @@ def forbidding_request(base: GenerationRequest, tokenizer: Tokenizer, mask: str)
     (quote,), (allowed,), (forbidden,) = (tokenizer.encode(text).ids for text in ('"', allowed_text, "\n"))
     bias = tuple(sorted({forbidden: 100.0, allowed: 50.0}.items()))
     sampling = Sampling(grammar=json_grammar(schema), logit_bias=bias)
-    return replace(base, tokens=base.tokens + [quote, allowed], sampling=sampling)  # noqa: RUF005
+    earlier_output = [quote, allowed]
+    return replace(base, tokens=base.tokens + earlier_output, sampling=sampling)
 
 
 async def answer_cost(

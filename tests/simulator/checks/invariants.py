@@ -15,7 +15,7 @@ class Invariant(StrEnum):
     """The client receives the expected tokens once each and in order, and the reported usage matches them."""
 
     NON_PREEMPTIBLE = "non-preemptible"
-    """A non-preemptible request that has a token is paused neither for a claim nor after its turn."""
+    """Once a non-preemptible request has a token, a worker never pauses it to let a waiting request run."""
 
     FENCING = "fencing"
     """Events about the active attempt take effect, other events do not, and abandoned attempts are cancelled."""

@@ -303,7 +303,8 @@ class _Generator:
         pass
 
     def slice(self, max_tokens: int) -> AbstractAsyncContextManager[None]:
-        timeout_s, whole = self._api.settings.request_deadline_s, self._progress.request.non_preemptible
+        timeout_s = self._api.settings.request_deadline_s
+        whole = self._progress.request.non_preemptible
         return self._allowance.slice(0, max_tokens, timeout_s, whole=whole)
 
     def allowed_tokens(self) -> int:

@@ -57,9 +57,13 @@ class Client:
 
     async def get(self, path: str) -> httpx2.Response:
         """Return the response, whatever its status. Raises `ServerError` if there is none."""
+        return await self._send("GET", path, timeout=_GET_TIMEOUT_S)
+
+    async def _send(self, method: str, path: str, **options: Any) -> httpx2.Response:
+        """Send a request whose response is not streamed. `options` are those of `httpx2.AsyncClient.request`."""
         try:
             async with self._connect() as http:
-                return await http.get(path, timeout=_GET_TIMEOUT_S)
+                return await http.request(method, path, **options)
         except (httpx2.HTTPError, OSError) as error:
             raise ServerError(f"no answer from the vLLM server ({_describe(error)})") from error
 
@@ -73,11 +77,7 @@ class Client:
         """
         # The request is not streamed, because the server would then log a traceback.
         body = {"model": model, "prompt": [0], "max_tokens": 1}
-        try:
-            async with self._connect() as http:
-                response = await http.post("/v1/completions", json=body, headers={_RANK_HEADER: str(_IMPOSSIBLE_RANK)})
-        except (httpx2.HTTPError, OSError) as error:
-            raise ServerError(f"no answer from the vLLM server ({_describe(error)})") from error
+        response = await self._send("POST", "/v1/completions", json=body, headers={_RANK_HEADER: str(_IMPOSSIBLE_RANK)})
         refusal = _UNKNOWN_RANK.match(_error_message(_parse(response.content)))
         return int(refusal[1]) if refusal else 1
 

@@ -246,7 +246,7 @@ class RemoteEngine:
         ranks = self._ranks.all
         waiting = [job for job in self._jobs.values() if job.task is None]
         prefill_ms = sum(rank.prefill_backlog_ms(now) for rank in ranks) + sum(job.prefill_ms for job in waiting)
-        # One job in every `count` stands for that rank's jobs, so a large server costs no more time than a small one.
+        # One job in every `count` stands for the average rank's jobs. Predicting for thousands would slow each offer.
         count = len(ranks)
         running = [job for rank in ranks for job in rank.jobs]
         steps = steps_until_free_lane(

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 from collections import OrderedDict
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from itertools import takewhile
 
 from segue.continuation.chain import Node
@@ -17,6 +17,11 @@ from segue_worker.paging.advertised import MAX_CHUNKS, AdvertisedPrefixes
 
 DEFAULT_CHUNKS = 8_192
 """Two million tokens, for a server that does not report the size of its cache."""
+
+
+def prefix_tokens(chunks: Sequence[Node], hashes: Container[str]) -> int:
+    """Return the length of the longest prefix of a sequence whose chunks are all in `hashes`."""
+    return max((chunk.end for chunk in takewhile(lambda chunk: chunk.hash in hashes, chunks)), default=0)
 
 
 class RecentPrefixes:
@@ -32,8 +37,7 @@ class RecentPrefixes:
 
     def cached_tokens(self, rank: int, chunks: Sequence[Node]) -> int:
         """Return the length of the longest prefix of a sequence that is listed for a rank."""
-        owners = self._owners_by_rank[rank]
-        return max((chunk.end for chunk in takewhile(lambda chunk: chunk.hash in owners, chunks)), default=0)
+        return prefix_tokens(chunks, self._owners_by_rank[rank])
 
     def add(self, rank: int, owner: str, chunks: Sequence[Node]) -> None:
         """List a sequence's chunks for a rank. Like vLLM, the list then forgets the sequence from its end."""

@@ -11,14 +11,13 @@ import asyncio
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
-from itertools import takewhile
 
 from segue.continuation.chain import Node
 from segue.protocol.messages import AssignmentId, GenerationRequest
 from segue_worker.engines.base import JobEnded, PendingCall
 from segue_worker.engines.costs import StepCosts
 from segue_worker.engines.remote.answer import Answer
-from segue_worker.engines.remote.prefixes import RecentPrefixes
+from segue_worker.engines.remote.prefixes import RecentPrefixes, prefix_tokens
 
 _PREFILL_WEIGHT = 4.0
 """A prefill also delays the requests beside it and after it, so its time counts several times."""
@@ -153,8 +152,7 @@ class Rank:
 
     def prefilling_tokens(self, chunks: Sequence[Node]) -> int:
         """Return the length of the longest prefix of a sequence that the rank is about to compute."""
-        shared = takewhile(lambda chunk: chunk.hash in self._prefilling_chunks, chunks)
-        return max((chunk.end for chunk in shared), default=0)
+        return prefix_tokens(chunks, self._prefilling_chunks)
 
     # --- For the watchdog, from which the other ranks' tokens would hide what happens on this one ---
 
