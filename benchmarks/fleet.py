@@ -84,7 +84,7 @@ class RouterProcess:
         """Let the timer of the periodic swap fire once, and wait until all old tunnels have closed."""
 
         async def set_interval(seconds: float) -> None:
-            await self._stub.SetPoolPolicy(router_pb2.SetPoolPolicyRequest(knobs={"reinit_interval_s": str(seconds)}))
+            await self._stub.SetPoolPolicy(router_pb2.SetPoolPolicyRequest(config={"reinit_interval_s": str(seconds)}))
 
         closed = partial(self.metric, "tunnels_closed_total", peer="worker")
         before = await closed()

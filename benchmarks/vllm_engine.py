@@ -82,7 +82,7 @@ class Comparison:
 
     async def counters(self) -> dict[str, float]:
         """Return the worker's counts, which show that checkpoints were really written."""
-        names = ("checkpoint_durable", "checkpoint_dropped", "num_preemptions")
+        names = ("checkpoint_durable", "checkpoint_dropped", "engine_preemptions")
         return {name: await self._counter(name) for name in names}
 
     async def after_restart(self, history_tokens: int, *, keep_ssd: bool) -> dict[str, object]:

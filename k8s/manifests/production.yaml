@@ -1604,12 +1604,12 @@ spec:
           annotations:
             summary: A catalog gets no updates from etcd.
             runbook: docs/runbook.md#seguecatalogwatchstale
-        - alert: SegueRequestsPreempted
-          expr: increase(segue_worker_num_preemptions_total[15m]) > 0
+        - alert: SegueEnginePreempted
+          expr: increase(segue_worker_engine_preemptions_total[15m]) > 0
           labels: {severity: warning}
           annotations:
             summary: vLLM preempted a request, which admission should prevent.
-            runbook: docs/runbook.md#seguerequestspreempted
+            runbook: docs/runbook.md#segueenginepreempted
     - name: segue-cache
       rules:
         - alert: SegueChunkConflict

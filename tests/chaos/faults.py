@@ -42,7 +42,7 @@ _SYMPTOMS = {
     "etcd": ('checkpoint_errors_total{target="catalog"}',),
     "minio": ('tier_errors_total{tier="object"}',),
     "disk": ('tier_errors_total{tier="ssd"}', 'tier_evicted_objects_total{tier="ssd"}'),
-    "tenant": ('results_total{status="paused"}',),
+    "tenant": ('results_total{status="preempted"}',),
 }
 
 

@@ -159,7 +159,7 @@ class NetworkFaults:
         async with self._admin(router) as admin:
 
             async def configure(*, rotating: bool) -> None:
-                policy = router_pb2.SetPoolPolicyRequest(knobs={"shadow_writers": "1" if rotating else "0"})
+                policy = router_pb2.SetPoolPolicyRequest(config={"shadow_writers": "1" if rotating else "0"})
                 await admin.SetPoolPolicy(policy, timeout=_CALL_TIMEOUT_S)
                 # A drained endpoint is forgotten when it leaves the map, and the router refuses to drain unknown ones.
                 known = {endpoint.worker for endpoint in (await self._pool(router)).endpoints}

@@ -24,6 +24,6 @@ LENGTH=$(python -c "print(len($TOKENS))")
 grpcurl -plaintext \
   -d '{"request": {"request_id": "manual-1", "tenant": "default", "tenant_salt": "'"$SALT"'", "model": "'"$MODEL"'", "tokens": '"$TOKENS"', "output_start": '"$LENGTH"', "max_new_tokens": 16}}' \
   "$ROUTER" segue.v1.Router/Generate
-grpcurl -plaintext -d '{"knobs": {"close_covered": "false"}}' "$ROUTER" segue.v1.Router/SetPoolPolicy
+grpcurl -plaintext -d '{"config": {"close_covered": "false"}}' "$ROUTER" segue.v1.Router/SetPoolPolicy
 grpcurl -plaintext "$ROUTER" segue.v1.Router/SwapGeneration
 segue top --tunnels --router "$ROUTER" --once

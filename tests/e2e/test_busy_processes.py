@@ -155,7 +155,7 @@ async def swap_repeatedly(target: str, close_covered: bool, swaps: int) -> None:
         async def generation() -> int:
             return (await router.GetPool(router_pb2.GetPoolRequest(), timeout=TIMEOUT_S)).pool.generation
 
-        policy = router_pb2.SetPoolPolicyRequest(knobs={"close_covered": str(close_covered)})
+        policy = router_pb2.SetPoolPolicyRequest(config={"close_covered": str(close_covered)})
         await router.SetPoolPolicy(policy, timeout=TIMEOUT_S)
         first = await generation()
         for swap in range(swaps):

@@ -21,7 +21,7 @@ from tests.e2e.support import SAMPLED, TIMEOUT_S, deploy_tiny, random_prompt, wa
 from tests.support import spot_node
 from tests.support.deployment import Deployment
 from tests.support.fault_proxy import Direction, FaultProxy
-from tests.support.handovers import wait_for_handover, warm_ups_of
+from tests.support.handovers import prefetches_of, wait_for_handover
 from tests.support.streams import RecordedStream, record_stream
 
 GRACE_S = 25
@@ -102,8 +102,8 @@ async def test_a_short_notice_loses_no_stream_and_no_reused_prefix(
             assert (last_attempt["tier"], last_attempt["restored_tokens"]) == ("gpu", 0)
             assert last_attempt["cached_tokens"] >= 2 * CHUNK_TOKENS
         for request_id in had_tokens:
-            first_warm_up = (await warm_ups_of(deployment, request_id))[0]
-            assert [part.tier for part in first_warm_up.attempts[-1].usage.restored_by_tier] == [common_pb2.TIER_PEER]
+            first_prefetch = (await prefetches_of(deployment, request_id))[0]
+            assert [part.tier for part in first_prefetch.attempts[-1].usage.restored_by_tier] == [common_pb2.TIER_PEER]
         for prefix in reused:
             await deployment.admin.wait_until_durable(prefix)
 

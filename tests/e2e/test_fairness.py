@@ -63,7 +63,7 @@ async def worker_status(deployment: Deployment) -> Any:
 async def paused_attempts(deployment: Deployment) -> float:
     (worker,) = deployment.cluster.workers.values()
     lines = (await deployment.http.get(worker.metrics_url)).text.splitlines()
-    return sum(float(line.split()[-1]) for line in lines if 'status="paused"' in line)
+    return sum(float(line.split()[-1]) for line in lines if 'status="preempted"' in line)
 
 
 @pytest.fixture(scope="module", params=["native", pytest.param("vllm", marks=pytest.mark.vllm)])
@@ -150,7 +150,7 @@ async def test_a_large_request_starts_while_small_ones_keep_the_worker_busy(tmp_
             clients = [tasks.create_task(small_requests(client)) for client in range(16)]
             large = tasks.create_task(large_requests())
             async for _ in poll("the worker saves room", interval_s=0.01):
-                if (await worker_status(cluster)).observation.load.saved:
+                if (await worker_status(cluster)).observation.load.starvation_reservations:
                     break
             has_saved.set()
             await large

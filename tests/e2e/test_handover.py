@@ -27,8 +27,8 @@ from tests.support.handovers import (
     assert_arrived_warm,
     assert_handover_changes_no_token,
     draining,
+    prefetches_of,
     wait_for_handover,
-    warm_ups_of,
 )
 from tests.support.no_expiry import without_expiry
 from tests.support.output_gate import OutputGate
@@ -41,8 +41,8 @@ OUTPUT_TOKENS = 80
 FIELDS = {"max_tokens": OUTPUT_TOKENS, "ignore_eos": True}
 
 
-async def wait_for_warm_up(worker: WorkerHandle, request_id: str) -> None:
-    async for _ in poll(f"{worker.name} has accepted a warm-up for {request_id}"):
+async def wait_for_prefetch(worker: WorkerHandle, request_id: str) -> None:
+    async for _ in poll(f"{worker.name} has accepted a prefetch for {request_id}"):
         if any(stream_id(held.request_id) == request_id for held in (await describe(worker.target)).assignments):
             return
 
@@ -66,7 +66,7 @@ async def test_a_seeded_stream_advances_while_its_successor_warms_and_catches_up
         finally:
             await withhold(deployment, successor.name, resume=True)
         async with draining(deployment, source):
-            await wait_for_warm_up(successor, stream.request_id)
+            await wait_for_prefetch(successor, stream.request_id)
             shared_gate.pause_at(switch_at, source.name)
             # The last few tokens may be parts of a character, which the ingress holds back.
             while len(stream.logprobs) < switch_at - CAUGHT_UP_TOKENS:
@@ -76,7 +76,7 @@ async def test_a_seeded_stream_advances_while_its_successor_warms_and_catches_up
 
     stream.assert_complete()
     await assert_arrived_warm(deployment, stream.request_id, stream.served, PAGE_SIZE + CAUGHT_UP_TOKENS)
-    assert len(await warm_ups_of(deployment, stream.request_id)) >= 2
+    assert len(await prefetches_of(deployment, stream.request_id)) >= 2
     assert len(stream.tokens) == OUTPUT_TOKENS
     assert not await reference.errors([Generation(stream.request_id, prompt, stream.tokens, SAMPLED)])
 
@@ -193,18 +193,18 @@ async def test_a_silent_workers_stream_is_handed_over_and_counts_as_one_request(
     }
 
 
-async def test_a_false_alarm_cancels_the_warm_up_and_leaves_the_stream_alone(echo: EchoCluster) -> None:
+async def test_a_false_alarm_cancels_the_prefetch_and_leaves_the_stream_alone(echo: EchoCluster) -> None:
     deployment = echo.deployment
     prompt = random_prompt(300, seed=1)[1:]
 
     async def freeze_once(stream: RecordedStream) -> None:
         if stream.deltas == 1:
-            echo.gate.pause_at(0)  # This holds the warm-up too.
+            echo.gate.pause_at(0)  # This holds the prefetch too.
             with frozen(echo.source.child):
                 await echo.admit_successor()
-                await wait_for_warm_up(echo.successor, stream.request_id)
+                await wait_for_prefetch(echo.successor, stream.request_id)
             await withhold(deployment, echo.successor.name)
-            async for _ in poll("the warm-up has been cancelled"):
+            async for _ in poll("the prefetch has been cancelled"):
                 if not (await describe(echo.successor.target)).assignments:
                     break
             echo.gate.open()
@@ -213,9 +213,9 @@ async def test_a_false_alarm_cancels_the_warm_up_and_leaves_the_stream_alone(ech
     stream.assert_complete()
     assert stream.tokens == prompt[:OUTPUT_TOKENS]
     assert (stream.served["worker"], stream.served["attempts"]) == (echo.source.name, 1)
-    warm_ups = await warm_ups_of(deployment, stream.request_id)
-    assert {record.attempts[-1].outcome for record in warm_ups} == {decisions_pb2.ATTEMPT_OUTCOME_CANCELLED}
-    assert "responds again" in warm_ups[-1].attempts[-1].detail
+    prefetches = await prefetches_of(deployment, stream.request_id)
+    assert {record.attempts[-1].outcome for record in prefetches} == {decisions_pb2.ATTEMPT_OUTCOME_CANCELLED}
+    assert "responds again" in prefetches[-1].attempts[-1].detail
 
 
 async def test_a_draining_worker_starts_the_next_turn_of_a_long_conversation_which_then_moves(tmp_path: Path) -> None:

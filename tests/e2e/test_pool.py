@@ -37,7 +37,7 @@ async def close_covered(deployment: Deployment, request: pytest.FixtureRequest) 
     """Run a test with both values of the policy that decides what happens to the previous generation's tunnels."""
 
     async def set_policy(value: bool) -> None:
-        change = router_pb2.SetPoolPolicyRequest(knobs={"close_covered": str(value)})
+        change = router_pb2.SetPoolPolicyRequest(config={"close_covered": str(value)})
         await deployment.admin.router.SetPoolPolicy(change, timeout=TIMEOUT_S)
 
     assert (await pool_status(deployment)).policy["close_covered"] == "false"

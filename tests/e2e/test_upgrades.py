@@ -24,7 +24,7 @@ from segue_router.controller.handovers import CAUGHT_UP_TOKENS
 from tests.e2e.support import PAGE_SIZE, TIMEOUT_S, kill, print_log, random_prompt, withhold
 from tests.support.deployment import RELAXED_ROUTER_SETTINGS, RELAXED_WORKER_SETTINGS, Deployment, deploy
 from tests.support.engines import DEVICE, VLLM_032_V1, VLLM_036
-from tests.support.handovers import assert_arrived_warm, drain_until_handed_over, warm_ups_of
+from tests.support.handovers import assert_arrived_warm, drain_until_handed_over, prefetches_of
 from tests.support.output_gate import OutputGate
 from tests.support.random_models import FULL_ATTENTION_MODEL, answer_in_transformers, write_random_model
 from tests.support.router_client import Tenant
@@ -151,10 +151,10 @@ async def test_a_drain_warms_a_successor_with_another_quantization(reference: Re
 
         stream = await upgrade.cross(prompt, drain_old_worker)
         await assert_arrived_warm(deployment, stream.request_id, stream.served, PAGE_SIZE + CAUGHT_UP_TOKENS)
-        first_warm_up = (await warm_ups_of(deployment, stream.request_id))[0]
+        first_prefetch = (await prefetches_of(deployment, stream.request_id))[0]
 
-    assert first_warm_up.fingerprint == upgrade.new_model.fingerprint
-    assert first_warm_up.attempts[-1].usage.cached_tokens == 0  # KV cache never crosses variants.
+    assert first_prefetch.fingerprint == upgrade.new_model.fingerprint
+    assert first_prefetch.attempts[-1].usage.cached_tokens == 0  # KV cache never crosses variants.
     resumed_at = stream.served["attempt_details"][-1]["resumed_at"]
     rest = Generation("rest", prompt + stream.tokens[:resumed_at], stream.tokens[resumed_at:])
     assert not await reference.errors([rest])

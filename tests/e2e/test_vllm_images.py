@@ -353,7 +353,7 @@ async def test_concurrent_requests_with_images_pass_on_a_nearly_full_cache(site:
     assert await site.metric("evicted_pages_total") > evicted
     assert await site.metric("fetched_images_total") >= fetched + 12
     assert await site.metric("results_total", status="failed") == failed
-    assert not await site.metric("num_preemptions_total")
+    assert not await site.metric("engine_preemptions_total")
     await site.assert_as_in_transformers(answers)
 
 

@@ -141,7 +141,7 @@ async def test_each_kind_of_kv_cache_resumes_from_the_object_store(config, bound
 async def test_a_handover_changes_no_token_with_a_window_or_recurrent_state(
     config, build: VllmBuild, boundary: int, tmp_path: Path
 ) -> None:
-    """The switch comes just past a boundary at which vLLM keeps the state, so the rest depends on the warm-up."""
+    """The switch comes just past a boundary at which vLLM keeps the state, so the rest depends on the prefetch."""
     folder = write_random_model(tmp_path / "model", **config)
     prompt = random_prompt(boundary + 2, seed=4)
     fields = {"max_tokens": 2 * PAUSED_AT, "ignore_eos": True, "logprobs": 0}

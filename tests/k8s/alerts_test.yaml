@@ -188,17 +188,17 @@ tests:
               runbook: docs/runbook.md#seguecatalogwatchstale
   - interval: 1m
     input_series:
-      - {series: 'segue_worker_num_preemptions_total{instance="bad"}', values: 0x4 1x10}
-      - {series: 'segue_worker_num_preemptions_total{instance="good"}', values: 1x15}
+      - {series: 'segue_worker_engine_preemptions_total{instance="bad"}', values: 0x4 1x10}
+      - {series: 'segue_worker_engine_preemptions_total{instance="good"}', values: 1x15}
     alert_rule_test:
-      - {alertname: SegueRequestsPreempted, eval_time: 4m}
-      - alertname: SegueRequestsPreempted
+      - {alertname: SegueEnginePreempted, eval_time: 4m}
+      - alertname: SegueEnginePreempted
         eval_time: 6m
         exp_alerts:
           - exp_labels: {severity: warning, instance: bad}
             exp_annotations:
               summary: vLLM preempted a request, which admission should prevent.
-              runbook: docs/runbook.md#seguerequestspreempted
+              runbook: docs/runbook.md#segueenginepreempted
   - interval: 1m
     input_series:
       - {series: 'segue_catalog_conflicts_total{instance="bad"}', values: 0x4 1x10}

@@ -3,7 +3,7 @@
 - `request.NAME.{outcome,tokens,ttft_ms,workers,attempts,tier,submissions}`
 - `request.NAME.max_gap_ms`: the longest wait between two of its tokens
 - `worker.NAME.{busy_ms,served}`, and their imbalance as `busy.max_over_mean` and `served.max_over_mean`
-- `worker.NAME.prefilled`: tokens that it computed in prefill, including those of stopped attempts and warm-ups
+- `worker.NAME.prefilled`: tokens that it computed in prefill, including those of stopped attempts and prefetches
 - `ttft.{mean_ms,max_ms,max_slowdown}`: the slowdown is relative to the request's TTFT on an idle, cold cluster
 - `wait.{mean_ms,max_ms,max_slowdown}`: the same for the time until the request's last acceptance by a worker
 - `computed.PREFIX`: prefills that computed part of a shared prefix

@@ -55,8 +55,8 @@ async def wait_for_handover(deployment: Deployment, request_id: str) -> None:
     await wait_for_outcome(deployment, request_id, decisions_pb2.ATTEMPT_OUTCOME_HANDED_OVER)
 
 
-async def warm_ups_of(deployment: Deployment, request_id: str) -> list[decisions_pb2.DecisionRecord]:
-    """Return the records of a completed request's warm-ups, oldest first."""
+async def prefetches_of(deployment: Deployment, request_id: str) -> list[decisions_pb2.DecisionRecord]:
+    """Return the records of a completed request's prefetches, oldest first."""
     await wait_for_outcome(deployment, request_id, decisions_pb2.ATTEMPT_OUTCOME_COMPLETED)  # It is written last.
     return [record for record in await newest_decisions(deployment) if stream_id(record.request_id) == request_id]
 
@@ -108,9 +108,9 @@ async def assert_arrived_warm(
     assert usage.restored_tokens == 0, usage
     assert usage.computed_tokens <= max_computed_tokens < usage.cached_tokens, usage
     # Without this, the successor could have kept the context from an earlier request.
-    first_warm_up = (await warm_ups_of(deployment, request_id))[0]
-    loaded = first_warm_up.attempts[-1].usage
-    assert first_warm_up.worker == after["worker"]
+    first_prefetch = (await prefetches_of(deployment, request_id))[0]
+    loaded = first_prefetch.attempts[-1].usage
+    assert first_prefetch.worker == after["worker"]
     assert loaded.restored_tokens + loaded.computed_tokens > max_computed_tokens, loaded
 
 

@@ -3,7 +3,7 @@
 A test can then disturb an answer that is certainly unfinished, however fast the worker is. Unlike a frozen worker, this
 one still sends heartbeats, writes checkpoints and ends cancelled jobs.
 
-On the native and echo engines, a length of 0 also holds prefills and warm-ups. With vLLM, every attempt gets one token.
+On the native and echo engines, a length of 0 also holds prefills and prefetches. With vLLM, every attempt gets one token.
 The remote engine counts the tokens of each request to its server from 0.
 """
 

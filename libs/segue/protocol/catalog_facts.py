@@ -67,7 +67,7 @@ class Model:
     fingerprint: str
     groups: tuple[LayerGroup, ...]
     chunk_tokens: int
-    weights: str = ""
+    weights_hash: str = ""
     variant: str = ""
     max_context: int = 0
     vocab_size: int = 0

@@ -25,7 +25,7 @@ GROWTH_TOKENS = 64
 """Output tokens for which a worker reserves KV cache ahead of an answer; see `segue_worker.controller.machine`."""
 LONG_CONVERSATION_TOKENS = 2_048
 """The length from which a conversation's next turn is worth keeping on a draining worker, or preparing on another."""
-TURN_TOKENS = 1_024
+QUANTUM_TOKENS = 1_024
 """Output after which an attempt has had its *turn*, and yields to requests that have waited too long."""
 
 
@@ -80,7 +80,7 @@ class ResultStatus(IntEnum):
     CANCELLED = 2
     FAILED = 3
     INVALID = 4
-    PAUSED = 5
+    PREEMPTED = 5
 
 
 class StatusCode(IntEnum):
@@ -158,8 +158,8 @@ class GenerationRequest:
     tokenizer: str = ""
     non_preemptible: bool = False
     age_ms: int = 0  # Time since the ingress received the request, when this message was sent.
-    warm_up: bool = False  # It only brings a stream's context onto the worker that will take the stream over.
-    weights: str = ""  # In a resubmitted stream, the `Model.weights` that generated its tokens.
+    prefetch: bool = False  # It only brings a stream's context onto the worker that will take the stream over.
+    weights_hash: str = ""  # In a resubmitted stream, the `Model.weights_hash` that generated its tokens.
 
     def __post_init__(self) -> None:
         if type(self.tokens) is not TokenIds:
@@ -177,11 +177,11 @@ class GenerationRequest:
     @property
     def is_background(self) -> bool:
         """Whether the request is background work, which yields to its tenant's other requests."""
-        return self.priority < 0
+        return self.priority > 0
 
     def first_step(self, growth_tokens: int = GROWTH_TOKENS) -> int:
         """Return the output tokens that a worker reserves at first."""
-        if self.warm_up:
+        if self.prefetch:
             return growth_tokens  # Its worker must have room for the stream that follows.
         return min(self.max_new_tokens, growth_tokens)
 
@@ -190,7 +190,7 @@ class GenerationRequest:
 
         `max_new_tokens` is often the rest of the context, and unused. So this counts at most to the end of a turn.
         """
-        return min(self.max_new_tokens - generated, TURN_TOKENS - generated % TURN_TOKENS)
+        return min(self.max_new_tokens - generated, QUANTUM_TOKENS - generated % QUANTUM_TOKENS)
 
     @property
     def tenant_tag(self) -> str:
@@ -348,8 +348,8 @@ class Offer:
     tenant_weight: float = 0.0  # 0 means 1.
     suspect: bool = False  # The prompt may have crashed a worker; see `segue_router.controller.quarantine`.
     shared_tokens: int = 0  # Where to store sliding windows or recurrent state; see worker.proto.
-    overdue_ms: int = 0
-    save_room: bool = False  # See `segue_worker.controller.saved_room`.
+    starved_ms: int = 0
+    reserve_if_declined: bool = False  # See `segue_worker.controller.starvation`.
     prompt_key: int = 0  # The router's hash of the prompt, by which a `CrashReport` names it.
 
 
@@ -375,8 +375,8 @@ class Pages:
 
 
 @dataclass(frozen=True, slots=True)
-class SavedRoom:
-    """Room that a worker keeps for an overdue request (see its `saved_room`). `tenant` is a `tenant_tag`."""
+class StarvationReservation:
+    """Room that a worker keeps for a starved request (see its `starvation`). `tenant` is a `tenant_tag`."""
 
     request_id: str
     tenant: str
@@ -388,7 +388,7 @@ class SavedRoom:
         """Return whether the worker refuses a request this many tokens of KV cache in order to keep this room."""
         if request.request_id == self.request_id or tokens <= self.spare_tokens:
             return False
-        return request.priority <= self.priority if request.tenant_tag == self.tenant else self.all_tenants
+        return request.priority >= self.priority if request.tenant_tag == self.tenant else self.all_tenants
 
 
 @dataclass(frozen=True, slots=True)
@@ -402,8 +402,10 @@ class Load:
     pages: Pages = Pages()
     dominant_tenant: str = ""  # The `tenant_tag` of the tenant that holds the most for its weight.
     queue_full: bool = False
-    saved: tuple[SavedRoom, ...] = ()
-    background_tenants: tuple[str, ...] = ()  # The `tenant_tag` of each tenant with background work that can be paused.
+    starvation_reservations: tuple[StarvationReservation, ...] = ()
+    background_tenants: tuple[
+        str, ...
+    ] = ()  # The `tenant_tag` of each tenant with background work that can be preempted.
     headroom_tokens: int = 0  # Available KV cache that offers cannot get, because accepted answers will grow into it.
 
 
@@ -663,7 +665,9 @@ class TokensDelivery:
     fingerprint: str = ""
     started: tuple[AttemptReport, ...] = ()  # One report for each attempt whose first token is in this delivery.
     prompt_logprobs: PromptLogprobs = NO_PROMPT_LOGPROBS
-    weights: str = ""  # The `Model.weights` of `fingerprint`. The router adds it on the way out of its state machine.
+    weights_hash: str = (
+        ""  # The `Model.weights_hash` of `fingerprint`. The router adds it on the way out of its state machine.
+    )
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import Protocol
 
 _BUSY_WORKER_WEIGHT = 2
-_WARM_UP_WEIGHT = 10
+_PREFETCH_WEIGHT = 10
 _ATTENTION_DOUBLING_TOKENS = 131_072
 """The prompt length at which attention is assumed to double the time per token. It is 60,000 for an 8B model."""
 
@@ -25,13 +25,13 @@ class LinearCost(Protocol):
     def bytes_per_ms(self) -> float: ...
 
 
-def prefill_weight(other_requests: int, *, warm_up: bool) -> int:
+def prefill_weight(other_requests: int, *, prefetch: bool) -> int:
     """Return how many times the duration of a prefill counts against that of a restore.
 
-    A warm-up's stream is usually still running elsewhere, so it spares even a worker that is idle just now.
+    A prefetch's stream is usually still running elsewhere, so it spares even a worker that is idle just now.
     """
-    if warm_up:
-        return _WARM_UP_WEIGHT
+    if prefetch:
+        return _PREFETCH_WEIGHT
     return _BUSY_WORKER_WEIGHT if other_requests else 1
 
 

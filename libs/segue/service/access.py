@@ -108,7 +108,7 @@ HIDDEN_FROM_VIEWERS = frozenset(
         # Even a hash would let a viewer follow one tenant's activity.
         "segue.v1.Load.dominant_tenant",
         "segue.v1.Load.background_tenants",
-        "segue.v1.Load.saved",
+        "segue.v1.Load.starvation_reservations",
         # An error message can quote the request.
         "segue.v1.DecisionAttempt.detail",
     }

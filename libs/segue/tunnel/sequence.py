@@ -23,7 +23,7 @@ class SendWindow:
         self.acked = 0
         self.unacked_bytes = 0
 
-    def has_room(self) -> bool:
+    def has_capacity(self) -> bool:
         """Return whether another data frame may be sent. That frame may exceed the byte limit."""
         return len(self._unacked) < self._max_frames and self.unacked_bytes < self._max_bytes
 

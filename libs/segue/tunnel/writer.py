@@ -189,7 +189,7 @@ class WriterTask:
             take, self._ack = self._ack, None
             return FrameKind.ACK, [(CONTROL, encode_u64(take()))], []
         # The final flush ignores the window, or a busy peer would miss the close and take the end for a crash.
-        if not (self.window.has_room() if self._ending is None else self._flush):
+        if not (self.window.has_capacity() if self._ending is None else self._flush):
             return None
         if not (self._data or self._backlog or self._closes):
             return None

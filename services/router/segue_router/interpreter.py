@@ -95,7 +95,7 @@ class Interpreter:
         match effect:
             case PlanRequested():
                 self._planner.plan(effect)
-            case SendOffer() if effect.offer.request.warm_up:
+            case SendOffer() if effect.offer.request.prefetch:
                 self._assignments.offer(effect, forward=lambda _run: None)
             case SendOffer():
                 if effect.output.tokens:

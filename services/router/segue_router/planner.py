@@ -137,11 +137,11 @@ class Planner:
     def _variants_for_stream(self, effect: PlanRequested, listed: Sequence[Model]) -> tuple[Model, ...]:
         """Return the variants that may continue a stream. Its own counts even if the model name no longer lists it."""
         request = effect.request
-        weights = request.weights or self._models.weights(effect.fingerprint)
+        weights_hash = request.weights_hash or self._models.weights_hash(effect.fingerprint)
         others = tuple(
             model
             for model in listed
-            if model.fingerprint != effect.fingerprint and _can_continue(model, request, weights)
+            if model.fingerprint != effect.fingerprint and _can_continue(model, request, weights_hash)
         )
         own = self._models.model(effect.fingerprint)
         return others if own is None else (own, *others)
@@ -152,8 +152,8 @@ class Planner:
             detail = f"no known variant of model {effect.request.model!r} can continue this stream"
             return Plan(obstacle=Obstacle(ObstacleKind.NO_WORKER, detail))
         own = [model for model in models if model.fingerprint == effect.fingerprint]
-        # An overdue stream takes the first room that any worker saves for it.
-        if len(models) > 1 and not effect.save_room and self._has_ready_worker(effect.request, own):
+        # A starved stream takes the first room that any worker saves for it.
+        if len(models) > 1 and not effect.reserve_if_declined and self._has_ready_worker(effect.request, own):
             plan = await self._plan_for_variants(effect, own)
             if _has_free_room(plan, effect.avoid):
                 return plan
@@ -183,7 +183,7 @@ class Planner:
             now_ms,
             effect.avoid,
             skip_fast_path=effect.skip_fast_path,
-            save_room=effect.save_room,
+            reserve_if_declined=effect.reserve_if_declined,
             suspect=effect.suspect,
         )
         if isinstance(step := next(steps), Plan):
@@ -216,15 +216,15 @@ class Planner:
         return [result.variant for result in results], max((result.revision for result in results), default=0)
 
 
-def _can_continue(model: Model, request: GenerationRequest, weights: str) -> bool:
+def _can_continue(model: Model, request: GenerationRequest, weights_hash: str) -> bool:
     """Return whether a variant has a stream's weights and enough context. Tokenizers are compared per worker."""
-    if not weights or model.weights != weights:
+    if not weights_hash or model.weights_hash != weights_hash:
         return False
     return not model.max_context or len(request.tokens) < model.max_context
 
 
 def _has_free_room(plan: Plan, avoid: Collection[str]) -> bool:
-    """Return whether the plan's best worker is not to be avoided, and need not pause another request."""
+    """Return whether the plan's best worker is not to be avoided, and need not preempt another request."""
     if not plan.ranked:
         return False
     return plan.ranked[0].candidate.worker not in avoid and plan.prompt.claimant is None

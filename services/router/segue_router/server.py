@@ -72,7 +72,7 @@ class Router:
         self.metrics = RouterMetrics(service.metrics.registry)
         self.spans = RequestSpans()
         self.readiness = ReadinessReporter(service)
-        self.machine = RouterMachine(settings.router_knobs())
+        self.machine = RouterMachine(settings.router_config())
         feed, spawn = self._feed, service.spawn
 
         # Catalog clients.
@@ -80,12 +80,12 @@ class Router:
         service.on_close("catalog", partial(catalog.close, None))
         self.endpoints = EndpointMap(catalog, settings.catalog)
         self.models = ModelResolver(catalog, spawn, on_change=self._replan_waiting)
-        self.lookups = ChunkLookup(catalog, FactCache(settings.fact_knobs()), self.metrics, spawn)
+        self.lookups = ChunkLookup(catalog, FactCache(settings.fact_config()), self.metrics, spawn)
 
         # Worker connections.
-        fleet, codec = Fleet(settings.routing_knobs(), _log_suspension), TunnelCodec()
+        fleet, codec = Fleet(settings.routing_config(), _log_suspension), TunnelCodec()
         self.worker_routes = Registry()
-        self.monitor = WorkerMonitor(settings.discovery_knobs(), fleet, codec, self.machine, feed)
+        self.monitor = WorkerMonitor(settings.discovery_config(), fleet, codec, self.machine, feed)
         self.workers = WorkerTunnels(
             service.transport,
             self.worker_routes,
@@ -132,7 +132,7 @@ class Router:
 
         # The gRPC API.
         self.ingress_routes = Registry()
-        self.requests = ActiveRequests(feed, self.spans, self.metrics, self.models.weights)
+        self.requests = ActiveRequests(feed, self.spans, self.metrics, self.models.weights_hash)
         self.attach = AttachServer(self.ingress_routes, self.requests, spawn)
         self.servicer = RouterServicer(
             self.machine,

@@ -8,8 +8,8 @@ from typing import Annotated, ClassVar
 from pydantic import Field, field_validator
 
 from segue.service.settings import Address, Addresses, Group, ServiceSettings
-from segue_router.controller.knobs import RouterKnobs
-from segue_router.routing.knobs import ROUTING_KNOBS, DiscoveryKnobs, FactKnobs, RoutingKnobs
+from segue_router.controller.config import RouterConfig
+from segue_router.routing.config import ROUTING_CONFIG, DiscoveryConfig, FactConfig, RoutingConfig
 from segue_router.tunnel_pool.core.policy import PoolPolicy
 
 QUEUEING = Group("Admission and queueing")
@@ -61,7 +61,7 @@ class RouterSettings(ServiceSettings):
         200_000, ge=0, description="Capacity of the LRU cache of catalog chunk entries"
     )
     prefix_copies: Annotated[int, ROUTING] = Field(
-        ROUTING_KNOBS.prefix_copies, ge=1, description="Workers that share a burst whose prefix is slow to fetch"
+        ROUTING_CONFIG.prefix_copies, ge=1, description="Workers that share a burst whose prefix is slow to fetch"
     )
 
     offer_timeout_ms: Annotated[float, FAILURES] = Field(
@@ -83,26 +83,26 @@ class RouterSettings(ServiceSettings):
         _parse_weights(pairs)
         return pairs
 
-    def router_knobs(self) -> RouterKnobs:
+    def router_config(self) -> RouterConfig:
         """Return the parameters of the router state machine."""
-        return RouterKnobs(
+        return RouterConfig(
             offer_timeout_ms=self.offer_timeout_ms,
             max_queue_size=self.max_queue_size,
             max_queue_wait_ms=self.max_queue_wait_s * 1_000,
             tenant_weights=tuple(_parse_weights(self.tenant_weights).items()),
         )
 
-    def routing_knobs(self) -> RoutingKnobs:
+    def routing_config(self) -> RoutingConfig:
         """Return the routing parameters."""
-        return RoutingKnobs(prefix_copies=self.prefix_copies)
+        return RoutingConfig(prefix_copies=self.prefix_copies)
 
-    def discovery_knobs(self) -> DiscoveryKnobs:
+    def discovery_config(self) -> DiscoveryConfig:
         """Return the parameters of worker discovery."""
-        return DiscoveryKnobs(
+        return DiscoveryConfig(
             expiry_ms=self.heartbeat_expiry_s * 1_000,
             unresponsive_ms=max(_MISSED_HEARTBEAT_MS, self.heartbeat_expiry_s * 1_000 / 4),
         )
 
-    def fact_knobs(self) -> FactKnobs:
+    def fact_config(self) -> FactConfig:
         """Return the parameters of the chunk entry cache."""
-        return FactKnobs(max_entries=self.fact_cache_size)
+        return FactConfig(max_entries=self.fact_cache_size)

@@ -81,7 +81,7 @@ class RequestSpans:
         return telemetry.inject(telemetry.context_of(span))
 
     def finish_attempt(self, ended: CloseRoute) -> None:
-        """Close the `attempt` span. A decline, a pause or a cancellation is not an error."""
+        """Close the `attempt` span. A decline, a preemption or a cancellation is not an error."""
         span = self._attempts.pop(ended.assignment, None)
         if span is None:
             return
@@ -118,7 +118,7 @@ class RequestSpans:
                 telemetry.finish(span)
 
     def _context(self, request_id: str) -> Context:
-        # A warm-up appears in the trace of its stream.
+        # A prefetch appears in the trace of its stream.
         entry = self._contexts.get(request_id) or self._contexts.get(stream_id(request_id))
         return entry[1] if entry is not None else Context()
 

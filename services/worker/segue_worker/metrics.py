@@ -40,7 +40,7 @@ class WorkerCounts:
     fetched_images: int = counter("Images that were read from the bucket, because no cached prefix covered them")
     kv_cache_usage_perc: float = gauge("Fraction of the fullest layer group's pages that new requests cannot use")
     evicted_pages: dict[str, int] = counter_by("reason", (), "KV cache pages evicted")
-    num_preemptions: int = counter("Requests that the engine preempted; this should stay 0")
+    engine_preemptions: int = counter("Requests that the engine preempted; this should stay 0")
     spec_decode_num_draft_tokens: int = counter("Tokens that speculative decoding proposed")
     spec_decode_num_accepted_tokens: int = counter("Draft tokens that the model confirmed")
     tunnels: int = gauge("Open tunnels from routers")
@@ -86,7 +86,7 @@ def _read_counts(worker: Worker, warmup: EngineStats) -> WorkerCounts:
         fetched_images=stats.fetched_images,
         kv_cache_usage_perc=max(1 - (pages.free + pages.evictable) / pages.total for pages in stats.pages.values()),
         evicted_pages={reason.value: stats.evicted_pages.get(reason.value, 0) for reason in EvictionReason},
-        num_preemptions=stats.preemptions,
+        engine_preemptions=stats.preemptions,
         spec_decode_num_draft_tokens=stats.draft_tokens - warmup.draft_tokens,
         spec_decode_num_accepted_tokens=stats.accepted_tokens - warmup.accepted_tokens,
         tunnels=worker.attach.registry.snapshot().tunnels,

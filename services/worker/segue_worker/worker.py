@@ -11,7 +11,7 @@ from segue.continuation import tenancy
 from segue.protocol.fences import Fence
 from segue.protocol.messages import CrashReport
 from segue.service.logs import get_logger
-from segue_worker.controller.knobs import WorkerKnobs
+from segue_worker.controller.config import WorkerConfig
 from segue_worker.controller.machine import WorkerMachine
 from segue_worker.endpoint.attach import AttachServer
 from segue_worker.endpoint.drain import Drainer
@@ -52,11 +52,11 @@ class Worker:
         self.registration = registration
         info = engine.describe()
         model = info.model
-        knobs = WorkerKnobs(settings.max_requests, info.lanes, info.max_num_batched_tokens, info.page_size)
+        config = WorkerConfig(settings.max_requests, info.lanes, info.max_num_batched_tokens, info.page_size)
         bundle = registration.bundle
         # No router addresses epoch 0, so offers are declined until `register` sets the real epoch.
         self.machine = WorkerMachine(
-            0, {model.fingerprint: model.max_context}, knobs, Fence(), bundle.tokenizer if bundle else ""
+            0, {model.fingerprint: model.max_context}, config, Fence(), bundle.tokenizer if bundle else ""
         )
         timeout_s = settings.effective_engine_timeout_s
         self.observer = Observer(

@@ -69,12 +69,15 @@ def test_hit_rate_and_ttft_count_each_request_once() -> None:
     assert ttft == "TTFT p50 80 ms, p95 400 ms; median prediction error 25%"
 
 
-def test_a_paused_request_that_resumes_has_the_outcome_of_its_last_plan() -> None:
-    paused, resumed = record("r", 400, {"computed_tokens": 400}), record("r", 1, {"cached_tokens": 400}, resumed_at=9)
-    paused.attempts[-1].outcome = decisions_pb2.ATTEMPT_OUTCOME_PAUSED
+def test_a_preempted_request_that_resumes_has_the_outcome_of_its_last_plan() -> None:
+    preempted, resumed = (
+        record("r", 400, {"computed_tokens": 400}),
+        record("r", 1, {"cached_tokens": 400}, resumed_at=9),
+    )
+    preempted.attempts[-1].outcome = decisions_pb2.ATTEMPT_OUTCOME_PREEMPTED
     resumed.decided_ms += 1
-    assert summarize_traffic([paused]).requests[0].outcome == "paused"
-    (request,) = summarize_traffic([resumed, paused]).requests
+    assert summarize_traffic([preempted]).requests[0].outcome == "preempted"
+    (request,) = summarize_traffic([resumed, preempted]).requests
     assert (request.outcome, request.measured_ttft_ms) == ("completed", 400)
 
 

@@ -75,7 +75,7 @@ async def test_a_graceful_close_does_not_wait_for_a_busy_peer_to_acknowledge() -
         for _ in range(20):
             far.try_send(b"token")
             await asyncio.sleep(0.001)
-        assert not pair.accepting.tunnel.writer.window.has_room()
+        assert not pair.accepting.tunnel.writer.window.has_capacity()
         far.close(CloseReason.DONE)
         pair.accepting.tunnel.close()
         assert len([payload async for payload in until_done(near)]) == 20

@@ -55,7 +55,7 @@ def test_window_counts_unacknowledged_frames(steps: list[tuple[bool, int]]) -> N
                 window.on_ack(seq)
                 unacked = [(other, size) for other, size in unacked if other > seq]
         assert window.unacked_bytes == sum(size for _, size in unacked)
-        assert window.has_room() == (len(unacked) < 8 and window.unacked_bytes < 500)
+        assert window.has_capacity() == (len(unacked) < 8 and window.unacked_bytes < 500)
 
 
 def test_acknowledging_an_unsent_frame_is_an_error() -> None:

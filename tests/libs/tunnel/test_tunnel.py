@@ -346,7 +346,7 @@ class TestSending:
                 near.try_send(b"%d" % index)
                 await asyncio.sleep(0.001)
             window = pair.dialing.tunnel.writer.window
-            assert not window.has_room()
+            assert not window.has_capacity()
             assert len(pair.dialing_carrier.written) == written + 8
             # Pings bypass a full window.
             pair.dialing.tunnel.writer.ping(encode_u64(1))

@@ -33,7 +33,7 @@ async def test_accepting_an_offer_cancels_its_timer() -> None:
         job.accept()
         job.delta()
         await stream.until(1)
-        other = await harness.ingress.submit(request(priority=1))
+        other = await harness.ingress.submit(request(priority=-1))
         unanswered = await harness.worker.next()
         harness.expire_offer()  # This fails if the accepted offer still has a timer.
         await asyncio.wait_for(unanswered.cancelled.wait(), TIMEOUT_S)

@@ -177,7 +177,7 @@ async def test_a_worker_with_new_weights_that_arrives_during_the_lookup_gets_the
 
 
 async def test_a_requests_timer_plans_no_other_request() -> None:
-    async with running(pool=POOL, knobs={"coverage_check_ms": 1.0}) as harness:
+    async with running(pool=POOL, config={"coverage_check_ms": 1.0}) as harness:
         other = await hold(harness, "other")
         with patch.object(planner, "no_worker", wraps=planner.no_worker) as no_worker:
             resumed = await harness.ingress.submit(request(40, output_start=39), delivered=1, fingerprint=FINGERPRINT)

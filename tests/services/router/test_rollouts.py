@@ -88,7 +88,7 @@ async def test_the_only_worker_that_knows_a_field_is_found_among_many() -> None:
         else:
             job.run()
 
-    async with running(*[script] * 5, knobs={"max_attempts": 2}) as harness:
+    async with running(*[script] * 5, config={"max_attempts": 2}) as harness:
         assert (await (await harness.ingress.submit()).completed(4)).served.attempts == 5
         declined.update(worker.name for worker in harness.workers)
         await assert_unavailable(await harness.ingress.submit(), "declined UNKNOWN_FIELD", refused=False)
@@ -154,7 +154,7 @@ async def test_queued_requests_time_out_once_their_only_worker_is_unusable(cause
 async def stream_beside(epoch: int | None, **pool: Any) -> AsyncIterator[tuple[Harness, Stream, Job]]:
     """Begin a stream on a worker with epoch 5. Then add one with other weights and the given epoch, if any."""
     async with (
-        running(None, epoch=5, pool=NEVER | pool, knobs={"coverage_check_ms": 20.0}) as harness,
+        running(None, epoch=5, pool=NEVER | pool, config={"coverage_check_ms": 20.0}) as harness,
         AsyncExitStack() as stack,
     ):
         stream = await harness.ingress.submit()

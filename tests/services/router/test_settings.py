@@ -37,5 +37,5 @@ async def test_queued_tenants_are_served_by_weight(weights: tuple[str, ...], sha
 
 async def test_routing_settings_reach_the_fleet() -> None:
     async with running(prefix_copies=3) as harness:
-        knobs = harness.router.monitor.fleet.knobs
-    assert knobs.prefix_copies == 3
+        config = harness.router.monitor.fleet.config
+    assert config.prefix_copies == 3

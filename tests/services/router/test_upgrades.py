@@ -65,7 +65,7 @@ class Upgrade:
         job.delta(1)
         delivery = await self.stream.next()
         assert isinstance(delivery, TokensDelivery)
-        assert (delivery.fingerprint, delivery.weights) == (NEW, WEIGHTS)
+        assert (delivery.fingerprint, delivery.weights_hash) == (NEW, WEIGHTS)
         return job
 
 
@@ -81,11 +81,14 @@ def short_wait(monkeypatch: pytest.MonkeyPatch) -> None:
 @asynccontextmanager
 async def upgrading(tokenizer: str = TOKENIZER, **new_model: Any) -> AsyncIterator[Upgrade]:
     async with (
-        running(None, None, pool=NEVER, knobs={"coverage_check_ms": 20.0}) as harness,
+        running(None, None, pool=NEVER, config={"coverage_check_ms": 20.0}) as harness,
         scripted_worker("new", None, models=(NEW,), tokenizer=tokenizer) as new,
     ):
         first, second = harness.workers
-        harness.catalog.names["m"] = [model(OLD, weights=WEIGHTS), model(NEW, **{"weights": WEIGHTS, **new_model})]
+        harness.catalog.names["m"] = [
+            model(OLD, weights_hash=WEIGHTS),
+            model(NEW, **{"weights_hash": WEIGHTS, **new_model}),
+        ]
         for worker in harness.workers:
             worker.heartbeat = replace(worker.heartbeat, tokenizer=TOKENIZER)
             worker.send_heartbeat()
@@ -147,7 +150,7 @@ async def test_a_stream_that_has_moved_prefers_its_new_variant() -> None:
         idle = upgrade.new.load
         await upgrade.report(upgrade.second, idle)
         await upgrade.report(upgrade.new, BUSY)
-        job.result(ResultStatus.PAUSED)
+        job.result(ResultStatus.PREEMPTED)
         (await upgrade.new.next()).run()
         await upgrade.stream.completed(4)
         assert not upgrade.second.jobs
@@ -179,15 +182,15 @@ async def test_a_stream_ends_if_the_new_variant_cannot_continue_it(difference: d
         assert not upgrade.new.jobs
 
 
-@pytest.mark.parametrize("weights", [WEIGHTS, OTHER_WEIGHTS, ""], ids=["same", "other", "unknown"])
-async def test_a_router_that_never_knew_the_old_variant_goes_by_the_submitted_weights(weights: str) -> None:
+@pytest.mark.parametrize("weights_hash", [WEIGHTS, OTHER_WEIGHTS, ""], ids=["same", "other", "unknown"])
+async def test_a_router_that_never_knew_the_old_variant_goes_by_the_submitted_weights(weights_hash: str) -> None:
     async with running(Job.run, pool=NEVER) as harness:
-        harness.catalog.names["m"] = [model(weights=WEIGHTS)]
+        harness.catalog.names["m"] = [model(weights_hash=WEIGHTS)]
         await harness.router.models.resolve("m")
-        await until(lambda: harness.router.models.weights(FINGERPRINT) == WEIGHTS, "the weights are known")
-        resumed = request(8, 3, tokens=(*range(1, 9), token(0)), weights=weights)
+        await until(lambda: harness.router.models.weights_hash(FINGERPRINT) == WEIGHTS, "the weights are known")
+        resumed = request(8, 3, tokens=(*range(1, 9), token(0)), weights_hash=weights_hash)
         stream = await harness.ingress.submit(resumed, delivered=1, fingerprint=FORGOTTEN)
-        if weights == WEIGHTS:
+        if weights_hash == WEIGHTS:
             await stream.completed(3)
         else:
             await assert_unavailable(stream, "have been replaced", refused=False)

@@ -110,7 +110,7 @@ async def test_a_worker_is_live_while_vllm_starts_and_exits_when_it_hangs(
         await worker.until_ready()
         assert len((await generate(worker, PROMPT))[0]) == 20
         metrics = worker.http_get("/metrics")
-        assert "segue_worker_num_preemptions_total 0.0" in metrics
+        assert "segue_worker_engine_preemptions_total 0.0" in metrics
         assert "segue_worker_prefilled_tokens_total 700.0" in metrics, "the warm-up does not count"
 
         host = int(re.search(r"starting vLLM.* pid=(\d+)", worker.output)[1])

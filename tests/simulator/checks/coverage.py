@@ -23,22 +23,22 @@ from segue_worker.controller.fences import WorkerFence
 from segue_worker.controller.state import Phase as WorkerPhase
 
 HANDOVER_PATHS = {
-    "warm-up-completed": "A warm-up ran to its end.",
-    "warm-up-declined": "A worker declined a warm-up.",
-    "warm-up-paused": "A worker paused a warm-up for a request.",
-    "too-many-warm-ups": "A worker declined a warm-up because of its limit on them.",
+    "prefetch-completed": "A prefetch ran to its end.",
+    "prefetch-declined": "A worker declined a prefetch.",
+    "prefetch-paused": "A worker paused a prefetch for a request.",
+    "too-many-prefetches": "A worker declined a prefetch because of its limit on them.",
     "left-draining": "A stream switched from a draining worker.",
     "left-unresponsive": "A stream switched from an unresponsive worker.",
-    "false-alarm": "A warm-up was cancelled because the stream's worker responded again.",
-    "waited-for-warm-up": "An interrupted stream waited for its warm-up to stop.",
-    "outlived-answer": "A warm-up completed after its stream's answer.",
+    "false-alarm": "A prefetch was cancelled because the stream's worker responded again.",
+    "waited-for-prefetch": "An interrupted stream waited for its prefetch to stop.",
+    "outlived-answer": "A prefetch completed after its stream's answer.",
     "continued-on-draining": "A draining worker accepted an offer.",
 }
 """The paths of a handover that have no transition of their own, by the name of their counter."""
 CRASH_PATHS = {
     "named": "A crash report named a prompt.",
     "named-twice": "A crash report named a suspect.",
-    "warm-up-named": "A crash report named the prompt of a warm-up on that worker.",
+    "prefetch-named": "A crash report named the prompt of a prefetch on that worker.",
     "suspect-waited": "A suspect waited at its router for a worker that can be spared.",
     "suspect-offered": "A suspect was offered to a worker.",
     "five-losses": "A request lost its fifth worker without enough progress.",

@@ -3,7 +3,7 @@
 - A prompt is a suspect exactly from its first name until a first token, for at most ten minutes.
 - A prompt that is named twice is not offered for ten minutes. Neither is one whose request has lost five workers.
 - No other prompt is refused.
-- A name stops the prompt's plans, warm-ups and attempts without a token, but no stream on another worker.
+- A name stops the prompt's plans, prefetches and attempts without a token, but no stream on another worker.
 """
 
 from __future__ import annotations
@@ -90,7 +90,7 @@ class CrashChecker:
                         raise _violated(f"{delivery} follows neither two names nor five losses")
 
     def _key(self, request_id: str) -> int:
-        """Return the key of a request's prompt. A warm-up has that of its stream."""
+        """Return the key of a request's prompt. A prefetch has that of its stream."""
         return self._keys[stream_id(request_id) or request_id]
 
     def _prompt(self, request_id: str) -> _Prompt:
@@ -130,17 +130,17 @@ class CrashChecker:
         for request_id, request in self._router.requests.items():
             if self._key(request_id) not in event.named_prompts:
                 continue
-            is_warm_up = bool(stream_id(request_id))
+            is_prefetch = bool(stream_id(request_id))
             attempt = self._router.active.get(request_id)
             if attempt is None:
-                if request.planning and not is_warm_up and request_id not in planned | answered:
+                if request.planning and not is_prefetch and request_id not in planned | answered:
                     raise _violated(f"{request_id} keeps a plan that was requested before {event}")
             elif (attempt.worker, attempt.epoch) != (event.worker, event.epoch):
-                must_stop = is_warm_up or not attempt.bound
+                must_stop = is_prefetch or not attempt.bound
                 if must_stop != (LoadReleased(attempt.assignment) in effects):
                     raise _violated(f"{attempt} {'runs on' if must_stop else 'was stopped'} after {event}")
-            elif is_warm_up:
-                self._coverage.add("crash", "warm-up-named")
+            elif is_prefetch:
+                self._coverage.add("crash", "prefetch-named")
 
     def _check_suspicion(self, request_id: str, *, is_suspect: bool) -> None:
         prompt = self._prompt(request_id)
@@ -149,7 +149,7 @@ class CrashChecker:
         if is_suspect != (self._now_ms < prompt.suspect_until_ms):
             raise _violated(f"{request_id} is wrongly treated as {'a' if is_suspect else 'no'} suspect")
         if is_suspect and stream_id(request_id):
-            raise _violated(f"{request_id} is a warm-up for a named prompt")
+            raise _violated(f"{request_id} is a prefetch for a named prompt")
 
     def _check_offer(self, effect: SendOffer) -> None:
         offer = effect.offer
@@ -159,7 +159,7 @@ class CrashChecker:
             raise _violated(f"{offer.assignment} has the key of another prompt")
         if offer.suspect:
             self._coverage.add("crash", "suspect-offered")
-        if not offer.request.warm_up:
+        if not offer.request.prefetch:
             self._losses[request_id].offered.add((effect.worker, offer.epoch))
 
 

@@ -1,6 +1,6 @@
-"""Checks when a router begins and ends warm-ups, and when it switches a stream to its successor.
+"""Checks when a router begins and ends prefetches, and when it switches a stream to its successor.
 
-Like `RouterChecker`, it knows only events and effects. A warm-up lasts as long as its deadline timer.
+Like `RouterChecker`, it knows only events and effects. A prefetch lasts as long as its deadline timer.
 """
 
 from __future__ import annotations
@@ -45,12 +45,12 @@ class _Source:
     stream: TrackedRequest
     assignment: AssignmentId
     process: Process
-    warmed: set[Process] = field(default_factory=set)  # Where a warm-up has completed.
+    warmed: set[Process] = field(default_factory=set)  # Where a prefetch has completed.
     is_answer_complete: bool = False
 
 
 @dataclass(slots=True)
-class _WarmUp:
+class _Prefetch:
     source: _Source
     process: Process | None = None  # Of its latest offer.
     is_stopping: bool = False  # Whether that offer has been cancelled.
@@ -63,53 +63,53 @@ class HandoverChecker:
         self._coverage = coverage
         self._router = router
         self._leaving = LeavingWorkers()
-        self._warm_ups: dict[str, _WarmUp] = {}  # By request id.
+        self._prefetches: dict[str, _Prefetch] = {}  # By request id.
         self._sources: dict[AssignmentId, _Source] = {}
 
     def __len__(self) -> int:
-        """Return the number of warm-ups that have not ended."""
-        return len(self._warm_ups)
+        """Return the number of prefetches that have not ended."""
+        return len(self._prefetches)
 
     def check(self, event: events.RouterEvent, effects: list[RouterEffect]) -> None:
         """Check the machine's reaction to `event` and update the model. Raises `ViolationError`."""
         if isinstance(event, LeavingWorkers):
             self._leaving = event
-        if isinstance(event, LeavingWorkers) or request_id_of(event) in self._warm_ups:
+        if isinstance(event, LeavingWorkers) or request_id_of(event) in self._prefetches:
             self._check_streams_are_unharmed(event, effects)
         for effect in effects:
             match effect:
                 case SetTimer(timer) if timer.kind is TimerKind.DEADLINE and stream_id(timer.request_id):
-                    if timer.request_id not in self._warm_ups:
-                        self._begin_warm_up(timer.request_id)
+                    if timer.request_id not in self._prefetches:
+                        self._begin_prefetch(timer.request_id)
                 case CancelTimer(timer) if timer.kind is TimerKind.DEADLINE:
-                    if self._warm_ups.pop(timer.request_id, None) and isinstance(event, LeavingWorkers):
+                    if self._prefetches.pop(timer.request_id, None) and isinstance(event, LeavingWorkers):
                         self._coverage.add("handover", "false-alarm")
-                case SendOffer() if effect.offer.assignment.request_id in self._warm_ups:
+                case SendOffer() if effect.offer.assignment.request_id in self._prefetches:
                     self._check_offer(effect)
-                case SendCancel(cancel=cancel) if self._is_active_warm_up(cancel.assignment):
-                    self._warm_ups[cancel.assignment.request_id].is_stopping = True
-                    self._coverage.add("handover", "waited-for-warm-up")
+                case SendCancel(cancel=cancel) if self._is_active_prefetch(cancel.assignment):
+                    self._prefetches[cancel.assignment.request_id].is_stopping = True
+                    self._coverage.add("handover", "waited-for-prefetch")
                 case CloseRoute(outcome=Outcome.HANDED_OVER):
                     self._check_switch(effect.assignment, effects)
-                case CloseRoute() if effect.assignment.request_id in self._warm_ups:
-                    self._record_outcome(self._warm_ups[effect.assignment.request_id], effect.outcome)
+                case CloseRoute() if effect.assignment.request_id in self._prefetches:
+                    self._record_outcome(self._prefetches[effect.assignment.request_id], effect.outcome)
                 case Deliver() if not isinstance(effect.delivery, TokensDelivery):
                     for source in self._sources.values():
                         if source.stream.origin == effect.origin:
                             source.is_answer_complete = isinstance(effect.delivery, CompletedDelivery)
         self._check_limits()
-        for request_id, warm_up in self._warm_ups.items():
-            if not self._is_needed(request_id, warm_up):
+        for request_id, prefetch in self._prefetches.items():
+            if not self._is_needed(request_id, prefetch):
                 raise _violated(f"{request_id} is no longer needed after {event}")
 
     def _check_streams_are_unharmed(self, event: events.RouterEvent, effects: list[RouterEffect]) -> None:
-        """Check that neither a suspicion nor the fate of a warm-up ends a stream's attempt, except by a switch."""
+        """Check that neither a suspicion nor the fate of a prefetch ends a stream's attempt, except by a switch."""
         for effect in effects:
             is_stream_ended = isinstance(effect, CloseRoute) and not stream_id(effect.assignment.request_id)
             if is_stream_ended and not (isinstance(event, events.Planned) and _is_switch(effect)):
                 raise _violated(f"{event} caused {effect}")
 
-    def _begin_warm_up(self, request_id: str) -> None:
+    def _begin_prefetch(self, request_id: str) -> None:
         name = stream_id(request_id)
         attempt = self._router.active.get(name)
         if attempt is None or not attempt.bound or (attempt.worker, attempt.epoch) not in self._leaving:
@@ -119,28 +119,28 @@ class HandoverChecker:
         if source is None or source.stream is not stream:
             source = _Source(stream, attempt.assignment, (attempt.worker, attempt.epoch))
             self._sources[attempt.assignment] = source
-        self._warm_ups[request_id] = _WarmUp(source)
+        self._prefetches[request_id] = _Prefetch(source)
 
     def _check_offer(self, effect: SendOffer) -> None:
         request = effect.offer.request
-        warm_up = self._warm_ups[request.request_id]
-        warm_up.process = (effect.worker, effect.offer.epoch)
-        warm_up.is_stopping = False
-        if warm_up.process in self._leaving:
+        prefetch = self._prefetches[request.request_id]
+        prefetch.process = (effect.worker, effect.offer.epoch)
+        prefetch.is_stopping = False
+        if prefetch.process in self._leaving:
             raise _violated(f"{request.request_id} was offered to {effect.worker}, which is leaving")
-        spec = warm_up.source.stream.spec
+        spec = prefetch.source.stream.spec
         generated = len(request.tokens) - spec.prompt_tokens
         expected = workload.build_request(spec, workload.output_tokens(spec, 0, generated), request.deadline_ms)
-        if not request.warm_up or request.max_new_tokens != 1 or request.tokens != expected.tokens:
-            raise _violated(f"{request} is not a warm-up for one token after those of {spec.name}")
+        if not request.prefetch or request.max_new_tokens != 1 or request.tokens != expected.tokens:
+            raise _violated(f"{request} is not a prefetch for one token after those of {spec.name}")
 
-    def _record_outcome(self, warm_up: _WarmUp, outcome: Outcome) -> None:
-        if outcome in (Outcome.COMPLETED, Outcome.DECLINED, Outcome.PAUSED):
-            self._coverage.add("handover", f"warm-up-{outcome.value}")
+    def _record_outcome(self, prefetch: _Prefetch, outcome: Outcome) -> None:
+        if outcome in (Outcome.COMPLETED, Outcome.DECLINED, Outcome.PREEMPTED):
+            self._coverage.add("handover", f"prefetch-{outcome.value}")
         if outcome is Outcome.COMPLETED:
-            assert warm_up.process is not None
-            warm_up.source.warmed.add(warm_up.process)
-            if warm_up.source.is_answer_complete:
+            assert prefetch.process is not None
+            prefetch.source.warmed.add(prefetch.process)
+            if prefetch.source.is_answer_complete:
                 self._coverage.add("handover", "outlived-answer")
 
     def _check_switch(self, assignment: AssignmentId, effects: list[RouterEffect]) -> None:
@@ -158,25 +158,25 @@ class HandoverChecker:
             raise _violated(f"{assignment} was stopped, but not offered at once to one of {sorted(source.warmed)}")
 
     def _check_limits(self) -> None:
-        sources = [warm_up.source for warm_up in self._warm_ups.values()]
+        sources = [prefetch.source for prefetch in self._prefetches.values()]
         _check_counts(Counter(source.stream.origin for source in sources), 1, "submission")
         _check_counts(Counter(source.process for source in sources), MAX_HANDOVERS_PER_WORKER, "leaving worker")
 
-    def _is_active_warm_up(self, assignment: AssignmentId) -> bool:
+    def _is_active_prefetch(self, assignment: AssignmentId) -> bool:
         attempt = self._router.active.get(assignment.request_id)
-        return assignment.request_id in self._warm_ups and attempt is not None and attempt.assignment == assignment
+        return assignment.request_id in self._prefetches and attempt is not None and attempt.assignment == assignment
 
-    def _is_needed(self, request_id: str, warm_up: _WarmUp) -> bool:
-        source = warm_up.source
+    def _is_needed(self, request_id: str, prefetch: _Prefetch) -> bool:
+        source = prefetch.source
         stream = source.stream
         if self._router.requests.get(stream.spec.name) is not stream:
-            # Only an accepted warm-up may finish for a long conversation's next turn.
+            # Only an accepted prefetch may finish for a long conversation's next turn.
             own_attempt = self._router.active.get(request_id)
             is_long = stream.spec.prompt_tokens + stream.delivered >= LONG_CONVERSATION_TOKENS
             return source.is_answer_complete and is_long and own_attempt is not None and own_attempt.accepted
         attempt = self._router.active.get(stream.spec.name)
-        if attempt is None:  # The stream was interrupted, and may wait until the warm-up has released its pages.
-            return warm_up.is_stopping and not stream.planning
+        if attempt is None:  # The stream was interrupted, and may wait until the prefetch has released its pages.
+            return prefetch.is_stopping and not stream.planning
         return attempt.assignment == source.assignment and source.process in self._leaving
 
 
@@ -186,4 +186,4 @@ def _is_switch(effect: RouterEffect) -> bool:
 
 def _check_counts(counts: Mapping[int, int] | Mapping[Process, int], limit: int, owner: str) -> None:
     if max(counts.values(), default=0) > limit:
-        raise _violated(f"one {owner} has more than {limit} warm-ups: {dict(counts)}")
+        raise _violated(f"one {owner} has more than {limit} prefetches: {dict(counts)}")

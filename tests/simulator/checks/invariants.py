@@ -35,8 +35,8 @@ class Invariant(StrEnum):
     """
 
     HANDOVER = "handover"
-    """A warm-up exists only while it is needed and within the limits on their number. Nothing is delivered or paused
-    for it. A stream switches only to a worker that a warm-up has prepared, and a false alarm fails nothing.
+    """A prefetch exists only while it is needed and within the limits on their number. Nothing is delivered or paused
+    for it. A stream switches only to a worker that a prefetch has prepared, and a false alarm fails nothing.
     """
 
     STARVATION = "starvation"

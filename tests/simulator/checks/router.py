@@ -60,7 +60,7 @@ class ActiveAttempt:
 
 @dataclass(slots=True)
 class TrackedRequest:
-    """The model's view of one submission that has not had its final delivery, or of a warm-up that has not ended."""
+    """The model's view of one submission that has not had its final delivery, or of a prefetch that has not ended."""
 
     spec: RequestSpec
     origin: int
@@ -80,7 +80,7 @@ class RouterChecker:
     """Checks every event that one router process handles.
 
     Attributes:
-        requests: The live requests by id, including warm-ups.
+        requests: The live requests by id, including prefetches.
         active: Their active attempts by request id.
     """
 
@@ -175,8 +175,8 @@ class RouterChecker:
                 applies = unanswered and event.assignment == assignment
             case events.WaitExpired():
                 applies = TimerId(TimerKind.WAIT, request_id, event.plan_id) in self._timers
-            case events.RequestOverdue():
-                applies = TimerId(TimerKind.OVERDUE, request_id, event.origin) in self._timers
+            case events.RequestStarved():
+                applies = TimerId(TimerKind.STARVED, request_id, event.origin) in self._timers
             case events.RequestCancelled() | events.DeadlineReached():
                 applies = request is not None and event.origin in (None, request.origin)
             case WorkerUnavailable():
@@ -240,7 +240,7 @@ class RouterChecker:
             case CancelTimer():
                 self._timers.discard(effect.timer)
                 if effect.timer.kind is TimerKind.DEADLINE and stream_id(effect.timer.request_id):
-                    self._record_end_of_warm_up(effect.timer.request_id)
+                    self._record_end_of_prefetch(effect.timer.request_id)
             case PlanRequested():
                 request = self.requests[effect.request_id]
                 request.plan_id, request.planning = effect.plan_id, True
@@ -263,17 +263,17 @@ class RouterChecker:
                     del self.active[effect.assignment.request_id]
 
     def _record_deadline(self, timer: TimerId) -> None:
-        """A warm-up has neither a submission nor a final delivery, so its deadline timer marks its start and end."""
+        """A prefetch has neither a submission nor a final delivery, so its deadline timer marks its start and end."""
         request_id = timer.request_id
         deadline = timer.event()
         assert isinstance(deadline, events.DeadlineReached)
         if stream_id(request_id) and request_id not in self.requests:
-            spec = workload.warm_up_spec(self._specs[stream_id(request_id)], request_id)
+            spec = workload.prefetch_spec(self._specs[stream_id(request_id)], request_id)
             self.requests[request_id] = TrackedRequest(spec, deadline.origin, delivered=0)
         request = self.requests[request_id]
         request.delivered_at_timer = request.delivered
 
-    def _record_end_of_warm_up(self, request_id: str) -> None:
+    def _record_end_of_prefetch(self, request_id: str) -> None:
         if request_id in self.active:
             raise Invariant.FENCING.violated(f"{request_id} ended while its attempt is active")
         del self.requests[request_id]
@@ -281,7 +281,7 @@ class RouterChecker:
     def _record_delivery(self, effect: Deliver) -> None:
         delivery, usage = effect.delivery, effect.delivery.usage
         if stream_id(delivery.request_id):
-            raise Invariant.HANDOVER.violated(f"{delivery} is for a warm-up")
+            raise Invariant.HANDOVER.violated(f"{delivery} is for a prefetch")
         request = self._by_origin.get(effect.origin)
         if request is None or request.spec.name != delivery.request_id:
             raise Invariant.TERMINATION.violated(f"{delivery} is for a submission that has ended or never existed")
@@ -314,7 +314,7 @@ class RouterChecker:
         if (phase is Phase.WAITING) != (reason is not None):
             return f"is {'' if reason else 'not '}queued"
         # Every heartbeat wakes requests that wait for capacity. The other reasons each need an event of their own.
-        if reason in (WaitReason.NO_WORKER, WaitReason.SUSPECT, WaitReason.WARM_UP):
+        if reason in (WaitReason.NO_WORKER, WaitReason.SUSPECT, WaitReason.PREFETCH):
             return "" if TimerId(TimerKind.WAIT, request_id, request.plan_id) in self._timers else "has no wait timer"
         if reason is WaitReason.OFFER_SLOT and not (
             any(not other.accepted for other in self.active.values())
@@ -361,7 +361,7 @@ def request_id_of(event: events.RouterEvent) -> str:
             return event.result.assignment.request_id
         case events.Planned() | events.WaitExpired() | events.RequestCancelled() | events.DeadlineReached():
             return event.request_id
-        case events.RequestOverdue():
+        case events.RequestStarved():
             return event.request_id
         case events.Submitted():
             return event.submission.request.request_id

@@ -3,7 +3,7 @@
 Every offer must get one justified answer, and every cancel must stop its assignment. An assignment that has ended or
 been cancelled must not send or start anything. An attempt sends one delta and then token runs, and its result
 counts them. Lanes must be shared evenly, since simulated tenants have equal weights. A reservation must cover
-its output and grow before it runs out, and every pause needs a reason, which a warm-up never is.
+its output and grow before it runs out, and every preempt needs a reason, which a prefetch never is.
 Suspects run one at a time until their first token, and a crash report names the prompts in their first step.
 """
 
@@ -20,10 +20,11 @@ from segue.protocol.messages import (
     GenerationRequest,
     Offer,
     ResultStatus,
-    SavedRoom,
+    StarvationReservation,
     Tier,
 )
 from segue_worker.controller import events
+from segue_worker.controller.config import WORKER_CONFIG
 from segue_worker.controller.effects import (
     EmitDelta,
     EmitResult,
@@ -38,9 +39,8 @@ from segue_worker.controller.effects import (
     Stop,
     WorkerEffect,
 )
-from segue_worker.controller.knobs import WORKER_KNOBS
-from segue_worker.controller.saved_room import TICKET_MS
 from segue_worker.controller.shares import PREFILL_STEPS_AHEAD
+from segue_worker.controller.starvation import TICKET_MS
 from segue_worker.controller.state import ACCOUNTING_TOKENS
 from tests.simulator.checks.invariants import Invariant, ViolationError
 from tests.simulator.core import workload
@@ -58,10 +58,10 @@ class _TrackedAssignment:
     received_ms: float
     prompt_key: int
     suspect: bool
-    overdue: bool = False
+    starved: bool = False
     reserved: int = 0  # Output tokens, counting the last `Grow` unless it was refused.
     reserved_before: int = 0
-    starved: bool = False  # Its last `Grow` was refused.
+    growth_refused: bool = False  # Its last `Grow` was refused.
     generated: int = 0
     reserving: bool = False
     accepted: bool = False
@@ -96,12 +96,16 @@ class WorkerChecker:
         self._epoch = 0
         self._draining = False
         self._drain_expired = False
-        self._may_save_until_ms: dict[str, float] = {}  # By the id of a request that was declined with `save_room`.
+        self._may_save_until_ms: dict[
+            str, float
+        ] = {}  # By the id of a request that was declined with `reserve_if_declined`.
         self._asked_to_save: set[AssignmentId] = set()
         self._asked_tokens: dict[str, int] = {}  # The input lengths of those requests.
-        self._saved: dict[str, tuple[SavedRoom, int]] = {}  # By request id: the last report, and the request's input.
+        self._saved: dict[
+            str, tuple[StarvationReservation, int]
+        ] = {}  # By request id: the last report, and the request's input.
         self._has_growth_timer = False
-        self._now_ms = self._paused_ms = 0.0
+        self._now_ms = self._preempted_ms = 0.0
 
     def check(self, event: events.WorkerEvent, effects: list[WorkerEffect], now_ms: float) -> None:
         """Check the machine's reaction to `event` and update the model. Raises `ViolationError`."""
@@ -139,11 +143,11 @@ class WorkerChecker:
                 before[key].closed = True
         for effect in effects:
             self._record_effect(effect)
-        if isinstance(event, events.ReservationRefused) and not _pauses(effects):
+        if isinstance(event, events.ReservationRefused) and not _preempts(effects):
             refused = self.assignments.pop(event.assignment)
             if not refused.closed and not any(isinstance(effect, Reply) for effect in effects):
                 raise self._violation(f"{event} did not decline the offer")
-        for key in (*cancelled, *_pauses(effects)):
+        for key in (*cancelled, *_preempts(effects)):
             state = before[key]
             if not state.closed:
                 raise self._violation(f"{event} sent no result for {key}")
@@ -151,14 +155,14 @@ class WorkerChecker:
                 raise self._violation(f"{event} did not stop {key}")
             if not state.accepted and not state.reserving:  # It was waiting for room, and had no pages.
                 del self.assignments[key]
-        if _pauses(effects):
-            self._paused_ms = now_ms
-        self._check_warm_ups(event, effects, before)
+        if _preempts(effects):
+            self._preempted_ms = now_ms
+        self._check_prefetches(event, effects, before)
         self._check_shares()
         self._check_growth(event, effects)
-        for key in _pauses(effects):
+        for key in _preempts(effects):
             if key not in cancelled:
-                self._check_pause(event, before[key])
+                self._check_preempt(event, before[key])
 
     def check_report(self, report: CrashReport) -> None:
         """Check that a report names exactly the prompts that the engine has begun and that have no token."""
@@ -168,7 +172,7 @@ class WorkerChecker:
 
     def _record_saved_room(self, event: events.WorkerEvent, effects: list[WorkerEffect], now_ms: float) -> None:
         """Note for which requests the worker may be saving room, and check that its replies list no others."""
-        if isinstance(event, events.OfferReceived) and event.offer.save_room:
+        if isinstance(event, events.OfferReceived) and event.offer.reserve_if_declined:
             self._asked_to_save.add(event.offer.assignment)
             self._asked_tokens.setdefault(event.offer.request.request_id, len(event.offer.request.tokens))
         self._may_save_until_ms = {key: until for key, until in self._may_save_until_ms.items() if now_ms < until}
@@ -179,41 +183,41 @@ class WorkerChecker:
                 self._may_save_until_ms[reply.assignment.request_id] = now_ms + TICKET_MS
             self._saved = {
                 room.request_id: (replace(room, spare_tokens=0), self._asked_tokens[room.request_id])
-                for room in reply.load.saved
+                for room in reply.load.starvation_reservations
                 if room.request_id in self._asked_tokens
             }
-            if any(room.request_id not in self._may_save_until_ms for room in reply.load.saved):
+            if any(room.request_id not in self._may_save_until_ms for room in reply.load.starvation_reservations):
                 raise Invariant.FAIRNESS.violated(f"{self._spec.name} saves room that no router needs: {reply}")
 
     def _live(self) -> list[_TrackedAssignment]:
         return [state for state in self.assignments.values() if not state.closed]
 
-    def _loading_warm_ups(self) -> int:
+    def _loading_prefetches(self) -> int:
         return sum(self._loads_context(state.request) for state in self._live())
 
     def _loads_context(self, request: GenerationRequest) -> bool:
-        """Return whether a request is a warm-up that does not follow an earlier one on this worker."""
-        return request.warm_up and request.preferred_worker != self._spec.name
+        """Return whether a request is a prefetch that does not follow an earlier one on this worker."""
+        return request.prefetch and request.preferred_worker != self._spec.name
 
-    def _check_warm_ups(
+    def _check_prefetches(
         self, event: events.WorkerEvent, effects: list[WorkerEffect], before: dict[AssignmentId, _TrackedAssignment]
     ) -> None:
         violated, name = Invariant.HANDOVER.violated, self._spec.name
-        if self._loading_warm_ups() > self._spec.max_warm_ups:
-            raise violated(f"{name} loads {self._loading_warm_ups()} warm-ups at once")
-        warm_ups = [state for state in self._live() if state.request.warm_up]
-        if warm_ups and self._draining:
-            raise violated(f"{name} is draining, but runs {warm_ups[0].request.request_id}")
-        if any(not (state.accepted or state.reserving) for state in warm_ups):
-            raise violated(f"a warm-up claims room on {name} after {event}")
-        paused = [key for key in _pauses(effects) if not before[key].request.warm_up]
-        if paused and isinstance(event, events.GrowthRefused) and any(state.accepted for state in warm_ups):
-            raise violated(f"{name} paused {paused} for lack of room, although a warm-up holds some")
-        # Only these events pause an answer for its pages. After any other, the reason is its lane.
-        if paused and not isinstance(event, _EVENTS_THAT_FREE_PAGES):
+        if self._loading_prefetches() > self._spec.max_prefetches:
+            raise violated(f"{name} loads {self._loading_prefetches()} prefetches at once")
+        prefetches = [state for state in self._live() if state.request.prefetch]
+        if prefetches and self._draining:
+            raise violated(f"{name} is draining, but runs {prefetches[0].request.request_id}")
+        if any(not (state.accepted or state.reserving) for state in prefetches):
+            raise violated(f"a prefetch claims room on {name} after {event}")
+        preempted = [key for key in _preempts(effects) if not before[key].request.prefetch]
+        if preempted and isinstance(event, events.GrowthRefused) and any(state.accepted for state in prefetches):
+            raise violated(f"{name} preempted {preempted} for lack of room, although a prefetch holds some")
+        # Only these events preempt an answer for its pages. After any other, the reason is its lane.
+        if preempted and not isinstance(event, _EVENTS_THAT_FREE_PAGES):
             started = [before[effect.assignment] for effect in effects if isinstance(effect, StartRun)]
-            if len(paused) > sum(not state.request.warm_up for state in started):
-                raise violated(f"{name} paused {paused} to give a warm-up a lane")
+            if len(preempted) > sum(not state.request.prefetch for state in started):
+                raise violated(f"{name} preempted {preempted} to give a prefetch a lane")
 
     def _check_shares(self) -> None:
         live = self._live()
@@ -230,7 +234,7 @@ class WorkerChecker:
             if state.suspect and (on_trial or is_stopping):
                 continue
             waits = state.accepted and not (state.restoring or state.submitted or _may_await_prefills(state, live))
-            may_claim = lanes[state.tenant] + 1 < most and not state.request.warm_up
+            may_claim = lanes[state.tenant] + 1 < most and not state.request.prefetch
             if waits and (lanes.total() < self._spec.lanes or may_claim):
                 raise Invariant.FAIRNESS.violated(f"{state.tenant} waits on {self._spec.name}, whose lanes are {lanes}")
 
@@ -247,37 +251,37 @@ class WorkerChecker:
             return
         if not any(isinstance(effect, Grow) and effect.assignment == event.assignment for effect in effects):
             return
-        # The machine also counts on the pages of recent pauses, so only a worker without any is checked.
+        # The machine also counts on the pages of recent preempts, so only a worker without any is checked.
         state, available = self.assignments[event.assignment], event.pages.free + event.pages.evictable
-        has_had_turn = state.preemptible and state.generated >= spec.turn_tokens
-        if has_had_turn and not state.closed and self._now_ms > self._paused_ms + _SETTLE_MS:
+        has_had_turn = state.preemptible and state.generated >= spec.quantum_tokens
+        if has_had_turn and not state.closed and self._now_ms > self._preempted_ms + _SETTLE_MS:
             for room, tokens in self._saved.values() if len(self._live()) == len(self.assignments) else ():
                 is_unmet = room.request_id in self._may_save_until_ms and available * spec.page_tokens < tokens
                 if is_unmet and room.tenant == state.request.tenant_tag and room.holds_back(state.request, 1):
                     raise Invariant.FAIRNESS.violated(f"{event.assignment} grew into {room}")
 
-    def _check_pause(self, event: events.WorkerEvent, victim: _TrackedAssignment) -> None:
+    def _check_preempt(self, event: events.WorkerEvent, victim: _TrackedAssignment) -> None:
         request = victim.request
-        live = [state for state in self._live() if not state.request.warm_up]
+        live = [state for state in self._live() if not state.request.prefetch]
         own = [state for state in live if state.tenant == victim.tenant]
-        is_ordinary = not request.warm_up and request.priority >= 0
+        is_ordinary = not request.prefetch and request.priority <= 0
         if isinstance(event, events.GrowthRefused) and is_ordinary:
-            peers = (one for one in own if one.request.priority == request.priority and not one.overdue)
+            peers = (one for one in own if one.request.priority == request.priority and not one.starved)
             younger = (one for one in peers if one.received_ms > victim.received_ms and one.accepted)
             if victim.submitted and len(own) == len(live) and any(younger):
                 raise Invariant.FAIRNESS.violated(f"{request.request_id} lost its room before a younger answer")
         is_too_long = victim.input_tokens + victim.generated >= self._spec.longest_sequence
         is_unavoidable = is_too_long or isinstance(event, events.GrowthRefused)
         if not (victim.preemptible or is_unavoidable):
-            raise Invariant.NON_PREEMPTIBLE.violated(f"{event} paused {request.request_id}, which could have run on")
+            raise Invariant.NON_PREEMPTIBLE.violated(f"{event} preempted {request.request_id}, which could have run on")
         has_reason = (
             len(own) < len(live)
             or (request.is_background and not all(state.request.is_background for state in own))
             or is_unavoidable
-            or (victim.generated >= self._spec.turn_tokens and bool(own or self._may_save_until_ms))
+            or (victim.generated >= self._spec.quantum_tokens and bool(own or self._may_save_until_ms))
         )
         if not has_reason:
-            raise Invariant.FAIRNESS.violated(f"{self._spec.name} paused {victim.tenant} although it is alone")
+            raise Invariant.FAIRNESS.violated(f"{self._spec.name} preempted {victim.tenant} although it is alone")
 
     def _cancels(self, event: events.WorkerEvent, key: AssignmentId, state: _TrackedAssignment) -> bool:
         """Return whether `event` must cancel the given assignment."""
@@ -290,7 +294,7 @@ class WorkerChecker:
             case events.CancelReceived(cancel):
                 return cancel.epoch == self._epoch and cancel.assignment == key
             case events.DrainRequested():
-                return state.request.warm_up
+                return state.request.prefetch
             case events.TunnelLost():
                 return event.tunnel == state.tunnel
             case events.DrainExpired():
@@ -312,9 +316,11 @@ class WorkerChecker:
         margin_ms = max(_QUEUE_MARGIN_RATIO * offer.candidate.queue_ms, spec.queue_margin_ms)
         if offer.candidate.tier in (Tier.GPU, Tier.INFLIGHT, Tier.RAM, Tier.SSD):
             margin_ms = max(margin_ms, offer.candidate.cached_tokens * offer.candidate.prefill_ms_per_token)
-        has_begun = len(offer.request.tokens) > offer.request.output_start or offer.request.warm_up
-        is_new = not (has_begun or self._draining or offer.overdue_ms or offer.suspect)
-        has_too_many_warm_ups = self._loads_context(offer.request) and self._loading_warm_ups() >= spec.max_warm_ups
+        has_begun = len(offer.request.tokens) > offer.request.output_start or offer.request.prefetch
+        is_new = not (has_begun or self._draining or offer.starved_ms or offer.suspect)
+        has_too_many_prefetches = (
+            self._loads_context(offer.request) and self._loading_prefetches() >= spec.max_prefetches
+        )
         is_full = len(self.assignments) >= spec.max_requests
         conditions = {
             DeclineReason.WRONG_EPOCH: offer.epoch != self._epoch,
@@ -323,17 +329,17 @@ class WorkerChecker:
             DeclineReason.DEADLINE_PASSED: offer.request.deadline_ms < 1,
             DeclineReason.DUPLICATE: offer.assignment in self.assignments,
             DeclineReason.DRAINING: self._draining and (self._drain_expired or not _is_continuation(offer)),
-            DeclineReason.QUEUE_FULL: is_full or has_too_many_warm_ups,
+            DeclineReason.QUEUE_FULL: is_full or has_too_many_prefetches,
             DeclineReason.QUEUE_LONGER: is_new and event.queue_ms > offer.candidate.queue_ms + margin_ms,
         }
         reasons = [reason for reason, applies in conditions.items() if applies]
         may_claim = reasons[0] is DeclineReason.QUEUE_FULL if reasons else may_grow
-        claims = may_claim and bool(_pauses(effects))
+        claims = may_claim and bool(_preempts(effects))
         match answers:
             case [] | [Reserve()] if claims or (answers and not reasons):
                 received_ms = self._now_ms - offer.request.age_ms
                 self.assignments[offer.assignment] = _TrackedAssignment(
-                    event.tunnel, offer.request, received_ms, offer.prompt_key, offer.suspect, bool(offer.overdue_ms)
+                    event.tunnel, offer.request, received_ms, offer.prompt_key, offer.suspect, bool(offer.starved_ms)
                 )
                 return effects
             case [Reply(reply=reply) as decline] if reply.assignment == offer.assignment and not reply.accepted:
@@ -405,7 +411,7 @@ class WorkerChecker:
 def _is_continuation(offer: Offer) -> bool:
     """Return whether a draining worker must take an offer: a stream that has begun, or a conversation that it holds."""
     request, candidate = offer.request, offer.candidate
-    if request.warm_up:
+    if request.prefetch:
         return False
     is_local = candidate.tier in (Tier.GPU, Tier.INFLIGHT, Tier.RAM, Tier.SSD)
     has_begun = len(request.tokens) > request.output_start
@@ -416,12 +422,12 @@ def _may_await_prefills(state: _TrackedAssignment, live: list[_TrackedAssignment
     """Return whether a long prompt may leave a lane idle, because the engine has enough of its tenant's prompts."""
     prompts = [one.input_tokens for one in live if one.tenant == state.tenant and one.submitted and not one.generated]
     ahead = sum(prompts) - max(prompts, default=0)
-    return state.input_tokens > ACCOUNTING_TOKENS and ahead >= PREFILL_STEPS_AHEAD * WORKER_KNOBS.step_tokens
+    return state.input_tokens > ACCOUNTING_TOKENS and ahead >= PREFILL_STEPS_AHEAD * WORKER_CONFIG.step_tokens
 
 
-def is_pause(effect: WorkerEffect) -> bool:
-    return isinstance(effect, EmitResult) and effect.result.status is ResultStatus.PAUSED
+def is_preemption(effect: WorkerEffect) -> bool:
+    return isinstance(effect, EmitResult) and effect.result.status is ResultStatus.PREEMPTED
 
 
-def _pauses(effects: list[WorkerEffect]) -> list[AssignmentId]:
-    return [effect.result.assignment for effect in effects if isinstance(effect, EmitResult) and is_pause(effect)]
+def _preempts(effects: list[WorkerEffect]) -> list[AssignmentId]:
+    return [effect.result.assignment for effect in effects if isinstance(effect, EmitResult) and is_preemption(effect)]

@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass, fields
 from enum import Enum
 
-from segue.protocol.messages import GROWTH_TOKENS, TURN_TOKENS
+from segue.protocol.messages import GROWTH_TOKENS, QUANTUM_TOKENS
 
 OBJECT_STORE = "object"
 OPERATIONS = ("prefill", "decode", "ram", "ssd", "peer", "object")
@@ -144,9 +144,9 @@ class WorkerSpec:
     reports_lane: bool = True
     start_ms: float = 0.0
     growth_tokens: int = GROWTH_TOKENS
-    turn_tokens: int = TURN_TOKENS
+    quantum_tokens: int = QUANTUM_TOKENS
     max_lane_wait_ms: float = 30_000.0
-    max_warm_ups: int = 4
+    max_prefetches: int = 4
 
     @property
     def longest_sequence(self) -> int:
@@ -155,7 +155,7 @@ class WorkerSpec:
 
 @dataclass(frozen=True, slots=True)
 class Settings:
-    """The shape of the cluster, its latencies, and controller knobs under their usual names.
+    """The shape of the cluster, its latencies, and controller config under their usual names.
 
     Attributes:
         tunnels: Tunnels from each router to each worker.
@@ -181,7 +181,7 @@ class Settings:
     max_attempts: int = 6
     max_queue_size: int = 64
     max_queue_wait_ms: float = 15_000.0
-    overdue_ms: float = 2_000.0
+    starved_ms: float = 2_000.0
     no_coverage_wait_ms: float = 60_000.0
     restart_ms: float = 300.0
     checkpoints: bool = True

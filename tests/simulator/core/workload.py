@@ -24,7 +24,7 @@ GROUP = "full-kv1-d4-float32"
 MODEL_NAME = "m"
 BYTES_PER_TOKEN = 32
 STOP_TOKEN = 999
-WARM_UP_TOKEN = 998  # No answer contains it, so a client that receives it notices.
+PREFETCH_TOKEN = 998  # No answer contains it, so a client that receives it notices.
 
 
 def model(max_context: int) -> Model:
@@ -33,8 +33,8 @@ def model(max_context: int) -> Model:
     return Model(FINGERPRINT, groups, CHUNK_TOKENS, max_context=max_context)
 
 
-def warm_up_spec(stream: RequestSpec, request_id: str) -> RequestSpec:
-    """Describe one of a stream's warm-ups, as far as its output goes."""
+def prefetch_spec(stream: RequestSpec, request_id: str) -> RequestSpec:
+    """Describe one of a stream's prefetches, as far as its output goes."""
     return replace(stream, name=request_id, max_new_tokens=1, output_tokens=-1)
 
 

@@ -103,7 +103,7 @@ def _bad_attempt_message(router: RouterNode, selector: int) -> bool:
     else:
         # These must take effect: they look like a failure or a pause that overtook the acceptance.
         choices.append(ResultReceived(worker, Result(assignment, epoch, ResultStatus.FAILED, error="device error")))
-        choices.append(ResultReceived(worker, Result(assignment, epoch, ResultStatus.PAUSED)))
+        choices.append(ResultReceived(worker, Result(assignment, epoch, ResultStatus.PREEMPTED)))
     choice = choices[selector % len(choices)]
     if isinstance(choice, TokenRun):
         router.inject_run(assignment, choice)

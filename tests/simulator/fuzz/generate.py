@@ -129,7 +129,7 @@ def _settings(rng: random.Random, large_cache: bool) -> Settings:
         coalesce_min_prefill_ms=rng.choice((20.0, 60.0, 300.0)),
         max_queue_size=rng.choice((1, 2, 8, 64)),
         max_attempts=rng.choice((3, 6)),
-        overdue_ms=rng.choice((10.0, 100.0, 2_000.0)),
+        starved_ms=rng.choice((10.0, 100.0, 2_000.0)),
         no_coverage_wait_ms=rng.choice((0.0, 100.0, 3_000.0, 3_000.0)),
         heartbeat_ms=300.0,
         expiry_ms=900.0,
@@ -155,7 +155,7 @@ def _requests(rng: random.Random, settings: Settings) -> tuple[RequestSpec, ...]
                 ),
                 deadline_ms=round(rng.choice((60.0, 150.0, 400.0, 2_000.0, 4_000.0, 4_000.0)) * rng.uniform(0.8, 1.2)),
                 tenant=rng.choice(("t", "u")),
-                priority=rng.randint(0, 1),
+                priority=-rng.randint(0, 1),
                 model="m" if rng.random() > 0.01 else "unknown-model",
                 router=rng.randrange(settings.routers),
                 crashes_worker=(poison := rng.random()) < 0.03,
@@ -188,14 +188,14 @@ def _add_long_answers(
     rng: random.Random, settings: Settings, requests: tuple[RequestSpec, ...]
 ) -> tuple[Settings, tuple[RequestSpec, ...]]:
     """Lengthen most answers and shrink the KV caches, so that answers compete for room and some outgrow a worker."""
-    growth_tokens, turn_tokens = rng.choice((4, 8, 16)), rng.choice((8, 24, 1_024))
+    growth_tokens, quantum_tokens = rng.choice((4, 8, 16)), rng.choice((8, 24, 1_024))
     workers = tuple(
         replace(
             worker,
             lanes=worker.lanes + 1,
             pages=rng.randint(6, 9) * 16 // worker.page_tokens,
             growth_tokens=growth_tokens,
-            turn_tokens=turn_tokens,
+            quantum_tokens=quantum_tokens,
             max_lane_wait_ms=200.0,
         )
         for worker in settings.workers
@@ -214,11 +214,11 @@ def _add_long_answers(
 def _add_handovers(rng: random.Random, schedule: Schedule) -> Schedule:
     """Lengthen the answers, and let workers leave under them. Sometimes the prompts become one long conversation."""
     is_conversation = rng.random() < 0.2
-    has_room = is_conversation or rng.random() < 0.6
+    has_capacity = is_conversation or rng.random() < 0.6
 
     def enlarge(worker: WorkerSpec) -> WorkerSpec:
-        worker = replace(worker, max_warm_ups=rng.choice((1, 1, 4)), decode_ms=rng.choice((20.0, 30.0)), start_ms=0.0)
-        if has_room:
+        worker = replace(worker, max_prefetches=rng.choice((1, 1, 4)), decode_ms=rng.choice((20.0, 30.0)), start_ms=0.0)
+        if has_capacity:
             worker = replace(worker, lanes=rng.randint(2, 7), max_requests=8, pages=3 * worker.pages, context=512)
         if is_conversation:
             worker = replace(worker, page_tokens=256, pages=rng.randint(12, 24), context=4_096, advertised_context=0)
@@ -289,7 +289,7 @@ def _add_crashes(rng: random.Random, schedule: Schedule) -> Schedule:
     faults = list(schedule.faults)
     crashes = [(_busy_time(rng, requests), rng.choice(settings.workers).name) for _ in range(rng.randint(1, 4))]
     for drain in (fault for fault in schedule.faults if fault.kind is FaultKind.DRAIN):
-        # A slow prefill keeps the warm-ups of the draining worker's streams in flight until the crash.
+        # A slow prefill keeps the prefetches of the draining worker's streams in flight until the crash.
         successor = rng.choice([worker.name for worker in settings.workers if worker.name != drain.target])
         faults.append(Fault(drain.at_ms, FaultKind.SLOW, successor, "prefill", duration_ms=200.0, n=30))
         crashes.append((drain.at_ms + rng.uniform(40, 200), successor))

@@ -56,7 +56,7 @@ class _Stage(Enum):
 class _Job:
     assignment: AssignmentId
     request: GenerationRequest
-    spec: RequestSpec  # For a warm-up, that of its stream.
+    spec: RequestSpec  # For a prefetch, that of its stream.
     tokens: tuple[int, ...]  # The input and the tokens sampled so far.
     reserved: int  # The output tokens that its reservation covers.
     stage: _Stage = _Stage.RESERVED
@@ -81,17 +81,17 @@ class _Job:
 
     @property
     def remaining_tokens(self) -> int:
-        if self.request.warm_up:
+        if self.request.prefetch:
             return self.input_length + self.request.max_new_tokens - len(self.tokens)
         return workload.output_length(self.spec) - self.output_index
 
     @property
     def finish_reason(self) -> FinishReason:
-        return FinishReason.LENGTH if self.request.warm_up else workload.finish_reason(self.spec)
+        return FinishReason.LENGTH if self.request.prefetch else workload.finish_reason(self.spec)
 
     def next_tokens(self, count: int) -> tuple[int, ...]:
-        if self.request.warm_up:
-            return (workload.WARM_UP_TOKEN,) * count
+        if self.request.prefetch:
+            return (workload.PREFETCH_TOKEN,) * count
         return workload.output_tokens(self.spec, self.output_index, self.output_index + count)
 
 

@@ -11,10 +11,10 @@ from enum import IntEnum
 
 from segue.protocol.messages import RankedCandidate, Tier
 from segue_router.controller.effects import PlanRequested
+from segue_router.routing.config import FactConfig
 from segue_router.routing.coverage import Coverage
 from segue_router.routing.fact_cache import FactCache
 from segue_router.routing.fleet import Fleet
-from segue_router.routing.knobs import FactKnobs
 from segue_router.routing.match import Variant
 from segue_router.routing.plan import Obstacle, ObstacleKind, Plan
 from segue_router.routing.steps import HasMore, LookUp, plan_steps
@@ -24,7 +24,7 @@ from tests.simulator.nodes.process import SimulatedProcess
 
 _PLAN_MS = 0.1
 _LOOKUP_TIMEOUT_MS = 50.0
-_FACT_KNOBS = FactKnobs(ttl_ms=500.0)
+_FACT_CONFIG = FactConfig(ttl_ms=500.0)
 
 
 class PlanDefect(IntEnum):
@@ -46,7 +46,7 @@ class Planner:
         self.fleet, self._router, self._deliver = fleet, router, deliver
         policy = PoolPolicy(no_coverage_wait_s=env.settings.no_coverage_wait_ms / 1_000)
         self.coverage = Coverage(fleet, lambda: policy, may_call=lambda _: False)
-        self.facts = FactCache(_FACT_KNOBS)
+        self.facts = FactCache(_FACT_CONFIG)
         self.defects: list[PlanDefect] = []
         self._model = workload.model(max(spec.advertised_context or spec.context for spec in env.settings.workers))
         self._model_resolved = False
@@ -63,7 +63,7 @@ class Planner:
             lambda: queue.now,
             effect.avoid,
             skip_fast_path=effect.skip_fast_path,
-            save_room=effect.save_room,
+            reserve_if_declined=effect.reserve_if_declined,
             suspect=effect.suspect,
         )
         self._router.call_later(_PLAN_MS, self._advance, effect, steps)

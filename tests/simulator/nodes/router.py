@@ -26,6 +26,7 @@ from segue.protocol.messages import (
 from segue.protocol.wire.codec import read_run
 from segue.protocol.wire.convert import from_proto
 from segue_router.controller import events
+from segue_router.controller.config import RouterConfig
 from segue_router.controller.effects import (
     CancelTimer,
     CloseRoute,
@@ -37,13 +38,12 @@ from segue_router.controller.effects import (
     SetTimer,
     TimerId,
 )
-from segue_router.controller.knobs import RouterKnobs
 from segue_router.controller.machine import RouterMachine
 from segue_router.controller.output import Output
 from segue_router.routing import discovery
+from segue_router.routing.config import DiscoveryConfig, RoutingConfig
 from segue_router.routing.feedback import AttemptJudged, AttemptMeasured, LoadAssumed, LoadReleased, OfferAccepted
 from segue_router.routing.fleet import Fleet, LeavingWorkers
-from segue_router.routing.knobs import DiscoveryKnobs, RoutingKnobs
 from segue_router.routing.plan import Plan
 from tests.simulator.checks.crashes import CrashChecker
 from tests.simulator.checks.handovers import HandoverChecker
@@ -65,22 +65,24 @@ class RouterNode(SimulatedProcess):
     def start(self) -> None:
         super().start()
         settings, coverage = self.env.settings, self.env.coverage
-        knobs = RouterKnobs(
+        config = RouterConfig(
             offer_timeout_ms=settings.offer_timeout_ms,
             max_inflight_offers=settings.max_inflight_offers,
             max_attempts=settings.max_attempts,
             max_queue_size=settings.max_queue_size,
             max_queue_wait_ms=settings.max_queue_wait_ms,
-            overdue_ms=settings.overdue_ms,
+            starved_ms=settings.starved_ms,
         )
-        self.machine = RouterMachine(knobs, fence=coverage.fence)
+        self.machine = RouterMachine(config, fence=coverage.fence)
         self.machine.reached = coverage.router_transitions
         self.registry = discovery.WorkerRegistry(
-            DiscoveryKnobs(settings.expiry_ms, unresponsive_ms=settings.unresponsive_ms)
+            DiscoveryConfig(settings.expiry_ms, unresponsive_ms=settings.unresponsive_ms)
         )
         self.registry.rejected = coverage.rejections
         self.fleet = Fleet(
-            RoutingKnobs(prefix_copies=settings.prefix_copies, coalesce_min_prefill_ms=settings.coalesce_min_prefill_ms)
+            RoutingConfig(
+                prefix_copies=settings.prefix_copies, coalesce_min_prefill_ms=settings.coalesce_min_prefill_ms
+            )
         )
         self.planner = Planner(self, self.fleet, self._deliver_plan)
         self.checker = RouterChecker(self.machine, self.env.requests, settings.always_fits)
@@ -111,7 +113,7 @@ class RouterNode(SimulatedProcess):
             "requests": len(self.machine),
             "queued": self.machine.waiting,
             "handovers": self.machine.handovers,
-            "warm-ups": len(self._handover_checker),
+            "prefetches": len(self._handover_checker),
             "attempts": len(self.checker.active),
             "timers": len(self._timers),
             "routes": len(self._routes),

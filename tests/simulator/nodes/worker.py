@@ -22,6 +22,7 @@ from segue.protocol.messages import (
     TunnelValue,
 )
 from segue_worker.controller import events
+from segue_worker.controller.config import WorkerConfig
 from segue_worker.controller.effects import (
     EmitDelta,
     EmitResult,
@@ -36,13 +37,12 @@ from segue_worker.controller.effects import (
     Stop,
     WorkerEffect,
 )
-from segue_worker.controller.knobs import WorkerKnobs
 from segue_worker.controller.machine import WorkerMachine
 from segue_worker.controller.state import Phase
 from segue_worker.paging.errors import InsufficientPagesError, PrefixGoneError
 from segue_worker.paging.ranges import CheckpointRange
 from tests.simulator.checks.invariants import Invariant
-from tests.simulator.checks.worker import WorkerChecker, is_pause
+from tests.simulator.checks.worker import WorkerChecker, is_preemption
 from tests.simulator.core import workload
 from tests.simulator.core.event_queue import Action
 from tests.simulator.core.network import Tunnel
@@ -70,17 +70,17 @@ class WorkerNode(SimulatedProcess):
     def __init__(self, env: Environment, spec: WorkerSpec) -> None:
         super().__init__(env, spec.name)
         self.spec = spec
-        knobs = WorkerKnobs(
+        config = WorkerConfig(
             spec.max_requests,
             spec.lanes,
             page_tokens=spec.page_tokens,
             queue_margin_ms=spec.queue_margin_ms,
             growth_tokens=spec.growth_tokens,
-            turn_tokens=spec.turn_tokens,
+            quantum_tokens=spec.quantum_tokens,
             max_lane_wait_ms=spec.max_lane_wait_ms,
-            max_warm_ups=spec.max_warm_ups,
+            max_prefetches=spec.max_prefetches,
         )
-        self.machine = WorkerMachine(0, {workload.FINGERPRINT: spec.context}, knobs, env.coverage.fence)
+        self.machine = WorkerMachine(0, {workload.FINGERPRINT: spec.context}, config, env.coverage.fence)
         self.machine.reached = env.coverage.worker_transitions
         self.machine.declines = env.coverage.declines
         self.interrupt_next_claim = False  # Set by fault injection.
@@ -96,8 +96,8 @@ class WorkerNode(SimulatedProcess):
         self._streams: dict[tuple[str, int], HeartbeatStream] = {}  # By router name and incarnation.
         self._stream_by_tunnel: dict[int, HeartbeatStream] = {}
         self._routes: dict[AssignmentId, int] = {}  # The tunnel id of each assignment that has sent tokens.
-        self._warm_ups: set[AssignmentId] = set()  # Those that have pages.
-        self._stopped_warm_ups: dict[AssignmentId, EmitResult] = {}  # Their results are sent at their release.
+        self._prefetches: set[AssignmentId] = set()  # Those that have pages.
+        self._stopped_prefetches: dict[AssignmentId, EmitResult] = {}  # Their results are sent at their release.
         self._expects_next_turn_until_ms = 0.0
         self._early_heartbeat_pending = False
         self._checkpoint_queue: deque[CheckpointRange] = deque()
@@ -167,8 +167,8 @@ class WorkerNode(SimulatedProcess):
             return
         if leaked := [*self.machine.assignments(), *self._checker.assignments]:
             raise Invariant.FENCING.violated(f"idle worker {self.name} still has {leaked[0]}")
-        if self._warm_ups or self._stopped_warm_ups:
-            raise Invariant.HANDOVER.violated(f"idle worker {self.name} still has a warm-up or its result")
+        if self._prefetches or self._stopped_prefetches:
+            raise Invariant.HANDOVER.violated(f"idle worker {self.name} still has a prefetch or its result")
         self.cache.check_idle()
 
     # --- Messages ---
@@ -219,7 +219,7 @@ class WorkerNode(SimulatedProcess):
             effects = self.machine.handle(event, self.env.queue.now)
         self.env.record("worker", self.name, event, effects)
         self._checker.check(event, effects, self.env.queue.now)
-        if isinstance(event, events.TokensSampled | events.GrowthRefused) and any(map(is_pause, effects)):
+        if isinstance(event, events.TokensSampled | events.GrowthRefused) and any(map(is_preemption, effects)):
             self.env.coverage.add("pause", type(event).__name__)
         for effect in effects:
             self._apply(effect)
@@ -244,12 +244,12 @@ class WorkerNode(SimulatedProcess):
             case Reply():
                 if effect.reply.accepted and self.machine.draining:
                     self.env.coverage.add("handover", "continued-on-draining")
-                if effect.reply.detail.endswith("warm-ups are already active"):
-                    self.env.coverage.add("handover", "too-many-warm-ups")
+                if effect.reply.detail.endswith("prefetches are already active"):
+                    self.env.coverage.add("handover", "too-many-prefetches")
                 self.send(effect.tunnel, effect.reply)
             case EmitResult(result=result):
-                if result.assignment in self._warm_ups and result.status is ResultStatus.CANCELLED:
-                    self._stopped_warm_ups[result.assignment] = effect
+                if result.assignment in self._prefetches and result.status is ResultStatus.CANCELLED:
+                    self._stopped_prefetches[result.assignment] = effect
                 else:
                     self._send_result(effect)
             case Reserve():
@@ -270,16 +270,16 @@ class WorkerNode(SimulatedProcess):
             case Release():
                 self.engine.release(effect.assignment)
                 self.checkpoint(self.cache.release(effect.assignment))
-                self._warm_ups.discard(effect.assignment)
-                if effect.assignment in self._stopped_warm_ups:
-                    self._send_result(self._stopped_warm_ups.pop(effect.assignment))
+                self._prefetches.discard(effect.assignment)
+                if effect.assignment in self._stopped_prefetches:
+                    self._send_result(self._stopped_prefetches.pop(effect.assignment))
 
     def _send_result(self, effect: EmitResult) -> None:
         result = effect.result
-        is_turn = result.status is ResultStatus.COMPLETED and result.assignment not in self._warm_ups
+        is_turn = result.status is ResultStatus.COMPLETED and result.assignment not in self._prefetches
         if is_turn and result.usage.prompt_tokens + result.usage.generated_tokens >= LONG_CONVERSATION_TOKENS:
             self._expects_next_turn_until_ms = self.env.queue.now + _NEXT_TURN_MS
-        # The router must know the newly cached prefix before it plans the next turn, or the stream of a warm-up.
+        # The router must know the newly cached prefix before it plans the next turn, or the stream of a prefetch.
         self._send_heartbeats([self._stream_by_tunnel[effect.tunnel]])
         self.send(effect.tunnel, result)
 
@@ -292,8 +292,8 @@ class WorkerNode(SimulatedProcess):
         except InsufficientPagesError:
             self.call_later(self.spec.reserve_ms, self._on_refused, offer.assignment, DeclineReason.INSUFFICIENT_PAGES)
         else:
-            if offer.request.warm_up:
-                self._warm_ups.add(offer.assignment)
+            if offer.request.prefetch:
+                self._prefetches.add(offer.assignment)
             self.call_later(self.spec.reserve_ms, self._on_reserved, offer, output_tokens, cached_tokens)
 
     def _on_reserved(self, offer: Offer, output_tokens: int, cached_tokens: int) -> None:

@@ -232,16 +232,16 @@ def test_suspects_wait_for_a_full_newest_worker_without_delaying_new_requests() 
     assert all(call.ttft_ms and call.ttft_ms < 1_000 for call in calls(world, "new"))
 
 
-def test_a_named_warm_up_is_not_repeated_and_its_stream_runs_on() -> None:
+def test_a_named_prefetch_is_not_repeated_and_its_stream_runs_on() -> None:
     later = [replace(WORKER, name=f"w{index}", start_ms=1_000.0) for index in (1, 2)]
     settings = replace(cluster(1), workers=(replace(WORKER, name="w0"), *later))
     stream = replace(LONG_PREFILL, at_ms=300.0, max_new_tokens=500)
     drain = Fault(2_000.0, FaultKind.DRAIN, "w0", duration_ms=RESTART_MS)
-    warmed_ms, warm_up = offers(run(settings, [stream], [drain]))[1]
-    assert stream_id(warm_up.offer.assignment.request_id) == stream.name
+    warmed_ms, prefetch = offers(run(settings, [stream], [drain]))[1]
+    assert stream_id(prefetch.offer.assignment.request_id) == stream.name
 
-    world = run(settings, [stream], [drain, engine_crash(warmed_ms + 100, warm_up.worker)])
-    assert count(world, "crash/warm-up-named") == 1
+    world = run(settings, [stream], [drain, engine_crash(warmed_ms + 100, prefetch.worker)])
+    assert count(world, "crash/prefetch-named") == 1
     assert len(offers(world)) == 2
     (call,) = calls(world, "")
     assert call.outcome == "completed"

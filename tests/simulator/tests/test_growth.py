@@ -14,7 +14,7 @@ from tests.simulator.core.schedule import RequestSpec, Schedule, Settings, Worke
 from tests.simulator.world import World
 
 WORKER = WorkerSpec(
-    "w0", lanes=8, pages=32, context=4_096, max_requests=16, prefill_ms=0.01, growth_tokens=16, turn_tokens=64
+    "w0", lanes=8, pages=32, context=4_096, max_requests=16, prefill_ms=0.01, growth_tokens=16, quantum_tokens=64
 )
 
 
@@ -36,16 +36,16 @@ def outcomes(simulation: World) -> dict[str, tuple[str, int, int]]:
 
 
 def crowd() -> World:
-    return world(*(answer(f"a{number}", 300, 500 + number) for number in range(4)), overdue_ms=60_000)
+    return world(*(answer(f"a{number}", 300, 500 + number) for number in range(4)), starved_ms=60_000)
 
 
-def overdue() -> World:
+def starved() -> World:
     running = (answer(f"a{number}", 1_200, 500 + number) for number in range(2))
     return world(
         *running,
         answer("large", 8, 700, prompt=4_000),
         workers=(replace(WORKER, pages=252),),
-        overdue_ms=200,
+        starved_ms=200,
         start_within_ms=2_500,
     )
 
@@ -66,13 +66,13 @@ def test_an_answer_moves_to_a_larger_worker_and_ends_when_it_fills_that() -> Non
     assert outcomes(world(answer("a", 1_000), workers=workers)) == {"a": ("completed", 284, 2)}
 
 
-def test_an_overdue_request_does_not_wait_for_the_end_of_long_answers() -> None:
-    assert {result[0] for result in outcomes(overdue()).values()} == {"completed"}
+def test_a_starved_request_does_not_wait_for_the_end_of_long_answers() -> None:
+    assert {result[0] for result in outcomes(starved()).values()} == {"completed"}
 
 
 def test_non_preemptible_answers_complete_in_a_cache_that_is_too_small_for_all() -> None:
     answers = (replace(answer(f"a{number}", 300, 500 + number), non_preemptible=True) for number in range(2))
-    simulation = world(*answers, overdue_ms=60_000)
+    simulation = world(*answers, starved_ms=60_000)
     assert {result[:2] for result in outcomes(simulation).values()} == {("completed", 300)}
     assert simulation.env.coverage.counts()["pause/GrowthRefused"] > 0
 
@@ -88,11 +88,11 @@ def test_the_checks_notice_if_a_non_preemptible_answer_gives_up_its_lane(monkeyp
 
 def test_the_checks_notice_growth_into_saved_room(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(WorkerMachine, "_yield_saved_room", lambda *_: None)
-    failure = overdue().run()
+    failure = starved().run()
     assert failure is not None and failure.invariant is Invariant.FAIRNESS and "grew into" in failure.detail
 
 
-def test_the_checks_notice_if_the_oldest_answer_is_paused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_checks_notice_if_the_oldest_answer_is_preemptiond(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(TenantShares, "growth_victim", lambda shares, _: shares._tenants["t"].assignments[0])
     failure = crowd().run()
     assert failure is not None and failure.invariant is Invariant.FAIRNESS and "younger" in failure.detail

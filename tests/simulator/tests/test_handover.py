@@ -81,9 +81,9 @@ def in_each_phase(trigger: str) -> tuple[str, ...]:
 
 
 COMMON = {
-    "old-killed": Disruption(adding(FaultKind.CRASH, "old"), ("handover/waited-for-warm-up",)),
+    "old-killed": Disruption(adding(FaultKind.CRASH, "old"), ("handover/waited-for-prefetch",)),
     "successor-killed": Disruption(adding(FaultKind.CRASH, "successor"), in_each_phase("worker-lost")),
-    "successor-drains": Disruption(adding(FaultKind.DRAIN, "successor"), ("handover/warm-up-declined",)),
+    "successor-drains": Disruption(adding(FaultKind.DRAIN, "successor"), ("handover/prefetch-declined",)),
     "successor-freezes": Disruption(
         adding(FaultKind.FREEZE, "successor", duration_ms=800.0), ("router transition/offered, offer-timeout",)
     ),
@@ -92,8 +92,8 @@ COMMON = {
 }
 DISRUPTIONS = {
     **{(departure, name): disruption for departure in DEPARTURES for name, disruption in COMMON.items()},
-    ("drain", "successor-crashes"): Disruption(adding(FaultKind.ENGINE_CRASH, "successor"), ("crash/warm-up-named",)),
-    ("drain", "deadline-passes"): Disruption(ending_the_departure, ("handover/waited-for-warm-up",)),
+    ("drain", "successor-crashes"): Disruption(adding(FaultKind.ENGINE_CRASH, "successor"), ("crash/prefetch-named",)),
+    ("drain", "deadline-passes"): Disruption(ending_the_departure, ("handover/waited-for-prefetch",)),
     ("drain", "old-freezes"): Disruption(
         adding(FaultKind.FREEZE, "old", duration_ms=800.0), ("handover/left-draining",)
     ),
@@ -206,8 +206,8 @@ def state_of_a_request(
     event: OfferReceived,
     original: Callable[[WorkerMachine, OfferReceived], AssignmentState] = WorkerMachine._new_state,
 ) -> AssignmentState:
-    """Make a worker take every warm-up for a request."""
-    offer = replace(event.offer, request=replace(event.offer.request, warm_up=False))
+    """Make a worker take every prefetch for a request."""
+    offer = replace(event.offer, request=replace(event.offer.request, prefetch=False))
     return replace(original(machine, event), offer=offer)
 
 
@@ -224,7 +224,7 @@ def ignoring_recoveries(self: Handovers, leaving: LeavingWorkers) -> list[object
         (cancelled_in_a_drain, Handovers, "switch_candidates", lambda _self, _handover, plan: plan.ranked, "stopped"),
         ("handover-false-alarm", Handovers, "set_leaving", ignoring_recoveries, "no longer needed"),
         ("handover-limits", handovers, "MAX_HANDOVERS_PER_WORKER", 5, "one leaving worker"),
-        (successor_without_a_free_lane, WorkerMachine, "_new_state", state_of_a_request, "give a warm-up a lane"),
+        (successor_without_a_free_lane, WorkerMachine, "_new_state", state_of_a_request, "give a prefetch a lane"),
     ],
     ids=["after-cancel", "cold-successor", "after-false-alarm", "too-many", "preemption"],
 )

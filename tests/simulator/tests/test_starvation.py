@@ -51,7 +51,7 @@ def saving_workers(world: World) -> set[str]:
     return {
         node
         for _, node, _, effects in world.env.log
-        if any(isinstance(effect, Reply) and effect.reply.load.saved for effect in effects)
+        if any(isinstance(effect, Reply) and effect.reply.load.starvation_reservations for effect in effects)
     }
 
 
@@ -64,7 +64,7 @@ def test_a_large_request_gets_room_on_one_worker_while_small_ones_keep_passing(
     plan = schedule(requests, 5_500, workers, routers)
     assert len(saving_workers(run(plan))) == 1
 
-    failure = World(replace(plan, settings=replace(plan.settings, overdue_ms=math.inf))).run()
+    failure = World(replace(plan, settings=replace(plan.settings, starved_ms=math.inf))).run()
     assert failure is not None and (failure.invariant, failure.detail.split()[0]) == (Invariant.STARVATION, "large")
 
 
@@ -77,7 +77,7 @@ def test_every_request_starts_within_a_bound(seed: int) -> None:
     for index in range(count):
         tenant, tokens = f"t{rng.randrange(tenants)}", rng.randint(800, CAPACITY)
         requests.append(large(f"l{index}", rng.uniform(2_000, 6_000), tenant, tokens, rng.randrange(routers)))
-    # Each large request may wait to become overdue, for the rest that other tenants are owed, and for answers to end.
+    # Each large request may wait to become starved, for the rest that other tenants are owed, and for answers to end.
     assert saving_workers(run(schedule(requests, count * 9_000, workers, routers)))
 
 
@@ -91,7 +91,7 @@ def test_a_greedy_tenant_with_large_requests_does_not_stall_the_others(routers: 
     waits_ms = sorted(
         world.env.accepted_at_ms[name] - call.spec.at_ms for name, call in calls.items() if name[0] == "s"
     )
-    # A request waits for the running answers to end and for the greedy one, and at worst until it is overdue itself.
+    # A request waits for the running answers to end and for the greedy one, and at worst until it is starved itself.
     assert waits_ms[-1] < 2_000 + 2 * ANSWER_MS and waits_ms[len(waits_ms) // 3] < 50
     assert sum(world.env.accepted_at_ms[spec.name] < 40_000 for spec in greedy) >= 5
 
@@ -108,7 +108,7 @@ def test_a_router_gets_an_assignment_on_a_worker_that_another_router_keeps_full(
 @pytest.mark.parametrize("routers", [1, 2])
 @pytest.mark.parametrize("max_requests", [2, 64], ids=["max-requests", "kv-cache"])
 def test_interactive_requests_do_not_wait_for_their_tenants_background_work(routers: int, max_requests: int) -> None:
-    background = [RequestSpec(f"b{n}", START_MS + n, "", 0, 400, 48, -1, 120_000, priority=-1) for n in range(4)]
+    background = [RequestSpec(f"b{n}", START_MS + n, "", 0, 400, 48, -1, 120_000, priority=1) for n in range(4)]
     interactive = [replace(large(f"i{n}", 2_500 + n, "t", 400), router=routers - 1) for n in range(3)]
     plan = schedule([*background, *interactive], 0, routers=routers)
     worker = replace(WORKER, max_requests=max_requests)

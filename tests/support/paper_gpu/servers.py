@@ -400,10 +400,10 @@ class Segue:
             case OfferReply(reason=DeclineReason.INSUFFICIENT_PAGES | DeclineReason.QUEUE_FULL):
                 insort(self._waiting, request, key=lambda request: request.name)
             # A pause can fall between the stop token and the end of its job. A router then ends the answer too.
-            case Result(status=ResultStatus.PAUSED) if STOP_TOKEN not in request.output[-1:]:
+            case Result(status=ResultStatus.PREEMPTED) if STOP_TOKEN not in request.output[-1:]:
                 self.pauses += 1
                 self._enqueue(request)
-            case Result(status=ResultStatus.COMPLETED | ResultStatus.PAUSED):
+            case Result(status=ResultStatus.COMPLETED | ResultStatus.PREEMPTED):
                 request.answer.set_result(request.output)
                 self._has_news.set()
             case message:

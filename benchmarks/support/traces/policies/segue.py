@@ -34,10 +34,10 @@ from segue.protocol.messages import (
     Timings,
 )
 from segue.token_ids import TOKEN_BYTES, TokenIds
+from segue_router.routing.config import RoutingConfig
 from segue_router.routing.discovery import HeartbeatAccepted
 from segue_router.routing.feedback import AttemptMeasured, LoadAssumed, LoadReleased, OfferAccepted
 from segue_router.routing.fleet import Fleet
-from segue_router.routing.knobs import RoutingKnobs
 from segue_router.routing.match import Variant
 from segue_router.routing.plan import Plan
 from segue_router.routing.steps import LookUp, plan_steps
@@ -56,7 +56,7 @@ class SeguePolicy(Policy):
     """Sends each request to the best candidate of `plan_steps`."""
 
     def __init__(self, workers: int, seed: int, costs: Costs, tiers: TierSet, storage: ClusterStorage) -> None:
-        self._fleet = Fleet(RoutingKnobs(settle_ms=costs.report_delay_ms))
+        self._fleet = Fleet(RoutingConfig(settle_ms=costs.report_delay_ms))
         self._seed = seed
         self._costs = costs
         self._storage = storage

@@ -26,7 +26,7 @@ from segue.contracts.v1 import common_pb2 as segue_dot_v1_dot_common__pb2
 from segue.contracts.v1 import responses_pb2 as segue_dot_v1_dot_responses__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x19segue/v1/background.proto\x12\x08segue.v1\x1a\x15segue/v1/common.proto\x1a\x18segue/v1/responses.proto\"\xa4\x01\n\rBackgroundJob\x12,\n\x07request\x18\x01 \x01(\x0b\x32\x1b.segue.v1.GenerationRequest\x12\x0e\n\x06prompt\x18\x02 \x01(\x0c\x12\x0e\n\x06\x62undle\x18\x03 \x01(\t\x12\x13\n\x0b\x64\x65\x61\x64line_ms\x18\x04 \x01(\x04\x12\x0e\n\x06\x66ormat\x18\x05 \x01(\x0c\x12 \n\x06output\x18\x06 \x01(\x0b\x32\x10.segue.v1.Output\"\x92\x01\n\x06Output\x12\n\n\x02id\x18\x01 \x01(\t\x12\r\n\x05start\x18\x02 \x01(\r\x12\x0e\n\x06tokens\x18\x03 \x01(\x0c\x12\x13\n\x0b\x66ingerprint\x18\x04 \x01(\t\x12\x15\n\rcached_tokens\x18\x05 \x01(\r\x12 \n\x06\x65nding\x18\x06 \x01(\x0b\x32\x10.segue.v1.Ending\x12\x0f\n\x07weights\x18\x07 \x01(\t\"M\n\x06\x45nding\x12\x10\n\x08\x65nded_ms\x18\x01 \x01(\x04\x12\x11\n\tcancelled\x18\x02 \x01(\x08\x12\r\n\x05\x65rror\x18\x03 \x01(\x0c\x12\x0f\n\x07\x64\x65tails\x18\x04 \x01(\x0c\"\x82\x01\n\x07Journal\x12/\n\x07\x65ntries\x18\x01 \x03(\x0b\x32\x1e.segue.v1.Journal.EntriesEntry\x1a\x46\n\x0c\x45ntriesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12%\n\x05value\x18\x02 \x01(\x0b\x32\x16.segue.v1.JournalEntry:\x02\x38\x01\"b\n\x0cJournalEntry\x12 \n\x06recent\x18\x01 \x01(\x0b\x32\x10.segue.v1.Output\x12\r\n\x05spill\x18\x02 \x01(\t\x12\x12\n\nspilled_ms\x18\x03 \x01(\x04\x12\r\n\x05owner\x18\x04 \x01(\t\"u\n\x0fRunningResponse\x12\r\n\x05owner\x18\x01 \x01(\t\x12\n\n\x02id\x18\x02 \x01(\t\x12\x0e\n\x06tenant\x18\x03 \x01(\t\x12\x0e\n\x06holder\x18\x04 \x01(\t\x12\x11\n\tcancelled\x18\x05 \x01(\x08\x12\x14\n\x0cmemory_bytes\x18\x06 \x01(\x04\"-\n\x1bRenewBackgroundLeaseRequest\x12\x0e\n\x06holder\x18\x01 \x01(\t\"=\n\x1cRenewBackgroundLeaseResponse\x12\x0e\n\x06holder\x18\x01 \x01(\t\x12\r\n\x05ttl_s\x18\x02 \x01(\r\"/\n\x1dReleaseBackgroundLeaseRequest\x12\x0e\n\x06holder\x18\x01 \x01(\t\" \n\x1eReleaseBackgroundLeaseResponse\"~\n\x16StartBackgroundRequest\x12\x0e\n\x06holder\x18\x01 \x01(\t\x12\x0e\n\x06tenant\x18\x02 \x01(\t\x12.\n\x08response\x18\x03 \x01(\x0b\x32\x1c.segue.v1.PutResponseRequest\x12\x14\n\x0cmemory_bytes\x18\x04 \x01(\x04\")\n\x17StartBackgroundResponse\x12\x0e\n\x06stored\x18\x01 \x01(\x08\"u\n\x15SyncBackgroundRequest\x12\x0e\n\x06holder\x18\x01 \x01(\t\x12!\n\x07outputs\x18\x02 \x03(\x0b\x32\x10.segue.v1.Output\x12\x12\n\nmax_claims\x18\x03 \x01(\r\x12\x15\n\rfull_at_bytes\x18\x04 \x01(\x04\"A\n\x16SyncBackgroundResponse\x12\'\n\x04held\x18\x01 \x03(\x0b\x32\x19.segue.v1.RunningResponse\"Y\n\x17\x46inishBackgroundRequest\x12\x0e\n\x06holder\x18\x01 \x01(\t\x12.\n\x08response\x18\x02 \x01(\x0b\x32\x1c.segue.v1.PutResponseRequest\"\x1a\n\x18\x46inishBackgroundResponse\"4\n\x17\x43\x61ncelBackgroundRequest\x12\r\n\x05owner\x18\x01 \x01(\t\x12\n\n\x02id\x18\x02 \x01(\t\"\x1a\n\x18\x43\x61ncelBackgroundResponse\":\n\x0eOutputPosition\x12\r\n\x05owner\x18\x01 \x01(\t\x12\n\n\x02id\x18\x02 \x01(\t\x12\r\n\x05start\x18\x03 \x01(\r\"D\n\x15ReadBackgroundRequest\x12+\n\tpositions\x18\x01 \x03(\x0b\x32\x18.segue.v1.OutputPosition\"c\n\x16ReadBackgroundResponse\x12!\n\x07outputs\x18\x01 \x03(\x0b\x32\x10.segue.v1.Output\x12\x11\n\tended_ids\x18\x02 \x03(\t\x12\x13\n\x0b\x64\x65leted_ids\x18\x03 \x03(\tb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x19segue/v1/background.proto\x12\x08segue.v1\x1a\x15segue/v1/common.proto\x1a\x18segue/v1/responses.proto\"\xa4\x01\n\rBackgroundJob\x12,\n\x07request\x18\x01 \x01(\x0b\x32\x1b.segue.v1.GenerationRequest\x12\x0e\n\x06prompt\x18\x02 \x01(\x0c\x12\x0e\n\x06\x62undle\x18\x03 \x01(\t\x12\x13\n\x0b\x64\x65\x61\x64line_ms\x18\x04 \x01(\x04\x12\x0e\n\x06\x66ormat\x18\x05 \x01(\x0c\x12 \n\x06output\x18\x06 \x01(\x0b\x32\x10.segue.v1.Output\"\x97\x01\n\x06Output\x12\n\n\x02id\x18\x01 \x01(\t\x12\r\n\x05start\x18\x02 \x01(\r\x12\x0e\n\x06tokens\x18\x03 \x01(\x0c\x12\x13\n\x0b\x66ingerprint\x18\x04 \x01(\t\x12\x15\n\rcached_tokens\x18\x05 \x01(\r\x12 \n\x06\x65nding\x18\x06 \x01(\x0b\x32\x10.segue.v1.Ending\x12\x14\n\x0cweights_hash\x18\x07 \x01(\t\"M\n\x06\x45nding\x12\x10\n\x08\x65nded_ms\x18\x01 \x01(\x04\x12\x11\n\tcancelled\x18\x02 \x01(\x08\x12\r\n\x05\x65rror\x18\x03 \x01(\x0c\x12\x0f\n\x07\x64\x65tails\x18\x04 \x01(\x0c\"\x82\x01\n\x07Journal\x12/\n\x07\x65ntries\x18\x01 \x03(\x0b\x32\x1e.segue.v1.Journal.EntriesEntry\x1a\x46\n\x0c\x45ntriesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12%\n\x05value\x18\x02 \x01(\x0b\x32\x16.segue.v1.JournalEntry:\x02\x38\x01\"b\n\x0cJournalEntry\x12 \n\x06recent\x18\x01 \x01(\x0b\x32\x10.segue.v1.Output\x12\r\n\x05spill\x18\x02 \x01(\t\x12\x12\n\nspilled_ms\x18\x03 \x01(\x04\x12\r\n\x05owner\x18\x04 \x01(\t\"u\n\x0fRunningResponse\x12\r\n\x05owner\x18\x01 \x01(\t\x12\n\n\x02id\x18\x02 \x01(\t\x12\x0e\n\x06tenant\x18\x03 \x01(\t\x12\x0e\n\x06holder\x18\x04 \x01(\t\x12\x11\n\tcancelled\x18\x05 \x01(\x08\x12\x14\n\x0cmemory_bytes\x18\x06 \x01(\x04\"-\n\x1bRenewBackgroundLeaseRequest\x12\x0e\n\x06holder\x18\x01 \x01(\t\"=\n\x1cRenewBackgroundLeaseResponse\x12\x0e\n\x06holder\x18\x01 \x01(\t\x12\r\n\x05ttl_s\x18\x02 \x01(\r\"/\n\x1dReleaseBackgroundLeaseRequest\x12\x0e\n\x06holder\x18\x01 \x01(\t\" \n\x1eReleaseBackgroundLeaseResponse\"~\n\x16StartBackgroundRequest\x12\x0e\n\x06holder\x18\x01 \x01(\t\x12\x0e\n\x06tenant\x18\x02 \x01(\t\x12.\n\x08response\x18\x03 \x01(\x0b\x32\x1c.segue.v1.PutResponseRequest\x12\x14\n\x0cmemory_bytes\x18\x04 \x01(\x04\")\n\x17StartBackgroundResponse\x12\x0e\n\x06stored\x18\x01 \x01(\x08\"u\n\x15SyncBackgroundRequest\x12\x0e\n\x06holder\x18\x01 \x01(\t\x12!\n\x07outputs\x18\x02 \x03(\x0b\x32\x10.segue.v1.Output\x12\x12\n\nmax_claims\x18\x03 \x01(\r\x12\x15\n\rfull_at_bytes\x18\x04 \x01(\x04\"A\n\x16SyncBackgroundResponse\x12\'\n\x04held\x18\x01 \x03(\x0b\x32\x19.segue.v1.RunningResponse\"Y\n\x17\x46inishBackgroundRequest\x12\x0e\n\x06holder\x18\x01 \x01(\t\x12.\n\x08response\x18\x02 \x01(\x0b\x32\x1c.segue.v1.PutResponseRequest\"\x1a\n\x18\x46inishBackgroundResponse\"4\n\x17\x43\x61ncelBackgroundRequest\x12\r\n\x05owner\x18\x01 \x01(\t\x12\n\n\x02id\x18\x02 \x01(\t\"\x1a\n\x18\x43\x61ncelBackgroundResponse\":\n\x0eOutputPosition\x12\r\n\x05owner\x18\x01 \x01(\t\x12\n\n\x02id\x18\x02 \x01(\t\x12\r\n\x05start\x18\x03 \x01(\r\"D\n\x15ReadBackgroundRequest\x12+\n\tpositions\x18\x01 \x03(\x0b\x32\x18.segue.v1.OutputPosition\"c\n\x16ReadBackgroundResponse\x12!\n\x07outputs\x18\x01 \x03(\x0b\x32\x10.segue.v1.Output\x12\x11\n\tended_ids\x18\x02 \x03(\t\x12\x13\n\x0b\x64\x65leted_ids\x18\x03 \x03(\tb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -38,45 +38,45 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_BACKGROUNDJOB']._serialized_start=89
   _globals['_BACKGROUNDJOB']._serialized_end=253
   _globals['_OUTPUT']._serialized_start=256
-  _globals['_OUTPUT']._serialized_end=402
-  _globals['_ENDING']._serialized_start=404
-  _globals['_ENDING']._serialized_end=481
-  _globals['_JOURNAL']._serialized_start=484
-  _globals['_JOURNAL']._serialized_end=614
-  _globals['_JOURNAL_ENTRIESENTRY']._serialized_start=544
-  _globals['_JOURNAL_ENTRIESENTRY']._serialized_end=614
-  _globals['_JOURNALENTRY']._serialized_start=616
-  _globals['_JOURNALENTRY']._serialized_end=714
-  _globals['_RUNNINGRESPONSE']._serialized_start=716
-  _globals['_RUNNINGRESPONSE']._serialized_end=833
-  _globals['_RENEWBACKGROUNDLEASEREQUEST']._serialized_start=835
-  _globals['_RENEWBACKGROUNDLEASEREQUEST']._serialized_end=880
-  _globals['_RENEWBACKGROUNDLEASERESPONSE']._serialized_start=882
-  _globals['_RENEWBACKGROUNDLEASERESPONSE']._serialized_end=943
-  _globals['_RELEASEBACKGROUNDLEASEREQUEST']._serialized_start=945
-  _globals['_RELEASEBACKGROUNDLEASEREQUEST']._serialized_end=992
-  _globals['_RELEASEBACKGROUNDLEASERESPONSE']._serialized_start=994
-  _globals['_RELEASEBACKGROUNDLEASERESPONSE']._serialized_end=1026
-  _globals['_STARTBACKGROUNDREQUEST']._serialized_start=1028
-  _globals['_STARTBACKGROUNDREQUEST']._serialized_end=1154
-  _globals['_STARTBACKGROUNDRESPONSE']._serialized_start=1156
-  _globals['_STARTBACKGROUNDRESPONSE']._serialized_end=1197
-  _globals['_SYNCBACKGROUNDREQUEST']._serialized_start=1199
-  _globals['_SYNCBACKGROUNDREQUEST']._serialized_end=1316
-  _globals['_SYNCBACKGROUNDRESPONSE']._serialized_start=1318
-  _globals['_SYNCBACKGROUNDRESPONSE']._serialized_end=1383
-  _globals['_FINISHBACKGROUNDREQUEST']._serialized_start=1385
-  _globals['_FINISHBACKGROUNDREQUEST']._serialized_end=1474
-  _globals['_FINISHBACKGROUNDRESPONSE']._serialized_start=1476
-  _globals['_FINISHBACKGROUNDRESPONSE']._serialized_end=1502
-  _globals['_CANCELBACKGROUNDREQUEST']._serialized_start=1504
-  _globals['_CANCELBACKGROUNDREQUEST']._serialized_end=1556
-  _globals['_CANCELBACKGROUNDRESPONSE']._serialized_start=1558
-  _globals['_CANCELBACKGROUNDRESPONSE']._serialized_end=1584
-  _globals['_OUTPUTPOSITION']._serialized_start=1586
-  _globals['_OUTPUTPOSITION']._serialized_end=1644
-  _globals['_READBACKGROUNDREQUEST']._serialized_start=1646
-  _globals['_READBACKGROUNDREQUEST']._serialized_end=1714
-  _globals['_READBACKGROUNDRESPONSE']._serialized_start=1716
-  _globals['_READBACKGROUNDRESPONSE']._serialized_end=1815
+  _globals['_OUTPUT']._serialized_end=407
+  _globals['_ENDING']._serialized_start=409
+  _globals['_ENDING']._serialized_end=486
+  _globals['_JOURNAL']._serialized_start=489
+  _globals['_JOURNAL']._serialized_end=619
+  _globals['_JOURNAL_ENTRIESENTRY']._serialized_start=549
+  _globals['_JOURNAL_ENTRIESENTRY']._serialized_end=619
+  _globals['_JOURNALENTRY']._serialized_start=621
+  _globals['_JOURNALENTRY']._serialized_end=719
+  _globals['_RUNNINGRESPONSE']._serialized_start=721
+  _globals['_RUNNINGRESPONSE']._serialized_end=838
+  _globals['_RENEWBACKGROUNDLEASEREQUEST']._serialized_start=840
+  _globals['_RENEWBACKGROUNDLEASEREQUEST']._serialized_end=885
+  _globals['_RENEWBACKGROUNDLEASERESPONSE']._serialized_start=887
+  _globals['_RENEWBACKGROUNDLEASERESPONSE']._serialized_end=948
+  _globals['_RELEASEBACKGROUNDLEASEREQUEST']._serialized_start=950
+  _globals['_RELEASEBACKGROUNDLEASEREQUEST']._serialized_end=997
+  _globals['_RELEASEBACKGROUNDLEASERESPONSE']._serialized_start=999
+  _globals['_RELEASEBACKGROUNDLEASERESPONSE']._serialized_end=1031
+  _globals['_STARTBACKGROUNDREQUEST']._serialized_start=1033
+  _globals['_STARTBACKGROUNDREQUEST']._serialized_end=1159
+  _globals['_STARTBACKGROUNDRESPONSE']._serialized_start=1161
+  _globals['_STARTBACKGROUNDRESPONSE']._serialized_end=1202
+  _globals['_SYNCBACKGROUNDREQUEST']._serialized_start=1204
+  _globals['_SYNCBACKGROUNDREQUEST']._serialized_end=1321
+  _globals['_SYNCBACKGROUNDRESPONSE']._serialized_start=1323
+  _globals['_SYNCBACKGROUNDRESPONSE']._serialized_end=1388
+  _globals['_FINISHBACKGROUNDREQUEST']._serialized_start=1390
+  _globals['_FINISHBACKGROUNDREQUEST']._serialized_end=1479
+  _globals['_FINISHBACKGROUNDRESPONSE']._serialized_start=1481
+  _globals['_FINISHBACKGROUNDRESPONSE']._serialized_end=1507
+  _globals['_CANCELBACKGROUNDREQUEST']._serialized_start=1509
+  _globals['_CANCELBACKGROUNDREQUEST']._serialized_end=1561
+  _globals['_CANCELBACKGROUNDRESPONSE']._serialized_start=1563
+  _globals['_CANCELBACKGROUNDRESPONSE']._serialized_end=1589
+  _globals['_OUTPUTPOSITION']._serialized_start=1591
+  _globals['_OUTPUTPOSITION']._serialized_end=1649
+  _globals['_READBACKGROUNDREQUEST']._serialized_start=1651
+  _globals['_READBACKGROUNDREQUEST']._serialized_end=1719
+  _globals['_READBACKGROUNDRESPONSE']._serialized_start=1721
+  _globals['_READBACKGROUNDRESPONSE']._serialized_end=1820
 # @@protoc_insertion_point(module_scope)

@@ -25,22 +25,22 @@ class BackgroundJob(_message.Message):
     def __init__(self, request: _Optional[_Union[_common_pb2.GenerationRequest, _Mapping]] = ..., prompt: _Optional[bytes] = ..., bundle: _Optional[str] = ..., deadline_ms: _Optional[int] = ..., format: _Optional[bytes] = ..., output: _Optional[_Union[Output, _Mapping]] = ...) -> None: ...
 
 class Output(_message.Message):
-    __slots__ = ("id", "start", "tokens", "fingerprint", "cached_tokens", "ending", "weights")
+    __slots__ = ("id", "start", "tokens", "fingerprint", "cached_tokens", "ending", "weights_hash")
     ID_FIELD_NUMBER: _ClassVar[int]
     START_FIELD_NUMBER: _ClassVar[int]
     TOKENS_FIELD_NUMBER: _ClassVar[int]
     FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
     CACHED_TOKENS_FIELD_NUMBER: _ClassVar[int]
     ENDING_FIELD_NUMBER: _ClassVar[int]
-    WEIGHTS_FIELD_NUMBER: _ClassVar[int]
+    WEIGHTS_HASH_FIELD_NUMBER: _ClassVar[int]
     id: str
     start: int
     tokens: bytes
     fingerprint: str
     cached_tokens: int
     ending: Ending
-    weights: str
-    def __init__(self, id: _Optional[str] = ..., start: _Optional[int] = ..., tokens: _Optional[bytes] = ..., fingerprint: _Optional[str] = ..., cached_tokens: _Optional[int] = ..., ending: _Optional[_Union[Ending, _Mapping]] = ..., weights: _Optional[str] = ...) -> None: ...
+    weights_hash: str
+    def __init__(self, id: _Optional[str] = ..., start: _Optional[int] = ..., tokens: _Optional[bytes] = ..., fingerprint: _Optional[str] = ..., cached_tokens: _Optional[int] = ..., ending: _Optional[_Union[Ending, _Mapping]] = ..., weights_hash: _Optional[str] = ...) -> None: ...
 
 class Ending(_message.Message):
     __slots__ = ("ended_ms", "cancelled", "error", "details")

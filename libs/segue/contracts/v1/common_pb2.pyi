@@ -46,7 +46,7 @@ class ResultStatus(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     RESULT_STATUS_CANCELLED: _ClassVar[ResultStatus]
     RESULT_STATUS_FAILED: _ClassVar[ResultStatus]
     RESULT_STATUS_INVALID: _ClassVar[ResultStatus]
-    RESULT_STATUS_PAUSED: _ClassVar[ResultStatus]
+    RESULT_STATUS_PREEMPTED: _ClassVar[ResultStatus]
 TIER_UNSPECIFIED: Tier
 TIER_GPU: Tier
 TIER_INFLIGHT: Tier
@@ -75,7 +75,7 @@ RESULT_STATUS_COMPLETED: ResultStatus
 RESULT_STATUS_CANCELLED: ResultStatus
 RESULT_STATUS_FAILED: ResultStatus
 RESULT_STATUS_INVALID: ResultStatus
-RESULT_STATUS_PAUSED: ResultStatus
+RESULT_STATUS_PREEMPTED: ResultStatus
 
 class Sampling(_message.Message):
     __slots__ = ("temperature", "top_p", "top_k", "min_p", "repetition_penalty", "presence_penalty", "frequency_penalty", "logit_bias", "logprobs", "grammar", "seed", "min_tokens", "prompt_logprobs")
@@ -123,7 +123,7 @@ class TraceContext(_message.Message):
     def __init__(self, traceparent: _Optional[str] = ..., tracestate: _Optional[str] = ...) -> None: ...
 
 class GenerationRequest(_message.Message):
-    __slots__ = ("request_id", "tenant", "tenant_salt", "model", "tokens", "output_start", "max_new_tokens", "sampling", "stop_token_ids", "choice_index", "deadline_ms", "priority", "trace", "preferred_worker", "interrupted", "tokenizer", "non_preemptible", "age_ms", "warm_up", "weights")
+    __slots__ = ("request_id", "tenant", "tenant_salt", "model", "tokens", "output_start", "max_new_tokens", "sampling", "stop_token_ids", "choice_index", "deadline_ms", "priority", "trace", "preferred_worker", "interrupted", "tokenizer", "non_preemptible", "age_ms", "prefetch", "weights_hash")
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     TENANT_FIELD_NUMBER: _ClassVar[int]
     TENANT_SALT_FIELD_NUMBER: _ClassVar[int]
@@ -142,8 +142,8 @@ class GenerationRequest(_message.Message):
     TOKENIZER_FIELD_NUMBER: _ClassVar[int]
     NON_PREEMPTIBLE_FIELD_NUMBER: _ClassVar[int]
     AGE_MS_FIELD_NUMBER: _ClassVar[int]
-    WARM_UP_FIELD_NUMBER: _ClassVar[int]
-    WEIGHTS_FIELD_NUMBER: _ClassVar[int]
+    PREFETCH_FIELD_NUMBER: _ClassVar[int]
+    WEIGHTS_HASH_FIELD_NUMBER: _ClassVar[int]
     request_id: str
     tenant: str
     tenant_salt: str
@@ -162,9 +162,9 @@ class GenerationRequest(_message.Message):
     tokenizer: str
     non_preemptible: bool
     age_ms: int
-    warm_up: bool
-    weights: str
-    def __init__(self, request_id: _Optional[str] = ..., tenant: _Optional[str] = ..., tenant_salt: _Optional[str] = ..., model: _Optional[str] = ..., tokens: _Optional[_Iterable[int]] = ..., output_start: _Optional[int] = ..., max_new_tokens: _Optional[int] = ..., sampling: _Optional[_Union[Sampling, _Mapping]] = ..., stop_token_ids: _Optional[_Iterable[int]] = ..., choice_index: _Optional[int] = ..., deadline_ms: _Optional[int] = ..., priority: _Optional[int] = ..., trace: _Optional[_Union[TraceContext, _Mapping]] = ..., preferred_worker: _Optional[str] = ..., interrupted: _Optional[bool] = ..., tokenizer: _Optional[str] = ..., non_preemptible: _Optional[bool] = ..., age_ms: _Optional[int] = ..., warm_up: _Optional[bool] = ..., weights: _Optional[str] = ...) -> None: ...
+    prefetch: bool
+    weights_hash: str
+    def __init__(self, request_id: _Optional[str] = ..., tenant: _Optional[str] = ..., tenant_salt: _Optional[str] = ..., model: _Optional[str] = ..., tokens: _Optional[_Iterable[int]] = ..., output_start: _Optional[int] = ..., max_new_tokens: _Optional[int] = ..., sampling: _Optional[_Union[Sampling, _Mapping]] = ..., stop_token_ids: _Optional[_Iterable[int]] = ..., choice_index: _Optional[int] = ..., deadline_ms: _Optional[int] = ..., priority: _Optional[int] = ..., trace: _Optional[_Union[TraceContext, _Mapping]] = ..., preferred_worker: _Optional[str] = ..., interrupted: _Optional[bool] = ..., tokenizer: _Optional[str] = ..., non_preemptible: _Optional[bool] = ..., age_ms: _Optional[int] = ..., prefetch: _Optional[bool] = ..., weights_hash: _Optional[str] = ...) -> None: ...
 
 class AssignmentId(_message.Message):
     __slots__ = ("request_id", "attempt")

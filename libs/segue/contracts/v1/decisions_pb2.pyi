@@ -20,7 +20,7 @@ class AttemptOutcome(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     ATTEMPT_OUTCOME_FAILED: _ClassVar[AttemptOutcome]
     ATTEMPT_OUTCOME_CANCELLED: _ClassVar[AttemptOutcome]
     ATTEMPT_OUTCOME_DEADLINE: _ClassVar[AttemptOutcome]
-    ATTEMPT_OUTCOME_PAUSED: _ClassVar[AttemptOutcome]
+    ATTEMPT_OUTCOME_PREEMPTED: _ClassVar[AttemptOutcome]
     ATTEMPT_OUTCOME_HANDED_OVER: _ClassVar[AttemptOutcome]
 ATTEMPT_OUTCOME_UNSPECIFIED: AttemptOutcome
 ATTEMPT_OUTCOME_COMPLETED: AttemptOutcome
@@ -32,7 +32,7 @@ ATTEMPT_OUTCOME_ROUTE_DROPPED: AttemptOutcome
 ATTEMPT_OUTCOME_FAILED: AttemptOutcome
 ATTEMPT_OUTCOME_CANCELLED: AttemptOutcome
 ATTEMPT_OUTCOME_DEADLINE: AttemptOutcome
-ATTEMPT_OUTCOME_PAUSED: AttemptOutcome
+ATTEMPT_OUTCOME_PREEMPTED: AttemptOutcome
 ATTEMPT_OUTCOME_HANDED_OVER: AttemptOutcome
 
 class DecisionAttempt(_message.Message):

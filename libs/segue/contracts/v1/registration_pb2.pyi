@@ -27,22 +27,22 @@ class LayerGroup(_message.Message):
     def __init__(self, name: _Optional[str] = ..., layers: _Optional[_Iterable[int]] = ..., window: _Optional[int] = ..., kv_heads: _Optional[int] = ..., head_dim: _Optional[int] = ..., dtype: _Optional[str] = ..., page_tokens: _Optional[int] = ..., page_bytes: _Optional[int] = ...) -> None: ...
 
 class Model(_message.Message):
-    __slots__ = ("fingerprint", "groups", "chunk_tokens", "weights", "variant", "max_context", "vocab_size")
+    __slots__ = ("fingerprint", "groups", "chunk_tokens", "weights_hash", "variant", "max_context", "vocab_size")
     FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
     GROUPS_FIELD_NUMBER: _ClassVar[int]
     CHUNK_TOKENS_FIELD_NUMBER: _ClassVar[int]
-    WEIGHTS_FIELD_NUMBER: _ClassVar[int]
+    WEIGHTS_HASH_FIELD_NUMBER: _ClassVar[int]
     VARIANT_FIELD_NUMBER: _ClassVar[int]
     MAX_CONTEXT_FIELD_NUMBER: _ClassVar[int]
     VOCAB_SIZE_FIELD_NUMBER: _ClassVar[int]
     fingerprint: str
     groups: _containers.RepeatedCompositeFieldContainer[LayerGroup]
     chunk_tokens: int
-    weights: str
+    weights_hash: str
     variant: str
     max_context: int
     vocab_size: int
-    def __init__(self, fingerprint: _Optional[str] = ..., groups: _Optional[_Iterable[_Union[LayerGroup, _Mapping]]] = ..., chunk_tokens: _Optional[int] = ..., weights: _Optional[str] = ..., variant: _Optional[str] = ..., max_context: _Optional[int] = ..., vocab_size: _Optional[int] = ...) -> None: ...
+    def __init__(self, fingerprint: _Optional[str] = ..., groups: _Optional[_Iterable[_Union[LayerGroup, _Mapping]]] = ..., chunk_tokens: _Optional[int] = ..., weights_hash: _Optional[str] = ..., variant: _Optional[str] = ..., max_context: _Optional[int] = ..., vocab_size: _Optional[int] = ...) -> None: ...
 
 class Endpoint(_message.Message):
     __slots__ = ("worker", "epoch", "address", "zone", "family", "models", "capacity_pages", "volume_id", "bundle", "tokenizer", "names", "aliases", "non_preemptible_features")

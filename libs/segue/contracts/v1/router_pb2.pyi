@@ -64,7 +64,7 @@ class Delivery(_message.Message):
     def __init__(self, request_id: _Optional[str] = ..., tokens: _Optional[_Union[TokensDelivery, _Mapping]] = ..., completed: _Optional[_Union[CompletedDelivery, _Mapping]] = ..., error: _Optional[_Union[ErrorDelivery, _Mapping]] = ..., cancelled: _Optional[_Union[CancelledDelivery, _Mapping]] = ...) -> None: ...
 
 class TokensDelivery(_message.Message):
-    __slots__ = ("index", "tokens", "logprobs", "usage", "fingerprint", "started", "prompt_logprobs", "weights")
+    __slots__ = ("index", "tokens", "logprobs", "usage", "fingerprint", "started", "prompt_logprobs", "weights_hash")
     INDEX_FIELD_NUMBER: _ClassVar[int]
     TOKENS_FIELD_NUMBER: _ClassVar[int]
     LOGPROBS_FIELD_NUMBER: _ClassVar[int]
@@ -72,7 +72,7 @@ class TokensDelivery(_message.Message):
     FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
     STARTED_FIELD_NUMBER: _ClassVar[int]
     PROMPT_LOGPROBS_FIELD_NUMBER: _ClassVar[int]
-    WEIGHTS_FIELD_NUMBER: _ClassVar[int]
+    WEIGHTS_HASH_FIELD_NUMBER: _ClassVar[int]
     index: int
     tokens: _containers.RepeatedScalarFieldContainer[int]
     logprobs: _containers.RepeatedCompositeFieldContainer[_common_pb2.TokenLogprobs]
@@ -80,8 +80,8 @@ class TokensDelivery(_message.Message):
     fingerprint: str
     started: _containers.RepeatedCompositeFieldContainer[AttemptReport]
     prompt_logprobs: _common_pb2.PromptLogprobs
-    weights: str
-    def __init__(self, index: _Optional[int] = ..., tokens: _Optional[_Iterable[int]] = ..., logprobs: _Optional[_Iterable[_Union[_common_pb2.TokenLogprobs, _Mapping]]] = ..., usage: _Optional[_Union[_common_pb2.Usage, _Mapping]] = ..., fingerprint: _Optional[str] = ..., started: _Optional[_Iterable[_Union[AttemptReport, _Mapping]]] = ..., prompt_logprobs: _Optional[_Union[_common_pb2.PromptLogprobs, _Mapping]] = ..., weights: _Optional[str] = ...) -> None: ...
+    weights_hash: str
+    def __init__(self, index: _Optional[int] = ..., tokens: _Optional[_Iterable[int]] = ..., logprobs: _Optional[_Iterable[_Union[_common_pb2.TokenLogprobs, _Mapping]]] = ..., usage: _Optional[_Union[_common_pb2.Usage, _Mapping]] = ..., fingerprint: _Optional[str] = ..., started: _Optional[_Iterable[_Union[AttemptReport, _Mapping]]] = ..., prompt_logprobs: _Optional[_Union[_common_pb2.PromptLogprobs, _Mapping]] = ..., weights_hash: _Optional[str] = ...) -> None: ...
 
 class AttemptReport(_message.Message):
     __slots__ = ("attempt", "worker", "epoch", "resumed_at", "tier", "usage", "timings", "predicted_ttft_ms", "ttft_ms")
@@ -290,17 +290,17 @@ class SwapGenerationResponse(_message.Message):
     def __init__(self, generation: _Optional[int] = ...) -> None: ...
 
 class SetPoolPolicyRequest(_message.Message):
-    __slots__ = ("knobs",)
-    class KnobsEntry(_message.Message):
+    __slots__ = ("config",)
+    class ConfigEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
         VALUE_FIELD_NUMBER: _ClassVar[int]
         key: str
         value: str
         def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
-    KNOBS_FIELD_NUMBER: _ClassVar[int]
-    knobs: _containers.ScalarMap[str, str]
-    def __init__(self, knobs: _Optional[_Mapping[str, str]] = ...) -> None: ...
+    CONFIG_FIELD_NUMBER: _ClassVar[int]
+    config: _containers.ScalarMap[str, str]
+    def __init__(self, config: _Optional[_Mapping[str, str]] = ...) -> None: ...
 
 class SetPoolPolicyResponse(_message.Message):
     __slots__ = ("policy",)

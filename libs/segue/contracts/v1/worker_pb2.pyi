@@ -35,7 +35,7 @@ class TunnelMessage(_message.Message):
     def __init__(self, offer: _Optional[_Union[Offer, _Mapping]] = ..., cancel: _Optional[_Union[Cancel, _Mapping]] = ..., offer_reply: _Optional[_Union[OfferReply, _Mapping]] = ..., delta: _Optional[_Union[Delta, _Mapping]] = ..., result: _Optional[_Union[Result, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., snapshot_request: _Optional[_Union[SnapshotRequest, _Mapping]] = ..., elect: _Optional[_Union[ElectTunnel, _Mapping]] = ..., run: _Optional[_Union[_common_pb2.TokenRun, _Mapping]] = ..., crash_report: _Optional[_Union[CrashReport, _Mapping]] = ...) -> None: ...
 
 class Offer(_message.Message):
-    __slots__ = ("assignment", "epoch", "request", "fingerprint", "candidate", "chain", "tenant_weight", "suspect", "shared_tokens", "overdue_ms", "save_room", "prompt_key")
+    __slots__ = ("assignment", "epoch", "request", "fingerprint", "candidate", "chain", "tenant_weight", "suspect", "shared_tokens", "starved_ms", "reserve_if_declined", "prompt_key")
     ASSIGNMENT_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     REQUEST_FIELD_NUMBER: _ClassVar[int]
@@ -45,8 +45,8 @@ class Offer(_message.Message):
     TENANT_WEIGHT_FIELD_NUMBER: _ClassVar[int]
     SUSPECT_FIELD_NUMBER: _ClassVar[int]
     SHARED_TOKENS_FIELD_NUMBER: _ClassVar[int]
-    OVERDUE_MS_FIELD_NUMBER: _ClassVar[int]
-    SAVE_ROOM_FIELD_NUMBER: _ClassVar[int]
+    STARVED_MS_FIELD_NUMBER: _ClassVar[int]
+    RESERVE_IF_DECLINED_FIELD_NUMBER: _ClassVar[int]
     PROMPT_KEY_FIELD_NUMBER: _ClassVar[int]
     assignment: _common_pb2.AssignmentId
     epoch: int
@@ -57,10 +57,10 @@ class Offer(_message.Message):
     tenant_weight: float
     suspect: bool
     shared_tokens: int
-    overdue_ms: int
-    save_room: bool
+    starved_ms: int
+    reserve_if_declined: bool
     prompt_key: int
-    def __init__(self, assignment: _Optional[_Union[_common_pb2.AssignmentId, _Mapping]] = ..., epoch: _Optional[int] = ..., request: _Optional[_Union[_common_pb2.GenerationRequest, _Mapping]] = ..., fingerprint: _Optional[str] = ..., candidate: _Optional[_Union[_common_pb2.Candidate, _Mapping]] = ..., chain: _Optional[_Iterable[_Union[_chunks_pb2.ChunkEntry, _Mapping]]] = ..., tenant_weight: _Optional[float] = ..., suspect: _Optional[bool] = ..., shared_tokens: _Optional[int] = ..., overdue_ms: _Optional[int] = ..., save_room: _Optional[bool] = ..., prompt_key: _Optional[int] = ...) -> None: ...
+    def __init__(self, assignment: _Optional[_Union[_common_pb2.AssignmentId, _Mapping]] = ..., epoch: _Optional[int] = ..., request: _Optional[_Union[_common_pb2.GenerationRequest, _Mapping]] = ..., fingerprint: _Optional[str] = ..., candidate: _Optional[_Union[_common_pb2.Candidate, _Mapping]] = ..., chain: _Optional[_Iterable[_Union[_chunks_pb2.ChunkEntry, _Mapping]]] = ..., tenant_weight: _Optional[float] = ..., suspect: _Optional[bool] = ..., shared_tokens: _Optional[int] = ..., starved_ms: _Optional[int] = ..., reserve_if_declined: _Optional[bool] = ..., prompt_key: _Optional[int] = ...) -> None: ...
 
 class CrashReport(_message.Message):
     __slots__ = ("epoch", "prompts")
@@ -95,7 +95,7 @@ class OfferReply(_message.Message):
     def __init__(self, assignment: _Optional[_Union[_common_pb2.AssignmentId, _Mapping]] = ..., epoch: _Optional[int] = ..., accepted: _Optional[bool] = ..., reason: _Optional[_Union[_common_pb2.DeclineReason, str]] = ..., detail: _Optional[str] = ..., load: _Optional[_Union[Load, _Mapping]] = ...) -> None: ...
 
 class Load(_message.Message):
-    __slots__ = ("queue_ms", "active", "decoding", "waiting", "pages", "dominant_tenant", "queue_full", "saved", "background_tenants", "headroom_tokens")
+    __slots__ = ("queue_ms", "active", "decoding", "waiting", "pages", "dominant_tenant", "queue_full", "starvation_reservations", "background_tenants", "headroom_tokens")
     QUEUE_MS_FIELD_NUMBER: _ClassVar[int]
     ACTIVE_FIELD_NUMBER: _ClassVar[int]
     DECODING_FIELD_NUMBER: _ClassVar[int]
@@ -103,7 +103,7 @@ class Load(_message.Message):
     PAGES_FIELD_NUMBER: _ClassVar[int]
     DOMINANT_TENANT_FIELD_NUMBER: _ClassVar[int]
     QUEUE_FULL_FIELD_NUMBER: _ClassVar[int]
-    SAVED_FIELD_NUMBER: _ClassVar[int]
+    STARVATION_RESERVATIONS_FIELD_NUMBER: _ClassVar[int]
     BACKGROUND_TENANTS_FIELD_NUMBER: _ClassVar[int]
     HEADROOM_TOKENS_FIELD_NUMBER: _ClassVar[int]
     queue_ms: float
@@ -113,12 +113,12 @@ class Load(_message.Message):
     pages: Pages
     dominant_tenant: str
     queue_full: bool
-    saved: _containers.RepeatedCompositeFieldContainer[SavedRoom]
+    starvation_reservations: _containers.RepeatedCompositeFieldContainer[StarvationReservation]
     background_tenants: _containers.RepeatedScalarFieldContainer[str]
     headroom_tokens: int
-    def __init__(self, queue_ms: _Optional[float] = ..., active: _Optional[int] = ..., decoding: _Optional[int] = ..., waiting: _Optional[int] = ..., pages: _Optional[_Union[Pages, _Mapping]] = ..., dominant_tenant: _Optional[str] = ..., queue_full: _Optional[bool] = ..., saved: _Optional[_Iterable[_Union[SavedRoom, _Mapping]]] = ..., background_tenants: _Optional[_Iterable[str]] = ..., headroom_tokens: _Optional[int] = ...) -> None: ...
+    def __init__(self, queue_ms: _Optional[float] = ..., active: _Optional[int] = ..., decoding: _Optional[int] = ..., waiting: _Optional[int] = ..., pages: _Optional[_Union[Pages, _Mapping]] = ..., dominant_tenant: _Optional[str] = ..., queue_full: _Optional[bool] = ..., starvation_reservations: _Optional[_Iterable[_Union[StarvationReservation, _Mapping]]] = ..., background_tenants: _Optional[_Iterable[str]] = ..., headroom_tokens: _Optional[int] = ...) -> None: ...
 
-class SavedRoom(_message.Message):
+class StarvationReservation(_message.Message):
     __slots__ = ("request_id", "tenant", "priority", "all_tenants", "spare_tokens")
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     TENANT_FIELD_NUMBER: _ClassVar[int]

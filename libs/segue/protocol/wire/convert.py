@@ -43,7 +43,7 @@ PROTOS: dict[type, type[Message]] = {
     messages.Offer: worker_pb2.Offer,
     messages.Cancel: worker_pb2.Cancel,
     messages.Pages: worker_pb2.Pages,
-    messages.SavedRoom: worker_pb2.SavedRoom,
+    messages.StarvationReservation: worker_pb2.StarvationReservation,
     messages.Load: worker_pb2.Load,
     messages.OfferReply: worker_pb2.OfferReply,
     messages.Delta: worker_pb2.Delta,

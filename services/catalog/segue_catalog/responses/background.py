@@ -223,8 +223,8 @@ def _choose_claims(expired: Holding, request: pb.SyncBackgroundRequest, held: Se
     chosen: list[KeyValue] = []
     candidates = sorted(zip(expired.records, expired.responses, strict=True), key=lambda pair: not pair[1].cancelled)
     for stored, response in candidates[:MAX_CLAIMS]:
-        has_room = len(chosen) < request.max_claims and held_bytes < request.full_at_bytes
-        if not (has_room or (response.cancelled and cancelled_bytes < _CANCELLED_BYTES)):
+        has_capacity = len(chosen) < request.max_claims and held_bytes < request.full_at_bytes
+        if not (has_capacity or (response.cancelled and cancelled_bytes < _CANCELLED_BYTES)):
             break
         chosen.append(stored)
         held_bytes += response.memory_bytes

@@ -54,7 +54,7 @@ def append(journal: Journal, output: Output, now_ms: int) -> None:
     recent.tokens += output.tokens[(known - output.start) * TOKEN_BYTES :]
     if stored_tokens(output) > known:
         recent.fingerprint = output.fingerprint
-        recent.weights = output.weights
+        recent.weights_hash = output.weights_hash
     if not known:
         recent.cached_tokens = output.cached_tokens
     if output.HasField("ending"):

@@ -52,7 +52,7 @@ def build_router_request(
         sampling=sampling,
         stop_token_ids=_stop_token_ids(request, grammar, model),
         deadline_ms=math.ceil(settings.request_deadline_s * 1_000),
-        priority=max(-_MAX_INT32, min(-request.priority, _MAX_INT32)),  # Routers serve higher values first.
+        priority=max(-_MAX_INT32, min(request.priority, _MAX_INT32)),
         non_preemptible=_is_non_preemptible(request, plan, sampling, model),
     )
 

@@ -4,7 +4,7 @@
    like any other text.
 2. `render_parts` gives the template real parts again, and puts the slots where the template wrote its markers.
 3. `with_references` replaces each slot by a *reference*, which names the image in any conversation. Digests of the
-   text therefore tell images apart, and `stretches` turns a reference into the image's run.
+   text therefore tell images apart, and `segments` turns a reference into the image's run.
 
 Slots and references are made of lone surrogates, which no client's string contains (`json_text`).
 """

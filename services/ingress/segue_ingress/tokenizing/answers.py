@@ -18,7 +18,7 @@ from segue_ingress.conversation.messages import Message, Role
 from segue_ingress.templates.control_tokens import MARK
 from segue_ingress.templates.template_input import canonical_arguments
 from segue_ingress.tokenizing.detokenizer import Detokenizer
-from segue_ingress.tokenizing.stretches import text_digest
+from segue_ingress.tokenizing.segments import text_digest
 from segue_ingress.tokenizing.tokenizer import LocalTokenizer
 
 

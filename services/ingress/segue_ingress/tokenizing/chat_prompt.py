@@ -1,6 +1,6 @@
 """Convert a conversation to prompt token ids: render it once, and tokenize only the text that is new.
 
-`stretches` supplies the ids of known text. The model's own ids for its `answers` take precedence: `cache_turn` keeps
+`segments` supplies the ids of known text. The model's own ids for its `answers` take precedence: `cache_turn` keeps
 them, and `build_chat_prompt` splices them into the prompts that repeat the answer.
 """
 
@@ -20,7 +20,7 @@ from segue_ingress.templates.control_tokens import MARK
 from segue_ingress.templates.images import REFERENCE, REFERENCE_START, images_of
 from segue_ingress.tokenizing.answers import match_reply, reply_digest
 from segue_ingress.tokenizing.inline_reasoning import extract_reasoning
-from segue_ingress.tokenizing.stretches import Stretches, encode_stretches, link
+from segue_ingress.tokenizing.segments import Segments, encode_segments, link
 from segue_ingress.tokenizing.token_cache import CacheScope, ScopeTable, TokenCache
 from segue_ingress.tokenizing.tokenizer import LocalTokenizer, ModelTokenizer, Piece
 
@@ -30,7 +30,7 @@ _SMALL_CHARACTERS = 1 << 14
 _TEMPLATE_CHARACTERS = 1 << 16
 _SMALL_ANSWER_TOKENS = 2_048
 _MAX_ANSWER_CHARACTERS = 1 << 20
-_BYTES_PER_STRETCH = 256
+_BYTES_PER_SEGMENT = 256
 _RECENT_REPLIES = 3  # A client may add assistant messages of its own after the model's.
 
 
@@ -44,7 +44,7 @@ class OpenTurn:
 
     digest: bytes
     text_length: int
-    last_stretch: tuple[bytes, int]
+    last_segment: tuple[bytes, int]
 
 
 @dataclass(frozen=True)
@@ -59,8 +59,8 @@ class ChatPrompt:
     """The number of ids up to the end of the last answer for which the model's own ids were found."""
     digest: bytes
     """Covers the tokenizer and the text."""
-    last_stretch: tuple[bytes, int]
-    """The digest of the text before the stretch that an answer continues, and the position of its first id."""
+    last_segment: tuple[bytes, int]
+    """The digest of the text before the segment that an answer continues, and the position of its first id."""
 
     def plain_text(self, tokenizer: ModelTokenizer) -> str:
         """Return the text as valid Unicode, with the template's marker for each image."""
@@ -72,7 +72,7 @@ class ChatPrompt:
         conversation = self.conversation
         if conversation.continue_final_message or not conversation.add_generation_prompt or not tokenizer.split_pattern:
             return None
-        return OpenTurn(self.digest, len(self.text), self.last_stretch)
+        return OpenTurn(self.digest, len(self.text), self.last_segment)
 
 
 async def build_chat_prompt(
@@ -82,7 +82,7 @@ async def build_chat_prompt(
     conversation: Conversation,
     meter: PromptMeter | None = None,
 ) -> ChatPrompt:
-    """Render the conversation and tokenize the stretches that are not cached.
+    """Render the conversation and tokenize the segments that are not cached.
 
     Raises:
         NoChatTemplateError: If the model has no chat template.
@@ -92,22 +92,22 @@ async def build_chat_prompt(
     is_small_request = meter is None or meter.memory.is_small
     conversation = await offload(partial(extract_reasoning, conversation, tokenizer), inline=is_small_request)
     small = _is_small(conversation)
-    stretches, replies = await tokenizer.run(_render, replace(conversation, previous_turn=None), small=small)
-    text, prefixes = stretches.text, stretches.prefixes
-    is_wide = MARK in text or bool(stretches.images)
+    segments, replies = await tokenizer.run(_render, replace(conversation, previous_turn=None), small=small)
+    text, prefixes = segments.text, segments.prefixes
+    is_wide = MARK in text or bool(segments.images)
     if meter is not None and (_has_json(conversation) or is_wide or (small and len(text) > _TEMPLATE_CHARACTERS)):
         # The body's reservation does not cover indented JSON, surrogates or a wordy template.
-        meter.memory.add(sys.getsizeof(text) + len(prefixes) * _BYTES_PER_STRETCH)
+        meter.memory.add(sys.getsizeof(text) + len(prefixes) * _BYTES_PER_SEGMENT)
     answers: dict[int, Piece] = {}
-    cached_turn, start = _find_cached_turn(cache.table(scope), stretches, replies)
-    if found := await _place_turn(tokenizer, conversation.messages, stretches, replies, cached_turn, start):
+    cached_turn, start = _find_cached_turn(cache.table(scope), segments, replies)
+    if found := await _place_turn(tokenizer, conversation.messages, segments, replies, cached_turn, start):
         answers[found[0]] = found[1]
         cache.put(scope, prefixes[found[0]], found[1])
-    if found := await _place_turn(tokenizer, conversation.messages, stretches, replies, conversation.previous_turn, 0):
+    if found := await _place_turn(tokenizer, conversation.messages, segments, replies, conversation.previous_turn, 0):
         answers[found[0]] = found[1]
-    joined = await encode_stretches(tokenizer, cache, scope, stretches, answers, meter)
-    last_stretch = prefixes[-2], joined.last_start
-    return ChatPrompt(conversation, text, joined.ids, joined.answer_end, prefixes[-1], last_stretch)
+    joined = await encode_segments(tokenizer, cache, scope, segments, answers, meter)
+    last_segment = prefixes[-2], joined.last_start
+    return ChatPrompt(conversation, text, joined.ids, joined.answer_end, prefixes[-1], last_segment)
 
 
 def cache_turn(
@@ -143,7 +143,7 @@ def close_turn(
     """Do what `cache_turn` does, for a prompt whose text is no longer at hand."""
     digest = reply_digest(reply, messages, tokenizer.call_format)
     tokens = TurnTokens(link(turn.digest, digest), turn.text_length, prompt_ids + generated, len(generated))
-    prefix, start = turn.last_stretch
+    prefix, start = turn.last_segment
     cache.put(scope, prefix + digest, replace(tokens, ids=tokens.ids[start:]))
     return tokens
 
@@ -161,7 +161,7 @@ def _is_small(conversation: Conversation) -> bool:
     return sum(len(text) for text in texts if text) <= _SMALL_CHARACTERS
 
 
-def _render(tokenizer: LocalTokenizer, conversation: Conversation) -> tuple[Stretches, dict[bytes, int]]:
+def _render(tokenizer: LocalTokenizer, conversation: Conversation) -> tuple[Segments, dict[bytes, int]]:
     """Return the prompt's text, and the indexes of the last assistant messages by their digests."""
     if tokenizer.template is None:
         raise NoChatTemplateError(
@@ -172,14 +172,14 @@ def _render(tokenizer: LocalTokenizer, conversation: Conversation) -> tuple[Stre
     messages = conversation.messages
     recent = islice((i for i in reversed(range(len(messages))) if messages[i].role == "assistant"), _RECENT_REPLIES)
     replies = {reply_digest(messages[index], messages[:index], tokenizer.call_format): index for index in recent}
-    return Stretches.split(text, tokenizer.split_pattern, tokenizer.digest, images_of(conversation)), replies
+    return Segments.split(text, tokenizer.split_pattern, tokenizer.digest, images_of(conversation)), replies
 
 
 def _find_cached_turn(
-    table: ScopeTable, stretches: Stretches, replies: Mapping[bytes, int]
+    table: ScopeTable, segments: Segments, replies: Mapping[bytes, int]
 ) -> tuple[TurnTokens | None, int]:
     """Return the last cached answer that no prompt has repeated yet, and the position in the text of its first id."""
-    for prefix, start in zip(reversed(stretches.prefixes), reversed(stretches.bounds), strict=True):
+    for prefix, start in zip(reversed(segments.prefixes), reversed(segments.bounds), strict=True):
         for digest in replies:
             if prefix + digest in table.entries:
                 return table.get(prefix + digest, TurnTokens), start
@@ -191,19 +191,19 @@ def _find_cached_turn(
 async def _place_turn(
     tokenizer: ModelTokenizer,
     messages: Sequence[Message],
-    stretches: Stretches,
+    segments: Segments,
     replies: Mapping[bytes, int],
     turn: TurnTokens | None,
     start: int,
 ) -> tuple[int, Piece] | None:
     """Return the index of the bound at which a turn ends, and its ids from the position `start` on, if they apply."""
-    if turn is None or turn.text_length >= len(stretches.text):
+    if turn is None or turn.text_length >= len(segments.text):
         return None
-    prompt_digest = stretches.prefix_digest(turn.text_length)
+    prompt_digest = segments.prefix_digest(turn.text_length)
     index = next((index for digest, index in replies.items() if link(prompt_digest, digest) == turn.digest), None)
     if index is None:
         return None
-    rest = stretches.text[turn.text_length : turn.text_length + _MAX_ANSWER_CHARACTERS]
+    rest = segments.text[turn.text_length : turn.text_length + _MAX_ANSWER_CHARACTERS]
     rest = rest.partition(REFERENCE_START)[0]  # The model's ids never stand for an image.
     next_role = messages[index + 1].role if index + 1 < len(messages) else None
     prompt_tokens = len(turn.ids) - turn.answer_tokens
@@ -212,5 +212,5 @@ async def _place_turn(
     if match is None:
         return None
     tokens, end = prompt_tokens + match[0], turn.text_length + match[1]
-    bound = bisect_left(stretches.bounds, end)
-    return (bound, Piece(turn.ids[:tokens], end - start)) if stretches.bounds[bound] == end else None
+    bound = bisect_left(segments.bounds, end)
+    return (bound, Piece(turn.ids[:tokens], end - start)) if segments.bounds[bound] == end else None

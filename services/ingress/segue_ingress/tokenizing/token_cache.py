@@ -1,6 +1,6 @@
 """Keep the packed ids of text that a tenant has sent before, so that a step tokenizes only its new text.
 
-`stretches` and `chat_prompt` choose the keys, which are digests. Tenants share no entries, so the time of a request
+`segments` and `chat_prompt` choose the keys, which are digests. Tenants share no entries, so the time of a request
 reveals nothing about another tenant's prompts. A miss only costs tokenizing, or prefill if the ids were an answer's.
 """
 

@@ -116,8 +116,8 @@ class TokenizerCache:
                 self._unload(digest)
         self._evict()
         for digest in listed:
-            has_room = self.memory_bytes < self._capacity_bytes and len(self._loads) < _CONCURRENT_LOADS
-            if has_room and not self._evicted:
+            has_capacity = self.memory_bytes < self._capacity_bytes and len(self._loads) < _CONCURRENT_LOADS
+            if has_capacity and not self._evicted:
                 self.start_loading(digest)
 
     async def aclose(self) -> None:

@@ -85,23 +85,23 @@ class PoolAdmin:
 
     def set_policy(self, request: router_pb2.SetPoolPolicyRequest) -> router_pb2.SetPoolPolicyResponse:
         """Change all of the given settings, or raise InvalidPolicyError and change none."""
-        policy = _updated_policy(self._pool.policy, request.knobs)
-        if request.knobs:
-            log.info("pool policy changed by operator", **dict(sorted(request.knobs.items())))
+        policy = _updated_policy(self._pool.policy, request.config)
+        if request.config:
+            log.info("pool policy changed by operator", **dict(sorted(request.config.items())))
             self._pool.set_policy(policy)
             self._monitor.update_routable(self._pool)
             self._replan_waiting()
         return router_pb2.SetPoolPolicyResponse(policy=policy_to_strings(policy))
 
 
-def _updated_policy(policy: PoolPolicy, knobs: Mapping[str, str]) -> PoolPolicy:
-    for name in knobs:
+def _updated_policy(policy: PoolPolicy, config: Mapping[str, str]) -> PoolPolicy:
+    for name in config:
         if name not in PoolPolicy.model_fields:
             similar = difflib.get_close_matches(name, PoolPolicy.model_fields, n=1)
             remedy = f"did you mean {similar[0]}?" if similar else "GetPool lists every knob"
             raise InvalidPolicyError(f"the pool has no knob {name!r}", remedy=remedy, values={"knob": name})
     try:
-        return policy.updated(**{name: value.strip() for name, value in knobs.items()})
+        return policy.updated(**{name: value.strip() for name, value in config.items()})
     except ValidationError as error:
         problem = error.errors()[0]
         name = str(problem["loc"][0])

@@ -60,19 +60,19 @@ class _Requester:
 
 
 class ActiveRequests:
-    """The submitted requests that have not finished yet. `weights_of` returns a fingerprint's `Model.weights`."""
+    """The submitted requests that have not finished yet. `weights_hash_of` returns a fingerprint's `Model.weights_hash`."""
 
     def __init__(
         self,
         feed: Callable[[RouterEvent], None],
         spans: RequestSpans,
         metrics: RouterMetrics,
-        weights_of: Callable[[str], str],
+        weights_hash_of: Callable[[str], str],
     ) -> None:
         self._feed = feed
         self._spans = spans
         self._metrics = metrics
-        self._weights_of = weights_of
+        self._weights_hash_of = weights_hash_of
         self._requesters: dict[int, _Requester] = {}
         self._origin_by_request_id: dict[str, int] = {}
         self._origins = count(1)
@@ -145,7 +145,7 @@ class ActiveRequests:
             requester = self._requesters.get(effect.origin)
             if requester is not None:
                 # The router that resumes the stream may not know this fingerprint.
-                requester.sink.deliver(replace(delivery, weights=self._weights_of(delivery.fingerprint)))
+                requester.sink.deliver(replace(delivery, weights_hash=self._weights_hash_of(delivery.fingerprint)))
             return
         requester = self._requesters.pop(effect.origin, None)
         self._spans.finish_request(effect.origin, delivery)

@@ -82,7 +82,7 @@ class _BufferedSink:
         run, latest = router_pb2.AttachMessage.FromString(payload).run, self._latest.tokens
         if not (self._pending and extend_run(latest, run)):
             tokens = router_pb2.TokensDelivery(
-                index=run.index, usage=latest.usage, fingerprint=latest.fingerprint, weights=latest.weights
+                index=run.index, usage=latest.usage, fingerprint=latest.fingerprint, weights_hash=latest.weights_hash
             )
             tokens.tokens.extend(run.tokens)
             tokens.logprobs.extend(run.logprobs)

@@ -85,10 +85,10 @@ class ModelResolver:
         listed = (model for entry in self._entries.values() for model in entry.models or ())
         return next((model for model in listed if model.fingerprint == fingerprint), None)
 
-    def weights(self, fingerprint: str) -> str:
-        """Return the `Model.weights` of a previously resolved variant, or an empty string if it is unknown."""
+    def weights_hash(self, fingerprint: str) -> str:
+        """Return the `Model.weights_hash` of a previously resolved variant, or an empty string if it is unknown."""
         model = self.model(fingerprint)
-        return "" if model is None else model.weights
+        return "" if model is None else model.weights_hash
 
     def request_refresh(self, names: Iterable[str] = ()) -> None:
         """Refresh all cached names without waiting for the next interval, and add these `names` to the cache."""

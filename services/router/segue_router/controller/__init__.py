@@ -1,7 +1,7 @@
 """The router's state machine, which takes a request from submission to its final delivery.
 
 `machine` has the theory, the transition table and `RouterMachine`. `events` are its inputs, `effects` its outputs, and
-`state` its record of each request. `knobs` are its parameters and `fences` its guards. `output` is the data plane,
+`state` its record of each request. `config` are its parameters and `fences` its guards. `output` is the data plane,
 which relays an attempt's later tokens.
 
 The machine uses `fair_queue` for all requests that wait, `offer_windows` to limit unanswered offers, `backlog` to shed

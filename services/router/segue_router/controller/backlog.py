@@ -31,7 +31,7 @@ class Wait:
 
 @dataclass(frozen=True, slots=True)
 class _Entry:
-    order: tuple[int, int]  # Negative priority and arrival.
+    order: tuple[int, int]  # Priority and arrival.
     prefill_ms: float
     decode_ms: float
 
@@ -50,7 +50,7 @@ class Backlog:
 
     def put(self, request: GenerationRequest, arrival: int, demand: Demand) -> None:
         """Add a waiting request, or update it from a newer plan."""
-        entry = _Entry((-request.priority, arrival), demand.prefill_ms, demand.decode_ms)
+        entry = _Entry((request.priority, arrival), demand.prefill_ms, demand.decode_ms)
         self._entries.setdefault(request.model, {}).setdefault(request.tenant, {})[request.request_id] = entry
 
     def discard(self, request: GenerationRequest) -> None:
@@ -70,7 +70,7 @@ class Backlog:
     def wait(self, request: GenerationRequest, arrival: int, demand: Demand) -> Wait:
         """Predict the wait of a request whose plan has this demand."""
         tenants = self._entries.get(request.model, {})
-        order = (-request.priority, arrival)
+        order = (request.priority, arrival)
         own = [entry for entry in tenants.get(request.tenant, {}).values() if entry.order < order]
         prefill_ms, decode_ms = self._work_ms(request.tenant, own)
         own_share_ms = (prefill_ms + decode_ms) / self._weights.get(request.tenant, 1.0)

@@ -17,7 +17,7 @@ from segue.protocol.messages import (
     Timings,
     Usage,
 )
-from segue_router.controller.events import DeadlineReached, OfferTimedOut, RequestOverdue, RouterEvent, WaitExpired
+from segue_router.controller.events import DeadlineReached, OfferTimedOut, RequestStarved, RouterEvent, WaitExpired
 from segue_router.controller.fair_queue import WaitReason
 from segue_router.controller.output import Output
 from segue_router.routing.feedback import AttemptJudged, AttemptMeasured, LoadAssumed, LoadReleased, OfferAccepted
@@ -31,7 +31,7 @@ class TimerKind(Enum):
     OFFER = "offer"
     DEADLINE = "deadline"
     WAIT = "wait"
-    OVERDUE = "overdue"
+    STARVED = "starved"
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,8 +51,8 @@ class TimerId:
                 return DeadlineReached(self.request_id, self.number)
             case TimerKind.WAIT:
                 return WaitExpired(self.request_id, self.number)
-            case TimerKind.OVERDUE:
-                return RequestOverdue(self.request_id, self.number)
+            case TimerKind.STARVED:
+                return RequestStarved(self.request_id, self.number)
 
 
 class Outcome(Enum):
@@ -63,7 +63,7 @@ class Outcome(Enum):
     TIMED_OUT = "timed-out"
     WORKER_LOST = "worker-lost"
     WORKER_RETIRED = "worker-retired"
-    PAUSED = "paused"
+    PREEMPTED = "preempted"
     HANDED_OVER = "handed-over"
     ROUTE_DROPPED = "route-dropped"
     FAILED = "failed"
@@ -108,7 +108,7 @@ class Decision:
     avoid: tuple[str, ...] = ()  # Workers ranked last because they recently failed this request.
     revision: int = 0  # Catalog revision of the chunk lookup, or 0 if cached facts were used.
     tiebreak: TieBreak = DEFAULT_TIEBREAK
-    warm_up: bool = False
+    prefetch: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,7 +123,7 @@ class PlanRequested:
         query_catalog: Whether to query the catalog for unknown chunks. False if an earlier plan already did.
         skip_fast_path: Do not reduce the plan to GPU hits, because all candidates of a fast-path plan have failed.
         waited_for: Why the request was last queued.
-        save_room: The request is overdue, so the plan should name a worker that saves room for it.
+        reserve_if_declined: The request is starved, so the plan should name a worker that saves room for it.
         suspect: Set if the prompt may have crashed a worker.
     """
 
@@ -135,7 +135,7 @@ class PlanRequested:
     query_catalog: bool
     skip_fast_path: bool = False
     waited_for: WaitReason | None = None
-    save_room: bool = False
+    reserve_if_declined: bool = False
     suspect: Suspect | None = None
 
 

@@ -80,7 +80,7 @@ class WaitExpired:
 
 
 @dataclass(frozen=True, slots=True)
-class RequestOverdue:
+class RequestStarved:
     """The submission `origin` has been its tenant's oldest blocked request for too long. This event repeats."""
 
     request_id: str
@@ -125,7 +125,7 @@ RouterEvent = (
     | RouteDropped
     | OfferTimedOut
     | WaitExpired
-    | RequestOverdue
+    | RequestStarved
     | DeadlineReached
     | RequestCancelled
     | CapacityFreed

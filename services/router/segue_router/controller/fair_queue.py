@@ -12,7 +12,7 @@ request tentatively. `commit` then charges its flow, or `restore` puts it back w
 
 The size limit applies to the requests that would be ahead of a new one if the flows took turns. One flow can therefore
 fill the queue without keeping others out, and the total stays below `max_size` times (1 + ln `max_size`).
-A flow's requests of negative priority, such as background responses, do not keep out its others, which can double that.
+A flow's background work does not keep out its others, which can double that.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ class WaitReason(StrEnum):
     OFFER_SLOT = "offer-slot"  # Its best worker has too many unanswered offers. The next answer wakes it.
     NO_WORKER = "no-worker"  # No ready worker suits it. A change of coverage or a timer wakes it.
     SUSPECT = "suspect"  # It may have crashed a worker, and no other can be spared. A timer wakes it.
-    WARM_UP = "warm-up"  # Its cancelled warm-up still holds pages. The end of the warm-up or a timer wakes it.
+    PREFETCH = "prefetch"  # Its cancelled prefetch still holds pages. The end of the prefetch or a timer wakes it.
 
 
 Blocker = WaitReason | Process
@@ -49,16 +49,16 @@ class Waiter:
     """A queue entry, which sorts in the order of its flow.
 
     Attributes:
-        uninterrupted: False for a stream that was paused or lost its worker and is not background work.
+        uninterrupted: False for a stream that was preempted or lost its worker and is not background work.
         key: The request id.
         cost: Input plus predicted output tokens, so that tenants share work rather than request counts.
         admitted: Whether the request was admitted before, which exempts it from the size limit.
         process: For an offer slot, the worker process.
-        warm_up: Whether it is a warm-up, which never becomes overdue.
+        prefetch: Whether it is a prefetch, which never becomes starved.
     """
 
     uninterrupted: bool
-    negative_priority: int
+    priority: int
     arrival: int
     key: str
     model: str = field(compare=False)
@@ -67,7 +67,7 @@ class Waiter:
     admitted: bool = field(compare=False, default=False)
     reason: WaitReason = field(compare=False, default=WaitReason.CAPACITY)
     process: Process | None = field(compare=False, default=None)
-    warm_up: bool = field(compare=False, default=False)
+    prefetch: bool = field(compare=False, default=False)
 
     @property
     def flow(self) -> FlowKey:
@@ -115,12 +115,12 @@ class FairQueue:
         return any(key[0] == model and WaitReason.CAPACITY in flow.waiters for key, flow in self._flows.items())
 
     def oldest(self, key: FlowKey) -> Waiter | None:
-        """Return a flow's oldest request of the highest priority that lacks capacity, even if it is checked out."""
+        """Return a flow's oldest request of the lowest `priority` value that lacks capacity, even if it is checked out."""
         if (flow := self._flows.get(key)) is None:
             return None
         waiters = (*flow.waiters.get(WaitReason.CAPACITY, ()), *flow.checked_out.values())
-        blocked = (waiter for waiter in waiters if waiter.reason is WaitReason.CAPACITY and not waiter.warm_up)
-        return min(blocked, key=lambda waiter: (waiter.negative_priority, waiter.arrival), default=None)
+        blocked = (waiter for waiter in waiters if waiter.reason is WaitReason.CAPACITY and not waiter.prefetch)
+        return min(blocked, key=lambda waiter: (waiter.priority, waiter.arrival), default=None)
 
     def add(self, waiter: Waiter) -> bool:
         """Queue a request, or return False if `max_size` requests would be ahead of it."""
@@ -205,4 +205,4 @@ class FairQueue:
 
 def _is_background(waiter: Waiter) -> bool:
     """Return whether an entry sorts after all those of its flow that have the default priority."""
-    return waiter.uninterrupted and waiter.negative_priority > 0
+    return waiter.uninterrupted and waiter.priority > 0

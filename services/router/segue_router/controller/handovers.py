@@ -3,26 +3,26 @@
 A worker is *leaving* while it drains or is unresponsive. Each of its streams then gets a *handover*:
 
     leaving worker   tokens ...........................................| cancelled
-    successor        | warm-up: restore or prefill all  | warm-up |    | tokens ......
+    successor        | prefetch: restore or prefill all  | prefetch |    | tokens ......
                                                                        ^ switch
 
-A *warm-up* is a request of the router's own, for one token after the stream's tokens so far. It is planned, queued and
-offered like any other request, so it works on every engine, and its token is discarded. Further warm-ups on the same
+A *prefetch* is a request of the router's own, for one token after the stream's tokens so far. It is planned, queued and
+offered like any other request, so it works on every engine, and its token is discarded. Further prefetches on the same
 *successor* add the tokens that were generated meanwhile. Llumnix catches up in such rounds too (Sun et al., 2024).
 
-Once the successor has caught up, the plan for the next warm-up is used for the stream itself, provided that the
+Once the successor has caught up, the plan for the next prefetch is used for the stream itself, provided that the
 successor could start it at once. The draining worker is that plan's last candidate, in case the room has just gone.
 
 If something else happens first:
 
-    the warm-up is declined or fails   The stream runs on, and its handover begins again a little later.
-    the warm-up finds no room          It waits in the fair queue for a while, and then makes way for the next stream.
-    the worker responds again          The warm-up is cancelled.
-    the request is cancelled or fails  The warm-up is cancelled.
-    the answer is complete             A long conversation's accepted warm-up finishes, for the next turn.
-    the stream is interrupted          The warm-up is cancelled, and the stream resumes with what has been loaded.
+    the prefetch is declined or fails   The stream runs on, and its handover begins again a little later.
+    the prefetch finds no room          It waits in the fair queue for a while, and then makes way for the next stream.
+    the worker responds again          The prefetch is cancelled.
+    the request is cancelled or fails  The prefetch is cancelled.
+    the answer is complete             A long conversation's accepted prefetch finishes, for the next turn.
+    the stream is interrupted          The prefetch is cancelled, and the stream resumes with what has been loaded.
 
-This module chooses the streams and judges their progress. `RouterMachine` runs the warm-ups and makes the switch.
+This module chooses the streams and judges their progress. `RouterMachine` runs the prefetches and makes the switch.
 """
 
 from __future__ import annotations
@@ -46,34 +46,34 @@ from segue_router.routing.plan import Plan
 MAX_HANDOVERS_PER_WORKER = 4
 """Handovers that one router runs at a time for one leaving worker, and in all for each worker that stays.
 
-A router that has lost its own network sees no worker stay, and so starts none. Each successor also limits its warm-ups.
+A router that has lost its own network sees no worker stay, and so starts none. Each successor also limits its prefetches.
 """
 RETRY_MS = 1_000.0
 """The time after the end of a handover before it is tried again."""
 MAX_WAIT_MS = 2_000.0
-"""A warm-up that has found no room for this long makes way for another stream's, which may need less."""
+"""A prefetch that has found no room for this long makes way for another stream's, which may need less."""
 CAUGHT_UP_TOKENS = 8
-"""A successor has caught up if the stream advanced by at most this many tokens during the last warm-up."""
+"""A successor has caught up if the stream advanced by at most this many tokens during the last prefetch."""
 CATCH_UP_ROUNDS = 3
-"""After this many warm-ups a successor counts as caught up anyway, because more would bring it no closer."""
+"""After this many prefetches a successor counts as caught up anyway, because more would bring it no closer."""
 MAX_ROUNDS = 8
-"""After this many warm-ups a handover fails, so that a busy successor does not hold up the other streams' handovers."""
+"""After this many prefetches a handover fails, so that a busy successor does not hold up the other streams' handovers."""
 MAX_LOST_SUCCESSORS = 2
-"""A stream stays where it is after this many of its warm-ups broke off, because they may be crashing their workers."""
+"""A stream stays where it is after this many of its prefetches broke off, because they may be crashing their workers."""
 
 _MAX_QUEUE_STEPS = 2
 _MAX_QUEUE_MS = 100.0
-_WARM_UP_SUFFIX = ".warm-up-"
+_PREFETCH_SUFFIX = ".prefetch-"
 
 
-def warm_up_id(request_id: str, number: int) -> str:
-    """Return the request id of a stream's warm-up, as it appears in logs and decision records."""
-    return f"{request_id}{_WARM_UP_SUFFIX}{number}"
+def prefetch_id(request_id: str, number: int) -> str:
+    """Return the request id of a stream's prefetch, as it appears in logs and decision records."""
+    return f"{request_id}{_PREFETCH_SUFFIX}{number}"
 
 
 def stream_id(request_id: str) -> str:
-    """Return the id of the stream to which a warm-up belongs, or an empty string for any other request id."""
-    return request_id.rpartition(_WARM_UP_SUFFIX)[0]
+    """Return the id of the stream to which a prefetch belongs, or an empty string for any other request id."""
+    return request_id.rpartition(_PREFETCH_SUFFIX)[0]
 
 
 class Handovers:
@@ -86,7 +86,7 @@ class Handovers:
     def __init__(self) -> None:
         self.leaving = LeavingWorkers()
         self._running: dict[Handover, None] = {}  # An ordered set.
-        self._paused_until_ms: dict[Process, float] = {}
+        self._backoff_until_ms: dict[Process, float] = {}
 
     def __len__(self) -> int:
         return len(self._running)
@@ -98,19 +98,19 @@ class Handovers:
         """Record which workers are leaving, and return the handovers whose streams can now stay where they are."""
         recovered = set(self.leaving.unresponsive).difference(leaving.processes)
         self.leaving = leaving
-        self._paused_until_ms = {
-            process: until_ms for process, until_ms in self._paused_until_ms.items() if process in leaving
+        self._backoff_until_ms = {
+            process: until_ms for process, until_ms in self._backoff_until_ms.items() if process in leaving
         }
         return [
             handover for handover in self._running if handover.source.process in recovered and handover.is_streaming
         ]
 
     def blocked(self, now_ms: float) -> list[Handover]:
-        """Return the handovers whose warm-ups have waited too long in the router's queue."""
+        """Return the handovers whose prefetches have waited too long in the router's queue."""
         return [
             handover
             for handover in self._running
-            if handover.warm_up.phase is Phase.WAITING and now_ms >= handover.warm_up.submitted_ms + MAX_WAIT_MS
+            if handover.prefetch.phase is Phase.WAITING and now_ms >= handover.prefetch.submitted_ms + MAX_WAIT_MS
         ]
 
     def begin_next(self, process: Process, streams: Iterable[RequestState], now_ms: float) -> Handover | None:
@@ -122,7 +122,7 @@ class Handovers:
         if len(self._running) >= MAX_HANDOVERS_PER_WORKER * self.leaving.staying_workers:
             return None
         running = [handover for handover in self._running if handover.source.process == process]
-        if len(running) >= MAX_HANDOVERS_PER_WORKER or now_ms < self._paused_until_ms.get(process, 0.0):
+        if len(running) >= MAX_HANDOVERS_PER_WORKER or now_ms < self._backoff_until_ms.get(process, 0.0):
             return None
         running_by_tenant = Counter(handover.stream.request.tenant for handover in running)
 
@@ -144,23 +144,23 @@ class Handovers:
         """Forget a handover. If it has `failed`, the next one from its worker would probably fail too, and so waits."""
         del self._running[handover]
         handover.stream.handover = None
-        # After a failure the stream only goes to the back, because the pause below delays it as long as necessary.
+        # After a failure the stream only goes to the back, because the backoff below delays it as long as necessary.
         handover.stream.next_handover_ms = now_ms if failed else now_ms + RETRY_MS
         if failed and handover.source.process in self.leaving:
-            self._paused_until_ms[handover.source.process] = now_ms + RETRY_MS
+            self._backoff_until_ms[handover.source.process] = now_ms + RETRY_MS
 
-    def unpause(self, process: Process) -> None:
-        """Let a leaving worker's next handover begin at once, because a switch has just made room for a warm-up."""
-        self._paused_until_ms.pop(process, None)
+    def end_backoff(self, process: Process) -> None:
+        """Let a leaving worker's next handover begin at once, because a switch has just made room for a prefetch."""
+        self._backoff_until_ms.pop(process, None)
 
     def switch_candidates(self, handover: Handover, plan: Plan) -> tuple[RankedCandidate, ...]:
-        """Return the candidates with which the stream should switch now, or none if another warm-up is needed."""
+        """Return the candidates with which the stream should switch now, or none if another prefetch is needed."""
         options = [option for option in plan.ranked if option.candidate.process == handover.successor]
         if not options or not handover.is_caught_up or handover.successor in self.leaving:
             return ()
-        if handover.warm_up.plans > 1:  # It has waited for room, so the successor may have evicted what it had loaded.
+        if handover.prefetch.plans > 1:  # It has waited for room, so the successor may have evicted what it had loaded.
             return ()
-        # A warm-up's plan ranks by the cost to other requests, but now a client is waiting.
+        # A prefetch's plan ranks by the cost to other requests, but now a client is waiting.
         best = min(options, key=lambda option: option.candidate.ttft_ms)
         source = handover.source.candidate
         if source.process in self.leaving.unresponsive:
@@ -182,8 +182,8 @@ class Handovers:
         return stream.finished_early() is None and now_ms >= stream.next_handover_ms
 
 
-def warm_up_request(handover: Handover, request_id: str, now_ms: float) -> GenerationRequest:
-    """Build the next warm-up. KV cache does not depend on sampling, so the warm-up needs no grammar or seed."""
+def prefetch_request(handover: Handover, request_id: str, now_ms: float) -> GenerationRequest:
+    """Build the next prefetch. KV cache does not depend on sampling, so the prefetch needs no grammar or seed."""
     request = handover.stream.attempt_request(now_ms)
     return replace(
         request,
@@ -195,14 +195,14 @@ def warm_up_request(handover: Handover, request_id: str, now_ms: float) -> Gener
         deadline_ms=handover.stream.request.deadline_ms,
         preferred_worker=handover.successor[0] if handover.successor else "",
         interrupted=True,
-        warm_up=True,
+        prefetch=True,
     )
 
 
-def record_round(handover: Handover, warm_up: RequestState) -> None:
-    """Record that a warm-up has completed."""
-    assert warm_up.last is not None
-    handover.successor = warm_up.last.process
+def record_round(handover: Handover, prefetch: RequestState) -> None:
+    """Record that a prefetch has completed."""
+    assert prefetch.last is not None
+    handover.successor = prefetch.last.process
     handover.rounds += 1
-    tokens_behind = handover.stream.length - len(warm_up.request.tokens)
+    tokens_behind = handover.stream.length - len(prefetch.request.tokens)
     handover.is_caught_up = tokens_behind <= CAUGHT_UP_TOKENS or handover.rounds >= CATCH_UP_ROUNDS

@@ -21,16 +21,16 @@ rationed: beyond `MAX_MISSES`, a round wakes only the first request, and each ac
 
 A new request is planned at once, so that an impossible one fails fast, but it then queues behind the requests that
 already wait, and so does a later slice of an answer. A new request whose predicted wait is too long is shed (see
-`backlog`). A request that a worker pauses is resumed like one whose worker failed, except that nothing counts against
+`backlog`). A request that a worker preempts is resumed like one whose worker failed, except that nothing counts against
 it, and that it ends with LENGTH if it has outgrown every worker.
 
 The deadline bounds the wait for the next token. Tokens bypass the machine, so it looks at a stream every
 `PROGRESS_CHECK_MS`, and may notice a stall that much too late.
 
-Passing the slot on could starve a large request. Each tenant's oldest blocked request therefore becomes *overdue* after
-`overdue_ms`. It is then offered once a second to a worker that saves room for it (see the worker's `saved_room`).
+Passing the slot on could starve a large request. Each tenant's oldest blocked request therefore becomes *starved* after
+`starved_ms`. It is then offered once a second to a worker that saves room for it (see the worker's `starvation`).
 
-A stream leaves a draining or unresponsive worker once another worker has its KV cache (see `handovers`). The warm-ups
+A stream leaves a draining or unresponsive worker once another worker has its KV cache (see `handovers`). The prefetches
 that bring it there go through the same phases as other requests, but nothing is delivered for them.
 
 A prompt that may have crashed a worker is tried once more on one chosen worker, and then refused (see `quarantine`).
@@ -56,7 +56,7 @@ from segue.protocol.fences import Fence
 from segue.protocol.messages import (
     LONG_CONVERSATION_TOKENS,
     MAX_PROMPT_LOGPROBS,
-    TURN_TOKENS,
+    QUANTUM_TOKENS,
     AssignmentId,
     Cancel,
     CancelledDelivery,
@@ -74,6 +74,7 @@ from segue.protocol.messages import (
     TokensDelivery,
 )
 from segue_router.controller.backlog import Backlog
+from segue_router.controller.config import ROUTER_CONFIG, RouterConfig
 from segue_router.controller.effects import (
     AttemptRecord,
     CancelTimer,
@@ -98,7 +99,7 @@ from segue_router.controller.events import (
     Planned,
     ReplyReceived,
     RequestCancelled,
-    RequestOverdue,
+    RequestStarved,
     ResultReceived,
     RouteDropped,
     RouterEvent,
@@ -107,8 +108,7 @@ from segue_router.controller.events import (
 )
 from segue_router.controller.fair_queue import FairQueue, FlowKey, Waiter, WaitReason
 from segue_router.controller.fences import RouterFence
-from segue_router.controller.handovers import MAX_ROUNDS, Handovers, record_round, warm_up_id, warm_up_request
-from segue_router.controller.knobs import ROUTER_KNOBS, RouterKnobs
+from segue_router.controller.handovers import MAX_ROUNDS, Handovers, prefetch_id, prefetch_request, record_round
 from segue_router.controller.offer_windows import OfferWindows
 from segue_router.controller.output import UNBOUND, Output
 from segue_router.controller.quarantine import Quarantine, prompt_key
@@ -142,7 +142,7 @@ class Trigger(StrEnum):
     RESULT_SHORT = "result-short"  # The worker completed, but some of its tokens never arrived.
     RESULT_FAILED = "result-failed"
     RESULT_CANCELLED = "result-cancelled"  # The worker cancelled on its own, for example in a drain.
-    RESULT_PAUSED = "result-paused"  # The worker needs the room for another request.
+    RESULT_PREEMPTED = "result-preempted"  # The worker needs the room for another request.
     HANDED_OVER = "handed-over"  # The stream's successor is ready.
     WORKER_LOST = "worker-lost"
     WORKER_RETIRED = "worker-retired"
@@ -177,7 +177,7 @@ TABLE: dict[tuple[Phase, Trigger], frozenset[Phase]] = {
             Trigger.RESULT_SHORT,
             Trigger.RESULT_FAILED,
             Trigger.RESULT_CANCELLED,
-            Trigger.RESULT_PAUSED,
+            Trigger.RESULT_PREEMPTED,
             Trigger.WORKER_LOST,
             Trigger.WORKER_RETIRED,
             Trigger.ROUTE_DROPPED,
@@ -198,8 +198,8 @@ _UNCOVERED = frozenset({ObstacleKind.NO_WORKER, ObstacleKind.REPLACED})
 _MAX_LAST_ATTEMPT = 1 << 31  # Later attempt numbers must still fit their 32-bit field.
 _MAX_DOUBLED_ATTEMPT = 1 << 16  # A worker that calls every attempt a duplicate must not keep a request forever.
 _MAX_OFFER_TIMEOUT_FACTOR = 8
-_WARM_UP_STOP_MS = 2_000.0  # A worker stops a warm-up after its current step, which can take over a second.
-_NO_ORIGIN = -1  # A warm-up has no submitter.
+_PREFETCH_STOP_MS = 2_000.0  # A worker stops a prefetch after its current step, which can take over a second.
+_NO_ORIGIN = -1  # A prefetch has no submitter.
 _SAVE_ROOM_INTERVAL_MS = 1_000.0  # An offer carries the whole prompt. Saved room lasts three times as long.
 _SUSPECT_RECHECK_MS = 1_000.0  # How often a waiting suspect looks for a restarted worker.
 _MAX_RETRY_AFTER_MS = 60_000  # The official clients ignore a longer one.
@@ -210,7 +210,7 @@ MAX_MISSES = 128
 MISS_WINDOW_MS = 500.0
 PROGRESS_CHECK_MS = 10_000.0
 MAX_HANDOVERS_PER_EVENT = 4
-"""Planning a long stream's warm-up takes about 5 ms of CPU, and a hundred workers can miss a heartbeat together."""
+"""Planning a long stream's prefetch takes about 5 ms of CPU, and a hundred workers can miss a heartbeat together."""
 
 
 class RouterMachine:
@@ -218,26 +218,26 @@ class RouterMachine:
 
     def __init__(
         self,
-        knobs: RouterKnobs = ROUTER_KNOBS,
+        config: RouterConfig = ROUTER_CONFIG,
         fence: Fence | None = None,
     ) -> None:
-        self.knobs = knobs
+        self.config = config
         self.fence = fence if fence is not None else Fence()
         self._quarantine = Quarantine()
-        self._weights = dict(knobs.tenant_weights)
-        self._queue = FairQueue(knobs.max_queue_size, self._weights)
+        self._weights = dict(config.tenant_weights)
+        self._queue = FairQueue(config.max_queue_size, self._weights)
         self._backlog = Backlog(self._weights)
-        self._windows = OfferWindows(knobs.max_inflight_offers, self._queue)
+        self._windows = OfferWindows(config.max_inflight_offers, self._queue)
         self._handovers = Handovers()
         self._may_begin_handover = False  # Set when that is worth checking at the end of the event.
-        self._last_warm_up_number = 0
+        self._last_prefetch_number = 0
         self._requests: dict[str, RequestState] = {}
         self._by_process: dict[Process, dict[str, None]] = {}  # Ordered sets of the request ids active on each.
         self._arrivals = 0
         self._last_plan_id = 0
         self._woken_this_round: set[str] = set()
         self._misses, self._miss_window_end_ms = 0, 0.0
-        self._oldest: dict[FlowKey, RequestState] = {}  # The requests that are overdue, or will be next.
+        self._oldest: dict[FlowKey, RequestState] = {}  # The requests that are starved, or will be next.
         self._effects: list[RouterEffect] = []
         self._transitions: list[tuple[RequestState, Phase, Trigger]] = []
         self._now = 0.0
@@ -247,17 +247,17 @@ class RouterMachine:
     # --- Queries ---
 
     def __len__(self) -> int:
-        """Return the number of requests that have not ended, including warm-ups."""
+        """Return the number of requests that have not ended, including prefetches."""
         return len(self._requests)
 
     @property
     def waiting(self) -> int:
-        """The number of requests in the fair queue, including warm-ups."""
+        """The number of requests in the fair queue, including prefetches."""
         return len(self._queue)
 
     @property
     def handovers(self) -> int:
-        """The number of handovers in progress, each of which has one warm-up."""
+        """The number of handovers in progress, each of which has one prefetch."""
         return len(self._handovers)
 
     @property
@@ -281,10 +281,10 @@ class RouterMachine:
         return waiter.reason if waiter else None
 
     def phases(self) -> dict[Phase, int]:
-        """Return the number of requests in each phase, without warm-ups."""
+        """Return the number of requests in each phase, without prefetches."""
         counts = dict.fromkeys(Phase, 0)
         for state in self._requests.values():
-            if not state.request.warm_up:
+            if not state.request.prefetch:
                 counts[state.phase] += 1
         return counts
 
@@ -314,8 +314,8 @@ class RouterMachine:
                 self._on_offer_timeout(event)
             case WaitExpired():
                 self._on_wait_expired(event)
-            case RequestOverdue():
-                self._on_overdue(event)
+            case RequestStarved():
+                self._on_starved(event)
             case WorkerUnavailable():
                 self._on_worker_unavailable(event)
             case RouteDropped():
@@ -351,7 +351,7 @@ class RouterMachine:
             return
         output = Output(self.fence, event.origin, delivered_elsewhere, request.max_new_tokens)
         self._arrivals += 1
-        budget_ms = request.deadline_ms or self.knobs.default_deadline_ms
+        budget_ms = request.deadline_ms or self.config.default_deadline_ms
         state = RequestState(
             request=request,
             output=output,
@@ -379,7 +379,7 @@ class RouterMachine:
                 raise ControllerBugError(state.phase.value, "Planned", "neither candidates nor an obstacle")
             if not self._begin_or_fence(state, Trigger.PLAN_RANKED, event) or not self._admit(state, plan.demand):
                 return
-            if state.request.warm_up and self._switch_if_ready(_handover_of(state), plan):
+            if state.request.prefetch and self._switch_if_ready(_handover_of(state), plan):
                 return
             self._adopt_plan(state, plan)
             if _queues_behind_others(state) and self._queue.lacks_capacity(state.request.model):
@@ -387,13 +387,13 @@ class RouterMachine:
                 if self._enqueue(state, WaitReason.CAPACITY):
                     # A few blocked requests must not delay every new one until misses are allowed again.
                     queued = self._queue.counts[WaitReason.CAPACITY]
-                    self._start_wake_round(min_tries=queued if queued <= self.knobs.wake_passes else 1)
+                    self._start_wake_round(min_tries=queued if queued <= self.config.wake_passes else 1)
             else:
                 self._offer_next(state)
             return
         state.obstacle = obstacle = plan.obstacle
         # After the loss of a worker, the answer waits instead, because that worker may have been the largest.
-        if obstacle.kind is ObstacleKind.TOO_LONG and state.delivered and (state.paused or not state.interrupted):
+        if obstacle.kind is ObstacleKind.TOO_LONG and state.delivered and (state.preempted or not state.interrupted):
             if self._begin_or_fence(state, Trigger.PLAN_IMPOSSIBLE, event):
                 self._complete(state, FinishReason.LENGTH)
         elif (error := self._fatal_error(state, obstacle)) is not None:
@@ -480,8 +480,8 @@ class RouterMachine:
             state.first = attempt
         if not state.workers or state.workers[-1] != attempt.candidate.worker:
             state.workers += (attempt.candidate.worker,)
-        state.phase, state.paused = Phase.STREAMING, False
-        if not state.request.warm_up:
+        state.phase, state.preempted = Phase.STREAMING, False
+        if not state.request.prefetch:
             delivery = TokensDelivery(
                 state.request.request_id,
                 delta.index,
@@ -509,12 +509,12 @@ class RouterMachine:
                 self._end_attempt(state, Outcome.FAILED, result.error)
                 error = self._error(state.request.request_id, StatusCode.INVALID_ARGUMENT, result.error, state)
                 self._end_request(state, replace(error, lost_images=result.lost_images))
-        elif result.status is ResultStatus.PAUSED:
-            if self._begin_or_fence(state, Trigger.RESULT_PAUSED, event):
+        elif result.status is ResultStatus.PREEMPTED:
+            if self._begin_or_fence(state, Trigger.RESULT_PREEMPTED, event):
                 self._store_result(attempt, result)
-                self._end_attempt(state, Outcome.PAUSED, "paused for another request", count_failure=False)
-                state.remaining, state.paused = [], True  # The plan is as old as the attempt.
-                if delivered:  # Answers that take turns must not keep a request that has had none from being overdue.
+                self._end_attempt(state, Outcome.PREEMPTED, "preempted for another request", count_failure=False)
+                state.remaining, state.preempted = [], True  # The plan is as old as the attempt.
+                if delivered:  # Answers that take turns must not keep a request that has had none from being starved.
                     self._arrivals += 1
                     state.arrival = self._arrivals
                 self._offer_next(state)
@@ -567,13 +567,13 @@ class RouterMachine:
         if not self.fence.stops(RouterFence.WRONG_PHASE, not state.has_wait_timer, event):
             self._wake(self._queue.checkout_key(event.request_id))
 
-    def _on_overdue(self, event: RequestOverdue) -> None:
+    def _on_starved(self, event: RequestStarved) -> None:
         state = self._find_request(event, event.request_id)
         if state is None or self.fence.stops(RouterFence.OTHER_ORIGIN, event.origin != state.origin, event):
             return
         if not self.fence.stops(RouterFence.WRONG_PHASE, state.oldest_since_ms is None, event):
-            state.save_room = True
-            self._effects.append(SetTimer(_overdue_timer(state), _SAVE_ROOM_INTERVAL_MS))
+            state.reserve_if_declined = True
+            self._effects.append(SetTimer(_starved_timer(state), _SAVE_ROOM_INTERVAL_MS))
             if self.wait_reason(event.request_id) is WaitReason.CAPACITY:
                 self._wake(self._queue.checkout_key(event.request_id))
 
@@ -609,7 +609,7 @@ class RouterMachine:
         if state.delivered > state.renewed_at_index:
             self._renew_deadline(state, check_progress=True)
             attempt = _active_attempt(state)
-            if state.delivered - attempt.resumed_at >= TURN_TOKENS and not attempt.credited:
+            if state.delivered - attempt.resumed_at >= QUANTUM_TOKENS and not attempt.credited:
                 self._credit(state)
         elif not state.deadline_is_next:
             state.deadline_is_next = True
@@ -667,7 +667,7 @@ class RouterMachine:
 
     def _stop_copy(self, state: RequestState) -> None:
         """Keep another request with a dangerous prompt from crashing its worker, unless it is already streaming."""
-        if state.request.warm_up:
+        if state.request.prefetch:
             self._cancel_handover(_handover_of(state), "its prompt may have crashed a worker")
         elif self._begin_transition(state, Trigger.COPY_CRASHED):
             if state.active is not None:
@@ -709,22 +709,22 @@ class RouterMachine:
         begun = 0
         for process in self._handovers.leaving.processes:
             while (handover := self._handovers.begin_next(process, self._movable(process), self._now)) is not None:
-                self._start_warm_up(handover)
+                self._start_prefetch(handover)
                 begun += 1
                 if begun == MAX_HANDOVERS_PER_EVENT:
                     return
 
     def _movable(self, process: Process) -> Iterator[RequestState]:
-        """Yield a worker's requests, except those whose warm-ups could crash a successor while they run well here."""
+        """Yield a worker's requests, except those whose prefetches could crash a successor while they run well here."""
         for state in self._requests_on(process):
             if self._quarantine.is_ordinary(state.prompt_key, self._now):
                 yield state
 
-    def _start_warm_up(self, handover: Handover) -> None:
+    def _start_prefetch(self, handover: Handover) -> None:
         stream = handover.stream
-        request = warm_up_request(handover, self._unused_warm_up_id(stream), self._now)
-        budget_ms = request.deadline_ms or self.knobs.default_deadline_ms
-        warm_up = handover.warm_up = RequestState(
+        request = prefetch_request(handover, self._unused_prefetch_id(stream), self._now)
+        budget_ms = request.deadline_ms or self.config.default_deadline_ms
+        prefetch = handover.prefetch = RequestState(
             request=request,
             output=Output(self.fence, _NO_ORIGIN, start=0, max_new_tokens=request.max_new_tokens),
             arrival=stream.arrival,
@@ -736,26 +736,26 @@ class RouterMachine:
             avoid=(handover.source.candidate.worker,),
             handover=handover,
         )
-        self._requests[request.request_id] = warm_up
-        self._effects.append(SetTimer(_deadline_timer(warm_up), budget_ms))
-        # A later warm-up adds only tokens that are too new to be in the object store.
-        self._request_plan(warm_up, query_catalog=handover.rounds == 0)
+        self._requests[request.request_id] = prefetch
+        self._effects.append(SetTimer(_deadline_timer(prefetch), budget_ms))
+        # A later prefetch adds only tokens that are too new to be in the object store.
+        self._request_plan(prefetch, query_catalog=handover.rounds == 0)
 
-    def _unused_warm_up_id(self, stream: RequestState) -> str:
+    def _unused_prefetch_id(self, stream: RequestState) -> str:
         while True:
-            self._last_warm_up_number += 1
-            request_id = warm_up_id(stream.request.request_id, self._last_warm_up_number)
+            self._last_prefetch_number += 1
+            request_id = prefetch_id(stream.request.request_id, self._last_prefetch_number)
             if request_id not in self._requests:
                 return request_id
 
-    def _on_warm_up_ended(self, handover: Handover, *, completed: bool) -> None:
+    def _on_prefetch_ended(self, handover: Handover, *, completed: bool) -> None:
         """Start the next round, or else end the handover and wake the stream if it has been waiting for that."""
         if handover not in self._handovers:  # It was cancelled, or its stream has switched.
             return
         if completed:
-            record_round(handover, handover.warm_up)
+            record_round(handover, handover.prefetch)
         if completed and handover.is_streaming and handover.rounds < MAX_ROUNDS:
-            self._start_warm_up(handover)
+            self._start_prefetch(handover)
             return
         self._handovers.end(handover, self._now, failed=handover.is_streaming)
         self._may_begin_handover = True
@@ -764,7 +764,7 @@ class RouterMachine:
             self._wake(self._queue.checkout_key(stream.request.request_id))
 
     def _switch_if_ready(self, handover: Handover, plan: Plan) -> bool:
-        """Use a warm-up's plan for the stream itself if the successor is ready, and return whether it was."""
+        """Use a prefetch's plan for the stream itself if the successor is ready, and return whether it was."""
         stream = handover.stream
         ranked = self._handovers.switch_candidates(handover, plan)
         # Waiting for an offer slot would stall the stream.
@@ -773,7 +773,7 @@ class RouterMachine:
         if not self._begin_transition(stream, Trigger.HANDED_OVER):
             raise ControllerBugError(stream.phase.value, Trigger.HANDED_OVER.value, "a switch without a running stream")
         self._cancel_handover(handover, "the stream has switched")
-        self._handovers.unpause(handover.source.process)
+        self._handovers.end_backoff(handover.source.process)
         successor = ranked[0].candidate.worker
         detail = f"handed over to {successor}"
         self._end_attempt(stream, Outcome.HANDED_OVER, detail, cancel=True, count_failure=False, avoid=True)
@@ -785,45 +785,45 @@ class RouterMachine:
         if (finish_reason := stream.finished_early()) is not None:
             self._complete(stream, finish_reason)
             return True
-        stream.plan_id = handover.warm_up.plan_id
+        stream.plan_id = handover.prefetch.plan_id
         stream.plans += 1
         self._adopt_plan(stream, replace(plan, ranked=ranked))
         self._offer_next(stream)
         return True
 
-    def _stop_warm_up(self, stream: RequestState) -> bool:
-        """Stop the warm-up of an interrupted stream, and return whether the stream must wait until it has stopped.
+    def _stop_prefetch(self, stream: RequestState) -> bool:
+        """Stop the prefetch of an interrupted stream, and return whether the stream must wait until it has stopped.
 
-        The stream needs the warm-up's pages and what was loaded into them. A worker therefore sends the result of a
-        cancelled warm-up only after it has released and advertised both.
+        The stream needs the prefetch's pages and what was loaded into them. A worker therefore sends the result of a
+        cancelled prefetch only after it has released and advertised both.
         """
         handover = stream.handover
-        if handover is None or stream.request.warm_up:
+        if handover is None or stream.request.prefetch:
             return False
-        warm_up = handover.warm_up
-        if warm_up.phase in (Phase.ACCEPTED, Phase.STREAMING):
-            stream.successor = _active_attempt(warm_up).candidate.worker
+        prefetch = handover.prefetch
+        if prefetch.phase in (Phase.ACCEPTED, Phase.STREAMING):
+            stream.successor = _active_attempt(prefetch).candidate.worker
         elif handover.successor is not None:
             stream.successor = handover.successor[0]
         has_waited = stream.waiter is not None
-        if warm_up.phase is not Phase.ACCEPTED or has_waited:
+        if prefetch.phase is not Phase.ACCEPTED or has_waited:
             self._cancel_handover(handover, "the stream was interrupted")
             return False
-        attempt = _active_attempt(warm_up)
+        attempt = _active_attempt(prefetch)
         self._effects.append(SendCancel(attempt.candidate.worker, Cancel(attempt.assignment, attempt.candidate.epoch)))
         return True
 
     def _cancel_handover(self, handover: Handover, detail: str) -> None:
-        if handover not in self._handovers:  # The end of another warm-up has woken this one, and it has failed.
+        if handover not in self._handovers:  # The end of another prefetch has woken this one, and it has failed.
             return
         self._handovers.end(handover, self._now)
         self._may_begin_handover = True
-        self._abandon(handover.warm_up, Outcome.CANCELLED, detail)
-        self._end_warm_up(handover.warm_up)
+        self._abandon(handover.prefetch, Outcome.CANCELLED, detail)
+        self._end_prefetch(handover.prefetch)
 
-    def _end_warm_up(self, warm_up: RequestState) -> None:
-        """End a warm-up that has no active attempt, and has not completed."""
-        self._end_request(warm_up, CancelledDelivery(warm_up.request.request_id))
+    def _end_prefetch(self, prefetch: RequestState) -> None:
+        """End a prefetch that has no active attempt, and has not completed."""
+        self._end_request(prefetch, CancelledDelivery(prefetch.request.request_id))
 
     # --- Guards ---
 
@@ -881,11 +881,11 @@ class RouterMachine:
             self._complete(state, finish_reason)
         elif (error := self._quarantine_error(state)) is not None:
             self._end_request(state, error)
-        elif state.failed_attempts >= self.knobs.max_attempts:
+        elif state.failed_attempts >= self.config.max_attempts:
             text = f"{state.failed_attempts} attempts failed, the last one: {state.last_failure}; try again later"
             self._fail(state, StatusCode.UNAVAILABLE, text)
-        elif self._stop_warm_up(state):
-            self._enqueue(state, WaitReason.WARM_UP, timeout_ms=_WARM_UP_STOP_MS)
+        elif self._stop_prefetch(state):
+            self._enqueue(state, WaitReason.PREFETCH, timeout_ms=_PREFETCH_STOP_MS)
         else:
             self._last_plan_id += 1
             state.plan_id = self._last_plan_id
@@ -902,7 +902,7 @@ class RouterMachine:
                     query_catalog,
                     skip_fast_path,
                     state.waiter.reason if state.waiter else None,
-                    state.save_room,
+                    state.reserve_if_declined,
                     self._suspect(state),
                 )
             )
@@ -912,7 +912,7 @@ class RouterMachine:
         state.plan = plan
         state.obstacle = None
         state.no_worker_since_ms = None
-        state.ranked = plan.ranked[: self.knobs.ranked_recorded]
+        state.ranked = plan.ranked[: self.config.ranked_recorded]
         state.remaining = list(range(len(state.ranked)))
         state.planned_ms = self._now
         state.planned_at_index = state.delivered
@@ -923,7 +923,7 @@ class RouterMachine:
     def _fatal_error(self, state: RequestState, obstacle: Obstacle) -> ErrorDelivery | None:
         """Return the error with which a request fails when it has no candidate, or None if it should wait."""
         request_id, kind = state.request.request_id, obstacle.kind
-        if state.request.warm_up and kind is not ObstacleKind.NO_CAPACITY:
+        if state.request.prefetch and kind is not ObstacleKind.NO_CAPACITY:
             return self._error(request_id, StatusCode.UNAVAILABLE, obstacle.detail, state)
         if kind is ObstacleKind.REFUSED or (kind in _UNCOVERED and state.has_alternative):
             return replace(self._error(request_id, StatusCode.UNAVAILABLE, obstacle.detail, state), refused=True)
@@ -938,7 +938,7 @@ class RouterMachine:
             state.no_worker_since_ms = self._now
         remaining_ms = state.no_worker_since_ms + obstacle.max_wait_ms - self._now
         if remaining_ms > 0:
-            timeout_ms = min(remaining_ms, self.knobs.coverage_check_ms if state.delivered else math.inf)
+            timeout_ms = min(remaining_ms, self.config.coverage_check_ms if state.delivered else math.inf)
             self._enqueue(state, WaitReason.NO_WORKER, timeout_ms=timeout_ms)
         elif obstacle.kind is ObstacleKind.REPLACED:
             model = state.request.model
@@ -958,10 +958,10 @@ class RouterMachine:
         request, is_first_plan = state.request, state.plans == 1
         if demand is None:  # No worker serves the model, so there is nothing to predict from.
             return True
-        if request.warm_up:  # No request is shed because of it.
+        if request.prefetch:  # No request is shed because of it.
             return True
         if is_first_plan and not state.admitted:
-            wait, limit_ms = self._backlog.wait(request, state.arrival, demand), self.knobs.max_queue_wait_ms
+            wait, limit_ms = self._backlog.wait(request, state.arrival, demand), self.config.max_queue_wait_ms
             if wait.ms > limit_ms and wait.requests_ahead >= MIN_REQUESTS_AHEAD:
                 detail = (
                     f"the cluster is overloaded: the request would wait about {wait.ms / 1e3:.0f} s, and the limit is "
@@ -976,7 +976,7 @@ class RouterMachine:
     def _offer_next(self, state: RequestState) -> None:
         """Offer the request to the best remaining candidate. If there is none, queue it or plan again."""
         processes = {i: state.ranked[i].candidate.process for i in state.remaining}
-        if state.request.warm_up:
+        if state.request.prefetch:
             state.remaining = [i for i in state.remaining if processes[i] not in self._handovers.leaving]
             handover = _handover_of(state)
             if state.interrupted_on is not None:
@@ -984,7 +984,7 @@ class RouterMachine:
                 state.remaining = []
             # Its handover begins again later, which costs less than being declined at every heartbeat.
             if not state.remaining or not handover.is_streaming:
-                self._end_warm_up(state)
+                self._end_prefetch(state)
                 return
         if state.out_of_capacity and any(record.outcome is Outcome.DECLINED for record in state.records):
             # A wait for an offer slot ends in a new plan. If all workers are full, the request would go from one such
@@ -992,7 +992,7 @@ class RouterMachine:
             request_id = state.request.request_id
             state.remaining = [i for i in state.remaining if self._windows.can_offer(request_id, processes[i])]
         exhausted = not state.remaining
-        must_stop = state.failed_attempts >= self.knobs.max_attempts
+        must_stop = state.failed_attempts >= self.config.max_attempts
         if exhausted or must_stop:
             self._record_decision(state)
             was_fast_path = state.plan.is_fast_path
@@ -1018,8 +1018,8 @@ class RouterMachine:
         self._windows.release_slot(request.request_id)
         self._windows.sent(process)
         oldest_ms = 0.0 if state.oldest_since_ms is None else self._now - state.oldest_since_ms
-        save_room = candidate.worker == state.plan.save_room_on
-        state.save_room = state.save_room and not save_room
+        reserve_if_declined = candidate.worker == state.plan.reserve_on
+        state.reserve_if_declined = state.reserve_if_declined and not reserve_if_declined
         offer = Offer(
             assignment,
             candidate.epoch,
@@ -1030,14 +1030,14 @@ class RouterMachine:
             tenant_weight=self._weights.get(request.tenant, 0.0),
             suspect=self._quarantine.suspect_since_ms(state.prompt_key, self._now) is not None,
             shared_tokens=option.shared_tokens,
-            overdue_ms=round(oldest_ms) if save_room or oldest_ms >= self.knobs.overdue_ms else 0,
-            save_room=save_room,
+            starved_ms=round(oldest_ms) if reserve_if_declined or oldest_ms >= self.config.starved_ms else 0,
+            reserve_if_declined=reserve_if_declined,
             prompt_key=state.prompt_key,
         )
         timer = TimerId(TimerKind.OFFER, request.request_id, assignment.attempt)
         self._effects += [
             LoadAssumed(assignment, candidate, state.plan.prompt),
-            SetTimer(timer, self.knobs.offer_timeout_ms * state.offer_timeout_factor),
+            SetTimer(timer, self.config.offer_timeout_ms * state.offer_timeout_factor),
             SendOffer(candidate.worker, offer, state.output),
         ]
 
@@ -1056,7 +1056,7 @@ class RouterMachine:
 
     def _renew_deadline(self, state: RequestState, *, check_progress: bool) -> None:
         """Begin the wait for the token after those that are delivered."""
-        budget_ms = state.request.deadline_ms or self.knobs.default_deadline_ms
+        budget_ms = state.request.deadline_ms or self.config.default_deadline_ms
         after_ms = min(budget_ms, PROGRESS_CHECK_MS) if check_progress else budget_ms
         state.deadline_at_ms, state.renewed_at_index = self._now + budget_ms, state.delivered
         state.deadline_is_next = after_ms == budget_ms
@@ -1148,7 +1148,7 @@ class RouterMachine:
             self._woken_this_round.add(request_id)
             self._misses += reason is WaitReason.CAPACITY
         elif not self._queue.add(waiter):
-            text = f"{self.knobs.max_queue_size} requests already wait at the router; try again later"
+            text = f"{self.config.max_queue_size} requests already wait at the router; try again later"
             self._fail(state, StatusCode.RESOURCE_EXHAUSTED, text)
             return False
         state.phase, state.waiter, state.has_wait_timer = Phase.WAITING, None, timeout_ms < math.inf
@@ -1156,7 +1156,7 @@ class RouterMachine:
             self._effects.append(SetTimer(TimerId(TimerKind.WAIT, request_id, state.plan_id), timeout_ms))
         if reason is not WaitReason.OFFER_SLOT:  # That request has found room, and is about to use it.
             oldest = self._oldest.get(state.flow)
-            is_outranked = oldest is None or oldest.request.priority < state.request.priority
+            is_outranked = oldest is None or oldest.request.priority > state.request.priority
             if is_outranked or (oldest is state and reason is not WaitReason.CAPACITY):
                 self._choose_oldest(state.flow)
             self._pass_turn(state)
@@ -1179,11 +1179,11 @@ class RouterMachine:
         state = self._requests[waiter.key] if waiter else None
         if previous is not None and previous is not state:
             del self._oldest[flow]
-            previous.oldest_since_ms, previous.save_room = None, False
-            self._effects.append(CancelTimer(_overdue_timer(previous)))
+            previous.oldest_since_ms, previous.reserve_if_declined = None, False
+            self._effects.append(CancelTimer(_starved_timer(previous)))
         if state is not None and state is not previous:
             self._oldest[flow], state.oldest_since_ms = state, self._now
-            self._effects.append(SetTimer(_overdue_timer(state), self.knobs.overdue_ms))
+            self._effects.append(SetTimer(_starved_timer(state), self.config.starved_ms))
 
     def _cancel_wait_timer(self, state: RequestState) -> None:
         if state.has_wait_timer:
@@ -1196,7 +1196,7 @@ class RouterMachine:
         tries = max(min_tries, MAX_MISSES - self._misses)
         slots = min(slots, self._queue.counts[WaitReason.CAPACITY], tries)
         for _ in range(slots):
-            self._wake_next(min(self.knobs.wake_passes, tries // slots))
+            self._wake_next(min(self.config.wake_passes, tries // slots))
 
     def _pass_turn(self, state: RequestState) -> None:
         """If the request was woken for a free slot that it will not use, let the next one try."""
@@ -1217,7 +1217,7 @@ class RouterMachine:
         self._cancel_wait_timer(state)
         state.waiter = waiter
         # A lost worker may have stored the tokens that it generated since the last lookup.
-        was_interrupted = waiter.reason is WaitReason.WARM_UP
+        was_interrupted = waiter.reason is WaitReason.PREFETCH
         self._request_plan(state, query_catalog=state.plan.is_fast_path or was_interrupted)
 
     def _store_result(self, attempt: Attempt, result: Result) -> None:
@@ -1238,7 +1238,7 @@ class RouterMachine:
 
     def _error(self, request_id: str, code: StatusCode, detail: str, state: RequestState | None) -> ErrorDelivery:
         retriable = code in (StatusCode.UNAVAILABLE, StatusCode.RESOURCE_EXHAUSTED)
-        retry_after = self.knobs.retry_after_ms if retriable else 0
+        retry_after = self.config.retry_after_ms if retriable else 0
         text = f"request {request_id}: {detail}"
         if state is None:
             return ErrorDelivery(request_id, code, text, retry_after)
@@ -1260,7 +1260,7 @@ class RouterMachine:
         may_free_capacity = state.last is not None and state.phase is not Phase.WAITING
         self._record_decision(state)
         self._backlog.discard(state.request)
-        if state.output.tokens and not state.request.warm_up:
+        if state.output.tokens and not state.request.prefetch:
             self._backlog.learn(state.request, len(state.output.tokens))
         self._windows.release_slot(request_id)
         self._leave_queue(state)
@@ -1268,8 +1268,8 @@ class RouterMachine:
         del self._requests[request_id]
         self._effects.append(CancelTimer(_deadline_timer(state)))
         completed = isinstance(delivery, CompletedDelivery)
-        if state.request.warm_up:
-            self._on_warm_up_ended(_handover_of(state), completed=completed)
+        if state.request.prefetch:
+            self._on_prefetch_ended(_handover_of(state), completed=completed)
         else:
             self._effects.append(Deliver(state.origin, delivery))
             if state.handover is not None and not (completed and _prepares_next_turn(state.handover)):
@@ -1289,8 +1289,8 @@ class RouterMachine:
 def _waiter(state: RequestState, reason: WaitReason, process: Process | None) -> Waiter:
     """Build the request's entry for the queue."""
     request = state.request
-    cost = 0.0 if request.warm_up else float(len(request.tokens) + request.predicted_tokens())
-    order = (request.is_background or not state.interrupted, -request.priority, state.arrival)
+    cost = 0.0 if request.prefetch else float(len(request.tokens) + request.predicted_tokens())
+    order = (request.is_background or not state.interrupted, request.priority, state.arrival)
     return Waiter(
         *order,
         key=request.request_id,
@@ -1300,7 +1300,7 @@ def _waiter(state: RequestState, reason: WaitReason, process: Process | None) ->
         admitted=state.admitted,
         reason=reason,
         process=process,
-        warm_up=request.warm_up,
+        prefetch=request.prefetch,
     )
 
 
@@ -1308,9 +1308,9 @@ def _queues_behind_others(state: RequestState) -> bool:
     """Return whether a request with a plan must first join the requests that wait for capacity, if there are any."""
     if state.waiter is not None:  # It comes from the queue, so it is its turn.
         return False
-    if state.request.warm_up:
+    if state.request.prefetch:
         return _handover_of(state).rounds == 0  # Later rounds need almost no room.
-    # Paused background work must not take back the room for which its tenant's other requests wait.
+    # Preempted background work must not take back the room for which its tenant's other requests wait.
     if state.request.is_background:
         return True
     return state.last is None and not state.interrupted
@@ -1319,29 +1319,29 @@ def _queues_behind_others(state: RequestState) -> bool:
 def _was_predictable(state: RequestState) -> bool:
     """Return whether the timings of the request's last attempt may calibrate predictions.
 
-    Predictions cover neither a prefix that is not advertised yet, the work of prompt logprobs, nor a warm-up's wait
+    Predictions cover neither a prefix that is not advertised yet, the work of prompt logprobs, nor a prefetch's wait
     behind other restores.
     """
     request = state.request
-    return not (request.preferred_worker or request.scores_prompt or request.warm_up or state.was_handed_over)
+    return not (request.preferred_worker or request.scores_prompt or request.prefetch or state.was_handed_over)
 
 
 def _prepares_next_turn(handover: Handover) -> bool:
-    """Return whether a warm-up is worth finishing although its stream's answer is complete."""
-    return handover.warm_up.phase is Phase.ACCEPTED and handover.stream.length >= LONG_CONVERSATION_TOKENS
+    """Return whether a prefetch is worth finishing although its stream's answer is complete."""
+    return handover.prefetch.phase is Phase.ACCEPTED and handover.stream.length >= LONG_CONVERSATION_TOKENS
 
 
-def _handover_of(warm_up: RequestState) -> Handover:
-    assert warm_up.handover is not None
-    return warm_up.handover
+def _handover_of(prefetch: RequestState) -> Handover:
+    assert prefetch.handover is not None
+    return prefetch.handover
 
 
 def _deadline_timer(state: RequestState) -> TimerId:
     return TimerId(TimerKind.DEADLINE, state.request.request_id, state.origin)
 
 
-def _overdue_timer(state: RequestState) -> TimerId:
-    return TimerId(TimerKind.OVERDUE, state.request.request_id, state.origin)
+def _starved_timer(state: RequestState) -> TimerId:
+    return TimerId(TimerKind.STARVED, state.request.request_id, state.origin)
 
 
 def _active_attempt(state: RequestState) -> Attempt:
@@ -1365,8 +1365,8 @@ def _validate(submission: Submission) -> str:
     request, delivered = submission.request, submission.delivered
     if not request.request_id:
         return "has no id: set request_id"
-    if request.warm_up:
-        return "is marked as a warm-up, which only a router may do: leave warm_up unset"
+    if request.prefetch:
+        return "is marked as a prefetch, which only a router may do: leave prefetch unset"
     if not request.tokens:
         return "has no tokens: at least one is needed"
     if not 1 <= request.output_start <= len(request.tokens):

@@ -87,8 +87,8 @@ class Handover:
 
     stream: RequestState
     source: Attempt  # The stream's attempt on that worker.
-    warm_up: RequestState = field(init=False, repr=False)  # The current one.
-    rounds: int = 0  # The number of completed warm-ups.
+    prefetch: RequestState = field(init=False, repr=False)  # The current one.
+    rounds: int = 0  # The number of completed prefetches.
     successor: Process | None = None  # Where the latest of them ran.
     is_caught_up: bool = False
 
@@ -107,7 +107,7 @@ class RequestState:
     arrival: int  # Sequence number for queue ordering.
     submitted_ms: float
     deadline_at_ms: float  # For the next token after `renewed_at_index`.
-    prompt_key: int  # See `quarantine.prompt_key`. A warm-up has that of its stream.
+    prompt_key: int  # See `quarantine.prompt_key`. A prefetch has that of its stream.
     fingerprint: str = ""  # The model variant that generated the latest token. Empty before the first.
     has_alternative: bool = False  # Whether the ingress can try another router.
     admitted: bool = False  # A worker accepted it or another part of the client's request, so it is never shed.
@@ -119,7 +119,7 @@ class RequestState:
     active: Attempt | None = None
     last: Attempt | None = None  # The most recent attempt, even if it has ended.
     last_failure: str = ""
-    paused: bool = False  # Whether a worker has paused it since its last token.
+    preempted: bool = False  # Whether a worker has preempted it since its last token.
     renewed_at_index: int = 0  # Output tokens delivered when the deadline was set.
     deadline_is_next: bool = True  # Whether the deadline timer is set for the deadline, rather than for a check.
     # The current plan.
@@ -140,16 +140,16 @@ class RequestState:
     has_wait_timer: bool = False
     no_worker_since_ms: float | None = None
     oldest_since_ms: float | None = None  # Set while it is the oldest blocked request of its tenant and model.
-    save_room: bool = False  # Whether its next plan should ask a worker to save room.
+    reserve_if_declined: bool = False  # Whether its next plan should ask a worker to save room.
     # Crashes; see `quarantine`.
     interrupted_on: Process | None = None  # Where an attempt last broke off, until the next token.
     lost_workers: LostWorkers = field(default_factory=LostWorkers)
     suspect_wait_end_ms: float | None = None  # When it stops waiting for a worker that can be spared.
     # Leaving a worker; see `handovers`.
-    handover: Handover | None = field(default=None, repr=False, compare=False)  # Set in a stream and in its warm-up.
+    handover: Handover | None = field(default=None, repr=False, compare=False)  # Set in a stream and in its prefetch.
     next_handover_ms: float = 0.0
-    successor: str = ""  # The worker that a warm-up has prepared, until the stream's next token.
-    lost_successors: int = 0  # Warm-ups that broke off, and so may have crashed their workers.
+    successor: str = ""  # The worker that a prefetch has prepared, until the stream's next token.
+    lost_successors: int = 0  # Prefetches that broke off, and so may have crashed their workers.
     was_handed_over: bool = False
     left_unresponsive_worker: bool = False
     # Reported to the client.
@@ -159,7 +159,7 @@ class RequestState:
 
     @property
     def interrupted(self) -> bool:
-        """Whether the stream was paused or lost its worker or router. The end of a slice is no interruption."""
+        """Whether the stream was preempted or lost its worker or router. The end of a slice is no interruption."""
         return self.request.interrupted or bool(self.output.tokens)
 
     @property
@@ -248,5 +248,5 @@ class RequestState:
             avoid=self.planned_avoid,
             revision=self.plan.revision,
             tiebreak=self.plan.tiebreak,
-            warm_up=self.request.warm_up,
+            prefetch=self.request.prefetch,
         )

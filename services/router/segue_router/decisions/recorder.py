@@ -27,7 +27,7 @@ class DecisionRecorder:
         is never refused by the quarantine, so this is the only way to find it.
         """
         decision = effect.decision
-        if not decision.warm_up:
+        if not decision.prefetch:
             self._metrics.record_decision(decision)
         self._writer.add(decision)
         last = decision.attempts[-1]

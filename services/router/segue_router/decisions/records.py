@@ -16,7 +16,7 @@ _OUTCOMES: dict[Outcome, decisions_pb2.AttemptOutcome] = {
     Outcome.DECLINED: decisions_pb2.ATTEMPT_OUTCOME_DECLINED,
     Outcome.TIMED_OUT: decisions_pb2.ATTEMPT_OUTCOME_TIMED_OUT,
     Outcome.WORKER_LOST: decisions_pb2.ATTEMPT_OUTCOME_WORKER_LOST,
-    Outcome.PAUSED: decisions_pb2.ATTEMPT_OUTCOME_PAUSED,
+    Outcome.PREEMPTED: decisions_pb2.ATTEMPT_OUTCOME_PREEMPTED,
     Outcome.HANDED_OVER: decisions_pb2.ATTEMPT_OUTCOME_HANDED_OVER,
     Outcome.WORKER_RETIRED: decisions_pb2.ATTEMPT_OUTCOME_WORKER_RETIRED,
     Outcome.ROUTE_DROPPED: decisions_pb2.ATTEMPT_OUTCOME_ROUTE_DROPPED,

@@ -18,7 +18,7 @@
 
 The steps read a `fleet.Fleet`, the router's view of its workers. It contains the `prefix_index` of their devices, the
 `tier_index` of their RAM and SSDs, and the `calibration` state. `discovery` is the registry of live worker processes,
-and `feedback` has the router machine's reports of load and latency. `fact_cache` caches catalog lookups and `knobs`
+and `feedback` has the router machine's reports of load and latency. `fact_cache` caches catalog lookups and `config`
 lists the parameters.
 
 Nothing here does I/O or reads a clock, so the router and both simulators run the same code. See docs/routing.md.

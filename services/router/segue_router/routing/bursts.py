@@ -66,14 +66,14 @@ class BurstPolicy:
         burst = self.fleet.active_burst(chunks, self.now_ms)
         if burst is None and tiebreak.key:
             hashes = frozenset(chunk.hash for chunk in chunks)
-            return Burst(tiebreak.key, hashes, self.now_ms + self.fleet.knobs.burst_window_ms)
+            return Burst(tiebreak.key, hashes, self.now_ms + self.fleet.config.burst_window_ms)
         return burst
 
     def spread(self, burst: Burst) -> TieBreak | None:
         """Return a tie wide enough to include the workers that should share the burst, or None to route normally."""
         best = self.ranked[0]
         tokens = best.cached_tokens - best.cached_tokens % self.match.variant.chain.chunking.chunk_tokens
-        if len(burst.workers) <= self.fleet.knobs.burst_min_requests or not self._is_long(tokens):
+        if len(burst.workers) <= self.fleet.config.burst_min_requests or not self._is_long(tokens):
             return None
         window_ms = _SPREAD_SLACK * tokens * best.prefill_ms_per_token
         if extra := self._extra_leader(tokens, window_ms):
@@ -122,10 +122,10 @@ class BurstPolicy:
         return tokens * best.prefill_ms_per_token >= _MIN_FETCH_SPEEDUP * fetch_ms
 
     def _is_long(self, tokens: int) -> bool:
-        return tokens * self.ranked[0].prefill_ms_per_token >= self.fleet.knobs.coalesce_min_prefill_ms
+        return tokens * self.ranked[0].prefill_ms_per_token >= self.fleet.config.coalesce_min_prefill_ms
 
     def _max_copies(self) -> int:
-        return min(self.fleet.knobs.prefix_copies, len({candidate.worker for candidate in self.ranked}))
+        return min(self.fleet.config.prefix_copies, len({candidate.worker for candidate in self.ranked}))
 
     def _unqueued_ms(self, candidate: Candidate, cached_tokens: int) -> float:
         """Return the TTFT on the candidate's worker if it were idle and prefilled everything after `cached_tokens`."""

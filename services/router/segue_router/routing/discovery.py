@@ -21,7 +21,7 @@ from dataclasses import dataclass
 from enum import Enum
 
 from segue.protocol.messages import CrashReport, Heartbeat
-from segue_router.routing.knobs import DISCOVERY_KNOBS, DiscoveryKnobs
+from segue_router.routing.config import DISCOVERY_CONFIG, DiscoveryConfig
 
 
 class Loss(Enum):
@@ -134,8 +134,8 @@ class WorkerRegistry:
     reuses them.
     """
 
-    def __init__(self, knobs: DiscoveryKnobs = DISCOVERY_KNOBS) -> None:
-        self.knobs = knobs
+    def __init__(self, config: DiscoveryConfig = DISCOVERY_CONFIG) -> None:
+        self.config = config
         self.rejected: Counter[Rejection] = Counter()
         self._workers: dict[str, WorkerRecord] = {}
         self._tunnels: dict[int, tuple[str, int]] = {}  # Tunnel id -> (worker, epoch); the epoch is 0 until known.
@@ -154,7 +154,7 @@ class WorkerRegistry:
 
     def unresponsive(self, now_ms: float) -> set[str]:
         """Return the workers that have sent nothing for `unresponsive_ms`, but have not expired yet."""
-        limit_ms = self.knobs.unresponsive_ms
+        limit_ms = self.config.unresponsive_ms
         return {
             name
             for name, record in self._workers.items()
@@ -277,7 +277,7 @@ class WorkerRegistry:
         effects: list[DiscoveryEffect] = []
         for name in sorted(self._workers):
             record = self._workers[name]
-            if not record.silent and record.silence_ms(now_ms) >= self.knobs.expiry_ms:
+            if not record.silent and record.silence_ms(now_ms) >= self.config.expiry_ms:
                 # Keep the tunnels, so that the worker can recover by sending heartbeats again.
                 effects += [WorkerRemoved(name, record.epoch), record.unavailable(Loss.SILENCE)]
                 record.silent, record.awaiting_snapshot, record.heartbeat = True, True, None
@@ -304,7 +304,7 @@ class WorkerRegistry:
         """Create the record of a new process and report the worker's previous process as lost."""
         old = self._workers.get(worker)
         self._newest_epochs[worker] = max(epoch, self._newest_epochs.pop(worker, 0))
-        if len(self._newest_epochs) > self.knobs.workers_remembered:
+        if len(self._newest_epochs) > self.config.workers_remembered:
             del self._newest_epochs[next(iter(self._newest_epochs))]
         if old is not None and old.epoch > 0:
             effects += [WorkerRemoved(worker, old.epoch), old.unavailable(Loss.PROCESS)]

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from cachetools import LRUCache
 
 from segue.protocol.catalog_facts import ChunkEntry
-from segue_router.routing.knobs import FACT_KNOBS, FactKnobs
+from segue_router.routing.config import FACT_CONFIG, FactConfig
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,16 +26,16 @@ class KnownPrefix:
 class FactCache:
     """Catalog entries by model fingerprint and chunk hash."""
 
-    def __init__(self, knobs: FactKnobs = FACT_KNOBS) -> None:
-        self.knobs = knobs
-        self._entries: LRUCache[tuple[str, str], tuple[ChunkEntry, float]] = LRUCache(knobs.max_entries)
+    def __init__(self, config: FactConfig = FACT_CONFIG) -> None:
+        self.config = config
+        self._entries: LRUCache[tuple[str, str], tuple[ChunkEntry, float]] = LRUCache(config.max_entries)
 
     def __len__(self) -> int:
         return len(self._entries)
 
     def put(self, fingerprint: str, entries: Iterable[ChunkEntry], now_ms: float) -> None:
         """Store the entries that a catalog lookup has just returned."""
-        if self.knobs.max_entries:
+        if self.config.max_entries:
             for entry in entries:
                 self._entries[fingerprint, entry.chunk.hash] = (entry, now_ms)
 
@@ -59,5 +59,5 @@ class FactCache:
                 break
             entry, stored_ms = cached
             entries.append(entry)
-            stale = stale or now_ms - stored_ms >= self.knobs.ttl_ms
+            stale = stale or now_ms - stored_ms >= self.config.ttl_ms
         return KnownPrefix(tuple(entries), stale)

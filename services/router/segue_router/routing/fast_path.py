@@ -77,7 +77,7 @@ def plan_on_device(
         if tokens:
             min_tokens[variant.model.fingerprint] = start
         burst = fleet.active_burst(variant.chain.chunks, now_ms)
-        may_spread = burst is not None and len(burst.workers) > fleet.knobs.burst_min_requests
+        may_spread = burst is not None and len(burst.workers) > fleet.config.burst_min_requests
         narrowed.append(variant if may_spread else replace(variant, stored_from=start))
     plan = plan_request(request, narrowed, fleet, now_ms, avoid)
     hits = {

@@ -47,7 +47,7 @@ class PlannedPrompt:
     Attributes:
         chunks: The prompt's chunks, by model fingerprint.
         burst: The burst that the request belongs to or starts.
-        claimant: The request's `tenant_tag`, if the workers are full and would have to pause other answers.
+        claimant: The request's `tenant_tag`, if the workers are full and would have to preempt other answers.
         only_peer: The worker from which the best candidate would read, if there is exactly one.
     """
 

@@ -73,10 +73,13 @@ def has_queue_room(view: WorkerView, match: PrefixMatch) -> bool:
 
 
 def leaves_saved_room(view: WorkerView, match: PrefixMatch) -> bool:
-    """Accept a worker unless the request would take the room that it is saving for an overdue one."""
-    if not view.load.saved or view.worker in match.claimable:
+    """Accept a worker unless the request would take the room that it is saving for a starved one."""
+    if not view.load.starvation_reservations or view.worker in match.claimable:
         return True
-    return not any(room.holds_back(match.request, match.prompt_tokens + match.first_step) for room in view.load.saved)
+    return not any(
+        room.holds_back(match.request, match.prompt_tokens + match.first_step)
+        for room in view.load.starvation_reservations
+    )
 
 
 def has_capacity(view: WorkerView, match: PrefixMatch) -> bool:
@@ -119,7 +122,7 @@ def draining_holders(matches: Sequence[PrefixMatch], fleet: Fleet) -> set[str]:
         for worker, tokens in match.local_tokens.items()
         if tokens >= LONG_CONVERSATION_TOKENS and views[worker].heartbeat.draining
     }
-    if not draining_tokens or matches[0].request.warm_up:
+    if not draining_tokens or matches[0].request.prefetch:
         return set()
     staying_tokens = [
         match.local_tokens.get(view.worker, 0)

@@ -25,6 +25,7 @@ from segue.protocol.messages import (
     Tier,
 )
 from segue_router.routing.calibration import CostModel, OverheadEstimator
+from segue_router.routing.config import ROUTING_CONFIG, RoutingConfig
 from segue_router.routing.discovery import HeartbeatAccepted, WorkerRemoved
 from segue_router.routing.feedback import (
     AttemptJudged,
@@ -36,7 +37,6 @@ from segue_router.routing.feedback import (
     OfferAccepted,
     PlannedPrompt,
 )
-from segue_router.routing.knobs import ROUTING_KNOBS, RoutingKnobs
 from segue_router.routing.prefix_index import PrefixIndex
 from segue_router.routing.suspension import Suspensions
 from segue_router.routing.tier_index import TierIndex
@@ -166,9 +166,9 @@ class Fleet:
     """
 
     def __init__(
-        self, knobs: RoutingKnobs = ROUTING_KNOBS, on_suspension: Callable[[str, bool], None] = lambda *_: None
+        self, config: RoutingConfig = ROUTING_CONFIG, on_suspension: Callable[[str, bool], None] = lambda *_: None
     ) -> None:
-        self.knobs = knobs
+        self.config = config
         self.suspensions = Suspensions(self._ready_models, self._engine_timeout_ms, on_suspension)
         self.index = PrefixIndex()
         self.held = TierIndex()
@@ -207,12 +207,12 @@ class Fleet:
         )
 
     def claimable_workers(self, request: GenerationRequest, now_ms: float) -> set[str]:
-        """Return the workers that may pause answers for a request, unless they just declined its tenant.
+        """Return the workers that may preempt answers for a request, unless they just declined its tenant.
 
         On those, another tenant holds the most, or the request's own tenant has background work that yields to it.
-        A warm-up pauses no answer.
+        A prefetch preempts no answer.
         """
-        if request.warm_up:
+        if request.prefetch:
             return set()
         tenant, is_interactive = request.tenant_tag, not request.is_background
         return {
@@ -380,7 +380,7 @@ class Fleet:
 
     def _is_settled(self, assumed: AssumedLoad, now_ms: float) -> bool:
         """Return whether counts that arrive now must include the assignment."""
-        return assumed.accepted_ms is not None and now_ms >= assumed.accepted_ms + self.knobs.settle_ms
+        return assumed.accepted_ms is not None and now_ms >= assumed.accepted_ms + self.config.settle_ms
 
     def _engine_timeout_ms(self, worker: str) -> int:
         return self._views[worker].heartbeat.engine_timeout_ms

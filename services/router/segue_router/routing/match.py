@@ -105,7 +105,7 @@ class PrefixMatch:
         local_tokens: The end of each worker's last chunk or page in its own GPU, RAM or SSD.
         shared_tokens: For a model with sparse groups, the longest prefix that any worker has computed or is
             computing, whether or not it can be reused. Otherwise 0.
-        claimable: Workers that count as having room, because they may pause other answers or save room.
+        claimable: Workers that count as having room, because they may preempt other answers or save room.
         suspended: Suspended workers that this request may not probe.
         failed: Workers that have failed this request.
         draining_holders: Draining workers that may still take the request. The planner sets this.

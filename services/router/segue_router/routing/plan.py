@@ -93,7 +93,7 @@ class Plan:
         revision: The etcd revision of the catalog lookup; 0 if only cached entries were used.
         tiebreak: How near ties were ordered.
         demand: Set if any worker serves the model, even if none has room now.
-        save_room_on: The worker that is asked to save room if it declines, or empty.
+        reserve_on: The worker that is asked to save room if it declines, or empty.
         prompt: Passed to the fleet with each offer, until one is accepted.
     """
 
@@ -104,5 +104,5 @@ class Plan:
     revision: int = 0
     tiebreak: TieBreak = DEFAULT_TIEBREAK
     demand: Demand | None = None
-    save_room_on: str = ""
+    reserve_on: str = ""
     prompt: PlannedPrompt = field(default=NO_PROMPT, repr=False)

@@ -49,7 +49,7 @@ def plan_request(
     plan = _plan_on_workers(allowed, request, variants, fleet, now_ms, avoid, claimable=())
     if plan.obstacle is None or plan.obstacle.kind is not ObstacleKind.NO_CAPACITY:
         return plan
-    # Every worker is full, but one may make room by pausing background work or a tenant that is above its share.
+    # Every worker is full, but one may make room by preempting background work or a tenant that is above its share.
     if claimable := fleet.claimable_workers(request, now_ms):
         plan = _plan_on_workers(allowed, request, variants, fleet, now_ms, avoid, claimable)
     return plan
@@ -63,7 +63,7 @@ def with_saved_room(
     now_ms: float,
     only_worker: WorkerView | None = None,
 ) -> Plan:
-    """Choose one worker to save room for an overdue request, and add it as the last candidate if it is not in `plan`.
+    """Choose one worker to save room for a starved request, and add it as the last candidate if it is not in `plan`.
 
     A worker that is saving room for the request goes on. Otherwise the choice is the least contended one.
     """
@@ -72,9 +72,14 @@ def with_saved_room(
     views = [view for match in matches for view in filter_workers(_allowed_workers(fleet, only_worker), match)[0]]
 
     def preference(view: WorkerView) -> tuple[bool, int, int, int]:
-        is_saving = any(room.request_id == request.request_id for room in view.load.saved)
+        is_saving = any(room.request_id == request.request_id for room in view.load.starvation_reservations)
         available = view.free_pages + view.load.pages.evictable
-        return is_saving, -len(view.load.saved), available, rendezvous_hash(request.request_id, view.worker)
+        return (
+            is_saving,
+            -len(view.load.starvation_reservations),
+            available,
+            rendezvous_hash(request.request_id, view.worker),
+        )
 
     if (view := max(views, key=preference, default=None)) is None:
         return plan
@@ -82,9 +87,9 @@ def with_saved_room(
         forced = _plan_on_worker(view, matches, fleet, now_ms, Counter())
         if forced is None:
             return plan
-        ranked = (*plan.ranked[: fleet.knobs.max_ranked - 1], forced.ranked[0])
+        ranked = (*plan.ranked[: fleet.config.max_ranked - 1], forced.ranked[0])
         plan = replace(plan if plan.ranked else forced, ranked=ranked, pruned=plan.pruned)
-    return replace(plan, save_room_on=view.worker)
+    return replace(plan, reserve_on=view.worker)
 
 
 def _allowed_workers(fleet: Fleet, only_worker: WorkerView | None) -> Collection[WorkerView]:
@@ -100,7 +105,7 @@ def _plan_on_workers(
     avoid: Collection[str],
     claimable: Collection[str],
 ) -> Plan:
-    knobs = fleet.knobs
+    config = fleet.config
     pruned: Counter[str] = Counter()
     scorers: dict[str, Scorer] = {}
     candidates: list[Candidate] = []
@@ -120,8 +125,8 @@ def _plan_on_workers(
         workers = worker_terms(views, match.prompt_tokens, now_ms)
         if not scorers:
             fastest = min([terms.prefill_ms_per_token for terms in workers])
-            tiebreak = initial_tiebreak(match, fastest, knobs.coalesce_min_prefill_ms)
-        shortlisted = shortlist(workers, match, knobs.shortlist_size, avoid, tiebreak.key or request.request_id)
+            tiebreak = initial_tiebreak(match, fastest, config.coalesce_min_prefill_ms)
+        shortlisted = shortlist(workers, match, config.shortlist_size, avoid, tiebreak.key or request.request_id)
         pruned["shortlist"] += len(workers) - len(shortlisted)
         scorer = scorers[match.fingerprint] = Scorer(match, fleet, now_ms, pruned)
         for terms in shortlisted:
@@ -130,11 +135,11 @@ def _plan_on_workers(
         demand = next(filter(None, (estimate_demand(match, fleet, None) for match in matches)), None)
         return Plan(pruned=_pruned_counts(pruned), obstacle=_obstacle(request, variants, pruned), demand=demand)
     shared_tokens = max(burst_tokens(match, fleet, now_ms) for match in matches)
-    candidates = penalize_recomputation(candidates, fleet, avoid, shared_tokens, warm_up=request.warm_up)
+    candidates = penalize_recomputation(candidates, fleet, avoid, shared_tokens, prefetch=request.prefetch)
 
     # Pick.
     ranked = rank(request.request_id, candidates, avoid, tiebreak)
-    kept = ranked[: knobs.max_ranked]
+    kept = ranked[: config.max_ranked]
     pruned["rank"] += len(ranked) - len(kept)
 
     # In a prefix burst, the request may go to a less used worker.
@@ -143,7 +148,7 @@ def _plan_on_workers(
     policy = BurstPolicy(scorers[fingerprint].match, same_variant, fleet, now_ms)
     burst = policy.burst(tiebreak)
     if burst is not None and (spread := policy.spread(burst)):
-        kept = _distinct_workers_first(ranked)[: knobs.max_ranked]
+        kept = _distinct_workers_first(ranked)[: config.max_ranked]
         tiebreak = favor_least_used(kept, avoid, spread, burst.counts)
 
     # Only the kept candidates are recorded, so the final order must follow from them alone.
@@ -183,7 +188,7 @@ def _plan_on_worker(
             continue
         scorer = Scorer(match, fleet, now_ms, pruned)
         (terms,) = worker_terms(views, match.prompt_tokens, now_ms)
-        candidates = penalize_recomputation(scorer.candidates(terms), fleet, (), 0, warm_up=match.request.warm_up)
+        candidates = penalize_recomputation(scorer.candidates(terms), fleet, (), 0, prefetch=match.request.prefetch)
         if ranked := rank(match.request.request_id, candidates):
             chunks = {match.fingerprint: match.variant.chain.chunks}
             prompt = PlannedPrompt(chunks, only_peer=_only_peer(match, ranked[0]))

@@ -52,7 +52,7 @@ def predict_ttft_ms(
 
 
 def penalize_recomputation(
-    candidates: Sequence[Candidate], fleet: Fleet, avoid: Collection[str], burst_tokens: int, *, warm_up: bool
+    candidates: Sequence[Candidate], fleet: Fleet, avoid: Collection[str], burst_tokens: int, *, prefetch: bool
 ) -> list[Candidate]:
     """Charge each candidate for the prefill that another one avoids, once for each request that it would delay.
 
@@ -60,14 +60,14 @@ def penalize_recomputation(
     busy fleet that adds work and lengthens every queue. A new prompt and an idle worker are never charged. Neither are
     the first `burst_tokens`, because the rules in `bursts` decide how many workers compute a burst's prefix.
 
-    A warm-up is charged on any worker, by the weight with which it prefers a restore.
+    A prefetch is charged on any worker, by the weight with which it prefers a restore.
     """
     longest = max((candidate.cached_tokens for candidate in candidates if candidate.worker not in avoid), default=0)
     views, charged = fleet.views(), []
     for candidate in candidates:
         batch_size = views[candidate.worker].batch_size
-        if warm_up:
-            delayed = prefill_weight(batch_size, warm_up=True) - 1
+        if prefetch:
+            delayed = prefill_weight(batch_size, prefetch=True) - 1
             avoidable_tokens = longest - candidate.cached_tokens
         else:
             delayed = min(batch_size, _MAX_DELAYED_REQUESTS)
@@ -219,7 +219,7 @@ class Scorer:
     def _restore_candidates(self, terms: WorkerTerms, resident_tokens: int) -> list[Candidate]:
         """Return the best restore per tier. It need not be the longest, because loading can lose to prefill."""
         view = terms.view
-        weight = prefill_weight(view.batch_size, warm_up=self.match.request.warm_up)
+        weight = prefill_weight(view.batch_size, prefetch=self.match.request.prefetch)
         rate = terms.prefill_ms_per_token
         best: dict[Tier, tuple[float, Restore]] = {}
         scored = 0

@@ -42,7 +42,7 @@ def plan_steps(
     avoid: Collection[str] = (),
     *,
     skip_fast_path: bool = False,
-    save_room: bool = False,
+    reserve_if_declined: bool = False,
     suspect: Suspect | None = None,
 ) -> Iterator[HasMore | LookUp | Plan]:
     """Plan which workers to offer a request to, and leave the catalog calls that this needs to the caller.
@@ -57,10 +57,10 @@ def plan_steps(
         clock: Returns the router's time in ms.
         avoid: Workers that recently failed this request. They rank last.
         skip_fast_path: Rank all workers, even if one has most of the prompt on its device.
-        save_room: The request is overdue, so one worker should save room for it if all of them decline.
+        reserve_if_declined: The request is starved, so one worker should save room for it if all of them decline.
         suspect: Set if the prompt may have crashed a worker.
     """
-    skip_fast_path = skip_fast_path or save_room or suspect is not None
+    skip_fast_path = skip_fast_path or reserve_if_declined or suspect is not None
     on_device = [] if skip_fast_path else [device_prefix(request, each, fleet, clock(), avoid) for each in variants]
     if any(on_device):
         tokens, variant = max(zip(on_device, variants, strict=True), key=lambda pair: pair[0])
@@ -77,4 +77,4 @@ def plan_steps(
         yield Plan(obstacle=only_worker)
         return
     plan = plan_request(request, lookup.variants, fleet, clock(), avoid, only_worker)
-    yield with_saved_room(plan, request, lookup.variants, fleet, clock(), only_worker) if save_room else plan
+    yield with_saved_room(plan, request, lookup.variants, fleet, clock(), only_worker) if reserve_if_declined else plan

@@ -23,6 +23,7 @@ from segue_router.clock import now_ms
 from segue_router.controller.events import CapacityFreed, CoverageChanged, RouterEvent
 from segue_router.controller.machine import RouterMachine
 from segue_router.routing import discovery
+from segue_router.routing.config import DiscoveryConfig
 from segue_router.routing.discovery import (
     AskSnapshot,
     DiscoveryEffect,
@@ -35,7 +36,6 @@ from segue_router.routing.discovery import (
     WorkerUnavailable,
 )
 from segue_router.routing.fleet import Fleet, LeavingWorkers
-from segue_router.routing.knobs import DiscoveryKnobs
 from segue_router.tunnel_pool.core.model import WorkerTarget
 from segue_router.tunnel_pool.pool import TunnelPool
 from segue_router.workers.heartbeat_order import HeartbeatOrder
@@ -68,25 +68,25 @@ class WorkerMonitor:
 
     def __init__(
         self,
-        knobs: DiscoveryKnobs,
+        config: DiscoveryConfig,
         fleet: Fleet,
         codec: TunnelCodec,
         machine: RouterMachine,
         feed: Callable[[RouterEvent], None],
     ) -> None:
-        self.registry = discovery.WorkerRegistry(knobs)
+        self.registry = discovery.WorkerRegistry(config)
         self.fleet = fleet
         self.order = HeartbeatOrder(self.registry)
         self.losses: Counter[str] = Counter()
         self.codec = codec
         self._machine = machine  # Only read here; changes go through `feed`.
         self._feed = feed
-        self._clock = ListeningClock(knobs.expiry_ms / 1_000 / STEPS)
+        self._clock = ListeningClock(config.expiry_ms / 1_000 / STEPS)
         self._tunnels: dict[int, _OpenTunnel] = {}
         self._unidentified: dict[int, _OpenTunnel] = {}  # The tunnels without an epoch.
         self._covered: set[tuple[str, str]] = set()  # The fingerprints and tokenizers that have a ready worker.
         self._leaving = LeavingWorkers()
-        self._reported_lost_epochs: LRUCache[str, int] = LRUCache(knobs.workers_remembered)
+        self._reported_lost_epochs: LRUCache[str, int] = LRUCache(config.workers_remembered)
 
     def listening_ms(self) -> float:
         """Return the time on the registry's clock, which leaves out this router's own delays."""

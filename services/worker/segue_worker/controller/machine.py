@@ -14,18 +14,18 @@ output at once, but the pages stay reserved until the engine reports `Quiesced`.
 or copy would be a use after free. Nothing runs in CLAIMING and WAITING, so a cancel ends those at once.
 
 The engine gets only as many assignments as it has lanes. `shares.TenantShares` chooses which of the WAITING ones is
-next, and which assignments to *pause* for a tenant that has less than its share. A pause is a cancel whose result is
-PAUSED, after which the router resumes the request. An offer that needs the paused assignments' pages is CLAIMING until
-they are released. An overdue request that can claim nothing gets room saved for it instead (see `saved_room`).
+next, and which assignments to *preempt* for a tenant that has less than its share. A preemption is a cancel whose result is
+PREEMPTED, after which the router resumes the request. An offer that needs the preempted assignments' pages is CLAIMING until
+they are released. A starved request that can claim nothing gets room saved for it instead (see `starvation`).
 
 A reservation covers the input and `growth_tokens` of output, and *grows* whenever half of those are used, so that the
 engine does not wait. Offers must leave *headroom* for this. A reservation that cannot grow is tried again, oldest
-first, whenever room may have come free. Just before it runs out, `shares` chooses assignments to pause. An answer that
-reaches the end of this worker's context or KV cache is paused too, because another worker may be larger.
+first, whenever room may have come free. Just before it runs out, `shares` chooses assignments to preempt. An answer that
+reaches the end of this worker's context or KV cache is preempted too, because another worker may be larger.
 
 A draining worker runs its assignments until routers have moved them to other workers. Meanwhile it accepts only offers
-that continue what it holds. Routers prepare those other workers with *warm-ups*, which run like any request, except
-that their number is limited and that nothing is paused for them.
+that continue what it holds. Routers prepare those other workers with *prefetches*, which run like any request, except
+that their number is limited and that nothing is preempted for them.
 
 Most tokens change nothing but a count, so the interpreter first tries `next_run`, which needs no event or effect.
 
@@ -36,7 +36,7 @@ Whatever routers and tunnels do, the machine guarantees:
 
 - Every offer gets one reply and, if accepted, one result, unless a lost tunnel or an early cancel prevents it.
 - Every reservation is released exactly once, after the operation on its pages has quiesced.
-- After a cancel, the only message sent for the assignment is its CANCELLED or PAUSED result.
+- After a cancel, the only message sent for the assignment is its CANCELLED or PREEMPTED result.
 - A failed restore falls back to prefill and does not fail the request.
 """
 
@@ -61,11 +61,12 @@ from segue.protocol.messages import (
     Pages,
     Result,
     ResultStatus,
-    SavedRoom,
+    StarvationReservation,
     Tier,
     TokenLogprobs,
     TokenRun,
 )
+from segue_worker.controller.config import WORKER_CONFIG, WorkerConfig
 from segue_worker.controller.effects import (
     EmitDelta,
     EmitResult,
@@ -103,9 +104,8 @@ from segue_worker.controller.events import (
     WorkerEvent,
 )
 from segue_worker.controller.fences import WorkerFence
-from segue_worker.controller.knobs import WORKER_KNOBS, WorkerKnobs
-from segue_worker.controller.saved_room import Tickets
 from segue_worker.controller.shares import MIN_RUN_TOKENS, Resource, TenantShares
+from segue_worker.controller.starvation import Tickets
 from segue_worker.controller.state import AssignmentState, Phase
 
 
@@ -189,12 +189,12 @@ class WorkerMachine:
         self,
         epoch: int,
         contexts: dict[str, int],
-        knobs: WorkerKnobs = WORKER_KNOBS,
+        config: WorkerConfig = WORKER_CONFIG,
         fence: Fence | None = None,
         tokenizer: str = "",
     ) -> None:
         self.epoch = epoch
-        self.knobs = knobs
+        self.config = config
         self.tokenizer = tokenizer
         self.fence = fence if fence is not None else Fence()
         self.draining = False
@@ -203,12 +203,12 @@ class WorkerMachine:
         self.declines: Counter[DeclineReason] = Counter()
         self._contexts = dict(contexts)
         self._assignments: dict[AssignmentId, AssignmentState] = {}
-        self._shares = TenantShares(knobs)
+        self._shares = TenantShares(config)
         self._claims: list[AssignmentState] = []  # The CLAIMING assignments, oldest first.
         self._tickets = Tickets()
-        self._starved: dict[AssignmentState, None] = {}  # An ordered set of those whose last growth was refused.
+        self._growth_refused: dict[AssignmentState, None] = {}  # An ordered set of those whose last growth was refused.
         self._has_growth_timer = False
-        self._freeing: dict[AssignmentId, int] = {}  # Those just paused for their KV cache, with its tokens.
+        self._freeing: dict[AssignmentId, int] = {}  # Those just preempted for their KV cache, with its tokens.
         self._freed_at_ms = 0.0
         self._lanes_may_change = False  # Growth and declines change no lane, and must not cost a search for a turn.
         self._arrivals = 0
@@ -234,8 +234,8 @@ class WorkerMachine:
         return tuple(self._assignments)
 
     def request_phases(self) -> list[Phase]:
-        """Return the phase of each assignment that is not a warm-up."""
-        return [state.phase for state in self._assignments.values() if not state.offer.request.warm_up]
+        """Return the phase of each assignment that is not a prefetch."""
+        return [state.phase for state in self._assignments.values() if not state.offer.request.prefetch]
 
     def offers_in_first_step(self) -> list[Offer]:
         """Return the offers whose prefill or first step is in flight, which are the likely causes of a crash.
@@ -256,7 +256,7 @@ class WorkerMachine:
         """Combine the engine's queue time and page counts with the machine's assignment counts."""
         phases = [state.phase for state in self._assignments.values()]
         waiting = sum(phase in _NOT_STARTED for phase in self.request_phases())
-        queue_full = len(phases) >= self.knobs.max_requests
+        queue_full = len(phases) >= self.config.max_requests
         dominant = self._shares.dominant_tenant(Resource.ASSIGNMENTS if queue_full else Resource.KV_TOKENS)
         decoding, saved = phases.count(Phase.DECODING), self._saved_room(pages, now_ms)
         background, headroom = self._shares.background_tenants(), self._shares.headroom_tokens
@@ -270,7 +270,7 @@ class WorkerMachine:
         """Count a step's tokens and return the message to send, if they only continue an open stream.
 
         Otherwise nothing changes, and the caller must pass them to `handle` as `TokensSampled`. That is so for an
-        attempt's first tokens, for late or impossible ones, and for those after which it must grow or may be paused.
+        attempt's first tokens, for late or impossible ones, and for those after which it must grow or may be preempted.
         """
         state = self._assignments.get(assignment)
         if state is None or state.phase is not Phase.DECODING:
@@ -301,7 +301,7 @@ class WorkerMachine:
             case DrainRequested():
                 if not self.fence.stops(WorkerFence.ALREADY_DRAINING, self.draining, event):
                     self.draining = True
-                    for state in self._warm_ups():
+                    for state in self._prefetches():
                         self._cancel(state, Trigger.CANCEL, event, "the worker is draining")
             case DrainExpired():
                 if not self.fence.stops(WorkerFence.NOT_DRAINING, not self.draining, event):
@@ -318,8 +318,8 @@ class WorkerMachine:
                 self._drain_expired = False
                 self._assignments.clear()
                 self._attempts.clear()
-                self._starved, self._freeing, self._has_growth_timer = {}, {}, False
-                self._shares, self._claims, self._tickets = TenantShares(self.knobs), [], Tickets()
+                self._growth_refused, self._freeing, self._has_growth_timer = {}, {}, False
+                self._shares, self._claims, self._tickets = TenantShares(self.config), [], Tickets()
             case _:
                 self._on_local_event(event)
         if self._lanes_may_change:
@@ -418,10 +418,10 @@ class WorkerMachine:
     def _new_state(self, event: OfferReceived) -> AssignmentState:
         offer, request = event.offer, event.offer.request
         context = self._contexts.get(offer.fingerprint, 0)
-        longest = min(context, event.pages.total * self.knobs.page_tokens or context)
+        longest = min(context, event.pages.total * self.config.page_tokens or context)
         max_tokens = min(request.max_new_tokens, max(1, longest - len(request.tokens)))
         self._arrivals += 1
-        reserved = min(request.first_step(self.knobs.growth_tokens), max_tokens)
+        reserved = min(request.first_step(self.config.growth_tokens), max_tokens)
         return AssignmentState(offer, event.tunnel, self._arrivals, self._now - request.age_ms, max_tokens, reserved)
 
     def _check_admission(self, state: AssignmentState, event: OfferReceived) -> tuple[DeclineReason, str] | None:
@@ -444,51 +444,53 @@ class WorkerMachine:
             return DeclineReason.DUPLICATE, f"attempt {max(known, offer.assignment.attempt)} was already seen"
         if self.draining and (self._drain_expired or not _continues_here(offer)):
             return DeclineReason.DRAINING, "the worker is draining"
-        # The router offers a paused request again at once, and it must not take back the pages that it is giving up.
-        if any(paused.request.tenant == request.tenant for claim in self._claims for paused in claim.paused_for_it):
+        # The router offers a preempted request again at once, and it must not take back the pages that it is giving up.
+        if any(
+            preempted.request.tenant == request.tenant for claim in self._claims for preempted in claim.preempted_for_it
+        ):
             return DeclineReason.INSUFFICIENT_PAGES, "room is being made for another request"
         if any(room.holds_back(request, state.sequence_tokens) for room in self._saved_room(event.pages, self._now)):
-            return DeclineReason.INSUFFICIENT_PAGES, "room is saved for an overdue request"
-        if len(self._assignments) >= self.knobs.max_requests:
+            return DeclineReason.INSUFFICIENT_PAGES, "room is saved for a starved request"
+        if len(self._assignments) >= self.config.max_requests:
             return DeclineReason.QUEUE_FULL, f"{len(self._assignments)} assignments are already active"
-        if _loads_context(offer) and self._warm_ups_loading() >= self.knobs.max_warm_ups:
-            return DeclineReason.QUEUE_FULL, f"{self.knobs.max_warm_ups} warm-ups are already active"
+        if _loads_context(offer) and self._prefetches_loading() >= self.config.max_prefetches:
+            return DeclineReason.QUEUE_FULL, f"{self.config.max_prefetches} prefetches are already active"
         candidate, predicted = offer.candidate, offer.candidate.queue_ms
         # After a decline, the router ranks this worker last, even if no other worker can get the prefix.
         saved_ms = candidate.cached_tokens * candidate.prefill_ms_per_token if candidate.tier < Tier.PEER else 0.0
-        margin = max(self.knobs.queue_margin_ratio * predicted, self.knobs.queue_margin_ms, saved_ms)
+        margin = max(self.config.queue_margin_ratio * predicted, self.config.queue_margin_ms, saved_ms)
         # A stream that has begun is not sent on, because it would wait for another plan and lose its cached prefix.
         # A suspect may run nowhere else.
-        stays = request.resumed or request.warm_up or offer.overdue_ms or offer.suspect or self.draining
+        stays = request.resumed or request.prefetch or offer.starved_ms or offer.suspect or self.draining
         if event.queue_ms > predicted + margin and not stays:
             return DeclineReason.QUEUE_LONGER, f"the queue is {event.queue_ms:.0f} ms, predicted {predicted:.0f}"
         return None
 
-    def _warm_ups(self) -> list[AssignmentState]:
-        """Return the warm-ups that have neither ended nor been cancelled."""
+    def _prefetches(self) -> list[AssignmentState]:
+        """Return the prefetches that have neither ended nor been cancelled."""
         states = self._assignments.values()
-        return [state for state in states if state.offer.request.warm_up and state.phase not in _CLOSED]
+        return [state for state in states if state.offer.request.prefetch and state.phase not in _CLOSED]
 
-    def _warm_ups_loading(self) -> int:
-        return sum(_loads_context(state.offer) for state in self._warm_ups())
+    def _prefetches_loading(self) -> int:
+        return sum(_loads_context(state.offer) for state in self._prefetches())
 
-    def _saved_room(self, pages: Pages, now_ms: float) -> tuple[SavedRoom, ...]:
+    def _saved_room(self, pages: Pages, now_ms: float) -> tuple[StarvationReservation, ...]:
         if self.draining:
             return ()
-        has_spare_assignment = len(self._assignments) + 1 < self.knobs.max_requests
+        has_spare_assignment = len(self._assignments) + 1 < self.config.max_requests
         return self._tickets.saved(self._available_tokens(pages) if has_spare_assignment else 0, now_ms)
 
     def _available_tokens(self, pages: Pages) -> float:
         """Return the tokens in free and evictable pages, less the headroom. No reported pages means no limit."""
         if not pages.total:
             return math.inf
-        return (pages.free + pages.evictable) * self.knobs.page_tokens - self._shares.headroom_tokens
+        return (pages.free + pages.evictable) * self.config.page_tokens - self._shares.headroom_tokens
 
     def _save_room(self, state: AssignmentState, pages: Pages) -> None:
         """Give a declined offer its tenant's ticket, unless the worker is idle and so has no room left to gain."""
         if all(other is state for other in self._assignments.values()):
             return
-        request, page_tokens = state.offer.request, self.knobs.page_tokens
+        request, page_tokens = state.offer.request, self.config.page_tokens
         tokens = state.sequence_tokens
         if state.offer.assignment in self._assignments and pages.total:  # It needs more than is available.
             tokens = max(tokens, int(self._available_tokens(pages)) + page_tokens)
@@ -510,22 +512,22 @@ class WorkerMachine:
         self._remove(state, release=False, trigger=Trigger.REFUSED)
 
     def _victims(self, state: AssignmentState, resource: Resource, shortfall: int) -> list[AssignmentState]:
-        """Return the assignments to pause for an offer, or none if it may not claim the resource."""
+        """Return the assignments to preempt for an offer, or none if it may not claim the resource."""
         # The shares count only accepted offers, so a tenant with several claims at once could take the whole worker.
         if any(claim.offer.request.tenant == state.offer.request.tenant for claim in self._claims):
             return []
         return self._shares.victims(state, resource, shortfall)
 
     def _claim(self, state: AssignmentState, victims: list[AssignmentState]) -> None:
-        state.paused_for_it = tuple(victim.offer for victim in victims)
+        state.preempted_for_it = tuple(victim.offer for victim in victims)
         self._claims.append(state)
         for victim in victims:
-            self._pause(victim)
+            self._preempt(victim)
 
     def _retry_claims(self) -> None:
-        """Reserve pages for each claim whose paused assignments have all been released."""
+        """Reserve pages for each claim whose preempted assignments have all been released."""
         for state in tuple(self._claims):
-            if not any(paused.assignment in self._assignments for paused in state.paused_for_it):
+            if not any(preempted.assignment in self._assignments for preempted in state.preempted_for_it):
                 self._transition(state, Trigger.ROOM_MADE, Phase.RESERVING)
                 self._effects.append(Reserve(state.offer, state.reserved_tokens))
 
@@ -543,14 +545,14 @@ class WorkerMachine:
     def _remember_attempt(self, assignment: AssignmentId, tunnel: int | None) -> None:
         key = (assignment.request_id, tunnel)
         self._attempts[key] = max(self._attempts.pop(key, 0), assignment.attempt)
-        while len(self._attempts) > self.knobs.attempts_remembered:
+        while len(self._attempts) > self.config.attempts_remembered:
             del self._attempts[next(iter(self._attempts))]
 
     def _decline(
         self, state: AssignmentState, reason: DeclineReason, detail: str, queue_ms: float, pages: Pages
     ) -> None:
         self.declines[reason] += 1
-        if state.offer.save_room and reason in (DeclineReason.INSUFFICIENT_PAGES, DeclineReason.QUEUE_FULL):
+        if state.offer.reserve_if_declined and reason in (DeclineReason.INSUFFICIENT_PAGES, DeclineReason.QUEUE_FULL):
             self._save_room(state, pages)
         load = self.load(queue_ms, pages, self._now)
         reply = OfferReply(state.offer.assignment, self.epoch, False, reason, detail, load)
@@ -562,12 +564,12 @@ class WorkerMachine:
         """Grow a reservation that is running out, unless its answer must yield or has outgrown this worker."""
         if state.generated_tokens >= state.max_tokens:
             if state.max_tokens < state.offer.request.max_new_tokens:
-                self._pause(state)
+                self._preempt(state)
         elif state.reserved_tokens == state.max_tokens:
             # The last token of a complete answer needs no decision.
             state.review_at = state.max_tokens + (state.max_tokens == state.offer.request.max_new_tokens)
-        elif state.generated_tokens < state.reserved_tokens - self.knobs.growth_tokens // 2:
-            state.review_at = state.reserved_tokens - self.knobs.growth_tokens // 2
+        elif state.generated_tokens < state.reserved_tokens - self.config.growth_tokens // 2:
+            state.review_at = state.reserved_tokens - self.config.growth_tokens // 2
         elif next_up := self._shares.successor(state, self._now):
             self._start(next_up, [state])
         else:
@@ -576,50 +578,53 @@ class WorkerMachine:
                 self._grow(state)
 
     def _grow(self, state: AssignmentState) -> None:
-        step = self.knobs.growth_tokens
-        self._starved.pop(state, None)
+        step = self.config.growth_tokens
+        self._growth_refused.pop(state, None)
         state.reserved_before = state.reserved_tokens
         self._shares.resize(state, min(state.generated_tokens + step, state.max_tokens))
         state.review_at = state.reserved_tokens - step // 2
         self._effects.append(Grow(state.offer.assignment, state.reserved_tokens))
 
     def _retry_growth(self) -> None:
-        for state in sorted(self._starved, key=lambda state: state.received_at_ms):
+        for state in sorted(self._growth_refused, key=lambda state: state.received_at_ms):
             self._grow(state)
 
     def _on_growth_refused(self, state: AssignmentState) -> None:
         """Wait for other answers to end while the reservation lasts, and then make room for all that cannot grow."""
         self._transition(state, Trigger.GROWTH_REFUSED, Phase.DECODING)
         self._shares.resize(state, state.reserved_before)
-        self._starved[state] = None
-        state.review_at = state.reserved_tokens - self.knobs.growth_tokens // 4
+        self._growth_refused[state] = None
+        state.review_at = state.reserved_tokens - self.config.growth_tokens // 4
         if state.generated_tokens >= state.review_at:
             state.review_at = state.max_tokens
-            while state in self._starved and self._freeing_tokens() < len(self._starved) * self.knobs.growth_tokens:
-                self._pause_for_room(self._shares.growth_victim(state))
-        if self._starved and not self._has_growth_timer:
+            while (
+                state in self._growth_refused
+                and self._freeing_tokens() < len(self._growth_refused) * self.config.growth_tokens
+            ):
+                self._preempt_for_room(self._shares.growth_victim(state))
+        if self._growth_refused and not self._has_growth_timer:
             self._has_growth_timer = True
             self._effects.append(SetGrowthTimer(_GROWTH_RETRY_MS))
 
     def _yield_saved_room(self, state: AssignmentState, pages: Pages) -> None:
-        """Before `state` grows, pause answers until each overdue request that holds it back would fit."""
+        """Before `state` grows, preempt answers until each starved request that holds it back would fit."""
         while not self.draining and self._tickets and state.phase is Phase.DECODING:
-            has_place = len(self._shares) + len(self._claims) < self.knobs.max_requests
+            has_place = len(self._shares) + len(self._claims) < self.config.max_requests
             available = self._available_tokens(pages) + self._freeing_tokens() if has_place else 0
             if (victim := self._shares.saved_room_victim(state, self._tickets.unmet(available, self._now))) is None:
                 return
-            self._pause_for_room(victim)
+            self._preempt_for_room(victim)
 
     def _freeing_tokens(self) -> int:
-        """Return the KV cache that recent pauses will free, which the engine's counts may not show yet."""
+        """Return the KV cache that recent preempts will free, which the engine's counts may not show yet."""
         if self._now >= self._freed_at_ms and self._assignments.keys().isdisjoint(self._freeing):
             self._freeing.clear()
         return sum(self._freeing.values())
 
-    def _pause_for_room(self, state: AssignmentState) -> None:
+    def _preempt_for_room(self, state: AssignmentState) -> None:
         self._freeing[state.offer.assignment] = self._shares.discard(state)
         self._freed_at_ms = self._now + _RELEASE_MS
-        self._pause(state)
+        self._preempt(state)
 
     # --- Guards ---
 
@@ -657,8 +662,8 @@ class WorkerMachine:
             self._emit_result(state, ResultStatus.CANCELLED, error=error)
         self._stop(state, trigger)
 
-    def _pause(self, state: AssignmentState) -> None:
-        self._emit_result(state, ResultStatus.PAUSED)
+    def _preempt(self, state: AssignmentState) -> None:
+        self._emit_result(state, ResultStatus.PREEMPTED)
         self._stop(state, Trigger.CANCEL)
 
     def _stop(self, state: AssignmentState, trigger: Trigger) -> None:
@@ -671,14 +676,14 @@ class WorkerMachine:
             self._remove(state, release=state.phase is Phase.WAITING, trigger=trigger)
 
     def _fill_lanes(self) -> None:
-        """Submit waiting assignments to the engine in fair order, pausing others where the shares demand it."""
+        """Submit waiting assignments to the engine in fair order, preempting others where the shares demand it."""
         while turn := self._shares.next_turn():
             self._start(*turn)
         self._lanes_may_change = False
 
     def _start(self, state: AssignmentState, victims: list[AssignmentState]) -> None:
         for victim in victims:
-            self._pause(victim)
+            self._preempt(victim)
         self._transition(state, Trigger.SUBMITTED, Phase.QUEUED)
         self._effects.append(StartRun(state.offer.assignment, state.offer.request, state.cached_tokens))
 
@@ -751,10 +756,10 @@ class WorkerMachine:
         self.reached[state.phase, trigger, phase] += 1
         if state.phase is Phase.CLAIMING:
             self._claims.remove(state)
-            state.paused_for_it = ()
+            state.preempted_for_it = ()
         if phase in _CLOSED or phase is Phase.GONE:
             self._shares.discard(state)
-            self._starved.pop(state, None)
+            self._growth_refused.pop(state, None)
         self._lanes_may_change |= phase is not state.phase
         state.phase = phase
 
@@ -769,12 +774,12 @@ class WorkerMachine:
 def _continues_here(offer: Offer) -> bool:
     """Return whether an offer continues a stream, or a conversation that this worker holds, and can leave again."""
     request = offer.request
-    if request.warm_up:
+    if request.prefetch:
         return False
     is_held_here = offer.candidate.tier < Tier.PEER and offer.candidate.cached_tokens >= LONG_CONVERSATION_TOKENS
     return is_held_here or (request.resumed and request.interrupted)
 
 
 def _loads_context(offer: Offer) -> bool:
-    """Return whether an offer is a warm-up, other than one that only adds the latest tokens to an earlier one."""
-    return offer.request.warm_up and offer.request.preferred_worker != offer.candidate.worker
+    """Return whether an offer is a prefetch, other than one that only adds the latest tokens to an earlier one."""
+    return offer.request.prefetch and offer.request.preferred_worker != offer.candidate.worker

@@ -1,4 +1,4 @@
-"""Divide one worker among its tenants: choose the next assignment to run, and those to pause for another tenant.
+"""Divide one worker among its tenants: choose the next assignment to run, and those to preempt for another tenant.
 
 Shares are weighted max-min fair. A tenant's *usage* of a resource is what it holds, divided by its weight. A free lane
 goes to the waiting tenant with the lowest usage, so a tenant that is alone may use everything. When a resource runs
@@ -10,17 +10,17 @@ out, a tenant may claim it from another under either of two rules:
    answer, whatever its size and the weights. Only a request without output may take the other's last assignment,
    and only after that has generated `MIN_RUN_TOKENS`, so two answers do not keep displacing each other.
 
-Within a tenant, a request of negative priority, such as a background response, gives up its lane, KV cache and place
+Within a tenant, background work, such as a background response, gives up its lane, KV cache and place
 among `max_requests` to any other. KV cache and places are claimed from other tenants only after that.
 
 A reservation that cannot grow takes room from the tenant with the highest usage, which may be its own, and there from
-the youngest answer. An answer that has had its *turn* of `turn_tokens` also yields to requests that could otherwise
+the youngest answer. An answer that has had its *turn* of `quantum_tokens` also yields to requests that could otherwise
 wait for its end: see `successor` and `saved_room_victim`.
 
-Once a `non_preemptible` answer has a token, it is paused neither for a claim nor after its turn, so others may have to
+Once a `non_preemptible` answer has a token, it is preempted neither for a claim nor after its turn, so others may have to
 wait for its end. A reservation that cannot grow does not spare it, because such answers could then deadlock.
 
-A warm-up waits for a lane in its tenant's order, but claims nothing. It is paused in place of an answer wherever that
+A prefetch waits for a lane in its tenant's order, but claims nothing. It is preempted in place of an answer wherever that
 is enough, and it gives up its KV cache to an interrupted stream, whose client is waiting.
 
 Only the worker can decide this, because a tenant's requests reach it through several routers.
@@ -35,12 +35,12 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from itertools import count
 
-from segue.protocol.messages import SavedRoom
-from segue_worker.controller.knobs import WorkerKnobs
+from segue.protocol.messages import StarvationReservation
+from segue_worker.controller.config import WorkerConfig
 from segue_worker.controller.state import ACCOUNTING_TOKENS, AssignmentState, Phase
 
 MIN_RUN_TOKENS = 32
-"""Tokens that a tenant's only assignment generates before it may be paused."""
+"""Tokens that a tenant's only assignment generates before it may be preempted."""
 PREFILL_STEPS_AHEAD = 4  # Enough that the engine never waits for the next prompt.
 _OUTPUT_PER_HEADROOM_TOKEN = 16
 _IN_ENGINE = (Phase.QUEUED, Phase.PREFILLING, Phase.DECODING, Phase.FENCED)
@@ -113,7 +113,7 @@ class _Tenant:
         return len(self.holders(resource))
 
     def background(self, resource: Resource) -> list[AssignmentState]:
-        """Return the background work that holds a resource and can be paused."""
+        """Return the background work that holds a resource and can be preempted."""
         return [state for state in self.holders(resource) if _is_background(state) and state.preemptible]
 
     def usage(self, resource: Resource) -> float:
@@ -145,9 +145,9 @@ class TenantShares:
         headroom_tokens: The KV cache to keep from offers, so that the accepted answers can grow until some of them end.
     """
 
-    def __init__(self, knobs: WorkerKnobs) -> None:
+    def __init__(self, config: WorkerConfig) -> None:
         self.headroom_tokens = 0
-        self._knobs = knobs
+        self._config = config
         self._tenants: dict[str, _Tenant] = {}
         self._turns = count()
         self._suspects: set[AssignmentState] = set()
@@ -198,7 +198,7 @@ class TenantShares:
         That is half a step of growth, or a part of the answer's length, because a long answer tends to go on for long.
         """
         expected = (state.first_index + state.reserved_tokens) // _OUTPUT_PER_HEADROOM_TOKEN
-        return min(max(self._knobs.growth_tokens // 2, expected), state.max_tokens - state.reserved_tokens)
+        return min(max(self._config.growth_tokens // 2, expected), state.max_tokens - state.reserved_tokens)
 
     def dominant_tenant(self, resource: Resource) -> str:
         """Return the tag of the tenant with the highest usage of a resource, or an empty string if there is none."""
@@ -206,7 +206,7 @@ class TenantShares:
         return tenant.assignments[0].offer.request.tenant_tag if tenant else ""
 
     def background_tenants(self) -> tuple[str, ...]:
-        """Return the tags of the tenants that have background work which can be paused."""
+        """Return the tags of the tenants that have background work which can be preempted."""
         tenants = (tenant for tenant in self._tenants.values() if tenant.background(Resource.ASSIGNMENTS))
         return tuple(tenant.assignments[0].offer.request.tenant_tag for tenant in tenants)
 
@@ -217,12 +217,12 @@ class TenantShares:
         return new_chunks * ACCOUNTING_TOKENS + _other_tokens(state)
 
     def next_turn(self) -> tuple[AssignmentState, list[AssignmentState]] | None:
-        """Take the next turn: return the assignment to submit and those to pause for it, or None if all must wait."""
+        """Take the next turn: return the assignment to submit and those to preempt for it, or None if all must wait."""
         lanes = {name: tenant.held(Resource.LANES) for name, tenant in self._tenants.items()}
-        has_free_lane = sum(lanes.values()) < self._knobs.lanes
+        has_free_lane = sum(lanes.values()) < self._config.lanes
         usage = {name: lanes[name] / tenant.weight for name, tenant in self._tenants.items()}
         waiting = [name for name, tenant in self._tenants.items() if len(tenant.assignments) > lanes[name]]
-        if not has_free_lane and 2 * max(lanes.values()) <= self._knobs.lanes:
+        if not has_free_lane and 2 * max(lanes.values()) <= self._config.lanes:
             # Only the first rule can apply. Checking it here spares a search for each of hundreds of tenants.
             highest = max((usage[name] for name in lanes if lanes[name] > 1), default=0.0)
             waiting = [name for name in waiting if (lanes[name] + 1) / self._tenants[name].weight < highest]
@@ -236,13 +236,13 @@ class TenantShares:
         return None if has_free_lane else self._take_background_lane()
 
     def _next_to_run(self, tenant: _Tenant, *, has_free_lane: bool = False) -> AssignmentState | None:
-        return tenant.next_to_run(self._waiting(tenant, has_free_lane=has_free_lane), self._knobs.step_tokens)
+        return tenant.next_to_run(self._waiting(tenant, has_free_lane=has_free_lane), self._config.step_tokens)
 
     def _waiting(self, tenant: _Tenant, *, has_free_lane: bool = False) -> list[AssignmentState]:
-        """Return a tenant's assignments that could take a lane. A warm-up takes only a free one."""
+        """Return a tenant's assignments that could take a lane. A prefetch takes only a free one."""
         waiting = [state for state in tenant.unsubmitted if state.phase is Phase.WAITING]
         if not has_free_lane:
-            waiting = [state for state in waiting if not state.offer.request.warm_up]
+            waiting = [state for state in waiting if not state.offer.request.prefetch]
         # If two suspects were in their first step at a crash, the innocent one would be quarantined too.
         if any(state.phase in _IN_ENGINE and not state.generated_tokens for state in self._suspects):
             waiting = [state for state in waiting if not state.offer.suspect]
@@ -254,7 +254,7 @@ class TenantShares:
             background = tenant.background(Resource.LANES)
             if background and (state := self._next_to_run(tenant)) and not _is_background(state):
                 tenant.submit(state)
-                return state, [max(background, key=_pause_order)]
+                return state, [max(background, key=_preemption_order)]
         return None
 
     def successor(self, state: AssignmentState, now_ms: float) -> AssignmentState | None:
@@ -264,8 +264,8 @@ class TenantShares:
         """
         if not self._has_had_turn(state):
             return None
-        knobs, own = self._knobs, self._tenants[state.offer.request.tenant]
-        if sum(len(tenant.submitted) for tenant in self._tenants.values()) < knobs.lanes:
+        config, own = self._config, self._tenants[state.offer.request.tenant]
+        if sum(len(tenant.submitted) for tenant in self._tenants.values()) < config.lanes:
             return None
         without_lane = [tenant for tenant in self._tenants.values() if not tenant.submitted]
         for tenant in sorted(without_lane, key=lambda tenant: tenant.turn):
@@ -275,16 +275,18 @@ class TenantShares:
                 return first
 
         def claim(other: AssignmentState) -> tuple[int, float, int]:
-            return other.offer.request.priority, now_ms - (other.accepted_at_ms or 0.0), -other.arrival
+            return -other.offer.request.priority, now_ms - (other.accepted_at_ms or 0.0), -other.arrival
 
         first = max(self._waiting(own), key=claim, default=None)
-        if first is None or claim(first)[:2] < (state.offer.request.priority, knobs.max_lane_wait_ms):
+        if first is None or claim(first)[:2] < (-state.offer.request.priority, config.max_lane_wait_ms):
             return None
         own.submit(first)
         return first
 
-    def saved_room_victim(self, state: AssignmentState, rooms: Collection[SavedRoom]) -> AssignmentState | None:
-        """Return the answer to pause if `state` may not grow into `rooms`, among all answers that may not."""
+    def saved_room_victim(
+        self, state: AssignmentState, rooms: Collection[StarvationReservation]
+    ) -> AssignmentState | None:
+        """Return the answer to preempt if `state` may not grow into `rooms`, among all answers that may not."""
 
         def must_yield(one: AssignmentState) -> bool:
             return self._has_had_turn(one) and any(room.holds_back(one.offer.request, 1) for room in rooms)
@@ -292,46 +294,48 @@ class TenantShares:
         if not must_yield(state):
             return None
         states = (one for tenant in self._tenants.values() for one in tenant.assignments)
-        return max(filter(must_yield, states), key=_pause_order)
+        return max(filter(must_yield, states), key=_preemption_order)
 
     def _has_had_turn(self, state: AssignmentState) -> bool:
         """Return whether an answer's turn is over. That of a non-preemptible answer lasts until its end."""
-        return state.preemptible and state.generated_tokens >= self._knobs.turn_tokens
+        return state.preemptible and state.generated_tokens >= self._config.quantum_tokens
 
     def growth_victim(self, state: AssignmentState) -> AssignmentState:
-        """Return the assignment to pause because a reservation cannot grow. It may be the one with that reservation."""
-        warm_ups = [one for tenant in self._tenants.values() for one in tenant.assignments if one.offer.request.warm_up]
-        if warm_ups:
-            return max(warm_ups, key=_pause_order)
+        """Return the assignment to preempt because a reservation cannot grow. It may be the one with that reservation."""
+        prefetches = [
+            one for tenant in self._tenants.values() for one in tenant.assignments if one.offer.request.prefetch
+        ]
+        if prefetches:
+            return max(prefetches, key=_preemption_order)
         background = [one for one in self._tenants[state.offer.request.tenant].assignments if _is_background(one)]
         if background and not _is_background(state):
-            return max(background, key=_pause_order)
+            return max(background, key=_preemption_order)
         donors = self._tenants.values()
         donor = max(donors, key=lambda tenant: tenant.usage(Resource.KV_TOKENS))
         if len(donor.assignments) == 1:  # Under the second rule, it would claim its room back at once.
             others = sum(tenant.held(Resource.KV_TOKENS) for tenant in donors if tenant is not donor)
             majority = (tenant for tenant in donors if 2 * tenant.held(Resource.KV_TOKENS) > others)
             donor = next((tenant for tenant in majority if len(tenant.assignments) > 1), donor)
-        return max(donor.assignments, key=_pause_order)
+        return max(donor.assignments, key=_preemption_order)
 
     def victims(self, state: AssignmentState, resource: Resource, shortfall: int) -> list[AssignmentState]:
-        """Return the assignments to pause so that `shortfall` of a resource is freed, or none if no rule allows it."""
+        """Return the assignments to preempt so that `shortfall` of a resource is freed, or none if no rule allows it."""
         request = state.offer.request
-        if request.warm_up:
+        if request.prefetch:
             return []
         victims = self._victims_by_share(state, resource, shortfall)
         is_stalled = request.interrupted and not request.is_background and resource is not Resource.LANES
         if victims or is_stalled:
-            return self._warm_up_victims(resource, shortfall) or victims
+            return self._prefetch_victims(resource, shortfall) or victims
         return []
 
-    def _warm_up_victims(self, resource: Resource, shortfall: int) -> list[AssignmentState]:
-        """Return warm-ups that together free `shortfall` of a resource, or none if all of them are not enough."""
+    def _prefetch_victims(self, resource: Resource, shortfall: int) -> list[AssignmentState]:
+        """Return prefetches that together free `shortfall` of a resource, or none if all of them are not enough."""
         victims = []
         for tenant in self._tenants.values():
-            warm_ups = [state for state in tenant.holders(resource) if state.offer.request.warm_up]
-            remaining = tenant.copy() if warm_ups else tenant
-            for victim in sorted(warm_ups, key=_pause_order, reverse=True):
+            prefetches = [state for state in tenant.holders(resource) if state.offer.request.prefetch]
+            remaining = tenant.copy() if prefetches else tenant
+            for victim in sorted(prefetches, key=_preemption_order, reverse=True):
                 victims.append(victim)
                 shortfall -= remaining.free(victim, resource)
                 if shortfall <= 0:
@@ -348,7 +352,7 @@ class TenantShares:
         needed = self.needed_tokens(state) if resource is Resource.KV_TOKENS else 1
         usage_after = (own + needed) / _weight(state)
         majority = next((name for name in held if not own and 2 * held[name] > in_use), None)
-        # Nothing may be paused unless the whole claim succeeds, so it is tried on copies.
+        # Nothing may be preempted unless the whole claim succeeds, so it is tried on copies.
         donors = {
             name: self._tenants[name].copy()
             for name in held
@@ -361,15 +365,15 @@ class TenantShares:
             donor = donors[name]
             holders = donor.holders(resource)
             if len(holders) > 1:
-                may_pause = name == majority or donor.usage(resource) > usage_after
+                may_preempt = name == majority or donor.usage(resource) > usage_after
             else:
                 has_run = any(last.generated_tokens >= MIN_RUN_TOKENS for last in holders)
-                may_pause = name == majority and has_run and not request.resumed
+                may_preempt = name == majority and has_run and not request.resumed
             preemptible = [one for one in holders if one.preemptible]
-            if not (may_pause and preemptible):
+            if not (may_preempt and preemptible):
                 del donors[name]
                 continue
-            victim = max(preemptible, key=_pause_order)
+            victim = max(preemptible, key=_preemption_order)
             victims[victim] = donor.free(victim, resource)
             shortfall -= victims[victim]
         return list(victims)
@@ -377,7 +381,7 @@ class TenantShares:
     def _background_victims(
         self, state: AssignmentState, resource: Resource, shortfall: int
     ) -> dict[AssignmentState, int]:
-        """Return the background work that yields to an offer of its own tenant, and how much each pause frees."""
+        """Return the background work that yields to an offer of its own tenant, and how much each preempt frees."""
         tenant = self._tenants.get(state.offer.request.tenant)
         if tenant is None or resource is Resource.LANES or state.offer.request.is_background:
             return {}
@@ -385,7 +389,7 @@ class TenantShares:
         if background := tenant.background(resource):
             tenant = tenant.copy()
             tenant.add(state)  # A prefix that the offer shares is not freed.
-            for victim in sorted(background, key=_pause_order, reverse=True):
+            for victim in sorted(background, key=_preemption_order, reverse=True):
                 if shortfall > 0:
                     victims[victim] = tenant.free(victim, resource)
                     shortfall -= victims[victim]
@@ -399,21 +403,21 @@ def _is_background(state: AssignmentState) -> bool:
 def _queue_order(state: AssignmentState) -> tuple[bool, bool, bool, int, int]:
     """Order one tenant's assignments: background work last, interrupted streams first, then by priority and arrival.
 
-    A warm-up follows the interrupted streams, whose clients are waiting.
+    A prefetch follows the interrupted streams, whose clients are waiting.
     """
     request = state.offer.request
-    return _is_background(state), not request.interrupted, request.warm_up, -request.priority, state.arrival
+    return _is_background(state), not request.interrupted, request.prefetch, request.priority, state.arrival
 
 
-def _pause_order(state: AssignmentState) -> tuple[bool, bool, bool, int, float, int]:
-    """The greatest is paused first: a warm-up, one without a lane, then the lowest priority, then the youngest.
+def _preemption_order(state: AssignmentState) -> tuple[bool, bool, bool, int, float, int]:
+    """The greatest is preempted first: a prefetch, one without a lane, then the highest `priority` value, then the youngest.
 
-    An overdue request is paused last until it has run, or the room that was saved for it would be lost at once.
+    A starved request is preempted last until it has run, or the room that was saved for it would be lost at once.
     """
-    has_run = not state.offer.overdue_ms or state.generated_tokens >= MIN_RUN_TOKENS
+    has_run = not state.offer.starved_ms or state.generated_tokens >= MIN_RUN_TOKENS
     lacks_lane = state.phase in (Phase.RESTORING, Phase.WAITING)
     request = state.offer.request
-    return request.warm_up, has_run, lacks_lane, -request.priority, state.received_at_ms, state.arrival
+    return request.prefetch, has_run, lacks_lane, request.priority, state.received_at_ms, state.arrival
 
 
 def _weight(state: AssignmentState) -> float:

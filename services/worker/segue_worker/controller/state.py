@@ -18,7 +18,7 @@ class Phase(StrEnum):
 
     RESERVING = "reserving"
     VOIDED = "voided"  # Cancelled while the reservation is pending.
-    CLAIMING = "claiming"  # Not answered yet: the assignments that were paused for it still hold their pages.
+    CLAIMING = "claiming"  # Not answered yet: the assignments that were preempted for it still hold their pages.
     RESTORING = "restoring"
     WAITING = "waiting"  # Ready to run when it is its turn.
     QUEUED = "queued"  # Submitted to the engine.
@@ -42,7 +42,7 @@ class AssignmentState:
     reserved_before: int = 0  # The same before the last `Grow`.
     review_at: int = 0  # The number of generated tokens at which the machine next decides about growth.
     phase: Phase = Phase.RESERVING
-    paused_for_it: tuple[Offer, ...] = ()  # While CLAIMING: the assignments whose release it waits for.
+    preempted_for_it: tuple[Offer, ...] = ()  # While CLAIMING: the assignments whose release it waits for.
     cached_tokens: int = 0  # Prefix length on the device when the run starts, including restored tokens.
     restored_by_tier: tuple[TierTokens, ...] = ()
     computed_tokens: int = 0
@@ -61,7 +61,7 @@ class AssignmentState:
 
     @property
     def preemptible(self) -> bool:
-        """Whether the assignment may be paused for a claim, or after its turn."""
+        """Whether the assignment may be preempted for a claim, or after its turn."""
         return not (self.offer.request.non_preemptible and self.generated_tokens)
 
     @property

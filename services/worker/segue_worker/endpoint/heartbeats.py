@@ -145,7 +145,7 @@ class HeartbeatSender:
         pages, info = load.pages, self._observer.info
         largest = min(pages.total * info.page_size, info.model.max_context)
         available = (pages.free + pages.evictable) * info.page_size - load.headroom_tokens
-        return load.queue_full or bool(load.saved) or available < largest
+        return load.queue_full or bool(load.starvation_reservations) or available < largest
 
     def _send(self, stream: _RouterStream) -> None:
         if stream.elected is None:

@@ -104,7 +104,7 @@ class Interpreter:
 
     Attributes:
         accepted: Offers accepted since startup.
-        results: Results since startup, by status, without those of warm-ups.
+        results: Results since startup, by status, without those of prefetches.
         on_admitted: Called with each offered request that has got pages or waits for them.
         on_engine_failed: Called when the engine has died, before its jobs end.
     """
@@ -132,7 +132,7 @@ class Interpreter:
         self._sinks: dict[AssignmentId, ResponseSink] = {}
         self._duplicate_sink: ResponseSink | None = None  # Set while an offer with a known id is being declined.
         self._held_results: list[tuple[ResponseSink, Result]] | None = None
-        self._stopped_warm_ups: dict[AssignmentId, tuple[ResponseSink, Result]] = {}  # Sent at their release.
+        self._stopped_prefetches: dict[AssignmentId, tuple[ResponseSink, Result]] = {}  # Sent at their release.
         self._long_turn_ended_at = -math.inf
         self._step_pages: Pages | None = None  # Read once for all growth in a step, because that can visit every job.
         self._inbox = Inbox(self._handle)
@@ -347,12 +347,12 @@ class Interpreter:
         admitted = self._admitted.get(result.assignment)
         if admitted is not None:
             admitted.trace.finish(result)
-        is_warm_up = admitted is not None and admitted.offer.request.warm_up
-        if not is_warm_up:
+        is_prefetch = admitted is not None and admitted.offer.request.prefetch
+        if not is_prefetch:
             self._count_result(result)
         sink = self._sinks.pop(result.assignment)
-        if is_warm_up and result.status is ResultStatus.CANCELLED:
-            self._stopped_warm_ups[result.assignment] = (sink, result)
+        if is_prefetch and result.status is ResultStatus.CANCELLED:
+            self._stopped_prefetches[result.assignment] = (sink, result)
         elif self._held_results is not None:
             self._held_results.append((sink, result))
         else:
@@ -370,9 +370,9 @@ class Interpreter:
         for token_range in self._engine.release(assignment):
             self._checkpointer.enqueue(token_range)
         self._heartbeats.announce_room(admitted.tunnel_id)
-        if assignment in self._stopped_warm_ups:
+        if assignment in self._stopped_prefetches:
             # Its stream is planned when the result arrives, and must find the free pages and the loaded prefix.
-            sink, result = self._stopped_warm_ups.pop(assignment)
+            sink, result = self._stopped_prefetches.pop(assignment)
             self._heartbeats.send_now([sink.tunnel_id])
             sink.send(result)
             sink.close()

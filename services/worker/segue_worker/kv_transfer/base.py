@@ -31,7 +31,7 @@ class RestorePlan:
         spent_ms: Time that earlier plans for this assignment have used since they last loaded anything.
         queue_ms: The predicted wait for the device.
         prefill_weight: See `segue.protocol.restore_costs`.
-        warm_up: Whether the request's stream is still running on another worker.
+        prefetch: Whether the request's stream is still running on another worker.
     """
 
     assignment: AssignmentId
@@ -42,7 +42,7 @@ class RestorePlan:
     spent_ms: float = 0.0
     queue_ms: float = 0.0
     prefill_weight: int = 1
-    warm_up: bool = False
+    prefetch: bool = False
 
     @property
     def start(self) -> int:

@@ -57,8 +57,8 @@ def weights_identity(folder: Path, hashed: Mapping[str, list[TensorIdentity]] | 
     return weights
 
 
-def configured_weights(weights: str, folder: Path, overrides: Mapping[str, object] | None = None) -> str:
-    """Return a model's `Model.weights`, which must be equal for a stream to move from one worker to another.
+def weights_hash(weights: str, folder: Path, overrides: Mapping[str, object] | None = None) -> str:
+    """Return a model's `Model.weights_hash`, which must be equal for a stream to move from one worker to another.
 
     It covers what the model computes. It leaves out how, such as the engine, the device and the dtype.
 

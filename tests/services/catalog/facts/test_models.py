@@ -40,9 +40,9 @@ async def test_context_and_config_of_a_model_can_change_but_its_variant_cannot(c
     mismatch = registration("w-2", make_model(fingerprint, variant="cuda.1"))
     assert "variant" in (await expect_error(catalog.stub.Register(mismatch), "FAILED_PRECONDITION")).message
     assert await catalog.etcd.get(catalog.keys.endpoint("w-2")) is None
-    await catalog.stub.Register(registration("w", make_model(fingerprint, max_context=8_192, weights="cd" * 32)))
+    await catalog.stub.Register(registration("w", make_model(fingerprint, max_context=8_192, weights_hash="cd" * 32)))
     (model,) = await resolve(catalog)
-    assert (model.max_context, model.weights) == (8_192, "cd" * 32)
+    assert (model.max_context, model.weights_hash) == (8_192, "cd" * 32)
 
 
 async def test_set_name_orders_known_models_and_deletes_a_name(catalog: RunningCatalog) -> None:

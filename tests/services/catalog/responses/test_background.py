@@ -51,14 +51,16 @@ async def test_output_is_read_from_any_position_across_spills(calls: Calls) -> N
 
 async def test_stored_tokens_and_the_ending_are_final_and_the_variant_follows_new_tokens(calls: Calls) -> None:
     holder, name = await calls.new_holder(1), response_id(1)
-    await calls.sync(holder, pb.Output(id=name, tokens=b"aaaa", fingerprint="first", weights="w", cached_tokens=1))
-    await calls.sync(holder, pb.Output(id=name, tokens=b"xxxxbbbb", fingerprint="second", weights="w", cached_tokens=2))
+    await calls.sync(holder, pb.Output(id=name, tokens=b"aaaa", fingerprint="first", weights_hash="w", cached_tokens=1))
+    await calls.sync(
+        holder, pb.Output(id=name, tokens=b"xxxxbbbb", fingerprint="second", weights_hash="w", cached_tokens=2)
+    )
     await calls.sync(holder, pb.Output(id=name, tokens=b"xxxx", ending=pb.Ending(ended_ms=1)))
     await calls.sync(holder, pb.Output(id=name, start=2, ending=pb.Ending(ended_ms=2)))
     await calls.sync(holder, pb.Output(id=name, start=2, tokens=b"xxxx", ending=pb.Ending(ended_ms=3)))
     ending = pb.Ending(ended_ms=2)
     assert list((await calls.read(1)).outputs) == [
-        pb.Output(id=name, tokens=b"aaaabbbb", fingerprint="second", weights="w", cached_tokens=1, ending=ending)
+        pb.Output(id=name, tokens=b"aaaabbbb", fingerprint="second", weights_hash="w", cached_tokens=1, ending=ending)
     ]
 
 

@@ -143,7 +143,7 @@ async def test_truncation_admits_a_prompt_beyond_the_context(harness: Harness) -
 async def test_extreme_values_are_clamped_and_low_priority_values_go_first(harness: Harness) -> None:
     await harness.chat(priority=-(2**63), top_k=2**40, logit_bias={"7": -1e99}, max_tokens=9, max_completion_tokens=3)
     request = harness.router.calls[0].submit.request
-    assert (request.priority, request.sampling.top_k, request.sampling.logit_bias[7]) == (2**31 - 1, 0, -100)
+    assert (request.priority, request.sampling.top_k, request.sampling.logit_bias[7]) == (-(2**31 - 1), 0, -100)
     assert request.max_new_tokens == 3
 
 

@@ -76,7 +76,7 @@ class RouterCall:
 
     def deliver(self, tokens: Sequence[int], index: int) -> None:
         usage = self.usage(index + len(tokens))
-        delivery = TokensDelivery(index=index, tokens=tokens, usage=usage, fingerprint=VARIANT, weights=WEIGHTS)
+        delivery = TokensDelivery(index=index, tokens=tokens, usage=usage, fingerprint=VARIANT, weights_hash=WEIGHTS)
         self._add_logprobs(delivery)
         if index == self.submit.delivered:
             report = AttemptReport(

@@ -22,7 +22,7 @@ from segue_ingress.errors import ApiError
 from segue_ingress.limits import PromptMeter
 from segue_ingress.templates.images import reference
 from segue_ingress.templates.model_files import parse_model_files
-from segue_ingress.tokenizing import stretches
+from segue_ingress.tokenizing import segments
 from segue_ingress.tokenizing.chat_prompt import ChatPrompt, build_chat_prompt, cache_turn
 from segue_ingress.tokenizing.token_cache import CacheScope, TokenCache
 from segue_ingress.tokenizing.tokenizer import LocalTokenizer
@@ -165,7 +165,7 @@ async def test_a_schema_and_a_continued_answer_keep_the_images(template: str) ->
 
 async def test_an_old_image_comes_from_the_cache_and_a_changed_one_does_not(monkeypatch: pytest.MonkeyPatch) -> None:
     model, token_cache = load("qwen3_8"), TokenCache(1 << 20, 1)
-    monkeypatch.setattr(stretches, "_image_run", made := Mock(wraps=stretches._image_run))
+    monkeypatch.setattr(segments, "_image_run", made := Mock(wraps=segments._image_run))
     later, changed = [Message("assistant", "Yes."), user(B)], A._replace(digest="d4" * 17)
     assert shown(await build(model, [user("See", A)], token_cache)) == [A]
     assert shown(await build(model, [user("See", A), *later], token_cache)) == [A, B]
@@ -188,10 +188,10 @@ async def test_an_answer_is_spliced_only_after_the_same_image(stored: bool) -> N
         assert following.spliced_tokens == (len(prompt.ids) + 3 if image == A else 0)
 
 
-async def test_an_image_beyond_the_last_stretch_is_still_found(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_an_image_beyond_the_last_segment_is_still_found(monkeypatch: pytest.MonkeyPatch) -> None:
     messages, model = [user("One"), Message("assistant", "Two"), user("Three", A, B, "Four")], load("qwen3_8")
     expected = await build(model, messages)
-    monkeypatch.setattr(stretches, "_MAX_STRETCHES", 2)
+    monkeypatch.setattr(segments, "_MAX_SEGMENTS", 2)
     assert (await build(model, messages)).ids == expected.ids
 
 

@@ -81,10 +81,10 @@ def test_resubmission_pins_the_model_variant() -> None:
 
 def test_resubmission_names_the_weights_and_the_latest_variant() -> None:
     progress = Progress(REQUEST, PROMPT)
-    progress.add(TokensDelivery(index=0, tokens=[20], fingerprint="old", weights="w"))
-    progress.add(TokensDelivery(index=1, tokens=[21], fingerprint="new", weights="w"))
+    progress.add(TokensDelivery(index=0, tokens=[20], fingerprint="old", weights_hash="w"))
+    progress.add(TokensDelivery(index=1, tokens=[21], fingerprint="new", weights_hash="w"))
     submit = progress.submission().submit
-    assert (submit.fingerprint, submit.request.weights) == ("new", "w")
+    assert (submit.fingerprint, submit.request.weights_hash) == ("new", "w")
 
 
 def test_a_submission_carries_the_time_since_the_request_was_received() -> None:

@@ -51,7 +51,7 @@ async def test_stream_resumes_on_another_router(folder: Path, count: int, gracef
         assert resubmitted.max_new_tokens == len(TOKENS) - count
         assert resubmitted.deadline_ms <= sent.deadline_ms and resubmitted.age_ms >= sent.age_ms
         assert (sent.interrupted, resubmitted.interrupted) == (False, count > 0)
-        assert (sent.weights, resubmitted.weights) == ("", WEIGHTS if count else "")
+        assert (sent.weights_hash, resubmitted.weights_hash) == ("", WEIGHTS if count else "")
         for request in (sent, resubmitted):
             request.ClearField("weights")
             request.ClearField("interrupted")

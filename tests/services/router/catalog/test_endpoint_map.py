@@ -16,8 +16,8 @@ def is_unlisted(harness: Harness) -> bool:
 
 
 async def next_request(worker: ScriptedWorker) -> Job:
-    """Return the worker's next job that is no warm-up. It declines those, so that no stream is handed over."""
-    while (job := await worker.next()).offer.request.warm_up:
+    """Return the worker's next job that is no prefetch. It declines those, so that no stream is handed over."""
+    while (job := await worker.next()).offer.request.prefetch:
         job.decline(DeclineReason.QUEUE_FULL)
     return job
 
@@ -99,9 +99,9 @@ async def test_streams_are_handed_over_when_the_grace_period_ends() -> None:
         pool.set_policy(pool.policy.updated(endpoint_grace_s=0))
         await until(lambda: harness.metric("pool_writers", contour="draining") > 0, "expired")
         unlisted.send_heartbeat()  # If this is lost on the idle tunnel as it closes, the election brings another.
-        warm_up = await other.next()
-        assert warm_up.offer.request.warm_up and job.closed is None
-        warm_up.run()
+        prefetch = await other.next()
+        assert prefetch.offer.request.prefetch and job.closed is None
+        prefetch.run()
         (await other.next()).run()
         end = await stream.completed(4)
         assert end.served.workers == (unlisted.name, other.name)

@@ -12,8 +12,8 @@ from segue.contracts.v1 import chunks_pb2
 from segue.protocol.wire.convert import to_proto
 from segue_router.catalog import chunk_lookup
 from segue_router.catalog.chunk_lookup import ChunkLookup
+from segue_router.routing.config import FactConfig
 from segue_router.routing.fact_cache import FactCache
-from segue_router.routing.knobs import FactKnobs
 from tests.services.router.routing.test_match import REQUEST, UNSTORED, stored
 
 
@@ -24,7 +24,7 @@ async def test_chunks_after_the_last_known_state_are_looked_up_again() -> None:
             chunks_pb2.LookupResponse(entries=map(to_proto, entries), revision=1) for entries in (before, after[1:])
         ]
     )
-    channel, cache = Mock(unary_unary=Mock(return_value=rpc)), FactCache(FactKnobs(ttl_ms=float("inf")))
+    channel, cache = Mock(unary_unary=Mock(return_value=rpc)), FactCache(FactConfig(ttl_ms=float("inf")))
     lookups = ChunkLookup(channel, cache, Mock(), lambda work, _: asyncio.create_task(work))
     results = [await lookups.lookup(UNSTORED, REQUEST, 60.0) for _ in range(3)]
     assert [result.variant.entries for result in results] == [before, after, after]

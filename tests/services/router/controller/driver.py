@@ -24,7 +24,7 @@ from segue.protocol.messages import (
     Usage,
 )
 from segue_router.controller import effects, events
-from segue_router.controller.knobs import RouterKnobs
+from segue_router.controller.config import RouterConfig
 from segue_router.controller.machine import RouterMachine
 from segue_router.routing.discovery import Loss, WorkerUnavailable
 from segue_router.routing.plan import Demand, Obstacle, ObstacleKind, Plan
@@ -35,8 +35,8 @@ E = TypeVar("E")
 class Driver:
     """Feeds events to a `RouterMachine` and logs its effects. Worker messages refer to the most recent offer."""
 
-    def __init__(self, knobs: RouterKnobs | None = None) -> None:
-        self.machine = RouterMachine(knobs or RouterKnobs())
+    def __init__(self, config: RouterConfig | None = None) -> None:
+        self.machine = RouterMachine(config or RouterConfig())
         self.now = 0.0
         self.log: list[effects.RouterEffect] = []
 

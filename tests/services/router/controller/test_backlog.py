@@ -10,7 +10,7 @@ import pytest
 from segue.protocol.messages import ErrorDelivery, StatusCode, Submission
 from segue_router.controller import effects, events
 from segue_router.controller.backlog import Backlog
-from segue_router.controller.knobs import RouterKnobs
+from segue_router.controller.config import RouterConfig
 from segue_router.controller.machine import MIN_REQUESTS_AHEAD
 from segue_router.controller.state import Phase
 from segue_router.routing.plan import Demand, ObstacleKind
@@ -18,7 +18,7 @@ from tests.libs.protocol.builders import request
 from tests.services.router.controller.driver import Driver, candidate_on
 
 QUARTER_SECOND = Demand(prefill_ms=50.0, decode_ms=200.0)
-KNOBS = RouterKnobs(max_queue_wait_ms=10_000.0)
+CONFIG = RouterConfig(max_queue_wait_ms=10_000.0)
 
 
 def arrive(driver: Driver, demand: Demand | None = QUARTER_SECOND, admitted: bool = False, **fields: Any) -> bool:
@@ -30,7 +30,7 @@ def arrive(driver: Driver, demand: Demand | None = QUARTER_SECOND, admitted: boo
 
 
 def test_the_excess_is_refused_at_once_with_the_predicted_wait() -> None:
-    driver = Driver(KNOBS)
+    driver = Driver(CONFIG)
     assert [arrive(driver) for _ in range(43)] == [True] * 41 + [False] * 2
     refusal = driver.last(effects.Deliver).delivery
     assert isinstance(refusal, ErrorDelivery)
@@ -38,7 +38,7 @@ def test_the_excess_is_refused_at_once_with_the_predicted_wait() -> None:
 
 
 def test_requests_in_the_queues_of_workers_count_until_their_first_token() -> None:
-    driver = Driver(KNOBS)
+    driver = Driver(CONFIG)
     for number in range(41):
         driver.submit(request(f"accepted{number}"), origin=number)
         driver.plan(candidate_on("w"), demand=QUARTER_SECOND)
@@ -49,7 +49,7 @@ def test_requests_in_the_queues_of_workers_count_until_their_first_token() -> No
 
 
 def test_the_heaviest_tenant_is_refused_first() -> None:
-    driver = Driver(KNOBS)
+    driver = Driver(CONFIG)
     while arrive(driver, tenant="heavy"):
         pass
     assert [arrive(driver, tenant="light") for _ in range(21)] == [True] * 20 + [False]
@@ -57,30 +57,30 @@ def test_the_heaviest_tenant_is_refused_first() -> None:
 
 
 def test_many_light_tenants_are_shed_too() -> None:
-    driver = Driver(KNOBS)
+    driver = Driver(CONFIG)
     assert sum(arrive(driver, tenant=f"t{number}") for number in range(60)) == 41
 
 
 def test_a_high_priority_is_not_shed_for_its_own_tenants_backlog() -> None:
-    driver = Driver(KNOBS)
+    driver = Driver(CONFIG)
     while arrive(driver):
         pass
-    assert arrive(driver, priority=1)
+    assert arrive(driver, priority=-1)
 
 
 def test_its_own_prefill_does_not_count() -> None:
-    driver = Driver(KNOBS)
+    driver = Driver(CONFIG)
     assert all(arrive(driver) for _ in range(30)) and arrive(driver, Demand(prefill_ms=600_000.0, decode_ms=0.0))
 
 
 def test_a_few_slow_parallel_requests_are_never_shed() -> None:
-    driver, slow = Driver(KNOBS), Demand(prefill_ms=60_000.0, decode_ms=10_000.0)
+    driver, slow = Driver(CONFIG), Demand(prefill_ms=60_000.0, decode_ms=10_000.0)
     assert sum(arrive(driver, slow) for _ in range(30)) == MIN_REQUESTS_AHEAD
     assert driver.last(effects.Deliver).delivery.retry_after_ms == 60_000  # type: ignore[union-attr]
 
 
 def test_later_choices_begun_streams_and_models_without_a_worker_are_not_shed() -> None:
-    driver = Driver(KNOBS)
+    driver = Driver(CONFIG)
     while arrive(driver):
         pass
     assert arrive(driver, admitted=True) and arrive(driver, demand=None)
@@ -90,7 +90,7 @@ def test_later_choices_begun_streams_and_models_without_a_worker_are_not_shed() 
 
 
 def test_a_request_that_has_waited_is_not_shed_later() -> None:
-    driver = Driver(KNOBS)
+    driver = Driver(CONFIG)
     assert all(arrive(driver, demand=None) for _ in range(100))
     driver.feed(events.CapacityFreed(100))
     for planned in driver.all(effects.PlanRequested)[100:]:

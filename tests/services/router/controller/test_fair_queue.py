@@ -23,7 +23,7 @@ def waiter(
     model: str = "m",
     interrupted: bool = False,
 ) -> Waiter:
-    return Waiter(not interrupted, -priority, arrival, key, model, tenant, cost, admitted=interrupted)
+    return Waiter(not interrupted, priority, arrival, key, model, tenant, cost, admitted=interrupted)
 
 
 def take(queue: FairQueue) -> Waiter | None:
@@ -41,14 +41,14 @@ def drain(queue: FairQueue) -> list[str]:
 
 def test_tenant_requests_are_ordered_by_priority_then_arrival() -> None:
     queue = FairQueue(10)
-    for key, arrival, priority in (("c", 3, 0), ("a", 1, 0), ("b", 2, 5)):
+    for key, arrival, priority in (("c", 3, 0), ("a", 1, 0), ("b", 2, -5)):
         queue.add(waiter(key, arrival=arrival, priority=priority))
     assert drain(queue) == ["b", "a", "c"]
 
 
-def test_requests_of_negative_priority_do_not_keep_out_the_others() -> None:
+def test_background_work_does_not_keep_out_the_others() -> None:
     queue = FairQueue(2)
-    priorities = [-2, -2, -1, 0, 1, 2]
+    priorities = [2, 2, 1, 0, -1, -2]
     added = [queue.add(waiter(str(number), priority=priority)) for number, priority in enumerate(priorities)]
     assert added == [True, True, False, True, True, False]
 
@@ -133,7 +133,7 @@ def test_the_size_is_bounded_however_many_tenants_there_are() -> None:
 
 def test_interrupted_streams_and_priority_overtake_only_their_own_tenant() -> None:
     queue = FairQueue(10)
-    queue.add(waiter("new", "x", 0, priority=9))
+    queue.add(waiter("new", "x", 0, priority=-9))
     queue.add(waiter("other", "y", 1))
     queue.add(waiter("stream1", "x", 2, interrupted=True))
     queue.add(waiter("stream2", "x", 3, interrupted=True))
@@ -167,7 +167,7 @@ def test_random_operations_match_a_reference_model(steps: list[tuple[str, str, i
     checked_out: list[Waiter] = []
     for number, (action, tenant, priority) in enumerate(steps):
         if action == "add":
-            entry = waiter(str(number), tenant, number, priority, interrupted=priority == 3)
+            entry = waiter(str(number), tenant, number, -priority, interrupted=priority == 3)
             lengths = Counter(other.tenant for other in queued.values())
             refused = not entry.admitted and sum(min(length, lengths[tenant] + 1) for length in lengths.values()) >= 8
             assert queue.add(entry) != refused

@@ -25,6 +25,7 @@ from segue.protocol.messages import (
     Usage,
 )
 from segue_router.controller import effects, events
+from segue_router.controller.config import RouterConfig
 from segue_router.controller.fair_queue import WaitReason
 from segue_router.controller.handovers import (
     CATCH_UP_ROUNDS,
@@ -36,7 +37,6 @@ from segue_router.controller.handovers import (
     RETRY_MS,
     stream_id,
 )
-from segue_router.controller.knobs import RouterKnobs
 from segue_router.controller.machine import MAX_HANDOVERS_PER_EVENT
 from segue_router.controller.state import Phase
 from segue_router.routing.discovery import Loss, WorkerUnavailable
@@ -55,7 +55,7 @@ class Streams(Driver):
     """Runs streams on the worker `old`. Any counted failure would end one."""
 
     def __init__(self) -> None:
-        super().__init__(RouterKnobs(max_attempts=1))
+        super().__init__(RouterConfig(max_attempts=1))
         self.sent: dict[str, effects.SendOffer] = {}  # Each stream's first offer.
 
     def begin(self, name: str = "r", prompt: int = 3, **fields: Any) -> Streams:
@@ -76,27 +76,27 @@ class Streams(Driver):
         result = Result(offer.assignment, offer.epoch, status, FinishReason.STOP, usage=usage)
         self.feed(events.ResultReceived(offer.candidate.worker, result))
 
-    def accept_warm_up(self) -> Offer:
+    def accept_prefetch(self) -> Offer:
         self.plan(candidate_on("new"))
-        assert self.offer.request.warm_up
+        assert self.offer.request.prefetch
         self.reply()
         return self.offer
 
-    def complete_warm_up(self) -> None:
+    def complete_prefetch(self) -> None:
         self.delta(99)
         self.result(1)
 
-    def warm_up(self, *, behind: int = 0) -> None:
-        self.accept_warm_up()
+    def prefetch(self, *, behind: int = 0) -> None:
+        self.accept_prefetch()
         assert not behind or self.advance(behind)
-        self.complete_warm_up()
+        self.complete_prefetch()
 
     def cancelled(self) -> list[AssignmentId]:
         return [effect.cancel.assignment for effect in self.all(effects.SendCancel)]
 
     def warmed(self) -> list[str]:
-        """Return the stream of each warm-up that has been planned."""
-        return [stream_id(each.request_id) for each in self.all(effects.PlanRequested) if each.request.warm_up]
+        """Return the stream of each prefetch that has been planned."""
+        return [stream_id(each.request_id) for each in self.all(effects.PlanRequested) if each.request.prefetch]
 
 
 def leaving(workers: LeavingWorkers = DRAINING, **fields: Any) -> Streams:
@@ -108,15 +108,15 @@ def leaving(workers: LeavingWorkers = DRAINING, **fields: Any) -> Streams:
 def test_a_stream_runs_on_until_its_successor_has_caught_up() -> None:
     sampling = Sampling(temperature=1.0, seed=5, grammar="g")
     driver = leaving(sampling=sampling)
-    first = driver.accept_warm_up().request
+    first = driver.accept_prefetch().request
     assert (first.tokens, first.max_new_tokens, first.sampling) == ((0, 1, 2, 7), 1, Sampling())
     assert driver.advance(100)
-    driver.complete_warm_up()
+    driver.complete_prefetch()
 
-    second = driver.accept_warm_up().request
+    second = driver.accept_prefetch().request
     assert (len(second.tokens), second.preferred_worker) == (104, "new")
     assert driver.advance(CAUGHT_UP_TOKENS)
-    driver.complete_warm_up()
+    driver.complete_prefetch()
     assert not driver.cancelled()
 
     driver.plan(WARM)
@@ -134,7 +134,7 @@ def test_a_stream_runs_on_until_its_successor_has_caught_up() -> None:
     assert (final.usage.prompt_tokens, final.usage.generated_tokens) == (3, 110)
     assert (final.served.workers, final.served.attempts) == (("old", "new"), 2)
     assert {effect.origin for effect in driver.all(effects.Deliver)} == {1}
-    decisions = [effect.decision for effect in driver.all(effects.RecordDecision) if not effect.decision.warm_up]
+    decisions = [effect.decision for effect in driver.all(effects.RecordDecision) if not effect.decision.prefetch]
     assert [each.attempts[-1].outcome.value for each in decisions] == ["handed-over", "completed"]
     assert not driver.all(effects.AttemptMeasured)
     assert (len(driver.machine), driver.machine.handovers) == (0, 0)
@@ -143,7 +143,7 @@ def test_a_stream_runs_on_until_its_successor_has_caught_up() -> None:
 def test_a_successor_that_comes_no_closer_takes_over_all_the_same() -> None:
     driver = leaving()
     for _ in range(CATCH_UP_ROUNDS):
-        driver.warm_up(behind=CAUGHT_UP_TOKENS + 1)
+        driver.prefetch(behind=CAUGHT_UP_TOKENS + 1)
     driver.plan(WARM)
     assert driver.offer.assignment == AssignmentId("r", 2)
 
@@ -152,7 +152,7 @@ def test_a_stream_does_not_switch_into_a_queue() -> None:
     driver = leaving()
     for _ in range(MAX_ROUNDS):
         driver.plan(BUSY)
-        driver.complete_warm_up()
+        driver.complete_prefetch()
     assert driver.advance() and not driver.cancelled()
     assert driver.machine.handovers == 0
 
@@ -165,9 +165,9 @@ def test_a_stream_whose_successor_fails_stays_and_tries_again_later(fault: str) 
             driver.plan(candidate_on("new"))
             driver.reply(False, DeclineReason.QUEUE_FULL)
         case "failed":
-            driver.end(driver.accept_warm_up(), ResultStatus.FAILED)
+            driver.end(driver.accept_prefetch(), ResultStatus.FAILED)
         case "lost":
-            driver.accept_warm_up()
+            driver.accept_prefetch()
             driver.lose()
         case "timed-out":
             driver.plan(candidate_on("new"))
@@ -184,7 +184,7 @@ def test_a_stream_whose_successor_fails_stays_and_tries_again_later(fault: str) 
     assert driver.warmed() == ["r", "r"]
 
 
-def test_a_warm_up_that_crashes_its_workers_is_given_up() -> None:
+def test_a_prefetch_that_crashes_its_workers_is_given_up() -> None:
     driver = leaving()
     for number in range(MAX_LOST_SUCCESSORS):
         driver.plan(candidate_on(f"new{number}"), candidate_on("spared"))
@@ -197,11 +197,11 @@ def test_a_warm_up_that_crashes_its_workers_is_given_up() -> None:
     assert driver.machine.handovers == 0 and driver.advance()
 
 
-def test_a_warm_up_that_a_crash_report_names_is_not_repeated_and_its_stream_runs_on() -> None:
+def test_a_prefetch_that_a_crash_report_names_is_not_repeated_and_its_stream_runs_on() -> None:
     driver = leaving()
-    warm_up = driver.accept_warm_up()
-    assert warm_up.prompt_key == driver.sent["r"].offer.prompt_key
-    driver.feed(WorkerUnavailable("new", 1, Loss.ENGINE, named_prompts=(warm_up.prompt_key,)))
+    prefetch = driver.accept_prefetch()
+    assert prefetch.prompt_key == driver.sent["r"].offer.prompt_key
+    driver.feed(WorkerUnavailable("new", 1, Loss.ENGINE, named_prompts=(prefetch.prompt_key,)))
     driver.now += 10 * RETRY_MS
     driver.feed(DRAINING)
     assert driver.warmed() == ["r"] and driver.machine.handovers == 0 and driver.advance()
@@ -210,9 +210,9 @@ def test_a_warm_up_that_a_crash_report_names_is_not_repeated_and_its_stream_runs
 @pytest.mark.parametrize("fault", ["declined", "drained"])
 def test_a_stream_returns_if_the_room_goes_at_the_last_moment(fault: str) -> None:
     driver = Streams()
-    driver.machine.knobs = RouterKnobs()
+    driver.machine.config = RouterConfig()
     driver.begin().feed(DRAINING)
-    driver.warm_up()
+    driver.prefetch()
     driver.plan(WARM)
     if fault == "declined":
         driver.reply(False, DeclineReason.INSUFFICIENT_PAGES)
@@ -224,25 +224,25 @@ def test_a_stream_returns_if_the_room_goes_at_the_last_moment(fault: str) -> Non
     assert driver.machine.handovers == 0
 
 
-def test_a_warm_up_waits_for_room_but_never_has_any_saved() -> None:
+def test_a_prefetch_waits_for_room_but_never_has_any_saved() -> None:
     driver = leaving()
     driver.plan(obstacle=ObstacleKind.NO_CAPACITY)
     assert (driver.machine.waiting, driver.machine.phases()[Phase.WAITING]) == (1, 0)
-    assert all(each.timer.kind is not effects.TimerKind.OVERDUE for each in driver.all(effects.SetTimer))
+    assert all(each.timer.kind is not effects.TimerKind.STARVED for each in driver.all(effects.SetTimer))
     driver.feed(events.CapacityFreed())
-    driver.accept_warm_up()
+    driver.accept_prefetch()
 
 
-def test_a_stream_does_not_switch_to_a_successor_that_has_been_full_since_its_warm_up() -> None:
+def test_a_stream_does_not_switch_to_a_successor_that_has_been_full_since_its_prefetch() -> None:
     driver = leaving()
-    driver.warm_up()
+    driver.prefetch()
     driver.plan(obstacle=ObstacleKind.NO_CAPACITY)
     driver.feed(events.CapacityFreed())
-    driver.accept_warm_up()
+    driver.accept_prefetch()
     assert driver.advance()
 
 
-def test_warm_ups_that_fit_nowhere_make_way_for_a_shorter_stream() -> None:
+def test_prefetches_that_fit_nowhere_make_way_for_a_shorter_stream() -> None:
     driver = Streams()
     for number in range(MAX_HANDOVERS_PER_WORKER):
         driver.begin(f"long{number}", prompt=900)
@@ -274,18 +274,18 @@ def test_many_workers_that_fall_silent_together_begin_their_handovers_a_few_at_a
         assert driver.machine.handovers == reports * MAX_HANDOVERS_PER_EVENT
 
 
-def test_a_warm_up_does_not_overtake_another_tenants_waiting_request() -> None:
+def test_a_prefetch_does_not_overtake_another_tenants_waiting_request() -> None:
     driver = Streams().begin(tenant="b")
     driver.submit(GenerationRequest("waiting", "m", (1,), 1, 1, tenant="a"), origin=9)
     driver.plan(obstacle=ObstacleKind.NO_CAPACITY)
     driver.feed(DRAINING)
     driver.plan(candidate_on("new"))
-    assert not driver.offer.request.warm_up
+    assert not driver.offer.request.prefetch
     assert driver.last(effects.PlanRequested).request_id == "waiting"
 
 
 def test_few_streams_move_at_a_time_with_tenants_in_turn_and_short_ones_first() -> None:
-    driver = Streams().begin("background", prompt=1, priority=-1).begin("other", prompt=900, tenant="b")
+    driver = Streams().begin("background", prompt=1, priority=1).begin("other", prompt=900, tenant="b")
     for prompt in (50, 40, 30, 20, 10):
         driver.begin(f"r{prompt}", prompt)
     driver.feed(DRAINING)
@@ -307,37 +307,37 @@ def test_a_request_moves_only_from_its_first_token(non_preemptible: bool) -> Non
     assert driver.warmed() == ["r"]
 
 
-def test_a_cancelled_request_takes_its_warm_up_along() -> None:
+def test_a_cancelled_request_takes_its_prefetch_along() -> None:
     driver = leaving(prompt=LONG_CONVERSATION_TOKENS)
-    warm_up = driver.accept_warm_up()
+    prefetch = driver.accept_prefetch()
     driver.feed(events.RequestCancelled("r"))
-    assert warm_up.assignment in driver.cancelled()
+    assert prefetch.assignment in driver.cancelled()
     assert len(driver.machine) == 0
 
 
 @pytest.mark.parametrize("prompt", [3, LONG_CONVERSATION_TOKENS])
-def test_only_a_long_conversations_warm_up_outlasts_its_answer(prompt: int) -> None:
+def test_only_a_long_conversations_prefetch_outlasts_its_answer(prompt: int) -> None:
     driver = leaving(prompt=prompt)
-    warm_up = driver.accept_warm_up()
+    prefetch = driver.accept_prefetch()
     driver.end(driver.sent["r"].offer, ResultStatus.COMPLETED)
-    assert (warm_up.assignment in driver.cancelled()) == (prompt == 3)
-    driver.complete_warm_up()
+    assert (prefetch.assignment in driver.cancelled()) == (prompt == 3)
+    driver.complete_prefetch()
     assert (len(driver.machine), driver.machine.handovers, driver.warmed()) == (0, 0, ["r"])
 
 
 @pytest.mark.parametrize("end", ["stopped", "completed", "no-answer"])
-def test_an_interrupted_stream_resumes_where_its_warm_up_has_loaded(end: str) -> None:
+def test_an_interrupted_stream_resumes_where_its_prefetch_has_loaded(end: str) -> None:
     driver = Streams()
-    driver.machine.knobs = RouterKnobs()
+    driver.machine.config = RouterConfig()
     driver.begin().feed(DRAINING)
-    warm_up = driver.accept_warm_up()
+    prefetch = driver.accept_prefetch()
     driver.end(driver.sent["r"].offer, ResultStatus.CANCELLED)
-    assert driver.cancelled() == [warm_up.assignment]
-    assert driver.machine.wait_reason("r") is WaitReason.WARM_UP
+    assert driver.cancelled() == [prefetch.assignment]
+    assert driver.machine.wait_reason("r") is WaitReason.PREFETCH
     if end == "stopped":
-        driver.end(warm_up, ResultStatus.CANCELLED)
+        driver.end(prefetch, ResultStatus.CANCELLED)
     elif end == "completed":
-        driver.complete_warm_up()
+        driver.complete_prefetch()
     else:
         driver.feed(driver.wait_timer().timer.event())
     plan = driver.last(effects.PlanRequested)
@@ -345,9 +345,9 @@ def test_an_interrupted_stream_resumes_where_its_warm_up_has_loaded(end: str) ->
     assert (len(driver.machine), driver.machine.handovers) == (1, 0)
 
 
-def test_an_interrupted_stream_does_not_wait_for_a_warm_up_without_pages() -> None:
+def test_an_interrupted_stream_does_not_wait_for_a_prefetch_without_pages() -> None:
     driver = Streams()
-    driver.machine.knobs = RouterKnobs()
+    driver.machine.config = RouterConfig()
     driver.begin().feed(UNRESPONSIVE)
     driver.plan(obstacle=ObstacleKind.NO_CAPACITY)
     driver.feed(WorkerUnavailable(*OLD, Loss.SILENCE))
@@ -356,7 +356,7 @@ def test_an_interrupted_stream_does_not_wait_for_a_warm_up_without_pages() -> No
 
 def test_a_stalled_stream_switches_even_into_a_queue_but_only_once() -> None:
     driver = leaving(UNRESPONSIVE)
-    driver.warm_up()
+    driver.prefetch()
     driver.plan(BUSY)
     assert driver.offer.assignment == AssignmentId("r", 2)
     driver.delta(8)
@@ -365,17 +365,17 @@ def test_a_stalled_stream_switches_even_into_a_queue_but_only_once() -> None:
     assert driver.machine.handovers == 0
 
 
-def test_a_false_alarm_ends_the_warm_up() -> None:
+def test_a_false_alarm_ends_the_prefetch() -> None:
     driver = leaving(UNRESPONSIVE)
-    warm_up = driver.accept_warm_up()
+    prefetch = driver.accept_prefetch()
     driver.feed(LeavingWorkers())
-    assert driver.cancelled() == [warm_up.assignment]
+    assert driver.cancelled() == [prefetch.assignment]
     assert driver.advance()
     assert len(driver.machine) == 1
 
 
-def test_a_submission_cannot_pose_as_a_warm_up() -> None:
+def test_a_submission_cannot_pose_as_a_prefetch() -> None:
     driver = Driver()
-    driver.submit(GenerationRequest("r", "m", (1,), 1, 1, warm_up=True))
+    driver.submit(GenerationRequest("r", "m", (1,), 1, 1, prefetch=True))
     final = driver.terminal
     assert isinstance(final, ErrorDelivery) and final.code is StatusCode.INVALID_ARGUMENT

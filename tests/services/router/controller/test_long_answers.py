@@ -1,4 +1,4 @@
-"""The router continues a long answer across pauses and slices, for as long as its tokens flow."""
+"""The router continues a long answer across preempts and slices, for as long as its tokens flow."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from segue.protocol.messages import (
-    TURN_TOKENS,
+    QUANTUM_TOKENS,
     DeclineReason,
     FinishReason,
     Result,
@@ -17,7 +17,7 @@ from segue.protocol.messages import (
     TokenRun,
 )
 from segue_router.controller import effects, events
-from segue_router.controller.knobs import RouterKnobs
+from segue_router.controller.config import RouterConfig
 from segue_router.controller.state import Phase
 from segue_router.routing.feedback import AttemptJudged
 from segue_router.routing.plan import ObstacleKind
@@ -28,7 +28,7 @@ LATER = Submission(replace(request("r"), output_start=3), 2, "f", last_attempt=9
 
 
 def test_a_later_slice_queues_behind_waiting_requests_but_is_never_refused() -> None:
-    driver = Driver(RouterKnobs(max_queue_size=1))
+    driver = Driver(RouterConfig(max_queue_size=1))
     driver.submit(request("queued"))
     driver.plan(obstacle=ObstacleKind.NO_CAPACITY)
     driver.feed(events.Submitted(LATER, 2))
@@ -54,18 +54,18 @@ def test_a_queue_for_another_model_does_not_delay_a_later_slice() -> None:
     assert driver.machine.phase("r") is Phase.OFFERED
 
 
-def test_a_paused_answer_continues_however_often_it_is_paused() -> None:
-    driver = Driver(RouterKnobs(max_attempts=2, tenant_weights=(("default", 3.0),)))
+def test_a_preempted_answer_continues_however_often_it_is_preempted() -> None:
+    driver = Driver(RouterConfig(max_attempts=2, tenant_weights=(("default", 3.0),)))
     driver.submit(request("r", budget=20))
-    for pause in range(20):
+    for preempt in range(20):
         driver.plan(candidate_on("w"), candidate_on("v"))
         offer = driver.offer
-        assert offer.tenant_weight == 3.0 and offer.request.interrupted == (pause > 10)
-        assert offer.request.tokens[5:] == tuple(range(10, pause))
+        assert offer.tenant_weight == 3.0 and offer.request.interrupted == (preempt > 10)
+        assert offer.request.tokens[5:] == tuple(range(10, preempt))
         driver.reply()
-        if pause >= 10:
-            driver.delta(pause)
-        driver.feed(events.ResultReceived("w", Result(offer.assignment, offer.epoch, ResultStatus.PAUSED)))
+        if preempt >= 10:
+            driver.delta(preempt)
+        driver.feed(events.ResultReceived("w", Result(offer.assignment, offer.epoch, ResultStatus.PREEMPTED)))
         assert driver.machine.phase("r") is Phase.PLANNING and not driver.last(effects.PlanRequested).avoid
 
 
@@ -84,13 +84,13 @@ def streaming(**fields: int) -> Driver:
     return driver
 
 
-def pause(driver: Driver) -> None:
-    driver.feed(events.ResultReceived("w", Result(driver.offer.assignment, driver.offer.epoch, ResultStatus.PAUSED)))
+def preempt(driver: Driver) -> None:
+    driver.feed(events.ResultReceived("w", Result(driver.offer.assignment, driver.offer.epoch, ResultStatus.PREEMPTED)))
 
 
 def test_an_answer_that_outgrows_every_worker_ends_with_length() -> None:
     driver = streaming()
-    pause(driver)
+    preempt(driver)
     driver.plan(obstacle=ObstacleKind.TOO_LONG)
     assert driver.terminal.finish_reason is FinishReason.LENGTH and driver.terminal.usage.generated_tokens == 1
 
@@ -113,15 +113,15 @@ def relay(driver: Driver, count: int) -> None:
     assert output.relay(driver.offer.assignment.attempt, TokenRun(output.next_index, (7,) * count))
 
 
-@pytest.mark.parametrize("paused", [False, True])
-def test_the_deadline_bounds_the_wait_for_the_next_token(paused: bool) -> None:
+@pytest.mark.parametrize("preempted", [False, True])
+def test_the_deadline_bounds_the_wait_for_the_next_token(preempted: bool) -> None:
     driver = streaming(deadline_ms=25_000)
     for _ in range(10):
         relay(driver, 1)
         await_deadline_timer(driver)
-    if paused:
+    if preempted:
         relay(driver, 1)
-        pause(driver)
+        preempt(driver)
         assert driver.last(effects.PlanRequested).request.deadline_ms == 25_000
     last_token_ms = driver.now
     while driver.machine.phase("r") is not Phase.DONE:
@@ -131,22 +131,22 @@ def test_the_deadline_bounds_the_wait_for_the_next_token(paused: bool) -> None:
 
 def test_a_whole_turn_counts_in_favour_of_its_worker_once() -> None:
     driver = streaming()
-    for count, judgements in [(TURN_TOKENS - 2, 0), (1, 1), (TURN_TOKENS, 1)]:
+    for count, judgements in [(QUANTUM_TOKENS - 2, 0), (1, 1), (QUANTUM_TOKENS, 1)]:
         relay(driver, count)
         await_deadline_timer(driver)
         assert len(driver.all(AttemptJudged)) == judgements
 
 
-def test_an_answer_that_has_had_its_turn_lets_a_waiting_request_become_overdue() -> None:
+def test_an_answer_that_has_had_its_turn_lets_a_waiting_request_become_starved() -> None:
     driver = streaming()
     driver.submit(request("waiting"), origin=2)
     driver.plan(obstacle=ObstacleKind.NO_CAPACITY, request_id="waiting")
-    pause(driver)
+    preempt(driver)
     driver.plan(obstacle=ObstacleKind.NO_CAPACITY, request_id="r")
-    driver.submit(request("urgent", priority=1), origin=3)
+    driver.submit(request("urgent", priority=-1), origin=3)
     driver.plan(obstacle=ObstacleKind.NO_CAPACITY, request_id="urgent")
     driver.feed(events.RequestCancelled("urgent"))
-    assert driver.last(effects.SetTimer).timer == effects.TimerId(effects.TimerKind.OVERDUE, "waiting", 2)
+    assert driver.last(effects.SetTimer).timer == effects.TimerId(effects.TimerKind.STARVED, "waiting", 2)
 
 
 def test_an_attempt_number_that_would_overflow_is_invalid() -> None:

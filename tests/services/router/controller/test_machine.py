@@ -29,9 +29,9 @@ from segue.protocol.messages import (
     Usage,
 )
 from segue_router.controller import effects, events
+from segue_router.controller.config import RouterConfig
 from segue_router.controller.fair_queue import WaitReason
 from segue_router.controller.fences import RouterFence
-from segue_router.controller.knobs import RouterKnobs
 from segue_router.controller.state import Phase
 from segue_router.routing.discovery import Loss, WorkerUnavailable
 from segue_router.routing.feedback import AttemptMeasured
@@ -88,7 +88,7 @@ def test_decline_skips_the_worker_unless_only_its_prefix_is_gone() -> None:
 def test_queues_that_keep_growing_make_a_request_wait_and_never_fail_it(workers: str) -> None:
     driver = Driver()
     driver.submit(request("r"))
-    for plans in range(2 * driver.machine.knobs.max_attempts):
+    for plans in range(2 * driver.machine.config.max_attempts):
         driver.plan(*map(candidate_on, workers))
         for _ in workers:
             driver.reply(False, DeclineReason.QUEUE_LONGER)
@@ -97,7 +97,7 @@ def test_queues_that_keep_growing_make_a_request_wait_and_never_fail_it(workers:
 
 
 def test_requests_that_full_workers_decline_reach_the_queue_although_the_offer_windows_are_full() -> None:
-    driver, requests = Driver(RouterKnobs(max_inflight_offers=1)), 30
+    driver, requests = Driver(RouterConfig(max_inflight_offers=1)), 30
     for number in range(requests):
         driver.submit(request(f"r{number}"))
     for position, effect in enumerate(driver.log):  # The log grows meanwhile, so effects are answered in order.
@@ -116,7 +116,7 @@ def test_candidates_that_share_an_evicted_prefix_do_not_use_up_the_attempts() ->
     driver = Driver()
     driver.submit(request("r"))
     stale = [candidate_on(worker, tier, 4) for worker in "ab" for tier in (Tier.GPU, Tier.RAM, Tier.SSD)]
-    assert len(stale) >= driver.machine.knobs.max_attempts
+    assert len(stale) >= driver.machine.config.max_attempts
     driver.plan(*stale, candidate_on("a"))
     for _ in stale:
         driver.reply(False, DeclineReason.PREFIX_GONE)
@@ -340,7 +340,7 @@ def test_impossible_request_fails_and_blocked_request_queues(kind: ObstacleKind,
 
 
 def test_a_full_queue_refuses_the_tenant_that_filled_it() -> None:
-    driver = Driver(RouterKnobs(max_queue_size=3))
+    driver = Driver(RouterConfig(max_queue_size=3))
     for number, tenant in enumerate("aaaab"):
         driver.submit(request(f"r{number}", tenant=tenant), origin=number)
         driver.plan(obstacle=ObstacleKind.NO_CAPACITY, request_id=f"r{number}")
@@ -362,7 +362,7 @@ def enqueue(driver: Driver, *names: str, **kwargs: object) -> None:
 def test_unused_slot_passes_to_the_next_queued_request() -> None:
     driver = Driver()
     enqueue(driver, "low", "other")
-    driver.submit(request("high", priority=5), origin=99)
+    driver.submit(request("high", priority=-5), origin=99)
     driver.plan(obstacle=ObstacleKind.NO_CAPACITY, request_id="high")
     driver.log.clear()
     driver.feed(events.CapacityFreed(1))
@@ -384,7 +384,7 @@ def test_unused_slot_passes_to_the_next_queued_request() -> None:
 
 
 def test_requests_without_a_worker_do_not_use_up_another_models_slot() -> None:
-    driver = Driver(RouterKnobs(wake_passes=1))
+    driver = Driver(RouterConfig(wake_passes=1))
     for name in ("held", "cancelled"):
         driver.submit(replace(request(name), model="cold"))
         driver.plan(obstacle=ObstacleKind.NO_WORKER)
@@ -449,7 +449,7 @@ def test_interrupted_stream_goes_first_in_the_queue() -> None:
     driver.plan(candidate_on("a"))
     driver.reply()
     driver.delta(1)
-    enqueue(driver, "first", priority=9)
+    enqueue(driver, "first", priority=-9)
     driver.lose()
     driver.plan(obstacle=ObstacleKind.NO_CAPACITY, request_id="stream")
     driver.log.clear()
@@ -635,6 +635,6 @@ def test_a_request_fails_if_a_worker_calls_every_attempt_a_duplicate() -> None:
     driver = Driver()
     driver.submit(request("r"))
     driver.plan(candidate_on("a"))
-    for _ in range(16 + RouterKnobs().max_attempts):
+    for _ in range(16 + RouterConfig().max_attempts):
         driver.reply(False, DeclineReason.DUPLICATE)
     assert isinstance(driver.terminal, ErrorDelivery)

@@ -6,8 +6,8 @@ import pytest
 
 from segue.protocol.messages import AssignmentId, DeclineReason, ErrorDelivery, OfferReply, RankedCandidate, StatusCode
 from segue_router.controller import effects, events
+from segue_router.controller.config import RouterConfig
 from segue_router.controller.fair_queue import WaitReason
-from segue_router.controller.knobs import RouterKnobs
 from segue_router.controller.state import Phase
 from segue_router.routing.plan import Plan
 from tests.libs.protocol.builders import request
@@ -39,7 +39,7 @@ def answer_offer(
 
 
 def test_requests_beyond_the_offer_limit_are_held_and_replanned() -> None:
-    driver = Driver(RouterKnobs(max_inflight_offers=2))
+    driver = Driver(RouterConfig(max_inflight_offers=2))
     submit_all(driver, "r1", "r2", "r3", "r4")
     for name in ("r1", "r2", "r3", "r4"):
         deliver_plan(driver, name, "a", "b")
@@ -55,7 +55,7 @@ def test_requests_beyond_the_offer_limit_are_held_and_replanned() -> None:
 
 @pytest.mark.parametrize("cause", ["declined", "timed out", "dropped", "lost", "cancelled", "first delta"])
 def test_every_end_of_an_offer_frees_its_slot(cause: str) -> None:
-    driver = Driver(RouterKnobs(max_inflight_offers=1))
+    driver = Driver(RouterConfig(max_inflight_offers=1))
     submit_all(driver, "r1", "r2")
     deliver_plan(driver, "r1", "a")
     deliver_plan(driver, "r2", "a")
@@ -79,7 +79,7 @@ def test_every_end_of_an_offer_frees_its_slot(cause: str) -> None:
 
 @pytest.mark.parametrize("cause", ["cancelled", "deadline"])
 def test_request_that_ends_while_held_passes_its_turn_on(cause: str) -> None:
-    driver = Driver(RouterKnobs(max_inflight_offers=1))
+    driver = Driver(RouterConfig(max_inflight_offers=1))
     submit_all(driver, "r1", "r2", "r3")
     for name in ("r1", "r2", "r3"):
         deliver_plan(driver, name, "a")
@@ -123,11 +123,11 @@ def test_offer_timeout_backs_off_so_that_a_slow_worker_can_answer() -> None:
         timeouts_ms.append(driver.last(effects.SetTimer).after_ms)
         driver.feed(events.OfferTimedOut(driver.offer.assignment))
         driver.feed(events.CapacityFreed(1))
-    assert [timeout / driver.machine.knobs.offer_timeout_ms for timeout in timeouts_ms] == [1, 2, 4, 8, 8, 8]
+    assert [timeout / driver.machine.config.offer_timeout_ms for timeout in timeouts_ms] == [1, 2, 4, 8, 8, 8]
 
 
 def test_request_fails_when_too_many_wait_for_an_offer_slot() -> None:
-    driver = Driver(RouterKnobs(max_inflight_offers=1, max_queue_size=1))
+    driver = Driver(RouterConfig(max_inflight_offers=1, max_queue_size=1))
     for name in ("offered", "held", "rejected"):
         submit_all(driver, name)
         deliver_plan(driver, name, "a")

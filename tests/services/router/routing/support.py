@@ -25,10 +25,10 @@ from segue.protocol.messages import (
     TierCost,
     short_hash,
 )
+from segue_router.routing.config import ROUTING_CONFIG, RoutingConfig
 from segue_router.routing.discovery import HeartbeatAccepted
 from segue_router.routing.feedback import LoadAssumed, OfferAccepted
 from segue_router.routing.fleet import Fleet
-from segue_router.routing.knobs import ROUTING_KNOBS, RoutingKnobs
 from segue_router.routing.match import Variant, make_variant
 from segue_router.routing.plan import Plan
 from segue_router.routing.planner import plan_request
@@ -157,8 +157,8 @@ class Case:
     variant: Variant
     heartbeats: list[Heartbeat]
 
-    def plan(self, knobs: RoutingKnobs = ROUTING_KNOBS, avoid: Collection[str] = ()) -> Plan:
-        return plan_request(self.request, [self.variant], observe(Fleet(knobs), *self.heartbeats), 0.0, avoid)
+    def plan(self, config: RoutingConfig = ROUTING_CONFIG, avoid: Collection[str] = ()) -> Plan:
+        return plan_request(self.request, [self.variant], observe(Fleet(config), *self.heartbeats), 0.0, avoid)
 
 
 def random_case(seed: int, workers: int = 0, max_tokens: int = 1_600) -> Case:

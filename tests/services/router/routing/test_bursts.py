@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 from segue.protocol.messages import AssignmentId, GenerationRequest, Load, PrefillCost, Tier, TierCost
+from segue_router.routing.config import ROUTING_CONFIG, RoutingConfig
 from segue_router.routing.feedback import LoadAssumed, LoadReleased
 from segue_router.routing.fleet import Fleet
-from segue_router.routing.knobs import ROUTING_KNOBS, RoutingKnobs
 from segue_router.routing.match import make_variant
 from segue_router.routing.pick import rank
 from segue_router.routing.plan import DEFAULT_TIEBREAK
@@ -30,7 +30,7 @@ from tests.services.router.routing.support import (
 LOCAL_TIERS = tuple(TierCost(tier, 1.0, 20_000.0) for tier in (Tier.GPU, Tier.RAM, Tier.SSD))
 PEER = TierCost(Tier.PEER, 1.0, 20_000.0)
 TIERS = (*LOCAL_TIERS, PEER)
-FOLLOWERS = ROUTING_KNOBS.burst_min_requests
+FOLLOWERS = ROUTING_CONFIG.burst_min_requests
 
 
 def member(index: int, unique_tokens: int = 40) -> GenerationRequest:
@@ -41,8 +41,8 @@ def member(index: int, unique_tokens: int = 40) -> GenerationRequest:
 CHUNKS = make_variant(MODEL, member(0)).chain.chunks
 
 
-def idle_fleet(workers: int = 8, tiers: tuple[TierCost, ...] = TIERS, **knobs: Any) -> Fleet:
-    return observe(Fleet(RoutingKnobs(**knobs)), *(heartbeat(f"w{index}", tiers=tiers) for index in range(workers)))
+def idle_fleet(workers: int = 8, tiers: tuple[TierCost, ...] = TIERS, **config: Any) -> Fleet:
+    return observe(Fleet(RoutingConfig(**config)), *(heartbeat(f"w{index}", tiers=tiers) for index in range(workers)))
 
 
 def report_prefix(fleet: Fleet, worker: str, *tiers: Tier, now_ms: float = 0.0) -> Fleet:
@@ -84,7 +84,7 @@ def test_late_requests_follow_the_prefix_at_first_and_are_then_spread() -> None:
     assert len(set(chosen[:FOLLOWERS])) == 1
     assert all(4 <= chosen.count(f"w{index}") <= 8 for index in range(8))
     assert plan_for(fleet, member(40), 2_200).tiebreak.window_ms == pytest.approx(2_048 / 2, rel=0.05)
-    assert plan_for(fleet, member(40), ROUTING_KNOBS.burst_window_ms).tiebreak == DEFAULT_TIEBREAK
+    assert plan_for(fleet, member(40), ROUTING_CONFIG.burst_window_ms).tiebreak == DEFAULT_TIEBREAK
 
 
 @pytest.mark.parametrize(("workers", "max_share"), [(8, 13), (40, 8)])
@@ -104,7 +104,7 @@ def test_without_peer_transfer_a_second_worker_prefills_and_shares_the_burst(wor
     fleet = idle_fleet(workers, LOCAL_TIERS)
     chosen = [offer(fleet, member(0)), *(offer(fleet, member(index), 800 + index) for index in range(1, 40))]
     assert len({candidate.worker for candidate in chosen[:FOLLOWERS]}) == 1
-    assert sum(candidate.tier is Tier.NONE for candidate in chosen) == ROUTING_KNOBS.prefix_copies
+    assert sum(candidate.tier is Tier.NONE for candidate in chosen) == ROUTING_CONFIG.prefix_copies
     assert list(Counter(candidate.worker for candidate in chosen).values()) == [20, 20]
 
 

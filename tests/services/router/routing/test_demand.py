@@ -67,7 +67,7 @@ def test_a_full_worker_is_offered_only_another_tenants_request_and_only_if_no_wo
 def test_a_worker_that_is_full_of_background_work_is_offered_its_tenants_other_requests() -> None:
     fleet = fleet_of(heartbeat("full", load=replace(FULL, background_tenants=(HEAVY.tenant_tag,))))
     assert best_of(plan_for(fleet, HEAVY)).worker == "full"
-    assert not plan_for(fleet, replace(HEAVY, priority=-1)).ranked
+    assert not plan_for(fleet, replace(HEAVY, priority=1)).ranked
 
 
 @pytest.mark.parametrize("accepted", [False, True])

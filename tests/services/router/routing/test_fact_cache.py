@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from segue.protocol.catalog_facts import Chunk, ChunkEntry
+from segue_router.routing.config import FactConfig
 from segue_router.routing.fact_cache import FactCache
-from segue_router.routing.knobs import FactKnobs
 
 
 def entries(hashes: str) -> tuple[ChunkEntry, ...]:
@@ -12,7 +12,7 @@ def entries(hashes: str) -> tuple[ChunkEntry, ...]:
 
 
 def test_the_least_recently_used_entry_is_evicted() -> None:
-    cache = FactCache(FactKnobs(max_entries=3))
+    cache = FactCache(FactConfig(max_entries=3))
     cache.put("f", entries("abc"), 0)
     assert cache.known("f", ["a", "b", "missing", "c"], 0).entries == entries("ab")
     assert cache.known("other", ["a"], 0).entries == ()
@@ -23,7 +23,7 @@ def test_the_least_recently_used_entry_is_evicted() -> None:
 
 
 def test_an_entry_is_stale_after_the_ttl() -> None:
-    cache = FactCache(FactKnobs(ttl_ms=100))
+    cache = FactCache(FactConfig(ttl_ms=100))
     cache.put("f", entries("a"), 0)
     assert not cache.known("f", ["a"], 99).stale and cache.known("f", ["a"], 100).stale
     cache.put("f", entries("a"), 100)
@@ -31,6 +31,6 @@ def test_an_entry_is_stale_after_the_ttl() -> None:
 
 
 def test_a_size_of_zero_disables_the_cache() -> None:
-    cache = FactCache(FactKnobs(max_entries=0))
+    cache = FactCache(FactConfig(max_entries=0))
     cache.put("f", entries("a"), 0)
     assert len(cache) == 0

@@ -67,7 +67,7 @@ def route(fleet: Fleet, request: GenerationRequest = REQUEST, *, in_s3: bool = T
 
 @pytest.mark.parametrize("preferred_worker", ["", "w"])
 @pytest.mark.parametrize(
-    ("s3", "active", "warm_up", "tier"),
+    ("s3", "active", "prefetch", "tier"),
     [
         (2.0, 0, False, Tier.OBJECT),
         (1.0, 0, False, Tier.NONE),  # 8.5 s, and prefill delays no other stream.
@@ -78,14 +78,14 @@ def route(fleet: Fleet, request: GenerationRequest = REQUEST, *, in_s3: bool = T
     ],
 )
 def test_a_restore_spares_other_streams_at_a_bounded_cost(
-    s3: float, active: int, warm_up: bool, tier: Tier, preferred_worker: str
+    s3: float, active: int, prefetch: bool, tier: Tier, preferred_worker: str
 ) -> None:
-    request = replace(REQUEST, warm_up=warm_up, preferred_worker=preferred_worker)
+    request = replace(REQUEST, prefetch=prefetch, preferred_worker=preferred_worker)
     assert route(fleet_of(worker(s3=s3, active=active)), request).tier is tier
 
 
-def test_a_warm_up_with_nothing_to_restore_is_prefilled() -> None:
-    assert route(fleet_of(worker(s3=2.0)), replace(REQUEST, warm_up=True), in_s3=False).tier is Tier.NONE
+def test_a_prefetch_with_nothing_to_restore_is_prefilled() -> None:
+    assert route(fleet_of(worker(s3=2.0)), replace(REQUEST, prefetch=True), in_s3=False).tier is Tier.NONE
 
 
 def test_a_fresh_and_idle_worker_tries_the_object_store() -> None:
@@ -99,7 +99,7 @@ def test_a_peer_and_the_object_store_add_their_bandwidths() -> None:
 
 
 def test_the_successors_of_a_draining_worker_share_its_link() -> None:
-    requests = [replace(make_request(65_025, f"r{index}", index), warm_up=True) for index in range(3)]
+    requests = [replace(make_request(65_025, f"r{index}", index), prefetch=True) for index in range(3)]
     fleet = fleet_of(draining_holder(*requests), *(worker(f"w{index}", s3=2.0) for index in range(3)))
     chosen = [
         route(fleet, replace(request, preferred_worker=f"w{at}"), in_s3=False) for at, request in enumerate(requests)

@@ -28,8 +28,8 @@ def test_a_draining_worker_serves_a_conversation_until_another_worker_has_most_o
     assert {option.candidate.worker for option in plan.ranked} == {"new"}
 
 
-def test_a_draining_worker_gets_no_warm_up() -> None:
-    plan = plan_for(fleet_of(HOLDER, heartbeat("new")), replace(NEXT_TURN, warm_up=True))
+def test_a_draining_worker_gets_no_prefetch() -> None:
+    plan = plan_for(fleet_of(HOLDER, heartbeat("new")), replace(NEXT_TURN, prefetch=True))
     assert {option.candidate.worker for option in plan.ranked} == {"new"}
 
 
@@ -57,8 +57,8 @@ def test_the_only_worker_gets_requests_although_it_is_unresponsive() -> None:
     assert best_of(plan_for(fleet, NEXT_TURN)).worker == "old"
 
 
-def test_a_warm_up_goes_to_no_worker_that_would_have_to_pause_an_answer() -> None:
+def test_a_prefetch_goes_to_no_worker_that_would_have_to_pause_an_answer() -> None:
     fleet = fleet_of(heartbeat("full", load=Load(pages=Pages(1_000), dominant_tenant="other")))
     assert best_of(plan_for(fleet, NEXT_TURN)).worker == "full"
-    obstacle = plan_for(fleet, replace(NEXT_TURN, warm_up=True)).obstacle
+    obstacle = plan_for(fleet, replace(NEXT_TURN, prefetch=True)).obstacle
     assert obstacle is not None and obstacle.kind is ObstacleKind.NO_CAPACITY

@@ -15,8 +15,8 @@ from segue.protocol.catalog_facts import Chunk, ChunkEntry
 from segue.protocol.messages import DecodeCost, Heartbeat, Load, PrefillCost, Tier, TierCost, short_hash
 from segue.protocol.wire.convert import to_proto
 from segue_router.routing import calibration
+from segue_router.routing.config import ROUTING_CONFIG, RoutingConfig
 from segue_router.routing.fleet import Fleet
-from segue_router.routing.knobs import ROUTING_KNOBS, RoutingKnobs
 from segue_router.routing.score import predict_ttft_ms
 from tests.services.router.routing.support import (
     MODEL,
@@ -32,7 +32,7 @@ from tests.services.router.routing.support import (
     random_case,
 )
 
-SCORE_ALL = RoutingKnobs(shortlist_size=10_000, max_ranked=10_000)
+SCORE_ALL = RoutingConfig(shortlist_size=10_000, max_ranked=10_000)
 LAYOUT = layouts.Layout(
     tuple(
         layouts.LayerGroup(group.window or None, group.kv_heads, group.head_dim, group.dtype, group.layers)
@@ -227,7 +227,8 @@ def test_the_shortlist_loses_little_against_scoring_every_worker() -> None:
     for seed in range(100):
         case = random_case(seed, workers=60, max_tokens=2_600)
         best_ms = [
-            min(option.candidate.ttft_ms for option in case.plan(knobs).ranked) for knobs in (ROUTING_KNOBS, SCORE_ALL)
+            min(option.candidate.ttft_ms for option in case.plan(config).ranked)
+            for config in (ROUTING_CONFIG, SCORE_ALL)
         ]
         ratios.append(best_ms[0] / best_ms[1])
     assert ratios.count(1.0) >= 95 and statistics.fmean(ratios) < 1.01
@@ -239,7 +240,7 @@ def test_the_shortlist_includes_the_only_worker_with_the_prefix(tier: Tier) -> N
     fleet = fleet_of(*(heartbeat(f"w{index}") for index in range(399)))
     plan = plan_for(observe(fleet, heartbeat("holder", resident=cached_chunks(request, tier))), request)
     assert best_of(plan).worker == "holder"
-    assert pruned_counts(plan)["shortlist"] == 400 - ROUTING_KNOBS.shortlist_size
+    assert pruned_counts(plan)["shortlist"] == 400 - ROUTING_CONFIG.shortlist_size
     assert best_of(plan_for(fleet, request, avoid=["holder"])).worker != "holder"
 
 

@@ -22,11 +22,13 @@ NOW_MS = RESTARTED_AT_MS + WAIT_AFTER_START_MS
 FULL = Load(pages=Pages(1_000, free=0), queue_full=True)
 
 
-def plan_suspect(fleet: Fleet, *, may_wait: bool = True, save_room: bool = False) -> Plan:
+def plan_suspect(fleet: Fleet, *, may_wait: bool = True, reserve_if_declined: bool = False) -> Plan:
     request = replace(REQUEST, preferred_worker="old")
     variants = [make_variant(MODEL, request)]
     suspect = Suspect(CRASHED_AT_MS, may_wait)
-    *_, plan = plan_steps(request, variants, fleet, lambda: NOW_MS, save_room=save_room, suspect=suspect)
+    *_, plan = plan_steps(
+        request, variants, fleet, lambda: NOW_MS, reserve_if_declined=reserve_if_declined, suspect=suspect
+    )
     assert isinstance(plan, Plan)
     return plan
 
@@ -50,8 +52,8 @@ def test_a_worker_that_cannot_run_it_is_neither_chosen_nor_a_spare(unsuitable: d
 def test_it_waits_for_room_on_the_newest_worker() -> None:
     fleet = fleet_of(heartbeat("old"), heartbeat("new", epoch=2, load=FULL))
     assert outcome(plan_suspect(fleet)) is ObstacleKind.NO_CAPACITY
-    overdue = plan_suspect(fleet, save_room=True)
-    assert (outcome(overdue), overdue.save_room_on) == ({"new"}, "new")
+    starved = plan_suspect(fleet, reserve_if_declined=True)
+    assert (outcome(starved), starved.reserve_on) == ({"new"}, "new")
 
 
 def test_it_spares_the_only_survivor_until_another_worker_starts_or_its_wait_ends() -> None:

@@ -118,7 +118,7 @@ def test_a_suspended_worker_saves_no_room() -> None:
     site.fail("w1")
     observe(site.fleet, heartbeat("w0", load=Load(queue_full=True)))
     plan = with_saved_room(plan_for(site.fleet, REQUEST), REQUEST, [make_variant(MODEL, REQUEST)], site.fleet, 0.0)
-    assert plan.save_room_on == "w0"
+    assert plan.reserve_on == "w0"
 
 
 def test_probes_back_off_until_one_completes() -> None:

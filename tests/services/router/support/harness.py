@@ -207,7 +207,7 @@ class Harness:
         monitor = self.router.monitor
         record = monitor.registry.record(worker.name)
         assert record is not None
-        record.last_heartbeat_ms = record.last_frame_ms = monitor.listening_ms() - 2 * monitor.registry.knobs.expiry_ms
+        record.last_heartbeat_ms = record.last_frame_ms = monitor.listening_ms() - 2 * monitor.registry.config.expiry_ms
         monitor._apply(monitor.registry.tick(monitor.listening_ms()))
 
     async def pool(self) -> pool_pb2.PoolStatus:
@@ -260,12 +260,12 @@ async def running(
     timeout_s: float = 100,
     epoch: int = 1,
     identity: Identity = plain,
-    knobs: Mapping[str, Any] | None = None,
+    config: Mapping[str, Any] | None = None,
     **overrides: Any,
 ) -> AsyncIterator[Harness]:
     """Start a router with one worker (w0, w1, ...) per script.
 
-    `overrides` are router settings, and `knobs` are `RouterKnobs` that have no setting.
+    `overrides` are router settings, and `config` are `RouterConfig` that have no setting.
     """
     async with AsyncExitStack() as stack:
         await stack.enter_async_context(asyncio.timeout(timeout_s))
@@ -297,8 +297,8 @@ async def running(
         settings = RouterSettings(**fields)
         service = Service(settings, await stack.enter_async_context(asyncio.TaskGroup()))
         stack.enter_context(patch.object(model_resolver, "_REFRESH_INTERVAL_S", 0.2))
-        router_knobs = replace(settings.router_knobs(), **(knobs or {}))
-        with patch.object(RouterSettings, "router_knobs", return_value=router_knobs):
+        router_config = replace(settings.router_config(), **(config or {}))
+        with patch.object(RouterSettings, "router_config", return_value=router_config):
             router = Router(settings, service)
         decisions = _collect_decisions(router)
         await router.start()

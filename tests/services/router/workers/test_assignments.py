@@ -256,7 +256,7 @@ async def test_resume_keeps_the_model_variant() -> None:
 
 
 async def test_load_is_balanced_between_heartbeats() -> None:
-    async with running(None, None, knobs={"max_inflight_offers": 40, "max_queue_wait_ms": math.inf}) as harness:
+    async with running(None, None, config={"max_inflight_offers": 40, "max_queue_wait_ms": math.inf}) as harness:
         # Assumed load drains in real time, so each prompt must take far longer than this test.
         slow_prefill = (PrefillCost(100_000, 1_000.0),)
         for worker in harness.workers:
@@ -274,7 +274,7 @@ async def test_load_is_balanced_between_heartbeats() -> None:
 
 
 async def test_unanswered_offers_per_worker_are_limited() -> None:
-    async with running(None, knobs={"max_inflight_offers": 3}) as harness:
+    async with running(None, config={"max_inflight_offers": 3}) as harness:
         streams = [await harness.ingress.submit(request(40, 2)) for _ in range(20)]
         machine, answered = harness.router.machine, 0
         while answered < 20:

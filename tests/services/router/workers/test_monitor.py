@@ -43,15 +43,15 @@ async def test_a_stream_leaves_a_worker_that_has_missed_a_heartbeat() -> None:
         monitor = harness.router.monitor
         record = monitor.registry.record(old.name)
         assert record is not None
-        silent_since_ms = monitor.listening_ms() - monitor.registry.knobs.unresponsive_ms
+        silent_since_ms = monitor.listening_ms() - monitor.registry.config.unresponsive_ms
         record.last_heartbeat_ms = record.last_frame_ms = silent_since_ms
         for entry in monitor._tunnels.values():
             entry.frames = entry.tunnel.frames_received
         monitor._report_leaving_workers()
 
-        warm_up = await new.next()
-        assert warm_up.offer.request.warm_up and not job.cancelled.is_set()
-        warm_up.run()
+        prefetch = await new.next()
+        assert prefetch.offer.request.prefetch and not job.cancelled.is_set()
+        prefetch.run()
         (await new.next()).run()
         assert (await stream.completed(3)).served.workers == (old.name, new.name)
         job.result(ResultStatus.CANCELLED)
@@ -73,7 +73,7 @@ async def test_a_worker_that_sends_tokens_but_no_heartbeats_is_alive() -> None:
         sent_ms = monitor.listening_ms()
         job.delta()
         await until(lambda: record.last_frame_ms > sent_ms, "the frame is noticed")
-        record.last_heartbeat_ms -= 2 * monitor.registry.knobs.expiry_ms
+        record.last_heartbeat_ms -= 2 * monitor.registry.config.expiry_ms
         assert monitor.registry.tick(monitor.listening_ms()) == []
         job.finish()
         assert (await stream.completed(2)).served.attempts == 1

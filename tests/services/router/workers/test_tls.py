@@ -104,7 +104,7 @@ async def test_direct_call_verifies_the_role(authority: Pki, role: Role, served:
     async with (
         direct_only_worker(authority(role)) as (worker, address),
         running(
-            pool={"no_coverage": "direct"}, knobs={"max_attempts": 2}, identity=authority, offer_timeout_ms=20_000
+            pool={"no_coverage": "direct"}, config={"max_attempts": 2}, identity=authority, offer_timeout_ms=20_000
         ) as harness,
     ):
         await harness.catalog.put(

@@ -32,8 +32,8 @@ SETTINGS = {"offer_timeout_ms": 20_000}
 """Offers do not time out on a busy machine."""
 
 
-async def set_policy(harness: Harness, **knobs: str) -> Any:
-    return await harness.stub.SetPoolPolicy(router_pb2.SetPoolPolicyRequest(knobs=knobs), timeout=TIMEOUT_S)
+async def set_policy(harness: Harness, **config: str) -> Any:
+    return await harness.stub.SetPoolPolicy(router_pb2.SetPoolPolicyRequest(config=config), timeout=TIMEOUT_S)
 
 
 async def wait_connected(harness: Harness) -> None:
@@ -334,7 +334,7 @@ async def test_set_pool_policy_is_live_and_atomic() -> None:
         await until(lambda: harness.metric("pool_writers", contour="active") == 4, "four tunnels")
         job.finish()
         assert (await stream.completed(6)).served.attempts == 1
-        for knobs, expected in (
+        for config, expected in (
             ({"writers_per_endpiont": "2"}, "writers_per_endpoint"),
             ({"stale_mode": "sometimes"}, "ttl"),
             ({"serve_partial": "maybe"}, "boolean"),
@@ -344,9 +344,9 @@ async def test_set_pool_policy_is_live_and_atomic() -> None:
             ({"writers_per_endpoint": "3", "max_connections": "-1"}, "max_connections"),
         ):
             with pytest.raises(grpc.aio.AioRpcError) as caught:
-                await set_policy(harness, **knobs)
+                await set_policy(harness, **config)
             assert status(caught) is grpc.StatusCode.INVALID_ARGUMENT and expected in (caught.value.details() or "")
-            assert read_error(caught.value).values["knob"] in knobs
+            assert read_error(caught.value).values["knob"] in config
         assert (await harness.pool()).policy["writers_per_endpoint"] == "4"
 
 
@@ -414,9 +414,9 @@ async def test_without_serve_partial_readiness_follows_the_pool_while_workers_ar
         await until(lambda: readyz(harness) == "ready", "ready without workers")
 
 
-@pytest.mark.parametrize("knobs", [{"no_coverage": "fail"}, {"no_coverage_wait_s": 0.3}])
-async def test_request_without_a_tunnel_fails_as_unavailable(knobs: dict[str, Any]) -> None:
-    async with running(pool=knobs) as harness:
+@pytest.mark.parametrize("config", [{"no_coverage": "fail"}, {"no_coverage_wait_s": 0.3}])
+async def test_request_without_a_tunnel_fails_as_unavailable(config: dict[str, Any]) -> None:
+    async with running(pool=config) as harness:
         end = await (await harness.ingress.submit()).end()
         assert isinstance(end, ErrorDelivery) and end.code is StatusCode.UNAVAILABLE and end.retry_after_ms > 0
         assert "no worker can be reached" in end.message

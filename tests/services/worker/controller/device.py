@@ -10,7 +10,7 @@ from typing import Any
 from segue.protocol.inbox import Inbox
 from segue.protocol.messages import AssignmentId, DeclineReason, FinishReason, Load, Offer, Pages, ResultStatus
 from segue_worker.controller import effects, events
-from segue_worker.controller.knobs import WorkerKnobs
+from segue_worker.controller.config import WorkerConfig
 from segue_worker.controller.machine import WorkerMachine
 from segue_worker.controller.state import Phase
 from tests.libs.protocol.builders import make_offer, request
@@ -30,13 +30,13 @@ class Device:
         growth_tokens: int = 10**6,
         context: int = 10**6,
     ) -> None:
-        knobs = WorkerKnobs(max_requests, lanes, page_tokens=1, growth_tokens=growth_tokens)
-        self.machine = WorkerMachine(7, {"f": context}, knobs)
+        config = WorkerConfig(max_requests, lanes, page_tokens=1, growth_tokens=growth_tokens)
+        self.machine = WorkerMachine(7, {"f": context}, config)
         self.generated: Counter[AssignmentId] = Counter()
         self.growths = 0
         self.offers: dict[AssignmentId, Offer] = {}
         self.started: list[AssignmentId] = []
-        self.paused: list[AssignmentId] = []
+        self.preempted: list[AssignmentId] = []
         self.declined: dict[AssignmentId, DeclineReason] = {}
         self.now = 0.0
         self._tokens = tokens
@@ -52,7 +52,7 @@ class Device:
         budget: int = 990,
         weight: float = 1.0,
         suspect: bool = False,
-        overdue_ms: int = 0,
+        starved_ms: int = 0,
         name: str = "",
         **fields: Any,
     ) -> AssignmentId:
@@ -61,7 +61,7 @@ class Device:
         offer = make_offer(name, request=generation, tenant_weight=weight, suspect=suspect)
         attempt = 1 + sum(key.request_id == name for key in self.offers)
         offer = replace(
-            offer, assignment=AssignmentId(name, attempt), overdue_ms=overdue_ms, save_room=bool(overdue_ms)
+            offer, assignment=AssignmentId(name, attempt), starved_ms=starved_ms, reserve_if_declined=bool(starved_ms)
         )
         self.offers[offer.assignment] = offer
         self.feed(events.OfferReceived(offer, 1, 0.0, self._pages()))
@@ -136,8 +136,8 @@ class Device:
                     self._stopping.append(effect.assignment)
                 case effects.Release():
                     del self._reserved[effect.assignment]
-                case effects.EmitResult(result=result) if result.status is ResultStatus.PAUSED:
-                    self.paused.append(result.assignment)
+                case effects.EmitResult(result=result) if result.status is ResultStatus.PREEMPTED:
+                    self.preempted.append(result.assignment)
                 case effects.Reply(reply=reply) if not reply.accepted:
                     self.declined[reply.assignment] = reply.reason
 

@@ -7,8 +7,8 @@ from collections import deque
 
 import pytest
 
-from segue.protocol.messages import GROWTH_TOKENS, TURN_TOKENS, AssignmentId, DeclineReason
-from segue_worker.controller.saved_room import TICKET_MS
+from segue.protocol.messages import GROWTH_TOKENS, QUANTUM_TOKENS, AssignmentId, DeclineReason
+from segue_worker.controller.starvation import TICKET_MS
 from segue_worker.controller.state import AssignmentState, Phase
 from tests.services.worker.controller.device import Device
 
@@ -23,7 +23,7 @@ def test_an_undisturbed_answer_reserves_little_and_never_waits() -> None:
     device = growing(tokens=10_000)
     answer = device.offer("a", budget=ENDLESS)
     assert device.load().pages.free == 10_000 - 10 - GROWTH_TOKENS
-    assert device.run(3_200) == 0 and device.started == [answer] and not device.paused
+    assert device.run(3_200) == 0 and device.started == [answer] and not device.preempted
     assert device.growths == 100 and device.load().pages.free == 10_000 - 3_210 - GROWTH_TOKENS
 
 
@@ -32,7 +32,7 @@ def test_non_preemptible_answers_that_cannot_grow_do_not_deadlock() -> None:
     older, younger = device.fill("a", 2, non_preemptible=True)
     assert device.load().pages.free == 1_200 - 2 * (10 + GROWTH_TOKENS)
     assert device.run(990) == 0
-    assert device.paused == [younger]
+    assert device.preempted == [younger]
     assert device.generated[older] == 990
 
 
@@ -40,59 +40,62 @@ def test_non_preemptible_answers_that_cannot_grow_do_not_deadlock() -> None:
 def test_only_a_preemptible_answer_gives_up_its_lane_after_its_turn(non_preemptible: bool) -> None:
     device = growing(lanes=1)
     answer = device.offer("a", budget=ENDLESS, non_preemptible=non_preemptible)
-    urgent = device.offer("a", priority=1)
-    device.run(TURN_TOKENS + 2 * GROWTH_TOKENS)
+    urgent = device.offer("a", priority=-1)
+    device.run(QUANTUM_TOKENS + 2 * GROWTH_TOKENS)
     assert device.running() == [answer if non_preemptible else urgent]
 
 
 @pytest.mark.parametrize("non_preemptible", [False, True])
 @pytest.mark.parametrize("limit", ["tokens", "context"])
-def test_an_answer_is_paused_when_it_fills_the_worker(limit: str, non_preemptible: bool) -> None:
+def test_an_answer_is_preempted_when_it_fills_the_worker(limit: str, non_preemptible: bool) -> None:
     device = growing(**{limit: 500})
     answer = device.offer("a", budget=ENDLESS, non_preemptible=non_preemptible)
-    assert device.run(600) == 0 and device.paused == [answer] and device.generated[answer] == 490
+    assert device.run(600) == 0 and device.preempted == [answer] and device.generated[answer] == 490
 
 
-def test_the_youngest_is_paused_and_a_resumed_answer_keeps_its_age() -> None:
+def test_the_youngest_is_preempted_and_a_resumed_answer_keeps_its_age() -> None:
     device = growing(tokens=1_000)
     older, youngest = device.offer("a", budget=ENDLESS, age_ms=10), device.offer("a", budget=ENDLESS)
     resumed = device.offer("a", budget=ENDLESS, age_ms=5_000, interrupted=True)
-    assert device.run(900) == 0 and device.paused == [youngest, older] and device.running() == [resumed]
+    assert device.run(900) == 0 and device.preempted == [youngest, older] and device.running() == [resumed]
 
 
 def test_the_tenant_above_its_share_loses_the_room() -> None:
     device = growing(tokens=2_000)
     heavy, light = device.fill("a", 3, budget=ENDLESS), device.offer("b", budget=ENDLESS)
     device.run(800)
-    assert device.paused == heavy[:0:-1] and device.running() == [heavy[0], light]
+    assert device.preempted == heavy[:0:-1] and device.running() == [heavy[0], light]
 
 
-def test_background_work_is_paused_before_another_tenant() -> None:
+def test_background_work_is_preempted_before_another_tenant() -> None:
     device = growing(tokens=2_000)
-    background = device.offer("a", budget=60, priority=-1, prompt=200)
+    background = device.offer("a", budget=60, priority=1, prompt=200)
     other = device.offer("b", prompt=1_500, budget=60)
     answer = device.offer("a", budget=ENDLESS)
     for _ in range(200):
         device.decode(answer)
-    assert device.paused == [background] and device.running() == [other, answer]
+    assert device.preempted == [background] and device.running() == [other, answer]
 
 
 def test_background_work_grows_within_its_tenants_share() -> None:
     device = growing(tokens=2_000)
     heavy = [device.offer("b", 750, budget=60, tokens=(number,) * 750) for number in range(2)]
-    background = device.offer("a", budget=ENDLESS, priority=-1)
+    background = device.offer("a", budget=ENDLESS, priority=1)
     for _ in range(400):
         device.decode(background)
         device.step()
-    assert device.paused == heavy[1:] and device.running() == [heavy[0], background]
+    assert device.preempted == heavy[1:] and device.running() == [heavy[0], background]
 
 
 def test_growth_does_not_visit_the_other_answers(monkeypatch: pytest.MonkeyPatch) -> None:
     device = growing(lanes=100, max_requests=200, tokens=200_000)
     answers = device.fill("a", 101, budget=ENDLESS)
-    for _ in range(TURN_TOKENS // 32):
+    for _ in range(QUANTUM_TOKENS // 32):
         device.decode(answers[0], 32)
-    assert device.offer("a", 199_000, overdue_ms=2_000, priority=-1) in device.declined and device.load().saved
+    assert (
+        device.offer("a", 199_000, starved_ms=2_000, priority=1) in device.declined
+        and device.load().starvation_reservations
+    )
     visited, growths = set(), device.growths
 
     def read(state: AssignmentState, name: str) -> object:
@@ -104,10 +107,10 @@ def test_growth_does_not_visit_the_other_answers(monkeypatch: pytest.MonkeyPatch
     assert device.growths == growths + 1 and visited == {answers[0], answers[-1]}
 
 
-def test_an_answer_that_ends_in_time_spares_a_pause() -> None:
+def test_an_answer_that_ends_in_time_spares_a_preempt() -> None:
     device = growing(tokens=200)
     long, short = device.offer("a", budget=150), device.offer("a", prompt=20, budget=70)
-    assert device.run(150) == 0 and not device.paused and device.generated == {long: 150, short: 70}
+    assert device.run(150) == 0 and not device.preempted and device.generated == {long: 150, short: 70}
 
 
 def test_offers_leave_room_for_growth() -> None:
@@ -120,27 +123,27 @@ def test_offers_leave_room_for_growth() -> None:
 def test_saved_room_is_taken_from_the_youngest_answers_that_have_had_their_turn() -> None:
     device = growing(tokens=10_000)
     answers = [device.offer("a", 1_000, ENDLESS, tokens=(number,) * 1_000) for number in range(4)]
-    device.run(TURN_TOKENS - 200)
-    assert device.offer("a", 6_000, overdue_ms=2_000, name="large") in device.declined
+    device.run(QUANTUM_TOKENS - 200)
+    assert device.offer("a", 6_000, starved_ms=2_000, name="large") in device.declined
     device.run(199)
-    assert not device.paused
+    assert not device.preempted
     device.now += TICKET_MS
     device.run()
-    assert device.offer("a", 6_000, overdue_ms=2_000, name="large") in device.declined
+    assert device.offer("a", 6_000, starved_ms=2_000, name="large") in device.declined
     device.run(GROWTH_TOKENS // 2)
-    assert device.paused == answers[:0:-1]
+    assert device.preempted == answers[:0:-1]
     assert device.offer("a", 2_000, interrupted=True) in device.declined
     device.step()
-    assert device.offer("a", 6_000, overdue_ms=2_000, name="large") in device.running()
+    assert device.offer("a", 6_000, starved_ms=2_000, name="large") in device.running()
 
 
 def test_a_long_answer_gives_up_one_place_among_max_requests() -> None:
     device = growing(max_requests=3)
     answers = device.fill("a", 3, budget=ENDLESS)
-    device.run(TURN_TOKENS)
-    assert device.offer("a", overdue_ms=2_000, name="late") in device.declined
+    device.run(QUANTUM_TOKENS)
+    assert device.offer("a", starved_ms=2_000, name="late") in device.declined
     device.run(100)
-    assert device.paused == answers[-1:] and device.offer("a", overdue_ms=2_000, name="late") in device.running()
+    assert device.preempted == answers[-1:] and device.offer("a", starved_ms=2_000, name="late") in device.running()
 
 
 def test_more_tenants_than_lanes_take_turns() -> None:
@@ -148,13 +151,13 @@ def test_more_tenants_than_lanes_take_turns() -> None:
     first, *_ = (device.offer(tenant, budget=ENDLESS) for tenant in "abc")
     device.run(100)
     waiting = device.offer("d", budget=ENDLESS)
-    device.run(TURN_TOKENS - 101)
-    assert not device.paused
+    device.run(QUANTUM_TOKENS - 101)
+    assert not device.preempted
     device.run()
-    assert device.paused == [first] and waiting in device.running()
+    assert device.preempted == [first] and waiting in device.running()
 
 
-@pytest.mark.parametrize(("priority", "steps"), [(1, TURN_TOKENS), (0, 3_008), (-1, None)])
+@pytest.mark.parametrize(("priority", "steps"), [(-1, QUANTUM_TOKENS), (0, 3_008), (1, None)])
 def test_a_tenants_own_request_gets_a_lane_if_it_is_more_urgent_or_has_waited_long(
     priority: int, steps: int | None
 ) -> None:
@@ -165,8 +168,8 @@ def test_a_tenants_own_request_gets_a_lane_if_it_is_more_urgent_or_has_waited_lo
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("mean_output", "max_paused"), [(250, 0.05), (2_000, 0.4)])
-def test_a_full_queue_keeps_the_cache_full_and_causes_few_pauses(mean_output: int, max_paused: float) -> None:
+@pytest.mark.parametrize(("mean_output", "max_preempted"), [(250, 0.05), (2_000, 0.4)])
+def test_a_full_queue_keeps_the_cache_full_and_causes_few_preempts(mean_output: int, max_preempted: float) -> None:
     capacity, rng = 45_000, random.Random(0)
     device = growing(tokens=capacity, lanes=256, max_requests=256)
     queue: deque[tuple[str, int, int, float]] = deque()  # The name, output so far, output length and arrival.
@@ -175,7 +178,7 @@ def test_a_full_queue_keeps_the_cache_full_and_causes_few_pauses(mean_output: in
     for _ in range(mean_output):
         for key in [key for key in inside if device.machine.phase(key) is Phase.GONE]:
             name, done, length, arrival = inside.pop(key)
-            if key in device.paused:
+            if key in device.preempted:
                 queue.appendleft((name, done + device.generated[key], length, arrival))
         while not device.declined:
             if not queue:
@@ -193,4 +196,4 @@ def test_a_full_queue_keeps_the_cache_full_and_causes_few_pauses(mean_output: in
         usage.append(sum(1_000 + done + device.generated[key] for key, (_, done, _, _) in inside.items()) / capacity)
     steady = usage[len(usage) // 4 :]
     assert sum(steady) / len(steady) > 0.93 and not waits and not device.declined
-    assert len(device.paused) < max_paused * len(device.started)
+    assert len(device.preempted) < max_preempted * len(device.started)

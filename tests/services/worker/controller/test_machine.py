@@ -24,8 +24,8 @@ from segue.protocol.messages import (
     Usage,
 )
 from segue_worker.controller import effects, events
+from segue_worker.controller.config import WorkerConfig
 from segue_worker.controller.fences import WorkerFence
-from segue_worker.controller.knobs import WorkerKnobs
 from segue_worker.controller.machine import WorkerMachine
 from segue_worker.controller.state import Phase
 from tests.libs.protocol.builders import make_offer, request
@@ -37,8 +37,8 @@ CHAIN = (ChunkEntry(Chunk("c" * 64, "p" * 64, 0, 4)),)
 class Driver:
     """Feeds events to a `WorkerMachine` with epoch 7 and logs its effects."""
 
-    def __init__(self, knobs: WorkerKnobs | None = None) -> None:
-        self.machine = WorkerMachine(7, {"f": 100}, knobs or WorkerKnobs())
+    def __init__(self, config: WorkerConfig | None = None) -> None:
+        self.machine = WorkerMachine(7, {"f": 100}, config or WorkerConfig())
         self.now = 0.0
         self.log: list[effects.WorkerEffect] = []
 
@@ -78,7 +78,7 @@ INVALID_OFFERS = [
 
 @pytest.mark.parametrize("index", range(len(INVALID_OFFERS)))
 def test_offer_validity_checks_run_in_order(index: int) -> None:
-    driver = Driver(WorkerKnobs(max_requests=1))
+    driver = Driver(WorkerConfig(max_requests=1))
     driver.offer(make_offer())  # Makes the later checks fail too.
     driver.feed(events.DrainRequested())
     changes: dict[str, object] = {}
@@ -90,12 +90,12 @@ def test_offer_validity_checks_run_in_order(index: int) -> None:
 
 
 def test_worker_state_checks_run_in_order() -> None:
-    driver = Driver(WorkerKnobs(max_requests=1))
+    driver = Driver(WorkerConfig(max_requests=1))
     driver.offer(make_offer())
     driver.feed(events.DrainRequested())
     assert declined(driver.offer(make_offer(), 1e6)).reason is DeclineReason.DUPLICATE
     assert declined(driver.offer(make_offer("s"), 1e6)).reason is DeclineReason.DRAINING
-    full = Driver(WorkerKnobs(max_requests=1))
+    full = Driver(WorkerConfig(max_requests=1))
     full.offer(make_offer())
     assert declined(full.offer(make_offer("s"), 1e6)).reason is DeclineReason.QUEUE_FULL
     # Predicted 100 ms: the margin is the larger of 50 % and 200 ms.
@@ -363,7 +363,7 @@ def test_restart_forgets_assignments_and_declines_the_old_epoch() -> None:
 
 
 def test_attempt_history_is_bounded() -> None:
-    driver = Driver(WorkerKnobs(attempts_remembered=10, max_requests=1_000))
+    driver = Driver(WorkerConfig(attempts_remembered=10, max_requests=1_000))
     for number in range(50):
         driver.feed(events.CancelReceived(Cancel(AssignmentId(f"x{number}", 1), 7)))
     assert len(driver.machine._attempts) == 10

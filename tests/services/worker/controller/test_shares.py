@@ -13,10 +13,10 @@ from segue_worker.controller.state import Phase
 from tests.services.worker.controller.device import Device
 
 
-def test_a_lone_tenant_uses_everything_and_is_never_paused() -> None:
+def test_a_lone_tenant_uses_everything_and_is_never_preempted() -> None:
     device = Device(tokens=20_000)
     offered = device.fill("a", 21)
-    assert device.lanes() == {"a": 8} and not device.paused
+    assert device.lanes() == {"a": 8} and not device.preempted
     assert device.declined == {offered[-1]: DeclineReason.INSUFFICIENT_PAGES}
 
 
@@ -26,15 +26,15 @@ def test_lanes_are_divided_by_weight_and_every_tenant_gets_one(weight: float, la
     device.fill("a", 20)
     device.fill("b", 20, weight=weight)
     device.fill("a", 5)
-    assert device.lanes() == {"a": 8 - lanes, "b": lanes} and len(device.paused) == lanes
+    assert device.lanes() == {"a": 8 - lanes, "b": lanes} and len(device.preempted) == lanes
 
 
 def test_priority_orders_and_protects_only_within_a_tenant() -> None:
     device = Device(lanes=2)
-    low, high = device.offer("a", priority=1), device.offer("a", priority=9)
-    later, urgent, stream = device.offer("a"), device.offer("a", priority=99), device.offer("a", interrupted=True)
-    other = device.offer("b", priority=-99)
-    assert device.paused == [low] and device.running() == [high, other]
+    low, high = device.offer("a", priority=-1), device.offer("a", priority=-9)
+    later, urgent, stream = device.offer("a"), device.offer("a", priority=-99), device.offer("a", interrupted=True)
+    other = device.offer("b", priority=99)
+    assert device.preempted == [low] and device.running() == [high, other]
     for _ in range(3):
         device.finish(device.running()[0])
     assert device.started[3:] == [stream, urgent, later]
@@ -42,15 +42,15 @@ def test_priority_orders_and_protects_only_within_a_tenant() -> None:
 
 def test_background_work_gives_its_lanes_to_its_own_tenant_only() -> None:
     device = Device(lanes=4)
-    other = device.offer("b", priority=-1)
-    non_preemptible = device.offer("a", priority=-1, non_preemptible=True)
+    other = device.offer("b", priority=1)
+    non_preemptible = device.offer("a", priority=1, non_preemptible=True)
     device.decode(non_preemptible)
-    older, newer = device.fill("a", 2, priority=-1)
-    resumed = device.offer("a", priority=-1, interrupted=True)
-    assert not device.paused
+    older, newer = device.fill("a", 2, priority=1)
+    resumed = device.offer("a", priority=1, interrupted=True)
+    assert not device.preempted
 
     first, second, third = device.fill("a", 3)
-    assert device.paused == [newer, older] and device.running() == [other, non_preemptible, first, second]
+    assert device.preempted == [newer, older] and device.running() == [other, non_preemptible, first, second]
     device.finish(first)
     device.finish(second)
     assert device.started[-2:] == [third, resumed]
@@ -59,44 +59,44 @@ def test_background_work_gives_its_lanes_to_its_own_tenant_only() -> None:
 @pytest.mark.parametrize("limit", [{"tokens": 4_000}, {"max_requests": 4}], ids=["kv-cache", "max-requests"])
 def test_background_work_gives_its_room_to_its_own_tenant_and_does_not_take_it_back(limit: dict[str, int]) -> None:
     device = Device(**limit)
-    interactive, non_preemptible = device.offer("a"), device.offer("a", priority=-1, non_preemptible=True)
+    interactive, non_preemptible = device.offer("a"), device.offer("a", priority=1, non_preemptible=True)
     device.decode(non_preemptible)
-    older, newer = device.fill("a", 2, priority=-2)
-    assert device.offer("a", priority=-1) in device.declined and not device.paused
+    older, newer = device.fill("a", 2, priority=2)
+    assert device.offer("a", priority=1) in device.declined and not device.preempted
     assert device.load().background_tenants == (device.offers[older].request.tenant_tag,)
 
     first = device.offer("a")
-    assert device.paused == [newer] and device.machine.phase(first) is Phase.CLAIMING
-    assert device.offer("a", budget=1, priority=-2, interrupted=True) in device.declined
+    assert device.preempted == [newer] and device.machine.phase(first) is Phase.CLAIMING
+    assert device.offer("a", budget=1, priority=2, interrupted=True) in device.declined
     device.step()
     second = device.offer("a")
     device.step()
     assert device.running() == [interactive, non_preemptible, first, second] and not device.load().background_tenants
-    assert device.offer("a") in device.declined and device.paused == [newer, older]
+    assert device.offer("a") in device.declined and device.preempted == [newer, older]
 
 
-def test_background_work_is_not_paused_in_vain_for_a_prefix_that_the_offer_shares() -> None:
+def test_background_work_is_not_preempted_in_vain_for_a_prefix_that_the_offer_shares() -> None:
     device = Device(tokens=4_000)
     device.offer("a", budget=1_490)
-    device.offer("a", prompt=2_048, budget=100, priority=-1)
-    assert device.offer("a", prompt=2_048, budget=1_000) in device.declined and not device.paused
+    device.offer("a", prompt=2_048, budget=100, priority=1)
+    assert device.offer("a", prompt=2_048, budget=1_000) in device.declined and not device.preempted
 
 
 def test_background_work_does_not_cost_its_tenant_the_claim_to_one_answer() -> None:
     device = Device(lanes=16, tokens=10_000)
-    background, others = device.fill("a", 3, priority=-1), device.fill("b", 7)
+    background, others = device.fill("a", 3, priority=1), device.fill("b", 7)
     large = device.offer("a", budget=5_990)
     device.step()
-    assert device.paused[:3] == background[::-1] and device.running() == [*others[:4], large]
+    assert device.preempted[:3] == background[::-1] and device.running() == [*others[:4], large]
 
 
-def test_a_non_preemptible_answer_is_paused_only_before_its_first_token() -> None:
+def test_a_non_preemptible_answer_is_preempted_only_before_its_first_token() -> None:
     device = Device(lanes=4)
     silent, *begun = device.fill("a", 4, non_preemptible=True)
     for assignment in begun:
         device.decode(assignment, MIN_RUN_TOKENS)
     device.fill("b", 2)
-    assert device.paused == [silent] and device.lanes() == {"a": 3, "b": 1}
+    assert device.preempted == [silent] and device.lanes() == {"a": 3, "b": 1}
     device.finish(begun[0])
     assert device.lanes() == {"a": 2, "b": 2}
 
@@ -141,31 +141,31 @@ def test_a_tenants_only_answer_runs_a_while_and_does_not_take_its_lane_back() ->
     device = Device(lanes=1)
     long, short = device.offer("a"), device.offer("b")
     device.decode(long, MIN_RUN_TOKENS - 1)
-    assert not device.paused
+    assert not device.preempted
     device.decode(long)
-    assert device.paused == [long] and device.running() == [short]
+    assert device.preempted == [long] and device.running() == [short]
     device.offer("a", output_start=5, interrupted=True)
     device.decode(short, 10 * MIN_RUN_TOKENS)
     assert device.running() == [short]
 
 
-def test_equal_tenants_do_not_pause_each_other() -> None:
+def test_equal_tenants_do_not_preempt_each_other() -> None:
     device = Device(lanes=4)
     for tenant in "abcd":
         device.decode(device.offer(tenant), 100)
     device.offer("e")
-    assert not device.paused
+    assert not device.preempted
 
 
-def test_a_full_kv_cache_is_claimed_and_kept_from_the_paused_tenant() -> None:
+def test_a_full_kv_cache_is_claimed_and_kept_from_the_preempted_tenant() -> None:
     device = Device(tokens=6_000)
     heavy = device.fill("a", 6)
     light = device.offer("b", budget=1_490)
-    assert device.paused == heavy[:3:-1] and device.machine.phase(light) is Phase.CLAIMING
+    assert device.preempted == heavy[:3:-1] and device.machine.phase(light) is Phase.CLAIMING
     assert device.declined[device.offer("a", budget=1)] is DeclineReason.INSUFFICIENT_PAGES
     device.step()
     assert device.lanes() == {"a": 4, "b": 1}
-    assert device.offer("a", interrupted=True) in device.declined and len(device.paused) == 2
+    assert device.offer("a", interrupted=True) in device.declined and len(device.preempted) == 2
 
 
 def test_parallel_offers_claim_no_more_than_their_tenants_share() -> None:
@@ -175,14 +175,14 @@ def test_parallel_offers_claim_no_more_than_their_tenants_share() -> None:
     for _ in range(6):
         device.fill("b", 6)
         device.step()
-    assert device.lanes() == {"a": 3, "b": 3} and len(device.paused) == 3
+    assert device.lanes() == {"a": 3, "b": 3} and len(device.preempted) == 3
 
 
-def test_waiting_reservations_are_paused_before_running_answers() -> None:
+def test_waiting_reservations_are_preempted_before_running_answers() -> None:
     device = Device(lanes=2, tokens=6_000)
     heavy = device.fill("a", 6)
     device.offer("b")
-    assert device.paused == [heavy[5], heavy[1]]  # One for its pages, and one for its lane.
+    assert device.preempted == [heavy[5], heavy[1]]  # One for its pages, and one for its lane.
 
 
 @pytest.mark.parametrize("output_start", [7_000, 6_000], ids=["new", "resumed"])
@@ -195,11 +195,11 @@ def test_a_tenants_only_answer_gets_more_than_its_share_and_keeps_it(output_star
     assert device.offer("a", interrupted=True) in device.declined and device.lanes() == {"a": 2, "b": 1}
 
 
-def test_nothing_is_paused_for_a_claim_that_cannot_succeed() -> None:
+def test_nothing_is_preempted_for_a_claim_that_cannot_succeed() -> None:
     device = Device(tokens=6_000)
     device.fill("a", 4)
     device.fill("b", 2)
-    assert device.offer("b", budget=2_990) in device.declined and not device.paused
+    assert device.offer("b", budget=2_990) in device.declined and not device.preempted
 
 
 def test_a_shared_prompt_counts_once() -> None:
@@ -214,7 +214,7 @@ def test_a_full_queue_makes_room_for_another_tenant() -> None:
     heavy = device.fill("a", 7)
     assert device.declined == {heavy[6]: DeclineReason.QUEUE_FULL}
     light = device.offer("b", prompt=50_000)
-    assert device.paused == [heavy[5], heavy[1]] and light in device.running()
+    assert device.preempted == [heavy[5], heavy[1]] and light in device.running()
     device.offer("a")
     load = device.machine.load(0.0, Pages(), 0.0)
     assert load.queue_full and load.dominant_tenant == device.offers[heavy[0]].request.tenant_tag
@@ -244,7 +244,7 @@ def test_long_prompts_of_one_tenant_do_not_fill_the_engines_prefill_queue() -> N
 
 @pytest.mark.slow
 @given(st.lists(st.tuples(st.sampled_from("abc"), st.integers(1, 4)), max_size=30), st.integers(1, 6), st.booleans())
-def test_every_answer_ends_although_paused_ones_return_at_once(
+def test_every_answer_ends_although_preempted_ones_return_at_once(
     arrivals: list[tuple[str, int]], lanes: int, tight: bool
 ) -> None:
     device, weights = Device(lanes, tokens=1_000 if tight else 10**9, max_requests=8), {"a": 1.0, "b": 1.0, "c": 5.0}
@@ -258,12 +258,12 @@ def test_every_answer_ends_although_paused_ones_return_at_once(
         device.step()
         for key in device.running():
             tenant, done, length = inside[key]
-            if key not in device.paused:
+            if key not in device.preempted:
                 inside[key] = (tenant, done + 20, length)
                 if done + 20 < length:
                     device.decode(key, 20)
                 else:
                     device.finish(key)
                     del inside[key]
-        outside = [inside.pop(key) for key in list(inside) if key in device.paused or key in device.declined]
+        outside = [inside.pop(key) for key in list(inside) if key in device.preempted or key in device.declined]
     assert not inside and not outside

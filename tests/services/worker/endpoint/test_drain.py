@@ -25,7 +25,7 @@ async def test_a_draining_worker_accepts_only_what_continues_its_own_work() -> N
         returning = {"output_start": 30, "interrupted": True}
         for tokens, options in [(HISTORY, held), (PROMPT, returning), (PROMPT, returning | {"non_preemptible": True})]:
             assert (await router.generate(tokens, **options)).status is ResultStatus.COMPLETED
-        for options in [{}, held | {"warm_up": True}]:
+        for options in [{}, held | {"prefetch": True}]:
             assert (await router.offer(HISTORY, **options)).reply.reason is DeclineReason.DRAINING
         worker.interpreter.expire_drain()
         assert (await router.offer(HISTORY, **held)).reply.reason is DeclineReason.DRAINING
@@ -37,7 +37,7 @@ async def test_a_drain_waits_for_a_long_conversations_next_turn_while_a_router_c
         async with connect(worker, "router") as router:
             router.elect()
             await router.generate(PROMPT)
-            await router.generate(HISTORY, 1, warm_up=True)
+            await router.generate(HISTORY, 1, prefetch=True)
             assert not worker.interpreter.expects_next_turn(GRACE_S)
             await router.generate(HISTORY)
             draining = asyncio.create_task(worker.drainer.drain(GRACE_S))
@@ -49,15 +49,15 @@ async def test_a_drain_waits_for_a_long_conversations_next_turn_while_a_router_c
         assert worker.interpreter.results["completed"] == 3
 
 
-async def test_a_cancelled_warm_up_ends_after_its_pages_and_prefix_are_advertised() -> None:
+async def test_a_cancelled_prefetch_ends_after_its_pages_and_prefix_are_advertised() -> None:
     async with running(paused=True, heartbeat_s=GRACE_S, **ROOM_FOR_HISTORY) as worker, connect(worker) as router:
         router.elect()
-        warm_up = await router.offer(HISTORY, 1, warm_up=True)
+        prefetch = await router.offer(HISTORY, 1, prefetch=True)
         await worker.engine.step(2)
-        warm_up.cancel()
-        await worker.wait_for_phase(warm_up, Phase.FENCED)
+        prefetch.cancel()
+        await worker.wait_for_phase(prefetch, Phase.FENCED)
         worker.engine.resume()
-        result = await warm_up.finish()
+        result = await prefetch.finish()
         await until(lambda: len(router.heartbeats) >= result.heartbeat)
         before_result = router.heartbeats[result.heartbeat - 1]
         assert result.status is ResultStatus.CANCELLED

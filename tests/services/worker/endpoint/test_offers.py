@@ -62,7 +62,7 @@ async def test_a_resumed_attempt_continues_the_output() -> None:
 async def test_an_answer_grows_until_it_fills_the_kv_cache_and_is_then_paused() -> None:
     async with running(num_pages=16) as worker, connect(worker) as router:
         exchange = await router.offer(PROMPT, 1 << 20)
-        assert (await exchange.finish()).status is ResultStatus.PAUSED
+        assert (await exchange.finish()).status is ResultStatus.PREEMPTED
         assert len(exchange.tokens) == 16 * 16 - len(PROMPT)
         await worker.wait_idle()
 

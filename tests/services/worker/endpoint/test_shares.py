@@ -25,7 +25,7 @@ async def test_another_tenant_starts_within_a_few_steps(resource: str) -> None:
         heavy = [await router.offer((number,) * 24, LONG, tenant="heavy") for number in range(4)]
         await worker.engine.step(10)
         offering = asyncio.create_task(router.offer((0, 1, 2), tenant="light"))
-        assert (await heavy[-1].finish()).status is ResultStatus.PAUSED
+        assert (await heavy[-1].finish()).status is ResultStatus.PREEMPTED
         await worker.engine.step()
         light = await offering
         await worker.engine.step(5)
@@ -42,7 +42,7 @@ async def test_a_claim_whose_tunnel_is_lost_leaves_nothing_behind() -> None:
         await worker.engine.step(2)
         async with connect(worker) as other_router:
             offering = asyncio.create_task(other_router.offer((0, 1, 2), tenant="light"))
-            assert (await heavy[-1].finish()).status is ResultStatus.PAUSED
+            assert (await heavy[-1].finish()).status is ResultStatus.PREEMPTED
             assert (await router.offer((5,), tenant="heavy")).reply.reason is DeclineReason.INSUFFICIENT_PAGES
             offering.cancel()
         await until(lambda: len(worker.machine) == 4)

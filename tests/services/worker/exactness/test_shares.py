@@ -77,7 +77,7 @@ async def test_another_tenant_starts_soon_and_the_paused_answer_is_unchanged(wor
     assert started_at[0] - offered_at <= MAX_STEPS
 
     paused = running[-1]
-    assert await paused.status() is ResultStatus.PAUSED
+    assert await paused.status() is ResultStatus.PREEMPTED
     worker.interpreter.cancel_all()
     await until(lambda: worker.interpreter.idle)
     fields = {"tenant": "heavy", "sampling": paused.request.sampling}

@@ -11,7 +11,7 @@ from functools import partial
 import pytest
 
 from segue.protocol.messages import DeclineReason, ResultStatus
-from segue_worker.controller.knobs import WorkerKnobs
+from segue_worker.controller.config import WorkerConfig
 from segue_worker.engines.vllm.factory import load_vllm_engine
 from segue_worker.settings import WorkerSettings
 from tests.services.worker.exactness.model_worker import DEFAULT_SETTINGS, serve
@@ -40,7 +40,7 @@ async def answer(worker: VllmWorker, prompt: Sequence[int], length: int, counts:
             await worker.wait_for_host()
             continue
         status = await turn.status()
-        assert status in (ResultStatus.COMPLETED, ResultStatus.PAUSED), turn.result
+        assert status in (ResultStatus.COMPLETED, ResultStatus.PREEMPTED), turn.result
         counts[status.name] += 1
         tokens = turn.tokens
     return tokens[len(prompt) :]
@@ -59,7 +59,7 @@ async def answer(worker: VllmWorker, prompt: Sequence[int], length: int, counts:
 )
 async def test_a_full_cache_causes_only_pauses(config, vllm, pages, length, tmp_path, monkeypatch) -> None:
     # The shim is slow, so the answers are short and must grow in smaller steps.
-    monkeypatch.setattr("segue_worker.worker.WorkerKnobs", partial(WorkerKnobs, growth_tokens=8))
+    monkeypatch.setattr("segue_worker.worker.WorkerConfig", partial(WorkerConfig, growth_tokens=8))
     model = str(write_random_model(tmp_path, **config))
     settings = WorkerSettings(**DEFAULT_SETTINGS | vllm, model=model, max_context=512, lanes=4)
     engine = await load_vllm_engine(settings)
@@ -68,10 +68,10 @@ async def test_a_full_cache_causes_only_pauses(config, vllm, pages, length, tmp_
     async with serve(VllmWorker, settings, engine, stores=False) as worker:
         alone, together = Counter[str](), Counter[str]()
         expected = [await answer(worker, prompt, length, alone) for prompt in prompts]
-        assert (alone["PAUSED"], engine.stats().prefilled_tokens) == (0, ANSWERS * prompt_tokens)
+        assert (alone["PREEMPTED"], engine.stats().prefilled_tokens) == (0, ANSWERS * prompt_tokens)
 
         assert await asyncio.gather(*(answer(worker, prompt, length, together) for prompt in prompts)) == expected
-        assert together["PAUSED"] > 0
+        assert together["PREEMPTED"] > 0
         await worker.wait_idle()
         assert_no_pages_in_use(engine)
         assert engine.stats().preemptions == 0

@@ -46,7 +46,7 @@ class Traffic:
             turn.on_tokens = self._note_free_blocks
             if self._rng.random() < 0.2:
                 await self._cancel(turn)
-            if await turn.status() is ResultStatus.PAUSED:
+            if await turn.status() is ResultStatus.PREEMPTED:
                 assert self._longest_answer > GROWTH_TOKENS, "only an answer that grows takes room from others"
             elif await turn.status() is not ResultStatus.CANCELLED:
                 self._check(await turn)

@@ -246,7 +246,7 @@ class _Generator:
         self._id = stored.id
         self._cached_tokens = stored.cached_tokens
         self._allowance = Allowance(api.tenants.quota(tenant), background=True)
-        self._progress = self._new_progress(stored.fingerprint, stored.weights)
+        self._progress = self._new_progress(stored.fingerprint, stored.weights_hash)
         self._cancelled = False
         self._timeout: asyncio.Timeout | None = None
         self._last_error: ApiError | None = None
@@ -272,7 +272,7 @@ class _Generator:
             start=start,
             tokens=tokens,
             fingerprint=self._progress.fingerprint,
-            weights=self._progress.weights,
+            weights_hash=self._progress.weights_hash,
             cached_tokens=self._cached_tokens,
         )
 
@@ -339,10 +339,10 @@ class _Generator:
                     raise unavailable(f"The response lost its router {losses} times; send it again.") from None
                 self._last_error = error
                 self._record.workers += self._workers_of_submission()
-                self._progress = self._new_progress(self._progress.fingerprint, self._progress.weights)
+                self._progress = self._new_progress(self._progress.fingerprint, self._progress.weights_hash)
                 await asyncio.sleep(max(error.retry_after_s or 0, _RETRY.delay_s(failures, random.random())))  # noqa: S311
 
-    def _new_progress(self, fingerprint: str, weights: str) -> Progress:
+    def _new_progress(self, fingerprint: str, weights_hash: str) -> Progress:
         job, tenant = self._transcript.job, self._tenant
         request = GenerationRequest()
         request.CopyFrom(job.request)
@@ -350,7 +350,7 @@ class _Generator:
         request.request_id, request.tenant, request.tenant_salt = new_request_id(), tenant.id, tenant.salt
         progress = Progress(request, TokenIds.from_bytes(job.prompt))
         progress.received_at = self._held_at  # A purge before that would have stopped the response.
-        progress.resume(self._transcript.output.ids, fingerprint, weights)
+        progress.resume(self._transcript.output.ids, fingerprint, weights_hash)
         return progress
 
     async def drain(self) -> None:

@@ -653,7 +653,7 @@ class PoolCore:
     def _start_waiting_dials(self) -> None:
         """Start dials that the last reconciliation left over. The next one finds any that are dropped here."""
         for cells, waiting in self._waiting_dials.items():
-            while waiting and self.refill.has_room(cells):
+            while waiting and self.refill.has_capacity(cells):
                 request = waiting.popleft()
                 if self.endpoints.get(request.endpoint.key) is not None:
                     self._begin_dials(self.refill.allowed([request], self._now)[0])

@@ -189,7 +189,7 @@ class Refill:
         """Return the endpoint's dials in flight."""
         return list(self._by_endpoint.get(key, {}).values())
 
-    def has_room(self, cells: Collection[Cell]) -> bool:
+    def has_capacity(self, cells: Collection[Cell]) -> bool:
         """Return whether each of these cells has fewer than `DIALS_PER_CELL` dials in flight."""
         return all(sum(cell in dial.endpoint.cells for dial in self.dials.values()) < DIALS_PER_CELL for cell in cells)
 

@@ -23,7 +23,7 @@ from segue_worker.engines.native.device import choose_device, choose_kv_cache_by
 from segue_worker.engines.native.engine import NativeEngine
 from segue_worker.engines.native.model.families import require_family
 from segue_worker.engines.native.model.load import LoadedModel, load
-from segue_worker.models.content import configured_weights
+from segue_worker.models.content import weights_hash
 from segue_worker.models.startup import fetch_metadata, fetch_weights
 from segue_worker.paging.sizing import PageSizes
 from segue_worker.settings import WorkerSettings
@@ -128,7 +128,7 @@ def _catalog_model(model: LoadedModel, folder: Path, max_context: int) -> Model:
         identity.fingerprint,
         catalog_groups(identity.layout),
         CHUNK_TOKENS,
-        configured_weights(identity.weights, folder),
+        weights_hash(identity.weights, folder),
         identity.variant.text,
         max_context,
         model.descriptor.vocab,

@@ -25,7 +25,7 @@ from segue_worker.engines.vllm.identity import identify
 from segue_worker.engines.vllm.images import ImageFetcher
 from segue_worker.engines.vllm.ledger import BlockLedger
 from segue_worker.engines.vllm.process import HostProcess
-from segue_worker.models.content import configured_weights
+from segue_worker.models.content import weights_hash
 from segue_worker.models.source import ModelFolder
 from segue_worker.models.startup import fetch_metadata, fetch_weights, hash_weights
 from segue_worker.settings import WorkerSettings, default_host_memory_bytes
@@ -180,7 +180,7 @@ def _describe(settings: WorkerSettings, folder: Path, ready: protocol.Ready, wei
         identity.fingerprint,
         catalog_groups(layout),
         layout.chunking.chunk_tokens,
-        configured_weights(identity.weights, folder, ready.overrides),
+        weights_hash(identity.weights, folder, ready.overrides),
         identity.variant.text,
         min(ready.max_model_len, BlockLedger(ready).max_sequence_tokens()),
         ready.vocab_size,

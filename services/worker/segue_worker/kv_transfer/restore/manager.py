@@ -147,8 +147,8 @@ class RestoreManager:
             self._engine.plan_load(offer.assignment, chunks),
             spent_ms=(now - restore.last_progress) * 1e3,
             queue_ms=max(0.0, offer.candidate.queue_ms - (now - restore.started) * 1e3),
-            prefill_weight=prefill_weight(self._requests() - 1, warm_up=offer.request.warm_up),
-            warm_up=offer.request.warm_up,
+            prefill_weight=prefill_weight(self._requests() - 1, prefetch=offer.request.prefetch),
+            prefetch=offer.request.prefetch,
         )
         try:
             return await self._restorer.restore(plan, restore.record, restore.stop)

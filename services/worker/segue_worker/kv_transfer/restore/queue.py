@@ -3,7 +3,7 @@
 Only the first restore in the queue may start fetches. One restore fills the link, so sharing it would only make all of
 them finish late. With prefixes of 4, 8 and 13 GB and 2 GB/s, they end after 2, 6 and 12.5 s and not 6, 10 and 12.5 s.
 
-The order is by least remaining time, and warm-ups come last. Each second in the queue counts as half a second less to
+The order is by least remaining time, and prefetches come last. Each second in the queue counts as half a second less to
 do, so new short restores cannot starve a long one.
 """
 
@@ -37,7 +37,7 @@ class QueuedRestore:
         reads: Its remaining fetches.
         chunk_hashes: Its chunks, in prompt order.
         now_s: The time of its start.
-        warm_up: Whether its stream is still running elsewhere.
+        prefetch: Whether its stream is still running elsewhere.
 
     Attributes:
         remaining_ms: The latest prediction of `reads`.
@@ -46,21 +46,21 @@ class QueuedRestore:
         waited_until_s: The end of the latest such wait.
     """
 
-    def __init__(self, reads: RemainingReads, chunk_hashes: Sequence[str], now_s: float, *, warm_up: bool) -> None:
+    def __init__(self, reads: RemainingReads, chunk_hashes: Sequence[str], now_s: float, *, prefetch: bool) -> None:
         self.reads = reads
         self.remaining_ms = reads.predict_ms()
         self.max_remaining_ms = math.inf
         self.waited_s = 0.0
         self.waited_until_s = -math.inf
         self.is_waiting = False
-        self._warm_up = warm_up
+        self._prefetch = prefetch
         self._started_s = now_s
         self._unfetched = dict.fromkeys(chunk_hashes)  # An ordered set.
 
     @property
     def rank(self) -> tuple[bool, float]:
         """The lowest goes first. All restores age equally, so it is enough to compare their starts."""
-        return self._warm_up, self.remaining_ms + _AGE_WEIGHT * self._started_s * 1e3
+        return self._prefetch, self.remaining_ms + _AGE_WEIGHT * self._started_s * 1e3
 
     def skip_chunk(self) -> None:
         """Record that the fetches of the next chunk have started."""

@@ -97,7 +97,7 @@ class ChunkRestorer:
         requests, invalid_entry = _plan_requests(plan, self._layout)
         estimate = FetchEstimate(self._tiers, requests)
         chunk_hashes = [chunk.entry.chunk.hash for chunk in plan.chunks[: len(requests)]]
-        queued = QueuedRestore(estimate, chunk_hashes, started, warm_up=plan.warm_up)
+        queued = QueuedRestore(estimate, chunk_hashes, started, prefetch=plan.prefetch)
         total_bytes = sum(request.size for chunk_requests in requests for request in chunk_requests)
         predicted_ms = 0.0
         if estimate.is_measured:
@@ -133,18 +133,18 @@ class ChunkRestorer:
             queue.discard(queued)
             return RestoreOutcome(RestoreEnd.UNAVAILABLE, plan.start, _SKIPPED)
         async with (
-            _Prefetcher(self._fetcher, requests, estimate.farthest, queued, (stop, self._closing)) as prefetcher,
+            _ReadAhead(self._fetcher, requests, estimate.farthest, queued, (stop, self._closing)) as read_ahead,
             _Loader(partial(self._load, plan), report, self._settings.concurrent_loads) as loader,
         ):
             for chunk in plan.chunks[: len(requests)]:
                 await loader.wait_for_turn()
                 try:
-                    objects = await prefetcher.wait_for_chunk(remaining_s)
+                    objects = await read_ahead.wait_for_chunk(remaining_s)
                 except TimeoutError:
                     return RestoreOutcome(RestoreEnd.UNAVAILABLE, position, _TOO_SLOW)
                 if isinstance(objects, FetchFailure):
                     return RestoreOutcome(objects.reason, position, objects.detail)
-                loader.start(chunk, objects, prefetcher.take_chunk())
+                loader.start(chunk, objects, read_ahead.take_chunk())
                 bytes_by_tier[_slowest_tier(objects)] += sum(fetched.cached.size for fetched in objects)
                 position = chunk.entry.chunk.end
                 if position in resumable:
@@ -246,7 +246,7 @@ class _Loader:
             self._tasks.popleft()
 
 
-class _Prefetcher:
+class _ReadAhead:
     """Fetches a plan's chunks ahead of their use. Leaving the context releases everything that it still holds.
 
     Args:

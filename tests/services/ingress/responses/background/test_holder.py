@@ -79,8 +79,8 @@ async def test_a_takeover_submits_the_same_request_after_the_stored_tokens(clust
     for name in ("sampling", "tenant", "tenant_salt", "tokenizer", "output_start", "stop_token_ids"):
         assert getattr(after, name) == getattr(before, name), name
     assert after.tokens == [*before.tokens, *spelt_out('{"a')]
-    assert not after.interrupted and after.priority < 0  # Either would put it before interactive requests.
-    assert (resumed.submit.delivered, resumed.submit.fingerprint, after.weights) == (3, VARIANT, WEIGHTS)
+    assert not after.interrupted and after.priority > 0  # Either would put it before interactive requests.
+    assert (resumed.submit.delivered, resumed.submit.fingerprint, after.weights_hash) == (3, VARIANT, WEIGHTS)
     assert (text_of(response), response["segue"]["attempt_details"][0]["resumed_at"]) == ('{"a": 1}', 3)
     assert response["usage"]["input_tokens_details"]["cached_tokens"] == call.usage(0).cached_tokens
 

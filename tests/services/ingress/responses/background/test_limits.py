@@ -81,7 +81,7 @@ async def test_a_response_has_a_lower_priority_unless_it_names_one(api: Backgrou
     await api.create()
     await api.result(await api.start())
     await api.result(await api.start(priority=0))
-    assert [call.submit.request.priority for call in api.harness.router.calls] == [0, -1, 0]
+    assert [call.submit.request.priority for call in api.harness.router.calls] == [0, 1, 0]
 
 
 @pytest.mark.slow

@@ -23,7 +23,7 @@ async def test_a_temporary_error_is_retried_from_the_last_token(api: BackgroundA
     assert (response["status"], text_of(response)) == ("completed", "hello")
     _, second = api.harness.router.calls
     assert (second.submit.delivered, second.submit.fingerprint) == (3, VARIANT) and second.id != first.id
-    assert (first.submit.request.weights, second.submit.request.weights) == ("", WEIGHTS)
+    assert (first.submit.request.weights_hash, second.submit.request.weights_hash) == ("", WEIGHTS)
 
 
 @pytest.mark.parametrize(

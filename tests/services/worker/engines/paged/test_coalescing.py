@@ -184,6 +184,6 @@ async def test_the_timeout_does_not_apply_to_a_leader_that_computes() -> None:
 async def test_a_request_that_waits_for_its_turn_has_no_followers() -> None:
     async with paused_worker(lanes=1) as worker, connect(worker) as router:
         running, earlier = await router.offer((0, 1, 2)), await router.offer(PROMPT)
-        urgent = await router.offer(branch(), priority=1)
+        urgent = await router.offer(branch(), priority=-1)
         assert await computed_tokens(worker, running, urgent, earlier) == [3, 1_401, 1_500 - 1_392]
         await worker.wait_idle()

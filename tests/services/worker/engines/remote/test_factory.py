@@ -46,8 +46,8 @@ async def test_the_name_stands_for_the_weights_on_any_version(server: ScriptedSe
         old = (await describe(other.url)).model
     new = (await describe(server.url)).model
     assert old.fingerprint != new.fingerprint
-    assert old.weights == new.weights
-    assert new.weights != (await describe(server.url, served_model_name="tuned")).model.weights
+    assert old.weights_hash == new.weights_hash
+    assert new.weights_hash != (await describe(server.url, served_model_name="tuned")).model.weights_hash
 
 
 async def test_another_model_or_tokenizer_is_refused(server: ScriptedServer, folder: Path) -> None:

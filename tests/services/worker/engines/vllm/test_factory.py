@@ -116,7 +116,7 @@ def test_the_weights_cover_the_tensors_the_config_and_its_overrides_but_not_the_
         return _describe(WorkerSettings(), tmp_path, ready, tensors * 32).model
 
     assert describe(new).fingerprint != describe(old).fingerprint
-    assert describe(new).weights == describe(old).weights
+    assert describe(new).weights_hash == describe(old).weights_hash
     models = [
         describe(),
         describe(tensors="cd"),
@@ -124,7 +124,7 @@ def test_the_weights_cover_the_tensors_the_config_and_its_overrides_but_not_the_
         describe(hf_overrides={"rope_theta": 1}),
         describe(hf_overrides={"rope_theta": 2}),
     ]
-    assert len({model.weights for model in models}) == len(models)
+    assert len({model.weights_hash for model in models}) == len(models)
 
 
 def test_vllm_may_have_as_many_lanes_as_it_would_choose_on_a_large_gpu() -> None:

@@ -41,21 +41,23 @@ class Reads:
 
 
 def enqueue(
-    queue: RestoreQueue, link: Link, tokens: int, *, now_s: float = 0.0, warm_up: bool = False, prefix: str = ""
+    queue: RestoreQueue, link: Link, tokens: int, *, now_s: float = 0.0, prefetch: bool = False, prefix: str = ""
 ) -> QueuedRestore:
     chunks = tokens // CHUNK_TOKENS
     hashes = [f"{prefix or tokens} {index}" for index in range(chunks)]
-    restore = QueuedRestore(Reads(link, chunks), hashes, now_s, warm_up=warm_up)
+    restore = QueuedRestore(Reads(link, chunks), hashes, now_s, prefetch=prefetch)
     queue.add(restore)
     return restore
 
 
-def recover(streams: Sequence[int], bytes_per_ms: float, *, warm_up: bool = False) -> tuple[dict[int, float], set[int]]:
+def recover(
+    streams: Sequence[int], bytes_per_ms: float, *, prefetch: bool = False
+) -> tuple[dict[int, float], set[int]]:
     """Move streams to a fresh, busy worker. Return each one's gap in ms, and those that were prefilled."""
     queue = RestoreQueue()
     link = Link()
-    running = {tokens: enqueue(queue, link, tokens, warm_up=warm_up) for tokens in streams}
-    weight = prefill_weight(3, warm_up=warm_up)
+    running = {tokens: enqueue(queue, link, tokens, prefetch=prefetch) for tokens in streams}
+    weight = prefill_weight(3, prefetch=prefetch)
     gaps_ms: dict[int, float] = {}
     prefilled: set[int] = set()
     now_ms = device_free_ms = 0.0
@@ -98,13 +100,13 @@ def test_on_a_slow_network_some_are_prefilled_while_others_load(streams):
     assert max(gaps_ms.values()) <= 1.25 * RECOMPUTE_MS
 
 
-def test_warm_ups_are_restored_even_on_a_slow_network():
-    assert not recover(STREAMS, 0.7e6, warm_up=True)[1]
+def test_prefetches_are_restored_even_on_a_slow_network():
+    assert not recover(STREAMS, 0.7e6, prefetch=True)[1]
 
 
-def test_a_warm_up_yields_to_any_other_restore():
+def test_a_prefetch_yields_to_any_other_restore():
     queue = RestoreQueue()
-    enqueue(queue, Link(), 1_000, warm_up=True)
+    enqueue(queue, Link(), 1_000, prefetch=True)
     assert queue.is_first(enqueue(queue, Link(), 100_000, now_s=60.0))
 
 
@@ -130,6 +132,6 @@ def test_a_restore_does_not_count_a_wait_for_fetches_that_it_shares(prefix, in_t
 def test_a_restore_with_nothing_to_fetch_is_never_late():
     queue = RestoreQueue()
     enqueue(queue, Link(), 100_000)
-    from_ram = enqueue(queue, Link(), 0, warm_up=True)
+    from_ram = enqueue(queue, Link(), 0, prefetch=True)
     from_ram.max_remaining_ms = 1.0
     assert queue.is_in_time(from_ram)

@@ -155,8 +155,8 @@ async def test_a_restore_from_the_ssd_does_not_wait_behind_stalled_reads_from_s3
     assert await from_s3 == COMPLETE
 
 
-@pytest.mark.parametrize("short_is_warm_up", [False, True])
-async def test_a_short_restore_overtakes_a_long_one_unless_it_is_a_warm_up(start_worker, stored, short_is_warm_up):
+@pytest.mark.parametrize("short_is_prefetch", [False, True])
+async def test_a_short_restore_overtakes_a_long_one_unless_it_is_a_prefetch(start_worker, stored, short_is_prefetch):
     tokens = random_tokens(512)
     entries = await (await start_worker("other")).save(tokens)
     worker = await start_worker(restore=replace(RESTORE, fetch_bytes=1))
@@ -168,9 +168,9 @@ async def test_a_short_restore_overtakes_a_long_one_unless_it_is_a_warm_up(start
         assert (await worker.run(plan))[0].end is RestoreEnd.DONE
         ended.append(name)
 
-    short = replace(worker.plan(entries, tokens), warm_up=short_is_warm_up)
+    short = replace(worker.plan(entries, tokens), prefetch=short_is_prefetch)
     await asyncio.gather(restore("long", worker.plan(stored)), restore("short", short))
-    assert ended == (["long", "short"] if short_is_warm_up else ["short", "long"])
+    assert ended == (["long", "short"] if short_is_prefetch else ["short", "long"])
 
 
 async def test_the_wait_for_a_turn_does_not_count_as_a_stall(start_worker, stored, monkeypatch):
@@ -183,7 +183,7 @@ async def test_the_wait_for_a_turn_does_not_count_as_a_stall(start_worker, store
     monkeypatch.setattr(restorer, "_RECHECK_INTERVAL_S", 0.001)
     queue = worker.storage.restorer._fetcher.queues[TierKind.OBJECT]
     queue._clock = clock.monotonic
-    ahead = QueuedRestore(Mock(predict_ms=lambda: 1.0), ["chunk"], 0.0, warm_up=False)
+    ahead = QueuedRestore(Mock(predict_ms=lambda: 1.0), ["chunk"], 0.0, prefetch=False)
     queue.add(ahead)
     waiting = asyncio.create_task(worker.run(worker.plan(entries, tokens)))
     await until(lambda: worker.counts.restore.waiting)

@@ -80,7 +80,7 @@ class Model:
             fingerprint=self.fingerprint,
             groups=[to_proto(group) for group in catalog_groups(self.layout)],
             chunk_tokens=self.layout.chunking.chunk_tokens,
-            weights="ab" * 32,
+            weights_hash="ab" * 32,
             variant="cpu.float32.none.test.linear.1",
             max_context=32_768,
             vocab_size=512,

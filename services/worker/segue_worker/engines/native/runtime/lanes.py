@@ -50,14 +50,14 @@ class Lane:
         self.scorer = PromptScorer(request.tokens, alternatives) if request.scores_prompt else None
 
     @property
-    def has_room(self) -> bool:
+    def has_capacity(self) -> bool:
         """Whether the job's reservation covers its next token."""
         return len(self.tokens) <= self.job.pages.max_end
 
     @property
     def ready(self) -> bool:
         """Whether the job has room, and can join a step without making it wait for the grammar."""
-        return self.has_room and (self.grammar is None or self.grammar.mask.done())
+        return self.has_capacity and (self.grammar is None or self.grammar.mask.done())
 
     @property
     def pending(self) -> int:

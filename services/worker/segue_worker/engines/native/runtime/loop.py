@@ -246,7 +246,7 @@ class DeviceLoop:
 
         def has_work() -> bool:
             can_start = bool(self._waiting) and len(self._lanes) < self._limits.lanes
-            return can_start or bool(self._cancelled) or any(lane.has_room for lane in self._lanes.values())
+            return can_start or bool(self._cancelled) or any(lane.has_capacity for lane in self._lanes.values())
 
         with self._lock:
             self._lock.wait_for(lambda: self._closing or has_work())

@@ -138,8 +138,8 @@ class Preprocessor:
         for turn in range(per_job):
             for job in in_turn:
                 # The oldest job may exceed the limit, which could be taken up by jobs that wait for its blocks.
-                has_room = held < limit or (job is jobs[0] and not job.inputs)
-                if has_room and len(job.inputs) == turn < job.remaining:
+                has_capacity = held < limit or (job is jobs[0] and not job.inputs)
+                if has_capacity and len(job.inputs) == turn < job.remaining:
                     image = job.runs[job.first + turn].image
                     job.inputs.append(self._thread.submit(self._preprocess, job.files[image.digest], image))
                     held += 1

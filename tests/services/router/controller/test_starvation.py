@@ -1,4 +1,4 @@
-"""Which queued request becomes overdue, and how the router machine asks for room to be saved for it."""
+"""Which queued request becomes starved, and how the router machine asks for room to be saved for it."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ def block(driver: Driver, name: str, tenant: str = "t", priority: int = 0) -> No
 
 
 def timed(driver: Driver) -> set[str]:
-    """Return the requests whose overdue timer is set."""
+    """Return the requests whose starved timer is set."""
     timers: set[effects.TimerId] = set()
     for effect in driver.log:
         if isinstance(effect, effects.SetTimer):
             timers.add(effect.timer)
         elif isinstance(effect, effects.CancelTimer):
             timers.discard(effect.timer)
-    return {timer.request_id for timer in timers if timer.kind is effects.TimerKind.OVERDUE}
+    return {timer.request_id for timer in timers if timer.kind is effects.TimerKind.STARVED}
 
 
 def test_each_tenant_has_one_clock_which_follows_priority_and_then_age() -> None:
@@ -32,8 +32,8 @@ def test_each_tenant_has_one_clock_which_follows_priority_and_then_age() -> None
     assert timed(driver) == {"a1", "b1"}
     driver.feed(events.RequestCancelled("a1"))
     assert timed(driver) == {"a2", "b1"}
-    block(driver, "urgent", "a", priority=1)
-    assert timed(driver) == {"urgent", "b1"} and driver.feed(events.RequestOverdue("a2", 1)) == []
+    block(driver, "urgent", "a", priority=-1)
+    assert timed(driver) == {"urgent", "b1"} and driver.feed(events.RequestStarved("a2", 1)) == []
 
 
 def test_a_request_without_a_worker_gives_up_the_clock() -> None:
@@ -49,29 +49,31 @@ def test_only_the_chosen_worker_is_asked_to_save_room_and_only_once_per_timer() 
     driver = Driver()
     block(driver, "r")
     driver.now = 2_000.0
-    driver.feed(events.RequestOverdue("r", 1))
+    driver.feed(events.RequestStarved("r", 1))
     asked = driver.last(effects.PlanRequested)
     ranked = tuple(RankedCandidate(candidate_on(worker)) for worker in "ab")
-    driver.feed(events.Planned("r", asked.plan_id, Plan(ranked, save_room_on="b")))
+    driver.feed(events.Planned("r", asked.plan_id, Plan(ranked, reserve_on="b")))
     for _ in ranked:
         driver.reply(False, DeclineReason.INSUFFICIENT_PAGES)
-    offers = [(sent.worker, sent.offer.overdue_ms, sent.offer.save_room) for sent in driver.all(effects.SendOffer)]
-    assert asked.save_room and offers == [("a", 2_000, False), ("b", 2_000, True)]
+    offers = [
+        (sent.worker, sent.offer.starved_ms, sent.offer.reserve_if_declined) for sent in driver.all(effects.SendOffer)
+    ]
+    assert asked.reserve_if_declined and offers == [("a", 2_000, False), ("b", 2_000, True)]
 
     driver.feed(events.CapacityFreed())
-    assert not driver.last(effects.PlanRequested).save_room
+    assert not driver.last(effects.PlanRequested).reserve_if_declined
     driver.plan(candidate_on("b"))
     driver.reply()
     assert not timed(driver)
 
 
-def test_paused_background_work_queues_behind_its_tenants_other_requests() -> None:
+def test_preempted_background_work_queues_behind_its_tenants_other_requests() -> None:
     driver = Driver()
-    driver.submit(request("r", priority=-1))
+    driver.submit(request("r", priority=1))
     driver.plan(candidate_on("a"))
     driver.reply()
     driver.delta(7)
     block(driver, "interactive", request("r").tenant)
-    driver.feed(events.ResultReceived("a", Result(driver.offer.assignment, driver.offer.epoch, ResultStatus.PAUSED)))
+    driver.feed(events.ResultReceived("a", Result(driver.offer.assignment, driver.offer.epoch, ResultStatus.PREEMPTED)))
     driver.plan(candidate_on("a"))
     assert len(driver.all(effects.SendOffer)) == 1 and driver.last(effects.PlanRequested).request_id == "interactive"

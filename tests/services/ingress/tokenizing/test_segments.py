@@ -1,4 +1,4 @@
-"""Cached stretches give the ids of the whole text, and a step renders once and tokenizes only what is new."""
+"""Cached segments give the ids of the whole text, and a step renders once and tokenizes only what is new."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from segue_ingress.errors import ApiError
 from segue_ingress.limits import PromptMeter, Reservation
 from segue_ingress.sharing import Budget
 from segue_ingress.templates.jinja import JinjaTemplate
-from segue_ingress.tokenizing import stretches
+from segue_ingress.tokenizing import segments
 from segue_ingress.tokenizing.chat_prompt import ChatPrompt, build_chat_prompt, cache_turn
 from segue_ingress.tokenizing.token_cache import CacheScope, TokenCache
 from segue_ingress.tokenizing.tokenizer import LocalTokenizer
@@ -124,8 +124,8 @@ async def test_cached_ids_equal_uncached_ids(family: str, kind: str, cache_bytes
 async def test_tokens_that_depend_on_their_neighbours_keep_their_ids(kind: str, parts: list[str]) -> None:
     model, token_cache = load("qwen3", kind), TokenCache(1 << 20, 1)
     for text in ("".join(parts), "".join(parts[1:]), "".join(reversed(parts))):
-        split = stretches.Stretches.split(text, model.split_pattern, model.digest)
-        joined = await stretches.encode_stretches(model, token_cache, SCOPE, split, {}, None)
+        split = segments.Segments.split(text, model.split_pattern, model.digest)
+        joined = await segments.encode_segments(model, token_cache, SCOPE, split, {}, None)
         assert joined.ids == model.control_tokens.encode(text)
 
 
@@ -150,7 +150,7 @@ async def test_a_step_renders_once_and_tokenizes_its_new_text_in_one_call(
         assert replica.encoded[0] < 1_000 < len(prompt.text) / 8
 
 
-async def test_tenants_share_no_stretches(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_tenants_share_no_segments(monkeypatch: pytest.MonkeyPatch) -> None:
     replica, messages = Replica(tool_model(HERMES), monkeypatch), [Message("user", "A secret.")]
     await replica.prompt(messages)
     for scope in (CacheScope("b", "m"), CacheScope("a", "n"), CacheScope("a", "m", b"other")):
@@ -162,7 +162,7 @@ async def test_tenants_share_no_stretches(monkeypatch: pytest.MonkeyPatch) -> No
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
-async def test_a_long_stretch_that_grows_is_tokenized_from_its_last_piece(
+async def test_a_long_segment_that_grows_is_tokenized_from_its_last_piece(
     kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     replica, rng = Replica(tool_model(NO_SPECIAL_TOKENS, base_tokenizer(kind)), monkeypatch), random.Random(1)
@@ -174,7 +174,7 @@ async def test_a_long_stretch_that_grows_is_tokenized_from_its_last_piece(
     assert prompt.ids == replica.model.control_tokens.encode(prompt.text)
 
 
-async def test_a_long_stretch_without_word_breaks_is_cached_whole(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_long_segment_without_word_breaks_is_cached_whole(monkeypatch: pytest.MonkeyPatch) -> None:
     replica = Replica(tool_model(HERMES), monkeypatch)
     messages = [Message("user", "the " * 5_000 + "x" * 20_000 + " the" * 100)]
     first = await replica.prompt(messages)
@@ -182,8 +182,8 @@ async def test_a_long_stretch_without_word_breaks_is_cached_whole(monkeypatch: p
     assert replica.encoded == []
 
 
-async def test_the_number_of_stretches_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(stretches, "_MAX_STRETCHES", 4)
+async def test_the_number_of_segments_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(segments, "_MAX_SEGMENTS", 4)
     replica = Replica(tool_model(HERMES), monkeypatch)
     prompt = await replica.prompt([Message("user", str(index)) for index in range(20)])
     assert prompt.ids == replica.model.control_tokens.encode(prompt.text)

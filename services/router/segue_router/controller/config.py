@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 
 @dataclass(frozen=True, slots=True)
-class RouterKnobs:
+class RouterConfig:
     """Parameters of the router state machine.
 
     Attributes:
@@ -16,7 +16,7 @@ class RouterKnobs:
         max_attempts: Failed attempts after which a request fails. Declines for load and offer timeouts do not count.
         max_queue_size: A new request is refused if this many would be ahead of it in the queue.
         max_queue_wait_ms: A new request is shed if it is predicted to wait longer than this.
-        overdue_ms: How long a request is its tenant's oldest blocked one before a worker is asked to save room for it.
+        starved_ms: How long a request is its tenant's oldest blocked one before a worker is asked to save room for it.
         coverage_check_ms: How often a stream without a worker is planned again, as its limit depends on other workers.
         wake_passes: Queued requests that may try one freed slot before the wake-up is dropped.
         retry_after_ms: Retry hint for a request that is refused because of overload or a lack of workers.
@@ -30,7 +30,7 @@ class RouterKnobs:
     max_attempts: int = 6
     max_queue_size: int = 1_024
     max_queue_wait_ms: float = 15_000.0
-    overdue_ms: float = 2_000.0
+    starved_ms: float = 2_000.0
     coverage_check_ms: float = 5_000.0
     wake_passes: int = 16
     retry_after_ms: int = 1_000
@@ -38,4 +38,4 @@ class RouterKnobs:
     ranked_recorded: int = 64
 
 
-ROUTER_KNOBS = RouterKnobs()
+ROUTER_CONFIG = RouterConfig()

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 
 @dataclass(frozen=True, slots=True)
-class RoutingKnobs:
+class RoutingConfig:
     """Parameters of routing.
 
     Attributes:
@@ -29,7 +29,7 @@ class RoutingKnobs:
 
 
 @dataclass(frozen=True, slots=True)
-class FactKnobs:
+class FactConfig:
     """Parameters of `fact_cache.FactCache`.
 
     Attributes:
@@ -42,7 +42,7 @@ class FactKnobs:
 
 
 @dataclass(frozen=True, slots=True)
-class DiscoveryKnobs:
+class DiscoveryConfig:
     """Parameters of the router's registry of live workers.
 
     Attributes:
@@ -56,6 +56,6 @@ class DiscoveryKnobs:
     unresponsive_ms: float = 1_250.0
 
 
-ROUTING_KNOBS = RoutingKnobs()
-FACT_KNOBS = FactKnobs()
-DISCOVERY_KNOBS = DiscoveryKnobs()
+ROUTING_CONFIG = RoutingConfig()
+FACT_CONFIG = FactConfig()
+DISCOVERY_CONFIG = DiscoveryConfig()

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from segue.protocol.messages import GROWTH_TOKENS, TURN_TOKENS
+from segue.protocol.messages import GROWTH_TOKENS, QUANTUM_TOKENS
 
 
 @dataclass(frozen=True, slots=True)
-class WorkerKnobs:
+class WorkerConfig:
     """Parameters of the worker state machine.
 
     Attributes:
@@ -22,9 +22,9 @@ class WorkerKnobs:
         queue_margin_ms: The absolute part of that margin.
         attempts_remembered: Finished requests whose last attempt number is kept to detect duplicate offers.
         growth_tokens: Output tokens that are reserved ahead of an answer, again whenever half of them are used.
-        turn_tokens: Output after which an attempt yields to requests that have waited too long.
+        quantum_tokens: Output after which an attempt yields to requests that have waited too long.
         max_lane_wait_ms: The wait for a lane after which a request gets one from its own tenant's long answers.
-        max_warm_ups: Warm-ups, from all routers, that may load a whole context at the same time.
+        max_prefetches: Prefetches, from all routers, that may load a whole context at the same time.
     """
 
     max_requests: int = 64
@@ -35,9 +35,9 @@ class WorkerKnobs:
     queue_margin_ms: float = 200.0
     attempts_remembered: int = 8_192
     growth_tokens: int = GROWTH_TOKENS
-    turn_tokens: int = TURN_TOKENS
+    quantum_tokens: int = QUANTUM_TOKENS
     max_lane_wait_ms: float = 30_000.0
-    max_warm_ups: int = 4
+    max_prefetches: int = 4
 
 
-WORKER_KNOBS = WorkerKnobs()
+WORKER_CONFIG = WorkerConfig()

@@ -1,9 +1,9 @@
-"""Which offers a worker declines in order to save room for an overdue request, and for how long."""
+"""Which offers a worker declines in order to save room for a starved request, and for how long."""
 
 from __future__ import annotations
 
 from segue.protocol.messages import AssignmentId
-from segue_worker.controller.saved_room import MAX_HOLD_BACK_MS, TICKET_MS
+from segue_worker.controller.starvation import MAX_HOLD_BACK_MS, TICKET_MS
 from tests.services.worker.controller.device import Device
 
 LARGE = 9_000
@@ -16,10 +16,10 @@ def busy(*tenants: str) -> tuple[Device, list[AssignmentId]]:
 
 
 def ask(
-    device: Device, tenant: str, tokens: int = LARGE, overdue_ms: int = 2_000, name: str = "", priority: int = 0
+    device: Device, tenant: str, tokens: int = LARGE, starved_ms: int = 2_000, name: str = "", priority: int = 0
 ) -> bool:
-    """Offer an overdue request with `save_room`, and return whether it was accepted."""
-    offered = device.offer(tenant, budget=tokens - 10, overdue_ms=overdue_ms, name=name or tenant, priority=priority)
+    """Offer a starved request with `reserve_if_declined`, and return whether it was accepted."""
+    offered = device.offer(tenant, budget=tokens - 10, starved_ms=starved_ms, name=name or tenant, priority=priority)
     return offered not in device.declined
 
 
@@ -38,31 +38,34 @@ def test_room_is_saved_until_the_request_fits_and_no_longer() -> None:
     for answer in answers:
         device.finish(answer)
     assert admits(device, "e")  # It fits beside the saved room.
-    assert ask(device, "a") and not device.load().saved
+    assert ask(device, "a") and not device.load().starvation_reservations
 
 
 def test_a_request_that_is_not_offered_again_loses_its_room() -> None:
     device, _ = busy("b", "c", "d")
     ask(device, "a")
     device.now = TICKET_MS - 1
-    assert device.load().saved
+    assert device.load().starvation_reservations
     device.now = TICKET_MS
-    assert not device.load().saved and admits(device, "a")
+    assert not device.load().starvation_reservations and admits(device, "a")
 
 
 def test_a_tenant_with_answers_of_its_own_holds_back_only_itself_and_not_its_higher_priorities() -> None:
     device, _ = busy("a", "b", "c")
     ask(device, "a")
-    assert admits(device, "b") and admits(device, "a", priority=1) and not admits(device, "a")
+    assert admits(device, "b") and admits(device, "a", priority=-1) and not admits(device, "a")
 
 
 def test_the_longest_wait_wins_within_a_tenant_and_among_tenants() -> None:
     device, _ = busy("c", "d", "e")
-    for tenant, name, overdue_ms in [("a", "a1", 2_000), ("a", "a2", 4_000), ("a", "a3", 3_000), ("b", "b1", 5_000)]:
-        ask(device, tenant, overdue_ms=overdue_ms, name=name)
-    assert {room.request_id: room.all_tenants for room in device.load().saved} == {"a2": False, "b1": True}
-    ask(device, "a", name="urgent", priority=1)
-    assert {room.request_id for room in device.load().saved} == {"urgent", "b1"}
+    for tenant, name, starved_ms in [("a", "a1", 2_000), ("a", "a2", 4_000), ("a", "a3", 3_000), ("b", "b1", 5_000)]:
+        ask(device, tenant, starved_ms=starved_ms, name=name)
+    assert {room.request_id: room.all_tenants for room in device.load().starvation_reservations} == {
+        "a2": False,
+        "b1": True,
+    }
+    ask(device, "a", name="urgent", priority=-1)
+    assert {room.request_id for room in device.load().starvation_reservations} == {"urgent", "b1"}
 
 
 def test_answers_that_never_end_let_large_requests_hold_others_back_a_quarter_of_the_time() -> None:
@@ -97,9 +100,9 @@ def test_the_last_assignment_is_saved_like_pages() -> None:
     assert not admits(device, "a") and ask(device, "a", 1_000)
 
 
-def test_an_overdue_request_is_not_the_first_to_be_paused() -> None:
+def test_a_starved_request_is_not_the_first_to_be_preempted() -> None:
     device = Device(tokens=10_000)
     older = device.offer("a", budget=1_990)
     assert ask(device, "a", 8_000)
     device.offer("b")
-    assert device.paused == [older]
+    assert device.preempted == [older]

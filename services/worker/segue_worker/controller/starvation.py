@@ -1,13 +1,13 @@
-"""Save room on a worker for overdue requests, which smaller or luckier ones would otherwise overtake for ever.
+"""Save room on a worker for starved requests, which smaller or luckier ones would otherwise overtake for ever.
 
-A router repeats an overdue request's offer about once a second, with `save_room`. Each decline gives the request a
+A router repeats a starved request's offer about once a second, with `reserve_if_declined`. Each decline gives the request a
 *ticket* that lasts a few seconds. Until the request is accepted or the ticket expires, the worker declines the offers
 that would take its room. Only the worker can decide this, because the offers come from several routers.
 
 Running answers yield in the same way. Each attempt is owed one turn of output, or two requests that do not fit together
-would displace each other every few seconds. After that, answers are paused until the room is there, youngest first.
+would displace each other every few seconds. After that, answers are preempted until the room is there, youngest first.
 
-Each tenant has one ticket, which goes to the highest priority and then to the longest wait. It always holds back the
+Each tenant has one ticket, which goes to the lowest `priority` value and then to the longest wait. It always holds back the
 tenant's own offers. It also holds back other tenants', within limits that keep a greedy tenant from stalling them:
 
 - Its tenant must have nothing left on the worker. Other tenants then wait only for each other's turns to end.
@@ -22,7 +22,7 @@ import math
 from dataclasses import dataclass
 from enum import Enum, auto
 
-from segue.protocol.messages import Offer, SavedRoom
+from segue.protocol.messages import Offer, StarvationReservation
 
 TICKET_MS = 3_000.0
 MAX_HOLD_BACK_MS = 60_000.0
@@ -70,10 +70,10 @@ class Tickets:
         """
         self._advance(now_ms)
         request = offer.request
-        since_ms, old = now_ms - offer.overdue_ms, self._tickets.get(request.tenant_tag)
+        since_ms, old = now_ms - offer.starved_ms, self._tickets.get(request.tenant_tag)
         if old is not None and old.request_id == request.request_id:
             since_ms, tokens = old.since_ms, max(tokens, old.tokens)
-        elif old is not None and (-old.priority, old.since_ms) <= (-request.priority, since_ms):
+        elif old is not None and (old.priority, old.since_ms) <= (request.priority, since_ms):
             return
         is_small = tokens <= _SMALL_SHARE * capacity_tokens
         reach = _Reach.NEVER if has_others else _Reach.ALWAYS if is_small else _Reach.AT_TIMES
@@ -90,19 +90,19 @@ class Tickets:
             del self._tickets[offer.request.tenant_tag]
             self._advance(now_ms)
 
-    def unmet(self, available_tokens: float, now_ms: float) -> list[SavedRoom]:
+    def unmet(self, available_tokens: float, now_ms: float) -> list[StarvationReservation]:
         """Return the saved rooms that are larger than `available_tokens`."""
         rooms = self.saved(available_tokens, now_ms)
         return [room for room in rooms if self._tickets[room.tenant].tokens > available_tokens]
 
-    def saved(self, available_tokens: float, now_ms: float) -> tuple[SavedRoom, ...]:
+    def saved(self, available_tokens: float, now_ms: float) -> tuple[StarvationReservation, ...]:
         """Return the room that is saved, given the tokens of KV cache that a new assignment could get."""
         self._advance(now_ms)
         reaches = (_Reach.ALWAYS,) if self._holding_since_ms is None else (_Reach.ALWAYS, _Reach.AT_TIMES)
         eligible = (ticket for ticket in self._tickets.values() if ticket.reach in reaches)
         first = min(eligible, key=lambda ticket: ticket.since_ms, default=None)
         return tuple(
-            SavedRoom(
+            StarvationReservation(
                 ticket.request_id,
                 tenant,
                 ticket.priority,

@@ -1,13 +1,13 @@
-"""Cut a rendered prompt into stretches, and join their cached ids.
+"""Cut a rendered prompt into segments, and join their cached ids.
 
-A *stretch* runs from one match of `split_pattern` to the next. The tokenizer treats each on its own, so its ids are the
-same wherever it stands. An image's reference is a stretch too, whose ids are the image's run. The token cache holds
+A *segment* runs from one match of `split_pattern` to the next. The tokenizer treats each on its own, so its ids are the
+same wherever it stands. An image's reference is a segment too, whose ids are the image's run. The token cache holds
 three kinds of `Piece`:
 
-- A stretch, under the digest of its text.
-- A piece of a long stretch, under the digest of the text around it. Such a stretch may grow from step to step, for
+- A segment, under the digest of its text.
+- A piece of a long segment, under the digest of the text around it. Such a segment may grow from step to step, for
   example if the template has no special tokens.
-- The model's own ids for the stretches of an answer, under the digest of the whole prompt up to the answer's end. They
+- The model's own ids for the segments of an answer, under the digest of the whole prompt up to the answer's end. They
   take precedence, because the workers hold their KV cache (`chat_prompt`).
 """
 
@@ -28,19 +28,19 @@ from segue_ingress.templates.images import REFERENCE, reference
 from segue_ingress.tokenizing.token_cache import CacheScope, ScopeTable, TokenCache
 from segue_ingress.tokenizing.tokenizer import ModelTokenizer, Piece, Span
 
-_MAX_STRETCHES = 1 << 14  # Lookups run on the event loop. The rest of a text becomes one long stretch.
+_MAX_SEGMENTS = 1 << 14  # Lookups run on the event loop. The rest of a text becomes one long segment.
 
 
 @dataclass(frozen=True)
-class Stretches:
-    """A text and its stretches.
+class Segments:
+    """A text and its segments.
 
     Attributes:
         text: The rendered prompt, with its marks.
-        bounds: The position at which each stretch starts, and then the text's length.
-        digests: The digest of each stretch.
+        bounds: The position at which each segment starts, and then the text's length.
+        digests: The digest of each segment.
         prefixes: For each of `bounds`, a digest of the tokenizer and of all text before it.
-        images: The images, by the digests of their stretches.
+        images: The images, by the digests of their segments.
     """
 
     text: str
@@ -52,9 +52,9 @@ class Stretches:
     @classmethod
     def split(
         cls, text: str, pattern: re.Pattern[str] | None, tokenizer_digest: bytes, images: Sequence[Image] = ()
-    ) -> Stretches:
+    ) -> Segments:
         """Cut `text` before each match of a tokenizer's `split_pattern`, and around the references to `images`."""
-        matches = islice(pattern.finditer(text), _MAX_STRETCHES) if pattern else ()
+        matches = islice(pattern.finditer(text), _MAX_SEGMENTS) if pattern else ()
         bounds = [0, *filter(None, map(re.Match.start, matches)), len(text)]
         if images:
             bounds = sorted({*bounds, *(edge for match in REFERENCE.finditer(text) for edge in match.span())})
@@ -70,7 +70,7 @@ class Stretches:
 
 @dataclass(frozen=True)
 class JoinedIds:
-    """The ids of a text, and the positions in them at which the last answer ends and the last stretch starts."""
+    """The ids of a text, and the positions in them at which the last answer ends and the last segment starts."""
 
     ids: TokenIds
     answer_end: int
@@ -83,15 +83,15 @@ def text_digest(text: str) -> bytes:
 
 
 def link(prefix: bytes, digest: bytes) -> bytes:
-    """Extend a chain of digests. The result is longer than the key of a stretch or piece, so it never equals one."""
+    """Extend a chain of digests. The result is longer than the key of a segment or piece, so it never equals one."""
     return blake2b(prefix + digest, digest_size=24).digest()
 
 
-async def encode_stretches(
+async def encode_segments(
     tokenizer: ModelTokenizer,
     cache: TokenCache,
     scope: CacheScope,
-    stretches: Stretches,
+    segments: Segments,
     answers: Mapping[int, Piece],
     meter: PromptMeter | None,
 ) -> JoinedIds:
@@ -101,29 +101,29 @@ async def encode_stretches(
         tokenizer: The model's tokenizer.
         cache: The cache, which receives the new ids.
         scope: The tenant's partition of the cache.
-        stretches: The text.
+        segments: The text.
         answers: The model's own ids, by the index of the bound at which they end.
         meter: Counts the ids before they are joined.
 
     Raises:
         ApiError: As `ModelTokenizer.encode`.
     """
-    text, bounds, table = stretches.text, stretches.bounds, cache.table(scope)
+    text, bounds, table = segments.text, segments.bounds, cache.table(scope)
     # The text is walked from its end, where the keys of answers are. Its start is thus evicted last.
     parts: list[bytes] = []
-    missing: list[tuple[int, int]] = []  # The index of a part, and that of its stretch.
+    missing: list[tuple[int, int]] = []  # The index of a part, and that of its segment.
     new_images: list[tuple[int, int]] = []
-    after_answer, index = None, len(stretches.digests)
+    after_answer, index = None, len(segments.digests)
     while index:
-        if parts and (answer := answers.get(index) or table.get(stretches.prefixes[index], Piece)):
+        if parts and (answer := answers.get(index) or table.get(segments.prefixes[index], Piece)):
             after_answer = after_answer or len(parts)
             parts.append(answer.ids.data)
             index = bisect_left(bounds, bounds[index] - answer.length)
             continue
         index -= 1
-        piece = table.get(digest := stretches.digests[index], Piece)
+        piece = table.get(digest := segments.digests[index], Piece)
         if piece is None:
-            (new_images if digest in stretches.images else missing).append((len(parts), index))
+            (new_images if digest in segments.images else missing).append((len(parts), index))
         parts.append(piece.ids.data if piece else b"")
     if meter is not None:
         meter.add(_count_ids(parts))
@@ -131,8 +131,8 @@ async def encode_stretches(
     for part, index in new_images:
         if tokenizer.image_rule is None:
             raise unavailable("The model's workers were replaced by ones that take only text: retry the request.")
-        run = _image_run(tokenizer.image_rule, stretches.images[stretches.digests[index]], meter)
-        cache.put(scope, stretches.digests[index], Piece(run, bounds[index + 1] - bounds[index]))
+        run = _image_run(tokenizer.image_rule, segments.images[segments.digests[index]], meter)
+        cache.put(scope, segments.digests[index], Piece(run, bounds[index + 1] - bounds[index]))
         parts[part] = run.data
 
     missing.reverse()
@@ -141,7 +141,7 @@ async def encode_stretches(
     for (part, index), (pieces, rest), more in zip(missing, known, encoded, strict=True):
         parts[part] = b"".join(piece.ids.data for piece in pieces + more)
         if len(pieces + more) < 2 or not _put_pieces(cache, scope, text, rest, more):
-            cache.put(scope, stretches.digests[index], Piece(TokenIds.from_bytes(parts[part]), rest.end - rest.origin))
+            cache.put(scope, segments.digests[index], Piece(TokenIds.from_bytes(parts[part]), rest.end - rest.origin))
 
     ids = TokenIds.from_bytes(b"".join(reversed(parts)))
     answer_end = len(ids) - _count_ids(parts[:after_answer])
@@ -159,7 +159,7 @@ def _image_run(rule: ImageRule, image: Image, meter: PromptMeter | None) -> Toke
 
 
 def _known_pieces(table: ScopeTable, text: str, span: Span, meter: PromptMeter | None) -> tuple[list[Piece], Span]:
-    """Return the cached pieces with which a stretch begins, and the rest of it."""
+    """Return the cached pieces with which a segment begins, and the rest of it."""
     pieces = []
     while span.start < span.end and (piece := table.get(_piece_key(text, span), Piece)):
         if meter is not None:
