@@ -68,12 +68,21 @@ SYSTEMS = ("segue", "dynamo", "segue-tls", "segue-traced", "segue-images")
 IMAGE_CASES = ("step", "screenshot_step")
 VISION = VISION_FAMILIES["qwen"]
 PREFILL_MS = 0.002  # For each token. If prefill were free, a router would have no reason to prefer a cached prefix.
-STEP_MS, LANES, MAX_CONTEXT = 20, 128, 131_072
-TOOLS, EARLIER_CALLS, STEPS, STEP_TOKENS = 16, 140, 5, 16
+STEP_MS = 20
+LANES = 128
+MAX_CONTEXT = 131_072
+TOOLS = 16
+EARLIER_CALLS = 140
+STEPS = 5
+STEP_TOKENS = 16
 BUSY_AGENTS = 8
-SCREENSHOTS, SCREENSHOT_BYTES, SCREEN = 50, 450_000, (1_280, 720)
-STREAMS, STREAM_TOKENS = 128, 400
-PAUSE_S, IDLE_S = 0.3, 2.0
+SCREENSHOTS = 50
+SCREENSHOT_BYTES = 450_000
+SCREEN = (1_280, 720)
+STREAMS = 128
+STREAM_TOKENS = 400
+PAUSE_S = 0.3
+IDLE_S = 2.0
 SETTLE_S = 1.5  # Long enough for checkpoints and batched records to be written.
 WARM_UP_S = 10.0  # Long enough for the history's chunks to be stored.
 MAX_COMPUTED_TOKENS = 1_024  # A step that computes more has missed the prefix cache.
@@ -109,7 +118,8 @@ class System:
     def cpu_ms(self) -> Iterator[dict[str, float]]:
         """Yield a dictionary that afterwards holds each service's CPU time beyond its idle use."""
         used: dict[str, float] = {}
-        before, started = self._total_ms(), time.perf_counter()
+        before = self._total_ms()
+        started = time.perf_counter()
         yield used
         elapsed_s = time.perf_counter() - started
         for name, total in self._total_ms().items():
@@ -118,7 +128,8 @@ class System:
 
     async def measure_idle(self) -> None:
         """Set the idle use to the median of three periods, because one of them may hold a rare task."""
-        self.idle_ms_per_s, periods = {}, []
+        self.idle_ms_per_s = {}
+        periods = []
         for _ in range(3):
             with self.cpu_ms() as used:
                 await asyncio.sleep(IDLE_S)
@@ -220,11 +231,13 @@ async def start(name: str, state: Path) -> AsyncIterator[System]:
         if name == "segue-traced":
             collector = await stack.enter_async_context(otlp_receiver())
             spec = replace(spec, otlp_endpoint=collector.endpoint)
-        image_log, hooks = None, {}
+        image_log = None
+        hooks = {}
         if name == "segue-images":
             (model / "rule.json").write_text(json.dumps(asdict(VISION.rule)))
             path = [str(Path(__file__).parent / "support/image_hooks"), *filter(None, [os.getenv("PYTHONPATH")])]
-            image_log, hooks = model / "events", {"PYTHONPATH": os.pathsep.join(path), "IMAGE_HOOKS_FOLDER": str(model)}
+            image_log = model / "events"
+            hooks = {"PYTHONPATH": os.pathsep.join(path), "IMAGE_HOOKS_FOLDER": str(model)}
         with patch.dict(os.environ, hooks):
             cluster = await stack.enter_async_context(run_cluster(spec, sink))
         services = {
@@ -255,7 +268,8 @@ def make_tool(rng: random.Random, index: int) -> Json:
 
 def tool_turn(rng: random.Random, text: str, result_words: int, *, calls: bool = True) -> list[Json]:
     """Return an assistant's message and the tool result that follows it."""
-    call_id, arguments = f"call_{rng.getrandbits(48):x}", json.dumps({"path": "/".join(rng.choices(WORDS, k=3))})
+    call_id = f"call_{rng.getrandbits(48):x}"
+    arguments = json.dumps({"path": "/".join(rng.choices(WORDS, k=3))})
     call = {"id": call_id, "type": "function", "function": {"name": "tool_0", "arguments": arguments}}
     return [
         {"role": "assistant", "content": text, **({"tool_calls": [call]} if calls else {})},
@@ -276,7 +290,8 @@ def with_screenshots(history: Json, rng: random.Random) -> Json:
     """Return the history with a screenshot in place of the text of its first tool results."""
     messages = [dict(message) for message in history["messages"]]
     for message in [message for message in messages if message["role"] == "tool"][:SCREENSHOTS]:
-        screen, file = PIL.Image.new("L", SCREEN), io.BytesIO()
+        screen = PIL.Image.new("L", SCREEN)
+        file = io.BytesIO()
         screen.putdata(rng.randbytes(SCREENSHOT_BYTES))  # Noise cannot be compressed, and the black rest is free.
         screen.save(file, "PNG", compress_level=1)
         url = f"data:image/png;base64,{base64.b64encode(file.getvalue()).decode()}"
@@ -369,13 +384,15 @@ async def measure_screenshots(system: System, history: Json, rng: random.Random)
     """Add new screenshots to the history, and return the cost of a step once they are cached, beside its baseline."""
     history = with_screenshots(history, rng)
     await chat(system.address, history, STEP_TOKENS)
-    if (events := system.take_image_events())["upload"] != SCREENSHOTS or events["decode"] < SCREENSHOTS:
+    events = system.take_image_events()
+    if events["upload"] != SCREENSHOTS or events["decode"] < SCREENSHOTS:
         raise RuntimeError(f"{SCREENSHOTS} new screenshots should be decoded, and uploaded once: {events}")
     body = json.dumps(history).encode()
     baselines = [parse_and_hash_ms(body) for _ in range(STEPS)]
     figures = await measure_steps(system, history, rng, rewrite=False)
     baselines += [parse_and_hash_ms(body) for _ in range(STEPS)]
-    if events := system.take_image_events():
+    events = system.take_image_events()
+    if events:
         raise RuntimeError(f"cached screenshots were decoded or uploaded again: {events}")
     return figures | {
         "body_mb": len(body) / 1e6,

@@ -43,8 +43,10 @@ from segue_cli.embedded.children import Supervisor
 from segue_cli.embedded.cluster import Cluster, ClusterSpec, run_cluster
 from segue_cli.embedded.polling import poll
 
-FAST_TOKENS_PER_S, SLOW_TOKENS_PER_S = 20, 5
-DELAY_ANSWERS, DELAY_TOKENS = 5, 25
+FAST_TOKENS_PER_S = 20
+SLOW_TOKENS_PER_S = 5
+DELAY_ANSWERS = 5
+DELAY_TOKENS = 25
 MAX_TOKENS = 30_000  # No response gets this far before it is cancelled.
 MAX_CONTEXT = 1 << 19  # The echo engine's KV cache holds four contexts.
 SPILL_INTERVAL_S = 20.0
@@ -86,13 +88,15 @@ class Stream:
 
     async def read(self, base_url: str, path: str, body: Json | None = None) -> None:
         """Read a stream to its end. An HTTP library would take as much CPU as the cluster, so this reads the socket."""
-        url, content = urlsplit(base_url), json.dumps(body).encode() if body else b""
+        url = urlsplit(base_url)
+        content = json.dumps(body).encode() if body else b""
         head = f"{'POST' if body else 'GET'} {url.path}{path} HTTP/1.1\r\nhost: localhost\r\n"
         head += f"content-type: application/json\r\ncontent-length: {len(content)}\r\n\r\n"
         reader, writer = await asyncio.open_connection(url.hostname, url.port)
         with closing(writer):
             writer.write(head.encode() + content)
-            if not (status := await reader.readuntil(b"\r\n\r\n")).startswith(b"HTTP/1.1 200"):
+            status = await reader.readuntil(b"\r\n\r\n")
+            if not status.startswith(b"HTTP/1.1 200"):
                 raise RuntimeError(f"a stream was refused: {status + await reader.read(1_000)!r}")
             rest = b""
             while size := int(await reader.readuntil(b"\r\n"), 16):
@@ -103,7 +107,8 @@ class Stream:
 
     def _add(self, events: Iterable[bytes], now: float) -> None:
         for event in events:
-            if not (number := re.search(rb'"sequence_number":(\d+)', event)):
+            number = re.search(rb'"sequence_number":(\d+)', event)
+            if not number:
                 continue
             if int(number[1]) != self.events:
                 raise RuntimeError(f"expected event {self.events}, but got {event!r}")
@@ -155,7 +160,8 @@ class Bench:
             yield streams
             deadline.reschedule(asyncio.get_running_loop().time() + TIMEOUT_S)
             await for_each(streams, lambda stream: self.post(1, f"/responses/{stream.response['id']}/cancel"))
-        if (statuses := {stream.response["status"] for stream in streams}) != {"cancelled"}:
+        statuses = {stream.response["status"] for stream in streams}
+        if statuses != {"cancelled"}:
             raise RuntimeError(f"some responses ended before they were cancelled: {statuses}")
 
     async def check_holds(self, index: int, count: int) -> None:
@@ -216,7 +222,8 @@ async def wait_for_tokens(streams: Sequence[Stream], tokens: int) -> None:
 
 async def stream_both_ways(bench: Bench) -> tuple[Stream, Stream, Stream]:
     """Return one answer as read in the foreground, on the background response's holder, and on the other ingress."""
-    urls, body = bench.cluster.base_urls, REQUEST | {"max_output_tokens": DELAY_TOKENS, "stream": True}
+    urls = bench.cluster.base_urls
+    body = REQUEST | {"max_output_tokens": DELAY_TOKENS, "stream": True}
     streams = foreground, local, remote = Stream(), Stream(), Stream()
     async with asyncio.timeout(TIMEOUT_S), asyncio.TaskGroup() as tasks:
         tasks.create_task(foreground.read(urls[0], "/responses", body))
@@ -293,9 +300,11 @@ async def measure_steady_state(bench: Bench, count: int, windows: int) -> list[F
     async with bench.running(count, min_tokens=1) as streams:
         await asyncio.sleep(SPILL_INTERVAL_S)
         for _ in range(windows):
-            started, before = time.monotonic(), await read_totals(bench, streams)
+            started = time.monotonic()
+            before = await read_totals(bench, streams)
             await asyncio.sleep(SPILL_INTERVAL_S)
-            elapsed_s, after = time.monotonic() - started, await read_totals(bench, streams)
+            elapsed_s = time.monotonic() - started
+            after = await read_totals(bench, streams)
             results.append({name: (after[name] - before[name]) / elapsed_s for name in after})
             await bench.check_holds(0, count)
             fewest = min(sum(at > started for at in stream.token_times) for stream in streams)

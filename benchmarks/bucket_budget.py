@@ -25,12 +25,15 @@ CHUNK_TOKENS = 256
 SSD_BYTES_PER_GPU = 120 * GIB
 
 # One H100. The memory is the part that the engine may use.
-FLOPS, MEMORY_BYTES, MEMORY_BYTES_PER_S = 4e14, 72e9, 2.5e12
+FLOPS = 4e14
+MEMORY_BYTES = 72e9
+MEMORY_BYTES_PER_S = 2.5e12
 
 # AWS's list prices. A HEAD costs as much as a GET, and a DELETE is free.
 GPU_DOLLARS_PER_S = 6.88 / 3_600
 DOLLARS_PER_BYTE_DAY = 0.022 / 30 / GIB
-PUT_DOLLARS, GET_DOLLARS = 5e-6, 4e-7
+PUT_DOLLARS = 5e-6
+GET_DOLLARS = 4e-7
 
 HEADS_PER_UPLOAD = 2.5
 GETS_PER_RESTORE = 5
@@ -65,7 +68,8 @@ class Traffic:
 
     def __init__(self, requests: Sequence[TraceRequest], model: Model) -> None:
         last_use_s: dict[int, float] = {}
-        pauses_s, starts = [], []
+        pauses_s = []
+        starts = []
         for request in requests:
             for index, block in enumerate(request.blocks[: request.input_tokens // BLOCK_TOKENS]):
                 pauses_s.append(request.arrival_ms / 1e3 - last_use_s.get(block, -np.inf))
@@ -93,7 +97,8 @@ class Traffic:
 
     def per_gpu_day(self, budget_bytes: int) -> dict[str, float]:
         """Return the costs and the saving. A block that is needed after its eviction is uploaded again."""
-        history_s, traces_per_day = self.history_s(budget_bytes), DAY_S / self._busy_s
+        history_s = self.history_s(budget_bytes)
+        traces_per_day = DAY_S / self._busy_s
         is_wanted = np.isfinite(self._pauses_s) & (self._pauses_s > self._local_s)
         is_stored = self._pauses_s <= history_s
         uploads, restores = (

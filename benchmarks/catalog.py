@@ -41,7 +41,8 @@ CHUNKS_PER_WORKER = 48
 CHUNKS_PER_CALL = (1, 16)
 """A worker sends the chunks that are ready, up to 16, so its calls grow when the catalog falls behind."""
 CHUNKS_PER_CONVERSATION = 250
-GROUP, OBJECT_BYTES = "full-kv8-d128-bfloat16", 33_560_912
+GROUP = "full-kv8-d128-bfloat16"
+OBJECT_BYTES = 33_560_912
 """Those of an 8B model."""
 OWNER = hex_id(16)
 BATCH_KEYS = 1_000
@@ -50,7 +51,8 @@ BATCH_KEYS = 1_000
 async def fill(setup: RunningCatalog, fingerprint: str, count: int, used_ms: int, *, with_objects: bool) -> None:
     """Write the records of conversations with `count` chunks in all, and optionally a one-byte object for each."""
     for positions in batched(range(count), CHUNKS_PER_CONVERSATION):
-        records, parent = [], os.urandom(32)
+        records = []
+        parent = os.urandom(32)
         for index in range(len(positions)):
             chunk = chunks_pb2.StoredChunk(
                 fingerprint=bytes.fromhex(fingerprint), parent=parent, start=index * 256, end=index * 256 + 256
@@ -73,7 +75,8 @@ def peak_mib(pid: int | None) -> int:
 
 async def lookup_ms(setup: RunningCatalog, stub: CatalogStub, fingerprint: str) -> float:
     """Time the first lookup of a new chain."""
-    tenant, tokens = Tenant(fingerprint), make_tokens(range(LOOKUP_CHUNKS))
+    tenant = Tenant(fingerprint)
+    tokens = make_tokens(range(LOOKUP_CHUNKS))
     chunks = tenant.chain(tokens)
     await setup.write_records(tenant, chunks)
     request = tenant.lookup(tokens)
@@ -114,7 +117,8 @@ async def publish_round(
         for tokens, chain in zip(prompts, chains, strict=True)
     ]
     count = WORKERS * CHUNKS_PER_WORKER
-    before, started = {name: cpu_seconds(pid) for name, pid in pids.items()}, time.perf_counter()
+    before = {name: cpu_seconds(pid) for name, pid in pids.items()}
+    started = time.perf_counter()
     await gather(map(checkpoint, calls))
     return {"published_chunks_per_s": count / (time.perf_counter() - started)} | {
         f"{name}_cpu_ms_per_chunk": (cpu_seconds(pid) - before[name]) * 1e3 / count for name, pid in pids.items()
@@ -123,7 +127,8 @@ async def publish_round(
 
 async def collection_round(stub: CatalogStub, pids: Mapping[str, int | None], records: int) -> dict[str, float]:
     """Time a collection that reads every record and finds nothing due."""
-    before, started = {name: cpu_seconds(pid) for name, pid in pids.items()}, time.perf_counter()
+    before = {name: cpu_seconds(pid) for name, pid in pids.items()}
+    started = time.perf_counter()
     totals = (await job_result(stub.CollectGarbage(maintenance_pb2.CollectGarbageRequest()))).totals
     assert totals.chunks_examined >= records and not totals.chunks_removed
     cpu_s = {f"{name}_cpu_s": cpu_seconds(pid) - before[name] for name, pid in pids.items()}
@@ -152,7 +157,8 @@ async def time_eviction(address: ServiceAddress, setup: RunningCatalog, count: i
     async for _ in poll("eviction ends", timeout_s=600, interval_s=0.1):
         if await count_chunks(setup) <= remaining:
             break
-    scan_s, s_per_chunk = scanned - started, (time.perf_counter() - scanned) / count
+    scan_s = scanned - started
+    s_per_chunk = (time.perf_counter() - scanned) / count
     return {"scan_s": scan_s, "sustained_per_s": 1 / (s_per_chunk + scan_s / (remaining * PLAN_FRACTION))}
 
 
@@ -170,7 +176,8 @@ def spreads(samples: Sequence[Mapping[str, float]]) -> dict[str, object]:
 
 
 async def measure(folder: Path, records: int, rounds: int) -> dict[str, object]:
-    etcd, s3 = EtcdServer.in_dir(folder / "etcd"), MinioServer.in_dir(folder / "s3")
+    etcd = EtcdServer.in_dir(folder / "etcd")
+    s3 = MinioServer.in_dir(folder / "s3")
     address = ServiceAddress.allocate()
     async with Supervisor() as supervisor:
         etcd_process, s3_process = await gather(supervisor.start(server.spec()) for server in (etcd, s3))
@@ -196,7 +203,8 @@ async def measure(folder: Path, records: int, rounds: int) -> dict[str, object]:
                     samples.append(
                         await publish_round(setup, stub, fingerprint, size, pids | {"minio": s3_process.pid})
                     )
-            peaks, evictions = [peak_mib(process.pid)], []
+            peaks = [peak_mib(process.pid)]
+            evictions = []
             remaining = await count_chunks(setup)
             budget = math.ceil(remaining / TARGET_RATIO)
             evicted = budget - remaining + min(records, BATCH_KEYS)

@@ -47,7 +47,8 @@ async def measure(folder: Path, args: argparse.Namespace) -> dict[str, object]:
     async with AsyncExitStack() as stack:
         scratch = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="segue-checkpoint-")))
         supervisor = stack.enter_context(BackgroundSupervisor())
-        etcd, s3 = EtcdServer.in_dir(scratch / "etcd"), MinioServer.in_dir(scratch / "s3")
+        etcd = EtcdServer.in_dir(scratch / "etcd")
+        s3 = MinioServer.in_dir(scratch / "s3")
         for server in (etcd, s3):
             supervisor.start(server.spec())
         catalog = catalog_process(etcd.endpoint, s3.service_settings).start()
@@ -55,7 +56,8 @@ async def measure(folder: Path, args: argparse.Namespace) -> dict[str, object]:
         stores = {"catalog": catalog.wait_ready().target, **s3.service_settings}
         modes = {"off": run_worker(folder), "on": run_worker(folder, stores, chunk_dir=scratch / "on")}
         workers = {mode: await stack.enter_async_context(context) for mode, context in modes.items()}
-        text, gaps = PromptGenerator(folder, seed=38), defaultdict(list)
+        text = PromptGenerator(folder, seed=38)
+        gaps = defaultdict(list)
         for _ in range(args.rounds):
             prompts = [text.prompt(args.prompt_tokens) for _ in range(args.lanes)]
             for mode, worker in workers.items():

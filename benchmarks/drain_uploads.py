@@ -38,7 +38,8 @@ class Sink(ThreadingHTTPServer):
 
     def __init__(self, bytes_per_s: float, latency_s: float) -> None:
         super().__init__(("127.0.0.1", 0), _Handler)
-        self.bytes_per_s, self.latency_s = bytes_per_s, latency_s
+        self.bytes_per_s = bytes_per_s
+        self.latency_s = latency_s
         self.writes: list[str] = []
 
 
@@ -51,7 +52,9 @@ class _Handler(BaseHTTPRequestHandler):
         self._respond(404, b"")
 
     def do_PUT(self) -> None:
-        started, size, block = time.monotonic(), int(self.headers["Content-Length"]), memoryview(bytearray(MIB))
+        started = time.monotonic()
+        size = int(self.headers["Content-Length"])
+        block = memoryview(bytearray(MIB))
         for offset in range(0, size, MIB):
             received = offset + self.rfile.readinto(block[: size - offset])
             time.sleep(max(0.0, started + received / self.server.bytes_per_s - time.monotonic()))

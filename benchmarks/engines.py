@@ -128,7 +128,8 @@ async def start(
     system: str, settings: Settings, folder: Path, http: httpx2.AsyncClient, stack: AsyncExitStack
 ) -> Server:
     """Start a system, and leave it to `stack` to stop it."""
-    sink, model = stack.enter_context(log_file(f"engines-{system}")), served_name(settings.model)
+    sink = stack.enter_context(log_file(f"engines-{system}"))
+    model = served_name(settings.model)
     context = max(settings.long_tokens, settings.prefill_tokens) + settings.output_tokens + 256
     worker = {
         "dtype": "float32",
@@ -159,7 +160,8 @@ async def start(
 
 async def measure_round(server: Server, settings: Settings, text: PromptGenerator) -> dict[str, float]:
     """Measure every metric once."""
-    client, output_tokens = server.client, settings.output_tokens
+    client = server.client
+    output_tokens = settings.output_tokens
     single = await client.complete(text.prompt(SHORT_PROMPT_TOKENS), output_tokens)
     await server.settle()
     batch = await asyncio.gather(
@@ -189,7 +191,8 @@ async def longest_gap_ms(client: Client, short_prompt: list[int], long_prompt: l
     arrivals_s: asyncio.Queue[float | None] = asyncio.Queue()
 
     async def next_arrival_s() -> float:
-        if (arrival_s := await arrivals_s.get()) is None:
+        arrival_s = await arrivals_s.get()
+        if arrival_s is None:
             raise RuntimeError(f"a stream of {length} tokens ended before the prefill beside it")
         return arrival_s
 

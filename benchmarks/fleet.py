@@ -56,7 +56,9 @@ class RouterProcess:
     """Reads the figures of a running router."""
 
     def __init__(self, pid: int, address: ServiceAddress, stub: router_pb2_grpc.RouterStub) -> None:
-        self._pid, self._address, self._stub = pid, address, stub
+        self._pid = pid
+        self._address = address
+        self._stub = stub
 
     def cpu_s(self) -> float:
         return cpu_seconds(self._pid)
@@ -66,7 +68,8 @@ class RouterProcess:
 
     async def cores(self, seconds: float) -> float:
         """Return the router's average CPU use over the next `seconds`."""
-        started, used = time.monotonic(), self.cpu_s()
+        started = time.monotonic()
+        used = self.cpu_s()
         await asyncio.sleep(seconds)
         return (self.cpu_s() - used) / (time.monotonic() - started)
 
@@ -179,7 +182,8 @@ async def measure(
 async def run(args: argparse.Namespace) -> dict[str, float]:
     """Start the fleet and the router, and return the figures."""
     async with AsyncExitStack() as stack:
-        catalog, sent = await stack.enter_async_context(fake_catalog(Transport())), Counter[str]()
+        catalog = await stack.enter_async_context(fake_catalog(Transport()))
+        sent = Counter[str]()
         progress(f"filling the caches of {args.workers} workers")
         workers = []
         for number in range(args.workers):

@@ -30,15 +30,18 @@ StartServer = Callable[[Path, str, str], AbstractAsyncContextManager[Server]]
 
 SIDES: dict[str, StartServer] = {"segue": servers.segue, "stock": servers.stock}
 CONVERSATIONS = 20
-TURNS, TURN_TOKENS = 4, 8_000
+TURNS = 4
+TURN_TOKENS = 8_000
 STORED_PROMPT_TOKENS = 8_200
 CLIENTS = 192  # More than either server can run at once.
 MEASURED_TOKENS = (20_000, 120_000)
-LONG_PROMPT_TOKENS, LONG_ANSWER_TOKENS = 2_000, 6_000
+LONG_PROMPT_TOKENS = 2_000
+LONG_ANSWER_TOKENS = 6_000
 SMALL_GPU_CLIENTS = 40
 SMALL_GPU_REQUESTS = {"burst": 40, "sustained": 110}
 SMALL_GPU_ANSWER_TOKENS = (300, 1_200)
-STREAMS, STREAM_TOKENS = 128, 60
+STREAMS = 128
+STREAM_TOKENS = 60
 ARRIVING_ANSWER_TOKENS = (50, 250)
 GRAMMAR = 'start: /[^"]*/'
 STEP_S = 0.02  # Both servers compute masks while the GPU runs, so these steps must take time.
@@ -114,7 +117,8 @@ async def step_cpu_ms(server: Server, tokens: int, requests: Awaitable[object]) 
 
     The first time is that of the engine core's process, and the second that of this one.
     """
-    marks, first = [], server.gpu.totals["generated_tokens"]
+    marks = []
+    first = server.gpu.totals["generated_tokens"]
 
     async def mark(_step: Step) -> None:
         generated = server.gpu.totals["generated_tokens"] - first

@@ -120,8 +120,11 @@ class Workload:
     """Drives one system. The seeds give every system the same texts, pauses and order."""
 
     def __init__(self, settings: Settings, folder: Path, fleet: Fleet, client: Client) -> None:
-        self._settings, self._fleet, self._client = settings, fleet, client
-        self._text, self._rng = PromptGenerator(folder, seed=1), random.Random(1)
+        self._settings = settings
+        self._fleet = fleet
+        self._client = client
+        self._text = PromptGenerator(folder, seed=1)
+        self._rng = random.Random(1)
         self._system_prompt = self._passage(settings.system_tokens)
         self._agents: list[Agent] = []
         self._steps: list[Step] = []
@@ -157,7 +160,8 @@ class Workload:
 
     async def _lose_node(self) -> None:
         """Lose the node that streams the first answer. The other agents wait for that, so it has exactly one stream."""
-        script, streaming = self._script(self._settings.node_loss_steps), asyncio.Event()
+        script = self._script(self._settings.node_loss_steps)
+        streaming = asyncio.Event()
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._run(script, 1, lambda _: streaming.set()))
             await streaming.wait()
@@ -171,7 +175,8 @@ class Workload:
 
     def _script(self, steps: int) -> Script:
         """Give every agent `steps` steps, in an order that is shuffled for each."""
-        settings, rng = self._settings, self._rng
+        settings = self._settings
+        rng = self._rng
         order = [agent for _ in range(steps) for agent in rng.sample(self._agents, len(self._agents))]
         results = [self._passage(round(settings.tool_tokens * rng.uniform(0.5, 1.5))) for _ in order]
         return list(zip(order, [settings.pause_s * rng.uniform(0.5, 1.5) for _ in order], results, strict=True))
@@ -194,7 +199,8 @@ class Workload:
 
     async def _step(self, agent: Agent, text: str, on_token: OnToken | None) -> None:
         """Extend a history and request its next answer. As agents do, send it again if the stream breaks."""
-        prompt, length = agent.history + text, self._settings.answer_tokens
+        prompt = agent.history + text
+        length = self._settings.answer_tokens
         first = await self._client.attempt(prompt, length, on_token)
         stream = await self._client.complete(prompt, length, on_token) if first.error else first
         agent.history = prompt + stream.text
@@ -280,7 +286,8 @@ async def measure(systems: Sequence[str], conditions: Sequence[str], settings: S
     Any error counts as that system's failure, because the others' rounds take minutes and can only be compared within
     one run. Its traceback is printed, and the benchmark exits with an error.
     """
-    workloads, problems = {}, []
+    workloads = {}
+    problems = []
     async with http_client() as http, AsyncExitStack() as stack:
         for system in systems:
             progress(f"{SYSTEMS[system]}: starting")

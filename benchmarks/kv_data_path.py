@@ -129,7 +129,9 @@ class Meter:
     @contextmanager
     def timed(self, name: str) -> Iterator[None]:
         Path("/proc/self/clear_refs").write_text("5")  # This resets the peak to the current size.
-        resident, before, started = peak_resident_bytes(), self._cpu_seconds(), time.perf_counter()
+        resident = peak_resident_bytes()
+        before = self._cpu_seconds()
+        started = time.perf_counter()
         yield
         seconds = time.perf_counter() - started
         used = {role: total - before[role] for role, total in self._cpu_seconds().items()}
@@ -156,7 +158,9 @@ async def until(condition: Callable[[], object]) -> None:
 @contextmanager
 def after_calls(target: object, method: str, count: int) -> Iterator[Awaitable[None]]:
     """Yield an awaitable for the end of `count` calls of a method, on any thread. Polling would cost CPU time."""
-    original, ended, done = getattr(target, method), itertools.count(1), Future[None]()
+    original = getattr(target, method)
+    ended = itertools.count(1)
+    done = Future[None]()
 
     def counted(*args: object, **options: object) -> object:
         try:
@@ -206,7 +210,8 @@ class Rig:
 
     async def capture(self) -> None:
         """Capture the prompt with a new checkpointer. Its ranges stay unsettled, so that they can be captured again."""
-        tiers, layout = self.storage.tiers, self.engine.describe().layout
+        tiers = self.storage.tiers
+        layout = self.engine.describe().layout
         self._empty_ram()
         with patch.object(tiers.local, "ssd", None), patch.object(self.engine, "settle_checkpoint"):
             counts = self.storage.counts.checkpoint
@@ -252,7 +257,8 @@ class Rig:
         store = self.storage.tiers.store
 
         def upload(cached: BorrowedObject) -> Receipt:
-            key, stored = cached.key, store.put(cached.key, [cached.view.data], timeout_s=TIMEOUT_S)
+            key = cached.key
+            stored = store.put(cached.key, [cached.view.data], timeout_s=TIMEOUT_S)
             assert stored.created
             return Receipt(key.group, store.bucket, key.text, cached.size, key.content_id)
 
@@ -265,7 +271,8 @@ class Rig:
         await self.meter.baseline("s3_store", self.baselines.upload)
 
     async def restore_from_each_tier(self) -> None:
-        local, baselines = self.storage.tiers.local, self.baselines
+        local = self.storage.tiers.local
+        baselines = self.baselines
         await self._restore("ssd_restore", Tier.SSD, baselines.restore_from_files)
         with patch.object(local, "ssd", None):
             sizes = [receipt.size for receipt in self._receipts]
@@ -281,7 +288,9 @@ class Rig:
             )
             for part, receipt in zip(self._ranges, self._receipts, strict=True)
         ]
-        engine, last, assignment = self.engine, self._ranges[-1], next(self._assignments)
+        engine = self.engine
+        last = self._ranges[-1]
+        assignment = next(self._assignments)
         engine.purge(last.owner)  # This empties the device.
         if tier is not Tier.RAM:
             self._empty_ram()
@@ -304,7 +313,8 @@ class Rig:
 
 def measure_lmcache(meter: Meter, chunks: int, scratch: Path) -> None:
     """Store and load as many bytes with LMCache's native file adapter, after its own round of warm-up."""
-    folder, report = scratch / "lmcache", scratch / "lmcache.json"
+    folder = scratch / "lmcache"
+    report = scratch / "lmcache.json"
     for name, options in LMCACHE_ADAPTERS.items():
         adapter = json.dumps({"type": "fs_native", "base_path": str(folder), **options})
         command = [str(LMCACHE), "bench", "l2", "--l2-adapter", adapter, "--format=json", f"--output={report}"]
@@ -369,9 +379,11 @@ async def open_rig(name: str, chunks: int, scratch: Path, services: Services, st
         open_peer=partial(open_channel, transport=services.transport, server=Role.WORKER),
     )
     stack.push_async_callback(storage.aclose)
-    pids, copy_threads = {"worker": [os.getpid()], "minio": [services.minio_pid]}, machine.usable_cores()
+    pids = {"worker": [os.getpid()], "minio": [services.minio_pid]}
+    copy_threads = machine.usable_cores()
     if isinstance(engine, VllmEngine):
-        pids["vllm"], copy_threads = [engine.process.pid, *descendants(engine.process.pid)], COPY_THREADS
+        pids["vllm"] = [engine.process.pid, *descendants(engine.process.pid)]
+        copy_threads = COPY_THREADS
     (files := scratch / "bare").mkdir()
     copy_threads = min(copy_threads, settings.restore.concurrent_loads)
     baselines = Baselines(chunks, CHUNK_BYTES, settings, copy_threads, files, services.minio, settings.s3.ca_file)
@@ -443,7 +455,8 @@ def summarize(row: str, samples: dict[str, list[Sample]], gigabytes: float) -> d
     summary = describe(own) | {"host_copies": HOST_COPIES[row]}
     summary["memory_growth_mib"] = max(value.growth_bytes for value in own) >> 20
     for rival in ("baseline", *LMCACHE_ADAPTERS):
-        if values := samples.get(f"{row} {rival}"):
+        values = samples.get(f"{row} {rival}")
+        if values:
             ratios = (theirs.seconds / ours.seconds for ours, theirs in zip(own, values, strict=True))
             summary[rival] = describe(values) | {"ratio": spread(ratios)}
     return summary
@@ -502,9 +515,12 @@ def with_https(minio: MinioServer, pki: Pki) -> tuple[ChildSpec, dict[str, str]]
 
 
 async def measure(args: argparse.Namespace, scratch: Path) -> dict[str, dict[str, Any]]:
-    etcd, minio = EtcdServer.in_dir(scratch / "etcd"), MinioServer.in_dir(scratch / "s3")
-    catalog, results = ServiceAddress.allocate(), {}
-    minio_spec, s3_settings = minio.spec(), minio.service_settings
+    etcd = EtcdServer.in_dir(scratch / "etcd")
+    minio = MinioServer.in_dir(scratch / "s3")
+    catalog = ServiceAddress.allocate()
+    results = {}
+    minio_spec = minio.spec()
+    s3_settings = minio.service_settings
     catalog_settings = {"etcd_endpoint": etcd.endpoint}
     worker_settings = {"catalog": catalog.target}
     transport = Transport()

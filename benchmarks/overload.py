@@ -74,7 +74,9 @@ class Clients:
 
     async def open_loop(self, tenant: str, gaps_s: Iterator[float], duration_s: float) -> list[Request]:
         """Send requests at the given intervals. A late request does not delay the following ones."""
-        start, offset_s, sending = time.monotonic(), 0.0, []
+        start = time.monotonic()
+        offset_s = 0.0
+        sending = []
         async with asyncio.TaskGroup() as tasks:
             while (offset_s := offset_s + next(gaps_s)) < duration_s:
                 await asyncio.sleep(start + offset_s - time.monotonic())
@@ -83,7 +85,8 @@ class Clients:
 
     async def closed_loop(self, tenant: str, clients: int, duration_s: float) -> list[Request]:
         """Keep `clients` requests open."""
-        end, requests = time.monotonic() + duration_s, []
+        end = time.monotonic() + duration_s
+        requests = []
 
         async def run_client() -> None:
             while time.monotonic() < end:
@@ -110,7 +113,8 @@ class Clients:
 
 async def _receive(response: httpx2.Response, request: Request) -> None:
     if response.status_code != 200:
-        request.status, request.retry_after_s = str(response.status_code), float(response.headers.get("retry-after", 0))
+        request.status = str(response.status_code)
+        request.retry_after_s = float(response.headers.get("retry-after", 0))
     async for line in response.aiter_lines():
         if line.startswith("data: {"):
             event = json.loads(line.removeprefix("data: "))
@@ -173,7 +177,9 @@ async def measure(clients: Clients, seconds: float, rng: random.Random, statuses
 
 async def run(rounds: int, seconds: float) -> dict[str, object]:
     """Start the cluster and return each figure's spread over the rounds."""
-    rng, statuses, rows = random.Random(0), Counter[str](), []
+    rng = random.Random(0)
+    statuses = Counter[str]()
+    rows = []
     with tempfile.TemporaryDirectory(prefix="segue-bench-") as state:
         keys_file = Path(state) / "keys.json"
         keys_file.write_text(json.dumps({"keys": {key: tenant for tenant, key in KEYS.items()}}))

@@ -400,7 +400,8 @@ def main() -> None:
     args = parser.parse_args()
     results = uvloop.run(measure(args))
     write_report("remote_engine", {**vars(args), "device": DEVICE, **results})
-    if invalid := results.get("resume", {}).get("invalid"):
+    invalid = results.get("resume", {}).get("invalid")
+    if invalid:
         sys.exit(f"these answers do not match their schemas: {invalid}")
 
 

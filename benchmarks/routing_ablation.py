@@ -77,7 +77,8 @@ def main() -> None:
     args = parser.parse_args()
     requests = generate_trace(CHAT, args.requests)
     requests = scale_to_load(requests, args.load, TierSet.LOCAL, workers=8)
-    traces, bursts = {}, {}
+    traces = {}
+    bursts = {}
     for name, ablation in CALIBRATION.items():
         with ablation:
             traces[name] = {error.value: measure_trace(requests, error, args.seeds) for error in Grid.errors}

@@ -37,7 +37,9 @@ from segue_router.routing.fleet import Fleet
 from segue_router.routing.match import make_variant
 from segue_router.routing.planner import plan_request
 
-CHUNKS, SHARED_CHUNKS, NEW_CHUNKS = 370, 80, 3
+CHUNKS = 370
+SHARED_CHUNKS = 80
+NEW_CHUNKS = 3
 GROUP = LayerGroup("full-kv8-d128-bfloat16", tuple(range(32)), 0, 8, 128, "bfloat16")
 MODEL = Model("ab" * 32, (GROUP,), CHUNK_TOKENS, max_context=131_072)
 BYTES_PER_TOKEN = 131_072

@@ -92,7 +92,8 @@ class Comparison:
             await self._clients["segue"].complete(history, 1)
             await self._segue.admin.wait_until_durable(history)
         await self._restart_worker(keep_ssd)
-        rounds, recomputed = [], []
+        rounds = []
+        recomputed = []
         for number, history in enumerate(histories):
             if keep_ssd:
                 await self._segue.admin.wait_until_durable(history, self._worker.target)

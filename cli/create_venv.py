@@ -14,7 +14,8 @@ import sys
 from pathlib import Path
 from types import ModuleType
 
-OLDEST_PYTHON, NEWEST_PYTHON = (3, 11), (3, 14)
+OLDEST_PYTHON = (3, 11)
+NEWEST_PYTHON = (3, 14)
 TORCH_CPU_INDEX = "https://download.pytorch.org/whl/cpu"
 PROBE_TIMEOUT_S = 10.0
 _MARKER = ".made-by-segue"  # Only a folder with this file is ever erased.

@@ -27,7 +27,8 @@ from segue_cli.embedded.cluster import ClusterSpec, run_cluster
 DOCS = Path(__file__).resolve().parent
 PICTURE = DOCS / "images" / "failover.svg"
 DOCUMENT = DOCS.parent / "cli" / "segue_cli" / "demo" / "text.txt"
-COLUMNS, ROWS = 106, 29
+COLUMNS = 106
+ROWS = 29
 CHAT, TOP, SHELL = "%0", "%1", "%2"  # tmux numbers its panes in the order of their creation.
 FIRST_QUESTION = "Where is the lighthouse? Answer in one sentence."
 SECOND_QUESTION = "Tell the story of the clock in one paragraph."

@@ -28,7 +28,8 @@ def stage(root: Path, output: Path) -> None:
     docs = root / "docs"
     config = (docs / "zensical.toml").read_text()
     pages = {path.relative_to(docs).as_posix() for path in docs.rglob("*.md")}
-    if differing := pages ^ {name for name in re.findall(r'"(\S+\.md)"', config) if not name.startswith("repository/")}:
+    differing = pages ^ {name for name in re.findall(r'"(\S+\.md)"', config) if not name.startswith("repository/")}
+    if differing:
         raise ValueError(f"{', '.join(sorted(differing))}: `nav` in docs/zensical.toml must list each page in docs/")
     shutil.rmtree(output, ignore_errors=True)
     output.mkdir(parents=True)

@@ -44,7 +44,8 @@ async def run_dynamo(
 
     As in an echo worker, a step takes `step_ms` if it decodes, plus `prefill_ms` for each prompt token in it.
     """
-    address, profile = ServiceAddress.allocate().target, _write_profile(state, step_ms, prefill_ms)
+    address = ServiceAddress.allocate().target
+    profile = _write_profile(state, step_ms, prefill_ms)
     environment = {
         "HOME": str(state),
         "DYN_FILE_KV": str(state / "discovery"),
@@ -83,7 +84,8 @@ async def run_dynamo(
 def _write_profile(folder: Path, step_ms: float, prefill_ms: float) -> Path:
     """Write a timing table in which a step's duration does not depend on the sequences that it decodes."""
     folder.mkdir()
-    path, sizes = folder / "profile.npz", np.array([0.0, 1e7])
+    path = folder / "profile.npz"
+    sizes = np.array([0.0, 1e7])
     np.savez(
         path,
         prefill_isl=sizes,

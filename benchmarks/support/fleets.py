@@ -79,7 +79,8 @@ class SegueFleet(Fleet):
 
     def __init__(self, cluster: Cluster, admin: AdminClient) -> None:
         self.base_url = cluster.base_url
-        self._cluster, self._admin = cluster, admin
+        self._cluster = cluster
+        self._admin = admin
         self._workers = list(cluster.workers.values())
 
     async def wake(self) -> None:
@@ -100,7 +101,8 @@ class SegueFleet(Fleet):
 
     async def lose(self, node: int) -> None:
         worker = self._workers[node]
-        epoch, restarts = (await describe(worker.target)).endpoint.epoch, worker.child.restarts
+        epoch = (await describe(worker.target)).endpoint.epoch
+        restarts = worker.child.restarts
         signal_trees([worker.child], signal.SIGKILL)
         # The volume is deleted with the cluster's folder, because deleting it now would take time from the other node.
         worker.chunk_dir.rename(worker.chunk_dir.with_name(f"lost-{worker.name}-{restarts}"))
@@ -109,7 +111,8 @@ class SegueFleet(Fleet):
         await self._admin.wait_for_worker(worker.name, newer_than=epoch)
 
     def _children(self) -> Iterable[Child]:
-        cluster, workers = self._cluster, (worker.child for worker in self._workers)
+        cluster = self._cluster
+        workers = (worker.child for worker in self._workers)
         return (cluster.etcd, cluster.s3, cluster.catalog, *cluster.routers, *workers, cluster.ingress)
 
 
@@ -120,7 +123,8 @@ class VllmFleet(Fleet):
         self._router_port, self._metrics_port = free_ports(2)
         self.base_url = f"http://127.0.0.1:{self._router_port}/v1"
         self.supervisor = Supervisor(self._log)
-        self._http, self._sink = http, sink
+        self._http = http
+        self._sink = sink
         self._urls: list[str] = []
         self._nodes: list[list[Child]] = []
         self._lmcache_hits = Counter[str]()
@@ -167,7 +171,8 @@ class VllmFleet(Fleet):
     def _log(self, child: str, line: str) -> None:
         """Count LMCache's hits in its log, because its metrics would cost it CPU time."""
         self._sink(child, line)
-        if match := _LMCACHE_LOOKUP.search(line):
+        match = _LMCACHE_LOOKUP.search(line)
+        if match:
             ram, store = (int(chunks) * VLLM_BLOCK_SIZE for chunks in match.groups())
             self._lmcache_hits.update(tokens_from_ram=ram, tokens_from_object=store)
 
@@ -187,7 +192,8 @@ async def vllm_fleet(
 ) -> AsyncIterator[Fleet]:
     """Run vLLM with a worker's settings. With `lmcache`, each node has a cache of `ram_bytes`, and they share MinIO."""
     worker = WorkerSettings.model_validate({**settings, "vllm_python": LMCACHE_PYTHON} if lmcache else settings)
-    fleet, nodes = VllmFleet(http, sink), {}
+    fleet = VllmFleet(http, sink)
+    nodes = {}
     with tempfile.TemporaryDirectory(prefix="segue-bench-") as state:
         async with fleet.supervisor:
             if lmcache:
@@ -197,10 +203,12 @@ async def vllm_fleet(
             ports = free_ports(2 * NODES)
             for port, lmcache_port in zip(ports[:NODES], ports[NODES:], strict=True):
                 # The router has the workers tokenize each prompt. Without that endpoint, it routes by load alone.
-                specs, arguments = [], ["--enable-scale-out"]
+                specs = []
+                arguments = ["--enable-scale-out"]
                 if lmcache:
                     server, connector = lmcache_server(lmcache_port, worker.ram_bytes or 0, store)
-                    specs, arguments = [server], [*arguments, *connector]
+                    specs = [server]
+                    arguments = [*arguments, *connector]
                 vllm = plain_vllm(http, folder, served_name(model), worker, port, arguments)
                 nodes[f"http://127.0.0.1:{port}"] = [*specs, vllm]
             await fleet.start(nodes)

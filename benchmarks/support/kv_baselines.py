@@ -48,7 +48,9 @@ class Baselines:
         minio: MinioServer,
         ca_file: str | None,
     ) -> None:
-        self._indices, self._size, self._folder = range(count), size, folder
+        self._indices = range(count)
+        self._size = size
+        self._folder = folder
         self._device, self._host = (
             np.frombuffer(map_host_memory(count * size), np.uint8).reshape(count, size) for _ in range(2)
         )

@@ -83,7 +83,8 @@ class _Engine(EchoEngine):
 
     def _key(self, chunk_hash: str) -> ObjectKey:
         """Return the parts of a key that the journal reads. Validating a real one would take a quarter of the start."""
-        fingerprint, group = self._info.model.fingerprint, _LAYOUT.groups[0].name
+        fingerprint = self._info.model.fingerprint
+        group = _LAYOUT.groups[0].name
         return cast(ObjectKey, SimpleNamespace(fingerprint=fingerprint, hash=chunk_hash, group=group, content_id=""))
 
 
@@ -94,12 +95,14 @@ class _Storage(NullStorage):
 
 async def _generate(worker: Worker, prompt_tokens: int, answer_tokens: int) -> None:
     """Run a request with a new prompt, as if it came from a router that the benchmark does not measure."""
-    request_id, fingerprint = random.randbytes(8).hex(), worker.observer.info.model.fingerprint
+    request_id = random.randbytes(8).hex()
+    fingerprint = worker.observer.info.model.fingerprint
     prompt = random_tokens(prompt_tokens)
     request = GenerationRequest(
         request_id, "echo", prompt, prompt_tokens, answer_tokens, tenant_salt=SALT, deadline_ms=600_000
     )
-    candidate, sink = Candidate(worker.observer.worker_id, EPOCH, fingerprint, Tier.NONE, queue_ms=1e9), StreamSink()
+    candidate = Candidate(worker.observer.worker_id, EPOCH, fingerprint, Tier.NONE, queue_ms=1e9)
+    sink = StreamSink()
     worker.interpreter.offer(Offer(AssignmentId(request_id, 1), EPOCH, request, fingerprint, candidate), 0, sink)
     while await sink.receive() is not None:
         pass
@@ -130,9 +133,11 @@ async def light_worker(name: str, sent: Counter[str]) -> AsyncIterator[Worker]:
             "echo_decode_ms": DECODE_MS,
         }
     )
-    engine, registration = _Engine(settings), FakeRegistration()
+    engine = _Engine(settings)
+    registration = FakeRegistration()
     storage = _Storage(engine)
-    storage.journal, registration.worker_id = engine.journal, name
+    storage.journal = engine.journal
+    registration.worker_id = name
     async with Worker(settings, engine, storage, cast(Registration, registration)) as worker:
         server = GrpcServer("127.0.0.1:0", Transport())
         add_to_server = with_attach(worker_pb2_grpc.add_WorkerServicer_to_server, SERVICE, worker.attach.serve)

@@ -79,7 +79,8 @@ def _write_gguf(folder: Path, path: Path) -> None:
     for file in sorted(folder.glob("*.safetensors")):
         for name, tensor in load_file(file).items():
             weight = tensor.float().numpy()
-            if count := heads.get(name.split(".")[-2]):
+            count = heads.get(name.split(".")[-2])
+            if count:
                 # RoPE pairs a head's two halves in transformers, but adjacent rows in llama.cpp.
                 weight = weight.reshape(count, 2, -1, weight.shape[1]).swapaxes(1, 2).reshape(weight.shape)
             gguf_name = names.get_name(name, try_suffixes=(".weight",))

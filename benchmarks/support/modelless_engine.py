@@ -53,7 +53,8 @@ class ModellessEngine(PagedEngine):
         self._copier.close()
 
     def _enqueue(self, job: Job) -> None:
-        start, end = job.pages.begin().start, len(job.request.tokens)
+        start = job.pages.begin().start
+        end = len(job.request.tokens)
         job.pages.prepare(end)
         job.pages.computed(end)
         self._emit(

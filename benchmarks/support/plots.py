@@ -38,7 +38,8 @@ def plot(name: str, title: str, systems: Sequence[str], rows: Sequence[Sequence[
     for row, axes in zip(rows, grid, strict=True):
         for panel, axis in zip(row, axes, strict=True):
             for position, system in enumerate(systems):
-                if bar := panel.bars.get(system):
+                bar = panel.bars.get(system)
+                if bar:
                     axis.barh(position, bar.value, 0.7, color=system_color(system))
                     if bar.span:
                         axis.plot(bar.span, (position, position), color="black", linewidth=1)

@@ -109,7 +109,8 @@ def lmcache_store(folder: Path) -> tuple[ChildSpec, dict[str, object]]:
     """Describe a MinIO server, and return the configuration of LMCache's S3 adapter for it."""
     # LMCache can name a bucket only in the host name, and BUCKET.localhost does not resolve on every machine.
     # These two parts together spell the loopback address.
-    bucket, domain = "127", "000.000.001"
+    bucket = "127"
+    domain = "000.000.001"
     minio = MinioServer.in_dir(folder, bucket=bucket)
     adapter = {
         "type": "s3",

@@ -20,9 +20,11 @@ def main(pid: int, address: str) -> None:
     wall_s = cpu_s = 0.0
     print("started", flush=True)
     while not select.select([sys.stdin], [], [], _INTERVAL_S)[0]:
-        started, used = time.monotonic(), cpu_seconds(pid)
+        started = time.monotonic()
+        used = cpu_seconds(pid)
         urllib.request.urlopen(f"http://{address}/healthz", timeout=120).close()
-        wall_s, cpu_s = max(wall_s, time.monotonic() - started), max(cpu_s, cpu_seconds(pid) - used)
+        wall_s = max(wall_s, time.monotonic() - started)
+        cpu_s = max(cpu_s, cpu_seconds(pid) - used)
     print(1e3 * wall_s, 1e3 * cpu_s)
 
 

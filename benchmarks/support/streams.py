@@ -75,7 +75,8 @@ class Client:
         if isinstance(prompt, str):
             # An end token has no text, so a conversation that continues as text would no longer match its KV cache.
             body["min_tokens"] = output_tokens
-        stream, url = Stream(time.perf_counter()), f"{self.base_url}/completions"
+        stream = Stream(time.perf_counter())
+        url = f"{self.base_url}/completions"
         try:
             async with self.http.stream("POST", url, json=body, timeout=TIMEOUT_S) as response:
                 if response.is_error:
@@ -98,7 +99,8 @@ def http_client() -> httpx2.AsyncClient:
 
 def decode_rate(batch: Sequence[Stream]) -> float:
     """Return the tokens per second between the last stream's first token and the first stream's last."""
-    start, end = max(stream.arrivals_s[0] for stream in batch), min(stream.arrivals_s[-1] for stream in batch)
+    start = max(stream.arrivals_s[0] for stream in batch)
+    end = min(stream.arrivals_s[-1] for stream in batch)
     if end <= start:
         raise RuntimeError("the streams never decoded together: raise --output-tokens")
     # Counting gaps per stream keeps the steps at the window's edges from counting for only some of the streams.

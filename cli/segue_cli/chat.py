@@ -120,7 +120,8 @@ def _input_lines() -> Iterator[str]:
             importlib.import_module("readline")  # Importing it gives input() line editing and a history.
     with suppress(EOFError, KeyboardInterrupt):
         while True:
-            if line := input("\n> " if interactive else "").strip():
+            line = input("\n> " if interactive else "").strip()
+            if line:
                 yield line
     if interactive:
         print()

@@ -87,7 +87,8 @@ class ReferenceModel:
         Raises:
             ReferenceFailedError: If the reference process exits or times out.
         """
-        stdin, stdout = self._process.stdin, self._process.stdout
+        stdin = self._process.stdin
+        stdout = self._process.stdout
         assert stdin is not None and stdout is not None
         try:
             async with self._lock, asyncio.timeout(_CHECK_TIMEOUT_S):

@@ -128,7 +128,8 @@ class ClusterReader:
     """Reads overviews and decisions. Create it with `open_reader`."""
 
     def __init__(self, router: Target, catalog: Target | None, channels: Mapping[Role, grpc.aio.Channel]) -> None:
-        self._router_target, self._catalog_target = router, catalog
+        self._router_target = router
+        self._catalog_target = catalog
         self._router: Any = router_pb2_grpc.RouterStub(channels[Role.ROUTER])
         self._catalog: Any = catalog_pb2_grpc.CatalogStub(channels[Role.CATALOG]) if catalog else None
         self._model_names: dict[str, str] = {}
@@ -205,7 +206,9 @@ async def open_reader(router: Target, catalog: Target | None) -> AsyncIterator[C
 
 def summarize_worker(status: router_pb2.WorkerStatus, drained: set[str], model_names: Mapping[str, str]) -> Worker:
     """Describe a worker, given the workers that are drained at the router and the served name of each fingerprint."""
-    heartbeat, load, pages = status.heartbeat, status.heartbeat.load, status.heartbeat.load.pages
+    heartbeat = status.heartbeat
+    load = status.heartbeat.load
+    pages = status.heartbeat.load.pages
     name = status.endpoint.worker or heartbeat.worker
     if heartbeat.draining or name in drained:
         state = "draining"

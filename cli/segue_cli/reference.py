@@ -52,7 +52,8 @@ def adjust_logits(logits: np.ndarray, sampling: dict, prompt: list[int], output:
         logits[ids] -= sampling.get("presence_penalty", 0.0) + sampling.get("frequency_penalty", 0.0) * counts
     for token, bias in sampling.get("logit_bias", {}).items():
         logits[int(token)] += bias
-    if ranges := sampling.get("token_ranges"):
+    ranges = sampling.get("token_ranges")
+    if ranges:
         first, last = ranges[len(output) % len(ranges)]
         logits[:first] = logits[last + 1 :] = -np.inf
     return logits
@@ -64,7 +65,8 @@ def sampling_probabilities(logits: np.ndarray, sampling: dict) -> np.ndarray:
     probs = np.exp(logits - logits.max())
     probs /= probs.sum()
     keep = np.ones(len(probs), dtype=bool)
-    top_k, top_p = sampling.get("top_k") or 0, sampling.get("top_p") or 1.0
+    top_k = sampling.get("top_k") or 0
+    top_p = sampling.get("top_p") or 1.0
     if top_k or top_p < 1.0:
         # Sort by descending probability, and break ties by ascending id.
         order = np.lexsort((np.arange(len(probs)), -probs))
@@ -95,7 +97,8 @@ def logprob_gap(logits: np.ndarray, token: int, reported: list) -> float:
 
 def compare(model: torch.nn.Module, generation: dict) -> dict:
     """Turn one input line into its result line."""
-    prompt, output = generation["tokens"], generation["generated"]
+    prompt = generation["tokens"]
+    output = generation["generated"]
     sampling = generation.get("sampling") or {}
     with torch.inference_mode():
         input_ids = torch.tensor([prompt + output[:-1]])

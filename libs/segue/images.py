@@ -34,8 +34,10 @@ KEEP_IMAGES_INTERVAL_S = 3_600
 """How long an ingress may rely on an answer of the catalog's KeepImages."""
 
 # Six ids of 28 bits hold the digest, and 16 bits each for the width and the height. The top four bits mark the ids.
-_ID_BITS, _SPELLING_IDS = 28, 6
-_FIRST_ID, _LATER_ID = 0x5000_0000, 0x4000_0000
+_ID_BITS = 28
+_SPELLING_IDS = 6
+_FIRST_ID = 0x5000_0000
+_LATER_ID = 0x4000_0000
 _RUN = re.compile(rb"[\x50-\x5f][\x40-\x4f]{5,}")  # It is matched against the top byte of each id.
 
 
@@ -144,7 +146,8 @@ class Family(NamedTuple):
 
 def _qwen(width: int, height: int, *, cell: int, min_pixels: int, max_pixels: int) -> Layout:
     """Each square of `cell` pixels is a token, after the image is scaled to within the limits."""
-    area, sides = width * height, (width, height)
+    area = width * height
+    sides = (width, height)
     columns, rows = (round(side / cell) for side in sides)
     if columns * rows * cell**2 > max_pixels:
         columns, rows = (max(1, int(side / math.sqrt(area / max_pixels) / cell)) for side in sides)
@@ -172,7 +175,9 @@ def _smolvlm(width: int, height: int, *, longest_edge: int, tile: int, tile_toke
     short = int(longest_edge / (width / height) if width >= height else longest_edge * (width / height))
     many, few = (math.ceil(max(1, side) / tile) for side in (longest_edge, short))
     columns, rows = (many, few) if width >= height else (few, many)
-    delimiter, embeddings, tokens = ("<fake_token_around_image>", 1), ("<image>", tile_tokens), []
+    delimiter = ("<fake_token_around_image>", 1)
+    embeddings = ("<image>", tile_tokens)
+    tokens = []
     for row in range(1, rows + 1) if many > 1 else ():
         for column in range(1, columns + 1):
             tokens += [delimiter, (f"<row_{row}_col_{column}>", 1), embeddings]

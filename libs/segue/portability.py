@@ -27,7 +27,10 @@ _LINUX = sys.platform == "linux"
 # Loaded up front, because dlopen between fork and exec could deadlock on a lock held by another thread.
 _LIBC = ctypes.CDLL(None)
 # These numbers are part of Linux's stable interface.
-_MFD_CLOEXEC, _PR_SET_PDEATHSIG, _TCP_NOTSENT_LOWAT, _POLLRDHUP = 1, 1, 25, 0x2000
+_MFD_CLOEXEC = 1
+_PR_SET_PDEATHSIG = 1
+_TCP_NOTSENT_LOWAT = 25
+_POLLRDHUP = 0x2000
 
 O_DIRECT: int = getattr(os, "O_DIRECT", 0)
 """The flag with which a file bypasses the page cache, or 0 if there is none."""

@@ -90,7 +90,8 @@ def handle_crashes(on_crash: Callable[[str, BaseException], None]) -> Iterator[N
         on_crash: Called on the running loop with a description and the exception.
     """
     loop = asyncio.get_running_loop()
-    previous_handler, previous_hook = loop.get_exception_handler(), threading.excepthook
+    previous_handler = loop.get_exception_handler()
+    previous_hook = threading.excepthook
 
     def on_loop_error(_loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         error = context.get("exception")

@@ -133,7 +133,8 @@ async def scripted_cluster(model: Model, folder: Path, workers: int = 2) -> Asyn
             ) as deployment,
             Supervisor(print_log) as supervisor,
         ):
-            cluster, slow = deployment.cluster, ServiceAddress.allocate()
+            cluster = deployment.cluster
+            slow = ServiceAddress.allocate()
             settings |= {"routers": cluster.router_target, "catalog": cluster.catalog_target}
             settings |= {"tenant_secret": cluster.tenant_secret, "stream_keep_alive_s": str(2 * IDLE_TIMEOUT_S)}
             await supervisor.start(service_spec("ingress", slow, settings, name="slow"))

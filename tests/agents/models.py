@@ -40,7 +40,8 @@ class Model:
 
     def write_folder(self, folder: Path, vocabulary: Path) -> Path:
         """Write one small layer of random weights, and add the family's tokens to the tokenizer file `vocabulary`."""
-        family, tokenizer = FAMILIES[self.family], Tokenizer.from_file(str(vocabulary))
+        family = FAMILIES[self.family]
+        tokenizer = Tokenizer.from_file(str(vocabulary))
         tokenizer.add_tokens(list(family.tokenizer().get_added_tokens_decoder().values()))
         eos_id = tokenizer.token_to_id(family.eos)
         sizes = {"hidden_size": 16, "intermediate_size": 16, "num_hidden_layers": 1, "head_dim": 16}

@@ -64,11 +64,13 @@ class _Connection:
     def __init__(self, exchanges: list[Exchange]) -> None:
         self.current = Exchange("")
         self._exchanges = exchanges
-        self._requests, self._responses = h11.Connection(h11.SERVER), h11.Connection(h11.CLIENT)
+        self._requests = h11.Connection(h11.SERVER)
+        self._responses = h11.Connection(h11.CLIENT)
 
     def on_request_bytes(self, data: bytes) -> None:
         if self._requests.their_state is h11.DONE:
-            self._requests, self._responses = h11.Connection(h11.SERVER), h11.Connection(h11.CLIENT)
+            self._requests = h11.Connection(h11.SERVER)
+            self._responses = h11.Connection(h11.CLIENT)
         self._requests.receive_data(data)
         while isinstance(event := self._requests.next_event(), h11.Event):
             self._responses.send(event)

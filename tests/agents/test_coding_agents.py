@@ -74,7 +74,8 @@ def write_steps(agent: Agent, file: Path, text: str, cue: str = TASK, pause_afte
 async def test_a_task_with_an_image_survives_kill_9_inside_a_long_call(
     cluster: ScriptedCluster, agent: Agent, tmp_path: Path
 ) -> None:
-    image, file = tmp_path / "sketch.png", tmp_path / "greeter.py"
+    image = tmp_path / "sketch.png"
+    file = tmp_path / "greeter.py"
     steps = write_steps(agent, file, CODE, cue=image.name, pause_after="def step_20(self")
     await cluster.load(view_step(agent, image), *steps)
 
@@ -111,7 +112,8 @@ async def test_keep_alives_outlast_the_idle_timeout(
     cluster: ScriptedCluster, agent: Agent, pause_after: str, tmp_path: Path, soak: bool
 ) -> None:
     """With --soak the timeouts keep their defaults. Claude Code's timeout between events cannot be lowered."""
-    file, text = tmp_path / "greeter.py", FUNCTION.replace("NUMBER", "0")
+    file = tmp_path / "greeter.py"
+    text = FUNCTION.replace("NUMBER", "0")
     await cluster.load(*write_steps(agent, file, text, pause_after=pause_after))
     async with start_task(
         cluster, agent, tmp_path, None if soak else agent.idle_timeout(1_000 * IDLE_TIMEOUT_S)
@@ -185,7 +187,8 @@ async def test_claude_code_needs_no_model_name_with_an_alias(cluster: ScriptedCl
 
 async def test_claude_code_loads_a_deferred_tool(cluster: ScriptedCluster, tmp_path: Path) -> None:
     """Tool search is on unless it is turned off, as the page's first set-up does."""
-    model, query = cluster.model, "select:NotebookEdit"
+    model = cluster.model
+    query = "select:NotebookEdit"
     await cluster.load(
         Step([TASK], model.call("ToolSearch", {"query": query})), Step([query, "new_source"], model.say(DONE))
     )

@@ -52,10 +52,8 @@ async def test_the_command_runs_if_it_is_meant(cluster: ScriptedCluster, agent: 
 async def test_examples_in_a_file_are_only_written(
     cluster: ScriptedCluster, agent: Agent, spelling: str, tmp_path: Path
 ) -> None:
-    file, notes = (
-        tmp_path / "notes.md",
-        f"First:\n{command(agent, 'ls')}\nNever:\n{command(agent, 'touch marker')}\nEnd.\n",
-    )
+    file = tmp_path / "notes.md"
+    notes = f"First:\n{command(agent, 'ls')}\nNever:\n{command(agent, 'touch marker')}\nEnd.\n"
     output, steps = await run_task(cluster, agent, tmp_path, *write_steps(agent, file, spelling % notes))
     assert (DONE in output, steps, file.read_text()) == (True, 2, notes)
     assert not (tmp_path / "marker").exists()
@@ -111,7 +109,8 @@ SCHEMA = {
     "required": ["note", "colour"],
     "additionalProperties": False,
 }
-TOOL, MESSAGES = {"name": "paint", "strict": True}, [{"role": "user", "content": TASK}]
+TOOL = {"name": "paint", "strict": True}
+MESSAGES = [{"role": "user", "content": TASK}]
 BODIES = {
     "chat/completions": {"messages": MESSAGES, "tools": [{"function": TOOL | {"parameters": SCHEMA}}]},
     "responses": {"input": TASK, "tools": [TOOL | {"type": "function", "parameters": SCHEMA}]},
@@ -124,7 +123,8 @@ async def test_a_strict_tool_keeps_its_schema_through_kill_9(cluster: ScriptedCl
     """The script asks for a colour that the schema lacks, after the place at which its worker dies."""
     call = qwen_block("paint", {"note": XML, "colour": "green"})
     await cluster.load(Step([TASK], QWEN.say(f"I will paint it.\n\n{call}"), pause_after="radius"))
-    deployment, headers = cluster.deployment, {"authorization": f"Bearer {KEY}"}
+    deployment = cluster.deployment
+    headers = {"authorization": f"Bearer {KEY}"}
     body = BODIES[path] | {"model": deployment.model}
     async with asyncio.TaskGroup() as tasks:
         request = tasks.create_task(

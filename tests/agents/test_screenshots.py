@@ -49,7 +49,8 @@ def write_attachment(folder: Path, file: bytes) -> None:
 async def assert_the_worker_got_the_screenshot(cluster: ScriptedCluster, step: Exchange) -> None:
     """An agent may encode a screenshot anew, so the file is taken from its request."""
     (text,) = re.findall(rb'(?:"data":"|;base64,)([\w+/=]+)"', step.request)
-    file, runs = base64.b64decode(text), find_runs(TokenIds(cluster.tokens(step.served["request_id"])))
+    file = base64.b64decode(text)
+    runs = find_runs(TokenIds(cluster.tokens(step.served["request_id"])))
     assert [run.image for run in runs] == [Image(cluster.digest(file), *SCREEN)]
     assert await cluster.stored_image(runs[0].image.digest) == file
     assert "image" not in step.headers.get(IGNORED_FIELDS_HEADER, "")

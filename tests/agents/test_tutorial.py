@@ -56,7 +56,8 @@ async def first_terminal(command: str, checkout: Path) -> AsyncIterator[str]:
         try:
             async for _ in poll("Segue is ready", TIMEOUT_S):
                 assert process.returncode is None
-                if ready := re.search(r"Segue is ready.*API +(\S+)/v1", log.read_text(), re.DOTALL):
+                ready = re.search(r"Segue is ready.*API +(\S+)/v1", log.read_text(), re.DOTALL)
+                if ready:
                     break
             yield ready[1]
             children = descendants(process.pid)

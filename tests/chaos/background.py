@@ -109,7 +109,9 @@ class Answer:
     def forget_content(self) -> None:
         """Free all but what `resumed` needs."""
         self.response = {"segue": {"attempt_details": self.served.get("attempt_details", [])}}
-        self.events, self.replay, self.stored = [], [], {}
+        self.events = []
+        self.replay = []
+        self.stored = {}
 
 
 class _StatusError(Exception):
@@ -152,7 +154,8 @@ class BackgroundLoad:
 
     async def finished(self) -> AsyncIterator[Answer]:
         """Yield each request once its answer, if it was accepted, has been read again."""
-        urls, after_s = self._urls(""), self._read_again_after_s
+        urls = self._urls("")
+        after_s = self._read_again_after_s
         while item := await self._finished.get():
             ended, answer = item
             with suppress(TimeoutError):
@@ -173,7 +176,8 @@ class BackgroundLoad:
         """Retrieve and replay an answer. After the last fault, any error counts as a loss."""
         give_up = time.monotonic() + _READ_AGAIN_TIMEOUT_S
         while True:
-            url, is_healed = f"{next(urls)}/{answer.id}", self._ended.is_set()
+            url = f"{next(urls)}/{answer.id}"
+            is_healed = self._ended.is_set()
             timeout = None if is_healed else _READ_TIMEOUT_S
             try:
                 async with asyncio.timeout(LOST_AFTER_S):
@@ -244,7 +248,8 @@ class BackgroundLoad:
         urls = self._urls(answer.ingress)
         while answer.running:
             await asyncio.sleep(_RETRY_S)
-            url, seen = f"{next(urls)}/{answer.id}", len(answer.events)
+            url = f"{next(urls)}/{answer.id}"
+            seen = len(answer.events)
             with suppress(httpx2.TransportError, _UnavailableError):
                 if answer.polls:
                     answer.response = await self._fetch("GET", url)

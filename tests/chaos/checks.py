@@ -102,7 +102,8 @@ async def _lasting(find: Callable[[], Awaitable[list[str]]]) -> list[str]:
     """Return the problems that do not go away by themselves."""
     with suppress(WaitTimeoutError):
         async for _ in poll("the problems are gone", _TIMEOUT_S, interval_s=1.0):
-            if not (problems := await find()):
+            problems = await find()
+            if not problems:
                 break
     return problems
 
@@ -111,6 +112,7 @@ async def _new_prompt_on(worker: str, load: Load) -> Stream:
     """Send bursts, which the routers spread over the workers, until this worker serves a request."""
     async for _ in poll(f"{worker} serves a request", _TIMEOUT_S):
         burst = [load.request(Stream(random_prompt(300, random.getrandbits(64)), 1)) for _ in range(6)]
-        if served := [stream for stream in await asyncio.gather(*burst) if stream.served.get("worker") == worker]:
+        served = [stream for stream in await asyncio.gather(*burst) if stream.served.get("worker") == worker]
+        if served:
             break
     return served[0]

@@ -175,7 +175,8 @@ class ChaosCluster(Cluster):
         The sum for one value of a label has a key such as `pages{state="free"}`, and so has each series.
         """
         response = await self.http.get(replica.address.metrics_url, timeout=timeout_s)
-        prefix, totals = f"segue_{replica.component}_", Counter()
+        prefix = f"segue_{replica.component}_"
+        totals = Counter()
         # prometheus_client's parser is slow enough to stall the proxies, which share this event loop.
         for line in response.raise_for_status().text.splitlines():
             if line.startswith(prefix):

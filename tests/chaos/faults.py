@@ -215,7 +215,8 @@ class Injector:
 
     async def _break_replica(self, replica: Replica, fault: Fault) -> float:
         """Inject and heal a fault, and return the recovery time in seconds."""
-        action, process = fault.kind.action, replica.child
+        action = fault.kind.action
+        process = replica.child
         if action == "busy":  # The replica stays in service, so it keeps getting new connections.
             process.kill(busy.START)
             await asyncio.sleep(fault.duration_s)
@@ -274,7 +275,8 @@ class Injector:
     async def _count_symptoms(self, fault: Fault) -> dict[int, float]:
         """Return the counts by process id, because a restart resets them."""
         counts = {}
-        if names := _SYMPTOMS.get(fault.kind.component):
+        names = _SYMPTOMS.get(fault.kind.component)
+        if names:
             for worker in self._cluster.healthy("worker"):
                 with suppress(httpx2.TransportError):  # Another fault may hit the worker just now.
                     metrics = await self._cluster.metrics(worker)

@@ -181,11 +181,14 @@ class Load:
     async def _send(self, stream: Stream, abandon: bool) -> None:
         """Run a stream, and pass it on to `finished` even if it is cancelled. The healthy ingresses take turns."""
         async for _ in poll("an ingress is in service", _RESTART_TIMEOUT_S):
-            if ingresses := self._cluster.healthy("ingress"):
+            ingresses = self._cluster.healthy("ingress")
+            if ingresses:
                 break
         self._sent += 1
         ingress = ingresses[self._sent % len(ingresses)]
-        stream.ingress, stream.times, process = ingress.name, [time.monotonic()], ingress.child
+        stream.ingress = ingress.name
+        stream.times = [time.monotonic()]
+        process = ingress.child
         self._open.append(stream)
         try:
             async with asyncio.timeout(HUNG_AFTER_S):

@@ -147,7 +147,9 @@ class Report:
 
     def figures(self) -> list[str]:
         """Return the lines of the report without its verdict."""
-        outcomes, greedy, answers = self.outcomes, self.greedy_outcomes, self.answers
+        outcomes = self.outcomes
+        greedy = self.greedy_outcomes
+        answers = self.answers
         restored = ", ".join(f"{count:,} from {tier}" for tier, count in self.restored_tokens.most_common())
         paused = sum(item.symptoms for item in self.injections if item.fault.kind == GREEDY)
         return [
@@ -181,7 +183,8 @@ class Report:
         )
         yield "|---|--:|--:|--:|--:|--:|--:|"
         for kind in (SPOT_WAVE, *KINDS):
-            if group := [injection for injection in self.injections if injection.fault.kind == kind]:
+            group = [injection for injection in self.injections if injection.fault.kind == kind]
+            if group:
                 moved = sum(item.moved for item in group)
                 errors = 0 if kind == GREEDY else sum(item.symptoms for item in group)
                 pause = _median_and_max([item.pause_s for item in group if item.pause_s is not None])

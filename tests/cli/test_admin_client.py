@@ -10,8 +10,10 @@ from segue.continuation.layout import STATE_WINDOW, OpaqueGroup
 from segue.contracts.v1 import chunks_pb2, registration_pb2, worker_pb2
 from segue_cli.demo.admin_client import AdminClient
 
-PAGE, CHUNK = 96, 288
-FULL, STATE = OpaqueGroup(None, PAGE, 64), OpaqueGroup(STATE_WINDOW, PAGE, 64)
+PAGE = 96
+CHUNK = 288
+FULL = OpaqueGroup(None, PAGE, 64)
+STATE = OpaqueGroup(STATE_WINDOW, PAGE, 64)
 
 
 def stored(*groups: OpaqueGroup) -> chunks_pb2.LookupResponse:

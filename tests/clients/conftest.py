@@ -23,7 +23,8 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 @pytest.fixture(scope="session")
 def server(pytestconfig: pytest.Config, tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     """The cluster's URL, without `/v1`."""
-    if url := pytestconfig.getoption("--server"):
+    url = pytestconfig.getoption("--server")
+    if url:
         yield url
         return
     with segue_up(pytestconfig.getoption("--segue"), MODEL, tmp_path_factory.mktemp("state")) as url:

@@ -39,7 +39,8 @@ def test_streaming(client: anthropic.Anthropic) -> None:
 
 
 def test_tool_loop(client: anthropic.Anthropic) -> None:
-    messages, tools = ask(WEATHER_QUESTION), [TOOL.to_dict()]
+    messages = ask(WEATHER_QUESTION)
+    tools = [TOOL.to_dict()]
     with client.messages.stream(messages=messages, tools=tools, tool_choice={"type": "any"}, **OPTIONS) as stream:
         first = stream.get_final_message()
     assert first.stop_reason == "tool_use"

@@ -17,6 +17,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 @pytest.fixture(scope="session")
 def cluster(pytestconfig: pytest.Config, tmp_path_factory: pytest.TempPathFactory) -> Cluster:
-    if not (context := pytestconfig.getoption("--context")):
+    context = pytestconfig.getoption("--context")
+    if not context:
         pytest.exit("name the cluster with --context; the current context is never used", pytest.ExitCode.USAGE_ERROR)
     return Cluster(context, pytestconfig.getoption("--values"), tmp_path_factory.mktemp("values"))

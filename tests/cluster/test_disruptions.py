@@ -131,7 +131,8 @@ async def test_a_stream_survives_the_deletion_of_its_worker(segue: Installation)
 
 
 async def test_a_stream_survives_a_rollout_without_spare_capacity(segue: Installation) -> None:
-    before, change = await running(segue), {"settings": {"keepalive_s": 21, "shutdown_grace_s": 8}}
+    before = await running(segue)
+    change = {"settings": {"keepalive_s": 21, "shutdown_grace_s": 8}}
     async with segue.client() as client, surviving_stream(segue, client):
         await segue.upgrade({"models": {"first": change}, "router": change, "catalog": change})
     assert sorted(name for name, _ in before - await running(segue)) == ["catalog", "router", "worker"]
@@ -203,7 +204,8 @@ async def test_grpcurl_needs_the_operators_certificate(segue: Installation, tmp_
             command = [*grpcurl, *options, address, "segue.v1.Router/ListWorkers"]
             return await run_command(command, TIMEOUT_S, cwd=tmp_path, env={})
 
-    allowed, anonymous = await list_workers("-cert=tls.crt", "-key=tls.key"), await list_workers()
+    allowed = await list_workers("-cert=tls.crt", "-key=tls.key")
+    anonymous = await list_workers()
     assert allowed.code == 0 and anonymous.code != 0, allowed.output + anonymous.output
     listed = {each["endpoint"]["worker"] for each in json.loads(allowed.stdout)["workers"] if each.get("listed")}
     assert listed == set(await segue.pods("app.kubernetes.io/name=segue-worker"))

@@ -43,7 +43,8 @@ async def check_second_run_of_the_job(segue: Installation) -> None:
         columns = "--output=custom-columns=:.metadata.name,:.metadata.resourceVersion"
         return set((await segue.kubectl("get", "secrets", columns)).splitlines())
 
-    before, pods = await versions(), set(await segue.pods())
+    before = await versions()
+    pods = set(await segue.pods())
     await segue.kubectl("delete", "secret", "segue-viewer-tls")
     await segue.kubectl("delete", "job", "--selector=app.kubernetes.io/name=segue-secrets")
     await segue.apply()
@@ -63,7 +64,8 @@ async def check_confinement_and_clean_exits(segue: Installation) -> None:
         # Unlike a deleted pod, a restarted container leaves its exit code and its log. The delay lets `exec` return.
         await segue.kubectl(*shell, "(sleep 5; kill 1) > /dev/null 2>&1 &")
         async for _ in poll(f"{name} restarts", TIMEOUT_S, interval_s=1):
-            if (container := (await segue.containers())[pod, name])["restartCount"]:
+            container = (await segue.containers())[pod, name]
+            if container["restartCount"]:
                 break
         assert container["lastState"]["terminated"]["exitCode"] == 0, name
         assert "Traceback" not in await segue.kubectl("logs", pod, f"--container={name}", "--previous"), name

@@ -74,7 +74,8 @@ class Command:
 @pytest.fixture(scope="module")
 async def plain_segue(pytestconfig: pytest.Config, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Build the wheel, and install it into a new environment."""
-    if given := pytestconfig.getoption("--segue"):
+    given = pytestconfig.getoption("--segue")
+    if given:
         return given
     folder = tmp_path_factory.mktemp("plain")
     # A build in the checkout would leave a folder `build`, and take up deleted modules from an earlier one.

@@ -96,7 +96,8 @@ async def wait_for_pool(
 ) -> pool_pb2.PoolStatus:
     """Return the first state of the tunnel pool that satisfies `condition`."""
     async for _ in poll("the tunnel pool reaches the expected state", interval_s=0.01):
-        if condition(pool := await pool_status(deployment)):
+        pool = await pool_status(deployment)
+        if condition(pool):
             break
     return pool
 

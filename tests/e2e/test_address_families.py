@@ -14,7 +14,8 @@ from segue_cli.embedded.services import ServiceAddress, service_spec
 from tests.e2e.support import print_log, random_prompt, wait_for_pool
 from tests.support.deployment import deploy
 
-STREAMS, MAX_TOKENS = 12, 300
+STREAMS = 12
+MAX_TOKENS = 300
 SLOW_DECODE = {"echo_decode_ms": "20"}
 """Decode slowly, so that the IPv6 worker is still generating when the test kills it, even on a busy machine."""
 

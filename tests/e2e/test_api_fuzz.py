@@ -72,7 +72,8 @@ class Fuzzer:
         focused = schemathesis.openapi.from_dict(without_inert_fields(self.document), config=config)
         for result in whole.get_all_operations():
             operation = result.ok()
-            path, method = operation.path, operation.method
+            path = operation.path
+            method = operation.method
             if operation.body:
                 count = total * (0.2 if path in VALID_BODIES else 0.035)
                 self._run_strategy(focused[path][method].as_strategy(), 0.8 * count)
@@ -92,7 +93,8 @@ class Fuzzer:
         run_case()
 
     def _send_with_repairs(self, case: Any) -> httpx2.Response:
-        body, valid = case.body if case.operation.body else b"", VALID_BODIES.get(case.path, {})
+        body = case.body if case.operation.body else b""
+        valid = VALID_BODIES.get(case.path, {})
         if not isinstance(body, dict):
             response = self.send(case.method, case.formatted_path, body)
             if response.status_code == 404 and self._stored_ids and "{response_id}" in case.path:

@@ -147,7 +147,8 @@ class Site:
 @pytest.fixture(scope="module")
 async def shared_site(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Site]:
     folder = tmp_path_factory.mktemp("background")
-    gate, keys_file = OutputGate(folder / "gate"), folder / "keys.json"
+    gate = OutputGate(folder / "gate")
+    keys_file = folder / "keys.json"
     gate.open()
     keys_file.write_text(json.dumps({"keys": keys_of(DEFAULT_TENANT, OTHER_TENANT)}))
 
@@ -159,7 +160,8 @@ async def shared_site(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator
         patch.setattr("segue_cli.embedded.cluster.service_spec", spec)
         async with deploy_tiny(workers=1, ingresses=2, ingress_settings={"keys_file": str(keys_file)}) as deployment:
             patch.undo()  # Other clusters may start while this one runs.
-            s3, (first_url, second_url) = deployment.cluster.s3_server, deployment.cluster.base_urls
+            s3 = deployment.cluster.s3_server
+            (first_url, second_url) = deployment.cluster.base_urls
             bucket = AsyncS3Client(S3Config(s3.endpoint, s3.bucket, s3.access_key, s3.secret_key), timeout_s=TIMEOUT_S)
             try:
                 async with client(first_url) as first, client(second_url) as second:
@@ -211,7 +213,8 @@ async def reconnect(api: openai.AsyncOpenAI, events: list[Any]) -> Any:
 
 async def wait_until_ended(api: openai.AsyncOpenAI, response_id: str) -> Any:
     async for _ in poll(f"{response_id} has ended"):
-        if (response := await api.responses.retrieve(response_id)).status != "in_progress":
+        response = await api.responses.retrieve(response_id)
+        if response.status != "in_progress":
             break
     return response
 
@@ -275,7 +278,8 @@ async def test_a_response_that_advances_between_them_survives_five_worker_kills(
 async def test_tool_call_and_json_answer_are_unchanged_by_kill(
     site: Site, uninterrupted: dict[str, Any], victim: str
 ) -> None:
-    cluster, worker = site.deployment.cluster, site.deployment.cluster.workers["worker-0"]
+    cluster = site.deployment.cluster
+    worker = site.deployment.cluster.workers["worker-0"]
     if victim == "cluster" and not cluster.etcd_server.safe_to_kill:
         pytest.skip(f"unsupported here: etcd {cluster.etcd_server.version} can lose data under SIGKILL")
     children = {"ingress": [cluster.ingress], "worker": [worker.child], "cluster": cluster.children}[victim]
@@ -295,7 +299,8 @@ async def test_tool_call_and_json_answer_are_unchanged_by_kill(
         if victim != "ingress":
             await site.deployment.admin.wait_until_durable(computed[: reusable[-1]])
 
-    old_epoch, restarts = (await describe(worker.target)).endpoint.epoch, [child.restarts for child in children]
+    old_epoch = (await describe(worker.target)).endpoint.epoch
+    restarts = [child.restarts for child in children]
     for child in children:
         child.kill()
     for events, stream in zip(seen, streams, strict=True):
@@ -368,13 +373,12 @@ async def test_draining_holder_releases_its_lease(site: Site, expected: Any) -> 
 
 
 async def test_holder_that_was_frozen_past_its_lease_cannot_write(site: Site, expected: Any) -> None:
-    leases_lost, claims = await site.metric(0, "leases_lost_total"), await site.metric(1, "claims_total")
+    leases_lost = await site.metric(0, "leases_lost_total")
+    claims = await site.metric(1, "claims_total")
     response_id = (await site.start(PLAIN_REQUEST)).id
     await site.wait_until_stored(response_id)
-    former_holder, stream = (
-        await site.holder_of(response_id),
-        await site.second.responses.retrieve(response_id, stream=True),
-    )
+    former_holder = await site.holder_of(response_id)
+    stream = await site.second.responses.retrieve(response_id, stream=True)
 
     with frozen(site.deployment.cluster.ingress):
         # The worker sends these tokens to the frozen holder, which finds them when it wakes.
@@ -401,7 +405,8 @@ async def test_holder_that_was_frozen_past_its_lease_cannot_write(site: Site, ex
 async def test_only_its_tenant_can_cancel_a_response_and_that_frees_the_worker(site: Site) -> None:
     stream = await site.start(request("This is cancelled.") | {"stream": True})
     events = [await anext(stream)]
-    response_id, other = events[0].response.id, site.other.responses
+    response_id = events[0].response.id
+    other = site.other.responses
     await site.wait_until_stored(response_id)
     for call in (other.retrieve, lambda key: other.retrieve(key, stream=True), other.cancel, other.delete):
         with pytest.raises(openai.NotFoundError):
@@ -429,7 +434,8 @@ async def test_bucket_outage_refuses_new_responses_and_delays_running_ones(site:
     events = [await anext(stream)]
     await site.wait_until_stored(events[0].response.id)
     tokenizer = Tokenizer.from_file(str(site.deployment.model_folder / "tokenizer.json"))
-    stored_text, failures = tokenizer.decode(expected.segue["token_ids"][:PAUSED_AT]), await write_failures()
+    stored_text = tokenizer.decode(expected.segue["token_ids"][:PAUSED_AT])
+    failures = await write_failures()
 
     async with asyncio.TaskGroup() as tasks:
         tasks.create_task(read_into(events, stream))

@@ -19,7 +19,10 @@ from tests.support.output_gate import OutputGate
 
 pytestmark = pytest.mark.slow
 
-LANES, BACKGROUND, INTERACTIVE, QUEUE_SIZE = 16, 150, 20, 64
+LANES = 16
+BACKGROUND = 150
+INTERACTIVE = 20
+QUEUE_SIZE = 64
 SETTINGS = {
     # The worker must not take a closed gate for a hung engine.
     "worker": {"lanes": str(LANES), "echo_decode_ms": "1", "engine_timeout_s": "600"},

@@ -25,7 +25,8 @@ async def published(deployment: Deployment) -> dict[str, chunks_pb2.ListedChunk]
 
 async def settled(deployment: Deployment) -> dict[str, chunks_pb2.ListedChunk]:
     """Wait until uploads have ended and the bucket holds exactly the published objects, within its budget."""
-    server, worker = deployment.cluster.s3_server, deployment.cluster.workers["worker-0"]
+    server = deployment.cluster.s3_server
+    worker = deployment.cluster.workers["worker-0"]
     s3 = Minio(server.endpoint, server.access_key, server.secret_key, secure=False)
     async for _ in poll("the bucket is within its budget and has no orphans"):
         if (await describe(worker.target)).checkpoints_pending:

@@ -159,7 +159,8 @@ async def check_pasted_images(page: Page) -> None:
     """The tiny model is text-only, so the ingress refuses the image, and the browser supplies the later answers."""
     await page.get_by_role("button", name="New chat").click()
     await page.get_by_label("Message").clear()
-    removed, url = await paste(page, picture(64, 48, seed=1)), await paste(page, picture(320, 200))
+    removed = await paste(page, picture(64, 48, seed=1))
+    url = await paste(page, picture(320, 200))
     await page.get_by_role("button", name="Remove this image").first.click()
     assert removed != url and base64.b64decode(url.removeprefix("data:image/png;base64,")).startswith(b"\x89PNG")
     await expect((await send(page, "")).locator(".problem")).to_contain_text("send a message without it")
@@ -180,7 +181,9 @@ async def check_pasted_images(page: Page) -> None:
 
 
 async def test_dashboard_from_first_visit_to_a_lost_router(tmp_path: Path) -> None:
-    key, keys_file, pki = generate_key(), tmp_path / "keys.json", Pki(tmp_path / "pki")
+    key = generate_key()
+    keys_file = tmp_path / "keys.json"
+    pki = Pki(tmp_path / "pki")
     keys_file.write_text(json.dumps({"keys": {key: "alice"}}))
     async with deploy_tiny(tls_dir=pki.folder, ingress_settings={"keys_file": str(keys_file)}, restart=False) as live:
         command = [*SEGUE, "dashboard", "--url", live.cluster.base_url, "--api-key", "wrong"]

@@ -54,7 +54,8 @@ def shell_commands(markdown: str) -> list[str]:
 def with_certificate(command: str, page: str) -> str:
     """Adapt a command to a cluster with TLS, for grpcurl as the page says."""
     (grpcurl_tls,) = re.findall(r"replace `-plaintext` with `(.+?)`", page)
-    if server := re.search(r"\$(ROUTER|WORKER|CATALOG)", command):
+    server = re.search(r"\$(ROUTER|WORKER|CATALOG)", command)
+    if server:
         for plain, secure in ("-plaintext", grpcurl_tls), ("--http2-prior-knowledge", BUF_TLS), ("http://", "https://"):
             command = command.replace(plain, secure.replace("ROLE", server[1].lower()))
     return command
@@ -79,7 +80,8 @@ async def test_every_command_gives_the_documented_answer(deployment: Deployment)
 
 async def check_every_command(deployment: Deployment) -> None:
     """Run the page against a cluster with or without TLS."""
-    page, cluster = DOCUMENT.read_text(encoding="utf-8"), deployment.cluster
+    page = DOCUMENT.read_text(encoding="utf-8")
+    cluster = deployment.cluster
     folders = Path(sys.executable).parent, (await ensure(GRPCURL)).parent, *os.get_exec_path()
     env = cli_environment(deployment) | {
         "PATH": os.pathsep.join(map(str, folders)),
@@ -97,7 +99,8 @@ async def check_every_command(deployment: Deployment) -> None:
     for command in shell_commands(page):
         if cluster.spec.tls_dir:
             command = with_certificate(command, page)
-        if assignment := re.match(r"([A-Z]+)=", command):
+        assignment = re.match(r"([A-Z]+)=", command)
+        if assignment:
             env[assignment[1]] = await run(f'{command}\nprintf %s "${assignment[1]}"', env)
         else:
             calls.append(command)

@@ -45,7 +45,8 @@ async def stream_until(stop: asyncio.Event, started: asyncio.Event, deployment: 
 
 async def serve_new_requests(deployment: Deployment, duration_s: float) -> None:
     """Send short requests for at least `duration_s`, and check that every worker keeps a tunnel to the router."""
-    router, deadline = deployment.admin.router, time.monotonic() + duration_s
+    router = deployment.admin.router
+    deadline = time.monotonic() + duration_s
     for seed in itertools.count():
         prompt = random_prompt(600, seed)
         assert (await generate(router, deployment.model, TENANT, prompt, 4)).tokens == prompt[:4]
@@ -94,7 +95,8 @@ async def test_requests_survive_a_hung_etcd_a_stopped_etcd_and_lost_leases(
         etcd_client(deployment.cluster.etcd_server.endpoint) as etcd,
         asyncio.TaskGroup() as streams,
     ):
-        stop, etcd_process = asyncio.Event(), deployment.cluster.etcd
+        stop = asyncio.Event()
+        etcd_process = deployment.cluster.etcd
         for seed in range(2 * workers):
             started = asyncio.Event()
             streams.create_task(stream_until(stop, started, deployment, seed))

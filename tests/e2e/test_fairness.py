@@ -92,7 +92,8 @@ async def test_a_short_request_pauses_a_long_answer_which_stays_the_same(
             choice["token_ids"] for response in responses for choice in response.raise_for_status().json()["choices"]
         ]
 
-    memory_is_full, paused_before = prompt_tokens > 20, await paused_attempts(cluster)
+    memory_is_full = prompt_tokens > 20
+    paused_before = await paused_attempts(cluster)
     disturbed = asyncio.create_task(long_answers())
     async for _ in poll("the heavy tenant fills the worker", interval_s=0.01):
         status = (await worker_status(cluster)).observation

@@ -46,8 +46,10 @@ def tiny(tmp_path_factory: pytest.TempPathFactory) -> ModelPair:
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("call_format", CALL_FORMATS)
 async def test_forced_calls_fit_their_schema(tiny: ModelPair, tmp_path: Path, call_format: str) -> None:
-    family, spelling = FAMILY_BY_FORMAT[call_format], CALL_FORMATS[call_format]
-    folder, tokenizer = family.write_folder(tmp_path), family.tokenizer()
+    family = FAMILY_BY_FORMAT[call_format]
+    spelling = CALL_FORMATS[call_format]
+    folder = family.write_folder(tmp_path)
+    tokenizer = family.tokenizer()
     outputs: list[list[int]] = []
 
     async def generate(call: RouterCall) -> None:

@@ -53,7 +53,8 @@ async def test_sampling_and_penalties_are_exact(deployment: Deployment, referenc
 
 async def test_reference_rejects_altered_generations(deployment: Deployment, reference: ReferenceModel) -> None:
     """Every exactness test, and the demo, would pass trivially if the reference accepted anything."""
-    prompt, sampling = random_prompt(200, seed=61), SAMPLINGS["combined"]
+    prompt = random_prompt(200, seed=61)
+    sampling = SAMPLINGS["combined"]
     greedy = (await deployment.api.complete(prompt, 40)).generation
     sampled = (await deployment.api.complete(prompt, 40, sampling)).generation
     assert not await reference.errors([greedy, sampled])
@@ -100,7 +101,9 @@ async def test_output_ends_just_before_a_stop_string(deployment: Deployment) -> 
     url = deployment.cluster.base_url + "/completions"
     response = (await deployment.http.post(url, json=body, headers={"x-segue-token-ids": "1"})).json()
 
-    choice, served, generated = response["choices"][0], response["segue"], response["usage"]["completion_tokens"]
+    choice = response["choices"][0]
+    served = response["segue"]
+    generated = response["usage"]["completion_tokens"]
     assert (choice["text"], choice["finish_reason"]) == (full.text.partition(stop)[0], "stop")
     assert generated < 80 and served["token_ids"] == full.served.token_ids[:generated]
     assert served["workers"] == [served["worker"]] and served["timings"]["ttft_ms"] > 0

@@ -90,7 +90,8 @@ async def test_periodic_swaps_under_load_fetch_no_snapshot_and_end_no_answer() -
     async with worker_running(heartbeat_s=0.002, num_pages=4_096) as worker, router_running(pool=policy) as harness:
         router = harness.router
         recorder = HeartbeatRecorder(router.monitor.registry)
-        model, endpoint = to_proto(worker.model), to_proto(worker.observer.endpoint())
+        model = to_proto(worker.model)
+        endpoint = to_proto(worker.observer.endpoint())
         assert isinstance(model, registration_pb2.Model) and isinstance(endpoint, registration_pb2.Endpoint)
         harness.catalog.names["m"] = [model]
         await harness.catalog.put(endpoint)
@@ -115,7 +116,8 @@ async def test_periodic_swaps_under_load_fetch_no_snapshot_and_end_no_answer() -
         await wait_for_swaps(3)  # Its tunnel is now long past the force-close deadline.
         worker.engine.resume()
         await long_answer
-        swaps, number = asyncio.create_task(wait_for_swaps(6)), 0
+        swaps = asyncio.create_task(wait_for_swaps(6))
+        number = 0
         while not swaps.done():
             await generate(number := number + 1, 20)
         await swaps

@@ -35,7 +35,8 @@ async def first_chunk_hashes(admin: AdminClient, count: int, **filters: str) -> 
 
 
 async def test_tenants_share_no_cache_and_appear_in_no_telemetry(deployment: Deployment) -> None:
-    cluster, admin = deployment.cluster, deployment.admin
+    cluster = deployment.cluster
+    admin = deployment.admin
     tenants = [Tenant(f"tenant-{secrets.token_hex(6)}", cluster.tenant_secret) for _ in range(2)]
     prompt = random_prompt(600, seed=44)
     stored = []

@@ -130,7 +130,8 @@ async def test_worker_without_a_lease_serves_and_applies_a_missed_purge_when_it_
 
         link.refuse = True
         link.reset()
-        if registered := await catalog.etcd.get(catalog.keys.endpoint(WORKER)):
+        registered = await catalog.etcd.get(catalog.keys.endpoint(WORKER))
+        if registered:
             with suppress(EtcdLeaseError):
                 await catalog.etcd.revoke_lease(registered.lease)  # This saves the wait for it to expire.
         # Only the heartbeat of an unlisted worker is recorded there.

@@ -36,7 +36,8 @@ class Rollout:
 
     async def add_worker(self, worker_id: str, model: str, folder: Path, **settings: str) -> tuple[Child, str]:
         """Return the worker's process and address, once it has registered."""
-        cluster, address = self.deployment.cluster, ServiceAddress.allocate()
+        cluster = self.deployment.cluster
+        address = ServiceAddress.allocate()
         own = {"worker_id": worker_id, "served_model_name": model, "model": str(folder), "engine": "echo"}
         settings = {**own, "catalog": cluster.catalog_target, **cluster.s3_server.service_settings, **settings}
         child = await self.supervisor.start(service_spec("worker", address, settings, name=worker_id, restart=False))
@@ -85,8 +86,10 @@ async def rollout(echo_deployment: Deployment, tmp_path: Path) -> AsyncIterator[
 
 
 async def test_models_join_a_running_cluster_and_outlive_their_workers(rollout: Rollout) -> None:
-    deployment, folder = rollout.deployment, rollout.deployment.model_folder
-    ingress, dated = deployment.cluster.ingress, rollout.template("{{ strftime_now('%Y') }}:{{ messages[0].content }}")
+    deployment = rollout.deployment
+    folder = rollout.deployment.model_folder
+    ingress = deployment.cluster.ingress
+    dated = rollout.template("{{ strftime_now('%Y') }}:{{ messages[0].content }}")
     await asyncio.gather(
         rollout.add_worker(
             "added", "added", folder, chat_template=dated, chat_template_date="1999-01-01", aliases="claude-*,x"
@@ -99,7 +102,8 @@ async def test_models_join_a_running_cluster_and_outlive_their_workers(rollout: 
     aliased = (await rollout.post("/v1/completions", "claude-opus", prompt="hi", max_tokens=1)).json()
     assert (aliased["model"], aliased["segue"]["worker"]) == ("added", "added")
     async for _ in poll("the ingress knows the broken model"):
-        if (refused := await rollout.post("/v1/completions", "broken", prompt="hi")).status_code != 404:
+        refused = await rollout.post("/v1/completions", "broken", prompt="hi")
+        if refused.status_code != 404:
             break
     assert refused.status_code == 503 and "the chat template is invalid" in refused.text
 
@@ -154,8 +158,10 @@ async def test_ids_never_run_on_a_worker_with_the_same_weights_and_another_token
 
 
 async def test_a_stream_follows_a_new_template_but_not_a_new_tokenizer(rollout: Rollout) -> None:
-    deployment, folder = rollout.deployment, rollout.deployment.model_folder
-    api, swapped = ApiClient(deployment.cluster.base_url, "mixed", deployment.http), rollout.swapped_folder()
+    deployment = rollout.deployment
+    folder = rollout.deployment.model_folder
+    api = ApiClient(deployment.cluster.base_url, "mixed", deployment.http)
+    swapped = rollout.swapped_folder()
 
     async def add(name: str, source: Path) -> Child:
         template = rollout.template(name)
@@ -181,7 +187,8 @@ async def test_a_stream_follows_a_new_template_but_not_a_new_tokenizer(rollout: 
             if deltas > before + 50:
                 return
 
-    deltas, first = 0, await add("first", folder)
+    deltas = 0
+    first = await add("first", folder)
     stream = await start_stream()
     await assert_progress()
     second = await add("second", folder)

@@ -52,7 +52,8 @@ async def assert_data(prometheus: Prometheus, queries: Iterable[str]) -> None:
     missing = list(queries)
     try:
         async for _ in poll("every query returns data", timeout_s=60, interval_s=0.25):
-            if not (missing := [query for query in missing if not await prometheus.query(query)]):
+            missing = [query for query in missing if not await prometheus.query(query)]
+            if not missing:
                 return
     except WaitTimeoutError:
         pytest.fail("no data for:\n" + "\n".join(missing))

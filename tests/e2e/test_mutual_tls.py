@@ -42,7 +42,8 @@ from tests.support.router_client import Tenant, generate_request
 
 pytestmark = pytest.mark.slow
 
-DENIED, UNAVAILABLE = grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.UNAVAILABLE
+DENIED = grpc.StatusCode.PERMISSION_DENIED
+UNAVAILABLE = grpc.StatusCode.UNAVAILABLE
 DESCRIPTORS: Any = descriptor_pool.Default()
 
 
@@ -83,7 +84,8 @@ class Secured:
 
     async def store_prompt(self, seed: int) -> tuple[list[int], str, list[chunks_pb2.ChunkEntry]]:
         """Checkpoint a prompt of two chunks. Return its tokens, the worker that holds it, and its chunks."""
-        admin, prompt = self.deployment.admin, random_prompt(515, seed)
+        admin = self.deployment.admin
+        prompt = random_prompt(515, seed)
         home = (await self.deployment.api.complete(prompt, 2)).served.worker
         endpoint = await self.endpoint(home)
         await admin.wait_until_durable(prompt)
@@ -98,7 +100,8 @@ class Secured:
 
 @pytest.fixture(scope="module")
 async def shared(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Secured]:
-    pki, log = Pki(tmp_path_factory.mktemp("pki")), list[str]()
+    pki = Pki(tmp_path_factory.mktemp("pki"))
+    log = list[str]()
 
     def sink(process: str, line: str) -> None:
         print_log(process, line)
@@ -145,7 +148,8 @@ async def served_methods(secured: Secured, server: Role) -> list[str]:
 
 async def chat_and_store_a_response(deployment: Deployment) -> None:
     await deployment.api.chat([{"role": "user", "content": "Hello"}], 4)
-    url, body = f"{deployment.cluster.base_url}/responses", {"model": "tiny", "input": "Hi", "max_output_tokens": 16}
+    url = f"{deployment.cluster.base_url}/responses"
+    body = {"model": "tiny", "input": "Hi", "max_output_tokens": 16}
     created = (await deployment.http.post(url, json=body)).raise_for_status().json()
     assert (await deployment.http.get(f"{url}/{created['id']}")).json()["output"] == created["output"]
     (await deployment.http.delete(f"{url}/{created['id']}")).raise_for_status()
@@ -192,11 +196,14 @@ async def test_segue_commands_work_with_a_certificate(secured: Secured) -> None:
 
 
 async def test_cluster_works_before_and_after_its_ca_is_replaced(secured: Secured) -> None:
-    deployment, cluster, pki = secured.deployment, secured.deployment.cluster, secured.pki
+    deployment = secured.deployment
+    cluster = secured.deployment.cluster
+    pki = secured.pki
     await chat_and_store_a_response(deployment)
     await restore_from_a_peer(secured, seed=2)
 
-    old, new = pki.authority, Authority.create()
+    old = pki.authority
+    new = Authority.create()
     both = old.certificate + new.certificate
     processes = [(Role(name), "worker-0") for name in cluster.metrics_urls]
     processes += [(Role.WORKER, name) for name in cluster.workers]
@@ -270,7 +277,8 @@ def test_no_response_type_of_a_viewer_can_hold_tokens_salts_or_bytes() -> None:
 
 async def test_reading_a_prompt_joining_as_a_worker_and_purging_are_refused(secured: Secured) -> None:
     _, home, chain = await secured.store_prompt(seed=6)
-    chunk, endpoint = chain[0].chunk, await secured.endpoint(home)
+    chunk = chain[0].chunk
+    endpoint = await secured.endpoint(home)
     fetch = worker_pb2.FetchChunkRequest(
         epoch=endpoint.epoch,
         fingerprint=endpoint.models[0],
@@ -307,7 +315,8 @@ async def test_every_rpc_with_every_role_and_without_a_certificate(secured: Secu
         for anonymous in (secured.channel(None, server), open_channel(secured.target(server), Transport())):
             async with anonymous:
                 assert {await status(anonymous, path) for path in paths} == {UNAVAILABLE}
-        before, denied = await secured.metric(server, "rpc_denied_total"), 0
+        before = await secured.metric(server, "rpc_denied_total")
+        denied = 0
         for caller, transport in (("unknown", unknown), *((role, secured.pki(role)) for role in Role)):
             async with open_channel(secured.target(server), transport, server) as channel:
                 await channel.channel_ready()

@@ -48,7 +48,8 @@ async def test_streamed_and_whole_responses_agree(
         create = partial(client.completions.create, prompt="The old man looked at the sea and", max_tokens=MAX_TOKENS)
 
     response = await create(model="tiny", **sampling)
-    choice, usage = response.choices[0], response.usage
+    choice = response.choices[0]
+    usage = response.usage
     text = choice.message.content if chat else choice.text
     assert text and usage.prompt_tokens > 0 and 0 < usage.completion_tokens <= MAX_TOKENS
     assert choice.finish_reason == ("length" if usage.completion_tokens == MAX_TOKENS else "stop")

@@ -55,7 +55,8 @@ async def test_generation_swaps_alter_no_stream(
         )
 
     for round_index in range(6 if soak else 1):
-        before, resumes_before = await wait_for_pool(deployment, is_idle), await count_resumes()
+        before = await wait_for_pool(deployment, is_idle)
+        resumes_before = await count_resumes()
         async with run_workload(deployment, reference, seed=200 + round_index, max_tokens=400) as workload:
             busy_tunnels = {writer.id for writer in (await pool_status(deployment)).writers if writer.routes}
             committed = await swap_generation(deployment)

@@ -35,7 +35,9 @@ Prompt = Sequence[int]
 
 @asynccontextmanager
 async def worker_without_ssd(deployment: Deployment) -> AsyncIterator[WorkerHandle]:
-    model, address, name = deployment.cluster.workers["worker-0"], ServiceAddress.allocate(), "without-ssd"
+    model = deployment.cluster.workers["worker-0"]
+    address = ServiceAddress.allocate()
+    name = "without-ssd"
     settings = {"WORKER_ID": name, "CHUNK_DIR": "", "LISTEN": address.target, "METRICS_LISTEN": address.metrics}
     env = {**model.child.spec.env, **{f"SEGUE_WORKER_{key}": value for key, value in settings.items()}}
     supervisor = deployment.cluster._supervisor
@@ -105,8 +107,10 @@ def plant_copies(worker: WorkerHandle, source: Path) -> None:
 
 
 async def test_purge_reaches_every_tier_of_every_worker(deployment: Deployment) -> None:
-    cluster, admin = deployment.cluster, deployment.admin
-    tenant, bystander = Tenant("purged", cluster.tenant_secret), Tenant("bystander", cluster.tenant_secret)
+    cluster = deployment.cluster
+    admin = deployment.admin
+    tenant = Tenant("purged", cluster.tenant_secret)
+    bystander = Tenant("bystander", cluster.tenant_secret)
     owner = tenancy.owner(tenant.salt)
     live, down = cluster.workers.values()
     saved, others, others_live, *unsaved = (random_prompt(290, seed) for seed in range(26_100, 26_106))

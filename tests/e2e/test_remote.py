@@ -73,7 +73,8 @@ def kill_busy_server(deployment: Deployment, servers: Sequence[VllmServer]) -> S
         if stream.deltas == KILL_AFTER_DELTAS:
             workers = list(deployment.cluster.workers.values())
             async for _ in poll("the answer is running"):
-                if held := await deployment.held_resources():
+                held = await deployment.held_resources()
+                if held:
                     break
             servers[[worker.name for worker in workers].index(held[0].partition(":")[0])].child.kill()
 

@@ -21,7 +21,8 @@ from tests.support.processes import frozen
 
 pytestmark = pytest.mark.slow
 
-OTHER_TENANT, LIMITED_TENANT = "other", "limited"
+OTHER_TENANT = "other"
+LIMITED_TENANT = "limited"
 
 
 def keys_of(*tenants: str) -> dict[str, str]:
@@ -66,7 +67,8 @@ async def assert_not_found(api: openai.AsyncOpenAI, response: Any) -> None:
 @pytest.fixture(scope="module")
 async def replica(shared_deployment: Deployment, tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[str]:
     """The URL of a second ingress, which has API keys for three tenants."""
-    cluster, address = shared_deployment.cluster, ServiceAddress.allocate()
+    cluster = shared_deployment.cluster
+    address = ServiceAddress.allocate()
     keys = keys_of(DEFAULT_TENANT, OTHER_TENANT, LIMITED_TENANT)
     keys_file = tmp_path_factory.mktemp("replica") / "keys.json"
     keys_file.write_text(json.dumps({"keys": keys, "limits": {LIMITED_TENANT: {"stored_response_bytes": 100}}}))

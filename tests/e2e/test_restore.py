@@ -42,7 +42,8 @@ def assert_restored(previous: Answer, answer: Answer, tiers: set[str]) -> None:
 async def test_conversation_continues_from_the_object_store_and_from_ssd(reference: ReferenceModel) -> None:
     # A new cluster, because load times that workers measured in other tests could make recomputing look cheaper.
     async with deploy_tiny() as deployment:
-        admin, workers = deployment.admin, deployment.cluster.workers
+        admin = deployment.admin
+        workers = deployment.cluster.workers
         # The turns end one page past a chunk boundary, so the test holds even if that short tail is recomputed.
         first = await deployment.api.complete(random_prompt(2_033, seed=77), 32)
         assert len(first.processed) == 8 * CHUNK_TOKENS + 16
@@ -78,7 +79,8 @@ async def test_bucket_written_by_an_earlier_version_restores(deployment: Deploym
 
     Do not regenerate the archive to make the test pass, unless that loss is intended.
     """
-    tenant, stored_tokens = Tenant(DEFAULT_TENANT, secret="5e" * 32), random_prompt(784, seed=8_000)
+    tenant = Tenant(DEFAULT_TENANT, secret="5e" * 32)
+    stored_tokens = random_prompt(784, seed=8_000)
     server = deployment.cluster.s3_server
     s3 = Minio(server.endpoint, server.access_key, server.secret_key, secure=False)
     with zipfile.ZipFile(Path(__file__).with_name("bucket_v1.zip")) as archive:
@@ -87,7 +89,8 @@ async def test_bucket_written_by_an_earlier_version_restores(deployment: Deploym
     rebuild = await run_segue(deployment, "cache", "rebuild")
     assert rebuild.code == 0, rebuild.output
 
-    prompt, worker = [*stored_tokens, 7, 8, 9], deployment.cluster.workers["worker-0"]
+    prompt = [*stored_tokens, 7, 8, 9]
+    worker = deployment.cluster.workers["worker-0"]
     (fingerprint,) = (await describe(worker.target)).endpoint.models
     lookup = chunks_pb2.LookupRequest(fingerprint=fingerprint, tenant_salt=tenant.salt, tokens=prompt)
     stored = await deployment.admin.catalog.Lookup(lookup, timeout=TIMEOUT_S)
@@ -107,8 +110,10 @@ async def test_bucket_written_by_an_earlier_version_restores(deployment: Deploym
 
 @pytest.mark.slow
 async def test_a_worker_starts_and_serves_while_minio_is_frozen(deployment: Deployment) -> None:
-    admin, cluster = deployment.admin, deployment.cluster
-    worker, prompt = cluster.workers["worker-0"], random_prompt(290, seed=7_310)
+    admin = deployment.admin
+    cluster = deployment.cluster
+    worker = cluster.workers["worker-0"]
+    prompt = random_prompt(290, seed=7_310)
     epoch = (await describe(worker.target)).endpoint.epoch
     tenant = Tenant(DEFAULT_TENANT, cluster.tenant_secret)
     request = generate_request(deployment.model, tenant, prompt, deadline_ms=600_000).request

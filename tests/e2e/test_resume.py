@@ -31,7 +31,8 @@ async def test_streams_resume_on_another_worker(deployment: Deployment, referenc
         moved = [stream.served for stream in workload.results if len(set(stream.served["workers"])) == 2]
         assert moved, "the kill interrupted no stream"
         for served in moved:
-            first, resumed = served["attempt_details"][0], served["attempt_details"][-1]
+            first = served["attempt_details"][0]
+            resumed = served["attempt_details"][-1]
             assert (first["tier"], first["predicted_ttft_ms"]) == (served["tier"], served["predicted_ttft_ms"])
             assert resumed["worker"] == served["worker"] and resumed["resumed_at"] > first["resumed_at"] == 0
             assert (
@@ -42,7 +43,8 @@ async def test_streams_resume_on_another_worker(deployment: Deployment, referenc
 async def test_seeded_answers_from_a_large_vocabulary_are_the_same_after_a_kill(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    model, gate = write_random_model(tmp_path, vocab_size=49_152), OutputGate(tmp_path / "gate")
+    model = write_random_model(tmp_path, vocab_size=49_152)
+    gate = OutputGate(tmp_path / "gate")
     gate.open()
 
     def spec(service: str, *arguments: Any, **options: Any) -> ChildSpec:

@@ -43,7 +43,9 @@ async def test_requests_wait_for_a_new_worker_and_restore_from_the_bucket(
         deploy_tiny(workers=1, ingress_settings=settings, router_settings=router_settings) as deployment,
         AsyncExitStack() as stack,
     ):
-        cluster, http, model = deployment.cluster, deployment.http, deployment.model
+        cluster = deployment.cluster
+        http = deployment.http
+        model = deployment.model
 
         async def expect(service: str, name: str, value: int, **labels: str) -> None:
             async for _ in poll(f"the {service}'s {name} is {value}"):

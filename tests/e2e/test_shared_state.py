@@ -34,7 +34,8 @@ async def converse(deployment: Deployment, seed: int) -> int:
 
 async def test_a_system_prompt_gains_a_state_from_its_second_conversation_and_serves_the_third(tmp_path: Path) -> None:
     """The cluster drains and restarts after each conversation, so only the catalog shows that they share a prefix."""
-    model, state = write_random_model(tmp_path / "model", **GATED_DELTA_MODEL), tmp_path / "state"
+    model = write_random_model(tmp_path / "model", **GATED_DELTA_MODEL)
+    state = tmp_path / "state"
     cached = []
     for seed in (1, 2, 3):
         async with start(model, state) as deployment:

@@ -150,7 +150,8 @@ async def test_slices_continue_on_cached_kv_with_the_same_output(client: Client,
 
 
 async def test_workers_continue_after_the_tokens_that_close_reasoning(client: Client) -> None:
-    prompt, sampling = random_prompt(40, seed=1603), CONSTRAINED | {"grammar": "start: /[a-z]+/ <[3]> <[4]> /[0-9]+/"}
+    prompt = random_prompt(40, seed=1603)
+    sampling = CONSTRAINED | {"grammar": "start: /[a-z]+/ <[3]> <[4]> /[0-9]+/"}
     sampling["logit_bias"] = {CLOSING[0]: -100}
     sliced = await client.run(client.request(prompt, 60, **sampling), thinking=partial(Budget, expected=True))
     interrupted = await client.run(client.request(prompt, 60, **sampling), thinking=partial(Budget, expected=False))
@@ -167,7 +168,8 @@ async def test_sliced_streams_finish_when_they_outnumber_the_lanes(client: Clien
 
 @pytest.mark.parametrize(("length", "prompt_logprobs"), [(20, 0), (70, 1), (600, 0)])
 async def test_choices_compute_their_prompt_once(client: Client, length: int, prompt_logprobs: int) -> None:
-    prompt, shared = random_prompt(length, seed=16_000 + length), SharedPrompt()
+    prompt = random_prompt(length, seed=16_000 + length)
+    shared = SharedPrompt()
     requests = [client.request(prompt, 12, choice, prompt_logprobs=prompt_logprobs) for choice in range(4)]
     first, *others = await asyncio.gather(*(client.run(request, shared=shared) for request in requests))
     assert first.result.usage.computed_tokens == length
@@ -195,7 +197,9 @@ async def test_too_many_prompt_logprobs_are_a_400(client: Client) -> None:
 
 @pytest.mark.parametrize("victim", ["worker", "router"])
 async def test_grammar_and_logprobs_survive_a_kill(client: Client, deployment: Deployment, victim: str) -> None:
-    prompt, shared, cluster = random_prompt(30, seed=1602), SharedPrompt(), deployment.cluster
+    prompt = random_prompt(30, seed=1602)
+    shared = SharedPrompt()
+    cluster = deployment.cluster
 
     async def kill() -> None:
         child = cluster.workers[shared.worker].child if victim == "worker" else cluster.routers[0]

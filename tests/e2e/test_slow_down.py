@@ -26,7 +26,8 @@ async def site() -> AsyncIterator[Site]:
     async with SlowDownProxy("127.0.0.1", 0, share=0.05, latency_s=0.1) as proxy:
 
         def spec(service: str, address: Any, settings: dict[str, str], **options: Any) -> ChildSpec:
-            if endpoint := settings.get("s3_endpoint"):
+            endpoint = settings.get("s3_endpoint")
+            if endpoint:
                 proxy.targets = [("127.0.0.1", int(endpoint.rpartition(":")[2]))]
                 settings = settings | {"s3_endpoint": f"http://{proxy.address}"}
             return service_spec(service, address, settings, **options)
@@ -47,12 +48,14 @@ async def test_twenty_conversations_of_ten_turns_succeed(site: Site) -> None:
     api, proxy = site
 
     async def converse(number: int) -> None:
-        previous, input_tokens = None, 0
+        previous = None
+        input_tokens = 0
         for _ in range(10):
             response = await answer(api, str(number), previous)
             assert response.status == "completed" and response.store
             assert response.usage.input_tokens > input_tokens
-            previous, input_tokens = response.id, response.usage.input_tokens
+            previous = response.id
+            input_tokens = response.usage.input_tokens
 
     proxy.slowed.clear()
     await asyncio.gather(*map(converse, range(20)))

@@ -47,7 +47,8 @@ class Answer:
 
 
 async def stream(deployment: Deployment, fields: Json, inside_json: asyncio.Event | None = None) -> Answer:
-    answer, url = Answer(), deployment.cluster.base_url + "/chat/completions"
+    answer = Answer()
+    url = deployment.cluster.base_url + "/chat/completions"
     body = chat_body(fields) | {"stream": True, "stream_options": {"include_usage": True}}
     async with deployment.http.stream("POST", url, json=body) as response:
         assert response.status_code == 200, await response.aread()
@@ -74,7 +75,8 @@ async def stream(deployment: Deployment, fields: Json, inside_json: asyncio.Even
 @pytest.mark.slow
 @pytest.mark.parametrize("call", [False, True], ids=["JSON answer", "tool call"])
 async def test_answer_is_unchanged_by_killing_its_worker(deployment: Deployment, call: bool) -> None:
-    fields, inside_json = as_call(SCHEMA) if call else as_answer(SCHEMA), asyncio.Event()
+    fields = as_call(SCHEMA) if call else as_answer(SCHEMA)
+    inside_json = asyncio.Event()
     async with asyncio.TaskGroup() as tasks:
         streaming = tasks.create_task(stream(deployment, fields, inside_json))
         await inside_json.wait()
@@ -90,7 +92,8 @@ async def test_answer_is_unchanged_by_killing_its_worker(deployment: Deployment,
 
 @pytest.mark.slow
 async def test_hostile_schemas_are_refused_while_another_stream_continues(deployment: Deployment) -> None:
-    url, inside_json = deployment.cluster.base_url + "/chat/completions", asyncio.Event()
+    url = deployment.cluster.base_url + "/chat/completions"
+    inside_json = asyncio.Event()
     external = {"$ref": "http://127.0.0.1:9/schema.json"}
     attacks = [
         as_answer(reference_chain()),

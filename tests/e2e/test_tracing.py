@@ -44,7 +44,8 @@ async def test_restored_request_has_a_span_for_every_phase(deployment: Deploymen
         return await read_metric(deployment.http, url, "segue_ingress_prompt_tokens_cached_total", tier=tier)
 
     hits_before = {tier: await hit_tokens(tier) for tier in ("gpu", "ram", "ssd", "peer", "object")}
-    trace_id, caller_id = secrets.token_hex(16), secrets.token_hex(8)
+    trace_id = secrets.token_hex(16)
+    caller_id = secrets.token_hex(8)
     body = {"model": deployment.model, "prompt": first.all_tokens + [7] * 20, "max_tokens": 16, "temperature": 0}
     headers = {"traceparent": f"00-{trace_id}-{caller_id}-01"}
     response = await deployment.http.post(deployment.cluster.base_url + "/completions", json=body, headers=headers)
@@ -73,7 +74,8 @@ async def test_restored_request_has_a_span_for_every_phase(deployment: Deploymen
     assert not [span for span in deployment.spans.spans if span.name.startswith("/") and not span.parent_id]
 
 
-PROMPT, STOP = "My password is swordfish", "halibut"
+PROMPT = "My password is swordfish"
+STOP = "halibut"
 MESSAGES = [{"role": "user", "content": PROMPT}]
 API_FIELDS: dict[str, dict[str, Any]] = {
     # The seed does not fit in an attribute.
@@ -91,8 +93,10 @@ async def test_every_api_records_genai_attributes_and_no_text(deployment: Deploy
         responses[path] = (await deployment.http.post(deployment.cluster.base_url + path, json=body)).raise_for_status()
 
     for path, response in responses.items():
-        fields, answer = API_FIELDS[path], response.json()
-        operation, usage = "text_completion" if path == "/completions" else "chat", answer["usage"]
+        fields = API_FIELDS[path]
+        answer = response.json()
+        operation = "text_completion" if path == "/completions" else "chat"
+        usage = answer["usage"]
         spans = await wait_for_spans(deployment, response.headers["x-trace-id"], f"POST /v1{path}", "route")
         (inference,) = (span for span in spans if span.name == f"{operation} {deployment.model}")
         attributes = dict(inference.attributes)
@@ -150,7 +154,8 @@ async def test_resumed_attempt_links_to_the_one_that_was_killed(
     spans = await wait_for_spans(deployment, stream.trace_id, ROOT, "route")
     attempts = [span for span in spans if span.name == span_name]
     assert [span.links for span in attempts] == [(), *((span.span_id,) for span in attempts[:-1])]
-    killed, continued = attempts[0], attempts[-1]
+    killed = attempts[0]
+    continued = attempts[-1]
     assert (
         killed.attributes["segue.resumed_at"] == 0 < continued.attributes["segue.resumed_at"] == resumed["resumed_at"]
     )

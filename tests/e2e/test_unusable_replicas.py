@@ -80,7 +80,8 @@ async def test_streams_leave_a_hung_engine_and_end_once_their_weights_are_replac
 
 async def restart_router(deployment: Deployment, index: int, supervisor: Supervisor) -> None:
     """Replace a router, and wait until the ingress has connected to the new process, which stays unready."""
-    router, url = deployment.cluster.routers[index], deployment.cluster.metrics_urls["ingress"]
+    router = deployment.cluster.routers[index]
+    url = deployment.cluster.metrics_urls["ingress"]
     await stop(router)
     for connected in (1, 2):
         async for _ in poll(f"{connected} routers are connected"):

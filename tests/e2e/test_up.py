@@ -50,7 +50,8 @@ class UpProcess:
 
     async def wait_for_output(self, pattern: str) -> re.Match[str]:
         async for _ in poll(f"segue up prints {pattern!r}"):
-            if match := re.search(pattern, self.output):
+            match = re.search(pattern, self.output)
+            if match:
                 break
             assert self.process.returncode is None, self.output
         return match

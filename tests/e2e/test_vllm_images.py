@@ -60,7 +60,8 @@ REFERENCE = REPO_ROOT / "tests/support/vision_reference.py"
 SMOLVLM = "HuggingFaceTB/SmolVLM-256M-Instruct"
 PURGED_TENANT = "purged"
 SLOW_S = 600.0
-ANSWER_TOKENS, PAUSED_AT = 8, 4
+ANSWER_TOKENS = 8
+PAUSED_AT = 4
 LARGE, SMALL = (640, 576), (256, 64)  # A large image takes about a chunk in each family.
 # The build of each tiny model, and the blocks that hold two or three prompts with two large images.
 TINY_MODELS = {"smolvlm": (VLLM_032_V1, 80), "qwen": (VLLM_036, 24), "gemma4": (VLLM_036, 200)}
@@ -175,7 +176,8 @@ class Site:
             for choice in chunk.choices:
                 answer.logprobs += [token.logprob for token in (choice.logprobs and choice.logprobs.content) or ()]
             if chunk.usage:
-                answer.prompt_tokens, answer.served = chunk.usage.prompt_tokens, chunk.segue
+                answer.prompt_tokens = chunk.usage.prompt_tokens
+                answer.served = chunk.segue
             if answer.logprobs and on_start:
                 await on_start(answer)
                 on_start = None
@@ -206,7 +208,8 @@ class Site:
 async def run_site(
     folder: Path, model: str, build: VllmBuild, arguments: str = "", workers: int = 1
 ) -> AsyncIterator[Site]:
-    gate, keys_file = OutputGate(folder / "gate"), folder / "keys.json"
+    gate = OutputGate(folder / "gate")
+    keys_file = folder / "keys.json"
     gate.open()
     keys_file.write_text(json.dumps({"keys": keys_of(DEFAULT_TENANT, OTHER_TENANT, PURGED_TENANT)}))
 
@@ -251,7 +254,8 @@ async def test_the_official_clients_read_a_word_from_a_picture(tmp_path: Path) -
 
     question = "What word is written in the image?"
     async with run_site(tmp_path, SMOLVLM, VLLM_032_V1) as site:
-        model, url = site.deployment.model, site.deployment.cluster.base_url.removesuffix("/v1")
+        model = site.deployment.model
+        url = site.deployment.cluster.base_url.removesuffix("/v1")
         messages = chat_of(written("FAILED", "red"), question)
         chat = await site.api.chat.completions.create(model=model, messages=messages, temperature=0, max_tokens=12)
         assert "FAILED" in chat.choices[0].message.content.upper()
@@ -289,7 +293,8 @@ async def test_a_handover_changes_no_token_of_an_answer_about_an_image(tmp_path:
 
 @pytest.fixture(scope="module", params=TINY_MODELS)
 async def shared_site(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Site]:
-    folder, (build, blocks) = tmp_path_factory.mktemp(request.param), TINY_MODELS[request.param]
+    folder = tmp_path_factory.mktemp(request.param)
+    (build, blocks) = TINY_MODELS[request.param]
     model = write_vision_model(folder / "model", request.param)
     async with run_site(folder, str(model), build, f"--num-gpu-blocks-override {blocks}") as site:
         yield site
@@ -305,8 +310,10 @@ async def site(shared_site: Site) -> AsyncIterator[Site]:
 
 @starts_vllm
 async def test_images_are_cached_by_tenant_and_content_and_resume_after_a_kill(site: Site) -> None:
-    worker, chunk = site.deployment.cluster.workers["worker-0"], await site.chunk_tokens()
-    first, second = picture(*LARGE, seed=1), picture(*LARGE, seed=2)
+    worker = site.deployment.cluster.workers["worker-0"]
+    chunk = await site.chunk_tokens()
+    first = picture(*LARGE, seed=1)
+    second = picture(*LARGE, seed=2)
 
     def chat_with(last: bytes) -> list[Json]:
         return chat_of("Compare these two.", first, "and", last, "Which is red?")
@@ -341,7 +348,8 @@ async def test_concurrent_requests_with_images_pass_on_a_nearly_full_cache(site:
     chats = [
         chat_of(f"Case {n}.", picture(*LARGE, seed=10 + n), picture(*LARGE, seed=20 + n), "Why?") for n in range(6)
     ]
-    failed, evicted = await site.metric("results_total", status="failed"), await site.metric("evicted_pages_total")
+    failed = await site.metric("results_total", status="failed")
+    evicted = await site.metric("evicted_pages_total")
     fetched = await site.metric("fetched_images_total")
     site.gate.pause_at(PAUSED_AT)
     answering = asyncio.gather(*map(site.chat, chats))
@@ -359,7 +367,8 @@ async def test_concurrent_requests_with_images_pass_on_a_nearly_full_cache(site:
 
 @on_one_model
 async def test_lost_images_are_uploaded_again_if_the_request_has_them(site: Site) -> None:
-    missing, corrupt = picture(*SMALL, seed=30), picture(*SMALL, seed=31)
+    missing = picture(*SMALL, seed=30)
+    corrupt = picture(*SMALL, seed=31)
     await site.chat(chat_of("One start.", missing, corrupt))
     await site.bucket.remove(site.key_of(missing))
     await site.bucket.put(site.key_of(corrupt), corrupt[::-1])
@@ -388,7 +397,8 @@ async def test_a_stored_conversation_keeps_its_image_and_gets_a_note_once_that_i
 
 @on_one_model
 async def test_without_the_bucket_only_images_beyond_the_cache_fail_and_can_be_retried(site: Site) -> None:
-    known, new = picture(*SMALL, seed=33), picture(*SMALL, seed=34)
+    known = picture(*SMALL, seed=33)
+    new = picture(*SMALL, seed=34)
     cached = chat_of(known, "A question that is longer than a page of the cache. " * 2)
     unavailable = [chat_of("A new start.", known), chat_of(new)]
     await site.chat(cached)
@@ -405,7 +415,8 @@ async def test_without_the_bucket_only_images_beyond_the_cache_fail_and_can_be_r
 @on_one_model
 @pytest.mark.timeout(2 * SLOW_S)
 async def test_after_a_purge_no_file_holds_the_tenants_images(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    deployment, state = site.deployment, site.deployment.cluster.spec.state
+    deployment = site.deployment
+    state = site.deployment.cluster.spec.state
     stored, unstored, others = (picture(*LARGE, seed=seed) for seed in (40, 41, 42))
 
     def holders(file: bytes) -> list[Path]:
@@ -445,7 +456,8 @@ async def test_after_a_purge_no_file_holds_the_tenants_images(site: Site, monkey
 
 @on_one_model
 async def test_a_background_response_with_an_image_survives_a_kill_of_everything(site: Site) -> None:
-    deployment, content = site.deployment, input_of(picture(*SMALL, seed=35), "Describe it.")
+    deployment = site.deployment
+    content = input_of(picture(*SMALL, seed=35), "Describe it.")
     if not deployment.cluster.etcd_server.safe_to_kill:
         pytest.skip("unsupported here: this etcd can lose writes when it is killed")
     expected = await site.respond(content, OTHER_TENANT)

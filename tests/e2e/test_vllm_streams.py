@@ -106,7 +106,8 @@ async def assert_survives_kill(
 )
 async def test_each_kind_of_kv_cache_resumes_from_the_object_store(config, boundary: int, tmp_path: Path) -> None:
     """The prompt ends just past its second chunk, so the rest of the answer depends on what was restored."""
-    folder, prompt = write_random_model(tmp_path, **config), random_prompt(boundary + 2, seed=3)
+    folder = write_random_model(tmp_path, **config)
+    prompt = random_prompt(boundary + 2, seed=3)
     fields = {"max_tokens": 40, "ignore_eos": True, "logprobs": 0}
     settings = RELAXED_WORKER_SETTINGS | {"vllm_python": VLLM_036.python, "lanes": "2", "max_context": "1024"}
     async with deploy_vllm(str(folder), restart=False, **settings) as deployment:
@@ -240,7 +241,8 @@ async def test_a_speculating_stream_with_a_schema_survives(tmp_path: Path) -> No
     response_format = {"type": "json_schema", "json_schema": {"name": "parts", "schema": schema}}
     fields = {"max_tokens": 400, "frequency_penalty": 0.5, "response_format": response_format}
     limits = {"lanes": "2", "max_context": "512", "max_num_batched_tokens": "256", "kv_cache_bytes": "64MiB"}
-    folder, prompt = write_random_model(tmp_path / "model", **FULL_ATTENTION_MODEL), random_prompt(60, 0)
+    folder = write_random_model(tmp_path / "model", **FULL_ATTENTION_MODEL)
+    prompt = random_prompt(60, 0)
     settings = vllm_settings(ngram_arguments(), build=VLLM_036) | limits
     del settings["engine"]
     async with deploy_vllm(str(folder), **settings) as deployment:

@@ -86,6 +86,7 @@ async def test_segue_up_answers_a_chat_and_imports_nothing_from_the_users_folder
 async def api_url(output: asyncio.StreamReader) -> str:
     """Return the URL of the example that `segue up` prints when it is ready."""
     async for line in output:
-        if match := re.search(r"curl (\S+/chat/completions)", line.decode()):
+        match = re.search(r"curl (\S+/chat/completions)", line.decode())
+        if match:
             return match[1]
     pytest.fail("segue up exited before it was ready")

@@ -51,7 +51,8 @@ async def kill_a_busy_worker(deployment: Deployment, killed: list[str]) -> None:
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 10))])
 async def test_killing_four_of_six_busy_workers_fails_no_request(deployment: Deployment, seed: int) -> None:
-    rng, stop = random.Random(seed), asyncio.Event()
+    rng = random.Random(seed)
+    stop = asyncio.Event()
     streams: list[RecordedStream] = []
     killed: list[str] = []
 

@@ -16,7 +16,9 @@ import pytest
 from tests.support.engines import DEVICE, VLLM_036
 
 REPORT = Path("reports/gpu.md")
-_FAILURE_LINES, _LOG_LINES, _LINE_CHARACTERS = 60, 150, 400
+_FAILURE_LINES = 60
+_LOG_LINES = 150
+_LINE_CHARACTERS = 400
 _SECRET_NAME = re.compile("TOKEN|SECRET|KEY|PASSWORD|CREDENTIAL", re.IGNORECASE)
 _MIN_SECRET_CHARACTERS = 8  # Shorter values, such as "false", are switches.
 _LIST_PACKAGES = """
@@ -65,7 +67,8 @@ class _Report:
             details += _excerpt(report.longreprtext, _FAILURE_LINES)
             for log in filter(None, (report.capstdout, report.capstderr)):
                 details += ["", "The end of the log:", *_excerpt(log, _LOG_LINES)]
-        self._outcomes[report.nodeid], self._details[report.nodeid] = report.outcome, details
+        self._outcomes[report.nodeid] = report.outcome
+        self._details[report.nodeid] = details
         self._write()
 
     def pytest_terminal_summary(self, terminalreporter: pytest.TerminalReporter) -> None:

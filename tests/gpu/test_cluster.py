@@ -34,7 +34,8 @@ async def test_a_restarted_worker_answers_like_a_device_hit(
         (registered,) = (await deployment.admin.catalog.ResolveName(name, timeout=TIMEOUT_S)).models
         record_property("variant", registered.variant)
         record_property("block size", await deployment.admin.page_size())
-        prompt, endless = random_prompt(513, seed=1), {"ignore_eos": True}
+        prompt = random_prompt(513, seed=1)
+        endless = {"ignore_eos": True}
         await deployment.api.complete(prompt, 8, endless)
         await deployment.admin.wait_until_durable(prompt)
         resident = (await deployment.api.complete(prompt, 8, endless)).served

@@ -101,7 +101,8 @@ async def test_a_restore_equals_a_device_hit(name: str, catalog, s3_settings, tm
         return worst
 
     async with run_vllm_worker(settings) as writer:
-        info, variant = writer.engine.describe(), writer.engine.process.ready.model.variant
+        info = writer.engine.describe()
+        variant = writer.engine.process.ready.model.variant
         record_property("variant, with the backend", variant.text)
         record_property("block size", info.page_size)
         record_property("layer groups", ", ".join(group.name for group in info.layout.groups))
@@ -120,7 +121,8 @@ async def test_a_restore_equals_a_device_hit(name: str, catalog, s3_settings, tm
         assert reader.engine.describe().model == info.model
         new_process = error("new process", await reader.restore(prompt, NEW_TOKENS, chain, Tier.OBJECT, end, **FORCED))
         turns = [await restore_beside_other_requests(reader, prompt, chain) for _ in range(BUSY_RESTORES)]
-        busy, zeroed = error("beside other requests", *turns), []
+        busy = error("beside other requests", *turns)
+        zeroed = []
         for group in info.layout.groups:
             await reader.evict_all()
             with reader.zeroing(group.name):
@@ -142,7 +144,9 @@ async def restore_beside_other_requests(
     block that has since been freed and loaded.
     """
     await worker.evict_all()
-    seeds, restoring, started = count(), True, asyncio.Event()
+    seeds = count()
+    restoring = True
+    started = asyncio.Event()
 
     async def send_short_requests() -> None:
         while restoring:

@@ -213,7 +213,8 @@ def main(name: str, folder: str) -> None:
         return target if "." in target else f"benchmarks.{name}.{target}"
 
     patch("benchmarks.support.report.REPORTS", Path(folder)).start()  # Other modules copy it when they are imported.
-    benchmark, run = import_module(f"benchmarks.{name}"), RUNS[name]
+    benchmark = import_module(f"benchmarks.{name}")
+    run = RUNS[name]
     wrapped = {target: wrap(resolve_name(qualified(target))) for target, wrap in run.wrappers.items()}
     for target, value in {**run.constants, **wrapped}.items():
         patch(qualified(target), value).start()

@@ -68,7 +68,8 @@ async def test_agents_get_a_scripted_call_that_pauses_and_is_recorded(tmp_path: 
         response = asyncio.create_task(post)
         async for _ in poll("the worker pauses"):
             assert not response.done(), response.result().text
-            if paused := cluster.paused():
+            paused = cluster.paused()
+            if paused:
                 break
         cluster.resume()
         await response
@@ -118,7 +119,8 @@ async def test_the_soak_serves_its_users_over_tls_and_measures_everything(
     monkeypatch.setattr("tests.chaos.soak.cluster.ClusterSpec", lambda *a, **kw: ClusterSpec(*a, **kw | {"workers": 1}))
     monkeypatch.setattr("tests.chaos.soak.load._DOCUMENT_TOKENS", (300, 400))
     monkeypatch.setattr("tests.chaos.soak.samples._TIMEOUT_S", TIMEOUT_S)
-    report, path = Report(), tmp_path / "soak.jsonl"
+    report = Report()
+    path = tmp_path / "soak.jsonl"
     await soak.run_soak(1, 1, tmp_path, path, soak.SoakLog(sys.stdout, 1), report)
     assert not report.problems and not report.unserved
     assert report.checked_tokens

@@ -61,7 +61,9 @@ class ControlPlane:
 @contextmanager
 def control_plane(folder: Path) -> Iterator[ControlPlane]:
     """Run etcd, kube-apiserver and kube-controller-manager, with their files in `folder`."""
-    binary, etcd, (port,) = find(API_SERVER), EtcdServer.in_dir(folder / "etcd"), free_ports(1)
+    binary = find(API_SERVER)
+    etcd = EtcdServer.in_dir(folder / "etcd")
+    (port,) = free_ports(1)
     url = f"https://127.0.0.1:{port}"
     # One key pair serves the server, its clients and the service account tokens.
     Authority.create().issue("admin", ["127.0.0.1"]).write(folder)

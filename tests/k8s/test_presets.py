@@ -63,7 +63,8 @@ class TestEveryPreset:
     @pytest.mark.parametrize("service", SERVICES)
     def test_gives_a_service_time_to_start_and_to_drain(self, name: str, service: str) -> None:
         pod = preset(name).pod(service)
-        settings, (container,) = pod.settings(), pod.containers
+        settings = pod.settings()
+        (container,) = pod.containers
         assert pod.spec["terminationGracePeriodSeconds"] > settings.shutdown_delay_s + settings.shutdown_grace_s
         assert settings.startup_wait_s >= 3_600
         for probe in (container["startupProbe"], container["livenessProbe"]):
@@ -73,7 +74,8 @@ class TestEveryPreset:
         assert ports == [settings.listen, settings.metrics_listen]
 
     def test_has_a_pod_behind_every_address(self, name: str) -> None:
-        rendering, reachable = preset(name), set()
+        rendering = preset(name)
+        reachable = set()
         for service in rendering.of_kind("Service"):
             (pod,) = (pod for pod in rendering.pods if service["spec"]["selector"].items() <= pod.labels.items())
             (port,) = service["spec"]["ports"]
@@ -118,7 +120,8 @@ def test_the_catalog_and_etcds_quota_have_room_for_the_budgets_chunks(name: str)
 @pytest.mark.parametrize("name", ["evaluation", "gpu"])
 def test_the_bundled_stores_have_room_for_the_budget(name: str) -> None:
     catalog, ingress = (preset(name).pod(role).settings() for role in ("catalog", "ingress"))
-    etcd, minio = preset(name).pod("etcd"), preset(name).pod("minio")
+    etcd = preset(name).pod("etcd")
+    minio = preset(name).pod("minio")
     etcd_volume, minio_volume = (
         size(pod.workload["spec"]["volumeClaimTemplates"][0]["spec"]["resources"]["requests"]["storage"])
         for pod in (etcd, minio)
@@ -137,7 +140,8 @@ def test_the_bundled_stores_have_room_for_the_budget(name: str) -> None:
 
 def test_production_has_the_recommended_budget_for_its_gpus() -> None:
     (autoscaler,) = preset("production").of_kind("ScaledObject")
-    gpus, catalog = autoscaler["spec"]["maxReplicaCount"], preset("production").pod("catalog").settings()
+    gpus = autoscaler["spec"]["maxReplicaCount"]
+    catalog = preset("production").pod("catalog").settings()
     assert (catalog.cache_budget_bytes, catalog.cache_budget_chunks) == (gpus << 40, gpus * 32_768)
 
 

@@ -75,7 +75,8 @@ class Stores:
 
     def _volume_files(self, volume: Object) -> dict[str, bytes]:
         """Return the files of a Secret or ConfigMap volume, by relative path. Other volumes start empty."""
-        if source := volume.get("secret"):
+        source = volume.get("secret")
+        if source:
             data = self.secrets[source["secretName"]]
         elif source := volume.get("configMap"):
             texts = self.rendering.find("ConfigMap", source["name"])["data"]

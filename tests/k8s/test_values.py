@@ -34,7 +34,8 @@ def rendered(values: str, base: str = "evaluation") -> Rendering:
     ],
 )
 def test_a_change_touches_only_its_own_objects(values: str, affected: str) -> None:
-    before, after = preset("evaluation").objects, rendered(values).objects
+    before = preset("evaluation").objects
+    after = rendered(values).objects
     changed = {each["metadata"]["name"] for each in before + after if each not in before or each not in after}
     assert changed == {f"segue-{name}" for name in affected.split()}
 
@@ -158,7 +159,8 @@ def test_sizes_follow_the_gpus_unless_they_are_set(
     values: str, cpu: int, memory: str, storage: str, ssd_gib: int
 ) -> None:
     pod = rendered(values, "gpu").pod("worker")
-    resources, settings = pod.containers[0]["resources"], pod.settings()
+    resources = pod.containers[0]["resources"]
+    settings = pod.settings()
     assert (resources["limits"].get("cpu", 0), resources["limits"]["memory"]) == (cpu, memory)
     assert resources["requests"]["ephemeral-storage"] == storage
     assert (settings.chunk_dir_cap if settings.chunk_dir else 0) == ssd_gib << 30
@@ -207,7 +209,8 @@ def test_settings_and_arguments_arrive_unchanged() -> None:
         "models": {"qwen": {"args": arguments, "settings": settings | {"fetch_concurrency": None}}},
     }
     rendering = Rendering(render("gpu", values))
-    worker, router = rendering.pod("worker").settings(), rendering.pod("router").settings()
+    worker = rendering.pod("worker").settings()
+    router = rendering.pod("router").settings()
     assert vllm_arguments(worker) == tuple(map(str, arguments))
     assert worker.model_dump(mode="json", include=set(settings)) == settings
     assert (worker.model_name, worker.upload_concurrency, worker.fetch_concurrency) == ("Qwen/Qwen3-8B", 24, None)

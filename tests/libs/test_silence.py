@@ -41,7 +41,8 @@ async def test_a_timeout_is_postponed_by_a_pause(pause_s: float, expected_s: flo
 @pytest.mark.parametrize("timeout_s", [0.5, 5])
 @virtual_time
 async def test_a_busy_loop_gets_turns_to_read_and_still_times_out(timeout_s: float) -> None:
-    fired, turns = asyncio.Event(), 0
+    fired = asyncio.Event()
+    turns = 0
     SilenceTimer(timeout_s, fired.set)
     while not fired.is_set():
         block_loop(0.051)

@@ -12,7 +12,8 @@ from tests.support.crashes import recorded_crashes
 
 async def test_finished_and_cancelled_tasks_are_not_crashes() -> None:
     with recorded_crashes() as crashes:
-        finished, cancelled = spawn(asyncio.sleep(0), "finished"), spawn(asyncio.Event().wait(), "cancelled")
+        finished = spawn(asyncio.sleep(0), "finished")
+        cancelled = spawn(asyncio.Event().wait(), "cancelled")
         cancelled.cancel()
         await asyncio.wait({finished, cancelled})
     assert crashes.empty()
@@ -23,7 +24,8 @@ async def test_an_error_after_the_callers_cancellation_is_not_logged(monkeypatch
         await cancelled.wait()
         raise ValueError("text of a request")
 
-    cancelled, logged = asyncio.Event(), []
+    cancelled = asyncio.Event()
+    logged = []
     monkeypatch.setattr(asyncio.get_running_loop(), "call_exception_handler", logged.append)
     caller = asyncio.create_task(run_to_completion(fail_late(), on_cancel=cancelled.set))
     await asyncio.sleep(0)
@@ -38,7 +40,8 @@ async def test_an_error_after_the_callers_cancellation_is_not_logged(monkeypatch
 
 async def test_an_error_in_a_dependencys_callback_goes_to_the_previous_handler() -> None:
     loop = asyncio.get_running_loop()
-    original, passed_on = loop.get_exception_handler(), loop.create_future()
+    original = loop.get_exception_handler()
+    passed_on = loop.create_future()
     loop.set_exception_handler(lambda _, context: passed_on.set_exception(context["exception"]))
     try:
         with recorded_crashes() as crashes:

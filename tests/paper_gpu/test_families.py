@@ -50,7 +50,8 @@ async def test_a_pasted_recipe_starts_and_restores(family: Family, tmp_path: Pat
             page[:] = 0
             fewer_right, more_wrong = await restore()
             assert more_wrong > wrong and fewer_right + more_wrong == right + wrong
-            right, wrong = fewer_right, more_wrong
+            right = fewer_right
+            wrong = more_wrong
 
         row = table_row(family, server)
     check_documented(row, update=pytestconfig.getoption("--update-docs"))
@@ -65,7 +66,8 @@ async def test_a_recipe_gets_another_flag_only_if_stock_needs_it(family: Family,
 
 @pytest.mark.parametrize(("family", "images"), [(QWEN3_5_27B, "qwen"), (GEMMA4, "gemma4")], ids=str)
 async def test_a_recipe_starts_with_images(family: Family, images: str, tmp_path: Path) -> None:
-    folder, flags = add_processor(family.write(tmp_path), images), f"{family.recipe} {family.needed_flags}"
+    folder = add_processor(family.write(tmp_path), images)
+    flags = f"{family.recipe} {family.needed_flags}"
     async with servers.segue(folder, family.gpu, flags) as server:
         assert server.engine.process.ready.images == VISION_FAMILIES[images].rule
         assert await server.generate(text(MIN_PROMPT_TOKENS, random.Random(0)), max_tokens=1)
@@ -73,7 +75,8 @@ async def test_a_recipe_starts_with_images(family: Family, images: str, tmp_path
 
 def table_row(family: Family, server: servers.Segue) -> list[str]:
     info = server.engine.describe()
-    ranks, chunk_tokens = int(re.search(r"-tp(\d+)", info.model.variant)[1]), info.model.chunk_tokens
+    ranks = int(re.search(r"-tp(\d+)", info.model.variant)[1])
+    chunk_tokens = info.model.chunk_tokens
     full_bytes = sum(group.stored_bytes(chunk_tokens) for group in info.layout.groups if not group.window)
     boundary = info.model.max_context // chunk_tokens * chunk_tokens
     window_bytes = sum(
@@ -98,7 +101,8 @@ def table_row(family: Family, server: servers.Segue) -> list[str]:
 
 
 def check_documented(cells: list[str], *, update: bool) -> None:
-    row, docs = f"| {' | '.join(cells)} |", DOCS.read_text()
+    row = f"| {' | '.join(cells)} |"
+    docs = DOCS.read_text()
     (documented,) = re.findall(rf"^\| {re.escape(cells[0])} \| \d H.*", docs, re.MULTILINE)
     if update:
         DOCS.write_text(docs.replace(documented, row))

@@ -42,7 +42,8 @@ async def test_answers_that_outgrow_the_cache_are_paused_and_not_preempted(
 
 
 async def test_waiting_prompts_share_the_room_for_their_prefills(tmp_path: Path) -> None:
-    family, source = families.DEEPSEEK_V4, random.Random(0)
+    family = families.DEEPSEEK_V4
+    source = random.Random(0)
     async with servers.segue(family.write(tmp_path), family.gpu, family.flags) as server:
         for number in range(200):  # Each would be refused with an `AdmissionError`.
             request = GenerationRequest("r", "", TokenIds(text(32_000, source)), 32_000, 8_000, tenant_salt=SALT)

@@ -23,7 +23,10 @@ from pathlib import Path
 from tests.release.suites import STEPS, SUITES
 from tests.support.processes import descendants
 
-PASSED, FAILED, COULD_NOT_RUN, NOT_RUN = "passed", "failed", "could not run", "not run yet"
+PASSED = "passed"
+FAILED = "failed"
+COULD_NOT_RUN = "could not run"
+NOT_RUN = "not run yet"
 _STEP_TIMEOUT_S = 4 * 3_600
 _CLEANUP_TIMEOUT_S = 120
 _PR_SET_CHILD_SUBREAPER = 36
@@ -77,7 +80,8 @@ def run_step(name: str, options: argparse.Namespace) -> Result:
     now = datetime.now(UTC)
     commit = git("rev-parse", "--short", "HEAD")
     dirty = git("status", "--porcelain")
-    if obstacle := step.obstacle(options.context):
+    obstacle = step.obstacle(options.context)
+    if obstacle:
         result = Result(COULD_NOT_RUN, notes=obstacle)
     else:
         cluster = (f"CONTEXT={options.context}", f"VALUES={options.values}") if step.needs == "cluster" else ()
@@ -88,7 +92,8 @@ def run_step(name: str, options: argparse.Namespace) -> Result:
         result.duration = str(timedelta(seconds=round(time.monotonic() - start)))
     # A checkout that changed during the run matches no commit either.
     dirty = dirty or git("status", "--porcelain") or git("diff", "--name-only", commit, "--")
-    result.commit, result.date = commit + (" (dirty)" if dirty else ""), f"{now:%Y-%m-%d %H:%M}"
+    result.commit = commit + (" (dirty)" if dirty else "")
+    result.date = f"{now:%Y-%m-%d %H:%M}"
     return result
 
 
@@ -122,7 +127,8 @@ def run_command(command: list[str], log: Path) -> int | None:
 
 def reap(process: subprocess.Popen[bytes]) -> None:
     """Collect one child that has exited, or wait briefly. Tests would mistake an uncollected orphan for a leak."""
-    pid, status = 0, 0
+    pid = 0
+    status = 0
     with suppress(ChildProcessError):
         pid, status = os.waitpid(-1, os.WNOHANG)
     if pid == process.pid:

@@ -55,7 +55,8 @@ class World:
         return list(format_log(self.env.log))
 
     def _run_until_idle(self) -> None:
-        queue, routers = self.env.queue, self.cluster.routers.values()
+        queue = self.env.queue
+        routers = self.cluster.routers.values()
         durability = DurabilityChecker(self.env.storage)
         busy_until_ms = max((fault.at_ms + fault.duration_ms for fault in self.schedule.faults), default=0.0)
         while queue.step():

@@ -96,7 +96,8 @@ class ChatStream:
             self.text += choice["delta"].get("content") or ""
             for call in choice["delta"].get("tool_calls", ()):
                 self.text += call["function"]["arguments"]
-                if name := call["function"].get("name"):
+                name = call["function"].get("name")
+                if name:
                     self.tool_names.append(name)
             if choice["finish_reason"]:
                 self.finish_reasons.append(choice["finish_reason"])

@@ -17,7 +17,8 @@ from tests.support.wrapping import run_wrapped_module, wrap_spec
 if TYPE_CHECKING:
     from segue_cli.embedded.children import ChildSpec
 
-START, STOP = signal.SIGUSR1, signal.SIGUSR2
+START = signal.SIGUSR1
+STOP = signal.SIGUSR2
 TURN_S = 0.05
 TURNS_PER_PROGRESS = 10
 PROGRESS = f"the event loop was busy for {TURNS_PER_PROGRESS} turns"

@@ -137,7 +137,8 @@ class EtcdCluster:
     async def _copy(self, link: _Link, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with suppress(OSError):
             while data := await reader.read(65_536):
-                if sender := _SENDER_HEADER.search(data):
+                sender = _SENDER_HEADER.search(data)
+                if sender:
                     link.ports.add(int(sender[1]))
                 if link.ports & self._isolated_ports:
                     break

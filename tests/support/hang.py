@@ -26,7 +26,8 @@ def with_hang_switch(spec: ChildSpec) -> ChildSpec:
 
 
 def _hang(_signum: int, _frame: object) -> None:
-    if native := sys.modules.get("segue_worker.engines.native.runtime.loop"):
+    native = sys.modules.get("segue_worker.engines.native.runtime.loop")
+    if native:
         native.DeviceLoop._forward = lambda *_: threading.Event().wait()
     elif vllm := sys.modules.get("segue_worker.engines.vllm.process"):
         write = vllm.HostProcess.write

@@ -47,7 +47,8 @@ async def assert_rejected(
     read_state: Callable[[], object],
 ) -> None:
     """Send the attacks in random order. After each, only its counters may have grown and the state must be intact."""
-    expected, state = read_counters(), read_state()
+    expected = read_counters()
+    state = read_state()
     for attack in rng.sample(attacks, len(attacks)):
         deadline = time.monotonic() + TIMEOUT_S
         with callback_failures() as failures:
@@ -167,7 +168,9 @@ def _ping(seq: int) -> bytes:
 
 async def _send_frame(channel: grpc.aio.Channel, service: str, frame: bytes, valid_frames: int) -> str:
     """Send some valid pings and then `frame` on a new tunnel, and return the service's reason for closing it."""
-    carrier, limits, detail = dial(channel, "hostile", service), TunnelConfig(), ""
+    carrier = dial(channel, "hostile", service)
+    limits = TunnelConfig()
+    detail = ""
     try:
         with suppress(CarrierLostError):
             for seq in range(1, valid_frames + 1):

@@ -57,10 +57,12 @@ class Handler(BaseHTTPRequestHandler):
         status, code = hub.errors.get(name, (200, ""))
         fault = hub.faults[name].pop(0) if self.command == "GET" and hub.faults.get(name) else ""
         if fault == "503":
-            status, body = 503, b""
+            status = 503
+            body = b""
         elif wanted := self.headers["Range"]:
             hub.ranges.append(wanted)
-            status, body = 206, body[int(wanted.removeprefix("bytes=").partition("-")[0]) :]
+            status = 206
+            body = body[int(wanted.removeprefix("bytes=").partition("-")[0]) :]
         self.send_response(status)
         self.send_header("X-Error-Code", code)
         self.send_header("X-Repo-Commit", commit)

@@ -149,7 +149,8 @@ def _gate_vllm() -> None:
             send(command)
 
         def follow_gate(previous: int | None) -> None:
-            if (limit := _paused_at()) != previous:
+            limit = _paused_at()
+            if limit != previous:
                 for job in engine._jobs.values():
                     if job.stage in (JobStage.QUEUED, JobStage.PREFILLING, JobStage.DECODING):
                         send_gated(protocol.Grow(job.id, job.output_tokens))

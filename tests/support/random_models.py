@@ -80,8 +80,10 @@ def write_random_model(folder: Path, model_type: str = "llama", **config: Any) -
     With a `vision_config`, the other fields are those of the language model inside it.
     """
     write_tiny(folder)
-    config, factory = _CONFIG | config, AutoModelForCausalLM
-    if vision := config.pop("vision_config", None):
+    config = _CONFIG | config
+    factory = AutoModelForCausalLM
+    vision = config.pop("vision_config", None)
+    if vision:
         config = {"text_config": config, "vision_config": vision, "dtype": config.get("dtype")}
         factory = AutoModelForImageTextToText
     with torch.random.fork_rng(devices=[]):

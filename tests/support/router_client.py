@@ -63,7 +63,9 @@ async def generate(
     """Generate `new` tokens greedily. Raises NotCompletedError or grpc.aio.AioRpcError on failure."""
     call = generate_request(model, tenant, tokens, new)
     start = time.perf_counter()
-    ttft_ms, output, fingerprint = 0.0, list[int](), ""
+    ttft_ms = 0.0
+    output = list[int]()
+    fingerprint = ""
     async for delivery in router.Generate(call, timeout=_TIMEOUT_S):
         match delivery.WhichOneof("event"):
             case "tokens":

@@ -30,7 +30,8 @@ def _install() -> None:
     from segue_worker.engines.native.runtime.loop import DeviceLoop
     from segue_worker.worker import Worker
 
-    forward, register = DeviceLoop._forward, Worker.register
+    forward = DeviceLoop._forward
+    register = Worker.register
 
     def slow_forward(loop, decodes, prefills):
         time.sleep(0 if prefills else DECODE_STEP_S)

@@ -23,7 +23,8 @@ _MIN_RUN_S = 0.002  # Without it, a test with a million turns of the loop would 
 def random_stalls() -> Iterator[None]:
     """Stall this process's event loops before some of their turns, and its thread pools before some of their jobs."""
     generator, sleep, clock = random.Random(), time.sleep, time.monotonic  # Tests may seed or patch the modules.
-    select, run_job = DefaultSelector.select, thread._WorkItem.run
+    select = DefaultSelector.select
+    run_job = thread._WorkItem.run
     next_stall_at = 0.0
 
     def stall() -> None:

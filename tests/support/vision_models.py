@@ -161,7 +161,8 @@ def write_vision_model_without_weights(folder: Path, family: str) -> Path:
 
 def picture(width: int, height: int, seed: int = 0, file_format: str = "PNG") -> bytes:
     """Return the file of a colourful image, which differs for each `seed` below 256."""
-    size, file = (width, height), io.BytesIO()
+    size = (width, height)
+    file = io.BytesIO()
     bands = (
         PIL.Image.effect_mandelbrot(size, (-2, -1, 1 + seed / 8, 1), 30),
         PIL.Image.linear_gradient("L").resize(size),
@@ -179,7 +180,8 @@ def add_processor(folder: Path, name: str) -> Path:
     saved = json.loads((folder / "tokenizer.json").read_text())
     saved["model"]["vocab"]["ĊĊ"] = VOCAB  # As in the real tokenizers, two newlines are one token.
     saved["model"]["merges"].append(["Ċ", "Ċ"])
-    tokenizer, control = Tokenizer.from_str(json.dumps(saved)), [*family.tokens.values(), *family.token_ids.values()]
+    tokenizer = Tokenizer.from_str(json.dumps(saved))
+    control = [*family.tokens.values(), *family.token_ids.values()]
     if name == "smolvlm":
         control += ["<fake_token_around_image>", "<global-img>"]
         control += [f"<row_{row}_col_{column}>" for row, column in product(range(1, 7), repeat=2)]

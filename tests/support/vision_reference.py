@@ -21,7 +21,8 @@ def main(folder: str, file: str) -> None:
         inputs = processor.apply_chat_template(
             chat["messages"], add_generation_prompt=True, tokenize=True, return_dict=True, return_tensors="pt"
         )
-        length, answer = inputs["input_ids"].shape[1], torch.tensor([chat["tokens"]])
+        length = inputs["input_ids"].shape[1]
+        answer = torch.tensor([chat["tokens"]])
         ones = torch.ones_like(answer)
         for name, more in (("input_ids", answer), ("attention_mask", ones), ("mm_token_type_ids", 0 * ones)):
             if name in inputs:

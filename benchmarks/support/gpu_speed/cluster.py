@@ -122,6 +122,7 @@ async def read_counts(http: httpx2.AsyncClient, workers: Sequence[WorkerHandle])
         text = (await http.get(worker.metrics_url)).raise_for_status().text
         families = {family.name: family for family in text_string_to_metric_families(text)}
         counts["prefilled_tokens"] += int(families["segue_worker_prefilled_tokens"].samples[0].value)
-        if restored := families.get("segue_worker_restore_bytes"):  # A worker without storage lacks it.
+        restored = families.get("segue_worker_restore_bytes")
+        if restored:  # A worker without storage lacks it.
             counts.update({sample.labels["tier"]: int(sample.value) for sample in restored.samples})
     return counts

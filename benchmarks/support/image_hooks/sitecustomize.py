@@ -28,7 +28,8 @@ def _log_events(folder: Path) -> None:
     from segue_ingress.images.store import ImageStore
     from segue_ingress.inference import image_intake as intake
 
-    events, keep = (folder / "events").open("a", buffering=1), ImageStore.keep
+    events = (folder / "events").open("a", buffering=1)
+    keep = ImageStore.keep
 
     def logged_read_file(text: str) -> bytes:
         events.write("decode\n")

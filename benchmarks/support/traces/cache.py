@@ -53,7 +53,8 @@ class BlockCache:
         """Return the changes since the previous call."""
         if not self._changed:
             return NO_CHANGES
-        changed, self._changed = self._changed, {}
+        changed = self._changed
+        self._changed = {}
         added = tuple(block for block in changed if block in self._blocks)
         return CacheChanges(added, tuple(block for block in changed if block not in self._blocks))
 

@@ -69,10 +69,13 @@ class _Reporter:
     def report(self, now_ms: float) -> WorkerReport:
         if self._config.error is ReportError.REDRAWN:
             self._errors = self._sample_errors()
-        cache, queue_ms = self._worker.cache, self._worker.queue_ms(now_ms)
+        cache = self._worker.cache
+        queue_ms = self._worker.queue_ms(now_ms)
         inflight = tuple(self._new_inflight_blocks(now_ms, queue_ms))
         self.new_jobs.clear()
-        device, ram, ssd = cache.device.take_changes(), cache.ram.take_changes(), cache.ssd.take_changes()
+        device = cache.device.take_changes()
+        ram = cache.ram.take_changes()
+        ssd = cache.ssd.take_changes()
         self._reported_inflight.difference_update(device.added, device.evicted)
         return WorkerReport(self._index, queue_ms, self._worker.active, device, ram, ssd, inflight, self._errors)
 

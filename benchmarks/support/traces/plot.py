@@ -20,7 +20,8 @@ _MAX_LOAD = 0.85
 
 def plot_trace(name: str, requests: Sequence[TraceRequest], grid: Grid) -> Figure:
     """Plot one seed of the grid's first tier set and report error, at its highest load below saturation."""
-    tiers, error = grid.tiers[0], grid.errors[0]
+    tiers = grid.tiers[0]
+    error = grid.errors[0]
     load = max((load for load in grid.loads if load <= _MAX_LOAD), default=grid.loads[0])
     requests = scale_to_load(requests, load, tiers, grid.workers)
     warmup = warmup_requests(error, len(requests))

@@ -231,7 +231,9 @@ class Worker:
 
     def _plan_load(self, job: Job, now_ms: float) -> None:
         """Choose how many blocks to load. This is independent of the router's code, so that it favors no policy."""
-        request, queue_ms, prefill_rate = job.request, self.queue_ms(now_ms), self._prefill_ms_per_token()
+        request = job.request
+        queue_ms = self.queue_ms(now_ms)
+        prefill_rate = self._prefill_ms_per_token()
         job.resident_blocks = self.cache.device.matched_blocks(request.blocks)
         resident_tokens = request.prefix_tokens(job.resident_blocks)
         best_ms = queue_ms + (request.input_tokens - resident_tokens) * prefill_rate
@@ -255,7 +257,9 @@ class Worker:
             restore_ms = (cached - resident_tokens) * self._costs.restore_ms_per_token
             total_ms = max(queue_ms, load_ms) + restore_ms + (request.input_tokens - cached) * prefill_rate
             if total_ms < best_ms:
-                best_ms, best_count, job.load_ms = total_ms, len(sources), load_ms
+                best_ms = total_ms
+                best_count = len(sources)
+                job.load_ms = load_ms
         job.sources = sources[:best_count]
         job.loaded_ms = now_ms + job.load_ms
         for leader in (*self._prefilling, *self._waiting):
@@ -263,7 +267,10 @@ class Worker:
             uncached = request.input_tokens - request.prefix_tokens(shared)
             total_ms = max(queue_ms, leader.loaded_ms - now_ms) + uncached * prefill_rate
             if total_ms < best_ms:
-                best_ms, job.resident_blocks, job.sources, job.load_ms = total_ms, shared, [], 0.0
+                best_ms = total_ms
+                job.resident_blocks = shared
+                job.sources = []
+                job.load_ms = 0.0
                 job.loaded_ms = max(now_ms, leader.loaded_ms)
 
     def _nearest_sources(self, block: int, now_ms: float) -> dict[str, Transfer]:

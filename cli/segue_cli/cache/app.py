@@ -256,7 +256,8 @@ def rebuild(
         published = f"{result.published} chunks {'would be published' if dry_run else 'published'}"
         typer.echo(f"{result.objects} objects, {published}, {result.already_present} already present")
     problems = []
-    if unreadable := sum(item.reason == "unreadable" for item in result.unusable):
+    unreadable = sum(item.reason == "unreadable" for item in result.unusable)
+    if unreadable:
         problems.append(f"{unreadable} objects could not be read")
     if not (result.owns_bucket or dry_run):
         problems.append("this cluster still does not own the bucket")

@@ -64,7 +64,8 @@ async def read_chain(stub: Any, listed: chunks_pb2.ListedChunk) -> list[chunks_p
     """Return a chunk's ancestors, followed by the chunk itself. Warn and stop at a missing parent."""
     chain = [listed.chunk]
     while chain[0].start:
-        if (parent := await read_chunk(stub, listed.chunk.owner, chain[0].parent)) is None:
+        parent = await read_chunk(stub, listed.chunk.owner, chain[0].parent)
+        if parent is None:
             console.print(f"parent {chain[0].parent} is missing: run `segue cache verify`")
             break
         chain.insert(0, parent.chunk)

@@ -62,7 +62,8 @@ async def print_chunks(chunks: AsyncIterator[chunks_pb2.ListedChunk]) -> None:
         if chunk.owner != owner:
             owner = chunk.owner
             typer.echo(f"owner {owner}\n{_CHUNK_ROW.format('hash', 'model', 'tokens', 'size', 'last use (UTC)')}")
-        size, used = format_size(stored_bytes(chunk)), _format_time(row.used_ms)
+        size = format_size(stored_bytes(chunk))
+        used = _format_time(row.used_ms)
         typer.echo(_CHUNK_ROW.format(chunk.hash[:_HASH_DIGITS], row.fingerprint[:8], _token_range(chunk), size, used))
     if owner is None:
         typer.echo("no chunks found")

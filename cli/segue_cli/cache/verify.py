@@ -93,7 +93,8 @@ async def verify_chunks(
         store = AsyncS3Client(bucket, threads=_CONCURRENT_CHUNKS, timeout_s=_READ_TIMEOUT_S)
 
     async def check(listed: chunks_pb2.ListedChunk) -> list[Fault]:
-        chunk, faults = listed.chunk, []
+        chunk = listed.chunk
+        faults = []
         if chunk.start and hash((listed.fingerprint, chunk.parent, chunk.start)) not in parents:
             parent = await read_chunk(stub, chunk.owner, chunk.parent)
             faults += [Fault(listed.fingerprint, chunk.hash, *problem) for problem in _parent_problems(chunk, parent)]
@@ -116,7 +117,8 @@ async def verify_chunks(
                 progress.update(task, completed=result.chunks, note=f"{len(suspects)} faulty chunks")
         # The first pass can take hours, in which chunks are evicted and workers replace corrupt objects.
         for suspect in suspects:
-            if current := await read_chunk(stub, *suspect):
+            current = await read_chunk(stub, *suspect)
+            if current:
                 result.faults += await check(current)
     except StoreError as error:
         fail(str(error))

@@ -108,7 +108,8 @@ class _Api:
         return JSONResponse(asdict(await self._reader.overview()))
 
     async def _decisions(self, request: Request) -> Response:
-        if not (request_id := request.query_params.get("request")):
+        request_id = request.query_params.get("request")
+        if not request_id:
             return _error(400, "the request id is missing: add ?request=ID")
         try:
             records = await self._reader.decisions(request_id)
@@ -160,7 +161,8 @@ def _guard(app: ASGIApp, token: str) -> ASGIApp:
 
 
 def _refusal(path: str, headers: Headers, token: str) -> str | None:
-    host, origin = headers.get("host", ""), headers.get("origin")
+    host = headers.get("host", "")
+    origin = headers.get("origin")
     if not _LOOPBACK_HOST.fullmatch(host):
         return f"host {host!r} is not allowed: open the dashboard at 127.0.0.1 or localhost"
     if origin not in (None, f"http://{host}"):

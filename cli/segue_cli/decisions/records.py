@@ -104,7 +104,8 @@ def to_json(record: decisions_pb2.DecisionRecord) -> dict[str, Any]:
 
 
 def _attempt_to_json(attempt: decisions_pb2.DecisionAttempt) -> dict[str, Any]:
-    usage, timings = attempt.usage, attempt.timings
+    usage = attempt.usage
+    timings = attempt.timings
     return {
         "attempt": attempt.attempt,
         "choice": attempt.choice,

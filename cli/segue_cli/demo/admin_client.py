@@ -67,7 +67,8 @@ class AdminClient:
         """Return the tokens per KV cache page (vLLM's block size) that the workers report."""
         async for _ in poll("the router has a worker's heartbeat"):
             response = await self.router.ListWorkers(router_pb2.ListWorkersRequest(), timeout=_RPC_TIMEOUT_S)
-            if size := max((status.heartbeat.page_tokens for status in response.workers), default=0):
+            size = max((status.heartbeat.page_tokens for status in response.workers), default=0)
+            if size:
                 break
         return size
 

@@ -192,7 +192,8 @@ class ApiClient:
         self, question: str, tokens: int, on_delta: DeltaCallback | None = None
     ) -> BackgroundStream:
         """Stream a greedy background response of exactly `tokens` tokens, and reconnect whenever the stream breaks."""
-        url, stream = self._base_url + "/responses", BackgroundStream(time.perf_counter())
+        url = self._base_url + "/responses"
+        stream = BackgroundStream(time.perf_counter())
         body = {"model": self.model, "input": question, "max_output_tokens": tokens, "temperature": 0}
         body |= {"ignore_eos": True, "background": True, "stream": True}
         request = self._http.build_request("POST", url, json=body, headers=_REPORT_IDS, timeout=_TIMEOUT_S)
@@ -250,7 +251,10 @@ class ApiClient:
             **fields,
             **(sampling or {}),
         }
-        text, finish_reason, served, done = "", "", None, False
+        text = ""
+        finish_reason = ""
+        served = None
+        done = False
         arrivals: list[float] = []
         start = time.perf_counter()
         async with self._http.stream(

@@ -83,7 +83,8 @@ def _was_interrupted(stream: BackgroundStream) -> bool:
 
 def _check_events(report: Report, turn: Turn, stream: BackgroundStream, tokens: int) -> None:
     numbers = [event["sequence_number"] for event in stream.events]
-    missing, repeated = len(set(range(max(numbers))) - set(numbers)), len(numbers) - len(set(numbers))
+    missing = len(set(range(max(numbers))) - set(numbers))
+    repeated = len(numbers) - len(set(numbers))
     counts = f"{len(numbers)} events, {missing} missing, {repeated} repeated"
     turn.note = f"resumed after token {stream.resumed_at} of {tokens}: {counts}"
     report.check(f"{_NAME}: every event arrives once and in order", numbers == list(range(len(numbers))), counts)

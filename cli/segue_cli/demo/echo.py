@@ -58,7 +58,8 @@ async def run_echo_scenario(cluster: Cluster, api: ApiClient, admin: AdminClient
     _check_exactness(report, resumed, await api.complete(prompt, len(resumed.served.token_ids)))
 
     narrate("[5/5] kill -9 of every process in the middle of a background response")
-    if turn := await stream_through_crash(cluster, api, report, narrate):
+    turn = await stream_through_crash(cluster, api, report, narrate)
+    if turn:
         undisturbed = await api.respond_in_background(QUESTION, len(turn.served.token_ids))
         _check_exactness(report, turn, undisturbed.answer)
     return report

@@ -176,7 +176,8 @@ async def stream_through_kill(api: ApiClient, admin: AdminClient, report: Report
             (await admin.busiest_worker()).child.kill()
 
     turn = report.add_turn("kill -9 in mid-stream", await api.complete(prompt, _STREAM_TOKENS, on_delta=kill_worker))
-    workers, generated = turn.served.workers, len(turn.served.token_ids)
+    workers = turn.served.workers
+    generated = len(turn.served.token_ids)
     report.check(f"{turn.name}: two workers serve the stream", len(set(workers)) == 2, workers)
     report.check(f"{turn.name}: all {_STREAM_TOKENS} tokens arrive", generated == _STREAM_TOKENS, generated)
     return turn

@@ -87,7 +87,9 @@ class ChildFailedError(RuntimeError):
     """A child exited or did not become ready in time. `tail` holds its last output lines."""
 
     def __init__(self, name: str, reason: str, tail: list[str]) -> None:
-        self.name, self.reason, self.tail = name, reason, tail
+        self.name = name
+        self.reason = reason
+        self.tail = tail
         output = "".join(f"\n  {name} | {line}" for line in tail) or " (it printed nothing)"
         super().__init__(f"{name} {reason}; its last output:{output}")
 

@@ -328,7 +328,8 @@ class Cluster:
                 folders = {name: tasks.create_task(self._prepare(name)) for name in self._models}
         except ExceptionGroup as group:  # Before Python 3.11.4, `except*` would wrap the error again.
             raise group.exceptions[0] from None
-        self.etcd, self.s3 = etcd.result(), s3.result()
+        self.etcd = etcd.result()
+        self.s3 = s3.result()
         self.model_folders = {name: task.result() for name, task in folders.items()}
 
     async def _prepare(self, name: str) -> Path:

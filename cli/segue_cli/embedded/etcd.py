@@ -90,7 +90,8 @@ class EtcdServer:
         """Configure a server on free ports. `data_dir` is created with mode 0700, as etcd requires."""
         data_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
         # An etcd that was stopped during its first start has a log without members, and would never elect a leader.
-        if (marker := data_dir / _NEVER_READY).exists() or not (data_dir / "member").exists():
+        marker = data_dir / _NEVER_READY
+        if marker.exists() or not (data_dir / "member").exists():
             marker.touch()
             sync_to_disk(data_dir)
             shutil.rmtree(data_dir / "member", ignore_errors=True)
@@ -112,7 +113,8 @@ class EtcdServer:
 
     async def ready(self) -> bool:
         """Return whether the server has elected itself leader and can accept writes."""
-        if has_leader := await asyncio.to_thread(self._status_has_leader):
+        has_leader = await asyncio.to_thread(self._status_has_leader)
+        if has_leader:
             (self.data_dir / _NEVER_READY).unlink(missing_ok=True)
             # If a power loss brought the marker back, the next start would delete the data.
             await asyncio.to_thread(sync_to_disk, self.data_dir)
@@ -126,7 +128,8 @@ class EtcdServer:
             return bool(json.load(reply).get("leader"))
 
     def spec(self, *, restart: bool = True) -> ChildSpec:
-        client, peer = f"http://{self.endpoint}", f"http://127.0.0.1:{self.peer_port}"
+        client = f"http://{self.endpoint}"
+        peer = f"http://127.0.0.1:{self.peer_port}"
         return ChildSpec(
             name="etcd",
             argv=(

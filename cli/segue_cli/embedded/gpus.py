@@ -93,6 +93,7 @@ def _list_gpus(python: str) -> list[_ListedGpu]:
     lines = [f"The PyTorch of {python} cannot use a GPU: {reason.rstrip('.')}."]
     if "CUDA_VISIBLE_DEVICES" in os.environ:
         lines.append(f"CUDA_VISIBLE_DEVICES is {os.environ['CUDA_VISIBLE_DEVICES']!r}.")
-    if problem := prerequisites.driver_problem():
+    problem = prerequisites.driver_problem()
+    if problem:
         lines.append(problem)
     raise GpuError("\n".join([*lines, prerequisites.USE_THE_CPU]))

@@ -71,7 +71,8 @@ async def prepare(
         stderr=asyncio.subprocess.PIPE,
     )
     assert process.stdout is not None and process.stderr is not None
-    folder, error = None, ""
+    folder = None
+    error = ""
     try:
         async with asyncio.timeout(_PREPARE_TIMEOUT_S) as timeout:
             stderr = asyncio.ensure_future(process.stderr.read())
@@ -80,7 +81,8 @@ async def prepare(
                 event = json.loads(line)
                 if "stage" in event:
                     progress(str(event["stage"]), float(event["fraction"]))
-                folder, error = event.get("folder", folder), event.get("error", error)
+                folder = event.get("folder", folder)
+                error = event.get("error", error)
             await process.wait()
             error = error or (await stderr).decode(errors="replace").strip().rpartition("\n")[2]
     except TimeoutError:

@@ -72,7 +72,8 @@ def clear_state(folder: Path) -> None:
     """
     if not folder.exists():
         return
-    if unknown := sorted(path.name for path in folder.iterdir() if path.name not in _KNOWN_ENTRIES):
+    unknown = sorted(path.name for path in folder.iterdir() if path.name not in _KNOWN_ENTRIES)
+    if unknown:
         examples = ", ".join(unknown[:3]) + (", …" if len(unknown) > 3 else "")
         raise StateFolderError(
             f"{folder} contains files that Segue did not create ({examples}): nothing was deleted; pass another --state"

@@ -128,7 +128,8 @@ def _locked(folder: Path) -> Iterator[int]:
 def _render(draft: Draft, previous_text: str, *, as_json: bool) -> str:
     content: dict[str, Any] = {"keys": {DIGEST_PREFIX + digest: tenant for digest, tenant in draft.keys.items()}}
     for tenant, limits in draft.limits.items():
-        if values := {name: value for name, value in asdict(limits).items() if value is not None}:
+        values = {name: value for name, value in asdict(limits).items() if value is not None}
+        if values:
             content.setdefault("limits", {})[tenant] = values
     if as_json:
         return json.dumps(content, indent=2) + "\n"

@@ -33,7 +33,8 @@ def upload(secrets: Mapping[str, Secret], kubectl: Kubectl, replace: Collection[
     outcomes = {name: _outcome(manifest, existing.get(name)) for name, manifest in wanted.items()}
     if outcomes[KEYS] == "replaced" and KEYS not in replace:
         outcomes[KEYS] = "kept"
-    if conflicts := [name for name, outcome in outcomes.items() if outcome == "replaced" and name not in replace]:
+    conflicts = [name for name, outcome in outcomes.items() if outcome == "replaced" and name not in replace]
+    if conflicts:
         raise SecretsError(
             f"namespace {namespace} has other values for {', '.join(conflicts)}, so nothing was uploaded. "
             "Pass the --dir that they came from, or overwrite each with --replace NAME"
@@ -41,7 +42,8 @@ def upload(secrets: Mapping[str, Secret], kubectl: Kubectl, replace: Collection[
     if not existing and kubectl.get("namespace", namespace) is None:
         kubectl.run("create", "namespace", namespace, "--save-config")
     # Unlike `apply`, these verbs fail if a Secret has appeared or changed since it was compared.
-    if missing := [manifest for name, manifest in wanted.items() if name not in existing]:
+    missing = [manifest for name, manifest in wanted.items() if name not in existing]
+    if missing:
         kubectl.run("create", "--filename=-", document=list_manifest(missing))
     changed = [name for name in existing if outcomes[name] in ("renewed", "replaced")]
     if changed:
@@ -53,7 +55,8 @@ def upload(secrets: Mapping[str, Secret], kubectl: Kubectl, replace: Collection[
 def _outcome(wanted: Manifest, existing: Manifest | None) -> Outcome:
     if existing is None:
         return "created"
-    new, old = wanted["data"], existing.get("data", {})
+    new = wanted["data"]
+    old = existing.get("data", {})
     if new == old:
         return "unchanged"
     return "renewed" if "ca.crt" in new and new["ca.crt"] == old.get("ca.crt") else "replaced"

@@ -43,7 +43,8 @@ def secrets(
         values = load_or_create(folder, production=production, renew=renew)
         if is_new:
             typer.echo(f"Generated new secrets in {folder}; back it up. The API key is in {folder}/api-key.", err=True)
-        if unknown := set(replace or ()) - values.keys():
+        unknown = set(replace or ()) - values.keys()
+        if unknown:
             fail(f"there is no Secret {min(unknown)!r} to replace: choose from {', '.join(values)}")
         if print_only:
             print_json(list_manifest([secret_manifest(name, value, namespace) for name, value in values.items()]))

@@ -19,7 +19,8 @@ def render(overview: Overview) -> RenderableType:
     lines = Table.grid(padding=(0, 2))
     lines.add_column(style="bold", no_wrap=True)
     lines.add_column(overflow="fold")
-    fleet, traffic = overview.fleet, overview.traffic
+    fleet = overview.fleet
+    traffic = overview.traffic
     rows = _fleet_rows(fleet, overview.router) if fleet else [("router", Text(str(overview.fleet_error), "bold red"))]
     rows += _traffic_rows(traffic) if traffic else [("requests", Text(str(overview.traffic_error), "yellow"))]
     for row in rows:
@@ -30,7 +31,8 @@ def render(overview: Overview) -> RenderableType:
 def _fleet_rows(fleet: Fleet, router: str) -> list[tuple[str, Text]]:
     workers = fleet.workers
     ready = sum(worker.state == "ready" for worker in workers)
-    running, waiting = sum(worker.running for worker in workers), sum(worker.waiting for worker in workers)
+    running = sum(worker.running for worker in workers)
+    waiting = sum(worker.waiting for worker in workers)
     return [
         ("router", Text.assemble(f"{router} ", _state(fleet.readiness))),
         ("workers", Text(f"{ready} of {len(workers)} ready", "" if 0 < ready == len(workers) else "bold red")),
@@ -72,7 +74,8 @@ def _workers(fleet: Fleet) -> Table:
 
 def _kv_usage(worker: Worker) -> tuple[Text, str]:
     used, cached = (tokens / worker.kv_total_tokens for tokens in (worker.kv_used_tokens, worker.kv_cached_tokens))
-    used_chars, filled_chars = round(used * _BAR_CHARS), round((used + cached) * _BAR_CHARS)
+    used_chars = round(used * _BAR_CHARS)
+    filled_chars = round((used + cached) * _BAR_CHARS)
     bar = ("█" * used_chars).ljust(filled_chars, "▒").ljust(_BAR_CHARS, "·")
     return Text.assemble((bar, "cyan"), f"{used:5.0%}"), f"{cached:.0%}"
 

@@ -133,7 +133,8 @@ def _traffic(current: Sample, previous: Sample | None) -> Text:
         f"dials {counters.dials} ({counters.dial_failures} failed, {counters.flaps} flaps, {counters.quarantines} "
         f"quarantines)   tunnels ended {_counts(counters.removals)}"
     ]
-    ended, dropped = _counts(counters.route_ends), _counts(counters.dropped)
+    ended = _counts(counters.route_ends)
+    dropped = _counts(counters.dropped)
     if previous is not None and current.at_s > previous.at_s:
         done = sum(counters.route_ends.values()) - sum(previous.pool.counters.route_ends.values())
         ended += f" ({max(0, done) / (current.at_s - previous.at_s):.1f} /s)"

@@ -89,7 +89,8 @@ def _chunks(parent: str, packed: bytes, start: int, chunking: Chunking) -> Itera
     for digest in chunk_digests(bytes.fromhex(parent), packed, length * _TOKEN_BYTES):
         chunk_hash = digest.hex()
         yield Node(chunk_hash, parent, start, start + length)
-        parent, start = chunk_hash, start + length
+        parent = chunk_hash
+        start = start + length
 
 
 def _tails(parent: str, packed: bytes, start: int, chunking: Chunking) -> tuple[Node, ...]:

@@ -162,7 +162,8 @@ def parse_group_name(name: str, layers: tuple[int, ...]) -> Group:
     Raises:
         IdentityError: If the name is malformed.
     """
-    if match := _OPAQUE_NAME.fullmatch(name):
+    match = _OPAQUE_NAME.fullmatch(name)
+    if match:
         state, window, page_tokens, page_bytes = match.groups()
         return OpaqueGroup(
             STATE_WINDOW if state else int(window) if window else None, int(page_tokens), int(page_bytes)

@@ -152,7 +152,8 @@ def _slots(group: Group, tokens: int, offset: int) -> Mapping[str, TensorSlot]:
         size = group.stored_bytes(tokens)
         tensors.append((PAGES_TENSOR, "uint8", (size // group.page_bytes, group.page_bytes), size))
     else:
-        shape, size = (tokens, group.kv_heads, group.head_dim), tokens * group.tensor_bytes_per_token
+        shape = (tokens, group.kv_heads, group.head_dim)
+        size = tokens * group.tensor_bytes_per_token
         tensors += ((name, group.dtype, shape, size) for name in layer_tensors(group))
     tensors.sort(key=lambda tensor: (_STORED_ORDER.index(_stored_dtype(tensor[1])), tensor[0]))
     slots = {}
@@ -247,7 +248,8 @@ def _parse_metadata(values: dict[str, object]) -> ObjectMetadata:
     if values["v"] != OBJECT_VERSION:
         raise IdentityError(f"version {values['v']!r} is unsupported; this release reads {OBJECT_VERSION}")
     text = {name: values[name] for name in ("fingerprint", "parent", "hash", "owner", "group")}
-    start, end = values["start"], values["end"]
+    start = values["start"]
+    end = values["end"]
     if not all(isinstance(value, str) for value in text.values()) or type(start) is not int or type(end) is not int:
         raise IdentityError(f"metadata has a value of the wrong type: {values!r}")
     return ObjectMetadata(**{name: str(value) for name, value in text.items()}, start=start, end=end)

@@ -61,7 +61,8 @@ class ObjectView:
 
     def kv_bytes(self) -> npt.NDArray[np.uint8]:
         """Return all tensors but the token ids as one flat array that shares the buffer."""
-        first, tokens = self.format.slots[0], self.format.slots_by_name[TOKENS_TENSOR]
+        first = self.format.slots[0]
+        tokens = self.format.slots_by_name[TOKENS_TENSOR]
         start, end = (
             (first.offset + first.nbytes, self.format.size) if first is tokens else (first.offset, tokens.offset)
         )

@@ -138,7 +138,8 @@ def read_bundle(
         "aliases": aliases,
         "default_chat_template_kwargs": dict(sorted((default_chat_template_kwargs or {}).items())),
     }
-    if overrides := {name: value for name, value in settings.items() if value}:
+    overrides = {name: value for name, value in settings.items() if value}
+    if overrides:
         files[OVERRIDES] = json.dumps(overrides, default=date.isoformat).encode()
     if images:
         files[IMAGES] = json.dumps(images, default=asdict, sort_keys=True).encode()

@@ -45,7 +45,8 @@ class AsyncS3Client:
         self, config: S3Config, observe: RequestObserver | None = None, *, threads: int = 16, timeout_s: float = 3.0
     ) -> None:
         self.config = config
-        self._observe, self._timeout_s = observe, timeout_s
+        self._observe = observe
+        self._timeout_s = timeout_s
         self._uploads_seen_ms: dict[str, int] = {}
         self._removals = asyncio.Semaphore(_CONCURRENT_REMOVALS)
         self._executor = ThreadPoolExecutor(threads, thread_name_prefix="s3")
@@ -131,7 +132,8 @@ class AsyncS3Client:
                 uploads_of_key, _ = await self._run("uploads", partial(self._client.list_uploads, key))
                 confirmed_ids.update(upload.upload_id for upload in uploads_of_key)
             dated = (replace(upload, initiated_ms=upload.initiated_ms or seen_ms[upload.upload_id]) for upload in page)
-            if matching := tuple(upload for upload in dated if upload.upload_id in confirmed_ids):
+            matching = tuple(upload for upload in dated if upload.upload_id in confirmed_ids)
+            if matching:
                 yield matching
             if not has_more or not page or page[-1] == after:
                 self._uploads_seen_ms = seen_ms
@@ -149,7 +151,8 @@ class AsyncS3Client:
 
     async def _run(self, operation: str, request: Callable[[], T], extra_s: float = 0.0) -> T:
         """Make a request with retries. `extra_s` is added to the timeout, for work that takes the store long."""
-        started, failures = time.monotonic(), 0
+        started = time.monotonic()
+        failures = 0
         while True:
             # Two stalled connections are replaced early. The third attempt leaves a slow store the whole timeout.
             timeout_s = self._timeout_s / (4 if time.monotonic() - started < self._timeout_s / 2 else 1)
@@ -168,7 +171,8 @@ class AsyncS3Client:
             with self._client.timeout(timeout_s):
                 return request()
 
-        started, responded = time.monotonic(), False
+        started = time.monotonic()
+        responded = False
         try:
             result = await asyncio.get_running_loop().run_in_executor(self._executor, send)
             responded = True

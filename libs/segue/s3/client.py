@@ -91,7 +91,8 @@ class Download:
     """The body of a GET response. The caller must close it."""
 
     def __init__(self, response: urllib3.BaseHTTPResponse, endpoint: str) -> None:
-        self._response, self._endpoint = response, endpoint
+        self._response = response
+        self._endpoint = endpoint
 
     def object_size(self, *, ranged: bool) -> int | None:
         """Return the whole object's size, or None if the store did not report it or ignored the requested range."""
@@ -133,7 +134,8 @@ class S3Client:
     """
 
     def __init__(self, config: S3Config, *, connections: int, timeout_s: float) -> None:
-        self._endpoint, self._bucket = config.endpoint, config.bucket
+        self._endpoint = config.endpoint
+        self._bucket = config.bucket
         self._http = DeadlineConnections(connections, timeout_s, config.ca_file)
         self._write_headers = _encryption_headers(config)
         self._minio = minio_private.Client(

@@ -42,7 +42,8 @@ class DeadlineConnections(urllib3.PoolManager):
         except urllib3.exceptions.ProtocolError as error:
             if self._aborted:
                 raise
-            if isinstance(cause := error.args[-1], TimeoutError):  # This is how urllib3 reports a stalled send.
+            cause = error.args[-1]
+            if isinstance(cause, TimeoutError):  # This is how urllib3 reports a stalled send.
                 raise cause from None
             # A store may close a kept-alive connection at any moment (RFC 9112, section 9.3.1), and MinIO often does
             # so after a refusal. Repeating a request can at worst leave an unfinished upload, which the

@@ -33,7 +33,8 @@ class AwsCredentialChain(Provider):
     """
 
     def __init__(self, region: str, max_wait_s: Callable[[], float]) -> None:
-        self._region, self._max_wait_s = region, max_wait_s
+        self._region = region
+        self._max_wait_s = max_wait_s
         self._source: Any = None
         self._lock = threading.Lock()
         self._lookup: Future[Credentials] | None = None
@@ -51,7 +52,8 @@ class AwsCredentialChain(Provider):
         with self._lock:
             now = time.monotonic()
             if self._lookup is None or (self._lookup.done() and now - self._lookup_started_at >= _LOOKUP_INTERVAL_S):
-                self._lookup, self._lookup_started_at = Future(), now
+                self._lookup = Future()
+                self._lookup_started_at = now
                 # Unlike an executor's thread, a daemon thread cannot delay the process's exit.
                 threading.Thread(target=self._look_up, args=(self._lookup,), name="s3-credentials", daemon=True).start()
             if self._latest is not None and now - self._latest_at < _MAX_AGE_S:
@@ -73,7 +75,8 @@ class AwsCredentialChain(Provider):
             result.set_exception(CredentialsUnavailableError(f"{type(error).__name__}: {error}"))
             return
         with self._lock:
-            self._latest, self._latest_at = credentials, time.monotonic()
+            self._latest = credentials
+            self._latest_at = time.monotonic()
         result.set_result(credentials)
 
 

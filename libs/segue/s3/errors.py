@@ -19,7 +19,8 @@ class StoreError(RuntimeError):
 
     def __init__(self, message: str, *, remedy: str) -> None:
         super().__init__(f"{message}: {remedy}")
-        self.message, self.remedy = message, remedy
+        self.message = message
+        self.remedy = remedy
 
 
 class StoreUnavailableError(StoreError):

@@ -32,7 +32,8 @@ def main(service_account: Path = _SERVICE_ACCOUNT) -> None:
 
 def _connect(service_account: Path) -> ApiServer:
     try:
-        host, port = os.environ["KUBERNETES_SERVICE_HOST"], int(os.environ["KUBERNETES_SERVICE_PORT"])
+        host = os.environ["KUBERNETES_SERVICE_HOST"]
+        port = int(os.environ["KUBERNETES_SERVICE_PORT"])
         return ApiServer(host, port, service_account, _TIMEOUT_S)
     except (KeyError, OSError) as error:
         raise SecretsError(

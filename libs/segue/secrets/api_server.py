@@ -39,7 +39,8 @@ class ApiServer:
     """
 
     def __init__(self, host: str, port: int, service_account: Path, timeout_s: float) -> None:
-        self._host, self._port = host, port
+        self._host = host
+        self._port = port
         self._token_file = service_account / "token"
         self._namespace = (service_account / "namespace").read_text().strip()
         self._path = f"/api/v1/namespaces/{self._namespace}/secrets"
@@ -58,7 +59,8 @@ class ApiServer:
         if self._request("POST", self._path, name, none_on=HTTPStatus.CONFLICT, manifest=manifest) is not None:
             log.info("created Secret", name=name)
             return secret
-        if (stored := self.get(name)) is None:
+        stored = self.get(name)
+        if stored is None:
             raise SecretsError(f"Secret {name} was deleted while the Job ran; run the Job again")
         return stored
 

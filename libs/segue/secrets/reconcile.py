@@ -62,7 +62,8 @@ def create_missing(store: SecretStore) -> None:
 
 def _check_existing(existing: Mapping[str, Secret]) -> None:
     for name, secret in existing.items():
-        if missing := sorted(key for key in POD_SECRETS.get(name, ()) if not secret.get(key)):
+        missing = sorted(key for key in POD_SECRETS.get(name, ()) if not secret.get(key))
+        if missing:
             raise SecretsError(f"Secret {name} has no {', '.join(missing)}; complete or delete it")
     for ca_name, spec in AUTHORITIES.items():
         missing = [name for name in spec.for_pods if name not in existing]

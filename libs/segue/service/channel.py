@@ -34,7 +34,8 @@ def open_channel(
     Raises:
         TlsFileError: If the TLS files cannot be used.
     """
-    options, interceptors = transport.client_options(), telemetry.client_interceptors()
+    options = transport.client_options()
+    interceptors = telemetry.client_interceptors()
     options.append(("grpc.primary_user_agent", version.user_agent()))
     if server is Role.CATALOG:
         options.append(SHUFFLE_ADDRESSES)

@@ -62,7 +62,8 @@ class StartError(RuntimeError):
     """A service cannot start. The error is logged as one line with its remedy, without a traceback."""
 
     def __init__(self, message: str, *, remedy: str) -> None:
-        self.message, self.remedy = message, remedy
+        self.message = message
+        self.remedy = remedy
         super().__init__(f"{message}: {remedy}")
 
 
@@ -112,7 +113,8 @@ def read_error(error: grpc.aio.AioRpcError) -> ErrorDetails:
     raw = next((value for key, value in trailing if key == DETAILS_KEY), None)
     if not isinstance(raw, bytes):
         return fallback
-    info, retry = error_details_pb2.ErrorInfo(), error_details_pb2.RetryInfo()
+    info = error_details_pb2.ErrorInfo()
+    retry = error_details_pb2.RetryInfo()
     retry_after_s: float | None = None
     try:
         for packed in status_pb2.Status.FromString(raw).details:

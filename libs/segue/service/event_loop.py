@@ -46,7 +46,8 @@ class EventLoop(uvloop.Loop):  # type: ignore[misc, unused-ignore]
 
 def _handle_grpc_events(wakeups: socket.socket, handler: Callable[..., Any], *args: Any) -> None:
     # The handler raises unless one byte is left for it.
-    if (surplus := len(wakeups.recv(_MAX_WAKEUP_BYTES, socket.MSG_PEEK)) - 1) > 0:
+    surplus = len(wakeups.recv(_MAX_WAKEUP_BYTES, socket.MSG_PEEK)) - 1
+    if surplus > 0:
         wakeups.recv(surplus)
     handler(*args)
 

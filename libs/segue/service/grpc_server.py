@@ -37,10 +37,8 @@ class _Health(health.aio.HealthServicer):  # type: ignore[misc, name-defined, un
         self._stopping = asyncio.Event()
 
     async def Watch(self, request: health_pb2.HealthCheckRequest, context: Any) -> None:  # noqa: N802
-        watching, stopping = (
-            asyncio.ensure_future(super().Watch(request, context)),
-            asyncio.ensure_future(self._stopping.wait()),
-        )
+        watching = asyncio.ensure_future(super().Watch(request, context))
+        stopping = asyncio.ensure_future(self._stopping.wait())
         try:
             await asyncio.wait({watching, stopping}, return_when=asyncio.FIRST_COMPLETED)
             if watching.done():
@@ -122,7 +120,8 @@ class GrpcServer:
         """
         self._listen = listen or self._listen
         await self.set_serving(False)
-        names, pool = (*self._service_names, health.SERVICE_NAME, reflection.SERVICE_NAME), cast(Any, _ReflectionPool())
+        names = (*self._service_names, health.SERVICE_NAME, reflection.SERVICE_NAME)
+        pool = cast(Any, _ReflectionPool())
         reflection.enable_server_reflection(names, self._server, pool)
         tls = self._transport.tls
         try:

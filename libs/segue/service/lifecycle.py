@@ -56,7 +56,9 @@ T = TypeVar("T")
 Build = Callable[[S, "Service"], Awaitable[object]]
 Drain = Callable[[float], Awaitable[None]]
 
-EXIT_OK, EXIT_FAILED, EXIT_SETTINGS = 0, 1, 2
+EXIT_OK = 0
+EXIT_FAILED = 1
+EXIT_SETTINGS = 2
 
 # After a crash, running requests may be waiting on the dead component, so the grace period is short.
 _CRASH_GRACE_S = 3.0
@@ -190,7 +192,8 @@ class Service:
 
     async def _run(self, build: Callable[[Service], Awaitable[None]]) -> None:
         try:
-            if isinstance(loop := asyncio.get_running_loop(), EventLoop):  # `serve` also runs on a caller's loop.
+            loop = asyncio.get_running_loop()
+            if isinstance(loop, EventLoop):  # `serve` also runs on a caller's loop.
                 await check_grpc_poller(loop)
             self._load_tls()
             await self.metrics.start(self.settings.metrics_listen)
@@ -215,7 +218,8 @@ class Service:
 
     def _load_tls(self) -> None:
         """Check the TLS files before a slow `build`, and export their metrics."""
-        if (tls := self.transport.tls) is not None:
+        tls = self.transport.tls
+        if tls is not None:
             self.metrics.export_each("tls", TlsCounters, lambda: [((), tls.counters())])
             self.metrics.export_each("rpc", AccessCounters, self._grpc.access.counters.items, ("method", "role"))
         elif self.settings.needs_tls():
@@ -223,7 +227,8 @@ class Service:
 
     async def _unless_stopped(self, work: Awaitable[None]) -> None:
         """Await `work`, but cancel it if shutdown is requested first."""
-        work_task, stop_task = asyncio.ensure_future(work), asyncio.ensure_future(self._stopping.wait())
+        work_task = asyncio.ensure_future(work)
+        stop_task = asyncio.ensure_future(self._stopping.wait())
         try:
             await asyncio.wait({work_task, stop_task}, return_when=asyncio.FIRST_COMPLETED)
             if work_task.done():
@@ -236,9 +241,11 @@ class Service:
 
     async def _shut_down(self) -> None:
         now = asyncio.get_running_loop().time
-        grace, delay = self.settings.shutdown_grace_s, self.settings.shutdown_delay_s
+        grace = self.settings.shutdown_grace_s
+        delay = self.settings.shutdown_delay_s
         if self._failure is not None:
-            grace, delay = min(grace, _CRASH_GRACE_S), 0.0
+            grace = min(grace, _CRASH_GRACE_S)
+            delay = 0.0
         if self.exits_within_grace and self._failure is None:
             _exit_after(delay + grace - min(_EXIT_MARGIN_S, grace / 50), EXIT_OK)
         else:

@@ -192,7 +192,8 @@ class _JsonFormatter(logging.Formatter):
             **_trace_ids(),
             **_redacted_fields(record),
         }
-        if (error := _format_exception(record)) is not None:
+        error = _format_exception(record)
+        if error is not None:
             line["exception"] = error
         return json.dumps(line, ensure_ascii=False)
 

@@ -47,7 +47,10 @@ class _DataclassCollector(Collector):
     def __init__(
         self, prefix: str, counters_type: type[DataclassInstance], read: CounterReader, labels: Sequence[str]
     ) -> None:
-        self._prefix, self._fields, self._read, self._labels = prefix, dataclasses.fields(counters_type), read, labels
+        self._prefix = prefix
+        self._fields = dataclasses.fields(counters_type)
+        self._read = read
+        self._labels = labels
 
     def describe(self) -> Iterator[Metric]:
         return iter(self._families().values())

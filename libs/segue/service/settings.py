@@ -465,7 +465,8 @@ def _read_file(settings: type[ServiceSettings], path: Path) -> dict[str, _Input]
     if not isinstance(table, dict):
         raise SettingsError(service, [f"{path}: {service} must be a table: [{service}]"])
 
-    problems, inputs = [], {}
+    problems = []
+    inputs = {}
     for key, value in document.items():
         if key in SHARED_SETTINGS:
             if key in settings.model_fields:

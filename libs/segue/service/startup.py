@@ -40,12 +40,14 @@ async def wait_for_dependency(
     An error in `retry_on` is raised once `timeout_s` has passed, and any other at once.
     """
     log_at = time.monotonic()
-    deadline, failures = log_at + timeout_s, 0
+    deadline = log_at + timeout_s
+    failures = 0
     while True:
         try:
             return await attempt()
         except retry_on as error:
-            if (now := time.monotonic()) >= deadline:
+            now = time.monotonic()
+            if now >= deadline:
                 raise
             if now >= log_at:
                 log.warning(f"waiting for {name}", error=str(error), remaining_s=round(deadline - now))

@@ -64,7 +64,8 @@ def configure(service: str, endpoint: str | None) -> bool:
         return False
     scheme, separator, address = endpoint.partition("://")
     if not separator:
-        scheme, address = "http", endpoint
+        scheme = "http"
+        address = endpoint
     if scheme not in ("http", "https") or not address.rpartition(":")[2].rstrip("/").isdigit():
         raise StartError(f"otlp_endpoint is {endpoint!r}", remedy="give http://HOST:PORT or https://HOST:PORT")
     # Import lazily, so that a service without tracing does not load the SDK.
@@ -88,16 +89,20 @@ def configure(service: str, endpoint: str | None) -> bool:
     )
     provider = TracerProvider(resource=resource, shutdown_on_exit=False)
     provider.add_span_processor(BatchSpanProcessor(exporter, schedule_delay_millis=_EXPORT_INTERVAL_MS))
-    _State.provider, _State.tracer = provider, provider.get_tracer("segue")
+    _State.provider = provider
+    _State.tracer = provider.get_tracer("segue")
     return True
 
 
 async def shutdown(timeout_s: float = 5.0) -> None:
     """Disable tracing and wait up to `timeout_s` for buffered spans to be exported."""
-    provider, _State.provider, _State.tracer = _State.provider, None, NoOpTracer()
+    provider = _State.provider
+    _State.provider = None
+    _State.tracer = NoOpTracer()
     if provider is None:
         return
-    loop, flushed = asyncio.get_running_loop(), asyncio.Event()
+    loop = asyncio.get_running_loop()
+    flushed = asyncio.Event()
 
     def flush() -> None:
         provider.force_flush(int(timeout_s * 1_000))

@@ -69,7 +69,8 @@ class VersionInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc, type
     async def intercept_service(
         self, continuation: Callable[[Any], Awaitable[Any]], handler_call_details: grpc.HandlerCallDetails
     ) -> Any:
-        handler, method = await continuation(handler_call_details), str(handler_call_details.method)
+        handler = await continuation(handler_call_details)
+        method = str(handler_call_details.method)
         if handler is None or method not in _CONNECTING_CALLS:
             return handler
         return wrap_handler(handler, lambda behavior: _guard(behavior, method))
@@ -91,7 +92,8 @@ def _guard(behavior: Behavior, method: str) -> Behavior:
 
 async def _check_client(method: str, context: Any) -> None:
     match = _USER_AGENT.search(str(dict(context.invocation_metadata() or ()).get("user-agent", "")))
-    version, own = match[1] if match else "", str(PROTOCOL_VERSION)
+    version = match[1] if match else ""
+    own = str(PROTOCOL_VERSION)
     await context.send_initial_metadata(((_KEY, own),))  # A refused client logs the mismatch too.
     if version != own and (version or Role.OPERATOR not in ALLOWED_ROLES[method]):
         error = ProtocolVersionError(version, own)
@@ -105,7 +107,8 @@ async def check_server(call: Any, server: str) -> None:
     Raises:
         grpc.aio.AioRpcError: If the version differs. This is the error that a server sends for the same reason.
     """
-    version, own = str(dict(tuple(await call.initial_metadata())).get(_KEY, "")), str(PROTOCOL_VERSION)
+    version = str(dict(tuple(await call.initial_metadata())).get(_KEY, ""))
+    own = str(PROTOCOL_VERSION)
     if version != own:
         call.cancel()
         error = ProtocolVersionError(own, version)

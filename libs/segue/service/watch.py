@@ -36,7 +36,8 @@ async def watch_forever(
         try:
             async for message in open_stream():
                 failures = 0
-                if (pending := on_message(message)) is not None:
+                pending = on_message(message)
+                if pending is not None:
                     await pending
             reason = "the server ended the stream"
         except grpc.aio.AioRpcError as error:

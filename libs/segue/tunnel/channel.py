@@ -129,10 +129,12 @@ class Channel:
 
     def _compact(self) -> None:
         """Merge adjacent pairs in one pass. Each pass can halve the queue, so passes stay rare under pressure."""
-        old, self._queue = self._queue, deque()
+        old = self._queue
+        self._queue = deque()
         before = len(old)
         while len(old) > 1:
-            first, second = old.popleft(), old[0]
+            first = old.popleft()
+            second = old[0]
             merged = self._merge_pair(first, second)
             if merged is None:
                 self._queue.append(first)

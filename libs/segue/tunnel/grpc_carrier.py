@@ -98,7 +98,8 @@ class ClientCarrier:
 
     async def read(self) -> bytes | None:
         """Return the next message, or None at the end of the stream."""
-        pending, self._next_read = self._next_read, None
+        pending = self._next_read
+        self._next_read = None
         try:
             data = await (pending.result() if pending is not None else self._read_first())
             if data is not _EOF:
@@ -144,7 +145,8 @@ class ClientCarrier:
         """Cancel the call and any pending read."""
         # gRPC keeps a connection open, even on a closed channel, for as long as the object of one of its calls exists.
         # A tunnel is part of reference cycles, which Python may not collect for hours.
-        if (call := self._open_call) is not None:
+        call = self._open_call
+        if call is not None:
             self._open_call = None
             call.cancel()
         if self._next_read is not None:

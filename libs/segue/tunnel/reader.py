@@ -21,8 +21,11 @@ from .sequence import ReceiveSequence
 from .writer import WriterTask
 
 # Enum member lookup is slow enough to matter once per payload.
-_STORED, _MERGED = PutResult.STORED, PutResult.MERGED
-_DATA, _ACK, _PING = FrameKind.DATA, FrameKind.ACK, FrameKind.PING
+_STORED = PutResult.STORED
+_MERGED = PutResult.MERGED
+_DATA = FrameKind.DATA
+_ACK = FrameKind.ACK
+_PING = FrameKind.PING
 
 
 class Tombstones:
@@ -91,7 +94,8 @@ class Reader:
             ProtocolError: If the peer violates a limit or sends an invalid acknowledgement.
             CarrierLostError: If the stream breaks.
         """
-        read, config = self._carrier.read, self._config
+        read = self._carrier.read
+        config = self._config
         while True:
             data = await read()
             if data is None:
@@ -103,7 +107,8 @@ class Reader:
                 self.on_first_frame()
                 self.on_first_frame = None
             if frame.kind is _DATA:
-                if (end := self._on_data(frame, now)) is not None:
+                end = self._on_data(frame, now)
+                if end is not None:
                     return end
             elif frame.kind is _ACK:
                 self._writer.on_ack(decode_u64(frame.items[0][1]))
@@ -129,7 +134,8 @@ class Reader:
         for conn_id, closed in frame.closes:
             if conn_id == CONTROL:
                 return closed
-            if (route := lookup(conn_id)) is not None:
+            route = lookup(conn_id)
+            if route is not None:
                 self._tunnel.end_route(route, closed)
         if self.sequence.needs_ack():
             self._writer.ack(self.sequence.take_ack)

@@ -87,7 +87,8 @@ class Registry:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        cleaner, self._cleaner = self._cleaner, None
+        cleaner = self._cleaner
+        self._cleaner = None
         assert cleaner is not None
         cleaner.cancel()
         await asyncio.gather(cleaner, return_exceptions=True)

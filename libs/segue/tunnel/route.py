@@ -51,7 +51,8 @@ class Permit:
     def release(self) -> None:
         """Return the slot. Idempotent."""
         if self._release is not None:
-            release, self._release = self._release, None
+            release = self._release
+            self._release = None
             release()
 
 
@@ -122,7 +123,8 @@ class Route:
                 raise RouteClosedError(self.conn_id, self.closed)
             if self._waiter is not None and not self._waiter.done():
                 raise RuntimeError(f"route {self.conn_id} already has a consumer")
-            self._waiter, self._intercept = asyncio.get_running_loop().create_future(), intercept
+            self._waiter = asyncio.get_running_loop().create_future()
+            self._intercept = intercept
             try:
                 await self._waiter
             finally:
@@ -159,6 +161,7 @@ class Route:
         return True
 
     def _wake(self) -> None:
-        waiter, self._waiter = self._waiter, None
+        waiter = self._waiter
+        self._waiter = None
         if waiter is not None and not waiter.done():
             waiter.set_result(None)

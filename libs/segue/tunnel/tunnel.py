@@ -287,7 +287,8 @@ class Tunnel:
 
     async def _monitor(self) -> None:
         """Periodically check the tunnel's health, drop congested routes and send pings."""
-        config, limits = self.config, self.config.health
+        config = self.config
+        limits = self.config.health
         now = next_ping = self.now()
         while True:
             if not self.health.check(now, self.writer.write_started):

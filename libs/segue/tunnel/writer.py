@@ -72,7 +72,9 @@ class WriterTask:
 
     def try_send(self, conn_id: int, payload: bytes) -> None:
         """Enqueue a payload. Raises ChannelFullError, PayloadTooLargeError or TunnelClosedError."""
-        config, data, size = self._config, self._data, len(payload)
+        config = self._config
+        data = self._data
+        size = len(payload)
         if size > self._max_payload:
             raise PayloadTooLargeError(size, self._max_payload)
         if self._ending is not None:
@@ -183,10 +185,12 @@ class WriterTask:
         if self._pongs:
             return FrameKind.PONG, [(CONTROL, self._pongs.popleft())], []
         if self._ping is not None:
-            nonce, self._ping = self._ping, None
+            nonce = self._ping
+            self._ping = None
             return FrameKind.PING, [(CONTROL, nonce)], []
         if self._ack is not None:
-            take, self._ack = self._ack, None
+            take = self._ack
+            self._ack = None
             return FrameKind.ACK, [(CONTROL, encode_u64(take()))], []
         # The final flush ignores the window, or a busy peer would miss the close and take the end for a crash.
         if not (self.window.has_capacity() if self._ending is None else self._flush):
@@ -216,7 +220,8 @@ class WriterTask:
             taken.append(closes.popleft()[1:])
 
     def _take_data(self, taken: list[Item]) -> None:
-        data, backlog = self._data, self._backlog
+        data = self._data
+        backlog = self._backlog
         if self._reserve(self._data_bytes, len(data)):
             taken += data
             data.clear()
@@ -233,7 +238,8 @@ class WriterTask:
                 backlog[route] = None
 
     def _wake(self) -> None:
-        idle, self._idle = self._idle, None
+        idle = self._idle
+        self._idle = None
         if idle is not None and not idle.done():
             idle.set_result(None)
 

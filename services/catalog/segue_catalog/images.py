@@ -31,7 +31,8 @@ MIN_COUNTED_BYTES = 64 << 10
 _RENEWAL_AGE_MS = 18 * MS_PER_HOUR
 _CLOCK_SKEW_MS = MS_PER_HOUR
 # Publications and responses need the other half of the bucket's threads, and no call may take all of these.
-_CONCURRENT_REQUESTS, _CONCURRENT_IMAGES_PER_CALL = 8, 4
+_CONCURRENT_REQUESTS = 8
+_CONCURRENT_IMAGES_PER_CALL = 4
 _MAX_PENDING_BYTES = 64 << 20
 _RETRY_AFTER_S = 1.0
 
@@ -57,7 +58,8 @@ class ImageStore:
         now_ms: Callable[[], int],
     ) -> None:
         self._store = store
-        self._response_bytes, self._unstored_bytes = response_bytes, unstored_bytes
+        self._response_bytes = response_bytes
+        self._unstored_bytes = unstored_bytes
         self._max_unstored_bytes = max_unstored_bytes
         self._now_ms = now_ms
         self._requests = asyncio.Semaphore(_CONCURRENT_REQUESTS)
@@ -90,7 +92,8 @@ class ImageStore:
 
     async def _keep(self, request: images_pb2.KeepImagesRequest, image: images_pb2.ImageFile) -> bool:
         """Count, hold and store one image, as far as each is needed. Return False if it is missing."""
-        key, data = image_key(request.owner, image.digest), image.data
+        key = image_key(request.owner, image.digest)
+        data = image.data
         held_bytes = self._response_bytes if request.stored_within_s else None
         async with self._requests:
             stat = await self._store.stat(key)
@@ -98,7 +101,8 @@ class ImageStore:
             held_until_ms = await self._held_until_ms(key) if stat and (held_bytes or not is_fresh) else 0
         if not (data or is_fresh or held_until_ms):
             return False
-        counter, added = held_bytes or self._unstored_bytes, 0
+        counter = held_bytes or self._unstored_bytes
+        added = 0
         if not stat or (held_bytes and not held_until_ms):
             # A refused image is never counted, because a recount would take each of its retries for an upload.
             used = await counter.add(request.owner, 0)

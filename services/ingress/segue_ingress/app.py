@@ -32,7 +32,8 @@ def build_app(api: ResponsesContext) -> Starlette:
     for route in _routes():
         endpoint = Endpoint(api, route.template, partial(route.handler, api), route.errors, logged=route.logged)
         app.routes.append(routing.Route(route.path, endpoint, methods=[route.method]))
-    if origins := api.settings.cors_origins:
+    origins = api.settings.cors_origins
+    if origins:
         app.add_middleware(
             CORSMiddleware, allow_origins=origins, allow_methods=["*"], allow_headers=["*"], expose_headers=["*"]
         )

@@ -38,7 +38,8 @@ class ChildProcess:
         Raises:
             ApiError: 503 if the process cannot start, or was killed from outside, which says nothing about the request.
         """
-        data, line = pickle.dumps(request), b""
+        data = pickle.dumps(request)
+        line = b""
         try:
             process = await self._running_process()
             assert process.stdin is not None and process.stdout is not None
@@ -56,7 +57,8 @@ class ChildProcess:
 
     async def aclose(self) -> None:
         """Stop the process."""
-        process, self._process = self._process, None
+        process = self._process
+        self._process = None
         if process is not None:
             assert process.stdout is not None
             if not process.stdout.at_eof():  # Killing a dead process would reap it behind asyncio's back.

@@ -81,7 +81,8 @@ class Reservation:
         Raises:
             ApiError: 429 if other requests hold the memory, 413 if this request would not fit even alone.
         """
-        budget, total = self._budget, self._bytes + size
+        budget = self._budget
+        total = self._bytes + size
 
         def limit_in(room: int) -> int:
             return budget.share_of(room) if total <= _SMALL_REQUEST_BYTES else room * 3 // 4
@@ -94,7 +95,8 @@ class Reservation:
                 "send fewer or shorter prompts, or raise the setting `request_memory_bytes`.",
                 code="body_too_large",
             )
-        room, held = budget.room_for(self.tenant), budget.held_by(self.tenant)
+        room = budget.room_for(self.tenant)
+        held = budget.held_by(self.tenant)
         limit = min(limit_in(room), budget.share_of(room) * 7 // 8) if uploading else limit_in(room)
         if overdraw:
             limit = max(limit, budget.share_of(room) + budget.capacity // 8)

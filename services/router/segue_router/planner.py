@@ -174,8 +174,10 @@ class Planner:
 
     async def _hash_and_rank(self, effect: PlanRequested, models: Sequence[Model], budget_s: float) -> Plan:
         """Plan the request, waiting at most `budget_s` in total for the catalog, plus an allowance for each token."""
-        request, deadline_ms = effect.request, now_ms() + budget_s * 1_000
-        variants, revision = _hash_prompt(models, request), 0
+        request = effect.request
+        deadline_ms = now_ms() + budget_s * 1_000
+        variants = _hash_prompt(models, request)
+        revision = 0
         steps = plan_steps(
             request,
             variants,
@@ -186,7 +188,8 @@ class Planner:
             reserve_if_declined=effect.reserve_if_declined,
             suspect=effect.suspect,
         )
-        if isinstance(step := next(steps), Plan):
+        step = next(steps)
+        if isinstance(step, Plan):
             self._metrics.record_lookup("covered")
         while not isinstance(step, Plan):
             if isinstance(step, LookUp):
@@ -194,7 +197,8 @@ class Planner:
                 step.variants, revision = await self._look_up_chunks(step.variants, effect, budget_s)
             elif effect.query_catalog:
                 step.answer = await self._lookups.has_more(step.variant, request, step.tokens, budget_s)
-            step, budget_s = next(steps), max(0.0, deadline_ms - now_ms()) / 1_000
+            step = next(steps)
+            budget_s = max(0.0, deadline_ms - now_ms()) / 1_000
         return replace(step, revision=revision)
 
     def _has_ready_worker(self, request: GenerationRequest, models: Sequence[Model]) -> bool:

@@ -73,7 +73,8 @@ class Router:
         self.spans = RequestSpans()
         self.readiness = ReadinessReporter(service)
         self.machine = RouterMachine(settings.router_config())
-        feed, spawn = self._feed, service.spawn
+        feed = self._feed
+        spawn = service.spawn
 
         # Catalog clients.
         catalog = open_catalog_channel(settings.catalog, service.transport)
@@ -83,7 +84,8 @@ class Router:
         self.lookups = ChunkLookup(catalog, FactCache(settings.fact_config()), self.metrics, spawn)
 
         # Worker connections.
-        fleet, codec = Fleet(settings.routing_config(), _log_suspension), TunnelCodec()
+        fleet = Fleet(settings.routing_config(), _log_suspension)
+        codec = TunnelCodec()
         self.worker_routes = Registry()
         self.monitor = WorkerMonitor(settings.discovery_config(), fleet, codec, self.machine, feed)
         self.workers = WorkerTunnels(
@@ -225,7 +227,9 @@ async def build(settings: RouterSettings, service: Service) -> None:
 
 def _export_metrics(router: Router, exporter: Metrics) -> None:
     """Register the values that Prometheus reads from the components at scrape time."""
-    metrics, machine, monitor = router.metrics, router.machine, router.monitor
+    metrics = router.metrics
+    machine = router.machine
+    monitor = router.monitor
     export_pool_metrics(router.workers.pool, exporter)
     exporter.export("", router.endpoints.counters)
     exporter.export("", router.decision_writer.counters)
@@ -268,7 +272,8 @@ def _export_metrics(router: Router, exporter: Metrics) -> None:
             lambda: {(peer, reason): count for peer, counts in peers.items() for reason, count in counts.items()},
         )
 
-    ingress, worker = router.ingress_routes.counters, router.worker_routes.counters
+    ingress = router.ingress_routes.counters
+    worker = router.worker_routes.counters
     export_by_peer("routes_closed", "Closed routes", ingress=ingress.routes_closed, worker=worker.routes_closed)
     export_by_peer("tunnels_closed", "Closed tunnels", ingress=ingress.tunnels_closed, worker=worker.tunnels_closed)
 

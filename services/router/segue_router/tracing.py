@@ -64,7 +64,8 @@ class RequestSpans:
 
     def start_attempt(self, offer: Offer) -> telemetry.TraceHeaders:
         """Open an `attempt` span and return the trace headers to send to the worker."""
-        request_id, candidate = offer.assignment.request_id, offer.candidate
+        request_id = offer.assignment.request_id
+        candidate = offer.candidate
         attributes: dict[str, str | bool | int | float] = {
             "segue.request_id": request_id,
             "segue.attempt": offer.assignment.attempt,
@@ -103,7 +104,8 @@ class RequestSpans:
             self._previous.pop(request_id, None)
         span.set_attribute("segue.generated_tokens", delivery.usage.generated_tokens)
         span.set_attribute("segue.cached_tokens", delivery.usage.cached_tokens)
-        if (served := delivery.served).attempts:
+        served = delivery.served
+        if served.attempts:
             span.set_attribute("segue.worker", served.worker)
             span.set_attribute("segue.attempts", served.attempts)
             span.set_attribute("segue.tier", served.tier.name.lower())

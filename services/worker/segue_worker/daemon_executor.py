@@ -17,7 +17,9 @@ class DaemonExecutor(Executor):
     """Python waits at exit for the threads of a `ThreadPoolExecutor`, but not for these. Callers bound the queue."""
 
     def __init__(self, threads: int, name: str, *, initializer: Callable[[], None] = lambda: None) -> None:
-        self._max_threads, self._name, self._initializer = threads, name, initializer
+        self._max_threads = threads
+        self._name = name
+        self._initializer = initializer
         self._jobs: SimpleQueue[tuple[Future[Any], Callable[[], Any]] | None] = SimpleQueue()
         self._lock = threading.Lock()
         self._threads = 0

@@ -75,7 +75,8 @@ def _pages_by_state(pages: Pages) -> dict[str, int]:
 
 
 def _read_counts(worker: Worker, warmup: EngineStats) -> WorkerCounts:
-    load, stats = worker.observer.load(), worker.engine.stats()
+    load = worker.observer.load()
+    stats = worker.engine.stats()
     phases = worker.machine.request_phases()
     return WorkerCounts(
         num_requests_running=phases.count(Phase.PREFILLING) + phases.count(Phase.DECODING),

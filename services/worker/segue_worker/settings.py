@@ -291,7 +291,8 @@ class WorkerSettings(ServiceSettings):
     @classmethod
     def _check_template_kwargs(cls, value: object) -> str:
         """A config file may give a table instead of JSON text."""
-        if text := value if isinstance(value, str) else json.dumps(value, default=str):
+        text = value if isinstance(value, str) else json.dumps(value, default=str)
+        if text:
             check_defaults(text)
         return text
 
@@ -355,6 +356,7 @@ class WorkerSettings(ServiceSettings):
     def _check_s3(self) -> Self:
         check_s3_settings(self)
         # Workers write to that bucket, and the catalog deletes from it.
-        if (source := BucketModel.parse(self.model)) and source.bucket == self.s3_bucket:
+        source = BucketModel.parse(self.model)
+        if source and source.bucket == self.s3_bucket:
             raise ValueError(f"model {self.model} is in s3_bucket, which holds the KV cache; use another bucket")
         return self

@@ -44,7 +44,8 @@ def _install(folder: Path) -> None:
         prompt = tokenizer.decode(lane.tokens[: lane.job.request.output_start], skip_special_tokens=False)
         steps = json.loads((folder / "script.json").read_text())
         step = next(step for step in reversed(steps) if all(cue in prompt for cue in step["cues"]))
-        answer, pause_after = step["answer"], step["pause_after"]
+        answer = step["answer"]
+        pause_after = step["pause_after"]
         if pause_after is None:
             return encode(answer), None
         return encode(answer), len(encode(answer[: answer.index(pause_after) + len(pause_after)]))
@@ -79,7 +80,9 @@ def _take_images(rule_file: Path) -> None:
     from segue_worker import server
     from segue_worker.engines.native.runtime import loop
 
-    rule, read_bundle, embed = ImageRule(**json.loads(rule_file.read_text())), server._read_bundle, Embedding.forward
+    rule = ImageRule(**json.loads(rule_file.read_text()))
+    read_bundle = server._read_bundle
+    embed = Embedding.forward
     vars(server)["_read_bundle"] = lambda settings, folder, _images: read_bundle(settings, folder, rule)
     vars(loop)["validate_tokens"] = lambda _tokens, _vocab: None
     Embedding.forward = lambda self, ids: embed(self, ids % self.num_embeddings)  # type: ignore[method-assign, assignment]

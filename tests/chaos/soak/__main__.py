@@ -37,9 +37,11 @@ async def run_soak(seed: int, duration_s: float, state: Path, samples: Path, log
         rotation = tasks.create_task(Rotation(spec.tls_dir).run())
         async with run_chaos_cluster(SoakCluster, spec, log.write) as cluster:
             survivors = [cluster.replicas[name].child for name in SURVIVORS]
-            load, background = SoakLoad(cluster, seed), SoakBackgroundLoad(cluster, seed)
+            load = SoakLoad(cluster, seed)
+            background = SoakBackgroundLoad(cluster, seed)
             injector = SoakInjector(cluster, load, background, log)
-            report.injections, report.problems = injector.injections, injector.problems
+            report.injections = injector.injections
+            report.problems = injector.problems
             schedule = soak_schedule(seed, duration_s, supported_kinds(cluster, log))
 
             async def inject_and_sample() -> None:
@@ -86,10 +88,13 @@ def main() -> int:
             report.problems.append(f"the run ended early: {error!r}")
 
     # Unlike `make chaos`, the soak allows no request to fail.
-    lines, found = report.figures(), [*report.failures(), *report.unserved]
-    if len(samples := read_samples(path)) > 1:
+    lines = report.figures()
+    found = [*report.failures(), *report.unserved]
+    samples = read_samples(path)
+    if len(samples) > 1:
         deferred = f"- Retries of chats whose image the bucket could not take: {report.outcomes[Outcome.DEFERRED]}"
-        lines, found = [*lines, "", deferred, *figures(samples)], [*found, *failures(samples)]
+        lines = [*lines, "", deferred, *figures(samples)]
+        found = [*found, *failures(samples)]
     text = "\n".join([*lines, "", *verdict(found)]) + "\n"
     path.with_suffix(".md").write_text(text)
     print(f"\nLog, samples and plot: {path.with_suffix('.*')}\n\n{text}", flush=True)

@@ -104,7 +104,8 @@ class SoakBackgroundLoad(BackgroundLoad):
         content = [{"type": "input_text", "text": random_text(rng, 60)}]
         content.append({"type": "input_image", "image_url": _random_image(rng)})
         fields: Json = {"input": [{"role": "user", "content": content}]}
-        previous, self._previous = self._previous, None
+        previous = self._previous
+        self._previous = None
         if previous and time.monotonic() < previous[0] + _CONTINUE_WITHIN_S:
             fields["previous_response_id"] = previous[1]
         return fields

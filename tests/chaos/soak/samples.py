@@ -124,7 +124,10 @@ class Sampler:
     """Takes the samples. It reaches the stores directly, so that only their own outages leave gaps."""
 
     def __init__(self, cluster: SoakCluster, load: SoakLoad, report: Report, log: SoakLog) -> None:
-        self._cluster, self._load, self._report, self._log = cluster, load, report, log
+        self._cluster = cluster
+        self._load = load
+        self._report = report
+        self._log = log
         self._jobs = Counter[str]()
         self._turnovers = dict.fromkeys(BUDGETS, 0.0)
         self._metrics: dict[str, tuple[int | None, dict[str, float]]] = {}  # By replica, with its process id.
@@ -136,7 +139,8 @@ class Sampler:
 
     async def run(self, file: TextIO, duration_s: float) -> None:
         """Write samples for `duration_s`, and then a last one."""
-        start, s3 = time.monotonic(), self._cluster.s3_server
+        start = time.monotonic()
+        s3 = self._cluster.s3_server
         config = S3Config(s3.endpoint, s3.bucket, s3.access_key, s3.secret_key)
         bucket = AsyncS3Client(config, threads=1, timeout_s=_TIMEOUT_S)
         try:
@@ -157,19 +161,23 @@ class Sampler:
             self._measure_bucket(sample, bucket),
             *(self._read_counters(sample, replica) for replica in replicas),
         )
-        if (errors := self._cluster.proxies["minio"].slowed.total()) > self._store_errors:
+        errors = self._cluster.proxies["minio"].slowed.total()
+        if errors > self._store_errors:
             self._store_errors = errors
             self._log.jobs.add("retry after an error of the bucket")
         self._jobs.update(self._log.jobs)
         self._log.jobs.clear()
-        sample.jobs, sample.turnovers = dict(self._jobs), dict(self._turnovers)
-        sample.faults, sample.load_average = len(self._report.injections), round(os.getloadavg()[0], 1)
+        sample.jobs = dict(self._jobs)
+        sample.turnovers = dict(self._turnovers)
+        sample.faults = len(self._report.injections)
+        sample.load_average = round(os.getloadavg()[0], 1)
         while self._load.served:
             stream = self._load.served.popleft()
             sample.ttft_s.append(round(stream.times[1] - stream.times[0], 3))
             sample.prompt_tokens += stream.served["prompt_tokens"]
             sample.cached_tokens += stream.served["cached_tokens"]
-        if (problems := len(self._report.problems) + len(self._report.unserved)) > self._announced:
+        problems = len(self._report.problems) + len(self._report.unserved)
+        if problems > self._announced:
             self._announced = problems
             self._log.announce(f"{problems} problems so far: {self._report.problems[-1:] + self._report.unserved[-1:]}")
         return sample
@@ -193,7 +201,8 @@ class Sampler:
                 self._turnovers[budget] += written / size
 
     async def _measure_etcd(self, sample: Sample) -> None:
-        http, url = self._cluster.http, f"http://{self._cluster.etcd_server.endpoint}"
+        http = self._cluster.http
+        url = f"http://{self._cluster.etcd_server.endpoint}"
         everything = {"key": "AA==", "range_end": "AA==", "keys_only": True}
         try:
             listing = (await http.post(f"{url}/v3/kv/range", json=everything, timeout=_TIMEOUT_S)).raise_for_status()
@@ -210,7 +219,8 @@ class Sampler:
         self._log.jobs.update(job for job, part in _REMOVED.items() if any(part.encode() in key for key in gone))
         if compacted > self._compacted_revision:
             self._log.jobs.add("compaction of etcd")
-        self._etcd_keys, self._compacted_revision = keys, compacted
+        self._etcd_keys = keys
+        self._compacted_revision = compacted
 
     async def _measure_bucket(self, sample: Sample, bucket: AsyncS3Client) -> None:
         if not self._cluster.healthy("minio"):
@@ -226,7 +236,8 @@ class Sampler:
 
 def _measure_processes(sample: Sample, replicas: Sequence[Replica]) -> None:
     for replica in replicas:
-        if pid := replica.child.pid:
+        pid = replica.child.pid
+        if pid:
             with suppress(OSError):  # A fault may hit the replica just now.
                 folders = [Path(f"/proc/{process}") for process in (pid, *descendants(pid))]
                 pages = sum(int((folder / "statm").read_text().split()[1]) for folder in folders)

@@ -14,7 +14,9 @@ from tests.support.wrapping import log_calls, replace_attribute, run_wrapped_mod
 
 DAY_S = 60
 _DAY_MS = 1_000 * DAY_S
-BUCKET_BYTES, SSD_BYTES, RAM_BYTES = 16 << 20, 6 << 20, 4 << 20
+BUCKET_BYTES = 16 << 20
+SSD_BYTES = 6 << 20
+RAM_BYTES = 4 << 20
 
 SETTINGS = {
     "catalog": {
@@ -91,7 +93,8 @@ def _take_images() -> None:
     from segue_worker.engines.native.runtime import loop
 
     rule = ImageRule("gemma4", {"cell": 48, "max_cells": 64}, IMAGE_MARKER)
-    read_bundle, embed = server._read_bundle, Embedding.forward
+    read_bundle = server._read_bundle
+    embed = Embedding.forward
     replace_attribute(server, "_read_bundle", lambda settings, folder, _images: read_bundle(settings, folder, rule))
     replace_attribute(loop, "validate_tokens", lambda _tokens, _vocab: None)
     replace_attribute(Embedding, "forward", lambda self, ids: embed(self, ids % self.num_embeddings))

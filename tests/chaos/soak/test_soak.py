@@ -109,6 +109,7 @@ def test_a_job_that_stops_fails_a_run() -> None:
 
 
 def test_the_samples_of_an_interrupted_run_can_be_read(tmp_path: Path) -> None:
-    samples, path = level_run(3), tmp_path / "soak.jsonl"
+    samples = level_run(3)
+    path = tmp_path / "soak.jsonl"
     path.write_text("".join(json.dumps(asdict(sample)) + "\n" for sample in samples)[:-20])
     assert read_samples(path) == samples[:-1]

@@ -12,8 +12,10 @@ from tests.chaos.soak.samples import BUDGETS, JOBS, Sample
 FULL_MINUTES = 90
 MAX_GROWTH = 0.10
 # A shorter run needs its share of these.
-_FAULTS, _JOB_REPEATS = 300, 10
-_TURNOVERS, _TURNOVER_MINUTES = 10, 20
+_FAULTS = 300
+_JOB_REPEATS = 10
+_TURNOVERS = 10
+_TURNOVER_MINUTES = 20
 _MIN_SHARE_OF_WORK = 0.15
 _STORES = ("etcd bytes", "etcd keys", "bucket bytes", "bucket objects")
 
@@ -37,7 +39,8 @@ def levels(samples: Sequence[Sample]) -> dict[str, float]:
 
 def failures(samples: Sequence[Sample]) -> Iterator[str]:
     """Yield the reasons why the run did not pass, apart from those in its `Report`."""
-    last, minutes = samples[-1], round(samples[-1].at_s / 60)
+    last = samples[-1]
+    minutes = round(samples[-1].at_s / 60)
     if last.faults < (needed := _FAULTS * minutes // FULL_MINUTES):
         yield f"only {last.faults} faults were injected instead of {needed}"
 
@@ -45,17 +48,20 @@ def failures(samples: Sequence[Sample]) -> Iterator[str]:
     for name, before in third.items():
         if not fourth[name] <= before * (1 + MAX_GROWTH):  # This is negated so that NaN fails.
             yield f"{name}: {before:,.0f} in the third quarter, but {fourth[name]:,.0f} in the last"
-    if unmatched := _measured(quarter(samples, 3)) ^ _measured(quarter(samples, 4)):
+    unmatched = _measured(quarter(samples, 3)) ^ _measured(quarter(samples, 4))
+    if unmatched:
         yield f"{', '.join(sorted(unmatched))} was out of service for a whole quarter"
 
     halfway = samples[len(samples) // 2]
     for job in JOBS:
-        if (repeats := last.jobs.get(job, 0)) < (needed := _JOB_REPEATS * minutes // FULL_MINUTES):
+        repeats = last.jobs.get(job, 0)
+        if repeats < (needed := _JOB_REPEATS * minutes // FULL_MINUTES):
             yield f"{job} came round {repeats} times instead of {needed}"
         elif needed and repeats == halfway.jobs.get(job, 0):
             yield f"{job} has stopped in the first half of the run"
     for budget in BUDGETS:
-        if (turnovers := last.turnovers[budget]) < (needed := _TURNOVERS * min(1, minutes / _TURNOVER_MINUTES)):
+        turnovers = last.turnovers[budget]
+        if turnovers < (needed := _TURNOVERS * min(1, minutes / _TURNOVER_MINUTES)):
             yield f"the {budget} budget turned over {turnovers:.1f} times instead of {needed:g}"
     for name, share in _shares_of_work(samples).items():
         if share < _MIN_SHARE_OF_WORK:
@@ -64,7 +70,8 @@ def failures(samples: Sequence[Sample]) -> Iterator[str]:
 
 def figures(samples: Sequence[Sample]) -> list[str]:
     """Return the lines that the samples add to the report."""
-    last, (third, fourth) = samples[-1], (levels(quarter(samples, number)) for number in (3, 4))
+    last = samples[-1]
+    (third, fourth) = (levels(quarter(samples, number)) for number in (3, 4))
     return [
         f"- Length: {last.at_s / 60:.0f} minutes",
         f"- Median load average: {median(sample.load_average for sample in samples):.1f}",

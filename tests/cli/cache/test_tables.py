@@ -22,7 +22,9 @@ def narrow_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
 def listed() -> chunks_pb2.ListedChunk:
     tenant = Tenant()
     chunk = tenant.chain(TOKENS)[-1]
-    chunk.start, chunk.end, chunk.receipts[0].size = 1_048_320, 1_048_560, 1_000 << 20
+    chunk.start = 1_048_320
+    chunk.end = 1_048_560
+    chunk.receipts[0].size = 1_000 << 20
     return chunks_pb2.ListedChunk(fingerprint=tenant.fingerprint, chunk=chunk, used_ms=1_728_003_660_000)
 
 

@@ -63,7 +63,8 @@ async def records(catalog: RunningCatalog) -> list[decisions_pb2.DecisionRecord]
 async def test_list_filters_by_request_time_worker_and_reason(
     cli: Cli, records: list[decisions_pb2.DecisionRecord]
 ) -> None:
-    ids, worker = [record.request_id for record in records], records[0].worker
+    ids = [record.request_id for record in records]
+    worker = records[0].worker
     assert await cli.listed() == ids
     assert len(await cli.listed("--limit 5")) == 5
     assert await cli.listed("--request r3") == ["r3"]

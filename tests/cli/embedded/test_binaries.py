@@ -29,7 +29,8 @@ def package() -> bytes:
     with tarfile.open(fileobj=buffer, mode="w:bz2") as archive:
         for name, content in files.items():
             entry = tarfile.TarInfo(name)
-            entry.size, entry.mode = len(content), 0o755
+            entry.size = len(content)
+            entry.mode = 0o755
             archive.addfile(entry, io.BytesIO(content))
     return buffer.getvalue()
 
@@ -44,7 +45,8 @@ class Channel(ThreadingHTTPServer):
         self.files = {ARCHIVE: archive, "repodata.json": json.dumps({"packages": {ARCHIVE: record}}).encode()}
         self.program = Program("sample", "sample", channel=f"http://127.0.0.1:{self.server_port}/channel")
         self.requests: list[str] = []
-        self.downloading, self.resume = threading.Event(), threading.Event()
+        self.downloading = threading.Event()
+        self.resume = threading.Event()
         self.resume.set()
 
 

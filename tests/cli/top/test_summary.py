@@ -70,10 +70,8 @@ def test_hit_rate_and_ttft_count_each_request_once() -> None:
 
 
 def test_a_preempted_request_that_resumes_has_the_outcome_of_its_last_plan() -> None:
-    preempted, resumed = (
-        record("r", 400, {"computed_tokens": 400}),
-        record("r", 1, {"cached_tokens": 400}, resumed_at=9),
-    )
+    preempted = record("r", 400, {"computed_tokens": 400})
+    resumed = record("r", 1, {"cached_tokens": 400}, resumed_at=9)
     preempted.attempts[-1].outcome = decisions_pb2.ATTEMPT_OUTCOME_PREEMPTED
     resumed.decided_ms += 1
     assert summarize_traffic([preempted]).requests[0].outcome == "preempted"

@@ -28,7 +28,8 @@ def test_baselines_reach_their_known_hit_rates(policy: str, computed_blocks: lis
 @pytest.mark.slow
 def test_segue_matches_the_balanced_baseline() -> None:
     requests = generate_trace(CHAT)
-    segue, balanced = untimed_hit_rate(requests, "segue"), untimed_hit_rate(requests, "balanced")
+    segue = untimed_hit_rate(requests, "segue")
+    balanced = untimed_hit_rate(requests, "balanced")
     assert segue.hit_rate >= balanced.hit_rate - 0.002 and segue.max_over_mean_work <= 1.11
 
 

@@ -43,7 +43,8 @@ def test_a_decoding_job_slows_a_prefill() -> None:
 
 
 def test_two_prompts_share_a_steps_token_budget() -> None:
-    first, second = make_job(1_024), make_job(2_048, first_block=100)
+    first = make_job(1_024)
+    second = make_job(2_048, first_block=100)
     run(first, second)
     assert (second.started_ms, first.prefilled_ms) == pytest.approx((153.6, 307.2))
     assert first.first_token_ms == second.prefilled_ms == pytest.approx(307.2 + 12 + 153.6)
@@ -62,7 +63,8 @@ def test_a_repeated_prompt_hits_the_device_cache() -> None:
 
 
 def test_a_job_shares_the_prefix_of_a_running_prefill() -> None:
-    leader, follower = make_job(5_120), replace(make_job(5_632, at_ms=100), index=1)
+    leader = make_job(5_120)
+    follower = replace(make_job(5_632, at_ms=100), index=1)
     run(leader, follower)
     assert follower.computed_tokens == 512 and follower.prefilled_ms == pytest.approx(5_632 * 0.15)
 
@@ -85,7 +87,8 @@ def test_a_waiting_job_keeps_the_pages_that_it_matched() -> None:
 def test_remote_blocks_are_loaded_if_the_tier_set_allows(
     tiers: TierSet, source: str, tokens: int, load_ms: float
 ) -> None:
-    job, storage = make_job(10_240), ClusterStorage([TieredCache(DEFAULT_COSTS)])
+    job = make_job(10_240)
+    storage = ClusterStorage([TieredCache(DEFAULT_COSTS)])
     if source == "peer":
         storage.caches[0].ssd.touch(job.request.blocks)
     else:

@@ -57,7 +57,8 @@ def layout(layers: list[dict]) -> list[list]:
 
 def chain(root: bytes, tokens: list[int]) -> tuple[list[bytes], list[bytes]]:
     """Return the hashes of the full chunks, and of every possible tail after them."""
-    chunks, parent = [], root
+    chunks = []
+    parent = root
     while len(tokens) >= 256:
         parent = derive("chunk", parent, packed(tokens[:256]))
         chunks.append(parent)
@@ -91,7 +92,8 @@ def object_bytes(
 
 
 def safetensors_file(metadata: dict, tensors: list[tuple]) -> bytes:
-    header, offset = '{"__metadata__":{"segue":' + json.dumps(compact({"v": 1, **metadata})) + "}", 0
+    header = '{"__metadata__":{"segue":' + json.dumps(compact({"v": 1, **metadata})) + "}"
+    offset = 0
     for name, stored_dtype, shape, data in tensors:
         header += f',"{name}":{{"dtype":"{stored_dtype}","shape":{compact(shape)},'
         header += f'"data_offsets":[{offset},{offset + len(data)}]}}'

@@ -48,20 +48,23 @@ def test_plan_equals_the_reference(tokens):
 
 @given(token_lists())
 def test_nodes_are_linked_and_leave_at_most_fifteen_tokens(tokens):
-    parent, position = ROOT, 0
+    parent = ROOT
+    position = 0
     nodes = plan(ROOT, tokens).nodes
     for node in nodes:
         assert (node.parent, node.start) == (parent, position)
         assert node.hash == node_hash(parent, tokens[node.start : node.end])
         assert node.is_tail == (node.end - node.start < 256) == (node is nodes[-1] and node.end % 256 != 0)
-        parent, position = node.hash, node.end
+        parent = node.hash
+        position = node.end
     assert 0 <= len(tokens) - position <= 15
 
 
 @given(token_lists(), token_lists())
 def test_two_lists_share_exactly_the_chunks_of_their_common_prefix(first, second):
     common = shared_prefix(first, second) // 256
-    first_nodes, second_nodes = plan(ROOT, first).chunks, plan(ROOT, second).chunks
+    first_nodes = plan(ROOT, first).chunks
+    second_nodes = plan(ROOT, second).chunks
     assert {node.hash for node in first_nodes} & {node.hash for node in second_nodes} == {
         node.hash for node in first_nodes[:common]
     }
@@ -70,7 +73,8 @@ def test_two_lists_share_exactly_the_chunks_of_their_common_prefix(first, second
 
 @given(token_lists(), token_lists())
 def test_different_roots_share_no_nodes(first, second):
-    first_nodes, second_nodes = plan(ROOT, first).nodes, plan("5b" * 32, second).nodes
+    first_nodes = plan(ROOT, first).nodes
+    second_nodes = plan("5b" * 32, second).nodes
     assert not {node.hash for node in first_nodes} & {node.hash for node in second_nodes}
 
 

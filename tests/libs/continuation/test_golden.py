@@ -15,7 +15,8 @@ from tests.libs.continuation import reference
 from tests.support.objects import encode_object, encode_pages
 
 GOLDEN = json.loads((Path(__file__).parent / "golden.json").read_text())
-INPUTS, IDS = GOLDEN["inputs"], GOLDEN["ids"]
+INPUTS = GOLDEN["inputs"]
+IDS = GOLDEN["ids"]
 
 
 def library_vectors(inputs: dict) -> dict:
@@ -75,7 +76,8 @@ def test_the_library_gives_the_golden_ids():
 
 @pytest.mark.parametrize("model", GOLDEN["opaque"])
 def test_the_library_and_the_reference_give_the_golden_ids_of_opaque_groups(model):
-    spec, expected = GOLDEN["opaque"][model]["inputs"], GOLDEN["opaque"][model]["ids"]
+    spec = GOLDEN["opaque"][model]["inputs"]
+    expected = GOLDEN["opaque"][model]["ids"]
     assert reference.opaque_vectors(IDS, spec) == expected
 
     tokens = [(7919 * i + 13) % 262144 for i in range(spec["token_count"])]
@@ -87,7 +89,8 @@ def test_the_library_and_the_reference_give_the_golden_ids_of_opaque_groups(mode
     )
     root = chain.root(IDS["fingerprint"], IDS["salt"], groups.chunking)
     nodes = chain.plan(root, tokens, groups.chunking).nodes
-    node, encoded = nodes[-1], {}
+    node = nodes[-1]
+    encoded = {}
     for group in groups.groups:
         metadata = ObjectMetadata(
             IDS["fingerprint"], node.parent, node.hash, IDS["owner"], group.name, node.start, node.end

@@ -45,7 +45,8 @@ def make_object(group, tokens, *, start=256, seed=0, **changes):
         raw_bits = {layer: rng.integers(0, np.iinfo(bits).max, shape, bits, endpoint=True) for layer in group.layers}
         return {layer: value.view(NATIVE[group.dtype]) for layer, value in raw_bits.items()}
 
-    keys, values = tensors(), tensors()
+    keys = tensors()
+    values = tensors()
     return encode_object(metadata, group, tokens, keys, values), keys, values
 
 
@@ -202,7 +203,8 @@ def test_same_chunk_with_different_values_has_a_different_content_id():
 def forge(tokens=None, header=None):
     """Return the sample object with altered tokens or header, and the content id of the altered bytes."""
     split = len(ENCODED.parts[0])
-    text, body = DATA[8:split].decode(), bytearray(DATA[split:])
+    text = DATA[8:split].decode()
+    body = bytearray(DATA[split:])
     if tokens is not None:
         body[: 4 * len(tokens)] = np.array(tokens, "<i4").tobytes()  # int32 precedes the 16-bit tensors.
     if header is not None:

@@ -11,7 +11,8 @@ from segue.continuation.object_format import ObjectMetadata
 from segue.continuation.objects import open_by_key, open_object
 from tests.support.objects import encode_pages
 
-FULL, STATE = OpaqueGroup(None, 48, 13), OpaqueGroup(STATE_WINDOW, 48, 101)
+FULL = OpaqueGroup(None, 48, 13)
+STATE = OpaqueGroup(STATE_WINDOW, 48, 101)
 
 
 def encode(group: OpaqueGroup, count: int, pages: int, start: int = 0):

@@ -226,7 +226,8 @@ async def test_every_request_survives_slow_down(config: S3Config, client: S3Clie
 
 
 async def test_a_hung_store_gets_two_short_attempts_and_a_full_one(config: S3Config) -> None:
-    now_s, timeouts = 0.0, []
+    now_s = 0.0
+    timeouts = []
 
     def hang(pool: DeadlineConnections, *_: Any, **__: Any) -> None:
         nonlocal now_s

@@ -153,7 +153,8 @@ def agent(identity: IdentityServer, store: S3Config, monkeypatch: pytest.MonkeyP
 
 @pytest.mark.parametrize(("sse", "key_id"), [(None, ""), ("AES256", ""), ("aws:kms", ""), ("aws:kms", "chunks")])
 def test_both_write_paths_encrypt(store: S3Config, sse: Encryption | None, key_id: str) -> None:
-    single, multipart = f"single/{sse}{key_id}", f"multipart/{sse}{key_id}"
+    single = f"single/{sse}{key_id}"
+    multipart = f"multipart/{sse}{key_id}"
     with connect(store, sse=sse, sse_kms_key_id=key_id) as writer:
         assert writer.put(single, b"KV cache", overwrite=False)
         assert writer.put(single, b"other", overwrite=False) is False

@@ -38,7 +38,8 @@ def serve(account: Path, *statuses: int, host: str = HOST) -> Iterator[int]:
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
             self.rfile.read(int(self.headers.get("Content-Length", 0)))
-            if (status := next(script, statuses[-1])) != DISCONNECT:
+            status = next(script, statuses[-1])
+            if status != DISCONNECT:
                 self.send_response_only(status)
                 self.end_headers()
                 self.wfile.write(b'{"data": {"key": "c3RvcmVk"}}')

@@ -25,7 +25,8 @@ from tests.support.certificates import Pki, transport_in
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
-CA, OTHER_CA = Authority.create(), Authority.create()
+CA = Authority.create()
+OTHER_CA = Authority.create()
 WORKER = CA.issue_role(Role.WORKER)
 EXPIRED = timedelta(minutes=-1)
 
@@ -149,8 +150,10 @@ async def test_missing_files_never_mean_plaintext(tmp_path: Path) -> None:
 
 
 async def test_replacing_the_ca_keeps_streams_and_locks_out_old_certificates(tmp_path: Path) -> None:
-    old_router, both = CA.issue_role(Role.ROUTER), CA.certificate + OTHER_CA.certificate
-    worker, router = mount(tmp_path / "worker", WORKER), mount(tmp_path / "router", old_router)
+    old_router = CA.issue_role(Role.ROUTER)
+    both = CA.certificate + OTHER_CA.certificate
+    worker = mount(tmp_path / "worker", WORKER)
+    router = mount(tmp_path / "router", old_router)
     async with served(worker) as server, open_channel(server.target, router, Role.WORKER) as channel:
         await echo(channel)
         first_channel_state = channel.get_state

@@ -117,7 +117,8 @@ def single_request(request: bytes) -> Callable[[], AsyncIterator[bytes]]:
 
 
 async def call(channel: grpc.aio.Channel, kind: str, request: bytes) -> list[bytes]:
-    path, timeout_s = f"/test.Faulty/{kind}", 60
+    path = f"/test.Faulty/{kind}"
+    timeout_s = 60
     if kind == "Unary":
         return [await channel.unary_unary(path)(request, timeout=timeout_s)]
     if kind == "Generator":
@@ -280,7 +281,8 @@ class NoServerPings(Transport):
 
 @pytest.mark.slow
 async def test_server_accepts_pings_only_at_its_configured_rate() -> None:
-    transport, strict = NoServerPings(keepalive_s=1), NoServerPings(keepalive_s=3_600)
+    transport = NoServerPings(keepalive_s=1)
+    strict = NoServerPings(keepalive_s=3_600)
     assert await asyncio.gather(survives_pings(transport, transport, 6), survives_pings(strict, transport, 60)) == [
         True,
         False,
@@ -333,7 +335,8 @@ async def test_a_stream_that_its_client_cancels_is_closed_without_an_error(caplo
 
 
 async def test_error_after_client_cancellation_is_not_logged(caplog: pytest.LogCaptureFixture) -> None:
-    entered, exited = asyncio.Event(), asyncio.Event()
+    entered = asyncio.Event()
+    exited = asyncio.Event()
 
     async def stubborn(request: bytes, context: Any) -> bytes:
         try:

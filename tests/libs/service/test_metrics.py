@@ -42,11 +42,14 @@ def samples(text: str) -> dict[tuple[str, tuple[str, ...]], float]:
 
 
 async def test_counters_are_read_at_scrape_time() -> None:
-    metrics, counters, workers = Metrics("router"), Counters(), {"a": Counters(1), "b": Counters(2)}
+    metrics = Metrics("router")
+    counters = Counters()
+    workers = {"a": Counters(1), "b": Counters(2)}
     metrics.export("plan", counters)
     metrics.export_each("worker", Counters, lambda: [((name,), c) for name, c in workers.items()], ["worker"])
     async with serving(metrics) as client:
-        counters.offers, counters.queue = 7, 2.5
+        counters.offers = 7
+        counters.queue = 2.5
         workers["c"] = Counters(3)
         del workers["a"]
         reply = await client.get("/metrics")
@@ -69,7 +72,8 @@ def test_a_labelled_field_exports_every_value_from_the_start() -> None:
         errors: dict[str, int] = counter_by("reason", ("slow", "failed"), "Failed reads")
         objects: dict[str, int] = gauge_by("state", ("pinned",), "Stored objects")
 
-    metrics, tiers = Metrics("worker"), {"ram": TierCounts(), "ssd": TierCounts()}
+    metrics = Metrics("worker")
+    tiers = {"ram": TierCounts(), "ssd": TierCounts()}
     metrics.export_each("tier", TierCounts, lambda: [((name,), counts) for name, counts in tiers.items()], ["tier"])
     tiers["ssd"].errors["slow"] += 2
     tiers["ram"].objects["pinned"] = 5
@@ -81,7 +85,8 @@ def test_a_labelled_field_exports_every_value_from_the_start() -> None:
 
 
 def test_registries_are_independent_and_reject_duplicates() -> None:
-    first, second = Metrics("router"), Metrics("router")
+    first = Metrics("router")
+    second = Metrics("router")
     first.export("plan", Counters())
     second.export("plan", Counters())
     with pytest.raises(ValueError, match="Duplicated"):

@@ -19,7 +19,9 @@ async def test_reconnects_and_resets_the_backoff_after_a_message(handler_type: t
                 raise item
             yield item
 
-    on_message, delay_s, reasons = handler_type(return_value=None), Mock(return_value=0), []
+    on_message = handler_type(return_value=None)
+    delay_s = Mock(return_value=0)
+    reasons = []
     with pytest.raises(KeyError):
         await watch_forever(open_stream, on_message, on_disconnect=reasons.append, backoff=Mock(delay_s=delay_s))
 

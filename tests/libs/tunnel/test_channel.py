@@ -34,7 +34,9 @@ def test_order_content_and_limits_hold_under_random_operations(
     steps: list[tuple[str, bytes]], merge: object, interval_s: float
 ) -> None:
     channel = Channel(LIMITS, merge, 100)  # type: ignore[arg-type]
-    stored, taken, now = bytearray(), bytearray(), 0.0
+    stored = bytearray()
+    taken = bytearray()
+    now = 0.0
     for step, payload in steps:
         now += interval_s
         if step == "put":

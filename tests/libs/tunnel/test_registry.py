@@ -43,7 +43,8 @@ def attached(registry: Registry) -> TunnelEntry:
 
 async def test_one_active_route_per_conn_id() -> None:
     async with Registry() as registry:
-        first_entry, second_entry = attached(registry), attached(registry)
+        first_entry = attached(registry)
+        second_entry = attached(registry)
         route = lease(registry, first_entry, 7)
         registry.bind(first_entry, route)
         second = lease(registry, first_entry, 7)
@@ -118,7 +119,8 @@ async def test_cancelling_an_open_that_waits_for_the_lock_leaks_nothing() -> Non
 
 async def test_losing_a_tunnel_ends_each_of_its_routes_once() -> None:
     async with Registry() as registry:
-        lost, kept = attached(registry), attached(registry)
+        lost = attached(registry)
+        kept = attached(registry)
         notified: list[int] = []
         routes = [lease(registry, lost) for _ in range(1000)]
         other = lease(registry, kept)

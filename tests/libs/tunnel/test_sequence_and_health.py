@@ -72,7 +72,8 @@ def ping(health: Health, now: float, rtt: float) -> float:
 
 
 def test_slow_pings_degrade_and_good_ones_clear() -> None:
-    health, now = Health(LIMITS), 0.0
+    health = Health(LIMITS)
+    now = 0.0
     for _ in range(5):
         now = ping(health, now, 0.02)
     assert not health.reasons
@@ -86,7 +87,8 @@ def test_slow_pings_degrade_and_good_ones_clear() -> None:
 
 
 def test_noise_below_the_floor_is_not_slow() -> None:
-    health, now = Health(LIMITS), 0.0
+    health = Health(LIMITS)
+    now = 0.0
     for _ in range(5):
         now = ping(health, now, 0.0002)
     ping(health, now, 0.04)
@@ -94,7 +96,8 @@ def test_noise_below_the_floor_is_not_slow() -> None:
 
 
 def test_missing_pong_degrades_and_then_times_out() -> None:
-    health, now = Health(LIMITS), 0.0
+    health = Health(LIMITS)
+    now = 0.0
     for _ in range(3):
         now = ping(health, now, 0.01)
     health.ping_sent(b"other", now)
@@ -113,7 +116,8 @@ def test_any_frame_postpones_the_pong_timeout() -> None:
 
 
 def test_stall_and_full_channel_reset_the_count_of_good_pings() -> None:
-    health, now = Health(LIMITS), 0.0
+    health = Health(LIMITS)
+    now = 0.0
     health.mark(Degraded.CHANNEL_FULL)
     for _ in range(2):
         now = ping(health, now, 0.01)

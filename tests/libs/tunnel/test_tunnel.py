@@ -230,7 +230,8 @@ class Reorder:
 
     def __call__(self, data: bytes) -> list[bytes]:
         if self.delayed is not None:
-            delayed, self.delayed = self.delayed, None
+            delayed = self.delayed
+            self.delayed = None
             return [data, delayed]
         if b"marked" in data:
             self.delayed = data
@@ -336,7 +337,8 @@ class TestSending:
         config = dataclasses.replace(NO_PINGS, window_frames=8, ack_every=4)
         async with memory_tunnels(config) as pair:
             near, far = await pair.open()
-            writer, take_ack = pair.accepting.tunnel.writer, pair.accepting.tunnel._reader.sequence.take_ack
+            writer = pair.accepting.tunnel.writer
+            take_ack = pair.accepting.tunnel._reader.sequence.take_ack
             writer.ack(take_ack)
             await until(lambda: pair.dialing.tunnel.writer.window.unacked_bytes == 0)
             # Suppress all acknowledgements.

@@ -74,7 +74,8 @@ async def test_a_corrupt_bundle_is_deleted_so_that_a_worker_publishes_it_again(c
 
 
 async def test_a_name_follows_most_of_its_workers_and_keeps_the_last_ones_bundle(catalog: RunningCatalog) -> None:
-    model, epochs = make_model(), {}
+    model = make_model()
+    epochs = {}
 
     async def register(worker: str, bundle: Bundle) -> None:
         catalog.clock.advance(1)
@@ -96,7 +97,8 @@ async def test_a_name_follows_most_of_its_workers_and_keeps_the_last_ones_bundle
 
 
 async def test_a_crash_after_a_rollout_does_not_bring_back_the_replaced_bundle(catalog: RunningCatalog) -> None:
-    model, leases = make_model(), {}
+    model = make_model()
+    leases = {}
     for worker, bundle in (("old", OLD), ("new", NEW)):
         catalog.clock.advance(1)
         request = registration(worker, model, bundle=bundle.digest, tokenizer=bundle.tokenizer)
@@ -108,7 +110,8 @@ async def test_a_crash_after_a_rollout_does_not_bring_back_the_replaced_bundle(c
 
 
 async def test_a_name_that_is_set_to_other_variants_gets_their_bundle(catalog: RunningCatalog) -> None:
-    old, new = make_model(), make_model()
+    old = make_model()
+    new = make_model()
     await catalog.stub.Register(registration("a", old, bundle=OLD.digest, tokenizer=OLD.tokenizer))
     await catalog.stub.Register(registration("b", new, name="next", bundle=NEW.digest, tokenizer=NEW.tokenizer))
     await catalog.stub.SetName(registration_pb2.SetNameRequest(name="gemma", fingerprints=[new.fingerprint]))
@@ -137,7 +140,8 @@ async def test_aliases_outlive_their_workers_and_stay_with_their_name(catalog: R
         listing = await catalog.stub.ListModels(registration_pb2.ListModelsRequest())
         return {n.name: ([a for bundle in n.bundles for a in bundle.aliases], n.has_workers) for n in listing.names}
 
-    model, bundle = make_model(), {"bundle": OLD.digest, "tokenizer": OLD.tokenizer}
+    model = make_model()
+    bundle = {"bundle": OLD.digest, "tokenizer": OLD.tokenizer}
     for invalid in (["a b"], [str(number) for number in range(33)]):
         refused = catalog.stub.Register(registration("a", model, aliases=invalid, **bundle))
         await expect_error(refused, "INVALID_ARGUMENT")

@@ -110,7 +110,8 @@ async def test_malformed_and_oversized_calls_are_refused(catalog: RunningCatalog
 
 
 async def test_uploads_that_await_a_slow_bucket_are_bounded(scene: Scene) -> None:
-    waiting, released = asyncio.Event(), asyncio.Event()
+    waiting = asyncio.Event()
+    released = asyncio.Event()
 
     async def stall() -> None:
         waiting.set()
@@ -302,7 +303,9 @@ async def test_background_work_keeps_up_with_two_busy_catalogs_whose_bucket_fail
     catalog: RunningCatalog,
 ) -> None:
     """Five times the limit is sent, which can end only if eviction runs by itself, several times."""
-    chance, put, failures = random.Random(1), type(catalog.store).put, []
+    chance = random.Random(1)
+    put = type(catalog.store).put
+    failures = []
 
     async def unreliable_put(store: Any, key: str, body: bytes) -> None:
         await put(store, key, body)
@@ -345,7 +348,8 @@ async def test_a_purge_removes_an_upload_that_races_its_first_pass_and_reports_e
 
 
 async def test_after_a_purge_no_file_holds_the_tenants_images(catalog: RunningCatalog, s3_server: MinioServer) -> None:
-    mark, other_mark = os.urandom(32), os.urandom(32)
+    mark = os.urandom(32)
+    other_mark = os.urandom(32)
 
     def files_with(data: bytes) -> int:
         """The store's own trash, which it empties within minutes, is not searched (SECURITY.md)."""

@@ -70,7 +70,8 @@ async def test_a_failure_does_not_leave_the_caller_cancelled() -> None:
 
 
 async def test_cancellation_reaches_the_work_and_the_caller() -> None:
-    started, ended = asyncio.Event(), asyncio.Event()
+    started = asyncio.Event()
+    ended = asyncio.Event()
 
     async def wait_forever() -> int:
         started.set()

@@ -88,7 +88,8 @@ async def test_clients_leave_a_catalog_whose_only_member_is_isolated(
     cluster: EtcdCluster, s3_server: MinioServer
 ) -> None:
     isolated, healthy, _ = cluster.members
-    stranded, working = ServiceAddress.allocate(), ServiceAddress.allocate()
+    stranded = ServiceAddress.allocate()
+    working = ServiceAddress.allocate()
     shared = {**LOGIN, **s3_server.service_settings, "s3_bucket": f"new-{hex_id(4)}", "lease_ttl_s": "600"}
     async with Supervisor() as supervisor:
         for address, member in ((stranded, isolated), (working, healthy)):

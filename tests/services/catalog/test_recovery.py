@@ -61,11 +61,13 @@ from tests.support.processes import run_command
 
 pytestmark = pytest.mark.slow
 
-UNOWNED, ETCD_RATIO = "segue_catalog_bucket_unowned", "segue_catalog_etcd_ratio"
+UNOWNED = "segue_catalog_bucket_unowned"
+ETCD_RATIO = "segue_catalog_etcd_ratio"
 OVERDUE = "segue_catalog_collection_overdue_seconds"
 SECRET = "ab" * 32
 QUOTA_BYTES = 4 << 20
-MODEL, BUNDLE = make_model(), pack({"tokenizer.json": b"{}"})
+MODEL = make_model()
+BUNDLE = pack({"tokenizer.json": b"{}"})
 
 
 def runbook_section(heading: str) -> str:
@@ -190,7 +192,8 @@ class Installation:
 
     async def assert_recovered(self, chunks: set[str], objects: set[str]) -> None:
         """Assert that collections keep exactly these chunks and objects, and that more can be stored."""
-        catalog, tenant = self.catalog, self.tenant("new")
+        catalog = self.catalog
+        tenant = self.tenant("new")
         await self.until_metric(UNOWNED, lambda value: value == 0)
         await self.until_metric(OVERDUE, lambda value: value == 0)
         # Its removal shows that all objects are old enough to be taken for orphans.
@@ -218,7 +221,8 @@ async def installation(
 ) -> AsyncIterator[Installation]:
     settings = {"etcd_endpoint": etcd.endpoint, "etcd_timeout_s": "60", "s3_timeout_s": "60", **s3.service_settings}
     settings |= {"s3_bucket": bucket or f"recovery-{hex_id(4)}", **overrides}
-    address, clock_file = ServiceAddress.allocate(), folder / f"clock-{hex_id(4)}"
+    address = ServiceAddress.allocate()
+    clock_file = folder / f"clock-{hex_id(4)}"
     clock_file.touch()
     async with (
         Supervisor() as supervisor,
@@ -245,7 +249,8 @@ async def site(private_etcd: DisposableEtcd, s3_server: MinioServer, tmp_path: P
 
 async def test_a_restored_snapshot_catches_up_with_the_bucket(site: Installation, private_etcd: DisposableEtcd) -> None:
     catalog = site.catalog
-    older, purged = await site.populate(), await site.store("gone", TOKENS)
+    older = await site.populate()
+    purged = await site.store("gone", TOKENS)
     await private_etcd.back_up()
     await retry_unavailable(catalog.chunks)
     await job_result(catalog.stub.Purge(maintenance_pb2.PurgeRequest(owner=site.tenant("gone").owner)))
@@ -263,8 +268,10 @@ async def test_a_restored_snapshot_catches_up_with_the_bucket(site: Installation
 async def test_an_empty_etcd_regains_a_model_without_workers(
     site: Installation, private_etcd: DisposableEtcd, restart: bool
 ) -> None:
-    catalog, list_models = site.catalog, registration_pb2.ListModelsRequest()
-    chunks, objects = await site.populate(), await catalog.objects()
+    catalog = site.catalog
+    list_models = registration_pb2.ListModelsRequest()
+    chunks = await site.populate()
+    objects = await catalog.objects()
     if restart:
         await site.supervisor.stop_all()
     await private_etcd.wipe()
@@ -286,7 +293,8 @@ async def test_an_empty_etcd_regains_a_model_without_workers(
 async def test_a_second_installation_leaves_the_bucket_alone_until_it_adopts_it(
     site: Installation, private_etcd: DisposableEtcd, s3_server: MinioServer, tmp_path: Path
 ) -> None:
-    chunks, objects = await site.populate(), await site.catalog.objects()
+    chunks = await site.populate()
+    objects = await site.catalog.objects()
     async with installation(
         private_etcd, s3_server, tmp_path, site.settings["s3_bucket"], etcd_prefix="second/"
     ) as second:
@@ -323,7 +331,8 @@ async def fill_etcd(site: Installation) -> None:
 
 @pytest.mark.parametrize("way", ["Deleting the other keys", "Raising the quota"])
 async def test_a_full_etcd_recovers(site: Installation, private_etcd: DisposableEtcd, way: str) -> None:
-    chunks, objects = await site.populate(), await site.catalog.objects()
+    chunks = await site.populate()
+    objects = await site.catalog.objects()
     await fill_etcd(site)
 
     if way == "Raising the quota":

@@ -21,7 +21,8 @@ async def test_health_version_and_openapi(folder: Path) -> None:
         assert (await harness.http.get("/health")).status_code == 200
         assert (await harness.http.get("/version")).json() == {"version": version("segue")}
         response = await harness.http.get("/openapi.json")
-        paths, schemas = response.json()["paths"], response.json()["components"]["schemas"]
+        paths = response.json()["paths"]
+        schemas = response.json()["components"]["schemas"]
         assert {"/v1/chat/completions", "/v1/responses", "/v1/messages", "/v1/models/{name}"} <= paths.keys()
         assert set(re.findall(r'"#/components/schemas/([^"]+)"', response.text)) == schemas.keys()
         assert schemas["ChatBody"]["required"] == ["messages"]

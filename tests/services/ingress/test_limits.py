@@ -129,7 +129,9 @@ async def test_tokenizing_stops_at_the_context(folder: Path) -> None:
 
 @pytest.mark.slow
 async def test_a_long_prompt_is_tokenized_in_few_steps(folder: Path) -> None:
-    tokenizer, text, steps = load_model(folder), "the hall, " * 60_000, []
+    tokenizer = load_model(folder)
+    text = "the hall, " * 60_000
+    steps = []
     run_step = tokenizer.runner
     tokenizer.runner = lambda step, *rest: steps.append(step) or run_step(step, *rest)
     is_exact = await tokenizer.encode(text) == tokenizer.backend.encode(text, add_special_tokens=False).ids
@@ -153,14 +155,16 @@ async def test_memory_for_returned_ids_is_refused_before_generating(
 ) -> None:
     monkeypatch.setattr("segue_ingress.inference.prompts.BYTES_PER_TOKEN", 1 << 40)
     async with running(folder, generates([50])) as harness:
-        body, headers = {"prompt": "hi", "return_token_ids": not by_header}, {"x-segue-token-ids": str(int(by_header))}
+        body = {"prompt": "hi", "return_token_ids": not by_header}
+        headers = {"x-segue-token-ids": str(int(by_header))}
         response = await harness.http.post("/v1/completions", json=body, headers=headers)
         assert response.status_code == 413 and not harness.router.calls
 
 
 async def test_stalled_uploads_hold_bounded_memory_and_small_requests_pass(folder: Path) -> None:
     async with running(folder, generates([50]), request_memory_bytes=4 << 20) as harness:
-        budget, port = harness.ingress.api.memory, harness.ingress.server.port
+        budget = harness.ingress.api.memory
+        port = harness.ingress.server.port
         _, writer = await asyncio.open_connection("127.0.0.1", port)
         writer.write(HEAD + b"content-length: 8000000\r\n\r\n" + b" " * (3 << 20))
         await until(lambda: budget.reserved == 3 << 20, "upload received")
@@ -202,7 +206,8 @@ async def test_silent_connections_are_dropped(folder: Path, monkeypatch: pytest.
 
 
 def test_a_full_token_cache_takes_only_what_it_needs_from_the_least_recently_used_tenants() -> None:
-    cache, piece = token_cache.TokenCache(8 << 20, 256), tokenizer_module.Piece(TokenIds.from_bytes(bytes(1 << 20)), 1)
+    cache = token_cache.TokenCache(8 << 20, 256)
+    piece = tokenizer_module.Piece(TokenIds.from_bytes(bytes(1 << 20)), 1)
     scopes = [token_cache.CacheScope(str(tenant), "m") for tenant in range(4)]
     for scope in scopes:
         for key in range(6):
@@ -236,7 +241,8 @@ async def test_stalled_uploads_cannot_hold_all_slots_or_connections(
 
 async def test_small_stalled_uploads_cannot_hold_all_memory(folder: Path) -> None:
     async with running(folder, generates([50]), request_memory_bytes=1 << 20) as harness:
-        memory, port = harness.ingress.api.memory, harness.ingress.server.port
+        memory = harness.ingress.api.memory
+        port = harness.ingress.server.port
         _, writer = await asyncio.open_connection("127.0.0.1", port)
         writer.write(HEAD + b"content-length: 2000000\r\n\r\n" + b" " * (896 << 10))
         await until(lambda: memory.reserved == 896 << 10, "upload holds seven eighths of the budget")

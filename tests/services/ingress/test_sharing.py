@@ -50,7 +50,8 @@ async def test_slow_schemas_leave_slots_to_others(folder: Path, limits: dict[str
 @pytest.mark.parametrize(("limits", "size"), [({"concurrent_requests": 1}, 1 << 20), ({}, 1 << 19), ({}, 2 << 20)])
 async def test_stalled_uploads_leave_memory_to_others(folder: Path, limits: dict[str, int], size: int) -> None:
     async with two_tenants(folder, generates([80]), limits, request_memory_bytes=16 << 20) as tenants:
-        memory, upload = tenants.harness.ingress.api.memory, raw_post(TEXT, "a" * (size - 2), "alice", missing_bytes=1)
+        memory = tenants.harness.ingress.api.memory
+        upload = raw_post(TEXT, "a" * (size - 2), "alice", missing_bytes=1)
         for sent in count(1):
             await tenants.connect(upload)
             await until(lambda sent=sent: tenants.responses(429) or memory.reserved == sent * size, "uploaded")
@@ -77,7 +78,8 @@ async def test_every_route_takes_a_slot_before_it_reads_the_body(folder: Path) -
     async with two_tenants(folder, generates([80]), {"concurrent_requests": 1}) as tenants:
         await tenants.connect(raw_post(TOKENIZE, {}, "alice", missing_bytes=1))
         await until(lambda: tenants.alice.running == 1, "the stalled upload holds the slot")
-        paths, public = (await tenants.harness.http.get("/openapi.json")).json()["paths"], set()
+        paths = (await tenants.harness.http.get("/openapi.json")).json()["paths"]
+        public = set()
         for path, method in [(name, verb) for name in paths for verb in paths[name]]:
             head = f"{method.upper()} {path} HTTP/1.1\r\nhost: x\r\nx-api-key: alice\r\ncontent-length: 9\r\n\r\n"
             client = await tenants.connect(head.encode())
@@ -127,7 +129,8 @@ def test_busy_tenants_approach_equal_shares_and_leave_room() -> None:
 
 async def test_a_backlog_on_the_prompt_thread_does_not_delay_another_tenant(folder: Path) -> None:
     async with two_tenants(folder, generates([80])) as tenants:
-        slots, busy = tenants.harness.ingress.api.request_slots, threading.Event()
+        slots = tenants.harness.ingress.api.request_slots
+        busy = threading.Event()
         blocker = asyncio.create_task(offload(lambda: busy.wait(60)))
         # Each of these takes a step on the thread to find that it is not a JSON object.
         for _ in range(20):
@@ -153,7 +156,9 @@ async def test_the_prompt_thread_runs_several_steps_while_the_event_loop_is_busy
 
 async def test_a_flood_of_small_requests_does_not_delay_another_tenant(folder: Path) -> None:
     async with two_tenants(folder, generates([80])) as tenants:
-        api, keys, order = tenants.harness.ingress.api, ["alice"] * 50 + ["bob"], []
+        api = tenants.harness.ingress.api
+        keys = ["alice"] * 50 + ["bob"]
+        order = []
         clients = [await tenants.connect(raw_post(TOKENIZE, {"prompt": "a"}, key)) for key in keys]
         await until(lambda: tenants.responses(200, TOKENIZE) == len(keys), "all connections accepted")
         take = api.request_slots.try_take
@@ -165,7 +170,8 @@ async def test_a_flood_of_small_requests_does_not_delay_another_tenant(folder: P
 
 
 async def test_short_steps_get_as_much_time_as_long_ones() -> None:
-    now, order = 0.0, []
+    now = 0.0
+    order = []
     queue = FairSemaphore(clock=lambda: now)
 
     async def work(tenant: str, steps: int, step_s: float) -> None:
@@ -196,7 +202,8 @@ async def test_a_cancelled_waiter_loses_no_turn(loop_turns: int) -> None:
 
 
 async def test_a_request_waits_for_room_in_the_send_queue(folder: Path) -> None:
-    real_open, refusals = Tunnel.open, [ChannelFullError(1, 1)]
+    real_open = Tunnel.open
+    refusals = [ChannelFullError(1, 1)]
 
     async def open_route(*arguments: Any) -> Any:
         if refusals:

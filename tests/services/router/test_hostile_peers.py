@@ -77,7 +77,8 @@ async def test_invalid_input_is_counted_and_changes_nothing(soak: bool, monkeypa
 
 def worker_attacks(job: Job, rng: random.Random) -> list[Attack]:
     """Return invalid messages from the worker that runs the request, which has delivered two tokens."""
-    worker, current = job.worker, job.offer.assignment
+    worker = job.worker
+    current = job.offer.assignment
     encode = worker.codec.encode
     wrong_epoch = rng.choice([0, EPOCH - 1, EPOCH + 1, 1 << 60])
     other_attempt = AssignmentId(VICTIM, rng.randrange(2, 1_000))

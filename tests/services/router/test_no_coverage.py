@@ -164,7 +164,8 @@ async def test_held_requests_do_not_each_wait_for_a_hung_catalog(monkeypatch: py
 
 async def test_a_worker_with_new_weights_that_arrives_during_the_lookup_gets_the_request() -> None:
     async with running(pool=POOL) as harness, scripted_worker("late", Job.run) as late:
-        new, harness.catalog.names["m"] = harness.catalog.names["m"], [model("cd" * 32)]
+        new = harness.catalog.names["m"]
+        harness.catalog.names["m"] = [model("cd" * 32)]
         harness.catalog.lookup_gate.clear()
         stream = await harness.ingress.submit(request(len(PROMPT), tokens=PROMPT))
         await until(lambda: bool(harness.catalog.lookups), "the lookup")

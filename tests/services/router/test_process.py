@@ -43,7 +43,8 @@ class RouterProcess:
         async with asyncio.timeout(60):
             while line := (await self.process.stderr.readline()).decode():
                 self.log += line
-                if found := re.search(pattern, line):
+                found = re.search(pattern, line)
+                if found:
                     return found
         raise AssertionError(f"no {pattern!r} in:\n{self.log}")
 
@@ -88,7 +89,8 @@ async def test_process_exports_telemetry_and_finishes_streams_on_sigterm() -> No
             "--heartbeat-expiry-s=600",
         ) as router:
             line = await router.wait_for_log(r"serving listen=(\S+) metrics=(\S+)")
-            target, metrics = line[1], f"http://{line[2]}"
+            target = line[1]
+            metrics = f"http://{line[2]}"
             assert (await http.get(f"{metrics}/readyz")).status_code == 200
             async with ingress_to(target) as ingress:
                 submitted = request(8, 3, trace=TraceContext(caller), tenant="a secret tenant", tenant_salt="5a" * 32)
@@ -97,7 +99,8 @@ async def test_process_exports_telemetry_and_finishes_streams_on_sigterm() -> No
                 job.run()
                 await stream.completed(3)
                 spans = {span.name: span for span in await receiver.wait_for_trace(["route", "plan", "attempt"])}
-                route, attempt = spans["route"], spans["attempt"]
+                route = spans["route"]
+                attempt = spans["attempt"]
                 assert (route.trace_id, route.parent_id) == ("ab" * 16, "cd" * 8)
                 assert spans["plan"].parent_id == attempt.parent_id == route.span_id
                 # The worker's spans are children of the attempt span.

@@ -32,7 +32,8 @@ async def assert_unavailable(stream: Stream, message: str, *, refused: bool) -> 
 
 
 async def submit_with_alternative(harness: Harness) -> Stream:
-    submitted, codec = request(), harness.ingress.codec
+    submitted = request()
+    codec = harness.ingress.codec
     route = await harness.ingress.tunnel.open(codec.encode(Submission(submitted, has_alternative=True)))
     return Stream(submitted.request_id, route, codec)
 
@@ -68,7 +69,8 @@ async def test_an_ingress_without_a_version_is_refused() -> None:
 
 async def test_a_request_with_an_unknown_field_is_refused_rather_than_stripped() -> None:
     async with running(Job.run) as harness:
-        submitted, codec = request(), harness.ingress.codec
+        submitted = request()
+        codec = harness.ingress.codec
         message = router_pb2.AttachMessage.FromString(codec.encode(Submission(submitted)))
         message.submit.request.sampling.MergeFromString(FUTURE_FIELD)
         route = await harness.ingress.tunnel.open(message.SerializeToString())
@@ -125,7 +127,8 @@ async def test_a_stream_is_handed_back_when_the_router_loses_its_last_worker() -
 @pytest.mark.parametrize("cause", ["drained", "withheld", "lost"])
 async def test_queued_requests_time_out_once_their_only_worker_is_unusable(cause: str) -> None:
     async with running(None, pool={"no_coverage_wait_s": 0.1}) as harness:
-        worker, router = harness.worker, harness.router
+        worker = harness.worker
+        router = harness.router
         if cause == "withheld":
             busy = await harness.ingress.submit()
             job = await begin(harness, busy)  # Its route keeps the worker connected.

@@ -219,7 +219,8 @@ async def running(
         await server.start()
         await worker.register(server.target)
         channel = open_channel(server.target, Transport())
-        worker.target, worker.stub = server.target, worker_pb2_grpc.WorkerStub(channel)
+        worker.target = server.target
+        worker.stub = worker_pb2_grpc.WorkerStub(channel)
         background = asyncio.create_task(worker.run())
         try:
             yield worker

@@ -19,7 +19,8 @@ class HeartbeatChecker:
 
     def check(self, worker: str, heartbeat: Heartbeat, effects: list[DiscoveryEffect]) -> None:
         """Check the registry's `effects` for a heartbeat that arrived on a tunnel to `worker`."""
-        position, newest = (heartbeat.epoch, heartbeat.sequence), self._newest[worker]
+        position = (heartbeat.epoch, heartbeat.sequence)
+        newest = self._newest[worker]
         if heartbeat.worker == worker and position > newest:
             if not any(isinstance(effect, HeartbeatAccepted) for effect in effects):
                 raise Invariant.HEARTBEAT_ORDER.violated(f"{worker}: heartbeat {position} after {newest} was rejected")

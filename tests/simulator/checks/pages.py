@@ -30,7 +30,8 @@ class PageChecker:
     def allocated(self, pages: Sequence[int]) -> None:
         """Check that newly allocated pages are unused, and erase them."""
         for operation, used in self._in_use.items():
-            if overlap := set(pages).intersection(used):
+            overlap = set(pages).intersection(used)
+            if overlap:
                 raise Invariant.PAGE_SAFETY.violated(f"pages {sorted(overlap)} of {operation} were reassigned")
         for page in pages:
             self._contents.pop(page, None)
@@ -51,7 +52,8 @@ class PageChecker:
         """Check that the pages in the table start with `tokens`."""
         size = self._page_tokens
         for offset in range(0, len(tokens), size):
-            page, expected = table[offset // size], tokens[offset : offset + size]
+            page = table[offset // size]
+            expected = tokens[offset : offset + size]
             if self._contents.get(page, ())[: len(expected)] != expected:
                 raise Invariant.PAGE_SAFETY.violated(f"page {page} does not hold the tokens from position {offset}")
 

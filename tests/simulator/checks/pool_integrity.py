@@ -123,7 +123,8 @@ def _state_allows(state: PageState, refs: int, spares: int, pins: int) -> bool:
 
 def _check_sequence(accounting: PageAccounting, sequence: CachedSequence) -> Iterator[str]:
     """Check that a cached sequence has valid pages for its computed tokens, and no stray ones."""
-    reservation, length = sequence.reservation, accounting.sizes.num_pages(sequence.end)
+    reservation = sequence.reservation
+    length = accounting.sizes.num_pages(sequence.end)
     if sequence.protected != sequence.in_use:
         yield f"has protected={sequence.protected} but in_use={sequence.in_use}"
     if reservation and (

@@ -137,7 +137,8 @@ class RouterChecker:
 
     def check_run(self, origin: int, assignment: AssignmentId, run: TokenRun, relayed: bool) -> None:
         """Check that a run was relayed exactly if it continues the bound attempt. Raises `ViolationError`."""
-        request, attempt = self.requests.get(assignment.request_id), self.active.get(assignment.request_id)
+        request = self.requests.get(assignment.request_id)
+        attempt = self.active.get(assignment.request_id)
         is_bound = attempt is not None and attempt.bound and attempt.assignment == assignment
         if relayed != (is_bound and request is not None and request.origin == origin and _continues(request, run)):
             raise Invariant.FENCING.violated(f"{run} of {assignment} was {'relayed' if relayed else 'ignored'}")
@@ -147,7 +148,8 @@ class RouterChecker:
 
     def _expected_reaction(self, event: events.RouterEvent) -> _Expected:
         request_id = request_id_of(event)
-        request, attempt = self.requests.get(request_id), self.active.get(request_id)
+        request = self.requests.get(request_id)
+        attempt = self.active.get(request_id)
         assignment = attempt.assignment if attempt else None
         sender = (attempt.assignment, attempt.worker, attempt.epoch) if attempt else None
         unanswered = attempt is not None and not attempt.accepted
@@ -194,7 +196,8 @@ class RouterChecker:
         ending = [attempt] if attempt else []
         match event:
             case WorkerUnavailable():
-                ending, needs_cancel = self._attempts_on((event.worker, event.epoch)), True
+                ending = self._attempts_on((event.worker, event.epoch))
+                needs_cancel = True
             case events.OfferTimedOut() | events.RouteDropped() | events.RequestCancelled() | events.DeadlineReached():
                 needs_cancel = True
             case events.ResultReceived():
@@ -243,7 +246,8 @@ class RouterChecker:
                     self._record_end_of_prefetch(effect.timer.request_id)
             case PlanRequested():
                 request = self.requests[effect.request_id]
-                request.plan_id, request.planning = effect.plan_id, True
+                request.plan_id = effect.plan_id
+                request.planning = True
             case SendOffer():
                 assignment = effect.offer.assignment
                 request = self.requests[assignment.request_id]
@@ -279,7 +283,8 @@ class RouterChecker:
         del self.requests[request_id]
 
     def _record_delivery(self, effect: Deliver) -> None:
-        delivery, usage = effect.delivery, effect.delivery.usage
+        delivery = effect.delivery
+        usage = effect.delivery.usage
         if stream_id(delivery.request_id):
             raise Invariant.HANDOVER.violated(f"{delivery} is for a prefetch")
         request = self._by_origin.get(effect.origin)
@@ -298,7 +303,8 @@ class RouterChecker:
 
     def _stall_reason(self, request_id: str) -> str:
         """Return why a live request might never make progress, or an empty string."""
-        request, attempt = self.requests[request_id], self.active.get(request_id)
+        request = self.requests[request_id]
+        attempt = self.active.get(request_id)
         phase = self._machine.phase(request_id)
         if TimerId(TimerKind.DEADLINE, request_id, request.origin) not in self._timers:
             return "has no deadline timer"

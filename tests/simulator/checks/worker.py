@@ -127,13 +127,16 @@ class WorkerChecker:
                 self._drain_expired = self._draining
             case events.GrowthRefused():
                 state = self.assignments[event.assignment]
-                state.reserved, state.starved = state.reserved_before, True
+                state.reserved = state.reserved_before
+                state.starved = True
             case events.GrowthDue():
                 self._has_growth_timer = False
             case events.DrainRequested():
                 self._draining = True
             case events.Restarted():
-                self._epoch, self._draining, self._has_growth_timer = event.epoch, False, False
+                self._epoch = event.epoch
+                self._draining = False
+                self._has_growth_timer = False
                 self.assignments.clear()
                 self._saved.clear()
                 self._drain_expired = False
@@ -202,7 +205,8 @@ class WorkerChecker:
     def _check_prefetches(
         self, event: events.WorkerEvent, effects: list[WorkerEffect], before: dict[AssignmentId, _TrackedAssignment]
     ) -> None:
-        violated, name = Invariant.HANDOVER.violated, self._spec.name
+        violated = Invariant.HANDOVER.violated
+        name = self._spec.name
         if self._loading_prefetches() > self._spec.max_prefetches:
             raise violated(f"{name} loads {self._loading_prefetches()} prefetches at once")
         prefetches = [state for state in self._live() if state.request.prefetch]
@@ -239,9 +243,11 @@ class WorkerChecker:
                 raise Invariant.FAIRNESS.violated(f"{state.tenant} waits on {self._spec.name}, whose lanes are {lanes}")
 
     def _check_growth(self, event: events.WorkerEvent, effects: list[WorkerEffect]) -> None:
-        violated, spec = Invariant.RESERVATION.violated, self._spec
+        violated = Invariant.RESERVATION.violated
+        spec = self._spec
         for state in self._live():
-            name, whole = state.request.request_id, state.request.max_new_tokens
+            name = state.request.request_id
+            whole = state.request.max_new_tokens
             if state.accepted and state.generated == state.reserved < whole:
                 if not (state.starved and self._has_growth_timer):
                     raise violated(f"{name} has used up its reservation, and nothing will extend it")
@@ -252,7 +258,8 @@ class WorkerChecker:
         if not any(isinstance(effect, Grow) and effect.assignment == event.assignment for effect in effects):
             return
         # The machine also counts on the pages of recent preempts, so only a worker without any is checked.
-        state, available = self.assignments[event.assignment], event.pages.free + event.pages.evictable
+        state = self.assignments[event.assignment]
+        available = event.pages.free + event.pages.evictable
         has_had_turn = state.preemptible and state.generated >= spec.quantum_tokens
         if has_had_turn and not state.closed and self._now_ms > self._preempted_ms + _SETTLE_MS:
             for room, tokens in self._saved.values() if len(self._live()) == len(self.assignments) else ():
@@ -307,7 +314,8 @@ class WorkerChecker:
         Returns:
             The effects without the decline, which concerns no assignment.
         """
-        offer, spec = event.offer, self._spec
+        offer = event.offer
+        spec = self._spec
         answers = [
             one for one in effects if isinstance(one, Reply) or (isinstance(one, Reserve) and one.offer is offer)
         ]
@@ -361,13 +369,16 @@ class WorkerChecker:
                 state.accepted = reply.accepted
             case Reserve():
                 state = self._open_assignment(effect.offer.assignment, effect)
-                state.reserving, state.reserved = True, effect.output_tokens
+                state.reserving = True
+                state.reserved = effect.output_tokens
             case Grow():
                 state = self._open_assignment(effect.assignment, effect)
                 most = min(state.request.max_new_tokens, self._spec.longest_sequence - state.input_tokens)
                 if not state.reserved < effect.output_tokens <= min(most, state.generated + self._spec.growth_tokens):
                     raise Invariant.RESERVATION.violated(f"{effect} follows {state}")
-                state.reserved_before, state.reserved, state.starved = state.reserved, effect.output_tokens, False
+                state.reserved_before = state.reserved
+                state.reserved = effect.output_tokens
+                state.starved = False
             case SetGrowthTimer():
                 self._has_growth_timer = True
             case StartRestore():
@@ -410,7 +421,8 @@ class WorkerChecker:
 
 def _is_continuation(offer: Offer) -> bool:
     """Return whether a draining worker must take an offer: a stream that has begun, or a conversation that it holds."""
-    request, candidate = offer.request, offer.candidate
+    request = offer.request
+    candidate = offer.candidate
     if request.prefetch:
         return False
     is_local = candidate.tier in (Tier.GPU, Tier.INFLIGHT, Tier.RAM, Tier.SSD)

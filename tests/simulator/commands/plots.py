@@ -11,7 +11,9 @@ from tests.simulator.nodes.environment import LaneSpan
 from tests.simulator.world import World
 
 _BINS = 60
-_PREFILL, _DECODE, _FAULT = "tab:orange", "tab:blue", "tab:red"
+_PREFILL = "tab:orange"
+_DECODE = "tab:blue"
+_FAULT = "tab:red"
 
 
 def draw_run(world: World, path: Path) -> None:
@@ -81,7 +83,8 @@ def _active_range(world: World) -> tuple[float, float]:
     """Return the time range in ms to plot, which leaves out the idle period at the end of a run."""
     times = [request.at_ms for request in world.schedule.requests] + [fault.at_ms for fault in world.schedule.faults]
     times += [span.end_ms for spans in world.env.spans.values() for span in spans]
-    first, last = min(times, default=0.0), min(max(times, default=0.0), world.env.queue.now)
+    first = min(times, default=0.0)
+    last = min(max(times, default=0.0), world.env.queue.now)
     margin = max(1.0, 0.03 * (last - first))
     return min(first, last) - margin, last + margin
 

@@ -239,7 +239,8 @@ def validate(schedule: Schedule) -> Schedule:
     if not workers or not routers:
         raise ScheduleError("settings", "at least one worker and one router are needed")
     names = [*workers, *routers, *requests, "ingress", "catalog", OBJECT_STORE]
-    if duplicates := sorted({name for name in names if names.count(name) > 1}):
+    duplicates = sorted({name for name in names if names.count(name) > 1})
+    if duplicates:
         raise ScheduleError("names", f"{', '.join(duplicates)} used twice; every node and request needs its own name")
     _validate_ranges(settings, "settings")
     for spec in settings.workers:

@@ -71,7 +71,9 @@ def _bad_attempt_message(router: RouterNode, selector: int) -> bool:
         return False
     selector, index = divmod(selector, len(attempts))
     attempt = attempts[index]
-    assignment, worker, epoch = attempt.assignment, attempt.worker, attempt.epoch
+    assignment = attempt.assignment
+    worker = attempt.worker
+    epoch = attempt.epoch
     request = router.checker.requests[assignment.request_id]
     next_token = workload.output_tokens(request.spec, request.delivered, request.delivered + 1)
     delta = Delta(assignment, epoch, request.delivered, next_token)
@@ -135,7 +137,9 @@ def _bad_heartbeat(router: RouterNode, selector: int) -> bool:
 def _redundant_tunnel_events(router: RouterNode, selector: int) -> bool:
     """Open a tunnel that is already open, and close and use one that never existed."""
     tunnel = next(iter(router.tunnels.values()))
-    registry, worker, now = router.registry, tunnel.worker.name, router.env.queue.now
+    registry = router.registry
+    worker = tunnel.worker.name
+    now = router.env.queue.now
     effects = [
         *registry.tunnel_opened(tunnel.id, worker, now, router.env.epochs[worker]),
         *registry.tunnel_closed(UNUSED_ID, now),

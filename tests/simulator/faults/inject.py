@@ -13,16 +13,19 @@ from tests.simulator.nodes.worker import WorkerNode
 
 def inject(cluster: Cluster, fault: Fault) -> bool:
     """Apply a fault. Return False if it had nothing to act on, for example because its target is down."""
-    env, storage = cluster.env, cluster.env.storage
+    env = cluster.env
+    storage = cluster.env.storage
     until_ms = env.queue.now + fault.duration_ms
     link = env.network.link(fault.target, fault.peer)
     match fault.kind:
         case FaultKind.PARTITION:
             link.partitioned_until = max(link.partitioned_until, until_ms)
         case FaultKind.JITTER:
-            link.jitter_until, link.jitter_pattern = until_ms, fault.pattern
+            link.jitter_until = until_ms
+            link.jitter_pattern = fault.pattern
         case FaultKind.DUPLICATE:
-            link.duplicate_until, link.duplicate_every = until_ms, max(1, fault.n)
+            link.duplicate_until = until_ms
+            link.duplicate_every = max(1, fault.n)
         case FaultKind.DROP_HEARTBEATS:
             link.drop_heartbeats_until = until_ms
         case FaultKind.DELAY_HEARTBEATS:

@@ -95,7 +95,8 @@ def _settings(rng: random.Random, large_cache: bool) -> Settings:
         pages = rng.randint(8, 14) if tight else rng.randint(16, 30)
         context = rng.choice((128, 256, 512))
         if large_cache:
-            pages, context = rng.randint(40, 80), 512
+            pages = rng.randint(40, 80)
+            context = 512
         workers.append(
             WorkerSpec(
                 name=f"w{index}",
@@ -169,7 +170,8 @@ def _requests(rng: random.Random, settings: Settings) -> tuple[RequestSpec, ...]
 
 def _add_prefix_burst(rng: random.Random, requests: tuple[RequestSpec, ...]) -> tuple[RequestSpec, ...]:
     """Make the first few requests arrive together and share a chunk that is not cached anywhere."""
-    at_ms, prefix_tokens = rng.uniform(50, _ARRIVAL_WINDOW_MS / 2), rng.choice((256, 272))
+    at_ms = rng.uniform(50, _ARRIVAL_WINDOW_MS / 2)
+    prefix_tokens = rng.choice((256, 272))
     burst = [
         replace(
             request,
@@ -188,7 +190,8 @@ def _add_long_answers(
     rng: random.Random, settings: Settings, requests: tuple[RequestSpec, ...]
 ) -> tuple[Settings, tuple[RequestSpec, ...]]:
     """Lengthen most answers and shrink the KV caches, so that answers compete for room and some outgrow a worker."""
-    growth_tokens, quantum_tokens = rng.choice((4, 8, 16)), rng.choice((8, 24, 1_024))
+    growth_tokens = rng.choice((4, 8, 16))
+    quantum_tokens = rng.choice((8, 24, 1_024))
     workers = tuple(
         replace(
             worker,

@@ -24,7 +24,8 @@ def ddmin(items: Sequence[T], fails: Callable[[Sequence[T]], bool]) -> list[T]:
         for start in range(0, len(kept), size):
             rest = kept[:start] + kept[start + size :]
             if fails(rest):
-                kept, parts = rest, max(2, parts - 1)
+                kept = rest
+                parts = max(2, parts - 1)
                 break
         else:
             if parts >= len(kept):

@@ -145,14 +145,16 @@ class Engine:
     def restore(self, offer: Offer) -> None:
         """Start loading the offered chunks, one at a time."""
         job = self._jobs[offer.assignment]
-        job.stage, job.restore_target = _Stage.RESTORE, offer.chain[-1].chunk.end
+        job.stage = _Stage.RESTORE
+        job.restore_target = offer.chain[-1].chunk.end
         self._cache.mark_in_use(job.assignment)
         self._schedule_step(job, 0.5, self._begin_restore, self._cache.begin_restore(job.assignment))
 
     def run(self, assignment: AssignmentId, cached_tokens: int) -> None:
         """Queue a job for prefill and decode."""
         job = self._jobs[assignment]
-        job.stage, job.cached = _Stage.QUEUED, cached_tokens
+        job.stage = _Stage.QUEUED
+        job.cached = cached_tokens
         self._cache.mark_in_use(assignment)
         self._host.call_later(0.0, self._assign_lanes)
 
@@ -218,7 +220,8 @@ class Engine:
 
     def _end_restore(self, job: _Job) -> None:
         cached = self._cache.end_restore(job.assignment, job.cached)
-        job.stage, job.cached = _Stage.RESERVED, cached
+        job.stage = _Stage.RESERVED
+        job.cached = cached
         self._cache.quiesce(job.assignment)
         self._host.call_later(0.0, self._assign_lanes)
         if cached < job.restore_target:
@@ -236,7 +239,8 @@ class Engine:
 
     def _begin_prefill(self, job: _Job) -> None:
         self._free_lanes -= 1
-        job.stage, job.start_ms = _Stage.PREFILL, self._env.queue.now
+        job.stage = _Stage.PREFILL
+        job.start_ms = self._env.queue.now
         job.cached = job.computed = self._cache.begin_prefill(job.assignment)
         if job.cached < job.spec.prefix_tokens:
             self._env.prefills[self._spec.name, job.spec.prefix] += 1
@@ -258,7 +262,8 @@ class Engine:
         elif job.spec.crashes_worker:
             self._crash(job)
         else:
-            job.stage, job.decode_start_ms = _Stage.DECODE, self._env.queue.now
+            job.stage = _Stage.DECODE
+            job.decode_start_ms = self._env.queue.now
             self._host.feed(events.PrefillDone(job.assignment, job.input_length - job.cached))
             self._schedule_decode(job)
         self._host.call_later(0.0, self._assign_lanes)
@@ -277,7 +282,8 @@ class Engine:
             self._schedule_step(job, count * self._ms_per_token("decode"), self._on_decoded, count)
 
     def _on_decoded(self, job: _Job, count: int) -> None:
-        every, at = job.spec.crashes_every, job.spec.crashes_at
+        every = job.spec.crashes_every
+        at = job.spec.crashes_at
         if 0 < every <= len(job.tokens) - job.input_length or 0 < at < job.output_index + count:
             self._crash(job)
             return

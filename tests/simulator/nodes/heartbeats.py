@@ -46,7 +46,8 @@ class HeartbeatStream:
 
     def next_heartbeat(self, epoch: int, draining: bool, load: Load, prefixes: Prefixes, held: Held) -> Heartbeat:
         """Build the next heartbeat, and remember `prefixes` and `held` as reported."""
-        spec, snapshot = self.spec, not self.base
+        spec = self.spec
+        snapshot = not self.base
         previous, held_before = self.reported.get(self.base, ({}, {}))
         repeats = 0 if snapshot else self.sequence - self.base
         self.base = self.sequence = self.sequence + 1

@@ -77,7 +77,8 @@ class Ingress:
         for call in self.calls.values():
             self._env.queue.at(call.spec.at_ms, self._submit, call)
             self._env.queue.at(call.deadline_at_ms + _DEADLINE_GRACE_MS, self._time_out, call)
-            if bound_ms := self._env.settings.start_within_ms:
+            bound_ms = self._env.settings.start_within_ms
+            if bound_ms:
                 self._env.queue.at(call.spec.at_ms + bound_ms, self._check_started, call)
 
     def ttfts_ms(self) -> tuple[float, ...]:
@@ -167,7 +168,8 @@ class Ingress:
                 self._finish(call, delivery.code.name, delivery.served)
 
     def _check_started(self, call: Call) -> None:
-        tokens, settings = call.spec.prompt_tokens + call.spec.max_new_tokens, self._env.settings
+        tokens = call.spec.prompt_tokens + call.spec.max_new_tokens
+        settings = self._env.settings
         fits = any(tokens <= worker.longest_sequence for worker in settings.workers)
         if fits and call.ttft_ms is None and not call.cancelled:
             state = call.outcome or "waiting"
@@ -176,7 +178,8 @@ class Ingress:
     def _time_out(self, call: Call) -> None:
         # A router sees that a stream has stalled at its second check after the last token.
         late_ms = min(call.spec.deadline_ms, PROGRESS_CHECK_MS) if call.delivered and call.stream else 0.0
-        if (due_ms := call.deadline_at_ms + late_ms + _DEADLINE_GRACE_MS) > self._env.queue.now:
+        due_ms = call.deadline_at_ms + late_ms + _DEADLINE_GRACE_MS
+        if due_ms > self._env.queue.now:
             self._env.queue.at(due_ms, self._time_out, call)
         elif call.stream is not None:
             raise Invariant.TERMINATION.violated(f"{call.spec.name} got no final delivery by its deadline")
@@ -184,5 +187,7 @@ class Ingress:
             self._finish(call, "no-router")
 
     def _finish(self, call: Call, outcome: str, served: Served | None = None) -> None:
-        call.outcome, call.served, call.stream = outcome, served, None
+        call.outcome = outcome
+        call.served = served
+        call.stream = None
         self.unfinished -= 1

@@ -45,7 +45,8 @@ class KVCache:
 
     def reserve(self, offer: Offer, output_tokens: int) -> int:
         """Reserve pages for an offer and return the length of its cached prefix. Raises `ReservationError`."""
-        request, required = offer.request, 0
+        request = offer.request
+        required = 0
         if offer.candidate.tier in (Tier.GPU, Tier.INFLIGHT):
             required = min(offer.candidate.cached_tokens, request.processed)
         elif offer.chain:
@@ -79,7 +80,8 @@ class KVCache:
 
         A capture's pages can be evicted, but are free only when it ends, so that many fewer are reserved.
         """
-        pages, assignment = self.pages(), AssignmentId("pressure", 1)
+        pages = self.pages()
+        assignment = AssignmentId("pressure", 1)
         if pages.evictable <= self._captured_pages:
             return False
         tokens = (pages.free + pages.evictable - self._captured_pages) * self._page_tokens

@@ -43,7 +43,9 @@ class Planner:
 
     def __init__(self, router: SimulatedProcess, fleet: Fleet, deliver: Callable[[PlanRequested, Plan], None]) -> None:
         self.env = env = router.env
-        self.fleet, self._router, self._deliver = fleet, router, deliver
+        self.fleet = fleet
+        self._router = router
+        self._deliver = deliver
         policy = PoolPolicy(no_coverage_wait_s=env.settings.no_coverage_wait_ms / 1_000)
         self.coverage = Coverage(fleet, lambda: policy, may_call=lambda _: False)
         self.facts = FactCache(_FACT_CONFIG)
@@ -53,7 +55,8 @@ class Planner:
 
     def plan(self, effect: PlanRequested) -> None:
         """Start planning. The result is delivered later, after the catalog's answers."""
-        request, queue = effect.request, self.env.queue
+        request = effect.request
+        queue = self.env.queue
         variant = Variant(self._model, workload.hash_chain(request.tokens[: request.processed]))
         variants = [variant] if request.model == workload.MODEL_NAME else []
         steps = plan_steps(

@@ -64,7 +64,8 @@ class RouterNode(SimulatedProcess):
 
     def start(self) -> None:
         super().start()
-        settings, coverage = self.env.settings, self.env.coverage
+        settings = self.env.settings
+        coverage = self.env.coverage
         config = RouterConfig(
             offer_timeout_ms=settings.offer_timeout_ms,
             max_inflight_offers=settings.max_inflight_offers,
@@ -150,7 +151,8 @@ class RouterNode(SimulatedProcess):
             self.env.network.link(self.name, "ingress").send(self._submitters[output.origin], run)
 
     def handle_message(self, tunnel: Tunnel, message: TunnelValue) -> None:
-        worker, now = tunnel.worker.name, self.env.queue.now
+        worker = tunnel.worker.name
+        now = self.env.queue.now
         match message:
             case Delta():
                 self.feed(events.DeltaReceived(worker, message))
@@ -240,7 +242,8 @@ class RouterNode(SimulatedProcess):
     def _replan_if_coverage_changed(self) -> None:
         """Plan all queued requests again if the model has gained its first ready worker or lost its last one."""
         ready = (view for view in self.fleet.views().values() if not view.draining)
-        before, self._covered = self._covered, any(workload.FINGERPRINT in view.heartbeat.models for view in ready)
+        before = self._covered
+        self._covered = any(workload.FINGERPRINT in view.heartbeat.models for view in ready)
         if before != self._covered and self.machine.waiting:
             self.feed(events.CoverageChanged())
 

@@ -159,13 +159,16 @@ class WorkerNode(SimulatedProcess):
             return False
         self.feed(events.Restarted(self.env.new_epoch(self.name)))
         for stream in self._streams.values():
-            stream.sequence, stream.base, stream.reported = 0, 0, {}
+            stream.sequence = 0
+            stream.base = 0
+            stream.reported = {}
         return True
 
     def check_idle(self) -> None:
         if not self.alive:  # Its restart will reset the machine.
             return
-        if leaked := [*self.machine.assignments(), *self._checker.assignments]:
+        leaked = [*self.machine.assignments(), *self._checker.assignments]
+        if leaked:
             raise Invariant.FENCING.violated(f"idle worker {self.name} still has {leaked[0]}")
         if self._prefetches or self._stopped_prefetches:
             raise Invariant.HANDOVER.violated(f"idle worker {self.name} still has a prefetch or its result")
@@ -196,7 +199,8 @@ class WorkerNode(SimulatedProcess):
                 self.feed(events.CancelReceived(message))
             case ElectTunnel():
                 if message.term > stream.term:
-                    stream.term, stream.tunnel_id = message.term, tunnel.id
+                    stream.term = message.term
+                    stream.tunnel_id = tunnel.id
                     stream.rewind(message.sequence)
                     self._send_heartbeats([stream])
             case SnapshotRequest():

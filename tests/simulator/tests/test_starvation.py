@@ -72,10 +72,14 @@ def test_a_large_request_gets_room_on_one_worker_while_small_ones_keep_passing(
 @pytest.mark.parametrize("seed", range(8))
 def test_every_request_starts_within_a_bound(seed: int) -> None:
     rng = random.Random(seed)
-    tenants, routers, workers, count = rng.choice((1, 3, 12)), rng.randint(1, 3), rng.randint(1, 2), rng.randint(1, 3)
+    tenants = rng.choice((1, 3, 12))
+    routers = rng.randint(1, 3)
+    workers = rng.randint(1, 2)
+    count = rng.randint(1, 3)
     requests = small(tenants, routers, rng.uniform(100, 130) / workers, until_ms=40_000)
     for index in range(count):
-        tenant, tokens = f"t{rng.randrange(tenants)}", rng.randint(800, CAPACITY)
+        tenant = f"t{rng.randrange(tenants)}"
+        tokens = rng.randint(800, CAPACITY)
         requests.append(large(f"l{index}", rng.uniform(2_000, 6_000), tenant, tokens, rng.randrange(routers)))
     # Each large request may wait to become starved, for the rest that other tenants are owed, and for answers to end.
     assert saving_workers(run(schedule(requests, count * 9_000, workers, routers)))

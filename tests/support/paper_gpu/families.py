@@ -68,7 +68,8 @@ class Family:
 
 def _add_words(file: Path, size: int) -> None:
     tokenizer = json.loads(file.read_text())
-    vocab, merges = tokenizer["model"]["vocab"], tokenizer["model"]["merges"]
+    vocab = tokenizer["model"]["vocab"]
+    merges = tokenizer["model"]["merges"]
     words = (itertools.product(string.ascii_lowercase, repeat=length) for length in itertools.count(2))
     for word in map("".join, itertools.chain.from_iterable(words)):
         if len(vocab) == size:

@@ -67,7 +67,8 @@ _MAX_LINE_BYTES = 1 << 24
 _RETRY_S = 0.05
 _MAX_IDLE_S = 120.0
 # One H100's memory bandwidth and 16-bit arithmetic, at the shares of their peaks that good kernels reach.
-_BYTES_PER_S, _FLOP_PER_S = 2.6e12, 500e12
+_BYTES_PER_S = 2.6e12
+_FLOP_PER_S = 500e12
 
 
 @contextmanager
@@ -274,7 +275,9 @@ class Segue:
     """
 
     def __init__(self, gpu: Gpu, worker: Worker, engine: VllmEngine) -> None:
-        self.gpu, self.worker, self.engine = gpu, worker, engine
+        self.gpu = gpu
+        self.worker = worker
+        self.engine = engine
         self.pauses = 0
         self._numbers = itertools.count(1)
         self._waiting: list[_Request] = []
@@ -374,7 +377,8 @@ class Segue:
                 return
 
     def _offer(self, request: _Request) -> Offer:
-        tokens, model = [*request.prompt, *request.output], self.engine.describe().model
+        tokens = [*request.prompt, *request.output]
+        model = self.engine.describe().model
         limit = min(request.max_tokens - len(request.output), model.max_context - len(tokens))
         generation = GenerationRequest(
             request.name,
@@ -388,7 +392,8 @@ class Segue:
             deadline_ms=3_600_000,
             age_ms=round((self.gpu.clock.monotonic() - request.arrived_s) * 1e3),
         )
-        epoch, tier = self.worker.machine.epoch, Tier.OBJECT if request.chain else Tier.NONE
+        epoch = self.worker.machine.epoch
+        tier = Tier.OBJECT if request.chain else Tier.NONE
         candidate = Candidate("w", epoch, model.fingerprint, tier, queue_ms=float("inf"))
         assignment = AssignmentId(request.name, request.attempts)
         return Offer(assignment, epoch, generation, model.fingerprint, candidate, request.chain)
@@ -473,7 +478,8 @@ async def stock(folder: Path, gpu_model: str, flags: str) -> AsyncIterator[Stock
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
         process = await asyncio.create_subprocess_exec(*command, limit=_MAX_LINE_BYTES, **pipes)
         try:
-            if error := json.loads(await process.stdout.readline()):
+            error = json.loads(await process.stdout.readline())
+            if error:
                 raise StockStartError(error)
             server = Stock(gpu, process)
             async with _running(server.read_answers()):

@@ -37,7 +37,9 @@ class MemoryStore(NullStorage):
 
     def chain(self, tokens: Sequence[int]) -> tuple[ChunkEntry, ...]:
         """Return the stored chunks of the longest prefix from which a prompt can continue, as a router would."""
-        layout, entries, best = self._engine.describe().layout, [], 0
+        layout = self._engine.describe().layout
+        entries = []
+        best = 0
         for stored in sorted(self._ranges.values(), key=lambda stored: (stored.start, -stored.end)):
             follows = stored.parent == entries[-1].chunk.hash if entries else stored.start == 0
             if follows and stored.end < len(tokens) and list(stored.tokens) == list(tokens[stored.start : stored.end]):
@@ -96,5 +98,6 @@ class MemoryStore(NullStorage):
         self._engine.settle_checkpoint(token_range, durable=filled is not None)
 
     def _allocate(self, size: int) -> memoryview:
-        data, self._free = self._free[:size], self._free[size + -size % mmap.PAGESIZE :]
+        data = self._free[:size]
+        self._free = self._free[size + -size % mmap.PAGESIZE :]
         return data

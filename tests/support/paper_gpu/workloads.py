@@ -35,7 +35,8 @@ async def kept_conversations(server: Server, count: int, turns: int, turn_tokens
 
     The latest continues first, and the first miss ends the count, because its prefill evicts others.
     """
-    source, conversations = random.Random(1), []
+    source = random.Random(1)
+    conversations = []
     for _ in range(count):
         conversations.append(history := [])
         for _ in range(turns):
@@ -63,7 +64,9 @@ async def saturate(server: Server, clients: int, first_token: int, last_token: i
         The calculated rate, the mean batch, and the tokens prefilled for each generated one, over the steps that
         generate the server's output from `first_token` to `last_token`.
     """
-    source, total, times_s = random.Random(2), Counter[str](), []
+    source = random.Random(2)
+    total = Counter[str]()
+    times_s = []
 
     async def measure(step: Step) -> None:
         if first_token < server.gpu.totals["generated_tokens"] <= last_token:

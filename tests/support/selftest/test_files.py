@@ -12,7 +12,8 @@ from tests.support.files import files_under, read_if_present
 
 
 def test_a_folder_may_vanish_after_its_parent_was_listed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    kept, purged = tmp_path / "kept" / "object", tmp_path / "purged" / "object"
+    kept = tmp_path / "kept" / "object"
+    purged = tmp_path / "purged" / "object"
     for path in (kept, purged):
         path.parent.mkdir()
         path.write_bytes(b"tokens")

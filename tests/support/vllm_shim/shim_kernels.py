@@ -16,7 +16,8 @@ def store(key, value, key_cache, value_cache, slots, cache_dtype, *scales):
     assert not cache_dtype.startswith(("fp", "int", "nvfp")), f"the shim cannot quantize to {cache_dtype}"
     rows = (slots >= 0).nonzero()[:, 0]
     where = slots[rows] // key_cache.shape[1], slots[rows] % key_cache.shape[1]
-    key_cache[where], value_cache[where] = key[rows].to(key_cache.dtype), value[rows].to(value_cache.dtype)
+    key_cache[where] = key[rows].to(key_cache.dtype)
+    value_cache[where] = value[rows].to(value_cache.dtype)
 
 
 def attend(*, q, k, v, out, cu_seqlens_q, seqused_k, block_table, softmax_scale, window_size, softcap, sinks, **rest):
@@ -67,7 +68,9 @@ def delta_rule(*, q, k, v, g, beta, initial_state, cu_seqlens, checkpoint_state=
     """The prefill of a gated delta network, one token at a time. A state is [heads, value size, key size]."""
     assert not rest["use_qk_l2norm_in_kernel"] and rest.get("core_attn_out") is None
     q, k = (x[0].float().repeat_interleave(v.shape[2] // x.shape[2], 1) for x in (q, k))
-    out, states, starts = torch.empty_like(v), initial_state.float().clone(), cu_seqlens.tolist()
+    out = torch.empty_like(v)
+    states = initial_state.float().clone()
+    starts = cu_seqlens.tolist()
     for row, state in enumerate(states):
         for t in range(starts[row], starts[row + 1]):
             if checkpoint_state is not None and 0 < t - starts[row] == checkpoint_offsets[row]:

@@ -38,7 +38,8 @@ def _keep_comparisons_boolean(module):
 @after_import("triton.runtime.interpreter")
 def _compute_bfloat16_in_float32(module):
     """The interpreter keeps bfloat16 as 16-bit integers, and would add and multiply those."""
-    binary_op, tl = module.InterpreterBuilder.binary_op, module.tl
+    binary_op = module.InterpreterBuilder.binary_op
+    tl = module.tl
 
     def widened_binary_op(builder, left, right, operation):
         if left.dtype.scalar != tl.bfloat16:
@@ -52,7 +53,9 @@ def _compute_bfloat16_in_float32(module):
 @after_import("triton.runtime.interpreter")
 def _patch_language_once_per_launch(module):
     """The interpreter patches the language again at every call of a helper, which takes most of its time."""
-    patch_language, launch, patched = module._patch_lang, module.GridExecutor.__call__, set()
+    patch_language = module._patch_lang
+    launch = module.GridExecutor.__call__
+    patched = set()
 
     def patch_once(function):
         if function.__module__ in patched:
@@ -64,7 +67,8 @@ def _patch_language_once_per_launch(module):
         patched.clear()
         return launch(*args, **kwargs)
 
-    module._patch_lang, module.GridExecutor.__call__ = patch_once, launch_unpatched
+    module._patch_lang = patch_once
+    module.GridExecutor.__call__ = launch_unpatched
 
 
 @after_import("vllm.v1.sample.ops.topk_topp_sampler")
@@ -86,7 +90,8 @@ def _schedule_as_on_a_gpu(module):
     update = module.CpuPlatform.check_and_update_config
 
     def update_other_fields(config):
-        scheduler, cache = config.scheduler_config, config.cache_config
+        scheduler = config.scheduler_config
+        cache = config.cache_config
         kept = scheduler.async_scheduling, scheduler.enable_chunked_prefill, cache.enable_prefix_caching
         update(config)
         scheduler.async_scheduling, scheduler.enable_chunked_prefill, cache.enable_prefix_caching = kept
@@ -114,5 +119,6 @@ if os.environ.get("SHIM_ACCEPTS_ANY_VLLM"):
 
 
 _other_folders = [folder for folder in sys.path if Path(folder) != Path(__file__).parent]
-if _next := PathFinder.find_spec("sitecustomize", _other_folders):
+_next = PathFinder.find_spec("sitecustomize", _other_folders)
+if _next:
     runpy.run_path(_next.origin)

@@ -110,7 +110,8 @@ class CacheAware(LowestCostPolicy):
     MAX_IMBALANCE_RATIO = 1.5
 
     def worker_costs(self, request: TraceRequest) -> Sequence[float]:
-        busiest, idlest = max(self.running_requests), min(self.running_requests)
+        busiest = max(self.running_requests)
+        idlest = min(self.running_requests)
         if busiest - idlest > self.MAX_IMBALANCE_REQUESTS and busiest > self.MAX_IMBALANCE_RATIO * idlest:
             return self.running_requests
         matched = self.matched_blocks(request)

@@ -88,7 +88,8 @@ class SeguePolicy(Policy):
                 step.variants = [Variant(_MODEL, chain, entries)]
             else:
                 step.answer = len(entries) * BLOCK_TOKENS > step.tokens
-        assignment, best = AssignmentId(generation.request_id, 1), step.ranked[0].candidate
+        assignment = AssignmentId(generation.request_id, 1)
+        best = step.ranked[0].candidate
         self._fleet.account(LoadAssumed(assignment, best, step.prompt), now_ms)
         self._fleet.account(OfferAccepted(assignment), now_ms + 2 * self._costs.network_ms)
         self._running[index] = (assignment, best)
@@ -113,7 +114,9 @@ class SeguePolicy(Policy):
 
     def heartbeat(self, report: WorkerReport) -> Heartbeat:
         """Translate a simulated worker's report into the next heartbeat that a real worker would send."""
-        costs, errors, model = self._costs, report.errors, _MODEL.fingerprint
+        costs = self._costs
+        errors = report.errors
+        model = _MODEL.fingerprint
         # The index uses a prefix's length only to recognize partial chunks, so any whole number of chunks will do.
         resident = [
             Resident(_hash(block), BLOCK_TOKENS, Tier.INFLIGHT, model, max(0.0, ready_in_ms - costs.report_delay_ms))

@@ -126,7 +126,8 @@ class TunnelCodec:
                 raise WireError("other-request", body.assignment.request_id)
             if not 1 <= body.request.output_start <= len(body.request.tokens):
                 raise WireError("output-start", str(body.request.output_start))
-            if unknown := unknown_field(message):
+            unknown = unknown_field(message)
+            if unknown:
                 raise UnknownFieldError(unknown, body)
         if name == "heartbeat" and not body.worker:
             raise WireError("no-worker", name)
@@ -171,7 +172,8 @@ class AttachCodec:
                 if not message.submit.request.request_id:
                     raise WireError("no-request-id")
                 submission = from_proto(messages.Submission, message.submit)
-                if unknown := unknown_field(message):
+                unknown = unknown_field(message)
+                if unknown:
                     raise UnknownFieldError(unknown, submission)
                 return submission
             case "cancel":

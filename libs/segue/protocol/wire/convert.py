@@ -139,14 +139,16 @@ def unknown_field(message: Message) -> str:
     The cost does not depend on the prompt's length. An offer's chain is skipped: it grows with the prompt, and affects
     only the speed.
     """
-    if unknown := UnknownFieldSet(message):
+    unknown = UnknownFieldSet(message)
+    if unknown:
         return f"this release does not know field {unknown[0].field_number} of {message.DESCRIPTOR.name}"
     for field, value in message.ListFields():
         kind = field.message_type
         if kind is None or kind is chunks_pb2.ChunkEntry.DESCRIPTOR or kind.GetOptions().map_entry:
             continue
         for item in (value,) if isinstance(value, Message) else value:
-            if found := unknown_field(item):
+            found = unknown_field(item)
+            if found:
                 return found
     return ""
 
@@ -195,7 +197,8 @@ def _fill_repeated(target: Any, items: tuple[Any, ...], layout: _Layout, item_ty
             _fill(target.add(), item, item_type, f"{path}[{index}]")
     elif layout == "scalars":
         # Prompt logprobs can have 500,000 values, so avoid a Python-level loop unless a type is wrong.
-        if wrong_types := set(map(type, items)).difference(_ACCEPTED_TYPES.get(item_type, (item_type,))):
+        wrong_types = set(map(type, items)).difference(_ACCEPTED_TYPES.get(item_type, (item_type,)))
+        if wrong_types:
             index = next(index for index, item in enumerate(items) if type(item) in wrong_types)
             raise LocalOnlyError(f"{path}[{index}]", items[index])
         target.extend(items)
@@ -211,7 +214,8 @@ def _describe_fields(kind: type) -> dict[str, tuple[_Layout, Any]]:
     hints = typing.get_type_hints(kind)
     if kind in typing.get_args(messages.Delivery):
         del hints["request_id"]  # Stored in the `Delivery` envelope.
-    if mismatched := set(hints) ^ set(PROTOS[kind].DESCRIPTOR.fields_by_name):
+    mismatched = set(hints) ^ set(PROTOS[kind].DESCRIPTOR.fields_by_name)
+    if mismatched:
         raise TypeError(f"{kind.__name__} and its proto differ in {sorted(mismatched)}; add the fields to both")
     return {name: _layout(hint) for name, hint in hints.items()}
 

@@ -8,7 +8,8 @@ from segue.protocol.wire.codec import read_run
 
 def merge_runs(first: bytes, second: bytes) -> bytes | None:
     """Merge two payloads of one route, on either tunnel. Return None unless they are consecutive token runs."""
-    merged, later = read_run(first), read_run(second)
+    merged = read_run(first)
+    later = read_run(second)
     if merged is None or later is None or not extend_run(merged, later):
         return None
     return router_pb2.AttachMessage(run=merged).SerializeToString()

@@ -74,7 +74,10 @@ class TlsFiles:
     """
 
     def __init__(self, cert_file: PemFile, key_file: PemFile, ca_file: PemFile, role: Role | None = None) -> None:
-        self._cert_file, self._key_file, self._ca_file, self._role = cert_file, key_file, ca_file, role
+        self._cert_file = cert_file
+        self._key_file = key_file
+        self._ca_file = ca_file
+        self._role = role
         self._counters = TlsCounters()
         self._lock = threading.Lock()
         self._problem = ""
@@ -103,7 +106,8 @@ class TlsFiles:
 
         def configuration_if_changed() -> grpc.ServerCertificateConfiguration | None:
             nonlocal served
-            previous, served = served, self.current()
+            previous = served
+            served = self.current()
             return None if served is previous else configuration()
 
         return grpc.dynamic_ssl_server_credentials(
@@ -115,7 +119,8 @@ class TlsFiles:
     def _reload(self) -> None:
         problem = ""
         try:
-            if (pems := self._read()) != self._pems:
+            pems = self._read()
+            if pems != self._pems:
                 self._adopt(pems)
                 self._counters.reloads += 1
                 log.info("TLS files reloaded", certificate=self._cert_file)
@@ -136,7 +141,8 @@ class TlsFiles:
 
     def _adopt(self, pems: Pems) -> None:
         """Check the contents and start using them. gRPC itself would only fail each handshake, without a reason."""
-        chain, trusted = _parse_certificates(pems.chain, self._cert_file), _parse_certificates(pems.ca, self._ca_file)
+        chain = _parse_certificates(pems.chain, self._cert_file)
+        trusted = _parse_certificates(pems.ca, self._ca_file)
         self._check_key(pems.key, chain[0])
         self._check_role(chain[0])
         issuers = [ca for ca in trusted if any(_is_issued_by(link, ca) for link in chain)]
@@ -144,7 +150,8 @@ class TlsFiles:
             raise TlsFileError(
                 f"{self._cert_file} was not issued by a CA in {self._ca_file}", remedy="add its CA to that file"
             )
-        start, end = chain[0].not_valid_before_utc, min(link.not_valid_after_utc for link in chain)
+        start = chain[0].not_valid_before_utc
+        end = min(link.not_valid_after_utc for link in chain)
         ca_end = max(ca.not_valid_after_utc for ca in issuers)
         if not start <= datetime.now(UTC) <= min(end, ca_end):
             raise TlsFileError(
@@ -165,7 +172,8 @@ class TlsFiles:
             raise TlsFileError(f"{self._key_file} is not the key of {self._cert_file}", remedy=remedy)
 
     def _check_role(self, certificate: x509.Certificate) -> None:
-        if (role := self._role) is None:
+        role = self._role
+        if role is None:
             return
         remedy = f"use the {role}'s certificate (see SECURITY.md)"
         if [name.value for name in certificate.subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)] != [role]:

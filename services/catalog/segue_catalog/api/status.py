@@ -24,7 +24,8 @@ RETRY_AFTER_S = 1.0
 @contextmanager
 def rpc_scope(metrics: CatalogMetrics, method: str) -> Iterator[None]:
     """Time the handling of one call, and raise `EtcdError` and `StoreError` as a `ServiceError`."""
-    started, code = time.monotonic(), grpc.StatusCode.OK
+    started = time.monotonic()
+    code = grpc.StatusCode.OK
     try:
         yield
     except (EtcdError, StoreError) as error:

@@ -116,7 +116,8 @@ class Ledger:
 
     async def scan(self, owner: str = "", *, first: str = "") -> AsyncIterator[tuple[str, Sequence[KeyValue]]]:
         """Yield the owner id and the entries of one tenant, or of all from the owner id `first` on."""
-        start, end = self._keys.ledger(owner or first), prefix_end(self._keys.ledger(owner))
+        start = self._keys.ledger(owner or first)
+        end = prefix_end(self._keys.ledger(owner))
         while start < end:
             (page,) = (await self._etcd.read([GetRange(start, end, _ENTRIES_PER_PAGE)])).reads
             entries = {name: tuple(own) for name, own in groupby(page, lambda kv: self._keys.split(kv.key)[2])}
@@ -135,12 +136,14 @@ class Ledger:
         compare: list[Unchanged] = []
         writes: list[Put | Delete] = []
         async for tenant, entries in self.scan(owner):
-            if total := _sum(entries):
+            total = _sum(entries)
+            if total:
                 usage[tenant] = total
             for batch in batched(entries, MAX_OPERATIONS - 1) if merge and len(entries) > 1 else ():
                 if len(writes) + len(batch) >= MAX_OPERATIONS:
                     await self._etcd.transact(compare=compare, success=writes)
-                    compare, writes = [], []
+                    compare = []
+                    writes = []
                 compare += (Unchanged(entry.key, entry.mod_revision) for entry in batch)
                 writes += [*(Delete(entry.key) for entry in batch), *self.writes({tenant: _sum(batch)})]
         if writes:

@@ -20,12 +20,14 @@ async def list_chunks(records: ChunkRecords, request: chunks_pb2.ListChunksReque
 
     A page token is the owner id and the hash of the last chunk read, so any catalog process can continue a listing.
     """
-    token, hash_prefix = request.page_token, request.hash_prefix
+    token = request.page_token
+    hash_prefix = request.hash_prefix
     check_filters(request.fingerprint, request.owner, hash_prefix)
     check_at_most("page_size", request.page_size, MAX_CHUNKS_PER_PAGE)
     if not (_PAGE_TOKEN.fullmatch(token) and (not token or token.startswith(request.owner))):
         raise InvalidRequestError("page_token", token, "expected next_page_token of a call with the same filters")
-    response, remaining = chunks_pb2.ListChunksResponse(), request.page_size or MAX_CHUNKS_PER_PAGE
+    response = chunks_pb2.ListChunksResponse()
+    remaining = request.page_size or MAX_CHUNKS_PER_PAGE
     tenants = 0
     async for owner, _ in records.ledger.scan(request.owner, first=token[: 2 * OWNER_BYTES]):
         start = max(records.keys.chunk(owner, hash_prefix.ljust(64, "0")), records.keys.chunk(token) + b"\0")
@@ -39,7 +41,8 @@ async def list_chunks(records: ChunkRecords, request: chunks_pb2.ListChunksReque
                 if not remaining:
                     response.next_page_token = owner + record.hash
                     return response
-        if (tenants := tenants + 1) == _MAX_TENANTS_PER_PAGE:
+        tenants = tenants + 1
+        if tenants == _MAX_TENANTS_PER_PAGE:
             response.next_page_token = owner + "f" * 64
             break
     return response

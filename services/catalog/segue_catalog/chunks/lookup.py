@@ -48,7 +48,8 @@ class PrefixLookup:
 
     async def longest_prefix(self, request: chunks_pb2.LookupRequest) -> chunks_pb2.LookupResponse:
         """Return the stored chunks and tail, with the oldest etcd revision at which any of them was read."""
-        fingerprint, start = request.fingerprint, request.start
+        fingerprint = request.fingerprint
+        start = request.start
         check_hex("fingerprint", fingerprint)
         try:
             chunking = (await self._models.model(fingerprint)).chunking
@@ -63,11 +64,13 @@ class PrefixLookup:
             raise InvalidRequestError("tokens", f"{len(request.tokens)} ids", str(error)) from None
 
         response = chunks_pb2.LookupResponse()
-        batch_size, gap = _FIRST_READ_CHUNKS, False
+        batch_size = _FIRST_READ_CHUNKS
+        gap = False
         while not gap and (nodes := list(islice(chain, batch_size))):
             records = await self._read(owner, [node.hash for node in nodes], response)
             for node, record in zip(nodes, records, strict=True):
-                if gap := not self._matches(node, record):
+                gap = not self._matches(node, record)
+                if gap:
                     break
                 record.describe(self._records.bucket, response.entries.add().chunk)
                 parent = node.hash
@@ -109,7 +112,8 @@ def _checked_origin(request: chunks_pb2.LookupRequest, chunking: Chunking) -> tu
 
     The existence of `after` is not checked, because a wrong value only leads to an empty result.
     """
-    after, start = request.after, request.start
+    after = request.after
+    start = request.start
     check_at_most("tokens", len(request.tokens), MAX_TOKENS)
     if start % chunking.chunk_tokens:
         raise InvalidRequestError("start", start, f"expected a multiple of {chunking.chunk_tokens}")

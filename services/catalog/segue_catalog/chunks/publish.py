@@ -99,7 +99,8 @@ class Publisher:
             return chunks_pb2.PublishResponse()
         self._records.budget.check_room()
         model = await self._models.model(request.fingerprint)
-        groups, chunking = [group.name for group in model.groups], model.chunking
+        groups = [group.name for group in model.groups]
+        chunking = model.chunking
         for chunk in request.chunks:
             _check_chunk(chunk, chunking)
             _check_receipts(request.fingerprint, chunk, groups, self._store.config.bucket)
@@ -198,7 +199,9 @@ class _PublishCall:
         found = (await self._records.etcd.read([Get(key) for key in (*rounds.values(), *chunk_keys)])).by_key()
         self._rounds = {owner: Unchanged.since_read(key, found.get(key)) for owner, key in rounds.items()}
         self._read = {key: Record.decode(key, found.get(key)) for key in chunk_keys}
-        self._changed, self._new_objects, self.unused_keys = {}, [], []
+        self._changed = {}
+        self._new_objects = []
+        self.unused_keys = []
 
     def _record(self, chunk: chunks_pb2.Chunk) -> Record:
         return self._read[self._records.keys.chunk(chunk.owner, chunk.hash)]
@@ -228,12 +231,14 @@ class _PublishCall:
         """Remove the recorded objects that are lost, so that this call's receipts can replace them."""
         offered: dict[bytes, list[chunks_pb2.StoredObject]] = defaultdict(list)
         for chunk in self._chunks:
-            if (record := self._record(chunk)).published:
+            record = self._record(chunk)
+            if record.published:
                 offered[record.key] += (stored_object(receipt, receipt.size) for receipt in chunk.receipts)
 
         async def drop(record: Record) -> None:
             others = (stored for stored in record.chunk.objects if not has_object(offered[record.key], stored))
-            if lost := await self._lost(record, others):
+            lost = await self._lost(record, others)
+            if lost:
                 self.unused_keys += map(record.object_key, lost)
                 # Verifying the offered objects as if they were new keeps a catalog that is pointed at the wrong
                 # store from dropping good receipts.
@@ -265,7 +270,8 @@ class _PublishCall:
                 self._new_objects.append((record, receipt))
             elif not has_object(chunk.objects, offered):
                 self.unused_keys.append(receipt.key)
-        if missing := self._required_groups.difference(stored.group for stored in chunk.objects):
+        missing = self._required_groups.difference(stored.group for stored in chunk.objects)
+        if missing:
             raise MissingGroupError(requested.hash, sorted(missing))
 
     def _create(self, record: Record, requested: chunks_pb2.Chunk) -> None:
@@ -277,8 +283,11 @@ class _PublishCall:
             if parent.revision <= self._rounds[requested.owner].mod_revision:
                 self._changed[parent.key] = parent
         chunk = record.chunk
-        chunk.fingerprint, chunk.parent = chunk.fingerprint or self._fingerprint, bytes.fromhex(requested.parent)
-        chunk.start, chunk.end, chunk.tail = requested.start, requested.end, requested.tail
+        chunk.fingerprint = chunk.fingerprint or self._fingerprint
+        chunk.parent = bytes.fromhex(requested.parent)
+        chunk.start = requested.start
+        chunk.end = requested.end
+        chunk.tail = requested.tail
         chunk.created_ms = self._now_ms
 
     async def _verify_object(self, record: Record, receipt: chunks_pb2.Receipt) -> None:
@@ -294,7 +303,9 @@ def _check_chunk(chunk: chunks_pb2.Chunk, chunking: Chunking) -> None:
     check_hex("hash", chunk.hash)
     check_hex("parent", chunk.parent)
     check_owner(chunk.owner)
-    length, full, step = chunk.end - chunk.start, chunking.chunk_tokens, chunking.tail_tokens
+    length = chunk.end - chunk.start
+    full = chunking.chunk_tokens
+    step = chunking.tail_tokens
     if chunk.start % full or not 0 < length <= full or length % step:
         raise InvalidRequestError(
             "start, end",

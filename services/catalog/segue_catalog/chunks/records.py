@@ -111,11 +111,16 @@ class Record:
     def describe(self, bucket: str, message: chunks_pb2.Chunk) -> None:
         """Fill in the form of a published chunk that clients get."""
         chunk = self.chunk
-        message.hash, message.parent, message.owner = self.hash, chunk.parent.hex(), self.owner
-        message.start, message.end, message.tail = chunk.start, chunk.end, chunk.tail
+        message.hash = self.hash
+        message.parent = chunk.parent.hex()
+        message.owner = self.owner
+        message.start = chunk.start
+        message.end = chunk.end
+        message.tail = chunk.tail
         message.created_ms = chunk.created_ms
         for stored in chunk.objects:
-            key, content_id = self.object_key(stored), stored.content_id.hex()
+            key = self.object_key(stored)
+            content_id = stored.content_id.hex()
             message.receipts.add(group=stored.group, bucket=bucket, key=key, size=stored.size, content_id=content_id)
 
 
@@ -169,7 +174,8 @@ class ChunkRecords:
         chunks = (await self.ledger.read(owner)).get(owner, Usage()).chunks
         num_ranges = max(1, chunks * 5 // (4 * _SCAN_PAGE_SIZE))
         bounds = [prefix + ((index << 32) // num_ranges).to_bytes(4) for index in range(1, num_ranges)]
-        start, end = max(start, prefix), end or prefix_end(prefix)
+        start = max(start, prefix)
+        end = end or prefix_end(prefix)
         for stop in (*(bound for bound in bounds if bound < end), end):
             while start < stop:
                 (page,) = (await self.etcd.read([GetRange(start, stop, _SCAN_PAGE_SIZE)])).reads
@@ -206,7 +212,8 @@ class ChunkRecords:
             growth: dict[str, Usage] = defaultdict(Usage)
             for record in await self.read(batch):
                 before = record.usage
-                if (result := change(record)) is not None:
+                result = change(record)
+                if result is not None:
                     changed.append((record, result))
                     growth[record.owner] += record.usage - before
             if dry_run or not changed:

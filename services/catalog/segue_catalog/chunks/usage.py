@@ -44,18 +44,20 @@ class UsageRecorder:
 
     async def record(self, request: chunks_pb2.RecordUseRequest) -> chunks_pb2.RecordUseResponse:
         check_at_most("uses", len(request.uses), MAX_USES_PER_CALL)
-        chunk_key, searches = self._records.keys.chunk, [_first_search(use) for use in request.uses]
+        chunk_key = self._records.keys.chunk
+        searches = [_first_search(use) for use in request.uses]
         while active := [search for search in searches if search.low < search.high]:
             probes = [chunk_key(search.use.owner, search.short_hash(search.probe)) for search in active]
             for search, record in zip(active, await self._records.read(probes), strict=True):
                 search.narrow(record.published)
         ends = {chunk_key(search.use.owner, search.short_hash(search.low)) for search in searches if search.low}
         await self._records.update(sorted(ends), self._mark_used)
-        if prompt_ends := {
+        prompt_ends = {
             chunk_key(search.use.owner, search.short_hash(search.use.prompt_chunks))
             for search in searches
             if 0 < search.use.prompt_chunks <= search.low
-        }:
+        }
+        if prompt_ends:
             await self._records.update(sorted(prompt_ends), _mark_prompt_end)
         return chunks_pb2.RecordUseResponse()
 

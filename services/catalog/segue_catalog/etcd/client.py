@@ -224,7 +224,8 @@ class EtcdClient:
 
         etcd's work grows with the square of the number of pages, so this suits up to some ten thousand keys.
         """
-        start, end = prefix, prefix_end(prefix)
+        start = prefix
+        end = prefix_end(prefix)
         while True:
             (page,) = (await self.read([GetRange(start, end, page_size)])).reads
             if page:

@@ -65,7 +65,8 @@ def token_is_stale(error: grpc.aio.AioRpcError) -> bool:
 
 def from_rpc_error(error: grpc.aio.AioRpcError, endpoint: str) -> EtcdError:
     """Return the most specific `EtcdError` for a failed call to `endpoint`."""
-    code, details = error.code(), error.details() or ""
+    code = error.code()
+    details = error.details() or ""
     reason = f"{code.name}: {details}"
     if "space exceeded" in details:
         return EtcdFullError(endpoint, reason)

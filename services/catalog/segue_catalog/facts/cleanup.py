@@ -51,7 +51,8 @@ class Cleanup:
                 await self._read_rules(version)
         if known_version:
             return self._rules
-        rules, age_s = copy.deepcopy(self._rules), 0
+        rules = copy.deepcopy(self._rules)
+        age_s = 0
         # Each purge is at least as old as the next one, which bounds the reads of leases.
         for purge, lease in zip_longest(rules.purges, self._age_leases[:_MAX_AGE_READS]):
             if lease is not None:
@@ -66,7 +67,8 @@ class Cleanup:
         purges = [cleanup_pb2.PurgeRecord.FromString(kv.value) for kv in stored]
         for purge in purges:
             rules.purges.add(owner=purge.owner, serial=purge.serial)
-        self._rules, self._age_leases = rules, [purge.lease for purge in purges]
+        self._rules = rules
+        self._age_leases = [purge.lease for purge in purges]
 
     async def order_purge(self, owner: str) -> None:
         """Record a new purge, which the workers then carry out."""
@@ -104,10 +106,12 @@ class Cleanup:
         pending = []
         unused = dict(by_key)
         for endpoint in await read_serving_workers(self._etcd, keys):
-            worker, volume_id = endpoint.worker, endpoint.volume_id
+            worker = endpoint.worker
+            volume_id = endpoint.volume_id
             key = keys.confirmation(worker, volume_id)
             unused.pop(key, None)  # Another worker may have taken over the volume, so `by_key` keeps it.
-            if found := reason(by_key.get(key)):
+            found = reason(by_key.get(key))
+            if found:
                 pending.append(maintenance_pb2.PendingPurge(worker=worker, volume_id=volume_id, reason=found))
         # A stopped worker without a volume has lost its cache, or loses it with its ephemeral directory.
         down = maintenance_pb2.PENDING_REASON_WORKER_DOWN

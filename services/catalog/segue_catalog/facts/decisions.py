@@ -176,7 +176,8 @@ class DecisionLog:
                 matches = await gather(self._search_batch(member, query) for member in group)
                 for found in zip(group, matches, strict=True):
                     yield found
-                group, group_records = [], 0
+                group = []
+                group_records = 0
 
     async def _search_batch(
         self, entry: KeyValue, query: decisions_pb2.ListDecisionsRequest

@@ -107,7 +107,8 @@ class Holders:
 
     async def release(self, holder: str) -> None:
         """End a lease, unless it has ended already."""
-        if stored := await self._etcd.get(self._lease_key(holder)):
+        stored = await self._etcd.get(self._lease_key(holder))
+        if stored:
             with suppress(EtcdLeaseError):
                 await self._etcd.revoke_lease(stored.lease)
 
@@ -118,7 +119,8 @@ class Holders:
             BackgroundLeaseLostError: If its holder has no lease.
             BackgroundConflictError: If it has a record already, or was deleted.
         """
-        lease_key, puts = self._lease_key(response.holder), self._puts(response)
+        lease_key = self._lease_key(response.holder)
+        puts = self._puts(response)
         compare: list[Comparison] = [Exists(lease_key), *(Unchanged(put.key, 0) for put in puts)]
         result = await self._etcd.transact(compare=compare, success=puts, failure=[Get(lease_key)])
         if not result.succeeded:
@@ -138,7 +140,8 @@ class Holders:
         if not result.succeeded:
             raise BackgroundLeaseLostError
         leases, pointers, records = result.reads
-        live, by_holder = {last_part(kv.key) for kv in leases}, {last_part(kv.key): kv for kv in pointers}
+        live = {last_part(kv.key) for kv in leases}
+        by_holder = {last_part(kv.key): kv for kv in pointers}
         return Holding(by_holder[holder], records), [kv for name, kv in by_holder.items() if name not in live]
 
     async def read_expired(self, pointer: KeyValue) -> Holding:

@@ -187,7 +187,8 @@ class ModelRegistry:
                 by_fingerprint[fingerprint].append(endpoint)
         response = registration_pb2.ListModelsResponse()
         for kv in names:
-            name, fingerprints = kv.key.removeprefix(keys.names).decode(), json.loads(kv.value)
+            name = kv.key.removeprefix(keys.names).decode()
+            fingerprints = json.loads(kv.value)
             able = [endpoint for fingerprint in fingerprints for endpoint in by_fingerprint[fingerprint]]
             own = [endpoint for endpoint in able if name in endpoint.names]
             if not own and (last := kept.get(keys.bundle(name))) and set(last.models) & set(fingerprints):

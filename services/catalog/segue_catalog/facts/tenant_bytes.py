@@ -83,7 +83,8 @@ class TenantBytes:
 
     def __init__(self, etcd: EtcdClient, keys: Keys, prefix: bytes) -> None:
         self._etcd = etcd
-        self._keys, self._prefix = keys, prefix
+        self._keys = keys
+        self._prefix = prefix
         self._accounts: LRUCache[str, _Account] = LRUCache(_MAX_ACCOUNTS)
         self._paused_until = 0.0
 
@@ -116,7 +117,9 @@ class TenantBytes:
 
     async def _sync(self, owner: str, account: _Account) -> None:
         """Record this process's changes and read the others'. What cannot be recorded is left for the next call."""
-        key, calls, change = self._prefix + owner.encode(), account.calls, account.own - account.recorded
+        key = self._prefix + owner.encode()
+        calls = account.calls
+        change = account.own - account.recorded
         try:
             stored = await self._etcd.get(key)
             for _attempt in range(_MAX_ATTEMPTS):

@@ -67,7 +67,8 @@ class WorkerRegistrar:
     async def _try_register(
         self, request: registration_pb2.RegisterRequest, lease: int, serving_lease: int, ttl_s: int
     ) -> registration_pb2.RegisterResponse | None:
-        keys, worker = self._keys, request.endpoint.worker
+        keys = self._keys
+        worker = request.endpoint.worker
         fingerprints = [model.fingerprint for model in request.models]
         fingerprints_by_name: dict[str, list[str]] = {}
         for name, fingerprint in zip(request.names, fingerprints, strict=True):
@@ -120,7 +121,9 @@ class WorkerRegistrar:
         Raises:
             NotRegisteredError: If the lease has expired or no longer holds the endpoint.
         """
-        worker, epoch, lease = request.worker, request.epoch, request.lease_id
+        worker = request.worker
+        epoch = request.epoch
+        lease = request.lease_id
         _check_process(worker, epoch)
         ttl_s = await self._etcd.extend_lease(lease)
         keys = self._keys
@@ -178,7 +181,8 @@ class WorkerRegistrar:
         writes = []
         for name in endpoint.names:
             serving = (other for other in preferred if other.bundle and name in other.names)
-            if (source := max(serving, key=lambda other: other.epoch, default=endpoint)).bundle:
+            source = max(serving, key=lambda other: other.epoch, default=endpoint)
+            if source.bundle:
                 writes.append(Put(self._keys.bundle(name), bundle_value(source)))
         return writes
 
@@ -202,7 +206,9 @@ def _check_process(worker: str, epoch: int) -> None:
 
 
 def _check_registration(request: registration_pb2.RegisterRequest) -> None:
-    endpoint, models, names = request.endpoint, request.models, request.names
+    endpoint = request.endpoint
+    models = request.models
+    names = request.names
     check_worker_id(endpoint.worker)
     if not _is_address(endpoint.address):
         raise InvalidRequestError("address", endpoint.address, "expected host:port or [v6]:port")

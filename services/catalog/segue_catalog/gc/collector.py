@@ -69,7 +69,8 @@ class Collector:
         *,
         now_ms: Callable[[], int],
     ) -> None:
-        etcd, keys = records.etcd, records.keys
+        etcd = records.etcd
+        keys = records.keys
         self._records = records
         self._store = store
         self._metrics = metrics
@@ -157,7 +158,8 @@ class Collector:
             self._listing_pause_ms = range(run.now_ms, run.now_ms + hours * MS_PER_HOUR)
 
     async def _remove_expired_chunks(self, run: Run) -> Phase:
-        overrides, remover = await self._retentions.read_overrides(), Remover(run)
+        overrides = await self._retentions.read_overrides()
+        remover = Remover(run)
         for owner in await run.records.ledger.read():
             limits = overrides.get(owner, self._retentions.default)
             revision, expired = await remover.scan(owner, partial(_find_expired, limits, run.now_ms))
@@ -221,7 +223,8 @@ class Collector:
     async def repair(self, request: maintenance_pb2.RepairRequest) -> AsyncGenerator[maintenance_pb2.RepairResponse]:
         """Remove chunks whose objects are missing or corrupt, together with their descendants."""
         check_filters(request.fingerprint, request.owner)
-        run, corrupt_keys = await self._start_run(request.dry_run), frozenset(request.corrupt_keys)
+        run = await self._start_run(request.dry_run)
+        corrupt_keys = frozenset(request.corrupt_keys)
         for owner in await run.records.ledger.read(request.owner):
             async for phase, missing in repair_tenant(run, owner, request.fingerprint, corrupt_keys):
                 yield maintenance_pb2.RepairResponse(

@@ -41,7 +41,8 @@ def fair_cuts(amounts: Mapping[str, int], limit: int) -> dict[str, int]:
         if amount * remaining > limit:
             level = limit // remaining
             return {owner: amount - level for owner, amount in amounts.items() if amount > level}
-        limit, remaining = limit - amount, remaining - 1
+        limit = limit - amount
+        remaining = remaining - 1
     return {}
 
 
@@ -67,7 +68,9 @@ class Evictor:
 
     async def evict(self, run: Run) -> Phase:
         """Evict what is over the budget now, from at most `_MAX_TENANTS_PER_PASS` tenants."""
-        usage, budget, remover = await run.records.ledger.read(), run.records.budget, Remover(run)
+        usage = await run.records.ledger.read()
+        budget = run.records.budget
+        remover = Remover(run)
         budget.set_total(sum(usage.values(), Usage()))
         if budget.ratio <= 1:
             return
@@ -90,7 +93,8 @@ class Evictor:
         self, run: Run, remover: Remover, owner: str, resource: _Resource, level: int, excess: int
     ) -> Phase:
         # A plan is out of the cache while it is in use, so that no other run shares it.
-        plan, excess_at_scan = self._plans.pop(owner, None), None
+        plan = self._plans.pop(owner, None)
+        excess_at_scan = None
         while excess > 0:
             if plan is None or not len(plan.ids):
                 if excess == excess_at_scan or (run.dry_run and plan is not None):

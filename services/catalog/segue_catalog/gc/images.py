@@ -24,7 +24,8 @@ from segue_catalog.images import HOLD_PERIOD_MS, HOLDS, MIN_COUNTED_BYTES, UNSTO
 
 _KEY = re.compile(rf"{IMAGES_PREFIX}[0-9a-f]{{32}}/[0-9a-f]{{{2 * DIGEST_BYTES}}}({HOLDS}[0-9]+)?")
 # These are shares of `unstored_image_bytes`. Uploads go on during an eviction, which is rare because it lists twice.
-_EVICTION_START, _EVICTION_TARGET = 0.75, 0.5
+_EVICTION_START = 0.75
+_EVICTION_TARGET = 0.5
 
 
 async def remove_images(run: Run, response_periods: Mapping[str, Set[int]] | None, held_bytes: Counter[str]) -> Phase:
@@ -59,10 +60,12 @@ async def evict_images(run: Run) -> Phase:
         survey = _Sweep(run, owner, cutoff_ms=0)
         async for _ in survey.remove():
             yield
-        excess, cutoff_ms = survey.unstored_bytes.total() - _EVICTION_TARGET * limit, 0
+        excess = survey.unstored_bytes.total() - _EVICTION_TARGET * limit
+        cutoff_ms = 0
         for uploaded_ms, size in sorted(survey.unstored_bytes.items()):
             if excess > 0:
-                excess, cutoff_ms = excess - size, uploaded_ms
+                excess = excess - size
+                cutoff_ms = uploaded_ms
         if cutoff_ms:  # The second listing spares the images that have gained a hold since the first.
             async for _ in _Sweep(run, owner, cutoff_ms).remove():
                 yield
@@ -101,7 +104,8 @@ class _Sweep:
     unstored_bytes: Counter[int] = field(default_factory=Counter)
 
     async def remove(self) -> Phase:
-        run, key = self.run, self.run.keys.image_counts + self.owner.encode()
+        run = self.run
+        key = self.run.keys.image_counts + self.owner.encode()
         before = Count.decode(await run.etcd.get(key))
         async for page in self._list():
             due = [listed for _, group in groupby(page, _image_of) for listed in self._judge(list(group))]

@@ -34,7 +34,8 @@ async def remove_unused_bundles(run: Run) -> Phase:
     listed = [item.key async for page in run.store.list(BUNDLES_PREFIX) for item in page]
     unused = {key.removeprefix(BUNDLES_PREFIX) for key in listed if _BUNDLE_KEY.fullmatch(key)} - used
     for digest in sorted(unused | marks.keys()):
-        key, mark = run.keys.unused_bundle(digest), marks.get(digest)
+        key = run.keys.unused_bundle(digest)
+        mark = marks.get(digest)
         unchanged = [Unchanged.since_read(key, mark)]
         if mark is None:
             await run.write(unchanged, [Put(key, encode_json(run.now_ms))])

@@ -37,7 +37,8 @@ class OrphanSearch:
 
     async def remove(self, run: Run) -> Phase:
         """Remove the orphans that are too old to be published any more."""
-        remover, listed_objects = Remover(run), 0
+        remover = Remover(run)
+        listed_objects = 0
         async with aclosing(run.store.list(CHUNK_OBJECTS_PREFIX, self.cursor or None)) as pages:
             async for page in pages:
                 run.totals.objects_examined += len(page)
@@ -47,7 +48,8 @@ class OrphanSearch:
                 await run.require_ownership()
                 await remover.discard(sizes, maintenance_pb2.COLLECT_REASON_ORPHANED)
                 await remover.flush()
-                self.cursor, listed_objects = page[-1].key, listed_objects + len(page)
+                self.cursor = page[-1].key
+                listed_objects = listed_objects + len(page)
                 yield
                 if self.max_objects is not None and listed_objects >= self.max_objects:
                     return
@@ -104,8 +106,11 @@ async def _abort(run: Run, upload: Upload) -> None:
         await run.store.abort(upload)
     run.totals.uploads_aborted += 1
     item = maintenance_pb2.Collected(reason=maintenance_pb2.COLLECT_REASON_UNFINISHED_UPLOAD, key=upload.key)
-    if key := _parse_chunk_key(run, upload.key):
-        item.fingerprint, item.owner, item.hash = key.fingerprint, key.owner, key.hash
+    key = _parse_chunk_key(run, upload.key)
+    if key:
+        item.fingerprint = key.fingerprint
+        item.owner = key.owner
+        item.hash = key.hash
     run.report(item)
 
 

@@ -53,7 +53,8 @@ class BucketOwnership:
         if in_bucket is not None or (in_etcd is None and await self._has_data()):
             return self._compare(in_bucket, in_etcd)
         await self._etcd.transact(compare=[Unchanged(self._key, 0)], success=[Put(self._key, _new_marker())])
-        if in_etcd := await self._etcd.get(self._key):
+        in_etcd = await self._etcd.get(self._key)
+        if in_etcd:
             await self._store.put_if_absent(MARKER_KEY, in_etcd.value)
         self._saved_state = None
         return await self.require()
@@ -70,7 +71,8 @@ class BucketOwnership:
         # Everything is read before the claim, so that an etcd that is lost just now cannot overwrite the copy.
         state = (await self._etcd.read(reads)).reads
         registry = [kv for kvs in state[1:] for kv in kvs]
-        if is_changed := state != self._saved_state:
+        is_changed = state != self._saved_state
+        if is_changed:
             registry += [kv async for page in self._etcd.scan(keys.retentions) for kv in page]
         marker = await self.claim()
         if advance or is_changed:

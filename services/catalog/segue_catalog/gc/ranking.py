@@ -47,9 +47,14 @@ class ChunkForest:
 
     def __init__(self) -> None:
         self.size = 0
-        self._ids, self._parent_ids, self._starts = array("Q"), array("Q"), array("I")
-        self._created_ms, self._used_ms, self._window_bytes = array("q"), array("q"), array("q")
-        self._ends_prompt, self._window_chunks = array("b"), array("I")
+        self._ids = array("Q")
+        self._parent_ids = array("Q")
+        self._starts = array("I")
+        self._created_ms = array("q")
+        self._used_ms = array("q")
+        self._window_bytes = array("q")
+        self._ends_prompt = array("b")
+        self._window_chunks = array("I")
 
     def __len__(self) -> int:
         return len(self._ids)
@@ -91,11 +96,13 @@ class ChunkForest:
         A window is superseded if as many follow it as two turns leave, unless it ends one of the last two prompts or is
         the last one of a shared prefix. A window can span several chunks, each of which then counts as a part of one.
         """
-        window_bytes, spans = np.asarray(self._window_bytes), np.asarray(self._window_chunks, np.int32)
+        window_bytes = np.asarray(self._window_bytes)
+        spans = np.asarray(self._window_chunks, np.int32)
         has_window = spans > 0
         if not has_window.any():
             return np.empty(0, np.uint64), 0
-        parts, ends_prompt = has_window / np.maximum(1, spans), np.asarray(self._ends_prompt, np.bool_)
+        parts = has_window / np.maximum(1, spans)
+        ends_prompt = np.asarray(self._ends_prompt, np.bool_)
         windows_below = self._sum_below(parts)
         is_needed = self._is_shared_end(windows_below + parts >= _WINDOWS_PER_TURN)
         is_needed |= ends_prompt & (self._sum_below(ends_prompt.astype(np.float64)) < _RECENT_TURNS)
@@ -121,8 +128,10 @@ class ChunkForest:
 
         A branch from before that time does not count. It is usually an answer that the next turn has rewritten.
         """
-        created_ms, children = np.asarray(self._created_ms), np.flatnonzero(self._parents >= 0)
-        parents, continuing = self._parents[children], children[has_whole_turn[children]]
+        created_ms = np.asarray(self._created_ms)
+        children = np.flatnonzero(self._parents >= 0)
+        parents = self._parents[children]
+        continuing = children[has_whole_turn[children]]
         continued_ms = np.full(len(self), np.iinfo(np.int64).max)
         np.minimum.at(continued_ms, self._parents[continuing], created_ms[continuing])
         branches = np.bincount(parents[created_ms[children] >= continued_ms[parents]], minlength=len(self))
@@ -132,7 +141,8 @@ class ChunkForest:
     @cached_property
     def _parents(self) -> NDArray[np.int32]:
         """The index of each chunk's parent, or -1 if it has none."""
-        ids, parent_ids = np.asarray(self._ids), np.asarray(self._parent_ids)
+        ids = np.asarray(self._ids)
+        parent_ids = np.asarray(self._parent_ids)
         by_id = np.argsort(ids, kind="stable").astype(np.int32)
         parents: NDArray[np.int32] = by_id[np.searchsorted(ids[by_id], parent_ids) % max(1, len(ids))]
         parents[ids[parents] != parent_ids] = -1

@@ -59,7 +59,8 @@ class Rebuild:
             BucketNotOwnedError: If the bucket would have to be adopted, and neither `adopt` nor a dry run is asked for.
             CacheFullError: If etcd has no room for the records.
         """
-        dry_run, is_owned = self._run.dry_run, True
+        dry_run = self._run.dry_run
+        is_owned = True
         try:
             await self._ownership.require()
         except BucketNotOwnedError:
@@ -76,7 +77,8 @@ class Rebuild:
             # Every usable object has a record now, so garbage collection may treat the rest as orphans.
             await self._ownership.adopt()
             is_owned = self._run.records.budget.owns_bucket = True
-        self._progress.owns_bucket, self._progress.done = is_owned, True
+        self._progress.owns_bucket = is_owned
+        self._progress.done = True
         yield self._take_progress()
 
     async def _list_chunks(self) -> AsyncGenerator[dict[bytes, _Objects]]:
@@ -122,16 +124,21 @@ class Rebuild:
         record: Record,
     ) -> bool | None:
         """Add a chunk's usable objects to its record. If a layer group has several, the first one is used."""
-        chunk, added = record.chunk, dict[str, ObjectKey]()
+        chunk = record.chunk
+        added = dict[str, ObjectKey]()
         for key, listed in _unrecorded(record, chunks[record.key]).items():
-            if (header := usable.get(key)) is None or key.group in added:
+            header = usable.get(key)
+            if header is None or key.group in added:
                 continue
             if not chunk.end:
                 chunk.fingerprint = chunk.fingerprint or bytes.fromhex(key.fingerprint)
-                chunk.parent, chunk.tail = bytes.fromhex(header.parent), header.is_tail
-                chunk.start, chunk.end = header.start, header.end
+                chunk.parent = bytes.fromhex(header.parent)
+                chunk.tail = header.is_tail
+                chunk.start = header.start
+                chunk.end = header.end
                 # The last use is unknown, and a guess that is too early would expire the chunk.
-                chunk.created_ms, chunk.used_ms = listed.modified_ms, self._run.now_ms
+                chunk.created_ms = listed.modified_ms
+                chunk.used_ms = self._run.now_ms
             if (chunk.fingerprint.hex(), chunk.parent.hex(), chunk.start) != (
                 key.fingerprint,
                 header.parent,
@@ -144,7 +151,8 @@ class Rebuild:
             added[key.group] = key
         if not added:
             return None
-        if missing := set(required[chunk.fingerprint.hex()]).difference(stored.group for stored in chunk.objects):
+        missing = set(required[chunk.fingerprint.hex()]).difference(stored.group for stored in chunk.objects)
+        if missing:
             detail = f"the chunk lacks full-attention group {', '.join(sorted(missing))}"
             rejected.update(dict.fromkeys((key.text for key in added.values()), ("incomplete", detail)))
             return None

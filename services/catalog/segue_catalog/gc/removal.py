@@ -57,10 +57,12 @@ class Remover:
 
     async def scan(self, owner: str, decide: Callable[[ChunkForest], T]) -> tuple[int, T]:
         """Begin a round and read a tenant's chunks. Return the round's revision, and what `decide` makes of them."""
-        run, records = self._run, self._records
+        run = self._run
+        records = self._records
         async with run.scan_lock:
             revision = await (records.etcd.revision() if run.dry_run else records.begin_round(owner))
-            forest, condemned = ChunkForest(), Usage()
+            forest = ChunkForest()
+            condemned = Usage()
             async for page in records.scan(owner):
                 run.totals.chunks_examined += len(page)
                 for kv in page:
@@ -105,7 +107,8 @@ class Remover:
         def condemn(record: Record) -> list[chunks_pb2.StoredObject] | None:
             return self._take(record, record.chunk.objects)
 
-        revision, is_empty = await self._records.etcd.revision(), True
+        revision = await self._records.etcd.revision()
+        is_empty = True
         async for page in self._records.scan(owner):
             is_empty = False
             self._run.totals.chunks_examined += len(page)
@@ -125,7 +128,8 @@ class Remover:
         misplaced: set[str] = set()
 
         def condemn(record: Record) -> list[chunks_pb2.StoredObject] | None:
-            chunk, unreferenced = record.chunk, []
+            chunk = record.chunk
+            unreferenced = []
             for key in by_owner[record.owner][record.key]:
                 chunk.fingerprint = chunk.fingerprint or bytes.fromhex(key.fingerprint)
                 stored = stored_object(key, sizes[key])
@@ -142,7 +146,8 @@ class Remover:
 
     async def flush(self) -> None:
         """Delete the condemned objects and erase them from their records. Any that the store refuses stay condemned."""
-        keys, self._condemned = list(self._condemned), {}
+        keys = list(self._condemned)
+        self._condemned = {}
         if not self._run.dry_run:
             await gather(map(self._delete, batched(keys, _RECORDS_PER_DELETION)), limit=_CONCURRENT_DELETIONS)
 
@@ -210,7 +215,8 @@ class Remover:
         """Note what was condemned, delete it once there is enough, and return the usage that it frees."""
         freed = Usage()
         for record, objects in written:
-            size, is_chunk = sum(stored.size for stored in objects), whole_chunks and not record.published
+            size = sum(stored.size for stored in objects)
+            is_chunk = whole_chunks and not record.published
             freed += Usage(size, is_chunk)
             item = partial(
                 maintenance_pb2.Collected,

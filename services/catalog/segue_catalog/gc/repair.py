@@ -28,7 +28,8 @@ async def repair_tenant(
 ) -> AsyncIterator[tuple[str, list[maintenance_pb2.MissingObject]]]:
     """Repair one tenant's chunks, of one model if `fingerprint` is set. Yield each step's phase and missing objects."""
     records = run.records
-    suspects, lost = array("Q"), array("Q")
+    suspects = array("Q")
+    lost = array("Q")
     async for page in records.scan(owner):
         for batch in batched(page, _RECORDS_PER_STEP):
             found = [Record.decode(kv.key, kv) for kv in batch]

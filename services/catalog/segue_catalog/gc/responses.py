@@ -50,7 +50,8 @@ async def remove_responses(run: Run, purged_owner: str = "") -> Phase:
         located = await holders.locate([] if purged_owner else [(match["owner"], match["id"]) for _, match in found])
         due = []
         for listed, match in found:
-            owner, response = match["owner"], (match["owner"], match["id"])
+            owner = match["owner"]
+            response = (match["owner"], match["id"])
             # The images of an expired response stay until the next run, since a request may have just inherited them.
             periods[owner].add(listed.modified_ms // HOLD_PERIOD_MS)
             unused = response not in located.journal_keys if match["spill"] else response in located.deleted
@@ -134,14 +135,17 @@ async def _replace_journal(
 ) -> None:
     """Delete a journal. If it is the holder's current one, first commit a copy with only the running responses."""
     unused = {key}
-    if pointer := await run.etcd.get(run.keys.journal(holder)):
-        if (current := pointer.value.decode()) == key:
+    pointer = await run.etcd.get(run.keys.journal(holder))
+    if pointer:
+        current = pointer.value.decode()
+        if current == key:
             responses = [(entry.owner, name) for name, entry in journal.entries.items()]
             running = (await Holders(run.etcd, run.keys).locate(responses)).journal_keys
             kept = background_pb2.Journal(entries={name: journal.entries[name] for _, name in running})
             unused.add(current := await journals.write(Holding(pointer, ()), kept))
         await run.write([Unchanged(pointer.key, pointer.mod_revision)], [Put(pointer.key, current.encode())])
         # Whichever write has won, the pointer has a new revision, so neither journal can be committed from now on.
-        if pointer := await run.etcd.get(pointer.key):
+        pointer = await run.etcd.get(pointer.key)
+        if pointer:
             unused.discard(pointer.value.decode())
     await journals.remove(unused)

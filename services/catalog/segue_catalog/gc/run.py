@@ -86,7 +86,8 @@ class Run:
 
     def take_reported(self) -> list[maintenance_pb2.Collected]:
         """Return the items reported since the previous call."""
-        items, self._unreported = self._unreported, []
+        items = self._unreported
+        self._unreported = []
         return items
 
     async def require_ownership(self) -> None:
@@ -105,7 +106,8 @@ class Run:
         except StoreError as error:
             if not error.undeleted_keys:
                 raise
-            self.failure, undeleted = error, error.undeleted_keys
+            self.failure = error
+            undeleted = error.undeleted_keys
         self.has_deleted |= len(undeleted) < len(object_keys)
         return undeleted
 

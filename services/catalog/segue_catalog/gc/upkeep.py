@@ -62,7 +62,8 @@ class Upkeep:
         self.ownership = ownership
         self._settings = settings
         self._records = records
-        self._etcd, self._budget = etcd, records.budget
+        self._etcd = etcd
+        self._budget = records.budget
         self._publisher = publisher
         self._collector = collector
         self._metrics = metrics
@@ -100,15 +101,19 @@ class Upkeep:
         is_due = time.monotonic() >= self._compacted_at + _COMPACTION_INTERVAL_S
         if self._settings.etcd_compaction and (has_grown or is_due):
             current = await self._etcd.revision()  # It is lower than before if etcd has been restored.
-            if revision := current if has_grown else min(self._revision_to_compact, current):
+            revision = current if has_grown else min(self._revision_to_compact, current)
+            if revision:
                 await self._etcd.compact(revision)
-            self._compacted_at, self._lowest_etcd_ratio, self._revision_to_compact = time.monotonic(), ratio, current
+            self._compacted_at = time.monotonic()
+            self._lowest_etcd_ratio = ratio
+            self._revision_to_compact = current
 
     async def measure_cache(self) -> None:
         """Read what all processes have stored, and how late the next collection is."""
         usage = await self._records.ledger.read(merge=self.lock.held.is_set())
         self._budget.set_total(sum(usage.values(), Usage()))
-        total, limit = self._budget.total, self._budget.limit
+        total = self._budget.total
+        limit = self._budget.limit
         self._metrics.budget_ratio.labels("bytes").set(total.bytes / limit.bytes)
         self._metrics.budget_ratio.labels("chunks").set(total.chunks / limit.chunks)
         self._metrics.collection_overdue.set(max(0.0, (await self._read_schedule())[0]))
@@ -124,12 +129,14 @@ class Upkeep:
             self._budget.owns_bucket = False
             self._collector.evictor.forget_plans()  # Their revisions mean nothing in another etcd.
         else:
-            self._budget.owns_bucket, self._marked_commits = True, commits
+            self._budget.owns_bucket = True
+            self._marked_commits = commits
         self._metrics.bucket_unowned.set(not self._budget.owns_bucket)
 
     async def discard_abandoned(self) -> None:
         """Delete the objects that workers have uploaded in vain."""
-        if keys := frozenset(self._publisher.abandoned):
+        keys = frozenset(self._publisher.abandoned)
+        if keys:
             await self._collector.discard(keys)
             self._publisher.abandoned -= keys
 

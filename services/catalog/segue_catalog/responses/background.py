@@ -63,7 +63,8 @@ class BackgroundResponses:
 
     async def renew_lease(self, request: pb.RenewBackgroundLeaseRequest) -> pb.RenewBackgroundLeaseResponse:
         if request.holder:
-            holder, ttl_s = request.holder, await self._holders.renew(request.holder)
+            holder = request.holder
+            ttl_s = await self._holders.renew(request.holder)
         else:
             holder, ttl_s = await self._holders.grant(self._lease_ttl_s)
         return pb.RenewBackgroundLeaseResponse(holder=holder, ttl_s=ttl_s)
@@ -74,7 +75,8 @@ class BackgroundResponses:
 
     async def start(self, request: pb.StartBackgroundRequest) -> pb.StartBackgroundResponse:
         """Store a response and then record its holder, or raise `QuotaExceededError` or `BackgroundConflictError`."""
-        owner, response_id = request.response.owner, request.response.id
+        owner = request.response.owner
+        response_id = request.response.id
         check_response_id(owner, response_id)
         check_text("tenant", request.tenant, _MAX_TENANT_BYTES)
         # etcd is read first, so that a request during an etcd outage leaves no object in the bucket.
@@ -98,7 +100,8 @@ class BackgroundResponses:
         """Store a holder's new output and claim responses for it, or raise `BackgroundConflictError`."""
         holding, expired = await self._holders.read(request.holder)
         previous = await self._read_own_journal(holding)
-        held, journal = {response.id: response for response in holding.responses}, pb.Journal()
+        held = {response.id: response for response in holding.responses}
+        journal = pb.Journal()
         _copy_entries(previous, list(held), journal)
         for output in request.outputs:
             if output.id in held:
@@ -110,7 +113,8 @@ class BackgroundResponses:
         )
         existing_spills = journals.spill_keys(previous) | journals.spill_keys(journal)
         claimed = None
-        if claim := await self._find_claim(expired, request, list(held.values())):
+        claim = await self._find_claim(expired, request, list(held.values()))
+        if claim:
             claimed, their_journal = claim
             held |= {response.id: response for response in claimed.responses}
             _copy_entries(their_journal, [response.id for response in claimed.responses], journal)
@@ -123,7 +127,8 @@ class BackgroundResponses:
 
     async def finish(self, request: pb.FinishBackgroundRequest) -> pb.FinishBackgroundResponse:
         """Store a finished response and remove its record. Nothing happens unless the caller holds it."""
-        owner, response_id = request.response.owner, request.response.id
+        owner = request.response.owner
+        response_id = request.response.id
         check_response_id(owner, response_id)
         if await self._holders.holder_of(owner, response_id, caller=request.holder) == request.holder:
             await run_to_completion(self._finish(request))
@@ -141,7 +146,8 @@ class BackgroundResponses:
         located = await self._holders.locate([(position.owner, position.id) for position in request.positions])
         keys = list(set(located.journal_keys.values()))
         journal_by_key = dict(zip(keys, await gather(map(self._journals.read, keys)), strict=True))
-        reply, size = pb.ReadBackgroundResponse(), 0
+        reply = pb.ReadBackgroundResponse()
+        size = 0
         in_spills: list[tuple[pb.OutputPosition, pb.JournalEntry]] = []
         for position in request.positions:
             response = position.owner, position.id
@@ -161,12 +167,14 @@ class BackgroundResponses:
     async def _add_output(
         self, reply: pb.ReadBackgroundResponse, position: pb.OutputPosition, entry: pb.JournalEntry
     ) -> None:
-        if (output := await self._journals.read_output(entry, position.start)) is not None:
+        output = await self._journals.read_output(entry, position.start)
+        if output is not None:
             output.id = position.id
             reply.outputs.append(output)
 
     async def _read_own_journal(self, holding: Holding) -> pb.Journal:
-        if (journal := await self._journals.read(holding.journal_key)) is not None:
+        journal = await self._journals.read(holding.journal_key)
+        if journal is not None:
             return journal
         current, _ = await self._holders.read(holding.holder)
         if current.pointer == holding.pointer:  # The object is lost, so nothing can be appended to it.
@@ -184,7 +192,8 @@ class BackgroundResponses:
             await self._journals.remove_all_of(holding.holder)
             await self._holders.retire(holding)
         elif (holding := _choose_claims(holding, request, held)).records:
-            if (journal := await self._journals.read(holding.journal_key)) is not None:
+            journal = await self._journals.read(holding.journal_key)
+            if journal is not None:
                 return holding, journal
             # Starting these again could contradict the tokens that their readers have seen.
             if await self._holders.drop(holding):  # Otherwise another holder has claimed them and deleted the journal.
@@ -204,7 +213,8 @@ class BackgroundResponses:
             raise BackgroundConflictError
 
     async def _finish(self, request: pb.FinishBackgroundRequest) -> None:
-        owner, response_id = request.response.owner, request.response.id
+        owner = request.response.owner
+        response_id = request.response.id
         if request.response.body:
             await self._responses.replace(request.response)
         await self._holders.remove(request.holder, owner, response_id)

@@ -89,7 +89,8 @@ class JournalStore:
         """Return a journal, which the caller must not change. The empty key stands for an empty journal."""
         if not key:
             return Journal()
-        if (journal := self._cache.get(key)) is None and (content := await self._read(key)) is not None:
+        journal = self._cache.get(key)
+        if journal is None and (content := await self._read(key)) is not None:
             journal = self._cache[key] = Journal.FromString(content)
         return journal
 
@@ -107,7 +108,8 @@ class JournalStore:
         output = Output()
         output.CopyFrom(entry.recent)
         if start < output.start:
-            if (spilled := await self._read(entry.spill)) is None:
+            spilled = await self._read(entry.spill)
+            if spilled is None:
                 return None
             output.start, output.tokens = 0, spilled + output.tokens
         start = min(start, stored_tokens(output))
@@ -117,11 +119,14 @@ class JournalStore:
     async def spill(self, owner: str, response_id: str, entry: JournalEntry, now_ms: int) -> None:
         """Move an entry's recent tokens to a new spill, which also has those of the previous one."""
         entry.spilled_ms = now_ms
-        if (whole := await self.read_output(entry, 0)) is None:
+        whole = await self.read_output(entry, 0)
+        if whole is None:
             return
         key = spill_prefix(owner, response_id) + secrets.token_hex(8)
         await self._store.put(key, seal(whole.tokens))
-        entry.spill, entry.recent.start, entry.recent.tokens = key, stored_tokens(whole), b""
+        entry.spill = key
+        entry.recent.start = stored_tokens(whole)
+        entry.recent.tokens = b""
 
     async def remove(self, keys: Iterable[str]) -> None:
         """Delete journals and spills. Empty keys are skipped."""

@@ -99,7 +99,8 @@ class ResponseStore:
         sizes until the next collection.
         """
         key, data = await self._encode(request, replaced=True)
-        if previous := await self._store.stat(key):
+        previous = await self._store.stat(key)
+        if previous:
             await self._store.put(key, data)
             await self._bytes.add(request.owner, len(data) - previous.size)
 
@@ -141,7 +142,9 @@ class ResponseStore:
 
     async def _encode(self, request: responses_pb2.PutResponseRequest, *, replaced: bool = False) -> tuple[str, bytes]:
         """Return the key and the content of a response's object."""
-        key, body, job = response_key(request.owner, request.id), request.body, request.job
+        key = response_key(request.owner, request.id)
+        body = request.body
+        job = request.job
         check_at_most("size of body", len(body), MAX_BODY_BYTES)
         check_at_most("size of job", len(job), _MAX_JOB_BYTES)
         part = partial(responses_pb2.StoredResponse, key=key, stored_ms=self._now_ms(), replaced=replaced)
@@ -165,7 +168,9 @@ class ResponseStore:
         self, key: str, data: bytes, *, head_only: bool = False
     ) -> tuple[responses_pb2.GetResponseResponse, bool] | None:
         """Return an object's response and its `StoredResponse.replaced` flag, or None if it is corrupt or expired."""
-        reply, end, replaced = responses_pb2.GetResponseResponse(), _head_end(data), False
+        reply = responses_pb2.GetResponseResponse()
+        end = _head_end(data)
+        replaced = False
 
         def add_part(start: int, end: int) -> bool:
             nonlocal replaced
@@ -174,7 +179,8 @@ class ResponseStore:
                 log.warning("a stored response is corrupt and counts as missing", key=key)
                 return False
             reply.body += stored.body
-            reply.job, replaced = stored.job, stored.replaced
+            reply.job = stored.job
+            replaced = stored.replaced
             return self._now_ms() < stored.stored_ms + self._retention_ms
 
         is_valid = await _run(
@@ -199,7 +205,8 @@ def seal(content: bytes) -> bytes:
 
 def unseal(data: bytes) -> bytes | None:
     """Return the content of a sealed object, or None if it does not match its hash."""
-    digest, content = data[:_HASH_BYTES], data[_HASH_BYTES:]
+    digest = data[:_HASH_BYTES]
+    content = data[_HASH_BYTES:]
     return content if blake3(content).digest() == digest else None
 
 

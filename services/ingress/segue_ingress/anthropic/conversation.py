@@ -78,7 +78,8 @@ def _blocks(content: str | Sequence[T]) -> Sequence[T | TextBlock]:
 
 def _system_turn(content: str | Sequence[SystemBlock]) -> Iterator[Message]:
     texts = (block.text for block in _blocks(content))
-    if prompt := paragraphs(text.partition("\n")[2] if text.startswith(_BILLING_HEADER) else text for text in texts):
+    prompt = paragraphs(text.partition("\n")[2] if text.startswith(_BILLING_HEADER) else text for text in texts)
+    if prompt:
         yield Message("system", prompt)
 
 

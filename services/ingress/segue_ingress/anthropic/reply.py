@@ -85,7 +85,8 @@ class Reply:
     def _open(self, empty_block: Json) -> Iterator[Json]:
         if self._open_block is not empty_block:
             yield from self._close()
-            self._open_block, self._open_text = empty_block, io.StringIO()
+            self._open_block = empty_block
+            self._open_text = io.StringIO()
             yield {"type": "content_block_start", "index": len(self._closed_blocks), "content_block": empty_block}
 
     def _delta(self, kind: str, **fields: str) -> Json:
@@ -94,7 +95,8 @@ class Reply:
     def _close(self, *, cut_short: bool = False) -> Iterator[Json]:
         if self._open_block is None:
             return
-        block, text = dict(self._open_block), self._open_text.getvalue()
+        block = dict(self._open_block)
+        text = self._open_text.getvalue()
         if block["type"] == "text":
             block["text"] = text
         elif block["type"] == "tool_use":
@@ -147,7 +149,8 @@ def _tool_input(arguments: str, cut_short: bool) -> Json:
 
     Arguments that were cut short lose their last member. Others that are not a JSON object give no members.
     """
-    if (whole := _parse_object(arguments, allow_partial=False)) is not None:
+    whole = _parse_object(arguments, allow_partial=False)
+    if whole is not None:
         return whole
     members = _parse_object(arguments, allow_partial="trailing-strings") if cut_short else None
     return dict(list((members or {}).items())[:-1])

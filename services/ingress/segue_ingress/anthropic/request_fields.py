@@ -130,12 +130,15 @@ class PromptBody(Cacheable):
 
     def offered_tools(self) -> list[CustomTool]:
         """Return the client's tools, after the additions and removals in the messages."""
-        tools, is_offered = {tool.name: tool for tool in kept(self.tools)}, {}
+        tools = {tool.name: tool for tool in kept(self.tools)}
+        is_offered = {}
         for block in (block for m in self.messages if isinstance(m.content, list) for block in m.content):
             if not isinstance(block, ToolChangeBlock):
                 continue
-            if isinstance(tool := block.tool.definition, CustomTool):
-                tools[tool.name], is_offered[tool.name] = tool, True
+            tool = block.tool.definition
+            if isinstance(tool, CustomTool):
+                tools[tool.name] = tool
+                is_offered[tool.name] = True
             elif block.tool.type == "tool_reference":
                 is_offered[block.tool.name] = block.type == "tool_addition"
         return [tool for name, tool in tools.items() if is_offered.get(name, True)]

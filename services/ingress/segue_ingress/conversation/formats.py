@@ -155,7 +155,8 @@ def find_markers(*texts: str) -> list[str]:
 
 def _one_call_per_block(start: str, end: str, *, inside: str = "", between: str = "", **fields: object) -> CallFormat:
     """Describe a format that writes `start inside call inside end` for each call, with `between` between them."""
-    opening, closing = start + inside, inside + end
+    opening = start + inside
+    closing = inside + end
     blocks = CallFormat(
         start_marker=start, end_marker=end, opening=opening, separator=closing + between + opening, closing=closing
     )

@@ -31,7 +31,9 @@ def parse_json(text: str | bytes) -> Any:
 
 def _replace_lone_surrogates(raw: bytes) -> bytes:
     # Without escaped backslashes, every backslash begins an escape. `re.sub` would keep an object for each match.
-    masked, repaired, size = raw.replace(b"\\\\", b"__"), io.BytesIO(raw), _WINDOW_BYTES
+    masked = raw.replace(b"\\\\", b"__")
+    repaired = io.BytesIO(raw)
+    size = _WINDOW_BYTES
     ends = range(size, len(masked) + size, size)
     found = (m for end in ends for m in _LONE_SURROGATE.finditer(masked, end - size, end + 12) if m.start() < end)
     for match in islice(found, _MAX_REPLACEMENTS):

@@ -47,7 +47,8 @@ class ArgumentGrammar:
     def __init__(self, lark: LarkBuilder, notation: JsonArguments | TaggedArguments) -> None:
         self._lark = lark
         self._notation = notation
-        self._source, self._root = JsonSchema({}), Json()
+        self._source = JsonSchema({})
+        self._root = Json()
         self._tool_count = 0
         self._values: dict[tuple[str, bool, int], str | None] = {}
 
@@ -57,7 +58,8 @@ class ArgumentGrammar:
         Raises:
             ValueError: If no arguments can match, or if a strict schema has a keyword that cannot be enforced.
         """
-        self._source, self._root = source, prepare_parameters(source)
+        self._source = source
+        self._root = prepare_parameters(source)
         self._tool_count += 1
         match self._notation:
             case TaggedArguments() as tags:
@@ -129,7 +131,8 @@ class ArgumentGrammar:
         if key not in self._values:
             self._values[key] = name = f"v{len(self._values)}"  # The schema may refer to itself.
             options = [self._variant(raw_quote, variant) for variant in variants(schema, self._root)]
-            if expression := self._either(options):
+            expression = self._either(options)
+            if expression:
                 self._lark.define(name, expression)
             else:
                 self._values[key] = None
@@ -157,7 +160,8 @@ class ArgumentGrammar:
         return self._json(variant, python=False)
 
     def _items(self, raw_quote: str, variant: Variant) -> str | None:
-        least, most = max(variant.keyword("minItems"), default=0), min(variant.keyword("maxItems"), default=None)
+        least = max(variant.keyword("minItems"), default=0)
+        most = min(variant.keyword("maxItems"), default=None)
         items: list[str] = []  # those of a tuple's places, and then the one for all further places
         for index in range(variant.tuple_length + 1):
             if (most is not None and index >= most) or not (item := self._value(raw_quote, variant.item(index))):
@@ -193,14 +197,17 @@ class ArgumentGrammar:
         unenforced = [keyword for keyword in sorted(_UNENFORCED_KEYWORDS) if variant.keyword(keyword)]
         if unenforced and self._source.strict:
             raise ValueError(f"the model's format for tool calls does not support {unenforced[0]!r} in a strict tool")
-        runs, required = [], variant.required
+        runs = []
+        required = variant.required
         for name in names:
-            if expression := member(name, quote(name), variant.member(name)):
+            expression = member(name, quote(name), variant.member(name))
+            if expression:
                 runs.append(_Run(expression, name in required))
             elif name in required:
                 return None
         other_name = f"/{_PLAIN_KEY}/ & /.{{1,256}}/" + "".join(f" & ~{quote(name)}" for name in names)
-        if other := member(None, other_name, variant.member(None)):
+        other = member(None, other_name, variant.member(None))
+        if other:
             runs.append(_Run(f"{other} ({separator} {other})*", required=False))
         if not runs:
             return '""'
@@ -211,7 +218,8 @@ class ArgumentGrammar:
         """Join runs in halves, because a chain of rules for hundreds of properties would overflow the stack."""
         if len(runs) == 1:
             return runs[0]
-        left, right = self._join(runs[: len(runs) // 2], separator), self._join(runs[len(runs) // 2 :], separator)
+        left = self._join(runs[: len(runs) // 2], separator)
+        right = self._join(runs[len(runs) // 2 :], separator)
         last = right.expression if left.required else self._lark.rule(right.expression)
         expression = f"{left.expression} " + (f"{separator} {last}" if right.required else f"({separator} {last})?")
         if not left.required:
@@ -226,7 +234,8 @@ class ArgumentGrammar:
         parts += map(_search, variant.keyword("pattern"))
         formats = variant.keyword("format")
         parts += [self._lark.terminal(f"/{regex}/") for name, regex in STRING_FORMATS.items() if name in formats]
-        least, most = max(variant.keyword("minLength"), default=0), min(variant.keyword("maxLength"), default=None)
+        least = max(variant.keyword("minLength"), default=0)
+        most = min(variant.keyword("maxLength"), default=None)
         if least or most is not None:
             parts.append(f"/(?s:.{_repeat(least, most)})/")
         return " & ".join(parts)
@@ -259,7 +268,8 @@ def _string_regex(tags: TaggedArguments, *, holds_tags: bool) -> str:
         holds_tags: Whether the string may contain its own tags. That expression is too large to be intersected with a
             length or a pattern.
     """
-    name, closer = tags.opener[1:-1], tags.closer.replace("/", r"\/")
+    name = tags.opener[1:-1]
+    closer = tags.closer.replace("/", r"\/")
     if not (holds_tags and tags.tail.endswith("\n")):
         return rf"[^<]*(<([^<\/{name[0]}][^<]*|\/{_unless(name)}|{name[0]}{_unless(name[1:])})?)*"
     others = rf"(<([^<\/][^<]*|\/{_unless(f'{name}>')})?)*"

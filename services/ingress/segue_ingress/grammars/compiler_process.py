@@ -92,7 +92,8 @@ def _repair(plan: OutputPlan, check: Callable[[OutputPlan], str]) -> OutputPlan:
         def part(given: Any) -> OutputPlan:
             return OutputPlan(constraint=given) if name is None else calling({name: given})
 
-        if not (error := error_of(part(source))):
+        error = error_of(part(source))
+        if not error:
             return source
         if not isinstance(source, JsonSchema) or source.strict:
             raise _PartError(error, part(source))
@@ -101,9 +102,11 @@ def _repair(plan: OutputPlan, check: Callable[[OutputPlan], str]) -> OutputPlan:
             schema["additionalProperties"] = True  # The tool has lost its list of parameters, so it must take any.
         return JsonSchema(schema)
 
-    tools, named = dict(plan.tools), list(plan.tools.items())
+    tools = dict(plan.tools)
+    named = list(plan.tools.items())
     for start in range(0, len(named), _TOOLS_PER_CHECK):
-        if error_of(calling(batch := dict(named[start : start + _TOOLS_PER_CHECK]))):
+        batch = dict(named[start : start + _TOOLS_PER_CHECK])
+        if error_of(calling(batch)):
             tools |= {name: repaired(tool, name) for name, tool in batch.items()}
     constraint = None if plan.forced or plan.constraint is None else repaired(plan.constraint, None)
     return replace(plan, tools=tools, constraint=constraint)
@@ -143,7 +146,8 @@ def _try_out(matcher: LLMatcher) -> None:
             raise ValueError(f"it dictates more than {_MAX_FORCED_BYTES} bytes of output in a row")
         matcher.consume_tokens(list(forced))
         allowed = [byte for byte, bias in enumerate(matcher.compute_logit_bias()[:256]) if bias]
-        if error := matcher.get_error():
+        error = matcher.get_error()
+        if error:
             if not error.startswith("NoExtension"):
                 raise ValueError(error)
             if step == 0:

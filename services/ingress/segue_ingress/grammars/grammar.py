@@ -31,7 +31,8 @@ def build_grammar(plan: OutputPlan) -> str:
     Raises:
         ValueError: If a schema or constraint cannot be enforced.
     """
-    lark, spelling = LarkBuilder(plan.marker_ids, plan.textual_markers), plan.call_format
+    lark = LarkBuilder(plan.marker_ids, plan.textual_markers)
+    spelling = plan.call_format
     if not plan.fully_constrained:
         answers = [_messages(lark, plan) if spelling.channels else _text_and_calls(lark, plan)]
     else:
@@ -42,7 +43,8 @@ def build_grammar(plan: OutputPlan) -> str:
             content = lark.subgrammar(_content_grammar(plan.constraint))
             answers.append(f"{lark.spell(spelling.content_opening)} {content}")
     answer = lark.rule(" | ".join(answers))
-    if (markers := plan.reasoning) is None:
+    markers = plan.reasoning
+    if markers is None:
         return lark.serialize(answer)
     drafts = "" if spelling.channels else lark.text_with_tokens(markers.end)
     thought = lark.followed_by(lark.text_without(markers.end), markers.end)
@@ -58,8 +60,10 @@ def _text_and_calls(lark: LarkBuilder, plan: OutputPlan) -> str:
 
     Text must be able to follow calls, or else the model could not close a code fence around an example.
     """
-    spelling, start = plan.call_format, plan.call_format.start_marker
-    text, tokens = lark.text_without(start), lark.text_with_tokens(start)
+    spelling = plan.call_format
+    start = plan.call_format.start_marker
+    text = lark.text_without(start)
+    tokens = lark.text_with_tokens(start)
     shares_block = bool(spelling.closing) and start not in (spelling.separator or "")
     calls = _calls(lark, plan, several=shares_block, opening=spelling.opening.removeprefix(start))
     mention = lark.terminal(f'"`" {text}')  # The marker may end a code span, without a call.
@@ -77,14 +81,16 @@ def _messages(lark: LarkBuilder, plan: OutputPlan) -> str:
     """Return the expression for Harmony's messages: any thoughts and texts, and then a call or the answer."""
     spelling = plan.call_format
     assert spelling.reasoning is not None
-    end, text = spelling.reasoning.end, lark.text_without(spelling.reasoning.end)
+    end = spelling.reasoning.end
+    text = lark.text_without(spelling.reasoning.end)
     headers = " | ".join(map(lark.spell, (spelling.reasoning.start, _HARMONY_PREAMBLE)))
     last = f"{_calls(lark, plan, several=False)} | {lark.spell(spelling.content_opening)} {text}"
     return f"(({headers}) {lark.followed_by(text, end)})* ({last})" if spelling.content_opening else text
 
 
 def _calls(lark: LarkBuilder, plan: OutputPlan, *, several: bool, opening: str | None = None) -> str:
-    spelling, arguments = plan.call_format, ArgumentGrammar(lark, plan.call_format.arguments)
+    spelling = plan.call_format
+    arguments = ArgumentGrammar(lark, plan.call_format.arguments)
     before_name, after_name = spelling.head.split("%s")
     calls = []
     for name, parameters in plan.tools.items():

@@ -68,7 +68,8 @@ class LarkBuilder:
         content that begins with `{"`.
         """
         if text not in self._spellings:
-            parts, ids = re.findall(rf'{self._markers}|"[^"]*"|[,:] |(?s:.)', text), self._marker_ids
+            parts = re.findall(rf'{self._markers}|"[^"]*"|[,:] |(?s:.)', text)
+            ids = self._marker_ids
             self._spellings[text] = " ".join(f"<[{ids[part]}]>" if part in ids else quote(part) for part in parts)
         return self._spellings[text]
 

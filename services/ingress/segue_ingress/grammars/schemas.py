@@ -37,8 +37,10 @@ _TIME = r"([01][0-9]|2[0-3])(:[0-5][0-9]){2}(\.[0-9]+)?(Z|[+-]([01][0-9]|2[0-3])
 _DAYS = "([0-9]+Y([0-9]+M([0-9]+D)?)?|[0-9]+M([0-9]+D)?|[0-9]+D)"
 _HOURS = "T([0-9]+H([0-9]+M([0-9]+S)?)?|[0-9]+M([0-9]+S)?|[0-9]+S)"
 _LABEL = "[a-zA-Z0-9]([a-zA-Z0-9-]{0,61}[a-zA-Z0-9])?"
-_OCTET, _HEX = "(25[0-5]|2[0-4][0-9]|1[0-9]{2}|[1-9]?[0-9])", "[0-9a-fA-F]"
-_GROUP, _URI_TEXT = _HEX + "{1,4}", rf"([a-zA-Z0-9._~!$&'()*+,;=:@\/?-]|%{_HEX}{{2}})*"
+_OCTET = "(25[0-5]|2[0-4][0-9]|1[0-9]{2}|[1-9]?[0-9])"
+_HEX = "[0-9a-fA-F]"
+_GROUP = _HEX + "{1,4}"
+_URI_TEXT = rf"([a-zA-Z0-9._~!$&'()*+,;=:@\/?-]|%{_HEX}{{2}})*"
 STRING_FORMATS = {
     "date": _DATE,
     "time": _TIME,
@@ -231,7 +233,8 @@ def _conjunctions(schema: object, root: Json, path: tuple[str, ...]) -> list[lis
     factors = [_conjunctions(part, root, path) for part in schema.get("allOf", [])]
     unions = [schema[keyword] for keyword in ("anyOf", "oneOf") if keyword in schema]
     factors += [[option for part in union for option in _conjunctions(part, root, path)] for union in unions]
-    if reference := schema.get("$ref"):
+    reference = schema.get("$ref")
+    if reference:
         factors.append([] if reference in path else _conjunctions(_target(reference, root), root, (*path, reference)))
     options = [[own] if own else []]
     for factor in factors:
@@ -271,7 +274,8 @@ def _exactly(value: list[object] | Json) -> Json:
 
 def _places(schema: Json) -> tuple[list[object], object]:
     """Return the schemas of an array's first places, and the schema of the others."""
-    if isinstance(items := schema.get("items", True), list):  # Draft 7
+    items = schema.get("items", True)
+    if isinstance(items, list):  # Draft 7
         return items, schema.get("additionalItems", True)
     return schema.get("prefixItems", []), items
 
@@ -307,7 +311,8 @@ def _standardize(node: Json) -> None:
 def _narrow_bounds(node: Json) -> None:
     """Narrow ranges such as that of int64 or double. A number in the narrower range still matches the schema."""
     for keyword, sign in (("minimum", -1), ("exclusiveMinimum", -1), ("maximum", 1), ("exclusiveMaximum", 1)):
-        if isinstance(bound := node.get(keyword), int | float) and sign * bound > _MAX_BOUND:
+        bound = node.get(keyword)
+        if isinstance(bound, int | float) and sign * bound > _MAX_BOUND:
             node[keyword] = sign * _MAX_BOUND
 
 
@@ -347,7 +352,8 @@ def _is_intersection(node: Json) -> bool:
 
 def _lists_all_properties(node: Json) -> bool:
     """Return whether an object can be valid without invented properties, which clients would not expect."""
-    properties, required = node.get("properties"), node.get("required", [])
+    properties = node.get("properties")
+    required = node.get("required", [])
     if not properties or not isinstance(properties, dict) or not isinstance(required, list):
         return False
     least = node.get("minProperties", 0)
@@ -359,7 +365,8 @@ def _miscounts_properties(node: Json, may_close: bool) -> bool:
 
     It counts optional properties only where a closed object lacks exactly one.
     """
-    if not isinstance(least := node.get("minProperties"), int):
+    least = node.get("minProperties")
+    if not isinstance(least, int):
         return False
     if not _lists_all_properties(node):  # Another part of an intersection may list them.
         return not may_close and not node.keys() & {"additionalProperties", "patternProperties"}

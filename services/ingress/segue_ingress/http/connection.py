@@ -85,7 +85,8 @@ class Connection(FlowControl):
 
     def assign(self, tenant: str, *, serving: bool) -> None:
         """Record the tenant of the current request, and whether that request holds a slot."""
-        self.tenant, self.serving = tenant, serving
+        self.tenant = tenant
+        self.serving = serving
         self._on_change()
 
     def mark_lost(self) -> None:
@@ -131,7 +132,8 @@ class _EvictionOrder:
 
     def update(self, protocol: BoundedProtocol, *, member: bool) -> None:
         """Move a connection to the end of its tenant's line if it is a `member`, and otherwise remove it."""
-        if (previous := self._tenants.pop(protocol, None)) is not None:
+        previous = self._tenants.pop(protocol, None)
+        if previous is not None:
             del self._by_tenant[previous][protocol]
             if not self._by_tenant[previous]:
                 del self._by_tenant[previous]
@@ -246,7 +248,8 @@ class BoundedProtocol(H11Protocol):
             self._start_idle_timer()
 
     def _update_table(self) -> None:
-        table, flow = self._table, self.flow
+        table = self._table
+        flow = self.flow
         without_slot = not flow.lost and not flow.serving
         table.without_slot.update(self, member=without_slot)
         table.buffering.update(self, member=without_slot and (flow.write_paused or self.conn.has_backlog))

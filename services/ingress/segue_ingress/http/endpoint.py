@@ -207,7 +207,8 @@ class Exchange:
             ClientDisconnectedError: If the client disconnects first.
             ApiError: 503 if the shutdown grace period ends first.
         """
-        connection, context = self._connection, self._context
+        connection = self._connection
+        context = self._context
 
         def interrupt() -> None:
             if scope.when() is None:
@@ -296,7 +297,8 @@ class Endpoint:
             exchange.resources.close()
 
     async def _send_error(self, exchange: Exchange, error: ApiError, span: Span) -> None:
-        response, errors = exchange.response, exchange.errors
+        response = exchange.response
+        errors = exchange.errors
         exchange.record.set_error(error)
         if error.status >= 500:
             span.set_status(Status(StatusCode.ERROR, error.message))

@@ -246,7 +246,8 @@ def _to_api_error(error: ValidationError, content: dict[str, Any]) -> ApiError:
     path, first = problems[0]
     for other_path, problem in problems:
         if other_path.startswith((f"{path}.", f"{path}[")):
-            path, first = other_path, problem
+            path = other_path
+            first = problem
     if first["type"] == "missing":
         return bad_request(f"Missing required parameter: '{path}'.", path, "missing_required_parameter")
     at_path = [problem for other, problem in problems if other == path]
@@ -267,7 +268,9 @@ def _json_path(problem: ErrorDetails, content: object) -> str:
     Locations also contain the labels of union alternatives. These are dropped by keeping only the steps that exist in
     `content`, plus the last step if it names a missing field.
     """
-    path, value, location = "", content, problem["loc"]
+    path = ""
+    value = content
+    location = problem["loc"]
     for index, step in enumerate(location):
         is_missing_field = problem["type"] == "missing" and index == len(location) - 1
         if isinstance(step, int) and isinstance(value, list):
@@ -276,6 +279,7 @@ def _json_path(problem: ErrorDetails, content: object) -> str:
         elif isinstance(step, str) and isinstance(value, dict) and (step in value or is_missing_field):
             path += f".{abbreviate(step)}"
             value = value.get(step)
-    if field := problem.get("ctx", {}).get("field"):
+    field = problem.get("ctx", {}).get("field")
+    if field:
         path += f".{field}"
     return path.removeprefix(".")

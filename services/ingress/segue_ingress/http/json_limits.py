@@ -73,7 +73,8 @@ def measure_json(raw: bytes) -> JsonSize:
     _check_count(values, MAX_VALUES, "values")
     if b"0" * (_MAX_DIGITS + 1) in structure.translate(_DIGITS_TO_ZERO):
         raise bad_request(f"The body has a number of more than {_MAX_DIGITS} digits: shorten it.", code="invalid_json")
-    text, width = len(raw) - len(structure), _width(unescaped)
+    text = len(raw) - len(structure)
+    width = _width(unescaped)
     return JsonSize(
         text=text,
         width=width,
@@ -96,7 +97,9 @@ def _empty_long_strings(raw: bytes) -> bytes:
 
     They add only their length to the measurement. Searching for a quote is ten times faster than the other passes.
     """
-    rest, rest_start, end = [], 0, 0
+    rest = []
+    rest_start = 0
+    end = 0
     while (end := raw.find(b'"', end + _LONG_STRING_BYTES)) >= 0:
         start = raw.rfind(b'"', 0, end) + 1
         is_between_quotes = start and b"\\" not in (raw[start - 2 : start - 1], raw[end - 1 : end])

@@ -67,7 +67,8 @@ def keep_images(content: object) -> object:
 def _keep_image(part: object) -> object:
     if not isinstance(part, dict):
         return part
-    if (kind := part.get("type") or next(iter(part), None)) not in ("image_url", "input_image", "image"):
+    kind = part.get("type") or next(iter(part), None)
+    if kind not in ("image_url", "input_image", "image"):
         return part
     match part:
         case {"image_url": {"url": str(data)} | str(data)} | {"source": {"data": str(data)}} if data.isascii():

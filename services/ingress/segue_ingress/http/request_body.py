@@ -23,21 +23,24 @@ async def read_body(request: Request, max_bytes: int, memory: Reservation) -> by
         ApiError: 413 if the body is too large, 415 if it is compressed, 408 if it is too slow, 429 for lack of memory.
         ClientDisconnectedError: If the client disconnects first.
     """
-    if (encoding := request.headers.get("content-encoding", "")).lower() not in ("", "identity"):
+    encoding = request.headers.get("content-encoding", "")
+    if encoding.lower() not in ("", "identity"):
         reason = f"The Content-Encoding '{abbreviate(encoding)}' is not supported: send the body uncompressed."
         raise ApiError(415, reason, code="unsupported_content_encoding")
     content_length = request.headers.get("content-length", "")
     if content_length.isdigit() and int(content_length) > max_bytes:
         raise _too_large(max_bytes)
     body = io.BytesIO()  # Unlike a bytearray, it becomes `bytes` without a copy.
-    more_body, started = True, asyncio.get_running_loop().time()
+    more_body = True
+    started = asyncio.get_running_loop().time()
     try:
         async with asyncio.timeout(_UPLOAD_TIMEOUT_S) as timeout:
             while more_body:
                 message = await request.receive()
                 if message["type"] == "http.disconnect":
                     raise ClientDisconnectedError
-                size, more_body = body.write(message.pop("body")), message.get("more_body", False)
+                size = body.write(message.pop("body"))
+                more_body = message.get("more_body", False)
                 if body.tell() > max_bytes:
                     raise _too_large(max_bytes)
                 memory.add(size, uploading=more_body)

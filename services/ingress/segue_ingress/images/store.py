@@ -64,7 +64,8 @@ class ImageStore:
 
     def recall(self, owner: str, key: bytes | str) -> Entry | None:
         """Return the `Image` for the hash of a text, or the state for a digest. A string says why the image is bad."""
-        if (table := self._tables.get(owner)) is None or (entry := table.get(key)) is None:
+        table = self._tables.get(owner)
+        if table is None or (entry := table.get(key)) is None:
             return None
         table[key] = entry  # Its lifetime starts again.
         return entry

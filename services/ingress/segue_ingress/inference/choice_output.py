@@ -70,7 +70,8 @@ class ChoiceOutput:
 
     def feed(self, tokens: Sequence[int], logprobs: Sequence[TokenLogprobs] = ()) -> Iterator[Delta]:
         """Yield the deltas of each token in turn, up to a stop. If requested, `logprobs` has an entry for each."""
-        request, parser = self._request, self._parser
+        request = self._request
+        parser = self._parser
         for position, token in enumerate(tokens):
             if self._ended_by_token or self.ended_by_text or request.max_tokens == 0:
                 return
@@ -96,7 +97,8 @@ class ChoiceOutput:
         """Return the deltas of the text that is still buffered when generation ends."""
         if self._stop_strings.matched is not None:
             return []
-        request, parser = self._request, self._parser
+        request = self._request
+        parser = self._parser
         stop = self.ids[-1] if self._ended_by_token else None
         is_special = stop in self._token_bytes.special_ids
         # An ordinary token at which the client stops does not show that the model had finished.
@@ -154,8 +156,11 @@ class ChoiceOutput:
         return self._stop_strings.matched
 
     def _parse(self, token: int) -> list[Delta]:
-        parser, detokenizer, token_bytes = self._parser, self._detokenizer, self._token_bytes
-        if marker := self._markers.get(token):
+        parser = self._parser
+        detokenizer = self._detokenizer
+        token_bytes = self._token_bytes
+        marker = self._markers.get(token)
+        if marker:
             return parser.feed(detokenizer.finish()) + parser.feed_control_token(marker)
         if token in token_bytes.special_ids and self._request.skip_special_tokens:
             return parser.feed_control_token(token_bytes.spelling(token).decode())
@@ -194,7 +199,8 @@ def _as_deltas(text: str) -> list[Delta]:
 
 def decode_prompt_logprobs(token_bytes: TokenBytes, prompt: Sequence[int], flat: PromptLogprobs) -> list[Logprob]:
     """Return an entry for each token of the prompt but the first. `flat` must not be empty."""
-    width, entries = len(flat.top_ids) // len(flat.logprobs), []
+    width = len(flat.top_ids) // len(flat.logprobs)
+    entries = []
     for row, (token, logprob) in enumerate(zip(prompt[1:], flat.logprobs, strict=False)):
         top = slice(row * width, (row + 1) * width)
         entries.append(_logprob(token_bytes, token, logprob, flat.top_ids[top], flat.top_logprobs[top]))

@@ -216,7 +216,8 @@ class Generation:
             if wait_s <= 0:
                 wait_s = interval_s
                 await self.exchange.response.open_stream()
-                if run := next((run for run in runs if not run.finished), None):
+                run = next((run for run in runs if not run.finished), None)
+                if run:
                     run.emit([KeepAlive()])
 
 
@@ -241,10 +242,12 @@ class _ChoiceRun:
         self.inter_token = self.generation.api.metrics.inter_token(self.generation.model.name)
 
     async def generate(self) -> Finished:
-        api, choice = self.generation.api, self.choice
+        api = self.generation.api
+        choice = self.choice
         self.submitted_at = time.monotonic()
         await api.router_client.generate(choice.progress, self, choice.prefill, choice.output.thinking)
-        rest, finished = choice.output.finish(), self._summarize()
+        rest = choice.output.finish()
+        finished = self._summarize()
         count_finished(api.metrics, self.generation.model.name, finished)
         self.finished = True
         if self.stream:
@@ -266,7 +269,8 @@ class _ChoiceRun:
 
     @asynccontextmanager
     async def slice(self, max_tokens: int) -> AsyncIterator[None]:
-        asked_at, timeout_s = time.monotonic(), self.generation.api.settings.request_deadline_s
+        asked_at = time.monotonic()
+        timeout_s = self.generation.api.settings.request_deadline_s
         whole = self.choice.progress.request.non_preemptible
         async with self.allowance.slice(self.choice.index, max_tokens, timeout_s, whole=whole):
             # The latency metrics describe the cluster, so they leave out the wait for a tenant's own limit.
@@ -280,11 +284,13 @@ class _ChoiceRun:
         return self.allowance.allowed_tokens(self.choice.index)
 
     async def start(self, prompt_logprobs: PromptLogprobs) -> None:
-        generation, choice = self.generation, self.choice
+        generation = self.generation
+        choice = self.choice
         self.first_token_at = time.monotonic()
         generation.api.metrics.ttft(generation.model.name).observe(self.first_token_at - self.submitted_at)
         if prompt_logprobs.logprobs:
-            token_bytes, ids = generation.model.tokenizer.token_bytes, choice.progress.prompt
+            token_bytes = generation.model.tokenizer.token_bytes
+            ids = choice.progress.prompt
             self.prompt_logprobs = await offload(lambda: decode_prompt_logprobs(token_bytes, ids, prompt_logprobs))
         started = Started(len(choice.progress.prompt), choice.progress.cached_tokens, self.prompt_logprobs)
         if self.stream:
@@ -294,7 +300,9 @@ class _ChoiceRun:
         self.on_event(choice.index, started)  # It is flushed together with the first tokens.
 
     def add(self, tokens: Sequence[int], logprobs: Sequence[TokenLogprobs]) -> bool:
-        choice, charged, now = self.choice, len(self.choice.output.ids), time.monotonic()
+        choice = self.choice
+        charged = len(self.choice.output.ids)
+        now = time.monotonic()
         if charged:
             self.inter_token.observe((now - self.last_token_at) / len(tokens))
         self.last_token_at = now
@@ -309,10 +317,14 @@ class _ChoiceRun:
         return await self.generation.images.recover(self.generation.model.tokenizer, prompt, digests)
 
     def _summarize(self) -> Finished:
-        prompt, progress, output = self.choice.prompt, self.choice.progress, self.choice.output
-        ttft_s, total_s = max(0.0, self.first_token_at - self.submitted_at), time.monotonic() - self.submitted_at
+        prompt = self.choice.prompt
+        progress = self.choice.progress
+        output = self.choice.output
+        ttft_s = max(0.0, self.first_token_at - self.submitted_at)
+        total_s = time.monotonic() - self.submitted_at
         details = serving_details(progress, prompt.spliced_tokens, ttft_s, total_s)
-        if (prompt_ids := self.choice.reported_prompt_ids) is not None:
+        prompt_ids = self.choice.reported_prompt_ids
+        if prompt_ids is not None:
             if progress.prompt != prompt.ids:  # A lost image has become a note.
                 prompt_ids = progress.prompt.tolist()
             details |= {"prompt_token_ids": prompt_ids, "token_ids": output.ids}
@@ -321,10 +333,13 @@ class _ChoiceRun:
 
     def _cache_turn(self) -> TurnTokens | None:
         """Keep a chat's exact token ids, which its next turn must repeat to hit the worker's prefix cache."""
-        generation, chat, output = self.generation, self.choice.prompt.whole_chat, self.choice.output
+        generation = self.generation
+        chat = self.choice.prompt.whole_chat
+        output = self.choice.output
         if chat is None:
             return None
-        tokenizer, scope = generation.model.tokenizer, generation.model.cache_scope(generation.tenant.id)
+        tokenizer = generation.model.tokenizer
+        scope = generation.model.cache_scope(generation.tenant.id)
         ids = output.turn_ids(tokenizer.chat_stop_ids)
         return cache_turn(tokenizer, generation.api.token_cache, scope, chat, output.message, ids)
 

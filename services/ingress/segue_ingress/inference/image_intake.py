@@ -114,7 +114,8 @@ class RequestImages:
         if any(part.characters and not part.data for part in lost.values()):
             raise unavailable("An image was lost from the bucket: retry the request, which stores it again.")
         await self._replace(lost)
-        note, gone = await tokenizer.encode(image_note(_LOST)), digests - self._shown().keys()
+        note = await tokenizer.encode(image_note(_LOST))
+        gone = digests - self._shown().keys()
         for start, end, image in reversed(find_runs(prompt)):
             if image.digest in gone:
                 prompt = prompt[:start] + note[: end - start] + prompt[end:]  # A longer prompt might not fit.
@@ -137,11 +138,13 @@ class RequestImages:
         return {part.shown.digest: part for part in parts if isinstance(part.shown, Image)}
 
     async def _identify(self, exchange: Exchange, parts: Sequence[ImagePart], *, decode: bool) -> None:
-        store, hash_key = self.api.image_store, bytes.fromhex(self.tenant.salt)
+        store = self.api.image_store
+        hash_key = bytes.fromhex(self.tenant.salt)
         sent = [part for part in parts if not isinstance(part.shown, Image)]
         keys = await exchange.offload(lambda: [blake3(str(part.data).encode(), key=hash_key).digest() for part in sent])
         for part, key in zip(sent, keys, strict=True):
-            if not isinstance(found := store.recall(self._owner, key), Image | str):
+            found = store.recall(self._owner, key)
+            if not isinstance(found, Image | str):
                 found = await self._read(exchange, part, decode=decode)
                 store.remember(self._owner, key, found)
             if isinstance(found, str):
@@ -163,10 +166,14 @@ class RequestImages:
         return Image(await offload(partial(tenancy.image_digest, self.tenant.salt, file)), *size)
 
     async def _keep(self, *, ask: bool = False) -> None:
-        store, parts = self.api.image_store, self._shown()
-        missing, new, due = set[str](), set[str](), set[str]()
+        store = self.api.image_store
+        parts = self._shown()
+        missing = set[str]()
+        new = set[str]()
+        due = set[str]()
         for digest, part in parts.items():
-            if isinstance(state := store.recall(self._owner, digest), Kept):
+            state = store.recall(self._owner, digest)
+            if isinstance(state, Kept):
                 if ask or not state.covers(self.stored_within_s):
                     due.add(digest)
             elif part.data:

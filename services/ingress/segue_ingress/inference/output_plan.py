@@ -79,7 +79,8 @@ def _callable_tools(tools: Sequence[Tool], choice: ToolChoice, allowed: Sequence
     if isinstance(choice, NamedTool):
         allowed = [choice.name]
     if allowed is not None:
-        if missing := set(allowed) - schemas.keys():
+        missing = set(allowed) - schemas.keys()
+        if missing:
             message = f"'tool_choice' names {abbreviate(min(missing))!r}: add it to 'tools', which has {list(schemas)}."
             raise bad_request(message, "tool_choice", "invalid_value")
         schemas = {name: schemas[name] for name in allowed}

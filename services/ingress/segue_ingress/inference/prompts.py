@@ -63,10 +63,12 @@ async def tokenize_input(
         ApiError: 400 if the template rejects the chat, an id is unknown or a prompt exceeds the context; 413 or 429
             for lack of memory.
     """
-    param, tokenizer = request.input_param, model.tokenizer
+    param = request.input_param
+    tokenizer = model.tokenizer
     limit = model.max_context if must_fit and request.truncate_prompt_tokens is None else MAX_TOKENIZED
     if isinstance(request.input, Conversation):
-        scope, meter = model.cache_scope(tenant.id), PromptMeter(limit, param, memory)
+        scope = model.cache_scope(tenant.id)
+        meter = PromptMeter(limit, param, memory)
         schema = request.constraint if isinstance(request.constraint, JsonSchema) else None
         conversation = replace(request.input, output_schema=None if schema == ANY_OBJECT else schema)
         try:
@@ -93,7 +95,8 @@ async def tokenize_input(
 
 def check_token_ids(ids: Iterable[int], model: ServedModel, param: str) -> None:
     """Raise ApiError (400) if an id in the request field `param` is beyond the model's vocabulary."""
-    if (highest := max(ids, default=0)) >= model.vocab_size:
+    highest = max(ids, default=0)
+    if highest >= model.vocab_size:
         message = f"Invalid '{param}': token id {highest} is not below the vocabulary's {model.vocab_size}."
         raise bad_request(message, param, "invalid_value")
 

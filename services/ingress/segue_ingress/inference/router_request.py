@@ -101,11 +101,13 @@ def _stop_token_ids(request: InferenceRequest, grammar: str, model: ServedModel)
 def _max_new_tokens(request: InferenceRequest, prompt_tokens: int, model: ServedModel) -> int:
     """Return the client's output limit, or else the model's default, within the remaining context."""
     remaining = model.max_context - prompt_tokens
-    limit, param = request.max_tokens, "max_tokens"
+    limit = request.max_tokens
+    param = "max_tokens"
     if limit is None:
         limit = int(model.tokenizer.sampling_defaults.get("max_new_tokens") or remaining)
     if request.clip_max_tokens:
-        limit, param = min(limit, remaining), request.input_param
+        limit = min(limit, remaining)
+        param = request.input_param
     limit = max(limit, 1)  # Reading a prompt always yields a token. With `max_tokens` 0 it is dropped.
     if limit > remaining:
         raise context_exceeded(model.max_context, prompt_tokens, limit, param)

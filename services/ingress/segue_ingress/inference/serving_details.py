@@ -16,7 +16,8 @@ from segue_ingress.upstream.progress import Progress
 
 def serving_details(progress: Progress, spliced_tokens: int, ttft_s: float, total_s: float) -> Json:
     """Return the `segue` object of one choice. Times are measured from its submission to a router."""
-    attempts, usage = progress.attempts, progress.usage
+    attempts = progress.attempts
+    usage = progress.usage
     details: Json = {
         "request_id": progress.request.request_id,
         "routers": progress.routers_used,
@@ -28,7 +29,8 @@ def serving_details(progress: Progress, spliced_tokens: int, ttft_s: float, tota
         "spliced_tokens": spliced_tokens,
     }
     if attempts:
-        attempt_details, last = [_attempt_details(report) for report in attempts], attempts[-1]
+        attempt_details = [_attempt_details(report) for report in attempts]
+        last = attempts[-1]
         details |= {
             "worker": last.worker,
             "workers": [worker for worker, _ in groupby(report.worker for report in attempts)],

@@ -43,7 +43,8 @@ async def plan_budget(tokenizer: ModelTokenizer, plan: OutputPlan, tokens: int, 
     async def encode(text: str) -> tuple[int, ...]:
         return (plan.marker_ids[text],) if text in plan.marker_ids else tuple(await tokenizer.encode(text))
 
-    end, opening = plan.reasoning.end, "" if plan.forced else plan.call_format.content_opening
+    end = plan.reasoning.end
+    opening = "" if plan.forced else plan.call_format.content_opening
     closing = await encode(end)
     last_position = output_limit - output_limit // _ANSWER_DIVISOR - len(closing)
     return ThinkingBudget(tokens, last_position, closing, await encode(end + opening) if opening else closing)

@@ -38,7 +38,8 @@ async def create_chat_completion(api: ApiContext, exchange: Exchange) -> JsonRes
     images = await take_images(api, exchange, tenant, body.model)
     request = await exchange.offload(body.to_request)
     generation = await prepare(api, exchange, tenant, request, images)
-    chat_format, prompt_fields = _ChatFormat(body), _prompt_fields(body, generation)
+    chat_format = _ChatFormat(body)
+    prompt_fields = _prompt_fields(body, generation)
     if body.echo:
         exchange.memory.add(body.n * len(chat_format.echo) * BYTES_PER_ECHOED_CHARACTER)
     if body.stream:

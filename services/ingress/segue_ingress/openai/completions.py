@@ -57,7 +57,8 @@ class CompletionBody(GenerationBody):
             raise invalid(f"it must be at least n, which is {self.n}", "best_of")
         if self.candidates > self.n and self.stream:
             raise invalid("choices cannot be ranked when stream is true", "best_of")
-        if (total := len(self.prompts) * self.candidates) > MAX_CHOICES:
+        total = len(self.prompts) * self.candidates
+        if total > MAX_CHOICES:
             field = "best_of" if self.candidates > self.n else "n"
             raise invalid(f"the request asks for {total} choices in all; the limit is {MAX_CHOICES}", field)
         return self
@@ -131,7 +132,8 @@ class _CompletionFormat:
 
     def choices(self, finished: Sequence[Finished]) -> list[Json]:
         """Return `n` choices per prompt. With `best_of`, they have the highest mean log probability per token."""
-        n, candidates = self._body.n, self._body.candidates
+        n = self._body.n
+        candidates = self._body.candidates
         kept = []
         for start in range(0, len(finished), candidates):
             group = list(range(start, start + candidates))
@@ -170,7 +172,8 @@ class _CompletionFormat:
 
     def _from_start(self, index: int, generated: str, logprobs: Sequence[Logprob]) -> Json:
         """Return a choice from its start. With `echo`, `logprobs` begins at the prompt's second token."""
-        body, ids = self._body, self._prompts[index].ids
+        body = self._body
+        ids = self._prompts[index].ids
         choice: Json = {"text": self._echoes[index] + generated, "logprobs": None}
         if body.logprobs is not None and body.echo:
             first = Logprob(ids[0], self._token_bytes.spelling(ids[0]), 0.0)

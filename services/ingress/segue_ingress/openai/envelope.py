@@ -54,7 +54,8 @@ def usage_fields(finished: Sequence[Finished], choices_per_prompt: int) -> Json:
     # Choices reuse each other's prefill, so the lowest count is what was cached before the request.
     cached_tokens = sum(min(item.cached_tokens for item in group) for group in groups)
     usage["prompt_tokens_details"] = {"cached_tokens": cached_tokens}
-    if reasoning_tokens := sum(item.reasoning_tokens for item in finished):
+    reasoning_tokens = sum(item.reasoning_tokens for item in finished)
+    if reasoning_tokens:
         usage["completion_tokens_details"] = {"reasoning_tokens": reasoning_tokens}
     details = [item.details for item in finished]
     return {"usage": usage, "segue": details[0] if len(details) == 1 else details}
@@ -98,7 +99,8 @@ class ChunkStream:
 
     async def run(self) -> None:
         """Run the generation and end the stream."""
-        body, options = self._body, self._body.stream_options
+        body = self._body
+        options = self._body.stream_options
         finished = await self._generation.run(self._header["id"], self._on_event, stream=True, on_start=self._open)
         if options.include_usage:
             self._response.add_event({**self._header, "choices": [], **usage_fields(finished, body.n)})
@@ -124,7 +126,8 @@ class ChunkStream:
                 self._send(index, self._chunks.closing(event))
             case _:
                 self._send(index, self._chunks.delta(event))
-                state.kind, state.template = type(event), self._template(index, event)
+                state.kind = type(event)
+                state.template = self._template(index, event)
 
     def _template(self, index: int, delta: Delta) -> EventTemplate | None:
         """Return the chunk for the deltas that continue this one, unless they differ in more than their text."""
@@ -138,9 +141,11 @@ class ChunkStream:
             self._response.add_event(self._chunk(index, [self._choice(index, fields)]))
 
     def _choice(self, index: int, fields: Json) -> Json:
-        state, output = self._choices[index], self._generation.choices[index].output
+        state = self._choices[index]
+        output = self._generation.choices[index].output
         choice = {"index": index, "logprobs": None, "finish_reason": None, **fields}
-        if logprobs := output.logprobs[state.reported_tokens :]:
+        logprobs = output.logprobs[state.reported_tokens :]
+        if logprobs:
             choice["logprobs"] = self._chunks.logprobs(index, logprobs)
         if self._body.return_token_ids:
             choice["token_ids"] = output.ids[state.reported_tokens :]
@@ -148,7 +153,8 @@ class ChunkStream:
         return choice
 
     def _chunk(self, index: int, choices: list[Json]) -> Json:
-        choice, options = self._generation.choices[index], self._body.stream_options
+        choice = self._generation.choices[index]
+        options = self._body.stream_options
         chunk = {**self._header, "choices": choices, **self._first_fields}
         self._first_fields = {}
         if options.include_usage:

@@ -43,7 +43,8 @@ class ResponseFormat(Body):
     def constraints(self) -> list[Constraint]:
         if self.type != "json_schema":
             return [ANY_OBJECT] if self.type == "json_object" else []
-        if (named := self.json_schema) is None:
+        named = self.json_schema
+        if named is None:
             raise invalid("the type json_schema needs this field", "response_format.json_schema")
         return [JsonSchema(named.schema_, named.strict, named.name, named.description)]
 

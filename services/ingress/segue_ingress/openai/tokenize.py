@@ -94,7 +94,8 @@ async def detokenize(api: ApiContext, exchange: Exchange) -> JsonResponse:
     body = await exchange.admit(DetokenizeBody)
     model = await api.find_model(body.model, exchange)
     tokens = list(body.tokens)
-    if (rule := model.tokenizer.image_rule) and max(tokens, default=0) >= model.vocab_size:
+    rule = model.tokenizer.image_rule
+    if rule and max(tokens, default=0) >= model.vocab_size:
         marker = await model.tokenizer.encode(rule.marker)
         runs = await exchange.offload(lambda: find_runs(TokenIds(tokens))[:MAX_IMAGES])
         for run in reversed(runs):
@@ -105,7 +106,8 @@ async def detokenize(api: ApiContext, exchange: Exchange) -> JsonResponse:
 
 async def decode_prompt(model: ServedModel, ids: Sequence[int], memory: Reservation) -> str:
     """Decode ids as the start of a text. Memory is reserved first, because one token can be hundreds of bytes."""
-    tokenizer, small = model.tokenizer, len(ids) <= _INLINE_TOKENS
+    tokenizer = model.tokenizer
+    small = len(ids) <= _INLINE_TOKENS
     size = await offload(lambda: sum(len(tokenizer.token_bytes.spelling(token)) for token in ids), inline=small)
     memory.add(size * BYTES_PER_ECHOED_CHARACTER)
     return await tokenizer.decode(ids, small=small)

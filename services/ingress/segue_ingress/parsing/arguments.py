@@ -80,7 +80,9 @@ class JsonReader:
         self, scanner: Scanner, call_format: CallFormat, stops: Sequence[Pattern], *, python: bool = False
     ) -> None:
         notation = call_format.arguments
-        self._scanner, self._stops, self._python = scanner, stops, python
+        self._scanner = scanner
+        self._stops = stops
+        self._python = python
         raw_quote = notation.raw_quote if isinstance(notation, JsonArguments) else ""
         self._raw_quote: Pattern = (scanner.symbols.encode(raw_quote),) if raw_quote else ()
         self._block = scanner.pattern(call_format.start_marker), scanner.pattern(call_format.end_marker)
@@ -93,14 +95,16 @@ class JsonReader:
         """
         scanner = self._scanner
         for key in filter(arguments.is_wrapper, () if exact else _WRAPPERS):
-            if end := (yield from scanner.match(("{", '"', key, '"', ":", "{"))):
+            end = yield from scanner.match(("{", '"', key, '"', ":", "{"))
+            if end:
                 scanner.advance(end - 1)
         return (yield from self._copy(arguments.sink, scanner.advance(1), arguments, exact=exact))
 
     def copy_value(self, sink: Sink) -> Reading[bool]:
         """Copy the object or array that comes next, and return whether it was complete."""
         sink(opener := self._scanner.advance(1))
-        if complete := (yield from self._copy(sink, opener, None, exact=False)):
+        complete = yield from self._copy(sink, opener, None, exact=False)
+        if complete:
             sink(_CLOSERS[opener])
         return complete
 
@@ -125,18 +129,23 @@ class JsonReader:
 
     def _copy(self, sink: Sink, opener: str, arguments: Arguments | None, *, exact: bool) -> Reading[bool]:
         """Copy what stands between `opener` and its closing bracket."""
-        scanner, last = self._scanner, _CLOSERS.get(opener, ")")
-        closers, at_key, types = [last], opener != "[", ANY_TYPE
+        scanner = self._scanner
+        last = _CLOSERS.get(opener, ")")
+        closers = [last]
+        at_key = opener != "["
+        types = ANY_TYPE
         comma = ""  # It is held back until the next key has been checked.
         after_value = False
         while True:
             space: list[str] = []
             yield from scanner.copy(_WHITESPACE, space.append if comma else sink)
-            character, comma = (yield from scanner.peek()), comma + "".join(space)
+            character = yield from scanner.peek()
+            comma = comma + "".join(space)
             if not character:
                 sink(comma)
                 return False
-            is_raw, is_outer = (yield from scanner.at(self._raw_quote)), len(closers) == 1
+            is_raw = yield from scanner.at(self._raw_quote)
+            is_outer = len(closers) == 1
             if not is_raw and (yield from scanner.at(*self._stops)):
                 sink("".join(reversed(closers[1:])))
                 return True
@@ -150,14 +159,16 @@ class JsonReader:
             if (yield from scanner.at((",", "}"), (",", "]"), (",", last))):
                 scanner.advance(1)
             elif character == "," and is_outer and arguments:
-                comma, at_key = comma + scanner.advance(1), True
+                comma = comma + scanner.advance(1)
+                at_key = True
             elif not is_scalar:
                 sink(comma + scanner.advance(1).replace("=", ":"))
                 if character in _CLOSERS:
                     closers.append(_CLOSERS[character])
                 elif character in "]}":
                     closers.pop()
-                comma, at_key = "", character in "{," and closers[-1] == "}"
+                comma = ""
+                at_key = character in "{," and closers[-1] == "}"
             else:
                 bare = _BARE_KEY if at_key else _BARE_VALUE_IN_PARENTHESES if closers[-1] == ")" else _BARE_VALUE
                 is_string = is_raw or character in "\"'"
@@ -170,7 +181,8 @@ class JsonReader:
                 if at_key:
                     arguments.add_key(key := _decoded(text))
                 sink(comma + text if at_key else _converted(text, types))
-                comma, types = "", parameter_types(key, arguments.schema) if at_key else ANY_TYPE
+                comma = ""
+                types = parameter_types(key, arguments.schema) if at_key else ANY_TYPE
 
     def _copy_scalar(self, sink: Sink, bare: re.Pattern[str], *, is_raw: bool, exact: bool) -> Reading[None]:
         """Copy a key, string, number or constant. `bare` matches it if it has no quotes."""
@@ -187,7 +199,8 @@ class JsonReader:
 
     def _copy_raw_string(self, sink: Sink, *, exact: bool) -> Reading[None]:
         """Copy a string up to its raw quote, unless that quote belongs to an example of a call within the string."""
-        scanner, (start, end) = self._scanner, self._block
+        scanner = self._scanner
+        (start, end) = self._block
         nesting = Nesting(scanner, start, end, [end])
         guessed = False
         passed_block_end = False
@@ -282,7 +295,8 @@ class TaggedReader:
 
     def _read_head_end(self, types: frozenset[str]) -> Reading[frozenset[str]]:
         """Consume the rest of a parameter's head, and narrow `types` by it. The schema wins a contradiction."""
-        scanner, first = self._scanner, self._after_key[:1]
+        scanner = self._scanner
+        first = self._after_key[:1]
         while self.finder.closer_is_token and (yield from scanner.at(first * 2)) and first != ('"',):
             yield from scanner.accept(first)
         if (yield from scanner.accept(self._after_string_key)):
@@ -366,7 +380,8 @@ class _RawValue:
         if not self._is_string:
             text = "".join(self._held)
             # Where no string is allowed, any other type is preferred to one.
-            if literal := _literal(text, self._types) if "string" in self._types else _literal(text.strip(), ANY_TYPE):
+            literal = _literal(text, self._types) if "string" in self._types else _literal(text.strip(), ANY_TYPE)
+            if literal:
                 self._sink(literal)
                 return
             self._begin_string()

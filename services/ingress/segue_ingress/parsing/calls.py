@@ -84,9 +84,13 @@ class CallReader:
         trial: bool = False,
         is_reasoning: bool = False,
     ) -> None:
-        self._plan, self._scanner, self._listener, self._trial = plan, scanner, listener, trial
+        self._plan = plan
+        self._scanner = scanner
+        self._listener = listener
+        self._trial = trial
         self._format = spelling = plan.call_format
-        self.start, self._end = scanner.pattern(spelling.start_marker), scanner.pattern(spelling.end_marker)
+        self.start = scanner.pattern(spelling.start_marker)
+        self._end = scanner.pattern(spelling.end_marker)
         self._before_name, self._after_name = map(scanner.pattern, spelling.head.split("%s"))
         self.head_start = self._before_name if spelling.head.startswith("<") else ()
         self.after_block = self.is_enclosed = False
@@ -114,7 +118,8 @@ class CallReader:
         Raises:
             DoubtfulCallError: If a call's JSON had to be left open although the text goes on.
         """
-        scanner, self._calls_end = self._scanner, self._scanner.position
+        scanner = self._scanner
+        self._calls_end = self._scanner.position
         try:
             try:
                 yield from self._read_run(bare=bare, headed=headed)
@@ -134,7 +139,9 @@ class CallReader:
 
     def read_message_call(self, name: str, stops: list[Pattern]) -> Reading[None]:
         """Read the body of a Harmony message to the tool `name`. It need not be JSON, and ends at one of `stops`."""
-        scanner, listener, self._exact = self._scanner, self._listener, self._plan.needs_grammar
+        scanner = self._scanner
+        listener = self._listener
+        self._exact = self._plan.needs_grammar
         first = yield from scanner.skip_whitespace()
         if first != "{" and (first or scanner.cut_short):
             listener.start_call(name)
@@ -160,7 +167,8 @@ class CallReader:
         self._complete_call()
 
     def _read_run(self, *, bare: bool, headed: bool) -> Reading[None]:
-        scanner, plan = self._scanner, self._plan
+        scanner = self._scanner
+        plan = self._plan
         begins_json = bare and self.follows_grammar and (yield from scanner.at((BARE_CALL,)))
         while True:
             marked = yield from scanner.accept(self.start)
@@ -174,7 +182,9 @@ class CallReader:
             is_ended = not self._end
             while (yield from scanner.accept(self._end)):
                 self.after_block = is_ended = True
-            self.after_block, self.is_enclosed, begins_json = True, marked and is_ended, False
+            self.after_block = True
+            self.is_enclosed = marked and is_ended
+            begins_json = False
             # A grammar may have ended a value early, so the plain text that follows may be the rest of that value.
             self._trusts_heads = self.head_is_token or not self._has_grammar
             yield from scanner.skip_whitespace()
@@ -187,7 +197,8 @@ class CallReader:
 
     def _give_up(self, *, certain: bool) -> Reading[None]:
         """Leave what was consumed as text, unless it is the start of a call that a limit cut short."""
-        scanner, name = self._scanner, self._name
+        scanner = self._scanner
+        name = self._name
         if not (yield from scanner.accept_cut()):
             return
         if name is not None and (certain or name in self._plan.tools):
@@ -238,7 +249,8 @@ class CallReader:
         try:
             yield from read
         except _NotACallError:
-            failed_at, name = scanner.position, self._name
+            failed_at = scanner.position
+            name = self._name
             if self._name_position is None or self._trial or (yield from scanner.accept_cut()):
                 scanner.rewind(failed_at)
                 raise
@@ -260,7 +272,8 @@ class CallReader:
         for _ in range(_MAX_HEAD_WORDS):
             yield from scanner.take(_PUNCTUATION)
             word = yield from scanner.take(_WORD)
-            if (name := word.removeprefix("functions.")) in self._plan.tools:
+            name = word.removeprefix("functions.")
+            if name in self._plan.tools:
                 self._name = name
                 return True
             if word not in _HEAD_WORDS:
@@ -268,7 +281,8 @@ class CallReader:
         return False
 
     def _read_slipped_arguments(self) -> Reading[None]:
-        scanner, self._exact = self._scanner, False
+        scanner = self._scanner
+        self._exact = False
         strays = [(start,) for start in scanner.symbols.markup_starts if len(start) == 1]
         while not (yield from self._read_arguments(is_named=False)):
             filler = _AFTER_NAME.match((yield from scanner.look(_HEAD_TEXT)))
@@ -281,7 +295,8 @@ class CallReader:
 
     def _read_call(self, marked: bool) -> Reading[None]:
         """Read a call from its name on."""
-        scanner, spelling = self._scanner, self._format
+        scanner = self._scanner
+        spelling = self._format
         name = (yield from scanner.take(_NAME_TEXT)).strip().removeprefix(spelling.name_prefix)
         if not scanner.unread and scanner.cut_short:
             raise _NotACallError
@@ -299,7 +314,8 @@ class CallReader:
 
     def _read_arguments(self, *, is_named: bool) -> Reading[bool]:
         """Report a call if its arguments or its end come next, and return whether they did."""
-        scanner, tagged = self._scanner, self._tagged
+        scanner = self._scanner
+        tagged = self._tagged
         following = yield from scanner.skip_whitespace()
         if following == "{" or (following == "(" and self._name_position is not None):
             self._end_arguments((yield from self._json.copy_arguments(self._start_call(), exact=self._exact)))
@@ -343,7 +359,8 @@ class CallReader:
     def _read_json_call(self, marked: bool) -> Reading[None]:
         """Read an object after its opening brace. Arguments are streamed unless they precede the name or are quoted."""
         scanner = self._scanner
-        reported, held = False, None
+        reported = False
+        held = None
         while True:
             field = yield from self._read_quoted(_FIELD)
             yield from self._expect((":",))
@@ -355,7 +372,8 @@ class CallReader:
                 raise DoubtfulCallError if reported else _NotACallError
             elif (yield from scanner.skip_whitespace()) == "{" and self._name is not None:
                 reported = yield from self._read_arguments(is_named=True)
-                self._calls_end, self._name_position = scanner.position, None
+                self._calls_end = scanner.position
+                self._name_position = None
             else:
                 held = yield from self._hold_arguments()
             if not (yield from scanner.accept((",",))) or (yield from scanner.skip_whitespace()) == "}":
@@ -371,7 +389,8 @@ class CallReader:
 
     def _hold_arguments(self) -> Reading[str]:
         """Return the JSON of an object, of an object that is wrapped in a string, or of null."""
-        scanner, pieces = self._scanner, list[str]()
+        scanner = self._scanner
+        pieces = list[str]()
         if (yield from scanner.peek()) == "{" and (yield from self._json.copy_value(pieces.append)):
             return "".join(pieces)
         if (yield from scanner.peek()) == '"' and (yield from self._json.copy_string(pieces.append)):
@@ -384,7 +403,8 @@ class CallReader:
 
     def _report_held(self, text: str) -> Reading[None]:
         """Report a call whose arguments were held back, with the same checks as for any others."""
-        call, scanner = self._start_call(), Scanner(self._scanner.symbols)
+        call = self._start_call()
+        scanner = Scanner(self._scanner.symbols)
         scanner.feed(text.strip() or "{}")
         scanner.close(cut_short=False)
         is_object = (yield from scanner.peek()) == "{"
@@ -415,7 +435,8 @@ class CallReader:
 
     def _start_call(self) -> Arguments:
         """Complete the previous call, and report the start of the one whose name was read."""
-        name, self._name = self._name, None
+        name = self._name
+        self._name = None
         assert name is not None
         self._complete_call()
         self._listener.start_call(name)

@@ -58,7 +58,10 @@ class ContentReader:
         self, plan: OutputPlan, scanner: Scanner, sink: Sink, listener: CallListener, *, is_reasoning: bool = False
     ) -> None:
         self.calls = CallReader(plan, scanner, listener, is_reasoning=is_reasoning)
-        self._plan, self._scanner, self._sink, self._is_reasoning = plan, scanner, sink, is_reasoning
+        self._plan = plan
+        self._scanner = scanner
+        self._sink = sink
+        self._is_reasoning = is_reasoning
         self._may_call = bool(plan.tools) or plan.exclusive
         self._quotation = Quotation(plan.open_quotation)
         self._strays = [(start,) for start in scanner.symbols.markup_starts]
@@ -76,7 +79,8 @@ class ContentReader:
         Raises:
             DoubtfulCallError: As `CallReader.read_blocks`.
         """
-        scanner, plan = self._scanner, self._plan
+        scanner = self._scanner
+        plan = self._plan
         if self._may_call and not self._is_reasoning and (plan.fully_constrained or not self._is_quoted()):
             yield from self._read_calls(bare=plan.call_format.bare)
         # Under a grammar, calls cannot follow content, so a marker inside a JSON string stays content.
@@ -109,7 +113,8 @@ class ContentReader:
 
     def _may_stop(self) -> Reading[bool]:
         """Return whether a stop is meant. Where thoughts do not normally recur, one that is never closed is a stray."""
-        scanner, plan = self._scanner, self._plan
+        scanner = self._scanner
+        plan = self._plan
         if plan.reasoning is None or plan.call_format.reasoning_recurs or plan.call_format.channels:
             return True
         with scanner.lookahead() as limit:
@@ -136,7 +141,8 @@ class ContentReader:
 
     def _read_calls(self, space: str = "", *, bare: bool = False, at_opener: bool = False) -> Reading[None]:
         """Read the calls that come next, and pass on the text of markup that begins no call."""
-        scanner, start = self._scanner, self._scanner.position
+        scanner = self._scanner
+        start = self._scanner.position
         text_end = yield from self.calls.read_blocks(bare=bare, headed=self._headed)
         if scanner.position == start:
             self._sink(space)
@@ -146,9 +152,12 @@ class ContentReader:
 
     def _try_calls(self, space: str) -> Reading[bool]:
         """Return whether the calls that come next count. Otherwise pass them, or at least their opener, on as text."""
-        scanner, quotation, start = self._scanner, self._quotation, self._scanner.position
+        scanner = self._scanner
+        quotation = self._quotation
+        start = self._scanner.position
         is_whole = start >= self._tried_until and (yield from self._read_on_trial())
-        end, is_last = scanner.position, not (yield from scanner.peek())
+        end = scanner.position
+        is_last = not (yield from scanner.peek())
         if not (is_whole or (is_last and scanner.cut_short)):
             scanner.rewind(end := start)
         if is_last and is_whole:
@@ -169,7 +178,8 @@ class ContentReader:
 
     def _read_on_trial(self) -> Reading[bool]:
         """Return whether whole calls come next. In a quotation they need both markers, since a fragment lacks one."""
-        trial, is_quoted = _Trial(), self._is_quoted()
+        trial = _Trial()
+        is_quoted = self._is_quoted()
         reader = CallReader(self._plan, self._scanner, trial, trial=True, is_reasoning=self._is_reasoning)
         try:
             yield from reader.read_blocks(headed=self._headed)

@@ -61,13 +61,17 @@ class Nesting:
         self.tags = [opener, closer, *block]
         self.depth = self.blocks = 0
         self._scanner = scanner
-        self._opener, self._closer, self._final_closers = opener, closer, final_closers
+        self._opener = opener
+        self._closer = closer
+        self._final_closers = final_closers
         self._start, self._end = block
 
     def at_opener(self, *, or_mention: bool = True) -> Reading[bool]:
         """Return whether a whole opening tag comes next. `<parameters>` and `<parameter/>` do not open `parameter`."""
-        scanner, opener = self._scanner, self._opener
-        if (end := (yield from scanner.match(opener))) is None:
+        scanner = self._scanner
+        opener = self._opener
+        end = yield from scanner.match(opener)
+        if end is None:
             return False
         if not opener[-1][-1].isalpha():
             return True
@@ -90,7 +94,8 @@ class Nesting:
 
     def find_spare_closer(self, *, within_block: bool = True) -> Reading[Search]:
         """Search for a closing tag that closes nothing, and that could end a value."""
-        scanner, ahead = self._scanner, copy.copy(self)
+        scanner = self._scanner
+        ahead = copy.copy(self)
         with scanner.lookahead() as limit:
             while (yield from scanner.copy_until(self.tags, discard, limit=limit)):
                 if not ahead.depth and (yield from scanner.at(*self._final_closers)):

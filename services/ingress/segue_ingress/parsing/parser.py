@@ -96,11 +96,14 @@ class OutputParser:
         return self._answer.call_incomplete
 
     def _read_answer(self) -> Reading[None]:
-        scanner, plan, markers = self._scanner, self._plan, self._plan.reasoning
+        scanner = self._scanner
+        plan = self._plan
+        markers = self._plan.reasoning
         if markers is None:
             yield from self._content.read()
             return
-        start, end = scanner.pattern(markers.start), scanner.pattern(markers.end)
+        start = scanner.pattern(markers.start)
+        end = scanner.pattern(markers.end)
         # A marker's token may begin another thought at any place. Gemma sometimes leaves out the word after it.
         starts = (start, start[:1]) if self._symbols.has_token(markers.start) else (start,)
         stops = (*starts, end) if plan.call_format.reasoning_recurs else starts[1:]
@@ -157,7 +160,9 @@ class OutputParser:
         self._thought = None
 
     def _read_messages(self) -> Reading[None]:
-        scanner, answer, plan = self._scanner, self._answer, self._plan
+        scanner = self._scanner
+        answer = self._answer
+        plan = self._plan
         ends = [scanner.pattern(end) for end in _MESSAGE_ENDS]
         ends += [scanner.pattern("<|channel|>")] * self._symbols.has_token("<|channel|>")
         text = ContentReader(replace(plan, tools={}, exclusive=False), scanner, answer.text, answer)
@@ -167,7 +172,8 @@ class OutputParser:
             header = yield from self._read_header()
             if header is None:
                 return
-            if recipient := _RECIPIENT.search(header):
+            recipient = _RECIPIENT.search(header)
+            if recipient:
                 name = recipient[1].strip().removeprefix(plan.call_format.name_prefix)
                 yield from self._content.calls.read_message_call(name, ends)
             elif _ANALYSIS.search(header):
@@ -184,7 +190,8 @@ class OutputParser:
         if not (yield from scanner.at(*map(scanner.pattern, _HEADER_STARTS))):
             scanner.rewind(start)
             return ""
-        header, end = "", scanner.pattern("<|message|>")
+        header = ""
+        end = scanner.pattern("<|message|>")
         while (character := (yield from scanner.peek())) and len(header) < _MAX_HEADER_CHARACTERS:
             if (yield from scanner.accept(end)):
                 return header
@@ -222,7 +229,8 @@ class _Answer:
 
     def pop_deltas(self) -> list[Delta]:
         self._join_pieces()
-        deltas, self._deltas = self._deltas, []
+        deltas = self._deltas
+        self._deltas = []
         return deltas
 
     def reasoning(self, text: str) -> None:
@@ -238,7 +246,9 @@ class _Answer:
         # After invalid JSON, what looks like another call may be the rest of a string with an unescaped quote.
         if self._calls and not (plan.parallel and is_json(self._calls[-1][1])):
             raise _SurplusCallError
-        self._name, self._arguments, self._length = name, [], 0
+        self._name = name
+        self._arguments = []
+        self._length = 0
         # A small model that wants to add prose, which a grammar forbids, repeats its calls instead.
         self._twins = [arguments for other, arguments in self._calls if other == name and plan.fully_constrained]
         if not self._twins:
@@ -264,7 +274,8 @@ class _Answer:
                 raise _SurplusCallError
             self._release()
         self._calls.append((self._name, "".join(self._arguments)))
-        self._name, self.call_incomplete = None, not complete
+        self._name = None
+        self.call_incomplete = not complete
 
     def _release(self) -> None:
         assert self._name is not None

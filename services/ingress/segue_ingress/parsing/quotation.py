@@ -36,10 +36,14 @@ class _Fence:
         found = _FENCE_LINE.fullmatch(line) or (None if self.depth else _FENCE_AFTER_PROSE.search(line))
         if found is None:
             return
-        prefix, marker, info = found[1].expandtabs(4), found[2], found[3].strip(" \t\r")
+        prefix = found[1].expandtabs(4)
+        marker = found[2]
+        info = found[3].strip(" \t\r")
         if not self.depth:
             if marker[0] == "~" or ends_in_span:  # Otherwise the backticks have closed a span.
-                self.depth, self.prefix, self.marker = 1, prefix, marker
+                self.depth = 1
+                self.prefix = prefix
+                self.marker = marker
             return
         is_aligned = len(prefix) <= len(self.prefix) + 3 and "".join(prefix.split()) == self.prefix.count(">") * ">"
         if is_aligned and marker.startswith(self.marker):
@@ -62,7 +66,8 @@ class Quotation:
         self._span = 0  # the length of the open span's backticks
         self._run = 0  # the backticks with which the text ends
         self._line = ""
-        self.ignored, self.closed_at = False, 0
+        self.ignored = False
+        self.closed_at = 0
         self.feed(opened)
 
     def feed(self, text: str) -> None:
@@ -131,7 +136,8 @@ class Quotation:
         """This is not limited in length, or else padding would turn a quoted marker into a real one."""
         ahead = copy.deepcopy(self)
         while all(fence.depth for fence in ahead._fences):
-            if not (line := (yield from scanner.take(_LINE))):
+            line = yield from scanner.take(_LINE)
+            if not line:
                 ahead.feed("\n")
                 return scanner.cut_short or not all(fence.depth for fence in ahead._fences)
             ahead.feed(line)
@@ -141,7 +147,8 @@ class Quotation:
 
     def _find_span_end(self, scanner: Scanner, limit: int) -> Reading[bool]:
         while (yield from scanner.copy_until([("`",), ("\n\n",)], discard, limit=limit)):
-            if len(run := (yield from scanner.take(_BACKTICKS))) in (0, self._span):
+            run = yield from scanner.take(_BACKTICKS)
+            if len(run) in (0, self._span):
                 return bool(run)
         return scanner.position >= limit or scanner.cut_short
 
@@ -152,7 +159,8 @@ class Quotation:
             self._end_line()
 
     def _end_run(self) -> None:
-        run, self._run = self._run, 0
+        run = self._run
+        self._run = 0
         if not run:
             return
         if _BLOCK_START.fullmatch(self._line):
@@ -165,11 +173,13 @@ class Quotation:
         self._add_to_line("`" * run)
 
     def _add_to_line(self, piece: str) -> None:
-        line, kept = self._line + piece, _KEPT_LINE_CHARACTERS
+        line = self._line + piece
+        kept = _KEPT_LINE_CHARACTERS
         self._line = line if len(line) <= 2 * kept else line[:kept] + line[kept:-kept].strip(" ")[:1] + line[-kept:]
 
     def _end_line(self) -> None:
-        line, self._line = self._line, ""
+        line = self._line
+        self._line = ""
         was_fenced = self.in_fence
         if "```" in line or "~~~" in line:
             for fence in self._fences:

@@ -59,7 +59,8 @@ class Scanner:
 
     def close(self, *, cut_short: bool) -> None:
         """End the text."""
-        self._closed, self.cut_short = True, cut_short
+        self._closed = True
+        self.cut_short = cut_short
 
     def pattern(self, *literals: str) -> Pattern:
         """Return the pattern of a format's literals in a row. It tolerates other whitespace and quotes than theirs."""
@@ -67,7 +68,8 @@ class Scanner:
 
     def advance(self, length: int) -> str:
         """Consume and return characters of `unread`."""
-        piece, self.unread = self.unread[:length], self.unread[length:]
+        piece = self.unread[:length]
+        self.unread = self.unread[length:]
         self._consumed.append(piece)
         self.position += len(piece)
         return piece
@@ -104,7 +106,8 @@ class Scanner:
     @contextmanager
     def lookahead(self) -> Iterator[int]:
         """Return to the present position afterwards. The value is the position at which a bounded search must stop."""
-        start, self.is_looking_ahead = self.position, True
+        start = self.position
+        self.is_looking_ahead = True
         yield start + (_MAX_LOOKAHEAD if self.may_look_ahead else 0)
         self.is_looking_ahead = False
         self._budget -= min(self.position - start, _MAX_LOOKAHEAD)
@@ -169,7 +172,8 @@ class Scanner:
     def accept(self, *patterns: Pattern) -> Reading[bool]:
         """Consume whitespace and the first of the non-empty `patterns` that comes next. Otherwise consume nothing."""
         for words in filter(None, patterns):
-            if (end := (yield from self.match(words, len((yield from self.look(GAP)))))) is not None:
+            end = yield from self.match(words, len((yield from self.look(GAP))))
+            if end is not None:
                 self.advance(end)
                 return True
         return False
@@ -213,7 +217,8 @@ class Scanner:
     def copy_rest(self, sink: Sink) -> Reading[None]:
         """Pass all remaining text to `sink`."""
         while (yield from self.peek()):
-            text, self.unread = self.unread, ""
+            text = self.unread
+            self.unread = ""
             sink(text)
 
     def _extend(self) -> Reading[bool]:

@@ -46,7 +46,8 @@ class StopMatcher:
 
     def finish(self) -> str:
         """Return the buffered text at the end of the stream."""
-        buffered, self._buffered = self._buffered, ""
+        buffered = self._buffered
+        self._buffered = ""
         return buffered
 
     def _partial_match_length(self, buffer: str) -> int:

@@ -55,7 +55,8 @@ def alternatives(schema: object, root: Schema) -> Iterator[Schema]:
             yield node
             for keyword in node.keys() & {"anyOf", "oneOf", "allOf"}:
                 nodes += _bounded_list(node[keyword])
-            if isinstance(reference := node.get("$ref"), str) and len(reference) <= _MAX_REFERENCE_CHARACTERS:
+            reference = node.get("$ref")
+            if isinstance(reference, str) and len(reference) <= _MAX_REFERENCE_CHARACTERS:
                 nodes.append(resolve(reference, root))
 
 

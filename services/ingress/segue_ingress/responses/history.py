@@ -103,7 +103,8 @@ async def _resolve(records: TenantRecords, item_ids: Sequence[str]) -> tuple[dic
             "Invalid 'input': an item is referenced twice; remove one reference.", "input", "invalid_value"
         )
     found: dict[str, Json] = {}
-    turn, reads = None, 0
+    turn = None
+    reads = 0
     # The newest response normally holds all earlier items too, so one read is enough.
     for item_id in reversed(item_ids):
         if item_id not in found and (response_id := response_id_of(item_id)):

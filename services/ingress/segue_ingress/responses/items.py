@@ -265,7 +265,10 @@ def to_messages(instructions: str | None, items: Iterable[Json]) -> list[Message
 
 
 def _assistant_message(items: Iterable[Json]) -> Message:
-    content, reasoning, calls, separator = [], [], [], ""
+    content = []
+    reasoning = []
+    calls = []
+    separator = ""
     for item in items:
         if item["type"] == "message":
             content.append(separator + _text(item["content"]))

@@ -152,7 +152,8 @@ class ResponseBuilder:
             self._output[-1]["input"] = ""  # Free text has no syntax that could be left open.
         elif finished.doubtful and cut_short:
             # Codex ends its run at an incomplete response, but answers invalid arguments with an error.
-            cut_short, status = False, "completed"
+            cut_short = False
+            status = "completed"
         self.response = self.response | {
             "status": "cancelled" if cancelled else status,
             "completed_at": now_s if status == "completed" else None,
@@ -236,7 +237,8 @@ class ResponseBuilder:
         item = self._item
         assert item is not None
         item.pieces.append(text)
-        tokens, self._reported_logprobs = self._logprobs[self._reported_logprobs :], len(self._logprobs)
+        tokens = self._logprobs[self._reported_logprobs :]
+        self._reported_logprobs = len(self._logprobs)
         if item.type != "custom_tool_call":
             yield self._delta(text, tokens)
         elif unwrapped := item.custom_input.feed(text):
@@ -255,7 +257,8 @@ class ResponseBuilder:
         item = self._item
         if item is None:
             return
-        done, text = item.announced | {"status": status}, "".join(item.pieces)
+        done = item.announced | {"status": status}
+        text = "".join(item.pieces)
         # Codex runs every call that is reported as done, whatever its status. Truncated JSON fails there, but missing
         # arguments or truncated free text would run, so such a call appears only in the final response.
         withheld = False
@@ -293,7 +296,8 @@ class ResponseBuilder:
     def _item_event(self, kind: str, /, **fields: object) -> Json:
         assert self._item is not None
         if self._summarizes(self._item):
-            kind, fields["summary_index"] = _SUMMARY_EVENTS[kind], 0
+            kind = _SUMMARY_EVENTS[kind]
+            fields["summary_index"] = 0
             if "part" in fields:
                 fields["part"] = _summary_part(self._item)
         elif "content" in self._item.announced:

@@ -41,7 +41,8 @@ _RESPONSE_ID = re.compile(r"resp_[0-9a-f]{32}")
 _ITEM_ID = re.compile(r"[a-z]+_([0-9a-f]{32})[0-9a-f]+")
 _MAX_RECORD_BYTES = 8 << 20  # The limit of Catalog.PutResponse.
 # A record's JSON may take this much. Ordinary text needs about 5 bytes per token.
-_BASE_BYTES, _BYTES_PER_USED_TOKEN = 512 << 10, 32
+_BASE_BYTES = 512 << 10
+_BYTES_PER_USED_TOKEN = 32
 
 
 def new_response_id() -> str:
@@ -219,8 +220,10 @@ def parsed_bytes(body: bytes) -> int:
 def _decode(body: bytes, job: bytes) -> Record:
     head, conversation, packed_ids = body.split(b"\n", 2)
     # A schema at the nesting limit of the request parser can be one level deeper here.
-    response, fields = json.loads(head), json.loads(conversation)
-    if turn := fields["turn"]:
+    response = json.loads(head)
+    fields = json.loads(conversation)
+    turn = fields["turn"]
+    if turn:
         ids = TokenIds.from_bytes(packed_ids)
         turn = TurnTokens(bytes.fromhex(turn["digest"]), turn["text_length"], ids, turn["answer"])
     return Record(response, fields["input"], turn, BackgroundJob.FromString(job) if job else None)

@@ -54,7 +54,9 @@ _ECHOED_FIELDS = (
 _NEUTRAL_SAMPLING = {"temperature": 1.0, "top_p": 1.0, "presence_penalty": 0.0, "frequency_penalty": 0.0}
 _NO_HARMONY = "the Harmony format is not served"
 # OpenAI's documented limits
-_MAX_METADATA_PAIRS, _MAX_METADATA_KEY, _MAX_METADATA_VALUE = 16, 64, 512
+_MAX_METADATA_PAIRS = 16
+_MAX_METADATA_KEY = 64
+_MAX_METADATA_VALUE = 512
 _MAX_SAFETY_IDENTIFIER = 128
 
 

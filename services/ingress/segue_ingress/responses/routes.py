@@ -52,7 +52,8 @@ async def _deliver(result: JsonResponse | Reader | None) -> JsonResponse | None:
 async def _create(api: ResponsesContext, exchange: Exchange) -> JsonResponse | Reader | None:
     tenant = api.authenticate(exchange, generates=True)
     body = await exchange.admit(ResponsesBody)
-    records, response_id = TenantRecords.of(api, tenant, exchange.memory), new_response_id()
+    records = TenantRecords.of(api, tenant, exchange.memory)
+    response_id = new_response_id()
     not_stored_reason = None
     try:
         history, images = await _load_input(api, exchange, tenant, records, body, response_id)
@@ -69,7 +70,8 @@ async def _create(api: ResponsesContext, exchange: Exchange) -> JsonResponse | R
         api, exchange, body, history, tokenize, lambda generation: generation.prompts[0]
     )
     parameters = await offload(partial(body.echoed_fields, generation.model), inline=exchange.memory.is_small)
-    response, style = new_response(response_id, parameters), body.output_style(tools)
+    response = new_response(response_id, parameters)
+    style = body.output_style(tools)
     if body.background:
         exchange.drop_images()
         record = await background.accept(api, records, generation, Record(response, history.items, None), style)
@@ -130,15 +132,19 @@ async def _fit_context(
     fixed_bytes = len(preamble) + await offload(history.leading_system_bytes, inline=small)
     max_prompt_tokens = model.max_context - _room_for_answer(body, model, int(fixed_bytes / bytes_per_token))
     cuts = await offload(partial(history.cuts, room_bytes, bytes_per_token, model.tokenizer.image_rule), inline=small)
-    best, low, high = None, 0, len(cuts)
+    best = None
+    low = 0
+    high = len(cuts)
     while low < high:  # A binary search for the first cut that fits. Most requests need none, so that is tried first.
         middle = (low + high) // 2 if low else 0
-        is_last, reserved = middle == len(cuts) - 1, exchange.memory.size
+        is_last = middle == len(cuts) - 1
+        reserved = exchange.memory.size
         shorter = await offload(partial(history.cut_at, cuts[middle]), inline=small)
         try:
             result = await tokenize(await offload(partial(body.to_request, shorter, tools), inline=small))
             if is_last or len(prompt_of(result).ids) <= max_prompt_tokens:
-                best, high = (result, shorter, tools), middle
+                best = (result, shorter, tools)
+                high = middle
                 continue
         except ApiError as error:
             if is_last or error.code != "context_length_exceeded":
@@ -195,7 +201,8 @@ async def retrieve_response(api: ResponsesContext, exchange: Exchange) -> JsonRe
 
 
 async def _retrieve(api: ResponsesContext, exchange: Exchange) -> JsonResponse | Reader:
-    query, response_id = exchange.request.query_params, exchange.request.path_params["response_id"]
+    query = exchange.request.query_params
+    response_id = exchange.request.path_params["response_id"]
     polls = query.get("stream", "false").lower() in ("false", "0", "")
     records = TenantRecords.of(api, api.authenticate(exchange, polls=polls), exchange.memory)
     if INCLUDE_LOGPROBS in query.getlist("include[]") + query.getlist("include"):
@@ -220,8 +227,11 @@ async def cancel_response(api: ResponsesContext, exchange: Exchange) -> JsonResp
 async def list_input_items(api: ApiContext, exchange: Exchange) -> JsonResponse:
     """List the items that a stored response answered, including those of earlier turns."""
     records = TenantRecords.of(api, api.authenticate(exchange), exchange.memory)
-    record, query = await records.load(exchange.request.path_params["response_id"]), exchange.request.query_params
-    order, limit, after = query.get("order") or "desc", query.get("limit") or "20", query.get("after")
+    record = await records.load(exchange.request.path_params["response_id"])
+    query = exchange.request.query_params
+    order = query.get("order") or "desc"
+    limit = query.get("limit") or "20"
+    after = query.get("after")
     if order not in ("asc", "desc"):
         raise _invalid_query("order", order, "asc or desc")
     if not _PAGE_SIZE.fullmatch(limit):

@@ -204,11 +204,14 @@ class CustomInputStream:
 
     def feed(self, arguments: str) -> str:
         """Take more of the arguments, and return the input that they add."""
-        text, piece = self._pending + arguments, ""
+        text = self._pending + arguments
+        piece = ""
         if not self._in_string and (opening := _INPUT_OPENING.match(text)):
-            text, self._in_string = text[opening.end() :], True
+            text = text[opening.end() :]
+            self._in_string = True
         if self._in_string and (characters := _STRING_CHARACTERS.match(text)):
-            text, piece = text[characters.end() :], json.loads(f'"{characters[0]}"', strict=False)
+            text = text[characters.end() :]
+            piece = json.loads(f'"{characters[0]}"', strict=False)
             self._pieces.append(piece)
         # What is left is either short and unfinished, or begins with something that never matches, such as the end.
         self._pending = text[:_MAX_PENDING_CHARACTERS]

@@ -57,7 +57,8 @@ class ChatTemplate:
             template.needs_parts = Probe(template, with_tools=False).needs_parts()
         marker = "" if isinstance(files.images, str) else files.images.marker
         self._marker = marker if control_tokens.pattern.search(marker) else ""  # A client could spell any other.
-        with_tools, is_generic = Probe(self._tool_use, with_tools=True), files.tool_call_parser == "generic"
+        with_tools = Probe(self._tool_use, with_tools=True)
+        is_generic = files.tool_call_parser == "generic"
         self._lists_tools = not is_generic and with_tools.lists_tools()
         detected = None if is_generic else with_tools.detect_format()
         self.call_format, self.format_reason = _choose_format(files.tool_call_parser, detected, self._lists_tools)
@@ -81,7 +82,8 @@ class ChatTemplate:
             TemplateRenderError: If the template rejects the conversation.
             ApiError: 400 if the conversation is too large or its template variables are not allowed.
         """
-        if images := images_of(conversation):
+        images = images_of(conversation)
+        if images:
             text = with_references(self._render_escaped(with_slots(conversation, images), has_images=True), images)
         else:
             text = self._render_escaped(conversation, has_images=False)
@@ -106,7 +108,8 @@ class ChatTemplate:
                 raise TemplateRenderError("only a final message without tool calls can be continued")
             messages[-1]["content"] += f"{_CONTINUE_TAG} "
         if tools and not self._lists_tools:
-            messages, tools = fallbacks.describe_tools(messages, tools, spelling), []
+            messages = fallbacks.describe_tools(messages, tools, spelling)
+            tools = []
         messages = fallbacks.fit_messages(messages, can, spelling, has_images=has_images)
         render = partial(
             self._render_fitted,

@@ -141,10 +141,12 @@ def _pair_results(messages: Messages, *, numbered: bool) -> Messages:
         for index, call in enumerate(calls):
             waiting[call["id"]].append((turns[-1][1], index))
     paired: Messages = []
-    remaining, number = deque(turns), 0
+    remaining = deque(turns)
+    number = 0
     while remaining:
         message, results = remaining.popleft()
-        calls, answers = [], []
+        calls = []
+        answers = []
         for index, call in enumerate(message.get("tool_calls", ())):
             if index not in results and remaining and remaining[0][0]["role"] == "tool":
                 results[index] = remaining.popleft()[0]  # Its id matches no call.
@@ -216,7 +218,8 @@ def _interleave_calls(messages: Messages) -> Messages:
     interleaved: Messages = []
     later: deque[TemplateData] = deque()
     for message in messages:
-        if calls := message.get("tool_calls"):
+        calls = message.get("tool_calls")
+        if calls:
             interleaved.append(message | {"tool_calls": calls[:1]})
             later += (_calls_only([call]) for call in calls[1:])
         else:
@@ -226,7 +229,8 @@ def _interleave_calls(messages: Messages) -> Messages:
 
 def _inline_results(messages: Messages, *, keep_paired: bool) -> Messages:
     """Write results into user turns. With `keep_paired`, only do so for those that follow no call."""
-    marked, is_paired = [], False
+    marked = []
+    is_paired = False
     for message in messages:
         if message["role"] != "tool":
             is_paired = keep_paired and "tool_calls" in message
@@ -301,9 +305,11 @@ def _merge(run: Messages) -> TemplateData:
     if len(run) == 1:
         return run[0]
     merged = run[0] | {"content": _join(run, "content")}
-    if reasoning := _join(run, "reasoning"):
+    reasoning = _join(run, "reasoning")
+    if reasoning:
         merged |= dict.fromkeys(REASONING_KEYS, reasoning)
-    if calls := [call for message in run for call in message.get("tool_calls", ())]:
+    calls = [call for message in run for call in message.get("tool_calls", ())]
+    if calls:
         merged["tool_calls"] = calls
     return merged
 

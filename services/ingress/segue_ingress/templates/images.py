@@ -55,7 +55,8 @@ def render_parts(
     Markers do not say which image they stand for. If the template drops, repeats or refuses one, it receives all slots
     as text instead, so that it cannot confuse them.
     """
-    given, slots = [], []
+    given = []
+    slots = []
     for message in messages:
         content = message["content"]
         if message["role"] in roles and isinstance(content, str) and (found := SLOT.findall(content)):

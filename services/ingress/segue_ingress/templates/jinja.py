@@ -92,7 +92,8 @@ class JinjaTemplate:
             "strftime_now": self._strftime_now,
             **self._special_tokens,
         }
-        if reserved := variables.keys() & {*own, *_ENVIRONMENT.globals}:
+        reserved = variables.keys() & {*own, *_ENVIRONMENT.globals}
+        if reserved:
             message = f"The template variable {min(reserved)!r} is set by the server: remove it."
             raise bad_request(message, "chat_template_kwargs", "invalid_value")
         try:
@@ -113,7 +114,8 @@ def text_as_part(message: Mapping[str, Any]) -> dict[str, Any]:
 
 def _join_bounded(pieces: Iterable[str]) -> str:
     """Join a template's output, which can far exceed its input if it repeats a variable for each message."""
-    kept, length = [], 0
+    kept = []
+    length = 0
     for piece in pieces:
         length += len(piece)
         if length > _MAX_CHARACTERS:

@@ -121,7 +121,8 @@ def parse_model_files(files: Mapping[str, bytes]) -> ModelFiles:
 def _parse_images(content: bytes) -> ImageRule | str:
     """Return the workers' rule or reason. An unusable rule leaves the model text-only."""
     try:
-        if isinstance(given := json.loads(content), str):
+        given = json.loads(content)
+        if isinstance(given, str):
             return given[:_MAX_IMAGE_TEXT].encode(errors="replace").decode() or ModelFiles.images
         rule = ImageRule(**given)
         # The ingress's own process applies the rule, so it must neither overflow nor take long for the largest image.
@@ -148,9 +149,11 @@ def _parse_overrides(files: Mapping[str, bytes]) -> dict[str, Any]:
     """Return the workers' settings. One from a later release could change the prompt, so it must not be ignored."""
     overrides = _parse_json(files, OVERRIDES)
     known = {"chat_template_date", "default_chat_template_kwargs", "tool_call_parser", "aliases"}
-    if unknown := overrides.keys() - known:
+    unknown = overrides.keys() - known
+    if unknown:
         raise BundleError(f"the workers set {min(unknown)!r}, which this ingress does not know: upgrade it")
-    if (parser := overrides.get("tool_call_parser")) not in (None, *get_args(ToolCallParser)):
+    parser = overrides.get("tool_call_parser")
+    if parser not in (None, *get_args(ToolCallParser)):
         raise BundleError(f"the workers set tool_call_parser to {parser!r}, unknown to this ingress: upgrade it")
     return overrides
 

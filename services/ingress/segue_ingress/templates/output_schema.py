@@ -20,7 +20,8 @@ _MAX_CHARACTERS_BEHIND = 4_096
 
 def show_schema(conversation: Conversation) -> Sequence[Message]:
     """Return the messages with the output schema in one of them, if there is one."""
-    source, messages = conversation.output_schema, list(conversation.messages)
+    source = conversation.output_schema
+    messages = list(conversation.messages)
     if source is None:
         return messages
     heading = "Your final answer must be JSON that matches this schema" + (f" ({source.name}):" if source.name else ":")
@@ -34,11 +35,13 @@ def show_schema(conversation: Conversation) -> Sequence[Message]:
 
 def _find_place(messages: Sequence[Message]) -> int | None:
     """Return the index of the last user message, or of a later result or system message if that is too far back."""
-    place, behind = None, math.inf
+    place = None
+    behind = math.inf
     for index, message in enumerate(messages):
         behind += len(message.content) + len(message.reasoning or "")
         behind += sum(len(call.name) + len(call.arguments) for call in message.tool_calls)
         behind += _MAX_CHARACTERS_BEHIND if message.parts else 0  # An image takes about as many tokens.
         if message.role == "user" or (message.role != "assistant" and behind > _MAX_CHARACTERS_BEHIND):
-            place, behind = index, 0
+            place = index
+            behind = 0
     return place

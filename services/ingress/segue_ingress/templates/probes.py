@@ -120,7 +120,9 @@ class Probe:
         """
         styles = self._call_styles() if own_calls else ()
         probe = next((style for style in styles if style._writes_calls(spelling)), self)
-        render, shows, calls = probe._render, probe._shows, probe is not self
+        render = probe._render
+        shows = probe._shows
+        calls = probe is not self
         results = own_calls and shows("UCR")
         loop = "CR" if results else ""
         object_arguments = not isinstance(probe.arguments, str)
@@ -194,7 +196,8 @@ class Probe:
     def _shows_images(self, role: str, marker: str) -> bool:
         """Each message gets another number of images, which may come before or after its own text."""
         messages = self._messages(_IMAGE_PROBES[role])
-        texts, expected = [message["content"] or _VALUE for message in messages], list[str]()
+        texts = [message["content"] or _VALUE for message in messages]
+        expected = list[str]()
         for index, message in enumerate(messages):
             if message["role"] == role:
                 message["content"] = text_as_part(message)["content"] + [{"type": "image"}] * (index + 1)

@@ -92,7 +92,8 @@ class TemplateInput:
         return self._name(call_id)
 
     def _name(self, name: str) -> str:
-        if (escaped := self._names.get(name)) is None:
+        escaped = self._names.get(name)
+        if escaped is None:
             escaped = self._names[name] = self._control_tokens.escape_name(name)
         if escaped != name:
             self._count(len(escaped) - len(name))

@@ -112,7 +112,8 @@ def _parse_keys(path: Path, entries: Mapping[str, object]) -> dict[str, str]:
         digest = entry[len(DIGEST_PREFIX) :].lower() if _is_digest(entry) else key_digest(entry)
         if not re.fullmatch("[0-9a-f]{64}", digest):
             raise KeysFileError(path, f"has a digest of tenant {tenant!r} that is not 64 hex digits")
-        if (owner := keys.setdefault(digest, tenant)) != tenant:
+        owner = keys.setdefault(digest, tenant)
+        if owner != tenant:
             raise KeysFileError(path, f"lets tenants {owner!r} and {tenant!r} share a key")
     return keys
 

@@ -147,7 +147,8 @@ class Quota:
 
     def check_rates(self, prompt_tokens: int, headers: MutableMapping[str, str], *, background: bool = False) -> None:
         """Set the rate limit `headers` and raise `ApiError` (429) if a per-minute limit refuses such a request now."""
-        if refusal := self._rate_refusal(prompt_tokens, background):
+        refusal = self._rate_refusal(prompt_tokens, background)
+        if refusal:
             headers.update(self._headers())
             if refusal.retry_after_s is None:
                 headers["x-should-retry"] = "false"  # The OpenAI and Anthropic clients otherwise retry every 429.
@@ -201,14 +202,21 @@ class Quota:
                 "minute: shorten it, or ask the operator for a higher limit.",
             )
         # A new request would wait behind the answers that have run out of allowance, possibly until its deadline.
-        requests, tokens = 1, prompt_tokens + (self._promised_tokens if self._continuing else 0)
+        requests = 1
+        tokens = prompt_tokens + (self._promised_tokens if self._continuing else 0)
         if background:
-            requests, tokens = self._requests.with_reserve(requests), self._tokens.with_reserve(tokens)
-        requests_wait_s, tokens_wait_s = self._requests.wait_s(requests), self._tokens.wait_s(tokens)
+            requests = self._requests.with_reserve(requests)
+            tokens = self._tokens.with_reserve(tokens)
+        requests_wait_s = self._requests.wait_s(requests)
+        tokens_wait_s = self._tokens.wait_s(tokens)
         if tokens_wait_s > requests_wait_s:
-            unit, limit, wait_s = "tokens", self._tokens.limit, tokens_wait_s
+            unit = "tokens"
+            limit = self._tokens.limit
+            wait_s = tokens_wait_s
         elif requests_wait_s:
-            unit, limit, wait_s = "requests", self._requests.limit, requests_wait_s
+            unit = "requests"
+            limit = self._requests.limit
+            wait_s = requests_wait_s
         else:
             return None
         note = ", of which background responses must leave half," if background else ""
@@ -256,7 +264,8 @@ class Quota:
             self._wake_next()
 
     def _wake_next(self) -> None:
-        if queue := self._continuing or self._starting or self._yielding:
+        queue = self._continuing or self._starting or self._yielding
+        if queue:
             queue[0].set()
 
     def _refusal(self, limit: str, message: str, retry_after_s: float | None = None) -> ApiError:
@@ -323,7 +332,8 @@ class Allowance:
         """Charge tokens that a choice has generated."""
         self.output_tokens += tokens
         self._quota._tokens.charge(tokens)
-        if promised := min(tokens, self._promised_by_choice.get(choice, 0)):
+        promised = min(tokens, self._promised_by_choice.get(choice, 0))
+        if promised:
             self._promised_by_choice[choice] -= promised
             self._quota._promised_tokens -= promised
 

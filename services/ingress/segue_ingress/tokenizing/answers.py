@@ -68,7 +68,8 @@ def _count_text_ids(tokenizer: LocalTokenizer, generated: Sequence[int], turn: s
     if tokenizer.control_tokens.pattern.search(turn):
         return None
     text = turn.replace(MARK, "")
-    detokenizer, position = Detokenizer(tokenizer.token_bytes), 0
+    detokenizer = Detokenizer(tokenizer.token_bytes)
+    position = 0
     for count, token in enumerate(generated):
         if position == len(text) and detokenizer.at_character_boundary:
             return count

@@ -64,7 +64,8 @@ class ChatPrompt:
 
     def plain_text(self, tokenizer: ModelTokenizer) -> str:
         """Return the text as valid Unicode, with the template's marker for each image."""
-        text, rule = self.text.replace(MARK, ""), tokenizer.image_rule
+        text = self.text.replace(MARK, "")
+        rule = tokenizer.image_rule
         return REFERENCE.sub(lambda _: rule.marker, text) if rule else text
 
     def open_turn(self, tokenizer: ModelTokenizer) -> OpenTurn | None:
@@ -93,17 +94,20 @@ async def build_chat_prompt(
     conversation = await offload(partial(extract_reasoning, conversation, tokenizer), inline=is_small_request)
     small = _is_small(conversation)
     segments, replies = await tokenizer.run(_render, replace(conversation, previous_turn=None), small=small)
-    text, prefixes = segments.text, segments.prefixes
+    text = segments.text
+    prefixes = segments.prefixes
     is_wide = MARK in text or bool(segments.images)
     if meter is not None and (_has_json(conversation) or is_wide or (small and len(text) > _TEMPLATE_CHARACTERS)):
         # The body's reservation does not cover indented JSON, surrogates or a wordy template.
         meter.memory.add(sys.getsizeof(text) + len(prefixes) * _BYTES_PER_SEGMENT)
     answers: dict[int, Piece] = {}
     cached_turn, start = _find_cached_turn(cache.table(scope), segments, replies)
-    if found := await _place_turn(tokenizer, conversation.messages, segments, replies, cached_turn, start):
+    found = await _place_turn(tokenizer, conversation.messages, segments, replies, cached_turn, start)
+    if found:
         answers[found[0]] = found[1]
         cache.put(scope, prefixes[found[0]], found[1])
-    if found := await _place_turn(tokenizer, conversation.messages, segments, replies, conversation.previous_turn, 0):
+    found = await _place_turn(tokenizer, conversation.messages, segments, replies, conversation.previous_turn, 0)
+    if found:
         answers[found[0]] = found[1]
     joined = await encode_segments(tokenizer, cache, scope, segments, answers, meter)
     last_segment = prefixes[-2], joined.last_start
@@ -125,7 +129,8 @@ def cache_turn(
     Returns:
         The ids for use as `Conversation.previous_turn`, or None if no later prompt can start with them.
     """
-    if (turn := prompt.open_turn(tokenizer)) is None:
+    turn = prompt.open_turn(tokenizer)
+    if turn is None:
         return None
     return close_turn(tokenizer, cache, scope, turn, prompt.conversation.messages, prompt.ids, reply, generated)
 
@@ -211,6 +216,7 @@ async def _place_turn(
     match = await tokenizer.run(match_reply, rest, messages[index], next_role, turn.ids[prompt_tokens:], small=small)
     if match is None:
         return None
-    tokens, end = prompt_tokens + match[0], turn.text_length + match[1]
+    tokens = prompt_tokens + match[0]
+    end = turn.text_length + match[1]
     bound = bisect_left(segments.bounds, end)
     return (bound, Piece(turn.ids[:tokens], end - start)) if segments.bounds[bound] == end else None

@@ -47,10 +47,12 @@ class TokenBytes:
                 "use a model with a byte-level or metaspace decoder"
             )
         self.special_ids = {i for i, token in tokenizer.get_added_tokens_decoder().items() if token.special}
-        if (max_id := max(tokenizer.get_vocab().values(), default=0)) > _MAX_TOKEN_ID:
+        max_id = max(tokenizer.get_vocab().values(), default=0)
+        if max_id > _MAX_TOKEN_ID:
             raise UnsupportedDecoderError(f"the tokenizer has the id {max_id}, and the limit is {_MAX_TOKEN_ID}")
         spellings = [self._decode_token(i, tokenizer.id_to_token(i)) for i in range(max_id + 1)]
-        if (longest := max(map(len, spellings))) > _MAX_TOKEN_BYTES:
+        longest = max(map(len, spellings))
+        if longest > _MAX_TOKEN_BYTES:
             raise UnsupportedDecoderError(f"a token has {longest} bytes, and the limit is {_MAX_TOKEN_BYTES}")
         self._data = b"".join(spellings)
         self._offsets = array("I", accumulate(map(len, spellings), initial=0))
@@ -99,7 +101,8 @@ class Detokenizer:
 
     def finish(self) -> str:
         """End the stream. Return U+FFFD if a character is incomplete, and otherwise an empty string."""
-        data, self._incomplete = self._incomplete, b""
+        data = self._incomplete
+        self._incomplete = b""
         return data.decode(errors="replace")
 
 

@@ -108,12 +108,15 @@ async def encode_segments(
     Raises:
         ApiError: As `ModelTokenizer.encode`.
     """
-    text, bounds, table = segments.text, segments.bounds, cache.table(scope)
+    text = segments.text
+    bounds = segments.bounds
+    table = cache.table(scope)
     # The text is walked from its end, where the keys of answers are. Its start is thus evicted last.
     parts: list[bytes] = []
     missing: list[tuple[int, int]] = []  # The index of a part, and that of its segment.
     new_images: list[tuple[int, int]] = []
-    after_answer, index = None, len(segments.digests)
+    after_answer = None
+    index = len(segments.digests)
     while index:
         if parts and (answer := answers.get(index) or table.get(segments.prefixes[index], Piece)):
             after_answer = after_answer or len(parts)

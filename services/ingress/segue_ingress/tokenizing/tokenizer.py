@@ -71,7 +71,8 @@ class Span(NamedTuple):
 
     def surroundings(self, length: int = _USUAL_PIECE_CHARACTERS) -> tuple[int, int]:
         """Return the range of the text on which the pieces within the next `length` characters depend."""
-        first, last = self.start - _OVERLAP_CHARACTERS, self.start + length + _OVERLAP_CHARACTERS
+        first = self.start - _OVERLAP_CHARACTERS
+        last = self.start + length + _OVERLAP_CHARACTERS
         return max(self.origin, first), min(self.end, last)
 
 
@@ -148,11 +149,13 @@ class ModelTokenizer:
         waiting = deque((span, found) for span, found in zip(spans, pieces, strict=True) if span.start < span.end)
         small = sum(span.end - span.start + _SPAN_CHARACTERS for span in spans) <= _SMALL_CHARACTERS
         while waiting:
-            windows, characters = [], _STEP_CHARACTERS
+            windows = []
+            characters = _STEP_CHARACTERS
             for span, _ in waiting:  # The step gets only the text that its pieces can reach.
                 first, last = span.surroundings(characters + _MAX_PIECE_BYTES)
                 windows.append((text[first:last], span.start - first))
-                if (characters := characters - (span.end - span.start)) <= 0:
+                characters = characters - (span.end - span.start)
+                if characters <= 0:
                     break
             room = None if meter is None else meter.max_context - meter.tokens
             more = await self.run(LocalTokenizer.encode_pieces, windows, room, small=small)
@@ -232,7 +235,8 @@ class LocalTokenizer(ModelTokenizer):
         )
         call = ToolCall("123456789", "probe", '{"x": "probe-call"}')
         result = Message("tool", "probe-next", tool_call_id=call.id)
-        text, text_and_call = Message("assistant", "probe-text"), Message("assistant", "probe-text", (call,))
+        text = Message("assistant", "probe-text")
+        text_and_call = Message("assistant", "probe-text", (call,))
         stops: dict[Role, list[bool]] = {
             "user": self._probe_stop(text, Message("user", "probe-next"), "probe-text", "probe-next"),
             "tool": self._probe_stop(Message("assistant", tool_calls=(call,)), result, "probe-call", "probe-next"),
@@ -249,11 +253,15 @@ class LocalTokenizer(ModelTokenizer):
 
     def encode_pieces(self, windows: Sequence[tuple[str, int]], max_tokens: int | None) -> list[Piece]:
         """Return one step's pieces of some texts, each from a position on. Stop once they exceed `max_tokens`."""
-        pieces, characters, tokens = [], 0, 0
+        pieces = []
+        characters = 0
+        tokens = 0
         for text, start in windows:
             while start < len(text):
                 pieces.append(piece := self._encode_piece(text, start))
-                start, characters, tokens = start + piece.length, characters + piece.length, tokens + len(piece.ids)
+                start = start + piece.length
+                characters = characters + piece.length
+                tokens = tokens + len(piece.ids)
                 if characters >= _STEP_CHARACTERS or (max_tokens is not None and tokens > max_tokens):
                     return pieces
         return pieces

@@ -95,9 +95,11 @@ def _receive(connection: socket.socket) -> bytearray:
 
 
 def _read_exactly(connection: socket.socket, length: int) -> bytearray:
-    data, position = bytearray(length), 0
+    data = bytearray(length)
+    position = 0
     while position < length:
-        if not (received := connection.recv_into(memoryview(data)[position:])):
+        received = connection.recv_into(memoryview(data)[position:])
+        if not received:
             raise EOFError
         position += received
     return data
@@ -112,7 +114,8 @@ def _main(load_cpu_s: float) -> None:
     portability.maximize_oom_score()  # The kernel must end this process before the ingress.
     keep_freed_memory()
     control = socket.socket(fileno=0)
-    if (tokenizer := _load(control, load_cpu_s)) is None:
+    tokenizer = _load(control, load_cpu_s)
+    if tokenizer is None:
         return
     gc.freeze()  # A collection in a runner would copy the pages that it shares with this process.
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # The kernel reaps the runners.

@@ -146,7 +146,8 @@ class ModelDirectory:
 
     async def wait_for_worker(self, name: str, timeout_s: float) -> None:
         """Wait at most `timeout_s` until a model has a worker, or a bundle that is loaded. Raises as `find_listed`."""
-        give_up_at, tokenizers = time.monotonic() + timeout_s, self._tokenizers
+        give_up_at = time.monotonic() + timeout_s
+        tokenizers = self._tokenizers
         while time.monotonic() < give_up_at:
             model = await self.find_listed(name)
             if any(tokenizers.is_loaded(bundle.digest) for bundle in model.bundles):
@@ -174,7 +175,8 @@ class ModelDirectory:
                 now = asyncio.get_running_loop().time()
                 if self._names.resolve(name) is None and now - self._last_refresh_at > _MIN_ON_DEMAND_INTERVAL_S:
                     await self._refresh()
-        if (served_name := self._names.resolve(name)) is None:
+        served_name = self._names.resolve(name)
+        if served_name is None:
             raise model_not_found(name)
         return self._models[served_name]
 
@@ -220,7 +222,8 @@ class ModelDirectory:
         names = ModelNames({model.name: model.aliases for model in served.values()}, without_workers)
         for conflict in sorted(names.conflicts - self._names.conflicts):
             log.warning("a model's alias is ignored, because another model has that name", **conflict._asdict())
-        self._models, self._names = served, names
+        self._models = served
+        self._names = names
         self.on_models(served.keys())
         digests = [[bundle.digest for bundle in model.bundles] for model in served.values()]
         self._tokenizers.follow({bundle.digest: model.name for model in served.values() for bundle in model.bundles})

@@ -34,7 +34,8 @@ class ModelNames:
         for model in sorted(aliases, key=lambda model: (model in without_workers, model)):
             for alias in aliases[model]:
                 index = self._prefixes if alias.endswith("*") else self._exact
-                if (owner := index.setdefault(alias.removesuffix("*"), model)) != model:
+                owner = index.setdefault(alias.removesuffix("*"), model)
+                if owner != model:
                     self.conflicts.add(AliasConflict(alias, model, owner))
         self._prefix_lengths = sorted({len(prefix) for prefix in self._prefixes}, reverse=True)
 

@@ -108,7 +108,8 @@ class Progress:
         request.weights_hash = self.weights_hash
         if self._slice_start and self.attempts:
             request.preferred_worker = self.attempts[-1].worker
-        submit.delivered, submit.fingerprint = len(self.delivered), self.fingerprint
+        submit.delivered = len(self.delivered)
+        submit.fingerprint = self.fingerprint
         submit.last_attempt = self._last_attempt
         submit.admitted = self._admitted
         return message
@@ -119,7 +120,8 @@ class Progress:
         Raises:
             DeliveryGapError: If the batch starts after the next expected index, or is a run that follows no delivery.
         """
-        overlap, is_run = len(self.delivered) - batch.index, isinstance(batch, TokenRun)
+        overlap = len(self.delivered) - batch.index
+        is_run = isinstance(batch, TokenRun)
         if overlap < 0 or (is_run and not self.delivered):
             raise DeliveryGapError(f"expected token index {len(self.delivered)}, received {batch.index}")
         tokens = batch.tokens[overlap:]
@@ -174,14 +176,16 @@ class Progress:
 
     def retry(self, prompt: TokenIds) -> None:
         """Prepare to submit the slice again after a router has failed it, with a prompt that may have changed."""
-        self.prompt, self.request.output_start = prompt, len(prompt)
+        self.prompt = prompt
+        self.request.output_start = len(prompt)
         self._abandoned += 1
         self.router_refused()
 
     def next_slice(self) -> None:
         """Begin the slice that follows a finished one."""
         self._slice_start, self._slice_end = len(self.delivered), self.request.max_new_tokens
-        self._usage_is_final, self._interrupted = True, False
+        self._usage_is_final = True
+        self._interrupted = False
         if self.attempts:
             self._last_attempt = self.attempts[-1].attempt - self._attempt_offset
 

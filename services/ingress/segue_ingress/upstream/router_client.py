@@ -152,7 +152,8 @@ class _Call:
 
     async def take_delivery(self, delivery: TokensDelivery) -> None:
         """Pass on the first tokens of an attempt. The request's very first ones also start the sink."""
-        progress, shared = self.progress, self.shared
+        progress = self.progress
+        shared = self.shared
         tokens, logprobs = progress.add(delivery)
         if 0 < len(tokens) == len(progress.delivered):
             if not shared.computed.is_set():
@@ -178,7 +179,8 @@ class _Call:
         # Even with a budget of 0, the first delivery must have started the sink and chosen the model variant.
         if (progress.delivered or progress.submitted) and (closing := self.thinking.closing):
             self.closings += 1
-            tokens, width = progress.insert(closing), progress.request.sampling.logprobs
+            tokens = progress.insert(closing)
+            width = progress.request.sampling.logprobs
             certain = [TokenLogprobs(top_ids=[token][: width - 1], top_logprobs=[0][: width - 1]) for token in tokens]
             progress.stopped = not self.sink.add(tokens, certain if width else ()) or self.closings >= _MAX_CLOSINGS
         progress.limit_slice(self.thinking.tokens_left)
@@ -202,7 +204,8 @@ class _Call:
                 raise _StoppedError
             self.renew_deadline()
             self._add(tokens[:count], logprobs[:count])
-            tokens, logprobs = tokens[count:], logprobs[count:]
+            tokens = tokens[count:]
+            logprobs = logprobs[count:]
 
     def _add(self, tokens: Sequence[int], logprobs: Sequence[TokenLogprobs]) -> None:
         if not self.sink.add(tokens, logprobs):
@@ -268,12 +271,16 @@ class RouterClient:
         The routers are asked in up to two rounds. In the first, a router also refuses if it reaches no worker of the
         model. If none reaches one, the second round finds a router that holds the request until a worker is ready.
         """
-        progress, shared = call.progress, call.shared
+        progress = call.progress
+        shared = call.shared
         tunnel: Tunnel | None = None
         refused: set[Tunnel] = set()
-        lost_router, second_round, refused_for_s = False, False, 0.0
+        lost_router = False
+        second_round = False
+        refused_for_s = 0.0
         while not progress.slice_finished:
-            if (losses := call.router_losses) > _MAX_ROUTER_LOSSES:
+            losses = call.router_losses
+            if losses > _MAX_ROUTER_LOSSES:
                 raise errors.unavailable(f"The request lost its router {losses} times; it may be tried again.")
             try:
                 tunnel = await self.tunnels.pick(self.router_wait_s, tunnel, refused, prefer=shared.tunnel)
@@ -303,7 +310,8 @@ class RouterClient:
                 refused.add(tunnel)
                 if self.tunnels.has_other(refused):
                     continue
-                refused, second_round = set(), has_alternative
+                refused = set()
+                second_round = has_alternative
                 if second_round:
                     continue
                 # An interrupted request waits for a usable router as long as it would for a connected one.
@@ -313,7 +321,8 @@ class RouterClient:
                 refused_for_s += delay_s
                 await asyncio.sleep(delay_s)
             except _ImagesLostError as error:
-                if (digests := set(error.args)) <= call.lost_images:
+                digests = set(error.args)
+                if digests <= call.lost_images:
                     raise errors.unavailable("Workers cannot read the images that were just stored; retry.") from None
                 call.lost_images |= digests
                 progress.retry(await call.sink.recover_images(progress.prompt, digests))
@@ -344,7 +353,8 @@ class RouterClient:
         message.submit.has_alternative = has_alternative
         trace = message.submit.request.trace
         trace.traceparent, trace.tracestate = telemetry.inject()
-        payload, give_up_at = message.SerializeToString(), now() + self.router_wait_s
+        payload = message.SerializeToString()
+        give_up_at = now() + self.router_wait_s
         while True:
             try:
                 return await tunnel.open(payload)
@@ -357,7 +367,8 @@ class RouterClient:
 
     async def _receive_deliveries(self, route: Route, call: _Call) -> None:
         """Read the route until the router or the sink ends the submission, then close the route."""
-        progress, delivered_before = call.progress, len(call.progress.delivered)
+        progress = call.progress
+        delivered_before = len(call.progress.delivered)
         try:
             while True:
                 payload = await route.receive(intercept=call.take_run)

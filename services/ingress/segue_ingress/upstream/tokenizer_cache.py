@@ -89,7 +89,8 @@ class TokenizerCache:
     async def text_only_reasons(self, digests: Collection[str]) -> Mapping[str, str]:
         """Return the `text_only_reason` of each bundle that has been loaded. Wait briefly for those of `digests`."""
         first = set(digests) - self._text_only_reasons.keys() - self._failures.keys()
-        if loads := [task for digest, task in self._loads.items() if digest in first]:
+        loads = [task for digest, task in self._loads.items() if digest in first]
+        if loads:
             await asyncio.wait(loads, timeout=_DESCRIBE_TIMEOUT_S)
         return self._text_only_reasons
 
@@ -106,7 +107,8 @@ class TokenizerCache:
             listed: The name of a model that has each bundle, by the bundle's digest.
         """
         self._model_names = listed
-        kept, now = set(listed), time.monotonic()
+        kept = set(listed)
+        now = time.monotonic()
         self._failures = {digest: failure for digest, failure in self._failures.items() if digest in kept}
         for digest in self._text_only_reasons.keys() - kept - self._loaded.keys():
             del self._text_only_reasons[digest]
@@ -222,7 +224,8 @@ class TokenizerCache:
 
 
 def _log_call_format(model: str | None, digest: str, tokenizer: ModelTokenizer) -> None:
-    name, reason = tokenizer.call_format, tokenizer.format_reason
+    name = tokenizer.call_format
+    reason = tokenizer.format_reason
     choice: dict[str, Any] = {"model": model, "bundle": digest[:16], "format": name, "reason": reason}
     if reason == "unknown":
         log.warning(

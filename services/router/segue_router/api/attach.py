@@ -35,7 +35,8 @@ class _RouteSink:
     """A `DeliverySink` that writes to the request's route."""
 
     def __init__(self, route: Route, codec: AttachCodec) -> None:
-        self._route, self._codec = route, codec
+        self._route = route
+        self._codec = codec
 
     def deliver(self, delivery: Delivery) -> None:
         self.forward(self._codec.encode(delivery))
@@ -130,5 +131,6 @@ class AttachServer:
             else:
                 self.codec.counts["out-of-place"] += 1
         self._requests.cancel(origin)
-        if tunnel := self._tunnels.get(route.tunnel_id):
+        tunnel = self._tunnels.get(route.tunnel_id)
+        if tunnel:
             self._close_if_idle(tunnel)

@@ -51,7 +51,8 @@ class PoolAdmin:
 
     def drain(self, request: router_pb2.DrainEndpointRequest) -> router_pb2.DrainEndpointResponse:
         """Stop or resume sending new requests to a worker. Raises UnknownEndpointError."""
-        worker, address = request.worker, request.address
+        worker = request.worker
+        address = request.address
         keys = {
             view.key
             for view in self._pool.status().pool.endpoints

@@ -79,7 +79,8 @@ class _BufferedSink:
         self._append(delivery_to_proto(delivery))
 
     def forward(self, payload: bytes, /) -> None:
-        run, latest = router_pb2.AttachMessage.FromString(payload).run, self._latest.tokens
+        run = router_pb2.AttachMessage.FromString(payload).run
+        latest = self._latest.tokens
         if not (self._pending and extend_run(latest, run)):
             tokens = router_pb2.TokensDelivery(
                 index=run.index, usage=latest.usage, fingerprint=latest.fingerprint, weights_hash=latest.weights_hash
@@ -125,7 +126,8 @@ class RouterServicer(router_pb2_grpc.RouterServicer):
     async def Generate(self, request: router_pb2.GenerateRequest, context: Any) -> AsyncIterator[router_pb2.Delivery]:
         if self.draining:
             raise StoppingError("this router is shutting down", remedy="use another router", retry_after_s=1.0)
-        if unknown := unknown_field(request):
+        unknown = unknown_field(request)
+        if unknown:
             raise InvalidRequestError(unknown, remedy="leave the field out, or upgrade the router")
         sink = _BufferedSink()
         origin = self._requests.submit(_with_defaults(from_proto(Submission, request), context.time_remaining()), sink)

@@ -109,7 +109,8 @@ class ChunkLookup:
         entries, stale = self._cached_chunks(variant)
         shared = None if force_refresh else self._fetches.get(_first_uncached_hash(variant, entries))
         if shared is not None:
-            started_ms, cached_before = now_ms(), len(entries)
+            started_ms = now_ms()
+            cached_before = len(entries)
             self._metrics.record_lookup("shared")
             await asyncio.wait({shared.task}, timeout=budget_s)
             entries, stale = self._cached_chunks(variant)
@@ -224,7 +225,8 @@ class ChunkLookup:
                 if error.code() is not grpc.StatusCode.UNAVAILABLE:
                     return None
             else:
-                self._unanswered_since_ms, self._is_down = None, False
+                self._unanswered_since_ms = None
+                self._is_down = False
                 return response
             if delay_s is None or self._is_down:
                 break

@@ -116,7 +116,8 @@ class FairQueue:
 
     def oldest(self, key: FlowKey) -> Waiter | None:
         """Return a flow's oldest request of the lowest `priority` value that lacks capacity, even if it is checked out."""
-        if (flow := self._flows.get(key)) is None:
+        flow = self._flows.get(key)
+        if flow is None:
             return None
         waiters = (*flow.waiters.get(WaitReason.CAPACITY, ()), *flow.checked_out.values())
         blocked = (waiter for waiter in waiters if waiter.reason is WaitReason.CAPACITY and not waiter.prefetch)
@@ -161,7 +162,8 @@ class FairQueue:
             pending = sum(waiter.cost for waiter in flow.checked_out.values())
             rank = (skipped, flow.virtual_time + pending / flow.weight, key)
             if best is None or rank < best:
-                best, chosen = rank, waiters[skipped]
+                best = rank
+                chosen = waiters[skipped]
         return None if chosen is None else self.checkout_key(chosen.key)
 
     def checkout_key(self, key: str) -> Waiter:
@@ -188,7 +190,8 @@ class FairQueue:
 
     def _remove(self, waiter: Waiter) -> None:
         del self._by_key[waiter.key]
-        waiters, blocker = self._flows[waiter.flow].waiters, waiter.blocker
+        waiters = self._flows[waiter.flow].waiters
+        blocker = waiter.blocker
         waiters[blocker].remove(waiter)
         if not waiters[blocker]:
             del waiters[blocker]

@@ -236,7 +236,8 @@ class RouterMachine:
         self._arrivals = 0
         self._last_plan_id = 0
         self._woken_this_round: set[str] = set()
-        self._misses, self._miss_window_end_ms = 0, 0.0
+        self._misses = 0
+        self._miss_window_end_ms = 0.0
         self._oldest: dict[FlowKey, RequestState] = {}  # The requests that are starved, or will be next.
         self._effects: list[RouterEffect] = []
         self._transitions: list[tuple[RequestState, Phase, Trigger]] = []
@@ -296,9 +297,12 @@ class RouterMachine:
         Raises:
             ControllerBugError: If a plan is malformed or an action violates the transition table.
         """
-        self._now, self._effects, self._transitions = now_ms, [], []
+        self._now = now_ms
+        self._effects = []
+        self._transitions = []
         if now_ms >= self._miss_window_end_ms:
-            self._misses, self._miss_window_end_ms = 0, now_ms + MISS_WINDOW_MS
+            self._misses = 0
+            self._miss_window_end_ms = now_ms + MISS_WINDOW_MS
         match event:
             case Submitted():
                 self._on_submitted(event)
@@ -341,7 +345,8 @@ class RouterMachine:
         return self._effects
 
     def _on_submitted(self, event: Submitted) -> None:
-        request, delivered_elsewhere = event.submission.request, event.submission.delivered
+        request = event.submission.request
+        delivered_elsewhere = event.submission.delivered
         if self.fence.stops(RouterFence.DUPLICATE_SUBMISSION, request.request_id in self._requests, event):
             self._reject_submission(event, StatusCode.ALREADY_EXISTS, "already in progress; use a new request id")
             return
@@ -383,7 +388,8 @@ class RouterMachine:
                 return
             self._adopt_plan(state, plan)
             if _queues_behind_others(state) and self._queue.lacks_capacity(state.request.model):
-                state.ranked, state.remaining = (), []
+                state.ranked = ()
+                state.remaining = []
                 if self._enqueue(state, WaitReason.CAPACITY):
                     # A few blocked requests must not delay every new one until misses are allowed again.
                     queued = self._queue.counts[WaitReason.CAPACITY]
@@ -465,7 +471,8 @@ class RouterMachine:
         if state.phase is Phase.OFFERED:
             self._accept(state)
         attempt.first_delta_ms = self._now - attempt.offered_ms
-        attempt.usage, attempt.timings = delta.usage, delta.timings
+        attempt.usage = delta.usage
+        attempt.timings = delta.timings
         state.output.tokens.extend(delta.tokens)
         state.output.bound_attempt = attempt.assignment.attempt
         state.failed_attempts, state.avoid = 0, ()  # Progress resets the retry limit.
@@ -480,7 +487,8 @@ class RouterMachine:
             state.first = attempt
         if not state.workers or state.workers[-1] != attempt.candidate.worker:
             state.workers += (attempt.candidate.worker,)
-        state.phase, state.preempted = Phase.STREAMING, False
+        state.phase = Phase.STREAMING
+        state.preempted = False
         if not state.request.prefetch:
             delivery = TokensDelivery(
                 state.request.request_id,
@@ -503,7 +511,8 @@ class RouterMachine:
         if state is None:
             return
         attempt = _active_attempt(state)
-        reported, delivered = result.usage.generated_tokens, state.delivered - attempt.resumed_at
+        reported = result.usage.generated_tokens
+        delivered = state.delivered - attempt.resumed_at
         if result.status is ResultStatus.INVALID:
             if self._begin_or_fence(state, Trigger.RESULT_FAILED, event):
                 self._end_attempt(state, Outcome.FAILED, result.error)
@@ -782,7 +791,8 @@ class RouterMachine:
         stream.was_handed_over = True
         if handover.source.process in self._handovers.leaving.unresponsive:
             stream.left_unresponsive_worker = True
-        if (finish_reason := stream.finished_early()) is not None:
+        finish_reason = stream.finished_early()
+        if finish_reason is not None:
             self._complete(stream, finish_reason)
             return True
         stream.plan_id = handover.prefetch.plan_id
@@ -922,7 +932,8 @@ class RouterMachine:
 
     def _fatal_error(self, state: RequestState, obstacle: Obstacle) -> ErrorDelivery | None:
         """Return the error with which a request fails when it has no candidate, or None if it should wait."""
-        request_id, kind = state.request.request_id, obstacle.kind
+        request_id = state.request.request_id
+        kind = obstacle.kind
         if state.request.prefetch and kind is not ObstacleKind.NO_CAPACITY:
             return self._error(request_id, StatusCode.UNAVAILABLE, obstacle.detail, state)
         if kind is ObstacleKind.REFUSED or (kind in _UNCOVERED and state.has_alternative):
@@ -955,13 +966,15 @@ class RouterMachine:
 
     def _admit(self, state: RequestState, demand: Demand | None) -> bool:
         """Add a planned request to the backlog. If its first wait is too long, shed it and return False."""
-        request, is_first_plan = state.request, state.plans == 1
+        request = state.request
+        is_first_plan = state.plans == 1
         if demand is None:  # No worker serves the model, so there is nothing to predict from.
             return True
         if request.prefetch:  # No request is shed because of it.
             return True
         if is_first_plan and not state.admitted:
-            wait, limit_ms = self._backlog.wait(request, state.arrival, demand), self.config.max_queue_wait_ms
+            wait = self._backlog.wait(request, state.arrival, demand)
+            limit_ms = self.config.max_queue_wait_ms
             if wait.ms > limit_ms and wait.requests_ahead >= MIN_REQUESTS_AHEAD:
                 detail = (
                     f"the cluster is overloaded: the request would wait about {wait.ms / 1e3:.0f} s, and the limit is "
@@ -1091,8 +1104,10 @@ class RouterMachine:
             avoid: Rank the worker last in later plans.
         """
         attempt = _active_attempt(state)
-        assignment, candidate = attempt.assignment, attempt.candidate
-        state.active, state.output.bound_attempt = None, UNBOUND
+        assignment = attempt.assignment
+        candidate = attempt.candidate
+        state.active = None
+        state.output.bound_attempt = UNBOUND
         if state.delivered > state.renewed_at_index and outcome is not Outcome.COMPLETED:
             self._renew_deadline(state, check_progress=False)
         delivered = state.delivered - attempt.resumed_at
@@ -1141,7 +1156,8 @@ class RouterMachine:
         Returns:
             Whether the request is queued.
         """
-        request_id, waiter = state.request.request_id, _waiter(state, reason, process)
+        request_id = state.request.request_id
+        waiter = _waiter(state, reason, process)
         self._windows.release_slot(request_id)
         if state.waiter is not None:
             self._queue.restore(waiter)
@@ -1151,7 +1167,9 @@ class RouterMachine:
             text = f"{self.config.max_queue_size} requests already wait at the router; try again later"
             self._fail(state, StatusCode.RESOURCE_EXHAUSTED, text)
             return False
-        state.phase, state.waiter, state.has_wait_timer = Phase.WAITING, None, timeout_ms < math.inf
+        state.phase = Phase.WAITING
+        state.waiter = None
+        state.has_wait_timer = timeout_ms < math.inf
         if state.has_wait_timer:
             self._effects.append(SetTimer(TimerId(TimerKind.WAIT, request_id, state.plan_id), timeout_ms))
         if reason is not WaitReason.OFFER_SLOT:  # That request has found room, and is about to use it.
@@ -1164,7 +1182,8 @@ class RouterMachine:
 
     def _leave_queue(self, state: RequestState) -> None:
         """Take the request out of the queue for good. If it is checked out, this charges its tenant."""
-        waiter, state.waiter = state.waiter, None
+        waiter = state.waiter
+        state.waiter = None
         if waiter is not None:
             self._queue.commit(waiter)
         self._queue.discard(state.request.request_id)
@@ -1175,11 +1194,13 @@ class RouterMachine:
 
     def _choose_oldest(self, flow: FlowKey) -> None:
         """Start the clock of the flow's oldest blocked request, unless it is running, and stop that of any other."""
-        waiter, previous = self._queue.oldest(flow), self._oldest.get(flow)
+        waiter = self._queue.oldest(flow)
+        previous = self._oldest.get(flow)
         state = self._requests[waiter.key] if waiter else None
         if previous is not None and previous is not state:
             del self._oldest[flow]
-            previous.oldest_since_ms, previous.reserve_if_declined = None, False
+            previous.oldest_since_ms = None
+            previous.reserve_if_declined = False
             self._effects.append(CancelTimer(_starved_timer(previous)))
         if state is not None and state is not previous:
             self._oldest[flow], state.oldest_since_ms = state, self._now
@@ -1200,7 +1221,8 @@ class RouterMachine:
 
     def _pass_turn(self, state: RequestState) -> None:
         """If the request was woken for a free slot that it will not use, let the next one try."""
-        wakes_left, state.wakes_left = state.wakes_left, 0
+        wakes_left = state.wakes_left
+        state.wakes_left = 0
         self._wake_next(wakes_left)
 
     def _wake_next(self, wakes_left: int) -> None:
@@ -1221,7 +1243,8 @@ class RouterMachine:
         self._request_plan(state, query_catalog=state.plan.is_fast_path or was_interrupted)
 
     def _store_result(self, attempt: Attempt, result: Result) -> None:
-        attempt.usage, attempt.timings = result.usage, result.timings
+        attempt.usage = result.usage
+        attempt.timings = result.timings
 
     def _abandon(self, state: RequestState, outcome: Outcome, detail: str) -> None:
         """Cancel the active attempt, if any, because the request is ending."""
@@ -1362,7 +1385,8 @@ def _measurement(attempt: Attempt, result: Result) -> AttemptMeasured:
 
 def _validate(submission: Submission) -> str:
     """Return the reason why a submission is invalid, or an empty string if it is valid."""
-    request, delivered = submission.request, submission.delivered
+    request = submission.request
+    delivered = submission.delivered
     if not request.request_id:
         return "has no id: set request_id"
     if request.prefetch:
@@ -1380,7 +1404,8 @@ def _validate(submission: Submission) -> str:
         return f"max_new_tokens {request.max_new_tokens} is too small: use at least 1"
     if submission.last_attempt > _MAX_LAST_ATTEMPT:
         return f"last_attempt {submission.last_attempt} is too large: use at most {_MAX_LAST_ATTEMPT}"
-    if (values := request.output_start * request.sampling.prompt_logprobs) > MAX_PROMPT_LOGPROBS:
+    values = request.output_start * request.sampling.prompt_logprobs
+    if values > MAX_PROMPT_LOGPROBS:
         return (
             f"asks for {values} prompt logprobs, but the limit is {MAX_PROMPT_LOGPROBS}: "
             "shorten the prompt or ask for fewer alternatives per token"

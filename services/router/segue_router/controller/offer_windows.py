@@ -18,7 +18,8 @@ class OfferWindows:
     """Counts one router's unanswered offers, up to `max_inflight` per process, and wakes requests from `queue`."""
 
     def __init__(self, max_inflight: int, queue: FairQueue) -> None:
-        self._max_inflight, self._queue = max_inflight, queue
+        self._max_inflight = max_inflight
+        self._queue = queue
         self._unanswered: Counter[Process] = Counter()
         self._reserved_for: dict[str, Process] = {}  # Slots reserved for requests that are being planned again.
         self._reserved_count: Counter[Process] = Counter()

@@ -63,7 +63,9 @@ class Output:
 
     def rejects(self, new: Tokens, event: object) -> bool:
         """Return whether `new` is anything but exactly the next tokens, and count `event` as fenced if so."""
-        count, overlap, stops = len(new.tokens), self.next_index - new.index, self.fence.stops
+        count = len(new.tokens)
+        overlap = self.next_index - new.index
+        stops = self.fence.stops
         return (
             stops(RouterFence.MALFORMED_DELTA, count == 0 or len(new.logprobs) not in (0, count), event)
             or stops(RouterFence.DUPLICATE_DELTA, overlap >= count > 0, event)

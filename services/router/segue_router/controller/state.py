@@ -25,7 +25,9 @@ from segue_router.controller.output import Output
 from segue_router.controller.quarantine import LostWorkers
 from segue_router.routing.plan import Obstacle, Plan
 
-NO_USAGE, NO_TIMINGS, NO_PLAN = Usage(), Timings(), Plan()
+NO_USAGE = Usage()
+NO_TIMINGS = Timings()
+NO_PLAN = Plan()
 
 
 class Phase(StrEnum):

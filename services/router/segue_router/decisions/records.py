@@ -55,7 +55,8 @@ def to_record(decision: Decision, router: str, decided_ms: int) -> decisions_pb2
 
 
 def _add_attempt(record: decisions_pb2.DecisionRecord, attempt: AttemptRecord) -> None:
-    usage, timings = to_proto(attempt.usage), to_proto(attempt.timings)
+    usage = to_proto(attempt.usage)
+    timings = to_proto(attempt.timings)
     assert isinstance(usage, common_pb2.Usage) and isinstance(timings, common_pb2.Timings)
     record.attempts.add(
         attempt=attempt.attempt,

@@ -39,7 +39,8 @@ def initial_tiebreak(match: PrefixMatch, prefill_ms_per_token: float, min_prefil
 def burst_tokens(match: PrefixMatch, fleet: Fleet, now_ms: float) -> int:
     """Return the length of the prefix that a prompt shares with the first request of an active burst, or 0."""
     chunks = match.variant.chain.chunks
-    if (burst := fleet.active_burst(chunks, now_ms)) is None:
+    burst = fleet.active_burst(chunks, now_ms)
+    if burst is None:
         return 0
     return max((chunk.end for chunk in chunks if chunk.hash in burst.chunk_hashes), default=0)
 
@@ -76,7 +77,8 @@ class BurstPolicy:
         if len(burst.workers) <= self.fleet.config.burst_min_requests or not self._is_long(tokens):
             return None
         window_ms = _SPREAD_SLACK * tokens * best.prefill_ms_per_token
-        if extra := self._extra_leader(tokens, window_ms):
+        extra = self._extra_leader(tokens, window_ms)
+        if extra:
             return TieBreak(burst.key, window_ms=tie_limit_ms(extra.score_ms) - best.score_ms)
         return TieBreak(burst.key, window_ms=window_ms, min_cached_tokens=tokens)
 

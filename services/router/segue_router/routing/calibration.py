@@ -126,7 +126,8 @@ def snap_to_median(rates: Sequence[float]) -> list[float]:
     Among identical idle workers, the one whose estimate is lowest by chance would otherwise get every long prompt.
     """
     typical = median(rates)
-    low, high = typical * (1 - SNAP_TOLERANCE), typical * (1 + SNAP_TOLERANCE)
+    low = typical * (1 - SNAP_TOLERANCE)
+    high = typical * (1 + SNAP_TOLERANCE)
     return [typical if low <= rate <= high else rate for rate in rates]
 
 

@@ -30,8 +30,10 @@ def estimate_demand(match: PrefixMatch, fleet: Fleet, best: Candidate | None) ->
         prefill_ms = (match.prompt_tokens - cached) * view.costs.prefill_ms_per_token(match.prompt_tokens)
 
     # With long sequences, the KV cache limits the batch before the lanes do.
-    batch_size, output_tokens = view.heartbeat.lanes or 1, match.request.predicted_tokens()
-    if capacity := view.load.pages.total * view.heartbeat.page_tokens:
+    batch_size = view.heartbeat.lanes or 1
+    output_tokens = match.request.predicted_tokens()
+    capacity = view.load.pages.total * view.heartbeat.page_tokens
+    if capacity:
         mean_reservation = match.prompt_tokens + (min(match.first_step, output_tokens) + output_tokens) // 2
         batch_size = max(1, min(batch_size, capacity // mean_reservation))
     decode_ms = output_tokens * view.costs.decode_step_ms(batch_size) / batch_size

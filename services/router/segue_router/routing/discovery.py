@@ -247,7 +247,8 @@ class WorkerRegistry:
         if missed_changes and not (heartbeat.snapshot and heartbeat.held_reset):
             effects.append(AskSnapshot(record.elected))
         record.sequence = heartbeat.sequence
-        record.last_heartbeat_ms, record.silent = now_ms, False
+        record.last_heartbeat_ms = now_ms
+        record.silent = False
         record.heartbeat = heartbeat
         effects.append(HeartbeatAccepted(heartbeat, reset, not record.awaiting_snapshot))
         return effects
@@ -280,7 +281,9 @@ class WorkerRegistry:
             if not record.silent and record.silence_ms(now_ms) >= self.config.expiry_ms:
                 # Keep the tunnels, so that the worker can recover by sending heartbeats again.
                 effects += [WorkerRemoved(name, record.epoch), record.unavailable(Loss.SILENCE)]
-                record.silent, record.awaiting_snapshot, record.heartbeat = True, True, None
+                record.silent = True
+                record.awaiting_snapshot = True
+                record.heartbeat = None
         return effects
 
     # --- Helpers ---
@@ -311,7 +314,8 @@ class WorkerRegistry:
         record = WorkerRecord(worker, epoch, [], last_heartbeat_ms=now_ms)
         if old is not None and old.epoch == 0:
             # These tunnels were opened before the epoch was known, and they lead to this process.
-            record.tunnels, record.elected = old.tunnels, old.elected
+            record.tunnels = old.tunnels
+            record.elected = old.elected
             for tunnel in old.tunnels:
                 self._tunnels[tunnel] = (worker, epoch)
         self._workers[worker] = record

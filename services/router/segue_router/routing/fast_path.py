@@ -31,7 +31,8 @@ def device_prefix(
     request: GenerationRequest, variant: Variant, fleet: Fleet, now_ms: float, avoid: Collection[str] = ()
 ) -> int:
     """Return the longest prefix in a usable worker's device pages, or 0 if it is short or may be worth moving."""
-    chain, views = variant.chain, fleet.views()
+    chain = variant.chain
+    views = fleet.views()
     excluded = {*avoid, *fleet.stale_workers(request.request_id)}
 
     def holders(prefix_hash: str) -> list[str]:
@@ -52,7 +53,8 @@ def device_prefix(
 
 def rest_is_new(request: GenerationRequest, variant: Variant, fleet: Fleet, device_tokens: int) -> bool:
     """Return whether the tokens after a device prefix are few, and no earlier prompt is known to have had them."""
-    rest, chunk_tokens = request.processed - device_tokens, variant.chain.chunking.chunk_tokens
+    rest = request.processed - device_tokens
+    chunk_tokens = variant.chain.chunking.chunk_tokens
     if rest < chunk_tokens:
         return True
     if rest > min(_MAX_NEW_TOKENS, _MAX_NEW_SHARE * request.processed):
@@ -71,7 +73,8 @@ def plan_on_device(
     avoid: Collection[str] = (),
 ) -> Plan | None:
     """Return a plan of the GPU hits on each variant's `device_prefix`, or None if another candidate wins."""
-    narrowed, min_tokens = [], {}
+    narrowed = []
+    min_tokens = {}
     for variant, tokens in zip(variants, device_tokens, strict=True):
         start = tokens - tokens % variant.chain.chunking.chunk_tokens
         if tokens:

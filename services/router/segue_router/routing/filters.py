@@ -155,7 +155,8 @@ def filter_workers(
 
 def can_allocate(view: WorkerView, match: PrefixMatch, resident_tokens: int) -> bool:
     """Return whether free and evictable pages cover the first reservation, given `resident_tokens` in pages."""
-    pages, page_tokens = view.load.pages, view.heartbeat.page_tokens or 1
+    pages = view.load.pages
+    page_tokens = view.heartbeat.page_tokens or 1
     if not pages.total or view.worker in match.claimable:
         return True
     # The pages of the reused prefix cannot also be evicted to make room.

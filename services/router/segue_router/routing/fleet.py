@@ -214,7 +214,8 @@ class Fleet:
         """
         if request.prefetch:
             return set()
-        tenant, is_interactive = request.tenant_tag, not request.is_background
+        tenant = request.tenant_tag
+        is_interactive = not request.is_background
         return {
             worker
             for worker, view in self._views.items()
@@ -235,7 +236,8 @@ class Fleet:
 
     def observe(self, accepted: HeartbeatAccepted, now_ms: float) -> None:
         """Apply a heartbeat. A new epoch means a restarted process, about which nothing is known yet."""
-        heartbeat, worker = accepted.heartbeat, accepted.heartbeat.worker
+        heartbeat = accepted.heartbeat
+        worker = accepted.heartbeat.worker
         view = self._process(worker, heartbeat.epoch)
         before = view and (view.heartbeat.draining, view.heartbeat.models)
         if view is None:
@@ -278,7 +280,8 @@ class Fleet:
 
     def withhold(self, worker: str, withheld: bool) -> None:
         """Stop or resume offers to a worker from this router, whatever its heartbeats report."""
-        if (view := self._views.get(worker)) and view.withheld != withheld:
+        view = self._views.get(worker)
+        if view and view.withheld != withheld:
             view.withheld = withheld
             self.suspensions.update()
 
@@ -290,7 +293,8 @@ class Fleet:
 
     def forget(self, removed: WorkerRemoved) -> None:
         """Remove a worker process that is gone."""
-        if view := self._process(removed.worker, removed.epoch):
+        view = self._process(removed.worker, removed.epoch)
+        if view:
             self._remove(view)
 
     def invalidate_prefix(self, request_id: str, candidate: Candidate) -> None:
@@ -321,7 +325,8 @@ class Fleet:
             case OfferAccepted():
                 self._stale_workers.pop(assignment.request_id, None)
                 view.claims = {tenant: claim for tenant, claim in view.claims.items() if claim[0] != assignment}
-                if assumed := view.assumed_loads.get(assignment):
+                assumed = view.assumed_loads.get(assignment)
+                if assumed:
                     assumed.accepted_ms = now_ms
             case AttemptJudged(completed=True):
                 self.suspensions.completed(view.worker, assignment.request_id, feedback.tenant, now_ms)
@@ -375,7 +380,8 @@ class Fleet:
         return self._bursts.setdefault(burst.key, burst) if now_ms < burst.expires_ms else burst
 
     def _drop_assumed_load(self, view: WorkerView, assignment: AssignmentId) -> None:
-        if assumed := view.assumed_loads.pop(assignment, None):
+        assumed = view.assumed_loads.pop(assignment, None)
+        if assumed:
             self.index.unassume(view.worker, assumed.prefixes)
 
     def _is_settled(self, assumed: AssumedLoad, now_ms: float) -> bool:

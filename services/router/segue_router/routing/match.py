@@ -128,7 +128,8 @@ class PrefixMatch:
         self.fingerprint = variant.model.fingerprint
         self.prompt_tokens = len(request.tokens)
         self.first_step = request.first_step()
-        groups, sparse = variant.model.groups, variant.model.sparse_groups
+        groups = variant.model.groups
+        sparse = variant.model.sparse_groups
         self._bytes_per_token = sum(group.bytes_per_token for group in groups if group.name not in sparse)
         self._window_bytes = sum(group.stored_bytes(group.window) for group in groups if group.name in sparse)
         self.stored = _stored_chunks(request, variant, fleet.held)
@@ -182,11 +183,13 @@ class PrefixMatch:
         chain = self.variant.chain
         previous: Collection[str] = ()
         for chunk in reversed(chain.chunks):
-            if (holders := index.in_gpu(chunk.hash)) != previous:
+            holders = index.in_gpu(chunk.hash)
+            if holders != previous:
                 previous = holders
                 self.gpu = dict.fromkeys(holders, Prefix(chunk.end, chunk.hash)) | self.gpu
             for worker, ready_ms in index.arrivals(chunk.hash).items():
-                if len(prefixes := self.inflight.setdefault(worker, [])) < _MAX_INFLIGHT_MATCHES:
+                prefixes = self.inflight.setdefault(worker, [])
+                if len(prefixes) < _MAX_INFLIGHT_MATCHES:
                     prefixes.append(Prefix(chunk.end, chunk.hash, ready_ms))
         # A match may continue for some pages into the next chunk. Running prefills report only whole chunks.
         longest = sorted(set(self.gpu.values()), reverse=True)[:_MAX_TAIL_SEARCHES]
@@ -216,15 +219,18 @@ def _stored_chunks(request: GenerationRequest, variant: Variant, index: TierInde
     while len(shelves) > len(entries) and not shelves[-1]:
         shelves.pop()
     entries += map(_unlisted_entry, chunks[len(entries) : len(shelves)])
-    if tail := _longest_tail(request, variant, entries[-1].chunk if entries else None, index):
+    tail = _longest_tail(request, variant, entries[-1].chunk if entries else None, index)
+    if tail:
         entries.append(tail)
         shelves.append(index.find(tail.chunk.hash))
 
     stored: list[StoredChunk] = []
-    previous, holders = None, index.holders(())
+    previous = None
+    holders = index.holders(())
     for entry, found in zip(entries, shelves, strict=True):
         if found != previous:
-            previous, holders = found, index.holders(found)
+            previous = found
+            holders = index.holders(found)
         copies = [_copies(entry.chunk, group, holders) for group in variant.model.groups]
         if stored and stored[-1].copies == copies:
             copies = stored[-1].copies
@@ -257,5 +263,6 @@ def _unlisted_entry(node: chains.Node) -> ChunkEntry:
 def _copies(chunk: Chunk, group: LayerGroup, holders: Mapping[tuple[Tier, str], Collection[str]]) -> Copies:
     object_sizes = {receipt.group: receipt.size for receipt in chunk.receipts}
     size = object_sizes.get(group.name) or group.stored_bytes(chunk.end - chunk.start)
-    ram, ssd = holders.get((Tier.RAM, group.name), ()), holders.get((Tier.SSD, group.name), ())
+    ram = holders.get((Tier.RAM, group.name), ())
+    ssd = holders.get((Tier.SSD, group.name), ())
     return Copies(group, size, ram, ssd, group.name in object_sizes)

@@ -91,7 +91,8 @@ def _split_ties(
     ordered = sorted(candidates, key=sort_key)
     best = ordered[0]
     limit_ms = max(tie_limit_ms(best.score_ms), best.score_ms + tiebreak.window_ms)
-    tied, others = [], []
+    tied = []
+    others = []
     for candidate in ordered:
         if (
             candidate.score_ms <= limit_ms

@@ -50,7 +50,8 @@ def plan_request(
     if plan.obstacle is None or plan.obstacle.kind is not ObstacleKind.NO_CAPACITY:
         return plan
     # Every worker is full, but one may make room by preempting background work or a tenant that is above its share.
-    if claimable := fleet.claimable_workers(request, now_ms):
+    claimable = fleet.claimable_workers(request, now_ms)
+    if claimable:
         plan = _plan_on_workers(allowed, request, variants, fleet, now_ms, avoid, claimable)
     return plan
 
@@ -81,7 +82,8 @@ def with_saved_room(
             rendezvous_hash(request.request_id, view.worker),
         )
 
-    if (view := max(views, key=preference, default=None)) is None:
+    view = max(views, key=preference, default=None)
+    if view is None:
         return plan
     if all(option.candidate.worker != view.worker for option in plan.ranked):
         forced = _plan_on_worker(view, matches, fleet, now_ms, Counter())
@@ -189,10 +191,12 @@ def _plan_on_worker(
         scorer = Scorer(match, fleet, now_ms, pruned)
         (terms,) = worker_terms(views, match.prompt_tokens, now_ms)
         candidates = penalize_recomputation(scorer.candidates(terms), fleet, (), 0, prefetch=match.request.prefetch)
-        if ranked := rank(match.request.request_id, candidates):
+        ranked = rank(match.request.request_id, candidates)
+        if ranked:
             chunks = {match.fingerprint: match.variant.chain.chunks}
             prompt = PlannedPrompt(chunks, only_peer=_only_peer(match, ranked[0]))
-            offers, demand = tuple(map(scorer.with_chain, ranked)), estimate_demand(match, fleet, ranked[0])
+            offers = tuple(map(scorer.with_chain, ranked))
+            demand = estimate_demand(match, fleet, ranked[0])
             return Plan(offers, _pruned_counts(pruned), demand=demand, prompt=prompt)
     return None
 

@@ -54,17 +54,20 @@ class PrefixIndex:
 
     def apply(self, heartbeat: Heartbeat, now_ms: float, reset: bool) -> None:
         """Apply a heartbeat's changes. With `reset`, they replace everything known about its worker."""
-        worker, alone = heartbeat.worker, (heartbeat.worker,)
+        worker = heartbeat.worker
+        alone = (heartbeat.worker,)
         if reset:
             self.forget(worker)
         # Removals come first, because a prefix may be evicted and come back between two heartbeats.
         for gone in heartbeat.gone:
             self.drop(worker, gone)
-        lengths, prefilling = self._lengths.setdefault(worker, {}), self._prefilling.setdefault(worker, set())
+        lengths = self._lengths.setdefault(worker, {})
+        prefilling = self._prefilling.setdefault(worker, set())
         gpu, on_device = self._gpu, Tier.GPU  # This loop runs for each prefix of each worker when a router starts.
         new_ends: list[int] = []
         for resident in heartbeat.resident:
-            if (prefix := resident.hash) in lengths:
+            prefix = resident.hash
+            if prefix in lengths:
                 continue
             if resident.tier is on_device:
                 lengths[prefix] = resident.end

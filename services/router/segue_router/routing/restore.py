@@ -103,7 +103,8 @@ def possible_restores(
 
 
 def _cheapest_source(copies: Copies, view: WorkerView) -> Tier:
-    in_ram, on_ssd = view.worker in copies.ram, view.worker in copies.ssd
+    in_ram = view.worker in copies.ram
+    on_ssd = view.worker in copies.ssd
     available = {
         Tier.RAM: in_ram,
         Tier.SSD: on_ssd,
@@ -134,7 +135,8 @@ class OfferChains:
         replicas: tuple[Replica, ...] = ()
         for stored in match.stored[_chunks_up_to(match, resident_tokens) : _chunks_up_to(match, cached_tokens)]:
             if stored.copies is not groups:
-                groups, replicas = stored.copies, tuple(self._replicas(stored.copies, worker))
+                groups = stored.copies
+                replicas = tuple(self._replicas(stored.copies, worker))
             entries.append(ChunkEntry(stored.entry.chunk, replicas) if replicas else stored.entry)
         return tuple(entries)
 

@@ -63,7 +63,8 @@ def penalize_recomputation(
     A prefetch is charged on any worker, by the weight with which it prefers a restore.
     """
     longest = max((candidate.cached_tokens for candidate in candidates if candidate.worker not in avoid), default=0)
-    views, charged = fleet.views(), []
+    views = fleet.views()
+    charged = []
     for candidate in candidates:
         batch_size = views[candidate.worker].batch_size
         if prefetch:
@@ -98,7 +99,8 @@ def worker_terms(views: Sequence[WorkerView], prompt_tokens: int, now_ms: float)
         step_tokens = view.heartbeat.max_num_batched_tokens
         decode_ms = view.step_ms * ((prompt_tokens - 1) // step_tokens) if step_tokens else 0.0
         # Even with no prefill queued, a request waits for the rest of the current decode step.
-        backlog_ms, half_step_ms = view.idle_at_ms - now_ms, view.step_ms / 2
+        backlog_ms = view.idle_at_ms - now_ms
+        half_step_ms = view.step_ms / 2
         queue_ms = backlog_ms if backlog_ms > half_step_ms else half_step_ms
         terms.append(WorkerTerms(view, queue_ms, calibrated + correction * decode_ms / prompt_tokens, correction))
     return terms
@@ -154,13 +156,15 @@ def _estimate_ttfts_ms(
 
     estimates = {}
     for terms in workers:
-        view, rate = terms.view, terms.prefill_ms_per_token
+        view = terms.view
+        rate = terms.prefill_ms_per_token
         cached = local_tokens.get(view.worker, 0)
         best_ms = predict_ttft_ms(terms.queue_ms, 0.0, 0.0, match.prompt_tokens - cached, rate, view.first_step_ms)
         for tier in view.costs.source_tiers:
             if tier in remote_tiers and stored_tokens > cached:
                 size = match.restore_bytes(stored_tokens - cached)
-                load_ms, restore_ms = view.costs.transfer_ms(tier, size), view.costs.device_copy_ms(size)
+                load_ms = view.costs.transfer_ms(tier, size)
+                restore_ms = view.costs.device_copy_ms(size)
                 uncached = match.prompt_tokens - stored_tokens
                 fetch_ms = predict_ttft_ms(terms.queue_ms, load_ms, restore_ms, uncached, rate, view.first_step_ms)
                 best_ms = fetch_ms if fetch_ms < best_ms else best_ms
@@ -263,7 +267,9 @@ class Scorer:
         self, terms: WorkerTerms, tier: Tier, prefix: Prefix, resident_tokens: int, load_ms: float = 0.0, size: int = 0
     ) -> Candidate:
         """Score reusing `prefix`, of which `resident_tokens` need no new pages and `size` bytes must be read."""
-        match, view, heartbeat = self.match, terms.view, terms.view.heartbeat
+        match = self.match
+        view = terms.view
+        heartbeat = terms.view.heartbeat
         restore_ms = view.costs.device_copy_ms(size) if size else 0.0
         compute_tokens = match.prompt_tokens - prefix.tokens
         overhead_ms = self._fleet.overhead.overhead_ms(match.fingerprint, tier)

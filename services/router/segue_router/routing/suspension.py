@@ -116,7 +116,8 @@ class Suspensions:
         ready = self._ready_models()
         sizes = Counter(model for models in ready.values() for model in models)
         spare = Counter({model: 1 if size == 2 else size // 3 for model, size in sizes.items()})
-        before, self.suspended = self.suspended, []
+        before = self.suspended
+        self.suspended = []
         for worker in self._faulty:
             if worker in ready and all(spare[model] for model in ready[worker]):
                 spare.subtract(ready[worker])

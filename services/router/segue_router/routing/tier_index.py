@@ -96,7 +96,8 @@ class TierIndex:
             # A number comes up again only after millions of heartbeats, which have swept out its old records.
             number = next(self._counter) & _SHELF_MASK
             if number not in self._shelves:
-                numbers[tier, group], self._shelves[number] = number, (worker, tier, group)
+                numbers[tier, group] = number
+                self._shelves[number] = (worker, tier, group)
         return numbers[tier, group]
 
     def _update(self, shelf: int, keys: Sequence[int], *, present: bool) -> int:

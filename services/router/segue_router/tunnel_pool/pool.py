@@ -168,7 +168,8 @@ class PublicationGuard:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        held, self._held = self._held, None
+        held = self._held
+        self._held = None
         assert held is not None
         # Releasing a lock never suspends, so this cannot be cancelled halfway.
         await held.aclose()
@@ -341,7 +342,8 @@ class TunnelPool:
 
     def status(self) -> PoolStatus:
         """Return a snapshot of the pool's state and counters."""
-        usage, counters = self._registry.snapshot(), self._registry.counters
+        usage = self._registry.snapshot()
+        counters = self._registry.counters
         return PoolStatus(
             take_snapshot(self._core, self._clock()),
             usage.routes,
@@ -485,7 +487,8 @@ class TunnelPool:
         reason = CloseReason.RETIRED if running else CloseReason.SHUTDOWN
         for _ in range(min(len(self._closes), _CLOSES_PER_BATCH) if running else len(self._closes)):
             close = self._closes.popleft()
-            if writer := self._writers.get(close.writer):
+            writer = self._writers.get(close.writer)
+            if writer:
                 writer.tunnel.close(reason, f"retired by the pool: {close.reason.value}")
         if self._closes:
             self._close_timer = asyncio.get_running_loop().call_later(_CLOSE_INTERVAL_S, self._close_batch)

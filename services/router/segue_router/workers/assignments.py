@@ -115,7 +115,8 @@ class Assignments:
         """Start sending an offer. `forward` gets its token runs. A failure to send it becomes `RouteDropped`."""
         offer = effect.offer
         headers = self._spans.start_attempt(offer)
-        if (trace := TraceContext(*headers)) != offer.request.trace:
+        trace = TraceContext(*headers)
+        if trace != offer.request.trace:
             offer = replace(offer, request=replace(offer.request, trace=trace))
         assignment = _Assignment(offer.assignment, offer.candidate, offer.epoch, effect.output, forward)
         self._active[assignment.id] = assignment

@@ -208,7 +208,8 @@ class WorkerMonitor:
     def _replan_if_coverage_changed(self) -> None:
         """Plan all queued requests again if a model has gained its first ready worker or lost its last one."""
         ready = (view for view in self.fleet.views().values() if not view.draining)
-        before, self._covered = self._covered, {pair for view in ready for pair in _coverage(view.heartbeat)}
+        before = self._covered
+        self._covered = {pair for view in ready for pair in _coverage(view.heartbeat)}
         if before != self._covered and self._machine.waiting:
             self._feed(CoverageChanged())
 

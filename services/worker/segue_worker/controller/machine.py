@@ -258,8 +258,10 @@ class WorkerMachine:
         waiting = sum(phase in _NOT_STARTED for phase in self.request_phases())
         queue_full = len(phases) >= self.config.max_requests
         dominant = self._shares.dominant_tenant(Resource.ASSIGNMENTS if queue_full else Resource.KV_TOKENS)
-        decoding, saved = phases.count(Phase.DECODING), self._saved_room(pages, now_ms)
-        background, headroom = self._shares.background_tenants(), self._shares.headroom_tokens
+        decoding = phases.count(Phase.DECODING)
+        saved = self._saved_room(pages, now_ms)
+        background = self._shares.background_tenants()
+        headroom = self._shares.headroom_tokens
         return Load(queue_ms, len(phases), decoding, waiting, pages, dominant, queue_full, saved, background, headroom)
 
     # --- Events ---
@@ -275,7 +277,8 @@ class WorkerMachine:
         state = self._assignments.get(assignment)
         if state is None or state.phase is not Phase.DECODING:
             return None
-        before, after = state.generated_tokens, state.generated_tokens + len(tokens)
+        before = state.generated_tokens
+        after = state.generated_tokens + len(tokens)
         if not 0 < before < after < state.review_at or before < MIN_RUN_TOKENS <= after:
             return None
         state.generated_tokens = after
@@ -287,7 +290,8 @@ class WorkerMachine:
         Raises:
             ControllerBugError: If a local event is impossible in the assignment's phase.
         """
-        self._now, self._effects = now_ms, []
+        self._now = now_ms
+        self._effects = []
         match event:
             case OfferReceived():
                 self._on_offer(event)
@@ -318,8 +322,12 @@ class WorkerMachine:
                 self._drain_expired = False
                 self._assignments.clear()
                 self._attempts.clear()
-                self._growth_refused, self._freeing, self._has_growth_timer = {}, {}, False
-                self._shares, self._claims, self._tickets = TenantShares(self.config), [], Tickets()
+                self._growth_refused = {}
+                self._freeing = {}
+                self._has_growth_timer = False
+                self._shares = TenantShares(self.config)
+                self._claims = []
+                self._tickets = Tickets()
             case _:
                 self._on_local_event(event)
         if self._lanes_may_change:
@@ -333,30 +341,38 @@ class WorkerMachine:
         """Handle an event from the worker's own engine or restore code."""
         match event:
             case ReservationMade():
-                if state := self._state_for(event.assignment, Trigger.RESERVED, event):
+                state = self._state_for(event.assignment, Trigger.RESERVED, event)
+                if state:
                     self._on_reserved(state, event)
             case ReservationRefused():
-                if state := self._state_for(event.assignment, Trigger.REFUSED, event):
+                state = self._state_for(event.assignment, Trigger.REFUSED, event)
+                if state:
                     self._on_refused(state, event)
             case GrowthRefused():
-                if state := self._state_for(event.assignment, Trigger.GROWTH_REFUSED, event):
+                state = self._state_for(event.assignment, Trigger.GROWTH_REFUSED, event)
+                if state:
                     self._on_growth_refused(state)
             case FetchStarted():
-                if state := self._state_for(event.assignment, Trigger.FETCH_STARTED, event):
+                state = self._state_for(event.assignment, Trigger.FETCH_STARTED, event)
+                if state:
                     state.fetch_at_ms = self._now
                     self._transition(state, Trigger.FETCH_STARTED, Phase.RESTORING)
             case RestoreDone():
-                if state := self._state_for(event.assignment, Trigger.RESTORED, event):
+                state = self._state_for(event.assignment, Trigger.RESTORED, event)
+                if state:
                     self._on_restore_ended(state, event, Trigger.RESTORED)
             case RestoreFailed():
-                if state := self._state_for(event.assignment, Trigger.RESTORE_FAILED, event):
+                state = self._state_for(event.assignment, Trigger.RESTORE_FAILED, event)
+                if state:
                     self._on_restore_ended(state, event, Trigger.RESTORE_FAILED)
             case LaneGranted():
-                if state := self._state_for(event.assignment, Trigger.LANE_GRANTED, event):
+                state = self._state_for(event.assignment, Trigger.LANE_GRANTED, event)
+                if state:
                     state.scheduled_at_ms = self._now
                     self._transition(state, Trigger.LANE_GRANTED, Phase.PREFILLING)
             case PrefillDone():
-                if state := self._state_for(event.assignment, Trigger.PREFILLED, event):
+                state = self._state_for(event.assignment, Trigger.PREFILLED, event)
+                if state:
                     length = len(state.offer.request.tokens)
                     if not 1 <= event.computed_tokens <= length:
                         detail = f"{event.computed_tokens} tokens computed of {length}"
@@ -370,22 +386,26 @@ class WorkerMachine:
                         state.scheduled_at_ms = min(scheduled_at_ms + event.queued_ms, state.prefilled_at_ms)
                     self._transition(state, Trigger.PREFILLED, Phase.DECODING)
             case TokensSampled():
-                if state := self._state_for(event.assignment, Trigger.TOKENS, event):
+                state = self._state_for(event.assignment, Trigger.TOKENS, event)
+                if state:
                     self._on_tokens(state, event)
             case Finished():
-                if state := self._state_for(event.assignment, Trigger.FINISHED, event):
+                state = self._state_for(event.assignment, Trigger.FINISHED, event)
+                if state:
                     if event.cached_tokens is not None:
                         state.cached_tokens = event.cached_tokens
                         state.computed_tokens = len(state.offer.request.tokens) - event.cached_tokens
                     self._emit_result(state, ResultStatus.COMPLETED, event.finish_reason)
                     self._transition(state, Trigger.FINISHED, Phase.ENDING)
             case RunFailed():
-                if state := self._state_for(event.assignment, Trigger.RUN_FAILED, event):
+                state = self._state_for(event.assignment, Trigger.RUN_FAILED, event)
+                if state:
                     status = ResultStatus.INVALID if event.invalid else ResultStatus.FAILED
                     self._emit_result(state, status, error=event.error, lost_images=event.lost_images)
                     self._transition(state, Trigger.RUN_FAILED, Phase.ENDING)
             case Quiesced():
-                if state := self._state_for(event.assignment, Trigger.QUIESCED, event):
+                state = self._state_for(event.assignment, Trigger.QUIESCED, event)
+                if state:
                     self._remove(state, release=True, trigger=Trigger.QUIESCED)
             case _:
                 raise ControllerBugError("any", type(event).__name__, "not a worker event")
@@ -410,13 +430,15 @@ class WorkerMachine:
             state.phase = Phase.CLAIMING
             self._claim(state, victims)
         elif self._shares.headroom_tokens and self._shares.needed_tokens(state) > self._available_tokens(event.pages):
-            reason, detail = DeclineReason.INSUFFICIENT_PAGES, "the running answers need the KV cache that is left"
+            reason = DeclineReason.INSUFFICIENT_PAGES
+            detail = "the running answers need the KV cache that is left"
             self._on_refused(state, ReservationRefused(offer.assignment, reason, detail, event.queue_ms, event.pages))
         else:
             self._effects.append(Reserve(offer, state.reserved_tokens))
 
     def _new_state(self, event: OfferReceived) -> AssignmentState:
-        offer, request = event.offer, event.offer.request
+        offer = event.offer
+        request = event.offer.request
         context = self._contexts.get(offer.fingerprint, 0)
         longest = min(context, event.pages.total * self.config.page_tokens or context)
         max_tokens = min(request.max_new_tokens, max(1, longest - len(request.tokens)))
@@ -455,7 +477,8 @@ class WorkerMachine:
             return DeclineReason.QUEUE_FULL, f"{len(self._assignments)} assignments are already active"
         if _loads_context(offer) and self._prefetches_loading() >= self.config.max_prefetches:
             return DeclineReason.QUEUE_FULL, f"{self.config.max_prefetches} prefetches are already active"
-        candidate, predicted = offer.candidate, offer.candidate.queue_ms
+        candidate = offer.candidate
+        predicted = offer.candidate.queue_ms
         # After a decline, the router ranks this worker last, even if no other worker can get the prefix.
         saved_ms = candidate.cached_tokens * candidate.prefill_ms_per_token if candidate.tier < Tier.PEER else 0.0
         margin = max(self.config.queue_margin_ratio * predicted, self.config.queue_margin_ms, saved_ms)
@@ -490,7 +513,8 @@ class WorkerMachine:
         """Give a declined offer its tenant's ticket, unless the worker is idle and so has no room left to gain."""
         if all(other is state for other in self._assignments.values()):
             return
-        request, page_tokens = state.offer.request, self.config.page_tokens
+        request = state.offer.request
+        page_tokens = self.config.page_tokens
         tokens = state.sequence_tokens
         if state.offer.assignment in self._assignments and pages.total:  # It needs more than is available.
             tokens = max(tokens, int(self._available_tokens(pages)) + page_tokens)
@@ -504,7 +528,8 @@ class WorkerMachine:
                 available = int(self._available_tokens(event.pages)) if event.pages.total else 0
                 # Token counts only approximate pages. If the estimate is too low, the claim is repeated.
                 shortfall = max(1, self._shares.needed_tokens(state) - available)
-                if victims := self._victims(state, Resource.KV_TOKENS, shortfall):
+                victims = self._victims(state, Resource.KV_TOKENS, shortfall)
+                if victims:
                     self._transition(state, Trigger.REFUSED, Phase.CLAIMING)
                     self._claim(state, victims)
                     return
@@ -611,7 +636,8 @@ class WorkerMachine:
         while not self.draining and self._tickets and state.phase is Phase.DECODING:
             has_place = len(self._shares) + len(self._claims) < self.config.max_requests
             available = self._available_tokens(pages) + self._freeing_tokens() if has_place else 0
-            if (victim := self._shares.saved_room_victim(state, self._tickets.unmet(available, self._now))) is None:
+            victim = self._shares.saved_room_victim(state, self._tickets.unmet(available, self._now))
+            if victim is None:
                 return
             self._preempt_for_room(victim)
 
@@ -716,7 +742,8 @@ class WorkerMachine:
         left = state.offer.request.max_new_tokens - state.generated_tokens
         if len(event.tokens) > left:
             raise ControllerBugError(state.phase.value, "TokensSampled", f"{len(event.tokens)} tokens, {left} are left")
-        assignment, index = state.offer.assignment, state.first_index + state.generated_tokens
+        assignment = state.offer.assignment
+        index = state.first_index + state.generated_tokens
         self._lanes_may_change |= state.generated_tokens < MIN_RUN_TOKENS
         state.generated_tokens += len(event.tokens)
         if state.first_token_at_ms is None:

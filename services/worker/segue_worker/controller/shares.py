@@ -227,7 +227,8 @@ class TenantShares:
             highest = max((usage[name] for name in lanes if lanes[name] > 1), default=0.0)
             waiting = [name for name in waiting if (lanes[name] + 1) / self._tenants[name].weight < highest]
         for name in sorted(waiting, key=lambda name: (usage[name], self._tenants[name].turn)):
-            if state := self._next_to_run(self._tenants[name], has_free_lane=has_free_lane):
+            state = self._next_to_run(self._tenants[name], has_free_lane=has_free_lane)
+            if state:
                 victims = [] if has_free_lane else self.victims(state, Resource.LANES, shortfall=1)
                 if has_free_lane or victims:
                     self._tenants[name].turn = next(self._turns)
@@ -264,12 +265,14 @@ class TenantShares:
         """
         if not self._has_had_turn(state):
             return None
-        config, own = self._config, self._tenants[state.offer.request.tenant]
+        config = self._config
+        own = self._tenants[state.offer.request.tenant]
         if sum(len(tenant.submitted) for tenant in self._tenants.values()) < config.lanes:
             return None
         without_lane = [tenant for tenant in self._tenants.values() if not tenant.submitted]
         for tenant in sorted(without_lane, key=lambda tenant: tenant.turn):
-            if first := self._next_to_run(tenant):
+            first = self._next_to_run(tenant)
+            if first:
                 tenant.turn = next(self._turns)
                 tenant.submit(first)
                 return first
@@ -347,7 +350,8 @@ class TenantShares:
         held = {name: tenant.held(resource) for name, tenant in self._tenants.items()}
         victims = self._background_victims(state, resource, shortfall)
         freed = sum(victims.values())
-        own, shortfall = held.pop(request.tenant, 0) - freed, shortfall - freed
+        own = held.pop(request.tenant, 0) - freed
+        shortfall = shortfall - freed
         in_use = own + sum(held.values())
         needed = self.needed_tokens(state) if resource is Resource.KV_TOKENS else 1
         usage_after = (own + needed) / _weight(state)
@@ -386,7 +390,8 @@ class TenantShares:
         if tenant is None or resource is Resource.LANES or state.offer.request.is_background:
             return {}
         victims: dict[AssignmentState, int] = {}
-        if background := tenant.background(resource):
+        background = tenant.background(resource)
+        if background:
             tenant = tenant.copy()
             tenant.add(state)  # A prefix that the offer shares is not freed.
             for victim in sorted(background, key=_preemption_order, reverse=True):

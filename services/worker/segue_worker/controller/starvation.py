@@ -70,9 +70,11 @@ class Tickets:
         """
         self._advance(now_ms)
         request = offer.request
-        since_ms, old = now_ms - offer.starved_ms, self._tickets.get(request.tenant_tag)
+        since_ms = now_ms - offer.starved_ms
+        old = self._tickets.get(request.tenant_tag)
         if old is not None and old.request_id == request.request_id:
-            since_ms, tokens = old.since_ms, max(tokens, old.tokens)
+            since_ms = old.since_ms
+            tokens = max(tokens, old.tokens)
         elif old is not None and (old.priority, old.since_ms) <= (request.priority, since_ms):
             return
         is_small = tokens <= _SMALL_SHARE * capacity_tokens

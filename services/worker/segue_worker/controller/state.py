@@ -72,7 +72,10 @@ class AssignmentState:
     @cached_property
     def chunk_keys(self) -> tuple[int, ...]:
         """A key for each full chunk of the input. Inputs with a common prefix have the same keys for it."""
-        data, size, key, keys = self.offer.request.tokens.data, ACCOUNTING_TOKENS * TOKEN_BYTES, 0, []
+        data = self.offer.request.tokens.data
+        size = ACCOUNTING_TOKENS * TOKEN_BYTES
+        key = 0
+        keys = []
         for end in range(size, len(data) + 1, size):
             key = hash((key, data[end - size : end]))
             keys.append(key)
@@ -91,7 +94,8 @@ class AssignmentState:
 
     def timings(self) -> Timings:
         """Return the duration of each phase, or 0 for a phase that has not ended."""
-        accepted, restored = self.accepted_at_ms, self.restored_at_ms
+        accepted = self.accepted_at_ms
+        restored = self.restored_at_ms
         if accepted is None:
             return Timings()
         fetch = self.fetch_at_ms if self.fetch_at_ms is not None else accepted

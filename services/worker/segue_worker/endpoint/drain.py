@@ -83,8 +83,10 @@ class Drainer:
         """Start the drain, or wait for the one already started. The earliest deadline of all callers applies."""
         if grace_s is None:
             grace_s = self._default_grace_s if self._task is None else math.inf
-        if (deadline := time.monotonic() + grace_s) < self._deadline:
-            self._deadline, self._reserve_s = deadline, min(_RESERVE_S, grace_s / 10)
+        deadline = time.monotonic() + grace_s
+        if deadline < self._deadline:
+            self._deadline = deadline
+            self._reserve_s = min(_RESERVE_S, grace_s / 10)
             log.info("draining", grace_s=round(grace_s, 1), assignments=len(self._interpreter.machine))
         if self._task is None:
             self._task = spawn(self._run(), name="drain")

@@ -91,13 +91,16 @@ class HeartbeatSender:
         """Move a router's heartbeats to this tunnel and continue after `sequence`, unless the election is outdated."""
         stream = self._by_tunnel.get(tunnel.tunnel_id)
         if stream is not None and term > stream.term:
-            stream.term, stream.elected, stream.base = term, tunnel, sequence
+            stream.term = term
+            stream.elected = tunnel
+            stream.base = sequence
             self._send(stream)
             self._rescheduled.set()
 
     def send_snapshot(self, tunnel: Tunnel) -> None:
         """Send this tunnel's router the device's prefixes now, and begin to list the tiers again."""
-        if stream := self._by_tunnel.get(tunnel.tunnel_id):
+        stream = self._by_tunnel.get(tunnel.tunnel_id)
+        if stream:
             stream.base = 0
             self._send(stream)
 
@@ -114,13 +117,15 @@ class HeartbeatSender:
 
     def send_soon(self, tunnel_id: int) -> None:
         """Schedule an early heartbeat for this tunnel's router. Calls in quick succession share one."""
-        if stream := self._by_tunnel.get(tunnel_id):
+        stream = self._by_tunnel.get(tunnel_id)
+        if stream:
             stream.due_at = min(stream.due_at, time.monotonic() + _DEBOUNCE_S)
             self._rescheduled.set()
 
     def note_reply(self, tunnel_id: int, reply: OfferReply) -> None:
         """Record what an offer's reply tells its router about the room on this worker."""
-        if stream := self._by_tunnel.get(tunnel_id):
+        stream = self._by_tunnel.get(tunnel_id)
+        if stream:
             stream.may_be_waiting |= not reply.accepted or self._is_short_of_room(reply.load)
 
     def announce_room(self, tunnel_id: int) -> None:
@@ -142,7 +147,8 @@ class HeartbeatSender:
 
     def _is_short_of_room(self, load: Load) -> bool:
         """Return whether a router that sees this load would hold back the largest request that fits this worker."""
-        pages, info = load.pages, self._observer.info
+        pages = load.pages
+        info = self._observer.info
         largest = min(pages.total * info.page_size, info.model.max_context)
         available = (pages.free + pages.evictable) * info.page_size - load.headroom_tokens
         return load.queue_full or bool(load.starvation_reservations) or available < largest

@@ -211,7 +211,8 @@ class Interpreter:
         the router must know by then that the prefix is cached here.
         """
         self._watchdog.observe(events)
-        self._held_results, self._step_pages = [], None
+        self._held_results = []
+        self._step_pages = None
         try:
             for event in events:
                 if isinstance(event, EngineFailed):
@@ -219,7 +220,8 @@ class Interpreter:
                 else:
                     self._on_job_event(event)
         finally:
-            results, self._held_results = self._held_results, None
+            results = self._held_results
+            self._held_results = None
             if results:
                 self._heartbeats.send_now(sink.tunnel_id for sink, _ in results)
             for sink, result in results:
@@ -229,7 +231,8 @@ class Interpreter:
     def _on_job_event(self, event: JobEvent) -> None:
         assignment = event.assignment
         if isinstance(event, TokensGenerated):
-            if run := self.machine.next_run(assignment, event.tokens, event.logprobs):
+            run = self.machine.next_run(assignment, event.tokens, event.logprobs)
+            if run:
                 self._sinks[assignment].send(run)
             else:
                 pages = self._step_pages = self._step_pages or self._page_counts()
@@ -315,7 +318,8 @@ class Interpreter:
                 self._release(effect.assignment)
 
     def _reserve(self, offer: Offer, output_tokens: int) -> ReservationMade | ReservationRefused:
-        assignment, trace = offer.assignment, AssignmentTrace(offer)
+        assignment = offer.assignment
+        trace = AssignmentTrace(offer)
         queue_ms = self._engine.queue_ms()  # Read first, so that it excludes this request.
         try:
             with trace.reserving():
@@ -366,7 +370,8 @@ class Interpreter:
             self._long_turn_ended_at = time.monotonic()
 
     def _release(self, assignment: AssignmentId) -> None:
-        admitted, self._step_pages = self._admitted.pop(assignment), None
+        admitted = self._admitted.pop(assignment)
+        self._step_pages = None
         for token_range in self._engine.release(assignment):
             self._checkpointer.enqueue(token_range)
         self._heartbeats.announce_room(admitted.tunnel_id)

@@ -217,7 +217,8 @@ class Registration:
 
     async def _try_publish_bundle(self) -> None:
         """Publish the bundle. Only an error that a retry cannot fix is raised."""
-        failures, self._bundle_failures = self._bundle_failures, 0
+        failures = self._bundle_failures
+        self._bundle_failures = 0
         try:
             await self._publish_bundle()
         except grpc.aio.AioRpcError as error:

@@ -45,7 +45,8 @@ class WorkerServicer(worker_pb2_grpc.WorkerServicer):
         self._require_registration()
         offer = self._make_offer(request, context.time_remaining())
         sink = StreamSink()
-        if unknown := unknown_field(request):
+        unknown = unknown_field(request)
+        if unknown:
             self._interpreter.decline_unknown_field(offer, unknown, sink)
         else:
             self._interpreter.offer(offer, next(self._call_ids), sink)

@@ -35,7 +35,8 @@ class AssignmentTrace:
         }
         with telemetry.span("reserve", attributes, parent=self._parent):
             yield
-        self._phase, self._phase_start_ns = "queue", time.time_ns()
+        self._phase = "queue"
+        self._phase_start_ns = time.time_ns()
 
     def start_prefill(self) -> None:
         self._enter("prefill")
@@ -59,4 +60,5 @@ class AssignmentTrace:
             return
         now_ns = time.time_ns()
         telemetry.record(self._phase, self._phase_start_ns, now_ns, attributes, parent=self._parent)
-        self._phase, self._phase_start_ns = next_phase, now_ns
+        self._phase = next_phase
+        self._phase_start_ns = now_ns

@@ -107,8 +107,10 @@ class EngineWatchdog:
         stats = self._engine.stats()
         moved = self._stepped or stats.layers_started != self._layers_started
         self._time_streams(now_s, stats, moved)
-        self._stepped, self._latest_served = False, 0
-        self._layers_started, self._preemptions = stats.layers_started, stats.preemptions
+        self._stepped = False
+        self._latest_served = 0
+        self._layers_started = stats.layers_started
+        self._preemptions = stats.preemptions
         for assignment, job in tuple(self._jobs.items()):
             if job.silent_since_s is not None and (limit_s := self._exceeded_limit_s(now_s - job.silent_since_s)):
                 self._jobs[assignment] = _Job(job.number)

@@ -126,7 +126,8 @@ class StepCosts:
     def prefill_ms(self, start: int, end: int) -> float:
         """Predict the time to prefill positions [start, end). Each step is charged by the bucket in which it ends."""
         estimates = self.mixed_prefill | self.prefill
-        total_ms, position = 0.0, start
+        total_ms = 0.0
+        position = start
         for bucket in sorted(estimates):
             last_step_end = bucket - (bucket - start) % self.step_tokens
             stop = max(position, end if end <= bucket or bucket == max(estimates) else last_step_end)
@@ -151,7 +152,8 @@ class StepCosts:
         prompts = [*backlog.prefilling, *backlog.waiting]
         batch_size = backlog.decoding + len(backlog.prefilling)
         total_ms = sum(self.prefill_ms(prompt.start, prompt.stop) for prompt in prompts)
-        later_tokens, step_tokens = sum(map(len, prompts)), backlog.prefill_budget or self.step_tokens
+        later_tokens = sum(map(len, prompts))
+        step_tokens = backlog.prefill_budget or self.step_tokens
         if backlog.step_elapsed_ms:
             running_tokens = sum(map(len, backlog.prefilling))
             # Prompts that finish in the current step also sample a token in it.
@@ -199,5 +201,6 @@ async def measure_steps(
 
 def has_converged(durations: Sequence[float]) -> bool:
     """Return whether warm-up can stop, because its last few runs did not clearly beat the fastest earlier one."""
-    earlier, recent = durations[:-_WARMUP_STABLE_RUNS], durations[-_WARMUP_STABLE_RUNS:]
+    earlier = durations[:-_WARMUP_STABLE_RUNS]
+    recent = durations[-_WARMUP_STABLE_RUNS:]
     return bool(earlier) and min(recent) > _WARMUP_IMPROVEMENT * min(earlier)

@@ -53,7 +53,8 @@ def validate_grammar(request: GenerationRequest, tokenizer: LLTokenizer | None) 
     """Raise `InvalidJobError` for the problems of a request's grammar that show without compiling it."""
     if tokenizer is None:
         raise InvalidJobError("a grammar needs the model's tokenizer.json, which this worker could not load")
-    if (size := len(request.sampling.grammar)) > MAX_GRAMMAR_CHARS:
+    size = len(request.sampling.grammar)
+    if size > MAX_GRAMMAR_CHARS:
         raise InvalidJobError(f"the grammar has {size} characters; simplify it to at most {MAX_GRAMMAR_CHARS}")
     if not request.stop_token_ids:
         raise InvalidJobError("a grammar needs a stop token to end the output; set stop_token_ids")

@@ -13,7 +13,8 @@ from segue_worker.engines.base import InvalidJobError
 
 def validate_tokens(tokens: TokenIds, vocab: int) -> None:
     """Raise `InvalidJobError` if a token id is outside the vocabulary."""
-    if (highest := int(np.frombuffer(tokens.data, np.uint32).max(initial=0))) >= vocab:
+    highest = int(np.frombuffer(tokens.data, np.uint32).max(initial=0))
+    if highest >= vocab:
         raise InvalidJobError(f"token id {highest} is outside the vocabulary of {vocab}")
 
 
@@ -40,5 +41,6 @@ def validate_sampling(sampling: Sampling, vocab: int) -> None:
 
 def validate_prompt_logprobs(request: GenerationRequest) -> None:
     """Raise `InvalidJobError` if the prompt's logprobs would not fit in one message."""
-    if (values := request.output_start * request.sampling.prompt_logprobs) > MAX_PROMPT_LOGPROBS:
+    values = request.output_start * request.sampling.prompt_logprobs
+    if values > MAX_PROMPT_LOGPROBS:
         raise InvalidJobError(f"{values} prompt logprobs were requested; ask for at most {MAX_PROMPT_LOGPROBS}")

@@ -212,7 +212,8 @@ def warn_of_small_ram_tier(ram_bytes: int, info: EngineInfo, stats: EngineStats)
     """Log a warning if the RAM tier holds fewer tokens than a GPU's KV cache, which it then mostly repeats."""
     # Only full attention grows with the tokens. Its stored size counts a layer that all ranks replicate once.
     group = next((group for group in info.layout.groups if group.window is None), info.layout.groups[0])
-    gpu_tokens, ram_tokens = stats.pages[group.name].total * info.page_size, ram_bytes // group.bytes_per_token
+    gpu_tokens = stats.pages[group.name].total * info.page_size
+    ram_tokens = ram_bytes // group.bytes_per_token
     if info.model.variant.startswith("cuda") and 0 < ram_tokens < gpu_tokens:
         needed_gib = math.ceil(gpu_tokens * group.bytes_per_token / (1 << 30))
         log.warning(

@@ -73,8 +73,10 @@ class Storage:
         ]
 
     def _on_restored(self, plan: RestorePlan, load: ChunkLoad) -> None:
-        chunk, groups = load.entry.chunk, {part.group for part in load.ranges}
-        if lost := [receipt for receipt in chunk.receipts if self.tiers.store.take_lost(receipt.key)]:
+        chunk = load.entry.chunk
+        groups = {part.group for part in load.ranges}
+        lost = [receipt for receipt in chunk.receipts if self.tiers.store.take_lost(receipt.key)]
+        if lost:
             self.checkpointer.forget_durable(chunk.hash)
         if lost or not (chunk.receipts and chunk.has_groups(groups)):
             # It came from a cache, and the worker that computed it may never upload it.

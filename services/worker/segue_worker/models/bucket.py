@@ -137,7 +137,8 @@ class BucketRepository(Repository):
         return {name: item for name, item in named if name in METADATA_FILES or is_shard(name)}
 
     def _copy_range(self, item: ListedObject, file: Path, on_bytes: Callable[[int], None], start: int) -> None:
-        end, block = min(start + _RANGE_BYTES, item.size), memoryview(bytearray(_BLOCK_BYTES))
+        end = min(start + _RANGE_BYTES, item.size)
+        block = memoryview(bytearray(_BLOCK_BYTES))
 
         def copy_rest() -> None:
             with _explained_errors(self.name):

@@ -106,7 +106,8 @@ def read_header(file: Path) -> list[tuple[str, str, tuple[int, ...], slice]]:
         raise ModelFilesError(f"{file} is truncated or not a safetensors file ({error})", remedy) from error
     if not tensors:
         raise ModelFilesError(f"{file} holds no tensors", remedy)
-    if (needed := max(part.stop for *_, part in tensors)) > size:
+    needed = max(part.stop for *_, part in tensors)
+    if needed > size:
         raise ModelFilesError(f"{file} is truncated: it has {size} bytes, and its tensors need {needed}", remedy)
     return tensors
 

@@ -22,8 +22,10 @@ def check_room(repository: Repository, shards: Mapping[str, int], max_bytes: int
     Raises:
         ModelFilesError: If they still exceed the disk's free space, or all shards exceed `max_bytes`.
     """
-    folder, total = repository.folder, sum(shards.values())
-    if not (missing := sum(size - repository.stored_bytes(name) for name, size in shards.items())):
+    folder = repository.folder
+    total = sum(shards.values())
+    missing = sum(size - repository.stored_bytes(name) for name, size in shards.items())
+    if not missing:
         return
     repository.make_room(missing)
     room = shutil.disk_usage(folder).free + total - missing
@@ -46,13 +48,16 @@ def download(repository: Repository, shards: Mapping[str, int], progress: Progre
     missing = [name for name in shards if not (repository.folder / name).exists()]
     if not missing:
         return {}
-    stage, total = f"downloading {repository.name}", max(1, sum(shards[name] for name in missing))
-    lock, received = threading.Lock(), 0
+    stage = f"downloading {repository.name}"
+    total = max(1, sum(shards[name] for name in missing))
+    lock = threading.Lock()
+    received = 0
 
     def count(size: int) -> None:
         nonlocal received
         with lock:
-            before, received = received, received + size
+            before = received
+            received = received + size
             if before * 100 // total < received * 100 // total < 100:
                 progress(stage, received / total)
 

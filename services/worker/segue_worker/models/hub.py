@@ -71,7 +71,8 @@ def open_hub(model: HubModel, cache_dir: Path, wait_s: float, required: set[str]
         return linked
     with _explained_errors(model):
         # Another program, such as `hf download`, may have left a copy. If it has the weights, it has the small files.
-        if isinstance(config := try_to_load_from_cache(model.repository, CONFIG, revision=model.revision), str):
+        config = try_to_load_from_cache(model.repository, CONFIG, revision=model.revision)
+        if isinstance(config, str):
             cached = LocalRepository(str(model), Path(config).parent)
             if _is_intact(cached, required) and _has_weights(cached):
                 _publish(link, cached.folder)
@@ -83,7 +84,9 @@ class _HubRepository(Repository):
     """One commit of a hub model. The client renames a file into the folder once it is complete."""
 
     def __init__(self, model: HubModel, link: Path, wait_s: float) -> None:
-        self._model, self._link, self._wait_s = model, link, wait_s
+        self._model = model
+        self._link = link
+        self._wait_s = wait_s
         info = self._call(
             lambda: HfApi().model_info(
                 model.repository, revision=model.revision, timeout=_LOOKUP_TIMEOUT_S, files_metadata=True
@@ -172,7 +175,8 @@ def _bar(on_bytes: Callable[[int], None]) -> type[tqdm]:
             nonlocal reported
             self.n += int(n or 0)
             # Xet downloads drive two bars and a retry rewinds one, so only a new maximum is reported.
-            if (new := self.n - reported) > 0:
+            new = self.n - reported
+            if new > 0:
                 reported += new
                 on_bytes(new)
 

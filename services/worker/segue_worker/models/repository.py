@@ -114,7 +114,8 @@ class Repository(ABC):
         # transformers leaves the old index behind when it saves a model as one file.
         if WEIGHTS in present and not set(names) & set(present):
             names = [WEIGHTS]
-        if missing := [name for name in names if name not in present]:
+        missing = [name for name in names if name not in present]
+        if missing:
             raise ModelFilesError(
                 f"model '{self.name}' lacks the shard {missing[0]!r}, which {WEIGHTS_INDEX} names "
                 f"({len(missing)} of {len(names)} are missing)",
@@ -159,12 +160,14 @@ class LocalRepository(Repository):
 
 def retry(call: Callable[[], T], wait_s: float) -> T:
     """Repeat a blocking call while it raises `SourceOutageError`: a few times, and then until `wait_s` has passed."""
-    failures, deadline = 0, None
+    failures = 0
+    deadline = None
     while True:
         try:
             return call()
         except SourceOutageError as error:
-            failures, deadline = failures + 1, deadline or time.monotonic() + wait_s
+            failures = failures + 1
+            deadline = deadline or time.monotonic() + wait_s
             if failures >= _MIN_ATTEMPTS and time.monotonic() >= deadline:
                 raise
             if failures % _MIN_ATTEMPTS == 0:

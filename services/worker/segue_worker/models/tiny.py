@@ -73,7 +73,11 @@ def _config() -> dict[str, object]:
 
 def _weights() -> dict[str, npt.NDArray[np.float32]]:
     """Return all tensors by name. Gemma's norms multiply by (1 + weight), so a constant weight sets their gain."""
-    hidden, inner, heads, kv_heads, dim = 64, 128, 4, 2, 16
+    hidden = 64
+    inner = 128
+    heads = 4
+    kv_heads = 2
+    dim = 16
     stream = np.random.Philox(key=SEED)
 
     def matrix(rows: int, columns: int, scale: float) -> npt.NDArray[np.float32]:
@@ -109,7 +113,8 @@ def _weights() -> dict[str, npt.NDArray[np.float32]]:
 
 def _merges() -> list[tuple[str, str]]:
     """Return enough two-character BPE merges to fill the vocabulary. `Ġ` stands for a space."""
-    vowels, consonants = "aeiou", "bcdfghjklmnpqrstvwxyz"
+    vowels = "aeiou"
+    consonants = "bcdfghjklmnpqrstvwxyz"
     pairs = [("Ġ", letter) for letter in "abcdefghijklmnopqrstuvwxyz"]
     pairs += list(product(consonants, vowels)) + list(product(vowels, consonants))
     pairs += [(pair[0], pair[1]) for pair in ("th", "sh", "ch", "st", "nd", "nt", "ss", "ll", "ck", "tr", "pr", "gr")]

@@ -65,8 +65,10 @@ class PageAccounting:
         A page that loses its last reference becomes a spare of `recycle_to`, or else free. If it is pinned, that
         happens when the last pin is removed.
         """
-        table, allocator = sequence.tables[group_id], self.allocators[group_id]
-        page, table[index] = table[index], UNMAPPED
+        table = sequence.tables[group_id]
+        allocator = self.allocators[group_id]
+        page = table[index]
+        table[index] = UNMAPPED
         if page == UNMAPPED:
             return False
         allocator.adjust_refs(page, refs=-1, protected_refs=-int(sequence.protected))
@@ -188,7 +190,8 @@ class PageAccounting:
 
     def share_prefix(self, reservation: Reservation, match: Match) -> None:
         """Map a cached prefix into a reservation's empty sequence. A partial last page will be copied on write."""
-        sequence, source = reservation.sequence, match.sequence
+        sequence = reservation.sequence
+        source = match.sequence
         full_pages, partial_tokens = divmod(match.end, self.sizes.page)
         for group_id, group in enumerate(self.groups):
             first = self.first_shared_page(match, group_id)
@@ -226,7 +229,8 @@ class PageAccounting:
             return
         for copy in reservation.copies:
             self.unpin(copy.group, copy.source)
-        reservation.copies, reservation.copy_source = [], None
+        reservation.copies = []
+        reservation.copy_source = None
         source.pending_copies -= 1
         self.sync_protection(source)
 
@@ -234,7 +238,8 @@ class PageAccounting:
         """Append all spare pages of the full-attention groups to their page tables."""
         for group_id, group in enumerate(self.groups):
             if not group.window:
-                pages, reservation.spare[group_id] = sorted(reservation.spare[group_id]), []
+                pages = sorted(reservation.spare[group_id])
+                reservation.spare[group_id] = []
                 reservation.sequence.tables[group_id].extend(pages)
                 self._adjust_refs(reservation.sequence, group_id, pages, 1)
 
@@ -242,7 +247,8 @@ class PageAccounting:
 
     def extend_window(self, reservation: Reservation, group_id: int, end: int) -> bool:
         """Map a sliding-window group up to position `end`, and return whether its page table changed."""
-        sequence, spare = reservation.sequence, reservation.spare[group_id]
+        sequence = reservation.sequence
+        spare = reservation.spare[group_id]
         table = sequence.tables[group_id]
         needed = self.sizes.num_pages(end) - len(table)
         if needed <= 0:
@@ -270,7 +276,8 @@ class PageAccounting:
             if any(follower and follower.can_switch_prefix for follower in followers):
                 return
             reservation.followers.clear()
-        sequence, first_mapped = reservation.sequence, reservation.sequence.first_mapped[group_id]
+        sequence = reservation.sequence
+        first_mapped = reservation.sequence.first_mapped[group_id]
         needed = self.pages_left_to_map(reservation, group_id)
         recyclable = max(0, self._first_useful_page(sequence, group_id) - first_mapped)
         surplus = len(reservation.spare[group_id]) + recyclable - needed
@@ -306,7 +313,8 @@ class PageAccounting:
         If the answer comes back rewritten, the next turn continues from the prompt's end. That window is kept too,
         unless the answer has already recycled some of its pages.
         """
-        window, page = self.groups[group_id].window, self.sizes.page
+        window = self.groups[group_id].window
+        page = self.sizes.page
         keeps_prompt = sequence.first_mapped[group_id] <= window_start(window, sequence.prompt_end) // page
         branch = min(sequence.prompt_end, sequence.end) if keeps_prompt else sequence.end
         first_pending = min(sequence.pending_checkpoints, default=sequence.end) // page

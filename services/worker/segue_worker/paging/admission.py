@@ -128,12 +128,17 @@ class Admission:
         now_s: float,
     ) -> int:
         """Reserve the pages after `match` and return its length in tokens. Changes nothing if it raises."""
-        accounting, sizes = self._accounting, self._sizes
+        accounting = self._accounting
+        sizes = self._sizes
         cached_tokens = match.end if match else 0
         if match and match.extends_in_place:
-            sequence, branch, in_place = match.sequence, None, True
+            sequence = match.sequence
+            branch = None
+            in_place = True
         else:
-            sequence, branch, in_place = accounting.create_sequence(request.namespace, now_s), match, False
+            sequence = accounting.create_sequence(request.namespace, now_s)
+            branch = match
+            in_place = False
         # A branch needs a page of its own for the copy of a partial page.
         first_own_page = sizes.num_pages(cached_tokens) if in_place else cached_tokens // sizes.page
         copy_source = branch.sequence if branch and cached_tokens % sizes.page else None
@@ -158,8 +163,10 @@ class Admission:
 
         accounting.reservations[assignment] = reservation
         reservation.spare = accounting.allocate(own_pages)
-        sequence.tokens, sequence.chunk_hashes = array("I", request.tokens.data), chunk_hashes
-        sequence.prompt_end, sequence.last_used_s = len(request.tokens), now_s
+        sequence.tokens = array("I", request.tokens.data)
+        sequence.chunk_hashes = chunk_hashes
+        sequence.prompt_end = len(request.tokens)
+        sequence.last_used_s = now_s
         if branch:
             self._give_replacements(branch, replacements)
             if copy_source:
@@ -180,8 +187,10 @@ class Admission:
 
     def _pages_to_grow(self, reservation: Reservation, group_id: int, max_end: int) -> int:
         """Return the further pages that a layer group needs. A sliding window also recycles those it does not share."""
-        sequence, window = reservation.sequence, self._groups[group_id].window
-        table, refs = sequence.tables[group_id], self._accounting.allocators[group_id].refs
+        sequence = reservation.sequence
+        window = self._groups[group_id].window
+        table = sequence.tables[group_id]
+        refs = self._accounting.allocators[group_id].refs
         own = table[max(reservation.first_own_page, sequence.first_mapped[group_id]) :] if window else ()
         recyclable = sum(page != UNMAPPED and refs[page] == 1 for page in own)
         needed = self._sizes.pages_to_reserve(window, len(table), max_end, recyclable)
@@ -231,7 +240,8 @@ class Admission:
         return counts
 
     def _give_replacements(self, branch: Match, counts: Sequence[int]) -> None:
-        if running := branch.sequence.reservation:
+        running = branch.sequence.reservation
+        if running:
             for spare, pages in zip(running.spare, self._accounting.allocate(counts), strict=True):
                 spare.extend(pages)
 
@@ -241,7 +251,8 @@ class Admission:
         """Evict sequences other than `keep` until each layer group has its `needed` pages free."""
         accounting = self._accounting
         for victim in self._plan_eviction(needed, keep, now_s):
-            sequence, group_id = victim.sequence, victim.group_id
+            sequence = victim.sequence
+            group_id = victim.group_id
             if group_id is None:
                 accounting.evict(sequence, victim.reason)
             else:
@@ -300,9 +311,12 @@ class Admission:
 
     def pending_prefix(self, reservation: Reservation, ignore: Collection[AssignmentId]) -> PendingPrefix | None:
         """Return the longest prefix worth waiting for: an earlier request shares it, and it is not cached yet."""
-        sequence, chunk = reservation.sequence, self._sizes.chunk
+        sequence = reservation.sequence
+        chunk = self._sizes.chunk
         hashes = sequence.chunk_hashes[: (len(sequence.tokens) - 1) // chunk]
-        leader, num_chunks, end = None, sequence.end // chunk, 0
+        leader = None
+        num_chunks = sequence.end // chunk
+        end = 0
         for assignment, earlier in self._accounting.reservations.items():
             if earlier is reservation or num_chunks >= len(hashes):
                 break
@@ -312,19 +326,23 @@ class Admission:
             shared_chunks = common_chunks(other.chunk_hashes, hashes)
             shared_end = self._extend_by_common_pages(sequence, other, shared_chunks * chunk)
             if other.end < shared_end and assignment not in ignore and not other.purged:
-                leader, num_chunks, end = assignment, shared_chunks, shared_end
+                leader = assignment
+                num_chunks = shared_chunks
+                end = shared_end
         if leader is None:
             return None
         match = self._find_prefix(sequence.namespace, sequence.tokens, sequence.chunk_hashes)
         if match and match.end >= end:
             return None
         self._accounting.reservations[leader].followers.add(reservation.assignment)
-        parent, tail = hashes[num_chunks - 1], sequence.tokens[num_chunks * chunk : end]
+        parent = hashes[num_chunks - 1]
+        tail = sequence.tokens[num_chunks * chunk : end]
         return PendingPrefix(leader, node_hash(parent, tail) if tail else parent, end)
 
     def switch_to_longer_prefix(self, reservation: Reservation) -> None:
         """Rebase a request that has not started onto a longer cached prefix, if that needs no eviction."""
-        accounting, sequence = self._accounting, reservation.sequence
+        accounting = self._accounting
+        sequence = reservation.sequence
         match = self._find_prefix(sequence.namespace, sequence.tokens, sequence.chunk_hashes)
         if match is None or match.end <= sequence.end or match.sequence is sequence:
             return

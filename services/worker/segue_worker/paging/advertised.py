@@ -43,7 +43,8 @@ def page_boundaries(chunking: Chunking, cached_tokens: int, prompt_tokens: int) 
         cached_tokens: The length of the prefix that the request did not have to compute.
         prompt_tokens: The length of its prompt.
     """
-    page, chunk = chunking.tail_tokens, chunking.chunk_tokens
+    page = chunking.tail_tokens
+    chunk = chunking.chunk_tokens
     last = (prompt_tokens - 1) // page * page
     doublings = (page << power for power in range((chunk // page).bit_length()))
     return {end for end in (*doublings, cached_tokens // page * page, last - page, last) if end > 0 and end % chunk}

@@ -130,12 +130,17 @@ class PageAllocator:
         """Like `adjust_refs`, for the mapped entries of one page table. Return the pages left without a reference."""
         if not entries:
             return []
-        pages, all_refs, all_protected = mapped_ids(entries), np.asarray(self.refs), np.asarray(self.protected_refs)
-        old_refs, old_protected = all_refs[pages], all_protected[pages]
-        new_refs, new_protected = old_refs + refs, old_protected + protected_refs
+        pages = mapped_ids(entries)
+        all_refs = np.asarray(self.refs)
+        all_protected = np.asarray(self.protected_refs)
+        old_refs = all_refs[pages]
+        old_protected = all_protected[pages]
+        new_refs = old_refs + refs
+        new_protected = old_protected + protected_refs
         if new_refs.min(initial=0) < 0:
             raise self._error(int(pages[new_refs.argmin()]), "was unmapped more often than it was mapped")
-        all_refs[pages], all_protected[pages] = new_refs, new_protected
+        all_refs[pages] = new_refs
+        all_protected[pages] = new_protected
         # A protected page is also referenced, so the evictable pages are the difference.
         self.num_evictable += int(np.count_nonzero(new_refs) - np.count_nonzero(new_protected))
         self.num_evictable -= int(np.count_nonzero(old_refs) - np.count_nonzero(old_protected))

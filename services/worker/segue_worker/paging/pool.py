@@ -96,7 +96,8 @@ class PagePool:
             The ranges to checkpoint that were not announced before, including a final partial chunk.
         """
         with self._lock:
-            accounting, reservation = self._accounting, self._reservation(assignment)
+            accounting = self._accounting
+            reservation = self._reservation(assignment)
             sequence = reservation.sequence
             added_nothing = not reservation.in_place and sequence.end == reservation.cached_tokens
             accounting.finish_copies(reservation)
@@ -105,7 +106,8 @@ class PagePool:
             sequence.end = sequence.known_end
             del sequence.tokens[sequence.end :]
             del sequence.chunk_hashes[sequence.end // self.sizes.chunk :]
-            sequence.reservation, sequence.last_used_s = None, now_s
+            sequence.reservation = None
+            sequence.last_used_s = now_s
             for group_id in range(len(self.groups)):
                 accounting.truncate(sequence, group_id, self.sizes.num_pages(sequence.end))
                 accounting.free_spares(reservation, group_id)
@@ -262,13 +264,16 @@ class PagePool:
                 leave room for only one pinned range outside the window.
         """
         with self._lock:
-            sequence, start, end = self._sequence_of_pending(token_range), token_range.start, token_range.end
+            sequence = self._sequence_of_pending(token_range)
+            start = token_range.start
+            end = token_range.end
             if sequence is None or sequence.end < end:
                 return None
             captures = self._accounting.captures
             if self._accounting.window_group_ids and any(other.sequence_id == sequence.id for other in captures):
                 raise PageStateError(f"sequence {sequence.id} is already being captured; end that capture first")
-            first, stop = start // self.sizes.page, self.sizes.num_pages(end)
+            first = start // self.sizes.page
+            stop = self.sizes.num_pages(end)
             groups = tuple(
                 GroupPages(group.name, start, end, tuple(table[first:stop]))
                 for group, table, first_mapped in zip(self.groups, sequence.tables, sequence.first_mapped, strict=True)
@@ -306,7 +311,8 @@ class PagePool:
     def backfill(self, failed: CheckpointRange, skip: Container[str]) -> list[CheckpointRange]:
         """Announce the ranges up to `failed` again, other than pending ones and those whose hashes are in `skip`."""
         with self._lock:
-            sequence, chunk = self._accounting.sequences.get(failed.sequence_id), self.sizes.chunk
+            sequence = self._accounting.sequences.get(failed.sequence_id)
+            chunk = self.sizes.chunk
             # A pending range at the same position supersedes the failed one.
             if sequence is None or sequence.purged or failed.start in sequence.pending_checkpoints:
                 return []
@@ -331,7 +337,8 @@ class PagePool:
 
     def _announce_tail(self, sequence: CachedSequence, assignment: AssignmentId) -> tuple[CheckpointRange, ...]:
         """Announce the sequence's final partial chunk, unless it is too short or was announced before."""
-        start, end = self.sizes.chunk_start(sequence.end), sequence.end // TAIL_TOKENS * TAIL_TOKENS
+        start = self.sizes.chunk_start(sequence.end)
+        end = sequence.end // TAIL_TOKENS * TAIL_TOKENS
         if end <= max(start, sequence.announced_tail_end) or start != sequence.announced_end:
             return ()
         sequence.announced_tail_end = end
@@ -339,8 +346,10 @@ class PagePool:
 
     def _announce(self, sequence: CachedSequence, assignment: AssignmentId, start: int, end: int) -> CheckpointRange:
         """Describe positions [start, end) of a sequence, and record them as a pending checkpoint."""
-        index, is_tail = start // self.sizes.chunk, end - start < self.sizes.chunk
-        parent, tokens = sequence.parent_hash(index), TokenIds(sequence.tokens[start:end])
+        index = start // self.sizes.chunk
+        is_tail = end - start < self.sizes.chunk
+        parent = sequence.parent_hash(index)
+        tokens = TokenIds(sequence.tokens[start:end])
         sequence.pending_checkpoints[start] = CheckpointRange(
             sequence_id=sequence.id,
             assignment=assignment,
@@ -383,8 +392,10 @@ class PagePool:
                 if sequence.purged:
                     continue
                 for index in range(sequence.end // self.sizes.chunk, len(sequence.chunk_hashes)):
-                    prefix_hash, end = sequence.chunk_hashes[index], (index + 1) * self.sizes.chunk
-                    remaining, closest = end - sequence.end, prefixes.get(prefix_hash)
+                    prefix_hash = sequence.chunk_hashes[index]
+                    end = (index + 1) * self.sizes.chunk
+                    remaining = end - sequence.end
+                    closest = prefixes.get(prefix_hash)
                     if prefix_hash not in self._prefix_cache and (closest is None or remaining < closest.remaining):
                         prefixes[prefix_hash] = InflightPrefix(
                             prefix_hash, end, sequence.namespace.fingerprint, remaining

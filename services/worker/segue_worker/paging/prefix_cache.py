@@ -84,9 +84,11 @@ class PrefixCache:
             chunk_hashes: The hash of each full chunk of the prompt.
             max_tokens: Upper limit for the length of the match.
         """
-        chunk, packed = self._sizes.chunk, TokenIds(tokens).data
+        chunk = self._sizes.chunk
+        packed = TokenIds(tokens).data
         for index in range(min(max_tokens // chunk, len(chunk_hashes)), -1, -1):
-            start, parent = index * chunk, chunk_hashes[index - 1] if index else root
+            start = index * chunk
+            parent = chunk_hashes[index - 1] if index else root
             matches = [
                 Match(sequence, end)
                 for (_, end), sequence in self._turn_ends.get(parent, {}).items()
@@ -104,7 +106,8 @@ class PrefixCache:
     def _match_pages(self, parent: str, tokens: Sequence[int], start: int, limit: int) -> list[Match]:
         """Return the sequences that hold the last cached page boundary in [start, limit]. `parent` ends at `start`."""
         for end in reversed(range(start, limit + 1, self._sizes.page)):
-            if runs := self._pages.get(node_hash(parent, tokens[start:end]) if end > start else parent):
+            runs = self._pages.get(node_hash(parent, tokens[start:end]) if end > start else parent)
+            if runs:
                 return [Match(sequence, end) for run in runs for sequence in self._runs[run].values()]
         return []
 
@@ -164,7 +167,8 @@ class PrefixCache:
 
     def _set_indexed_pages(self, sequence: CachedSequence, new: range) -> None:
         """Index exactly these page table indices of the sequence, in time proportional to the change."""
-        old, page = sequence.indexed_pages, self._sizes.page
+        old = sequence.indexed_pages
+        page = self._sizes.page
         if old and old.start:
             parent = self._last_chunk_hash(sequence, (old.start + 1) * page)
             self._window_starts[parent].remove(sequence.id)
@@ -178,9 +182,11 @@ class PrefixCache:
         for first in _changed_chunks(old, new, per_chunk):
             stop = first + per_chunk
             # Adding comes first, so that the pages of both runs stay advertised.
-            if run := range(max(first, new.start), min(stop, new.stop)):
+            run = range(max(first, new.start), min(stop, new.stop))
+            if run:
                 self._add_run(sequence, run)
-            if run := range(max(first, old.start), min(stop, old.stop)):
+            run = range(max(first, old.start), min(stop, old.stop))
+            if run:
                 self._remove_run(sequence, run)
         sequence.indexed_pages = new
 
@@ -207,12 +213,15 @@ class PrefixCache:
 
     def _advertise(self, sequence: CachedSequence, first_new: int) -> None:
         """Advertise the chunks that end in the indexed pages from `first_new` on, and the request's page boundaries."""
-        pages, page, chunk = sequence.indexed_pages, self._sizes.page, self._sizes.chunk
+        pages = sequence.indexed_pages
+        page = self._sizes.page
+        chunk = self._sizes.chunk
         ends = list(range(self._sizes.chunk_start(first_new * page) + chunk, pages.stop * page + 1, chunk))
         if sequence.reservation is not None:
             ends += page_boundaries(self._chunking, sequence.reservation.cached_tokens, sequence.prompt_end)
         for end in ends:
-            if (index := end // page - 1) in pages:
+            index = end // page - 1
+            if index in pages:
                 self.advertised.add(sequence.page_hashes[index], end, sequence.namespace.fingerprint)
 
     def _withdraw_if_gone(self, prefix_hash: str) -> None:

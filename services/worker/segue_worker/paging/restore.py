@@ -29,7 +29,9 @@ class RestoreTracker:
 
     def plan(self, reservation: Reservation, chunks: Sequence[ChunkEntry]) -> tuple[ChunkPages, ...]:
         """Choose the destination pages of each chunk and mark them as loading. This replaces any earlier plan."""
-        sequence, sizes, end = reservation.sequence, self._sizes, chunks[-1].chunk.end
+        sequence = reservation.sequence
+        sizes = self._sizes
+        end = chunks[-1].chunk.end
         if sequence.end % sizes.page:
             raise PageStateError(f"{reservation.assignment} cannot restore from position {sequence.end}, inside a page")
         reservation.restoring = True
@@ -63,7 +65,8 @@ class RestoreTracker:
 
     def finish(self, reservation: Reservation, end: int) -> None:
         """Advance the sequence to `end` if every layer group is complete there, and discard all other loads."""
-        sequence, group_ids = reservation.sequence, range(len(self._accounting.groups))
+        sequence = reservation.sequence
+        group_ids = range(len(self._accounting.groups))
         self._abandon_loads(reservation)
         if end > sequence.end and all(self._is_complete(sequence, group_id, end) for group_id in group_ids):
             sequence.end = reservation.restored_end = end
@@ -81,7 +84,8 @@ class RestoreTracker:
 
     def _map_window(self, reservation: Reservation, group_id: int, indices: range) -> None:
         """Make `indices` the only mapped table entries past the sequence's end, keeping pages that are loaded."""
-        sequence, table = reservation.sequence, reservation.sequence.tables[group_id]
+        sequence = reservation.sequence
+        table = reservation.sequence.tables[group_id]
         self._accounting.truncate(sequence, group_id, indices.stop, recycle_to=reservation)
         table.extend([UNMAPPED] * (indices.stop - len(table)))
         for index in range(self._sizes.num_pages(sequence.end), indices.start):
@@ -95,7 +99,8 @@ class RestoreTracker:
         self, reservation: Reservation, group_id: int, first_page: int, chunk: Chunk
     ) -> Iterator[GroupPages]:
         """Mark a chunk's empty pages as loading, and yield them in runs of consecutive positions."""
-        allocator, table = self._accounting.allocators[group_id], reservation.sequence.tables[group_id]
+        allocator = self._accounting.allocators[group_id]
+        table = reservation.sequence.tables[group_id]
         page_size = self._sizes.page
         first = max(first_page, chunk.start // page_size)
         start = first * page_size
@@ -116,7 +121,8 @@ class RestoreTracker:
 
     def _is_complete(self, sequence: CachedSequence, group_id: int, end: int) -> bool:
         """Return whether a layer group holds everything that prefill needs in order to start at `end`."""
-        states, table = self._accounting.allocators[group_id].states, sequence.tables[group_id]
+        states = self._accounting.allocators[group_id].states
+        table = sequence.tables[group_id]
         first = window_start(self._accounting.groups[group_id].window, end) // self._sizes.page
         stop = self._sizes.num_pages(end)
         return len(table) >= stop and all(
@@ -133,7 +139,8 @@ class RestoreTracker:
 
     def _discard_past_end(self, reservation: Reservation, group_id: int) -> None:
         """Make the pages past the sequence's end empty again, so that prefill can write them."""
-        sequence, allocator = reservation.sequence, self._accounting.allocators[group_id]
+        sequence = reservation.sequence
+        allocator = self._accounting.allocators[group_id]
         length = self._sizes.num_pages(sequence.end)
         if self._accounting.groups[group_id].window:
             self._accounting.truncate(sequence, group_id, length, recycle_to=reservation)

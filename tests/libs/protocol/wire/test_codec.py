@@ -230,7 +230,8 @@ def test_unknown_messages_are_preserved_and_counted() -> None:
 
 @pytest.mark.parametrize("path", ["", "request", "request.sampling", "request.trace", "assignment", "candidate"])
 def test_an_unknown_field_anywhere_in_an_offer_is_reported(path: str) -> None:
-    codec, offer = TunnelCodec(), make_offer()
+    codec = TunnelCodec()
+    offer = make_offer()
     message = worker_pb2.TunnelMessage.FromString(codec.encode(offer))
     part = attrgetter(f"offer.{path}".rstrip("."))(message)
     part.MergeFromString(b"\xf8\x07\x01")

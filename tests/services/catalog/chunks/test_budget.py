@@ -15,7 +15,8 @@ from tests.services.catalog.support.factories import OTHER_TOKENS, TOKENS, Tenan
 from tests.services.catalog.support.memory_catalog import BeforeRequest, MemoryCatalog, chain_of
 from tests.services.catalog.support.server import RunningCatalog, expect_error, found_hashes
 
-FIRST, SECOND = "11" * 16, "22" * 16
+FIRST = "11" * 16
+SECOND = "22" * 16
 
 
 async def test_merging_keeps_the_totals_and_forgets_empty_tenants(etcd: EtcdClient, prefix: str) -> None:
@@ -54,7 +55,8 @@ async def test_merge_between_two_pages_does_not_change_a_reading() -> None:
 
 
 async def test_tenants_share_the_transactions_of_a_merge() -> None:
-    cluster, changes = MemoryCatalog(), {f"{number:032x}": Usage(1, 1) for number in range(66)}
+    cluster = MemoryCatalog()
+    changes = {f"{number:032x}": Usage(1, 1) for number in range(66)}
     ledger = cluster.process().records.ledger
     for _ in range(2):
         cluster.etcd.transact((), ledger.writes(changes), ())
@@ -65,7 +67,8 @@ async def test_tenants_share_the_transactions_of_a_merge() -> None:
 
 @pytest.mark.parametrize("kept", [0, 3])
 async def test_collection_corrects_the_ledger_after_records_were_deleted_by_hand(kept: int) -> None:
-    cluster, chunks = MemoryCatalog(), chain_of("main")
+    cluster = MemoryCatalog()
+    chunks = chain_of("main")
     await cluster.checkpoint(chunks)
     cluster.etcd.transact((), [Delete(cluster.keys.chunk(chunk.owner, chunk.hash)) for chunk in chunks[kept:]], ())
     await cluster.collect(dry_run=True)
@@ -90,7 +93,8 @@ async def test_uploads_are_refused_above_105_percent_of_either_budget(
     catalog: RunningCatalog, tenant: Tenant, resource: str
 ) -> None:
     await catalog.checkpoint(tenant, TOKENS)
-    records, limit = catalog.servicer.records, 1_000_000
+    records = catalog.servicer.records
+    limit = 1_000_000
     async with catalog.second_instance(**{f"cache_budget_{resource}": limit}) as other:
         padding = Usage(**{resource: 1_050_000 - getattr(records.budget.total, resource)})
         await catalog.etcd.transact(success=records.ledger.writes({FIRST: padding}))

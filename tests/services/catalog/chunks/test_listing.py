@@ -16,7 +16,8 @@ from tests.services.catalog.support.server import RunningCatalog, invalid_field
 
 
 async def list_all(catalog: RunningCatalog, **fields: Any) -> list[chunks_pb2.Chunk]:
-    request, found = chunks_pb2.ListChunksRequest(**fields), []
+    request = chunks_pb2.ListChunksRequest(**fields)
+    found = []
     while True:
         page = await catalog.stub.ListChunks(request)
         assert len(page.chunks) <= (request.page_size or 500)
@@ -29,7 +30,8 @@ async def list_all(catalog: RunningCatalog, **fields: Any) -> list[chunks_pb2.Ch
 @pytest.mark.usefixtures("small_batches")
 @pytest.mark.parametrize("page_size", [0, 1, 7])
 async def test_every_filter_selects_the_same_chunks_at_any_page_size(catalog: RunningCatalog, page_size: int) -> None:
-    first, second = Tenant("aa" * 32, "01" * 32), Tenant("aa" * 32, "02" * 32)
+    first = Tenant("aa" * 32, "01" * 32)
+    second = Tenant("aa" * 32, "02" * 32)
     other_model = Tenant("bb" * 32, first.salt)
     stored = []
     for tenant in (first, second, other_model):
@@ -80,9 +82,11 @@ async def test_invalid_request_names_the_field(catalog: RunningCatalog) -> None:
 
 
 async def test_search_by_hash_reads_only_matches_and_a_bounded_number_of_tenants() -> None:
-    cluster, tenants = MemoryCatalog(), sorted((Tenant() for _ in range(150)), key=lambda tenant: tenant.owner)
+    cluster = MemoryCatalog()
+    tenants = sorted((Tenant() for _ in range(150)), key=lambda tenant: tenant.owner)
     (wanted,), _ = [await cluster.store_prompts(tenant, 2) for tenant in tenants][-1]
-    records, request = cluster.process().records, chunks_pb2.ListChunksRequest(hash_prefix=wanted.hash)
+    records = cluster.process().records
+    request = chunks_pb2.ListChunksRequest(hash_prefix=wanted.hash)
     with patch.object(records.etcd, "read", wraps=records.etcd.read) as read:
         first = await list_chunks(records, request)
     ranges = [call.args[0][0] for call in read.call_args_list if call.args[0][0].start.startswith(cluster.keys.chunks)]

@@ -18,8 +18,10 @@ from tests.services.catalog.support.server import RunningCatalog, found_hashes, 
 
 @pytest.mark.slow
 async def test_prefixes_around_the_read_batch_sizes_are_found_exactly(catalog: RunningCatalog) -> None:
-    tenant, tokens = Tenant(), make_tokens(range(660))
-    chunks, written = tenant.chain(tokens, groups=[FULL]), 0
+    tenant = Tenant()
+    tokens = make_tokens(range(660))
+    chunks = tenant.chain(tokens, groups=[FULL])
+    written = 0
     for stored in (0, 1, 99, 100, 101, 199, 200, 201, 399, 400, 401, 600, 650):
         await catalog.write_records(tenant, chunks[written:stored])
         written = stored
@@ -71,7 +73,8 @@ async def test_lookup_agrees_with_a_set_of_token_prefixes(
     tokens = make_tokens(queried, extra)
     known = [chunk for chunk in tenant.chain(tokens) if not chunk.tail][:known_chunks]
     stored_ends = {len(prefix) for prefix in stored if tuple(tokens[: len(prefix)]) == prefix}
-    end, full_ends = CHUNK_TOKENS * len(known), []
+    end = CHUNK_TOKENS * len(known)
+    full_ends = []
     while end + CHUNK_TOKENS in stored_ends:
         end += CHUNK_TOKENS
         full_ends.append(end)
@@ -112,7 +115,8 @@ async def test_mismatching_record_ends_the_prefix_and_counts_as_a_conflict(
 
 
 async def test_long_prefix_takes_two_round_trips() -> None:
-    cluster, tokens = MemoryCatalog(), make_tokens(range(128), extra=255)
+    cluster = MemoryCatalog()
+    tokens = make_tokens(range(128), extra=255)
     await cluster.checkpoint(TENANTS[0].chain(tokens))
     servicer = cluster.process()
     await servicer.models.model(TENANTS[0].fingerprint)  # A process reads each model once.

@@ -70,14 +70,17 @@ async def test_object_of_the_wrong_size_is_rejected(catalog: RunningCatalog, ten
 async def test_parent_must_be_a_published_full_chunk_that_ends_where_the_child_starts(
     catalog: RunningCatalog, tenant: Tenant
 ) -> None:
-    chunks, (misplaced,) = tenant.chain(TOKENS), tenant.chain(make_tokens([5]))
+    chunks = tenant.chain(TOKENS)
+    (misplaced,) = tenant.chain(make_tokens([5]))
     await catalog.upload(tenant, [*chunks, misplaced])
     for invalid in ([chunks[1]], [chunks[3]], [chunks[1], chunks[0]]):
         assert await rejection(catalog, tenant, invalid) == "MISSING_PARENT"
     for valid in (chunks[:1], chunks[1:3], chunks[3:]):
         assert all(created(await catalog.publish(tenant, valid)))
     for parent in (chunks[0], chunks[3]):
-        misplaced.parent, misplaced.start, misplaced.end = parent.hash, 1_024, 1_280
+        misplaced.parent = parent.hash
+        misplaced.start = 1_024
+        misplaced.end = 1_280
         assert await rejection(catalog, tenant, [misplaced]) == "MISSING_PARENT"
 
 
@@ -141,7 +144,8 @@ async def test_first_receipt_wins_over_different_bytes(catalog: RunningCatalog, 
 async def test_sliding_window_group_can_be_added_only_after_the_full_attention_group(
     catalog: RunningCatalog, tenant: Tenant
 ) -> None:
-    full, windowed = tenant.chain(ONE_CHUNK, groups=[FULL]), tenant.chain(ONE_CHUNK, groups=[WINDOWED])
+    full = tenant.chain(ONE_CHUNK, groups=[FULL])
+    windowed = tenant.chain(ONE_CHUNK, groups=[WINDOWED])
     await catalog.upload(tenant, full + windowed)
     assert await rejection(catalog, tenant, windowed) == "MISSING_GROUP"
     assert created(await catalog.publish(tenant, full)) == [True]
@@ -180,7 +184,8 @@ async def test_long_chain_can_be_published_and_published_again_after_its_collect
 
 
 async def test_new_child_rewrites_its_parent_once_in_each_round() -> None:
-    cluster, parent = MemoryCatalog(), chain_of("main")[0]
+    cluster = MemoryCatalog()
+    parent = chain_of("main")[0]
     await cluster.checkpoint([parent])
     rewritten = []
     for number in range(4):
@@ -248,7 +253,10 @@ async def test_invalid_receipt_names_the_field(catalog: RunningCatalog, tenant: 
 
 
 async def test_long_prompt_leaves_the_stores_threads_to_other_calls() -> None:
-    cluster, tokens, in_flight, peak = MemoryCatalog(), make_tokens([1] * 100), 0, 0
+    cluster = MemoryCatalog()
+    tokens = make_tokens([1] * 100)
+    in_flight = 0
+    peak = 0
     cluster.upload(chunks := TENANTS[0].chain(tokens))
 
     async def slow_request() -> None:

@@ -16,7 +16,8 @@ def just_used(cluster: MemoryCatalog) -> set[str]:
 
 
 async def test_search_finds_the_end_of_a_stored_prefix_of_any_length() -> None:
-    cluster, tenant = MemoryCatalog(), TENANTS[0]
+    cluster = MemoryCatalog()
+    tenant = TENANTS[0]
     prompt = tenant.chain(make_tokens(range(16), extra=32), groups=[FULL])
     for stored in range(len(prompt) + 1):
         await cluster.write_records(tenant, prompt[:stored][-1:])
@@ -30,7 +31,9 @@ async def test_search_finds_the_end_of_a_stored_prefix_of_any_length() -> None:
 
 
 async def test_one_call_serves_several_tenants_and_repeated_prompts() -> None:
-    cluster, main, other = MemoryCatalog(), chain_of("main"), chain_of("main", tenant=1)
+    cluster = MemoryCatalog()
+    main = chain_of("main")
+    other = chain_of("main", tenant=1)
     await cluster.checkpoint(main + other)
     cluster.now_ms += 1
     request = TENANTS[1].use(other[:1])
@@ -41,7 +44,8 @@ async def test_one_call_serves_several_tenants_and_repeated_prompts() -> None:
 
 
 async def test_resumed_request_marks_the_end_of_its_prompt_without_using_it() -> None:
-    cluster, chain = MemoryCatalog(), chain_of("main")
+    cluster = MemoryCatalog()
+    chain = chain_of("main")
     await cluster.checkpoint(chain[:2])
     cluster.now_ms += 1
     request = TENANTS[0].use(chain)

@@ -89,7 +89,8 @@ async def test_scan_reads_each_page_at_the_latest_revision_and_outlasts_compacti
 
 async def test_retrying_client_repeats_only_unavailable_requests_and_gives_up(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("segue_catalog.etcd.client._RETRY_BACKOFF", Backoff(initial_s=0.001, max_s=0.001))
-    down, denied = EtcdUnavailableError("etcd:1", "no leader"), EtcdDeniedError("etcd:1", "no role")
+    down = EtcdUnavailableError("etcd:1", "no leader")
+    denied = EtcdDeniedError("etcd:1", "no role")
     async with etcd_client("127.0.0.1:1") as plain:
         for client, outcomes in (
             (plain.retrying(), [down] * 6 + [rpc.TxnResponse()]),

@@ -20,7 +20,8 @@ from tests.services.catalog.support.memory_catalog import FINGERPRINT, TENANTS, 
 from tests.services.catalog.support.memory_stores import EtcdState
 
 OWNER = TENANTS[0].owner
-MAIN, FORK = chain_of("main"), chain_of("early_fork")
+MAIN = chain_of("main")
+FORK = chain_of("early_fork")
 
 
 async def confirm(
@@ -48,7 +49,8 @@ async def test_rules_change_with_each_purge_retention_and_collection() -> None:
     for change in (cluster.purge(0), servicer.retentions.set(retention), cluster.collect()):
         assert await servicer.cleanup.rules(rules.version) == cleanup_pb2.CleanupRules(version=rules.version)
         await change
-        previous, rules = rules, await servicer.cleanup.rules(rules.version)
+        previous = rules
+        rules = await servicer.cleanup.rules(rules.version)
         assert rules.version != previous.version
     assert list(rules.retentions.owners) == [retention.retention]
 

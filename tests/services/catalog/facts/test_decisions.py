@@ -48,7 +48,8 @@ async def append(catalog: RunningCatalog, *records: decisions_pb2.DecisionRecord
 
 async def listed_ids(catalog: RunningCatalog, **filters: Any) -> list[str]:
     """Return the request ids from all pages of a listing."""
-    request, request_ids = decisions_pb2.ListDecisionsRequest(**filters), []
+    request = decisions_pb2.ListDecisionsRequest(**filters)
+    request_ids = []
     while True:
         page = await catalog.stub.ListDecisions(request)
         request_ids += [record.request_id for record in page.records]
@@ -109,12 +110,15 @@ async def test_filtered_listing_continues_past_full_reads_and_full_pages(summari
     decisions = cluster.process().decisions
     for index in range(80):
         await decisions.append([decision(f"r{index}", cluster.now_ms + index, WORKERS[index % 2])])
-    query, found, pages = decisions_pb2.ListDecisionsRequest(worker="w0", from_ms=cluster.now_ms + 4), [], 0
+    query = decisions_pb2.ListDecisionsRequest(worker="w0", from_ms=cluster.now_ms + 4)
+    found = []
+    pages = 0
     with patch("segue_catalog.facts.decisions._SUMMARIES_PER_READ", summaries_per_read):
         while not pages or query.page_token:
             page = await decisions.list_page(query)
             found += [record.request_id for record in page.records]
-            query.page_token, pages = page.next_page_token, pages + 1
+            query.page_token = page.next_page_token
+            pages = pages + 1
     assert found == [f"r{index}" for index in range(78, 3, -2)] and pages > 1
 
 

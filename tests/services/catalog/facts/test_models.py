@@ -14,7 +14,8 @@ async def resolve(catalog: RunningCatalog, name: str = "gemma") -> list[registra
 
 
 async def test_registration_records_models_and_appends_them_to_their_name(catalog: RunningCatalog) -> None:
-    first, second = make_model("bb" * 32), make_model("aa" * 32)
+    first = make_model("bb" * 32)
+    second = make_model("aa" * 32)
     await catalog.stub.Register(registration("w-1", first))
     await catalog.stub.Register(registration("w-2", second, first))
     assert await resolve(catalog) == [first, second]
@@ -46,7 +47,9 @@ async def test_context_and_config_of_a_model_can_change_but_its_variant_cannot(c
 
 
 async def test_set_name_orders_known_models_and_deletes_a_name(catalog: RunningCatalog) -> None:
-    first, second, unknown = make_model(), make_model(), hex_id()
+    first = make_model()
+    second = make_model()
+    unknown = hex_id()
     await catalog.stub.Register(registration("w", first, second))
     await catalog.stub.SetName(
         registration_pb2.SetNameRequest(name="org/m", fingerprints=[second.fingerprint, first.fingerprint])

@@ -10,7 +10,9 @@ from tests.services.catalog.support.memory_catalog import FINGERPRINT, TENANTS, 
 
 async def test_stored_keys_and_values_are_stable() -> None:
     cluster = MemoryCatalog()
-    servicer, tenant, now_ms = cluster.process(), TENANTS[0], cluster.now_ms
+    servicer = cluster.process()
+    tenant = TENANTS[0]
+    now_ms = cluster.now_ms
     (chunk,) = tenant.chain(OTHER_TOKENS[:256], groups=[FULL])
     await servicer.workers.register(registration("w", make_model(FINGERPRINT), volume_id="v"))
     await cluster.checkpoint([chunk])

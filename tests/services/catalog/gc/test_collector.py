@@ -71,7 +71,8 @@ async def test_purge_leaves_no_object_or_upload_of_its_owner(catalog: RunningCat
 
 async def test_only_old_uploads_of_chunks_are_aborted(catalog: RunningCatalog, tenant: Tenant) -> None:
     chunk = tenant.chain(OTHER_TOKENS)[0]
-    key, foreign_keys = chunk.receipts[0].key, ["backup.tar", "v1/-not-a-chunk"]
+    key = chunk.receipts[0].key
+    foreign_keys = ["backup.tar", "v1/-not-a-chunk"]
     upload = await start_upload(catalog, key)
     for foreign_key in foreign_keys:
         await start_upload(catalog, foreign_key)
@@ -136,11 +137,13 @@ async def test_next_collection_finishes_the_work_of_a_killed_process(catalog: Ru
 
 @pytest.mark.slow
 async def test_lookups_are_served_while_many_chunks_are_collected(catalog: RunningCatalog, tenant: Tenant) -> None:
-    tenants, tokens = [Tenant(tenant.fingerprint) for _ in range(85)], make_tokens([1] * 120)
+    tenants = [Tenant(tenant.fingerprint) for _ in range(85)]
+    tokens = make_tokens([1] * 120)
     for other in tenants:
         await catalog.write_records(other, other.chain(tokens, groups=[FULL]))
     catalog.clock.advance(40 * DAY_MS)
-    collection, lookups = asyncio.create_task(catalog.collect(dry_run=True)), 0
+    collection = asyncio.create_task(catalog.collect(dry_run=True))
+    lookups = 0
     while not collection.done():
         assert len((await catalog.stub.Lookup(tenants[0].lookup(tokens[:512]))).entries) == 2
         lookups += 1

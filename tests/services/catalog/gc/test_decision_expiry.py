@@ -13,7 +13,8 @@ from tests.services.catalog.support.memory_catalog import BeforeRequest, MemoryC
 
 async def append(cluster: MemoryCatalog, batches: int) -> set[str]:
     """Append batches of one record, and return the keys of their objects."""
-    before, decisions = set(cluster.objects), cluster.process().decisions
+    before = set(cluster.objects)
+    decisions = cluster.process().decisions
     for number in range(batches):
         await decisions.append([DecisionRecord(request_id=f"r{number}", decided_ms=cluster.now_ms)])
     return set(cluster.objects) - before
@@ -43,7 +44,8 @@ async def test_batches_are_deleted_when_they_expire_and_no_earlier(index_lost: b
 
 
 async def test_batches_that_stay_add_no_requests_to_a_collection() -> None:
-    cluster, requests = MemoryCatalog(), []
+    cluster = MemoryCatalog()
+    requests = []
     await cluster.collect()
     for batches in (1, 100):
         await append(cluster, batches)

@@ -13,7 +13,8 @@ from tests.services.catalog.support.memory_catalog import MemoryCatalog
 async def test_epoch_is_deleted_after_a_week_unless_its_worker_is_registered() -> None:
     cluster = MemoryCatalog()
     catalog = cluster.process()
-    older, newer = registration("gone"), registration("gone")
+    older = registration("gone")
+    newer = registration("gone")
     for request in (older, newer, registration("running")):
         request.epoch = (await catalog.workers.register(request)).epoch
     await catalog.workers.deregister(registration_pb2.DeregisterRequest(worker="gone", epoch=newer.epoch))

@@ -32,7 +32,8 @@ def test_cuts_lower_the_largest_amounts_to_the_highest_level_that_fits(amounts: 
 
 @pytest.mark.parametrize("resource", ["bytes", "chunks"])
 async def test_either_budget_is_kept_at_the_expense_of_the_largest_tenants(resource: str) -> None:
-    cluster, tenants = MemoryCatalog(), [Tenant() for _ in range(3)]
+    cluster = MemoryCatalog()
+    tenants = [Tenant() for _ in range(3)]
     stored = [await cluster.store_prompts(tenant, count) for tenant, count in zip(tenants, (2, 7, 11), strict=True)]
     unit = stored[0][0][0].receipts[0].size if resource == "bytes" else 1
 
@@ -77,7 +78,8 @@ async def test_superseded_states_go_before_any_chunk_but_free_no_record() -> Non
     tenant = Tenant()
     chat = tenant.chain(make_tokens([5] * 7), groups=[FULL, STATE])
     cluster = await hybrid_cluster()
-    before, size = cluster.chunks(), cluster.ledger()[tenant.owner].bytes
+    before = cluster.chunks()
+    size = cluster.ledger()[tenant.owner].bytes
     result = await cluster.collect(cache_budget_bytes=size - 2 * chat[0].receipts[1].size)
     assert {(item.key, item.reason) for item in result.collected} == {
         (chunk.receipts[1].key, maintenance_pb2.COLLECT_REASON_SUPERSEDED) for chunk in chat[:3]
@@ -149,7 +151,8 @@ async def test_plan_from_before_the_loss_of_etcd_is_not_used() -> None:
     servicer = cluster.process(cache_budget_chunks=19)
     await servicer.upkeep.refresh_ownership()
     await servicer.collector.evict()
-    cluster.etcd.keys, cluster.etcd.revision = {}, 1
+    cluster.etcd.keys = {}
+    cluster.etcd.revision = 1
     await servicer.upkeep.refresh_ownership()
     await cluster.rebuild(adopt=True)
     cluster.now_ms += 1

@@ -51,7 +51,8 @@ async def test_use_keeps_the_ancestors_but_neither_descendants_nor_other_branche
 
 
 async def test_condemned_object_counts_and_cannot_be_published_until_it_is_deleted() -> None:
-    cluster, other_bytes = MemoryCatalog(), chain_of("main", seed=1)[:1]
+    cluster = MemoryCatalog()
+    other_bytes = chain_of("main", seed=1)[:1]
     await cluster.checkpoint(MAIN[:1])
     usage = cluster.ledger()
     cluster.now_ms += 4 * DAY_MS
@@ -66,7 +67,8 @@ async def test_condemned_object_counts_and_cannot_be_published_until_it_is_delet
 
 
 async def test_maximum_age_removes_younger_and_used_descendants_and_applies_to_one_owner() -> None:
-    cluster, other_owners_chunk = MemoryCatalog(), chain_of("early_fork", tenant=1)[0]
+    cluster = MemoryCatalog()
+    other_owners_chunk = chain_of("early_fork", tenant=1)[0]
     await cluster.checkpoint([FORK[0], other_owners_chunk])
     await cluster.set_retention(0, max_age_hours=48)
     cluster.now_ms += DAY_MS

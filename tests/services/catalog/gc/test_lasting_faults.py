@@ -157,7 +157,8 @@ async def test_store_that_refuses_every_key_stops_the_log_of_decisions(undeletab
 
 @pytest.mark.parametrize("job", ["collect", "evict", "purge", "publish"])
 async def test_unreadable_record_counts_as_absent_and_is_removed(job: str) -> None:
-    cluster, leaf = MemoryCatalog(), MAIN[-1]
+    cluster = MemoryCatalog()
+    leaf = MAIN[-1]
     await cluster.checkpoint(MAIN)
     writes = [Put(cluster.keys.chunk(leaf.owner, leaf.hash), b"\xff"), Put(cluster.keys.ledger(leaf.owner) + b"x", b"")]
     cluster.etcd.transact((), writes, ())

@@ -12,7 +12,8 @@ from tests.services.catalog.support.memory_catalog import BeforeRequest, MemoryC
 
 async def test_lock_passes_on_after_its_release_and_after_its_lease_ends(etcd: EtcdClient, prefix: str) -> None:
     keys = Keys(prefix)
-    first, second = CollectionLock(etcd, keys), CollectionLock(etcd, keys)
+    first = CollectionLock(etcd, keys)
+    second = CollectionLock(etcd, keys)
 
     async def holders(*order: CollectionLock) -> list[CollectionLock]:
         for lock in order:

@@ -20,7 +20,8 @@ async def test_orphan_is_deleted_after_exactly_an_hour() -> None:
 
 
 async def test_copy_under_another_model_is_deleted_and_the_chunk_is_kept() -> None:
-    cluster, chunk = MemoryCatalog(), chain_of("main")[0]
+    cluster = MemoryCatalog()
+    chunk = chain_of("main")[0]
     await cluster.checkpoint([chunk])
     key = chunk.receipts[0].key
     cluster.objects[key.replace(FINGERPRINT, "cd" * 32)] = cluster.objects[key]
@@ -31,7 +32,8 @@ async def test_copy_under_another_model_is_deleted_and_the_chunk_is_kept() -> No
 
 
 async def test_limited_search_continues_at_its_cursor_and_then_starts_over() -> None:
-    cluster, search = MemoryCatalog(), OrphanSearch(max_objects=3)
+    cluster = MemoryCatalog()
+    search = OrphanSearch(max_objects=3)
     cluster.upload(chain_of("main"))
     keys = sorted(cluster.orphans())
     await cluster.checkpoint(chain_of("main")[:1])

@@ -115,7 +115,8 @@ async def test_deleted_marker_is_written_again_only_by_its_cluster(original: Mem
 
 
 async def test_etcd_from_before_a_publication_stops_uploads_and_collection(original: MemoryCatalog) -> None:
-    servicer, chunks = original.process(), chain_of("late_fork")
+    servicer = original.process()
+    chunks = chain_of("late_fork")
     await servicer.upkeep.refresh_ownership()
     snapshot = dict(original.etcd.keys)
     original.upload(chunks)

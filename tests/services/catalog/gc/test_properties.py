@@ -104,7 +104,8 @@ class CatalogMachine(RuleBasedStateMachine):
         assert not self.cluster.records()
 
     def _hook(self, interruptions: list[Interruption], crash_at: int | None = None) -> Hook:
-        requests, overtaken = itertools.count(1), set[str]()
+        requests = itertools.count(1)
+        overtaken = set[str]()
 
         async def hook() -> None:
             current = next(requests)

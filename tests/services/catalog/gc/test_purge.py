@@ -30,7 +30,8 @@ from tests.services.catalog.support.memory_catalog import (
 from tests.services.catalog.support.memory_stores import EtcdState, Hook, MemoryEtcd, MemoryObject, MemoryStore, no_hook
 
 OWNER, OTHER_OWNER = (tenant.owner for tenant in TENANTS)
-OWN, OTHERS = chain_of("main"), chain_of("main", tenant=1)
+OWN = chain_of("main")
+OTHERS = chain_of("main", tenant=1)
 
 Job = Callable[[MemoryCatalog, Hook], Awaitable[object]]
 
@@ -186,7 +187,8 @@ async def test_a_write_of_a_journal_does_not_undo_a_purge(purge_is_outer: bool) 
 
 
 async def test_the_cost_of_a_purge_does_not_depend_on_other_tenants_chunks() -> None:
-    transact, list_objects = MemoryEtcd.transact, MemoryStore.list
+    transact = MemoryEtcd.transact
+    list_objects = MemoryStore.list
     costs: list[Counter[str]] = []
 
     async def counted_transact(etcd: MemoryEtcd, **operations):

@@ -25,7 +25,9 @@ from tests.services.catalog.support.memory_stores import Hook, no_hook
 pytestmark = pytest.mark.usefixtures("small_batches")
 
 MAIN = chain_of("main")
-PARENTS, LEAF, CHILD = MAIN[:2], MAIN[1], MAIN[2]
+PARENTS = MAIN[:2]
+LEAF = MAIN[1]
+CHILD = MAIN[2]
 
 
 async def expired_chain(cluster: MemoryCatalog) -> None:
@@ -81,7 +83,8 @@ class Race:
 
     async def run_all_interleavings(self, unchecked: Collection[str] = ()) -> None:
         for request in itertools.count(1):
-            cluster, protected = MemoryCatalog(unchecked=unchecked), set[str]()
+            cluster = MemoryCatalog(unchecked=unchecked)
+            protected = set[str]()
             await self.prepare(cluster)
             hook = BeforeRequest(request, partial(self._interrupt, cluster, protected))
             await self.interrupted(cluster, hook)
@@ -147,7 +150,8 @@ class Paused:
     """Runs an operation up to one of its storage requests, so that two others can overlap with its parts."""
 
     def __init__(self, operation: Callable[[Hook], Awaitable[object]], request: int) -> None:
-        self._reached, self._resumed = asyncio.Event(), asyncio.Event()
+        self._reached = asyncio.Event()
+        self._resumed = asyncio.Event()
         self.hook = BeforeRequest(request, self._pause)
         self._task = asyncio.ensure_future(operation(self.hook))
         self._task.add_done_callback(lambda _: self._reached.set())
@@ -165,7 +169,8 @@ class Paused:
 
 
 async def last_request_of_publishing() -> int:
-    cluster, counter = MemoryCatalog(), BeforeRequest(0, no_hook)
+    cluster = MemoryCatalog()
+    counter = BeforeRequest(0, no_hook)
     await expired_parent(cluster)
     assert await publish_child(cluster, counter)
     return counter.requests
@@ -192,7 +197,8 @@ async def test_publication_notices_that_an_earlier_round_has_removed_its_parent(
 
 async def test_publication_notices_that_its_chunk_was_published_and_removed_for_its_age() -> None:
     """The record is absent before and after, and a parent that was written in this round is not compared."""
-    commit, removals = await last_request_of_publishing(), 0
+    commit = await last_request_of_publishing()
+    removals = 0
 
     async def publish_and_finish(cluster: MemoryCatalog, collection: Paused) -> None:
         await publish_child(cluster)
@@ -226,9 +232,11 @@ async def test_count_of_a_scan_never_replaces_a_ledger_that_has_changed_meanwhil
 
 
 async def test_publish_can_be_repeated_after_a_crash_at_any_request() -> None:
-    chunks, counts = TENANTS[0].chain(make_tokens([5] * 5, extra=32), groups=[FULL]), set()
+    chunks = TENANTS[0].chain(make_tokens([5] * 5, extra=32), groups=[FULL])
+    counts = set()
     for request in itertools.count(1):
-        cluster, hook = MemoryCatalog(), BeforeRequest(request, crash)
+        cluster = MemoryCatalog()
+        hook = BeforeRequest(request, crash)
         cluster.upload(chunks)
         with suppress(SimulatedCrash):
             assert await cluster.publish(chunks, hook)

@@ -74,7 +74,8 @@ def test_selections_agree_with_a_naive_reference(nodes: list[Node], time_ms: int
                 assert node.id in order[: order.index(node.parent.id)], "a parent precedes its child"
         return set(order)
 
-    forest, lost = forest_of(nodes), nodes[count:][:1]
+    forest = forest_of(nodes)
+    lost = nodes[count:][:1]
     last_use_ms = {node.id: max(other.used_ms for other in nodes if node in path(other)) for node in nodes}
     ranked = forest.least_recently_used(count)
     assert len(checked(ranked)) == min(count, len(nodes))
@@ -151,7 +152,8 @@ def test_state_is_kept_if_a_prompt_ends_there_after_its_conversation_has_moved_o
 
 
 def test_a_window_of_several_chunks_is_kept_or_superseded_whole() -> None:
-    chats, window = Conversations(), chunks_pb2.StoredObject(group="w512-raw-p256-b100", size=100)
+    chats = Conversations()
+    window = chunks_pb2.StoredObject(group="w512-raw-p256-b100", size=100)
     *shared, fork = chats.extend(None, "-SS-")
     old = chats.extend(fork, "SP-SS")
     chats.extend(old[-1], "-SP-SS-SS-SS-SS-SP-SS")
@@ -162,7 +164,8 @@ def test_a_window_of_several_chunks_is_kept_or_superseded_whole() -> None:
 
 
 def test_a_short_conversation_keeps_the_part_of_its_window_that_a_longer_one_shares() -> None:
-    chats, window = Conversations(), chunks_pb2.StoredObject(group="w768-raw-p256-b100", size=100)
+    chats = Conversations()
+    window = chunks_pb2.StoredObject(group="w768-raw-p256-b100", size=100)
     first, *_, fork = chats.extend(None, "SSS")
     chats.extend(fork, "S")
     chats.extend(fork, "S" * 12)

@@ -59,7 +59,8 @@ async def test_rebuild_restores_identical_records_and_is_idempotent(
 
 
 async def test_damaged_objects_are_reported_and_skipped(catalog: RunningCatalog, tenant: Tenant) -> None:
-    intact, damaged = tenant.chain(OTHER_TOKENS), tenant.chain(TOKENS)
+    intact = tenant.chain(OTHER_TOKENS)
+    damaged = tenant.chain(TOKENS)
     await catalog.upload(tenant, intact + damaged)
     full, windowed = ([chunk.receipts[index].key for chunk in damaged] for index in (0, 1))
     wrong_token = bytearray(tenant.bodies[windowed[0]])
@@ -105,10 +106,14 @@ async def test_chunks_of_an_unregistered_model_are_kept(catalog: RunningCatalog)
 
 
 async def test_unreadable_object_prevents_adoption_and_is_all_that_the_next_rebuild_reads() -> None:
-    original, chunks = MemoryCatalog(), chain_of("main")
+    original = MemoryCatalog()
+    chunks = chain_of("main")
     await original.checkpoint(chunks)
-    cluster, unreadable = MemoryCatalog(objects=original.objects, claimed=False), chunks[1].receipts[1].key
-    read, read_keys, failing = MemoryStore.read, list[str](), {unreadable}
+    cluster = MemoryCatalog(objects=original.objects, claimed=False)
+    unreadable = chunks[1].receipts[1].key
+    read = MemoryStore.read
+    read_keys = list[str]()
+    failing = {unreadable}
 
     async def read_or_fail(store: MemoryStore, key: str, *span: int) -> bytes | None:
         read_keys.append(key)

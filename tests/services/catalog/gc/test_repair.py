@@ -126,7 +126,8 @@ async def test_unavailable_store_ends_the_repair(
 
 
 async def test_chunks_without_a_parent_are_removed() -> None:
-    cluster, chunks = MemoryCatalog(), chain_of("main")
+    cluster = MemoryCatalog()
+    chunks = chain_of("main")
     cluster.upload(chunks[:1] + chunks[2:])
     await cluster.rebuild()
     assert hashes((await cluster.repair()).collected) == hashes(reversed(chunks[2:]))
@@ -135,7 +136,8 @@ async def test_chunks_without_a_parent_are_removed() -> None:
 
 @pytest.mark.usefixtures("small_batches")
 async def test_crash_at_any_request_of_a_repair_leaves_a_prefix_of_the_chain() -> None:
-    chunks, lengths = TENANTS[0].chain(make_tokens(range(7)), groups=[FULL]), set()
+    chunks = TENANTS[0].chain(make_tokens(range(7)), groups=[FULL])
+    lengths = set()
     for request in itertools.count(1):
         cluster = MemoryCatalog()
         await cluster.checkpoint(chunks)

@@ -73,7 +73,8 @@ async def test_a_spill_is_collected_once_its_response_has_ended() -> None:
 
 
 async def test_a_purge_leaves_the_other_tenants_of_a_journal() -> None:
-    calls, other_owner = await new_cluster(), TENANTS[1].owner
+    calls = await new_cluster()
+    other_owner = TENANTS[1].owner
     holder = await calls.new_holder(1)
     await calls.start(holder, 2, other_owner)
     await calls.sync(holder, output(1, 2), output(2, 2))

@@ -17,7 +17,8 @@ async def test_rebuild_and_purge_succeed_with_latency_and_slow_down(
     catalog: RunningCatalog, tenant: Tenant, s3_server: MinioServer
 ) -> None:
     other = Tenant(tenant.fingerprint, bucket=tenant.bucket, valid_objects=True)
-    purged, kept = await catalog.checkpoint(tenant, make_tokens(range(100))), await catalog.checkpoint(other, [1] * 512)
+    purged = await catalog.checkpoint(tenant, make_tokens(range(100)))
+    kept = await catalog.checkpoint(other, [1] * 512)
     await catalog.servicer.upkeep.refresh_ownership()
     await catalog.etcd.transact(success=[DeletePrefix(catalog.keys.prefix.encode())])
     async with (

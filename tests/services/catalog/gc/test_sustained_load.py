@@ -73,7 +73,8 @@ async def when_there_is_room(call: Callable[[], Awaitable[Any]]) -> Any:
 
 async def converse(catalog: RunningCatalog, tenant: Tenant, tokens: Sequence[int]) -> list[chunks_pb2.Chunk]:
     """Store a conversation as a worker does, which asks the catalog before it uploads."""
-    chunks, lookup = tenant.chain(tokens, groups=[FULL]), tenant.lookup(tokens)
+    chunks = tenant.chain(tokens, groups=[FULL])
+    lookup = tenant.lookup(tokens)
     lookup.verify_objects = True
     await when_there_is_room(lambda: catalog.stub.Lookup(lookup))
     await catalog.upload(tenant, chunks)
@@ -90,13 +91,16 @@ async def bucket_bytes(catalog: RunningCatalog) -> int:
 async def test_ten_times_the_budget_fills_neither_the_bucket_nor_etcd(catalog: RunningCatalog) -> None:
     fingerprint = (await catalog.register_tenant()).fingerprint
     heavy, light = (Tenant(fingerprint, bucket=catalog.settings.s3_bucket) for _ in range(2))
-    light_tokens, used_tokens, idle_tokens = (make_tokens([1] * 60), make_tokens([2] * 20), make_tokens([3] * 20))
+    light_tokens = make_tokens([1] * 60)
+    used_tokens = make_tokens([2] * 20)
+    idle_tokens = make_tokens([3] * 20)
     light_chunks = await converse(catalog, light, light_tokens)
     used_chunks = await converse(catalog, heavy, used_tokens)
     await converse(catalog, heavy, idle_tokens)
     first_collection = await catalog.etcd.get(catalog.keys.last_collection)
 
-    bucket_sizes, etcd_sizes = [], []
+    bucket_sizes = []
+    etcd_sizes = []
     for number in range(10 * BUDGET_CHUNKS // CONVERSATION_CHUNKS):
         await converse(catalog, heavy, make_tokens([100 + number] * CONVERSATION_CHUNKS))
         # Each turn of the conversation in use is found on the device, so its report is all that the catalog sees.

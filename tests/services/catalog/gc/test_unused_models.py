@@ -38,7 +38,9 @@ async def put_bundle(cluster: MemoryCatalog, version: int, *, upload: bool) -> b
 async def run_worker(cluster: MemoryCatalog, version: int, name: str = "gemma", *, stays: bool = False) -> None:
     """Publish and register one version of a model, as its worker does."""
     await put_bundle(cluster, version, upload=True)
-    digest, worker, workers = digest_of(b"%d" % version), f"w{version}", cluster.process().workers
+    digest = digest_of(b"%d" % version)
+    worker = f"w{version}"
+    workers = cluster.process().workers
     request = registration(worker, make_model(fingerprint(version)), name=name, bundle=digest, tokenizer=digest)
     epoch = (await workers.register(request)).epoch
     if not stays:

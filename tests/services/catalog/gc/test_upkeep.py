@@ -75,7 +75,8 @@ async def test_next_lock_holder_continues_the_search_for_orphans(monkeypatch: py
     cluster = MemoryCatalog()
     await cluster.checkpoint(chain_of("main"))
     cluster.upload(chain_of("main", seed=1))
-    keys, orphans = sorted(key for key in cluster.objects if key.startswith("v1/")), cluster.orphans()
+    keys = sorted(key for key in cluster.objects if key.startswith("v1/"))
+    orphans = cluster.orphans()
     for end in range(0, len(keys) + 3, 3):
         await (await lock_holder(cluster)).collect_if_due()
         assert cluster.orphans() == orphans.intersection(keys[end:])
@@ -142,11 +143,13 @@ async def test_ledger_of_many_tenants_is_merged_although_one_call_in_twenty_fail
     catalog: RunningCatalog, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("segue_catalog.chunks.budget._ENTRIES_PER_PAGE", 2)
-    records, upkeep = catalog.servicer.records, catalog.servicer.upkeep
+    records = catalog.servicer.records
+    upkeep = catalog.servicer.upkeep
     for _ in range(2):
         await catalog.etcd.transact(success=records.ledger.writes({f"{n:032x}": Usage(1, 1) for n in range(30)}))
     await upkeep.lock.renew()
-    call_once, numbers = EtcdClient._call_once, itertools.count(1)
+    call_once = EtcdClient._call_once
+    numbers = itertools.count(1)
 
     async def call_or_fail(*arguments: object) -> object:
         if next(numbers) % 20 == 0:
@@ -175,7 +178,8 @@ async def test_history_is_compacted_after_five_minutes_or_at_once_after_a_burst(
         (606, 220, 70, []),
         (904, 220, 5, [5]),  # etcd has been restored.
     ):
-        servicer.etcd.used_bytes, servicer.etcd.compact = AsyncMock(return_value=used_bytes), AsyncMock()
+        servicer.etcd.used_bytes = AsyncMock(return_value=used_bytes)
+        servicer.etcd.compact = AsyncMock()
         await servicer.upkeep.measure_etcd()
         assert [call.args[0] for call in servicer.etcd.compact.call_args_list] == (expected if enabled else [])
 
@@ -231,7 +235,8 @@ async def test_periodic_collection_runs_while_chunks_are_being_published(
     await catalog.servicer.upkeep.measure_cache()  # This starts the schedule.
     schedule = await catalog.etcd.get(catalog.keys.last_collection)
     catalog.clock.advance(40 * DAY_MS)
-    published, numbers = set[str](), itertools.count(10)
+    published = set[str]()
+    numbers = itertools.count(10)
 
     async def publish_until_collected() -> None:
         while await catalog.etcd.get(catalog.keys.last_collection) == schedule:

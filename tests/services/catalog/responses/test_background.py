@@ -50,7 +50,8 @@ async def test_output_is_read_from_any_position_across_spills(calls: Calls) -> N
 
 
 async def test_stored_tokens_and_the_ending_are_final_and_the_variant_follows_new_tokens(calls: Calls) -> None:
-    holder, name = await calls.new_holder(1), response_id(1)
+    holder = await calls.new_holder(1)
+    name = response_id(1)
     await calls.sync(holder, pb.Output(id=name, tokens=b"aaaa", fingerprint="first", weights_hash="w", cached_tokens=1))
     await calls.sync(
         holder, pb.Output(id=name, tokens=b"xxxxbbbb", fingerprint="second", weights_hash="w", cached_tokens=2)
@@ -82,7 +83,8 @@ async def test_a_finished_response_leaves_one_counted_object(calls: Calls) -> No
 @pytest.mark.parametrize(("responses", "length"), [(1, 1), (30, 1_000)])
 async def test_a_sync_writes_one_object_however_many_tokens_it_has(calls: Calls, responses: int, length: int) -> None:
     holder = await calls.new_holder(*range(responses))
-    outputs, revision = [output(number, length) for number in range(responses)], calls.catalog.etcd.revision
+    outputs = [output(number, length) for number in range(responses)]
+    revision = calls.catalog.etcd.revision
     with patch.object(MemoryStore, "put", autospec=True, side_effect=MemoryStore.put) as put:
         await calls.sync(holder, *outputs)
         await calls.sync(holder, *outputs)  # This has nothing new.
@@ -90,7 +92,8 @@ async def test_a_sync_writes_one_object_however_many_tokens_it_has(calls: Calls,
 
 
 async def test_only_the_holder_can_write_and_only_the_tenant_can_read_or_cancel(calls: Calls) -> None:
-    holder, other = await calls.new_holder(1), await calls.new_holder()
+    holder = await calls.new_holder(1)
+    other = await calls.new_holder()
     assert not await calls.sync(other, output(1, 4, ended=True), claims=10)
     await calls.finish(other, 1)
     with pytest.raises(BackgroundConflictError):
@@ -113,7 +116,8 @@ async def test_a_repeated_start_changes_nothing(calls: Calls) -> None:
 
 async def test_claims_are_limited_and_keep_tokens_and_cancellations(calls: Calls) -> None:
     numbers = range(MAX_CLAIMS + 3)
-    former, claimant = await calls.new_holder(*numbers), await calls.new_holder()
+    former = await calls.new_holder(*numbers)
+    claimant = await calls.new_holder()
     await calls.sync(former, output(0, 2))
     await calls.spill(former, output(0, 3), output(1, 2))
     await calls.release(former)
@@ -128,7 +132,8 @@ async def test_claims_are_limited_and_keep_tokens_and_cancellations(calls: Calls
 
 @pytest.mark.slow
 async def test_an_expired_lease_passes_the_response_on_and_fences_its_holder(catalog: RunningCatalog) -> None:
-    stub, renewal = catalog.stub, pb.RenewBackgroundLeaseRequest()
+    stub = catalog.stub
+    renewal = pb.RenewBackgroundLeaseRequest()
     async with catalog.second_instance(background_lease_s=3_600) as patient:
         former, claimant = [(await patient.stub.RenewBackgroundLease(renewal)).holder for _ in range(2)]
     await stub.StartBackground(pb.StartBackgroundRequest(holder=former, response=stored(1)))
@@ -160,7 +165,8 @@ def damage(calls: Calls, key: str, how: str) -> None:
 
 @pytest.mark.parametrize("how", ["lost", "corrupt"])
 async def test_the_responses_of_a_damaged_journal_end_and_do_not_start_again(calls: Calls, how: str) -> None:
-    holder, claimant = await calls.new_holder(1), await calls.new_holder()
+    holder = await calls.new_holder(1)
+    claimant = await calls.new_holder()
     await calls.sync(holder, output(1, 2))
     damage(calls, calls.keys("journals/").pop(), how)
     assert await calls.read(1) == pb.ReadBackgroundResponse()
@@ -183,8 +189,10 @@ async def test_a_damaged_spill_affects_only_the_readers_that_need_it(calls: Call
 
 
 async def test_invalid_requests_change_nothing(calls: Calls) -> None:
-    holder, name = await calls.new_holder(1), response_id(1)
-    background, before = calls.process.background, (dict(calls.catalog.objects), calls.catalog.etcd.revision)
+    holder = await calls.new_holder(1)
+    name = response_id(1)
+    background = calls.process.background
+    before = (dict(calls.catalog.objects), calls.catalog.etcd.revision)
     outside = stored(2)
     outside.id = f"../{OTHER_OWNER}/{name}"
     for call in (
@@ -209,8 +217,10 @@ async def test_invalid_requests_change_nothing(calls: Calls) -> None:
 
 
 async def test_claims_stop_at_the_memory_limit_except_for_some_cancelled_responses() -> None:
-    calls, size = await new_cluster(), 10 << 20
-    former, holder = await calls.new_holder(), await calls.new_holder()
+    calls = await new_cluster()
+    size = 10 << 20
+    former = await calls.new_holder()
+    holder = await calls.new_holder()
     for number in range(MAX_CLAIMS + 5):
         await calls.start(former, number, memory_bytes=size)
     await calls.release(former)

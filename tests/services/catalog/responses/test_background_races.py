@@ -102,7 +102,8 @@ async def interleavings(first: Action, second: Action, crash_after: int = 0) -> 
             with suppress(*REFUSALS):
                 await second(scene, scene.calls)
 
-        race, death = BeforeRequest(number, interrupt), BeforeRequest(number + crash_after, crash)
+        race = BeforeRequest(number, interrupt)
+        death = BeforeRequest(number + crash_after, crash)
 
         async def hook(race: BeforeRequest = race, death: BeforeRequest = death) -> None:
             await race()
@@ -205,7 +206,8 @@ async def test_of_two_starts_with_one_id_only_one_gets_the_response() -> None:
 @pytest.mark.parametrize("crash_after", [1, 2, 3])
 async def test_the_next_holder_completes_a_finish_that_crashed(crash_after: int) -> None:
     async for scene in interleavings(finish, claim, crash_after):
-        calls, claimant = scene.calls, scene.others[0]
+        calls = scene.calls
+        claimant = scene.others[0]
         await calls.sync(claimant, output(1, 4, 3, ended=True))
         await calls.finish(claimant, 1)
         await scene.settle()
@@ -235,7 +237,8 @@ async def test_a_removed_response_leaves_no_trace(
 async def test_a_removed_response_that_a_crash_has_stored_again_is_never_served(removal: Action) -> None:
     stored_again = 0
     async for scene in interleavings(finish, removal, crash_after=1):
-        calls, etcd = scene.calls, scene.calls.catalog.etcd
+        calls = scene.calls
+        etcd = scene.calls.catalog.etcd
         if not calls.keys("responses/") & calls.traces_of(1) - calls.spills():
             continue
         stored_again += 1
@@ -268,8 +271,11 @@ async def test_a_stalled_finish_does_not_restore_what_the_next_holder_finished(r
 @pytest.mark.parametrize("seed", range(6))
 async def test_random_interleavings_and_crashes_never_change_output(seed: int) -> None:
     """Each holder generates different tokens, as workers can in bf16, and has two overlapping syncs."""
-    rng, steady, numbers = random.Random(seed), await new_cluster(), range(4)
-    seen, writers = dict.fromkeys(numbers, b""), set()
+    rng = random.Random(seed)
+    steady = await new_cluster()
+    numbers = range(4)
+    seen = dict.fromkeys(numbers, b"")
+    writers = set()
 
     async def disturb() -> None:
         for _ in range(rng.choice([0, 1, 1, 2, 30])):
@@ -278,7 +284,8 @@ async def test_random_interleavings_and_crashes_never_change_output(seed: int) -
             raise SimulatedCrash
 
     async def check(calls: Calls) -> None:
-        before, reply = dict(seen), await calls.read(*numbers)
+        before = dict(seen)
+        reply = await calls.read(*numbers)
         assert not reply.ended_ids
         for found in reply.outputs:
             number = int(found.id[-1])
@@ -290,7 +297,8 @@ async def test_random_interleavings_and_crashes_never_change_output(seed: int) -
         for _ in range(6):
             outputs = [output(number, 0) for number in held]
             for number, new in zip(held, outputs, strict=True):
-                new.start, new.tokens = len(seen[number]) // 4, holder[:4].encode() * 2
+                new.start = len(seen[number]) // 4
+                new.tokens = holder[:4].encode() * 2
             steady.catalog.now_ms += SPILL_MS // 3
             with suppress(SimulatedCrash, *REFUSALS):
                 held = list(await disturbed.sync(holder, *outputs, claims=2))
@@ -305,7 +313,8 @@ async def test_random_interleavings_and_crashes_never_change_output(seed: int) -
         with suppress(SimulatedCrash):
             await check(disturbed)
 
-    disturbed, holders = steady.hooked(disturb), [await steady.new_holder(*numbers)]
+    disturbed = steady.hooked(disturb)
+    holders = [await steady.new_holder(*numbers)]
     for _ in range(4):
         holders += [await steady.new_holder() for _ in range(3 - len(holders))]
         await asyncio.gather(*map(write, holders * 2), meddle(holders.pop(0)))

@@ -22,9 +22,11 @@ from tests.services.catalog.support.memory_catalog import MemoryCatalog
 from tests.services.catalog.support.memory_stores import MemoryEtcd, MemoryStore
 from tests.services.catalog.support.server import RunningCatalog, expect_error, invalid_field, job_result
 
-OWNER, OTHER_OWNER = "a" * 32, "b" * 32
+OWNER = "a" * 32
+OTHER_OWNER = "b" * 32
 ID = "resp_" + "1" * 32
-KEY, OTHER_KEY = f"responses/{OWNER}/{ID}", f"responses/{OTHER_OWNER}/{ID}"
+KEY = f"responses/{OWNER}/{ID}"
+OTHER_KEY = f"responses/{OTHER_OWNER}/{ID}"
 
 
 async def put(catalog: RunningCatalog, owner: str = OWNER, response_id: str = ID, body: bytes = b"text") -> bool:
@@ -103,7 +105,8 @@ async def test_an_expired_response_is_hidden_at_once_and_then_collected(catalog:
 async def test_periodic_collections_list_many_responses_less_often(catalog: RunningCatalog) -> None:
     await put(catalog)
     await put(catalog, OTHER_OWNER)
-    collector, listed_at = catalog.servicer.collector, []
+    collector = catalog.servicer.collector
+    listed_at = []
     for rate in (3, 1, 0.01):
         with (
             patch("segue_catalog.gc.collector._LISTED_RESPONSES_PER_HOUR", rate),
@@ -134,7 +137,8 @@ async def test_a_deleted_response_that_was_stored_again_goes_before_the_next_lis
     """Garbage collection may list a large bucket only once a day, so it must find the object by its marker."""
     calls = Calls(MemoryCatalog())
     await calls.new_holder(1, 2)
-    collector, objects = calls.process.collector, calls.catalog.objects
+    collector = calls.process.collector
+    objects = calls.catalog.objects
     with patch("segue_catalog.gc.collector._LISTED_RESPONSES_PER_HOUR", 0.01):
         await collector.collect_unattended(OrphanSearch())
     deleted, running = sorted(calls.keys("responses/"))
@@ -173,7 +177,8 @@ async def test_chunk_maintenance_ignores_responses(catalog: RunningCatalog, tena
 async def test_corrupt_and_misplaced_objects_are_not_served(catalog: RunningCatalog) -> None:
     await put(catalog)
     await put(catalog, OTHER_OWNER)
-    data, other_data = await catalog.store.read(KEY), await catalog.store.read(OTHER_KEY)
+    data = await catalog.store.read(KEY)
+    other_data = await catalog.store.read(OTHER_KEY)
     assert data and other_data
     for damaged in (data[:-1], data.replace(b"text", b"test"), b"x", other_data):
         await catalog.store.put(KEY, damaged)
@@ -206,7 +211,8 @@ async def test_concurrent_deletions_give_the_bytes_back_once(catalog: RunningCat
     await put(catalog, body=bytes(5_000))
     assert await fill(catalog, 0, OTHER_OWNER) and not await fill(catalog, 0)
     await put(catalog, response_id="resp_" + "2" * 32)
-    all_have_read, remove = asyncio.Barrier(4), catalog.store.remove
+    all_have_read = asyncio.Barrier(4)
+    remove = catalog.store.remove
 
     async def remove_together(key: str) -> None:
         await all_have_read.wait()
@@ -277,7 +283,8 @@ async def test_counts_in_memory_are_bounded_and_a_dropped_one_is_read_again() ->
 
 
 async def test_a_large_response_is_copied_in_threads_and_returned_unchanged() -> None:
-    responses, body = MemoryCatalog().process().responses, bytes(range(256)) * 8_192
+    responses = MemoryCatalog().process().responses
+    body = bytes(range(256)) * 8_192
     ids = {"owner": "ab" * 16, "id": "resp_" + "cd" * 16}
     with patch("asyncio.to_thread", wraps=asyncio.to_thread) as to_thread:
         await responses.put(responses_pb2.PutResponseRequest(body=body, **ids))
@@ -288,7 +295,8 @@ async def test_a_large_response_is_copied_in_threads_and_returned_unchanged() ->
 
 @pytest.mark.parametrize(("head_bytes", "reads"), [(100, 1), (100_000, 2)])
 async def test_a_head_is_read_without_the_rest(head_bytes: int, reads: int) -> None:
-    responses, body = MemoryCatalog().process().responses, b"h" * head_bytes + bytes(1 << 20)
+    responses = MemoryCatalog().process().responses
+    body = b"h" * head_bytes + bytes(1 << 20)
     await responses.put(
         responses_pb2.PutResponseRequest(owner=OWNER, id=ID, body=body, job=b"j", head_bytes=head_bytes)
     )

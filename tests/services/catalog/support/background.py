@@ -13,7 +13,8 @@ from tests.services.catalog.support.memory_stores import Hook, no_hook
 
 OWNER = TENANTS[0].owner
 SPILL_MS = 20_000
-QUEUED, FINISHED = b"queued", b"a finished response"
+QUEUED = b"queued"
+FINISHED = b"a finished response"
 
 
 def response_id(number: int) -> str:

@@ -103,7 +103,8 @@ async def secured_etcd(folder: Path) -> AsyncIterator[SecuredEtcd]:
         (folder / f"{name}.key").write_bytes(issued.key)
     tls = Tls(*((folder / name).read_bytes() for name in ("ca.pem", "client.pem", "client.key")))
     client_port, peer_port = free_ports(2)
-    endpoint, peer_url = f"127.0.0.1:{client_port}", f"http://127.0.0.1:{peer_port}"
+    endpoint = f"127.0.0.1:{client_port}"
+    peer_url = f"http://127.0.0.1:{peer_port}"
     argv = (
         str(find_etcd().path),
         f"--data-dir={folder / 'data'}",

@@ -121,7 +121,8 @@ class RunningCatalog:
 
     async def chunks(self) -> dict[str, chunks_pb2.ListedChunk]:
         """Return the published chunks by hash."""
-        chunks, request = {}, chunks_pb2.ListChunksRequest()
+        chunks = {}
+        request = chunks_pb2.ListChunksRequest()
         while True:
             page = await self.stub.ListChunks(request)
             chunks |= {listed.chunk.hash: listed for listed in page.chunks}
@@ -135,7 +136,8 @@ class RunningCatalog:
 
     async def assert_consistent(self) -> None:
         """Assert the invariants that must hold even after a crash."""
-        chunks, objects = await self.chunks(), await self.objects()
+        chunks = await self.chunks()
+        objects = await self.objects()
         for listed in chunks.values():
             assert object_keys([listed.chunk]) <= objects, "a chunk has lost an object"
             assert listed.chunk.start == 0 or listed.chunk.parent in chunks, "a chunk has lost its parent"
@@ -171,7 +173,8 @@ def catalog_settings(etcd: str, s3: MinioServer, prefix: str, **overrides: Any) 
 @asynccontextmanager
 async def running_catalog(settings: CatalogSettings) -> AsyncIterator[RunningCatalog]:
     """Serve a catalog on a loopback port, without the startup checks and without the upkeep."""
-    registry, clock = CollectorRegistry(), Clock()
+    registry = CollectorRegistry()
+    clock = Clock()
     metrics = CatalogMetrics(registry)
     etcd, store = create_clients(settings, metrics)
     servicer = create_servicer(settings, etcd, store, metrics, clock)

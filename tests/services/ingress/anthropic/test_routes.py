@@ -58,7 +58,8 @@ def accumulate(events: list[Json]) -> Json:
     """Rebuild the message as a client does, checking the order of the events."""
     start, *block_events, end, stop = (event for event in events if event["type"] != "ping")
     assert [start["type"], end["type"], stop["type"]] == ["message_start", "message_delta", "message_stop"]
-    content, block = [], None
+    content = []
+    block = None
     for event in block_events:
         assert event["index"] == len(content) and (block is None) == (event["type"] == "content_block_start")
         if block is None:
@@ -69,7 +70,8 @@ def accumulate(events: list[Json]) -> Json:
         else:
             if "partial_json" in block:
                 block["input"] = from_json(block.pop("partial_json"), allow_partial=True)
-            content, block = [*content, block], None
+            content = [*content, block]
+            block = None
     return start["message"] | end["delta"] | {"content": content, "usage": end["usage"]}
 
 
@@ -88,7 +90,8 @@ async def test_text_sampling_and_usage(folder: Path, stream: bool) -> None:
     async with running(folder, answers("é🙂")) as harness:
         message = await create(harness, stream, temperature=0.5, top_p=0.25, top_k=3)
         (call,) = harness.router.calls
-    sampling, usage = call.submit.request.sampling, call.usage(0)
+    sampling = call.submit.request.sampling
+    usage = call.usage(0)
     assert (sampling.temperature, sampling.top_p, sampling.top_k) == (0.5, 0.25, 3)
     assert (message["type"], message["role"], message["model"]) == ("message", "assistant", "m")
     assert message["content"] == [{"type": "text", "text": "é🙂"}]

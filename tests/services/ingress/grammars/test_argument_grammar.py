@@ -40,7 +40,8 @@ class Model:
 
     def __init__(self, spelling: CallFormat, kind: str) -> None:
         reasoning = find_markers(*vars(spelling.reasoning).values()) if spelling.reasoning else []
-        self.spelling, self.markers = spelling, [*spelling.markers, *reasoning]
+        self.spelling = spelling
+        self.markers = [*spelling.markers, *reasoning]
         self.tokenizer = byte_level()
         tokens = [marker for marker in self.markers if kind != "text" and not PLAIN_TAG.match(marker)]
         self.tokenizer.add_tokens([AddedToken(marker, special=kind == "special") for marker in tokens])
@@ -59,7 +60,8 @@ class Model:
 
     def encode(self, text: str) -> list[int]:
         """Return the ids of a text, in which whatever stands between « and » is spelt out."""
-        tokenizers, parts = (self.tokenizer, _BYTES), re.split("[«»]", text)
+        tokenizers = (self.tokenizer, _BYTES)
+        parts = re.split("[«»]", text)
         return [i for n, part in enumerate(parts) for i in tokenizers[n % 2].encode(part, add_special_tokens=False).ids]
 
     def decode(self, ids: list[int]) -> str:
@@ -124,13 +126,15 @@ def written_by(family: str, *calls: Call) -> str:
     messages = [{"role": "user", "content": "Go."}, {"role": "assistant", "content": "", "tool_calls": entries}]
     (text,), _ = render([messages], chat_template=FAMILIES[family].source, bos_token="", eos_token="")
     answer = text.partition("Go.")[2]
-    start, end = spelling.opening or '{"name"', spelling.closing or "}"
+    start = spelling.opening or '{"name"'
+    end = spelling.closing or "}"
     return answer[answer.index(start) : answer.rindex(end) + len(end)]
 
 
 def fits(family: str, schema: Json, arguments: Json) -> bool:
     """Return whether the grammar allows a call. If it does, the parser must return the same arguments."""
-    model, text = model_for(FAMILIES[family].call_format), written_by(family, ("f", arguments))
+    model = model_for(FAMILIES[family].call_format)
+    text = written_by(family, ("f", arguments))
     plan = model.plan({"f": schema})
     accepted = model.accepts(plan, text)
     assert not accepted or parse(plan, text) == [("f", arguments)]
@@ -179,10 +183,12 @@ def test_the_grammar_allows_what_the_template_writes(family: str) -> None:
 @pytest.mark.parametrize("kind", MARKER_KINDS)
 @pytest.mark.parametrize("call_format", CALL_FORMATS)
 def test_random_answers_parse_and_fit_their_schema(call_format: str, kind: str, soak: bool) -> None:
-    model, rng = model_for(call_format, kind), random.Random(call_format + kind)
+    model = model_for(call_format, kind)
+    rng = random.Random(call_format + kind)
     for name, schema in BOUNDED_TOOLS.items():
         plan = replace(model.plan({name: schema}), reasoning=model.spelling.reasoning)
-        matcher, validator = model.matcher(plan), jsonschema_rs.validator_for(schema)
+        matcher = model.matcher(plan)
+        validator = jsonschema_rs.validator_for(schema)
         for _ in range(100 if soak else 1):
             text = model.decode(model.walk(matcher.deep_copy(), rng))
             calls = parse(plan, text)
@@ -281,7 +287,8 @@ def test_a_string_holds_xml_and_examples_of_calls(family: str, forced: bool, str
 def test_the_parser_ends_a_string_where_the_grammar_does(family: str, string: Json, soak: bool) -> None:
     """`fits` compares the two."""
     parts = ["<parameter", "</parameter>", "<parameter=w>", '<parameter name="w">', "</para", "</p>", *'\n\n<> /"x']
-    rng, schema = random.Random(0), record(v=string, w=DIGIT)
+    rng = random.Random(0)
+    schema = record(v=string, w=DIGIT)
     texts = ["".join(rng.choices(parts, k=rng.randint(1, 6))) for _ in range(5_000 if soak else 60)]
     assert sum(fits(family, schema, {"v": text, "w": 1}) for text in texts) > len(texts) / 10
     assert fits(family, schema, {"v": "<b>x</p> <para </para", "w": 1})
@@ -292,7 +299,8 @@ def test_the_parser_ends_a_string_where_the_grammar_does(family: str, string: Js
 @pytest.mark.parametrize("call_format", CALL_FORMATS)
 def test_a_strict_tool_follows_its_schema_amid_free_text(call_format: str, kind: str) -> None:
     model = model_for(call_format, kind)
-    spelling, reasoning = model.spelling, model.spelling.reasoning
+    spelling = model.spelling
+    reasoning = model.spelling.reasoning
     tools = {"f": JsonSchema(record(v={"enum": ["red"]}), strict=True), "g": JsonSchema(record(v=DIGIT))}
     plan = replace(model.plan({}), tools=tools, forced=False, reasoning=reasoning)
     thought = f"{reasoning.start}Hm < 1.{reasoning.end}" if reasoning else ""
@@ -312,7 +320,8 @@ def test_a_strict_tool_follows_its_schema_amid_free_text(call_format: str, kind:
 @pytest.mark.parametrize("call_format", ["hermes", "qwen3_coder", "glm47", "mistral_args", "gemma4", "deepseek_v4"])
 def test_the_grammar_of_a_strict_tool_lets_a_quotation_end(call_format: str) -> None:
     model = model_for(call_format)
-    plan, spelling = replace(model.plan({"f": record(v=DIGIT)}, strict=True), forced=False), model.spelling
+    plan = replace(model.plan({"f": record(v=DIGIT)}, strict=True), forced=False)
+    spelling = model.spelling
     for text in (f"See:\n```\n{spelling.spell([('f', {'v': 1})])}\n```\nNo.", f"Use `{spelling.start_marker}` first."):
         assert model.accepts(plan, text)
         assert parse_tokens(plan, text) == ("", text, [])
@@ -322,10 +331,12 @@ def test_the_grammar_of_a_strict_tool_lets_a_quotation_end(call_format: str) -> 
 @pytest.mark.parametrize("kind", MARKER_KINDS)
 @pytest.mark.parametrize("call_format", CALL_FORMATS)
 def test_no_random_answer_in_free_text_breaks_a_strict_schema(call_format: str, kind: str, soak: bool) -> None:
-    model, rng = model_for(call_format, kind), random.Random(call_format + kind)
+    model = model_for(call_format, kind)
+    rng = random.Random(call_format + kind)
     schema = record(s=STRING | {"maxLength": 40}, v={"enum": ["red"]})
     plan = replace(model.plan({"f": schema}, strict=True), forced=False, reasoning=model.spelling.reasoning)
-    matcher, validator = model.matcher(plan), jsonschema_rs.validator_for(schema)
+    matcher = model.matcher(plan)
+    validator = jsonschema_rs.validator_for(schema)
     for _ in range(300 if soak else 3):
         text = model.decode(model.walk(matcher.deep_copy(), rng, model.spelling.spell([("f", {"v": "green"})])))
         assert all(tool != "f" or validator.is_valid(value) for tool, value in parse_tokens(plan, text).runnable_calls)
@@ -334,7 +345,8 @@ def test_no_random_answer_in_free_text_breaks_a_strict_schema(call_format: str, 
 @pytest.mark.parametrize("family", RAW_FAMILIES)
 def test_a_parameter_cannot_be_repeated(family: str) -> None:
     model = model_for(FAMILIES[family].call_format)
-    plan, text = model.plan({"f": OPEN}), written_by(family, ("f", {"a": 1, "zz": True}))
+    plan = model.plan({"f": OPEN})
+    text = written_by(family, ("f", {"a": 1, "zz": True}))
     assert model.accepts(plan, text) and not model.accepts(plan, text.replace("zz", "a"))
 
 

@@ -75,7 +75,9 @@ def matcher_factory(vocabulary: LLTokenizer) -> Callable[[str], LLMatcher]:
 
 @pytest.fixture(scope="module", params=["text markers", "added markers", "special markers"])
 def accepts(request: pytest.FixtureRequest) -> Accepts:
-    tokenizer, compiler, marker_ids = byte_level(), SharedGrammarCompiler(), {}
+    tokenizer = byte_level()
+    compiler = SharedGrammarCompiler()
+    marker_ids = {}
     if request.param != "text markers":
         tokenizer.add_tokens([AddedToken(marker, special=request.param == "special markers") for marker in MARKERS])
         marker_ids = {marker: tokenizer.token_to_id(marker) for marker in MARKERS}
@@ -96,7 +98,8 @@ def accepts(request: pytest.FixtureRequest) -> Accepts:
 @pytest.mark.parametrize("spelling", CALL_FORMATS.values(), ids=CALL_FORMATS)
 async def test_forced_calls(accepts: Accepts, spelling: CallFormat) -> None:
     plan = OutputPlan(tools=TOOLS, forced=True, call_format=spelling, constraint=Regex("ignored"))
-    get, get_all = ("get", '{"a": 1}'), ("get_all", "{}")
+    get = ("get", '{"a": 1}')
+    get_all = ("get_all", "{}")
     assert await accepts(plan, spell(spelling, get))
     assert await accepts(plan, spell(spelling, get_all))
     assert await accepts(plan, spell(spelling, get, get_all)) == (spelling.separator is not None)
@@ -129,7 +132,8 @@ async def test_grammar_applies_after_reasoning(accepts: Accepts) -> None:
     opened = replace(plan, reasoning_open=True)
     assert await accepts(opened, "Hm.</think>\nyes")
     assert not await accepts(opened, "yes")
-    forced, call = replace(plan, tools=TOOLS, forced=True), spell(HERMES, ("get_all", "{}"))
+    forced = replace(plan, tools=TOOLS, forced=True)
+    call = spell(HERMES, ("get_all", "{}"))
     assert await accepts(forced, call)
     assert await accepts(forced, f"<think>Hm.</think>\n\n{call}")
 
@@ -137,7 +141,8 @@ async def test_grammar_applies_after_reasoning(accepts: Accepts) -> None:
 @pytest.mark.parametrize("name", ["harmony", "gemma4"])
 async def test_reasoning_markers_of_several_tokens(accepts: Accepts, name: str) -> None:
     spelling = CALL_FORMATS[name]
-    start, end = spelling.reasoning.start, spelling.reasoning.end
+    start = spelling.reasoning.start
+    end = spelling.reasoning.end
     plan = OutputPlan(tools=TOOLS, constraint=Choice(["yes"]), call_format=spelling, reasoning=spelling.reasoning)
     for answer in (spelling.content_opening + "yes", spell(spelling, ("get_all", "{}"))):
         assert await accepts(plan, answer)
@@ -218,7 +223,8 @@ ZOD_VALUE = dict(count=-5, again=7, email="a@b.org", map={"a": None}, maybe="x",
     ids=["pydantic", "recursive", "zod", "intersection", "root reference"],
 )
 async def test_client_schemas(accepts: Accepts, schema: JsonSchema, valid: Any, mistakes: dict[str, Any]) -> None:
-    content, call = OutputPlan(constraint=schema), OutputPlan(tools=TOOLS | {"f": schema}, forced=True)
+    content = OutputPlan(constraint=schema)
+    call = OutputPlan(tools=TOOLS | {"f": schema}, forced=True)
     for value in [valid, *(valid | {key: wrong} for key, wrong in mistakes.items())]:
         text = json.dumps(value, ensure_ascii=False)
         assert await accepts(content, text) == await accepts(call, spell(HERMES, ("f", text))) == (value is valid), text

@@ -159,7 +159,8 @@ async def test_a_useless_tool_schema_allows_any_arguments(
 
 
 async def test_an_error_names_the_part_that_failed(compiler: GrammarCompiler) -> None:
-    bad, good = JsonSchema(holding({"uniqueItems": True}), strict=True), JsonSchema(FLAGS, strict=True)
+    bad = JsonSchema(holding({"uniqueItems": True}), strict=True)
+    good = JsonSchema(FLAGS, strict=True)
     for tool, constraint, subject, param in [
         (bad, good, "The schema of the tool 'f' cannot", "tools"),
         (good, bad, "The output format cannot", "text.format"),

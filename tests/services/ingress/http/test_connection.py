@@ -106,12 +106,14 @@ async def test_few_unread_connections_are_kept_and_their_buffers_are_small(
 
 async def test_pipelined_requests_are_answered_from_a_bounded_backlog(folder: Path) -> None:
     async with two_tenants(folder, SCRIPT) as tenants:
-        client, request = await tenants.connect(), raw_post(TOKENIZE, {"prompt": "a", "x": "a" * 20_000}, "alice")
+        client = await tenants.connect()
+        request = raw_post(TOKENIZE, {"prompt": "a", "x": "a" * 20_000}, "alice")
         sending = asyncio.create_task(asyncio.get_running_loop().sock_sendall(client, request * 100))
         reading = asyncio.create_task(read_until(client, b"200 OK", 100))
         backlog = 0
         while not reading.done():
-            if other := server_side(tenants, client):
+            other = server_side(tenants, client)
+            if other:
                 backlog = max(backlog, len(other.conn.trailing_data[0]))
             await asyncio.sleep(0)
         await asyncio.gather(sending, reading)

@@ -97,7 +97,8 @@ async def test_slow_reader_gets_an_error_event(folder: Path, monkeypatch: pytest
                 assert (await harness.chat(max_tokens=len(TOKENS))).json()["choices"][0]["message"]["content"] == TEXT
         assert call.closed is not None
         assert call.closed.reason is CloseReason.RESOURCE_EXHAUSTED
-        loop, received = asyncio.get_running_loop(), b""
+        loop = asyncio.get_running_loop()
+        received = b""
         async with asyncio.timeout(60):
             while not received.endswith(b"0\r\n\r\n"):
                 more = await loop.sock_recv(client, 65_536)

@@ -45,7 +45,8 @@ def test_only_images_may_fill_a_large_body(monkeypatch: pytest.MonkeyPatch, unit
 
 
 def test_skipping_never_changes_the_measurement(monkeypatch: pytest.MonkeyPatch) -> None:
-    rng, characters = random.Random(0), [*'"\\,:]}[{ /é😀', "\\u", *["abc"] * 8]
+    rng = random.Random(0)
+    characters = [*'"\\,:]}[{ /é😀', "\\u", *["abc"] * 8]
 
     def value(depth: int) -> object:
         if depth < 3 and rng.random() < 0.5:

@@ -38,7 +38,9 @@ async def test_four_bodies_of_100_screenshots_proceed_at_once(
     async with running_cluster(folder, quick_takeovers=False) as cluster:
         cluster.catalog.bundles = {"m": [read_bundle(folder, images=RULE)]}
         harness = (await cluster.add_ingress()).harness
-        api, port, reserved = harness.ingress.api, harness.ingress.server.port, [0]
+        api = harness.ingress.api
+        port = harness.ingress.server.port
+        reserved = [0]
         assert (await harness.chat(messages=[USER | {"content": [screenshot]}])).status_code == 200
         add = api.memory.add
         monkeypatch.setattr(api.memory, "add", lambda *change: (add(*change), reserved.append(api.memory.reserved)))
@@ -51,7 +53,8 @@ async def test_four_bodies_of_100_screenshots_proceed_at_once(
             requests = asyncio.gather(*(post(port, CHAT, body) for _ in range(4)))
             await until(lambda: api.memory.reserved == 4 * len(body), "all bodies read")
             arrived.set()
-            responses, (_, peak_bytes) = await requests, tracemalloc.get_traced_memory()
+            responses = await requests
+            (_, peak_bytes) = tracemalloc.get_traced_memory()
         finally:
             tracemalloc.stop()
             arrived.set()

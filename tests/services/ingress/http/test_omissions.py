@@ -20,7 +20,8 @@ Json = dict[str, Any]
 CHAT, RESPONSES, MESSAGES = APIS = "/v1/chat/completions", "/v1/responses", "/v1/messages"
 COUNTERS = {CHAT: "/tokenize", RESPONSES: "/v1/responses/input_tokens", MESSAGES: "/v1/messages/count_tokens"}
 TEMPLATE = "{% for m in messages %}<start_of_turn>{{ m.role }}:{{ m.content }}<end_of_turn>{% endfor %}"
-USER, ANSWER = {"role": "user", "content": "Look — now."}, {"role": "assistant", "content": "Done."}
+USER = {"role": "user", "content": "Look — now."}
+ANSWER = {"role": "assistant", "content": "Done."}
 FUNCTION = {
     CHAT: {"type": "function", "function": {"name": "look"}},
     RESPONSES: {"type": "function", "name": "look"},
@@ -75,7 +76,8 @@ async def served(harness: Harness, api: str, *history: Json, **fields: Any) -> t
 
 @pytest.mark.parametrize("api", APIS)
 async def test_hosted_tools_are_left_out_and_named(harness: Harness, api: str) -> None:
-    hosted, names = [SEARCH, {"type": "new"}], "tools[].web_search_20250305, tools[].new"
+    hosted = [SEARCH, {"type": "new"}]
+    names = "tools[].web_search_20250305, tools[].new"
     for functions in ([], [FUNCTION[api]]):
         prompt, _ = await served(harness, api, tools=functions)
         assert await served(harness, api, tools=hosted + functions) == (prompt, names)
@@ -294,7 +296,8 @@ async def test_half_an_emoji_is_replaced_in_arguments(harness: Harness) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("api", APIS)
 async def test_screenshots_fit_the_default_limits_and_hold_no_memory(harness: Harness, api: str) -> None:
-    script, reserved = harness.router.script, []
+    script = harness.router.script
+    reserved = []
 
     async def measure(call: RouterCall) -> None:
         reserved.append(harness.ingress.api.memory.reserved)

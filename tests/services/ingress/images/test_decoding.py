@@ -131,7 +131,8 @@ async def test_a_bomb_is_refused_and_the_next_image_is_not(decoder: ImageDecoder
 
 @pytest.mark.parametrize("kind", FORMATS)
 async def test_any_damage_is_a_bad_image_or_harmless(decoder: ImageDecoder, kind: str) -> None:
-    file, generator = saved(kind, exif=orientation(6)), random.Random(1)
+    file = saved(kind, exif=orientation(6))
+    generator = random.Random(1)
     with pytest.raises(BadImageError, match="damaged"):
         await decoder.measure(file[: len(file) * 2 // 3], "", decode=True)
     for _ in range(100):

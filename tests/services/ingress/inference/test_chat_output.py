@@ -21,7 +21,8 @@ TOOLS = [
     {"type": "function", "function": {"name": "g"}},
 ]
 CALL = '{"name": "f", "arguments": {"a": 1}}'
-HERMES_CALL, LLAMA_CALL = f"<tool_call>\n{CALL}\n</tool_call>", CALL.replace("arguments", "parameters")
+HERMES_CALL = f"<tool_call>\n{CALL}\n</tool_call>"
+LLAMA_CALL = CALL.replace("arguments", "parameters")
 
 
 def ids(text: str) -> list[int]:

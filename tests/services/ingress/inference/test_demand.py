@@ -26,7 +26,8 @@ from tests.support.polling import until
 
 def demand(harness: Harness, model: str = "m") -> tuple[float | None, ...]:
     """Return the requests that are in flight, were admitted and were shed. A missing series is None."""
-    read, labels = harness.service.metrics.registry.get_sample_value, {"model_name": model}
+    read = harness.service.metrics.registry.get_sample_value
+    labels = {"model_name": model}
     ended = (read("segue_ingress_model_requests_total", labels | {"outcome": name}) for name in ("admitted", "shed"))
     return read("segue_ingress_model_requests_in_flight", labels), *ended
 
@@ -37,7 +38,8 @@ async def test_an_ingress_is_ready_without_models_and_its_series_follow_the_cata
         async with running(folder, generates([END]), shared_catalog=catalog) as harness:
             await until(lambda: not harness.ingress.api.not_ready_reason, "ready")
             assert (await harness.http.get("/readyz")).status_code == 200
-            catalog.bundles, catalog.without_workers = {"m": [replace(bundle, aliases=("gpt-*",))]}, {"m"}
+            catalog.bundles = {"m": [replace(bundle, aliases=("gpt-*",))]}
+            catalog.without_workers = {"m"}
             await until(lambda: demand(harness) == (0, 0, 0), "the series exist")
             assert (await harness.chat(model="gpt-x", n=2)).status_code == 200
             assert (await harness.chat(model="unknown")).status_code == 404
@@ -66,7 +68,8 @@ async def test_a_request_wakes_a_model_whose_bundle_is_lost(
             abandoned.cancel()
             await until(lambda: demand(harness) == (1, 0, 0), "one client has left")
             assert not harness.router.calls
-            catalog.without_workers, catalog.lost_bundles = set(), set()
+            catalog.without_workers = set()
+            catalog.lost_bundles = set()
             assert (await held).status_code == 200 and demand(harness) == (0, 1, 0)
 
 

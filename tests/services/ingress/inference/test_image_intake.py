@@ -88,7 +88,8 @@ class Served:
     decoded: list[bytes] = field(default_factory=list)
 
     async def work(self, call: RouterCall) -> None:
-        request, lost = call.submit.request, []
+        request = call.submit.request
+        lost = []
         for run in find_runs(TokenIds(request.tokens))[self.cached :]:
             stored = self.objects.get(image_key(tenancy.owner(request.tenant_salt), run.image.digest))
             if not stored or tenancy.image_digest(request.tenant_salt, stored.body) != run.image.digest:
@@ -134,7 +135,8 @@ class Served:
 
     def age(self, picture: Picture) -> None:
         """Let the catalog's confirmation expire."""
-        images, key = self.api.harness.ingress.api.image_store, (tenancy.owner(SALT), picture.image.digest)
+        images = self.api.harness.ingress.api.image_store
+        key = (tenancy.owner(SALT), picture.image.digest)
         kept = images.recall(*key)
         assert isinstance(kept, Kept)
         images.remember(*key, kept._replace(at=kept.at - KEEP_IMAGES_INTERVAL_S))
@@ -172,10 +174,12 @@ async def served(shared: tuple[Cluster, BackgroundApi], monkeypatch: pytest.Monk
 
 @pytest.mark.parametrize("api", APIS)
 async def test_images_of_users_and_tools_reach_the_prompt_and_the_bucket(served: Served, api: str) -> None:
-    first, second = Picture(), Picture(16, 24)
+    first = Picture()
+    second = Picture(16, 24)
     question = {"role": "user", "content": [text("a"), first.part(api), text("b")]}
     history = [question, CALL[api], result(api, second.part(api), text("c"), first.part(api))]
-    keeps, counted = served.keeps, (await served.post(COUNTERS[api], *history)).json()
+    keeps = served.keeps
+    counted = (await served.post(COUNTERS[api], *history)).json()
     assert served.keeps == keeps and first.key not in served.objects
     response = await served.post(api, *history)
     assert IGNORED_FIELDS_HEADER not in response.headers
@@ -206,16 +210,20 @@ async def test_a_new_image_is_read_from_its_text_once(served: Served) -> None:
 
 
 async def test_another_ingress_decodes_and_uploads_only_what_the_bucket_lacks(served: Served) -> None:
-    old, new = Picture(), Picture()
+    old = Picture()
+    new = Picture()
     await served.post(CHAT, user(CHAT, old))
-    other, keeps = await served.another(), served.keeps
+    other = await served.another()
+    keeps = served.keeps
     await other.post(CHAT, user(CHAT, old), ANSWER, user(CHAT, new, new))
     assert served.decoded == [old.file, new.file] and served.keeps == keeps + 2
 
 
 async def test_tenants_share_nothing(served: Served, tmp_path: Path) -> None:
     await asyncio.to_thread((tmp_path / "keys.json").write_text, '{"keys": {"alice": "alice", "bob": "bob"}}')
-    other, picture, seen = await served.another(keys_file=tmp_path / "keys.json"), Picture(), set()
+    other = await served.another(keys_file=tmp_path / "keys.json")
+    picture = Picture()
+    seen = set()
     for key in ("alice", "bob"):
         other.api.http.headers["x-api-key"] = key
         await other.post(CHAT, user(CHAT, picture))
@@ -228,7 +236,8 @@ async def test_tenants_share_nothing(served: Served, tmp_path: Path) -> None:
 @pytest.mark.parametrize("reason", ["damaged", "aspect ratio", "fetches nothing", "only text (why)"])
 async def test_a_bad_image_never_ends_a_conversation(served: Served, api: str, reason: str) -> None:
     picture = Picture(804, 4) if reason == "aspect ratio" else Picture(cut_bytes=100 * (reason == "damaged"))
-    part, model = picture.part(api), "blind" if "only text" in reason else "m"
+    part = picture.part(api)
+    model = "blind" if "only text" in reason else "m"
     if reason == "fetches nothing":
         url = f"{served.api.harness.base_url}/version"
         part |= {"source": {"type": "url", "url": url}} if api == MESSAGES else {"image_url": url}
@@ -334,7 +343,8 @@ async def test_an_error_that_quotes_a_digest_is_not_taken_for_a_lost_image(serve
 
 
 async def test_an_outage_refuses_only_new_images(served: Served) -> None:
-    old, new = Picture(), Picture()
+    old = Picture()
+    new = Picture()
     await served.post(CHAT, user(CHAT, old))
     served.age(old)
     with served.cluster.catalog.failing("KeepImages"):
@@ -348,7 +358,8 @@ async def test_an_outage_refuses_only_new_images(served: Served) -> None:
 
 
 async def test_a_failed_call_is_repeated(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
-    real, calls = served.cluster.catalog._real, count()
+    real = served.cluster.catalog._real
+    calls = count()
     keep = real.images.keep
 
     async def flaky(request: Any) -> Any:
@@ -391,7 +402,8 @@ async def test_an_image_that_stays_unreadable_ends_the_request(served: Served) -
 async def test_a_loss_in_mid_stream_is_repaired_unless_a_busy_ingress_has_freed_the_data(
     served: Served, busy: bool
 ) -> None:
-    picture, harness = Picture(), served.api.harness
+    picture = Picture()
+    harness = served.api.harness
     picture.file += bytes(600_000)
     memory = harness.ingress.api.memory
 
@@ -404,7 +416,8 @@ async def test_a_loss_in_mid_stream_is_repaired_unless_a_busy_ingress_has_freed_
         stream = await harness.start_stream(messages=[user(CHAT, picture)])
     finally:
         memory.add("other", -busy * memory.capacity // 4)
-    reserved, (lost,) = memory.reserved, served.images
+    reserved = memory.reserved
+    (lost,) = served.images
     del served.objects[key := image_key(tenancy.owner(SALT), lost.digest)]
     harness.router.script = served.work
     served.calls[-1].report_lost(lost.digest)
@@ -416,8 +429,10 @@ async def test_a_loss_in_mid_stream_is_repaired_unless_a_busy_ingress_has_freed_
 
 
 async def test_a_request_uploads_several_images_at_once(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
-    real, together = served.cluster.catalog._real, asyncio.Barrier(store._CONCURRENT_UPLOADS)
-    keep, pictures = real.images.keep, [Picture() for _ in range(2 * together.parties)]
+    real = served.cluster.catalog._real
+    together = asyncio.Barrier(store._CONCURRENT_UPLOADS)
+    keep = real.images.keep
+    pictures = [Picture() for _ in range(2 * together.parties)]
 
     async def wait_for_others(request: Any) -> Any:
         if request.images[0].data:
@@ -432,7 +447,8 @@ async def test_a_request_uploads_several_images_at_once(served: Served, monkeypa
 async def test_a_model_that_stops_taking_images_during_a_request_asks_for_a_retry(
     served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    directory, asked = served.api.harness.ingress.api.directory, count()
+    directory = served.api.harness.ingress.api.directory
+    asked = count()
     find = directory.find
     monkeypatch.setattr(directory, "find", lambda name: find("blind" if next(asked) else name))
     assert "only text" in (await served.post(CHAT, user(CHAT, Picture()), status=503)).text
@@ -448,7 +464,8 @@ async def test_an_image_that_is_both_sent_and_referenced_is_uploaded_again(serve
 
 
 async def test_a_background_response_that_ends_late_holds_its_images_again(served: Served) -> None:
-    picture, keeps = Picture(), list[int]()
+    picture = Picture()
+    keeps = list[int]()
 
     async def take_long(call: RouterCall) -> None:
         served.age(picture)
@@ -500,7 +517,8 @@ async def test_stored_responses_hold_their_own_and_inherited_images(served: Serv
 @pytest.mark.parametrize("background", [False, True])
 @pytest.mark.parametrize("found_by", ["worker", "catalog"])
 async def test_a_stored_image_that_is_lost_becomes_a_note(served: Served, found_by: str, background: bool) -> None:
-    lost, kept = Picture(), Picture()
+    lost = Picture()
+    kept = Picture()
     first = (await served.post(RESPONSES, user(RESPONSES, lost, kept))).json()
     if found_by == "worker":
         await served.cluster.catalog.bucket.put(lost.key, b"other")

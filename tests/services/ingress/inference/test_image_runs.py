@@ -28,7 +28,8 @@ def question(picture: Picture) -> Json:
 
 
 async def test_a_run_is_reported_as_ids_and_shown_as_the_marker(served: Served) -> None:
-    http, message = served.api.harness.http, question(picture := Picture())
+    http = served.api.harness.http
+    message = question(picture := Picture())
     fields = {"return_token_ids": True, "return_prompt_text": True, "prompt_logprobs": 1}
     chat = (await served.post(CHAT, message, **fields)).json()
     ids = served.calls[-1].prompt
@@ -47,7 +48,8 @@ async def test_a_run_is_reported_as_ids_and_shown_as_the_marker(served: Served) 
 
 @pytest.mark.slow
 async def test_images_pass_through_the_tokenizers_own_process(tmp_path: Path) -> None:
-    folder, picture = write_folder(tmp_path, byte_level(), chat_template=TEMPLATE), Picture()
+    folder = write_folder(tmp_path, byte_level(), chat_template=TEMPLATE)
+    picture = Picture()
     async with running(folder, isolated=True) as harness:
         await publish(harness, sees=[read_bundle(folder, images=RULE)])
         response = await harness.http.post("/tokenize", json={"model": "sees", "messages": [question(picture)]})
@@ -94,7 +96,8 @@ async def test_the_model_list_shows_which_models_take_images_even_after_an_evict
 
 async def test_the_model_list_waits_only_briefly_for_a_bundle(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with running(folder) as harness:
-        fetch, arrived = harness.ingress.tokenizers._fetch, asyncio.Event()
+        fetch = harness.ingress.tokenizers._fetch
+        arrived = asyncio.Event()
 
         async def delayed(digest: str) -> Any:
             await arrived.wait()

@@ -95,7 +95,8 @@ class Stream:
     async def next(self) -> Any:
         """Return the next event, or None at the end."""
         async for line in self._lines:
-            if data := line.partition("data: ")[2]:
+            data = line.partition("data: ")[2]
+            if data:
                 self.events.append(data if data == "[DONE]" else json.loads(data))
                 return self.events[-1]
         return None
@@ -283,7 +284,8 @@ async def test_a_stream_moves_while_its_tenant_waits_for_allowance(harness: Harn
             yield
 
     original = Allowance.slice
-    api, submitted = APIS["chat"], len(harness.router.calls)
+    api = APIS["chat"]
+    submitted = len(harness.router.calls)
     with patch.object(Allowance, "slice", pause):
         async with harness.http.stream("POST", api.path, json={"stream": True, **api.body}) as response:
             stream = Stream(api, response)

@@ -27,8 +27,10 @@ Json = dict[str, Any]
 ENDLESS = "x" * CONTEXT
 JSON_OBJECT = {"type": "json_object"}
 TOOL = {"type": "function", "function": {"name": "f", "parameters": {"type": "object"}}}
-ANALYSIS, FINAL = "<|channel|>analysis<|message|>", "<|channel|>final<|message|>"
-NEXT_MESSAGE, THOUGHT = "<|end|><|start|>assistant", "<|channel>thought\n"
+ANALYSIS = "<|channel|>analysis<|message|>"
+FINAL = "<|channel|>final<|message|>"
+NEXT_MESSAGE = "<|end|><|start|>assistant"
+THOUGHT = "<|channel>thought\n"
 SPELLINGS = {  # the text before a thought, after it, and before the content
     "qwen3": ("<think>", "</think>", ""),
     "qwen3_5": ("", "</think>", ""),
@@ -69,7 +71,8 @@ class Model:
         response = await self.harness.chat(thinking_token_budget=budget, **fields)
         assert response.status_code == 200 and IGNORED_FIELDS_HEADER not in response.headers, response.text
         (choice,) = response.json()["choices"]
-        if grammar := self.harness.router.calls[-1].submit.request.sampling.grammar:
+        grammar = self.harness.router.calls[-1].submit.request.sampling.grammar
+        if grammar:
             matcher = LLMatcher(LLTokenizer(self.tokenizer.to_str(), eos_token=self.eos), grammar, log_level=0)
             assert matcher.consume_tokens(choice["token_ids"][:-1]) and matcher.is_accepting()
         return choice
@@ -107,7 +110,8 @@ def family(*names: str) -> pytest.MarkDecorator:
 @pytest.mark.parametrize("strict", [False, True])
 async def test_a_budget_ends_a_thought_inside_a_code_fence(model: Model, strict: bool, request: Any) -> None:
     start, end, opening = SPELLINGS[request.node.callspec.params["model"]]
-    thought, answer = "```\n" + "x" * 16, "Run:\n```\nls\n```"
+    thought = "```\n" + "x" * 16
+    answer = "Run:\n```\nls\n```"
     spent = len(model.encode(thought)) + bool(start)
     model.writes(start + thought + ENDLESS, start + thought + end + opening + answer)
     tools = [{"function": TOOL["function"] | {"strict": strict}}]
@@ -142,7 +146,8 @@ async def test_each_api_gets_an_answer_after_a_slice_that_ends_at_the_budget(mod
     assert (first.request.max_new_tokens, second.delivered, second.request.max_new_tokens) == (10, 11, 489)
     assert second.request.request_id == first.request.request_id and second.request.preferred_worker
 
-    api, fields = Api(harness), {"thinking_token_budget": 10}
+    api = Api(harness)
+    fields = {"thinking_token_budget": 10}
     response = (await api.stream(**fields))[-1]["response"] if stream else await api.create(**fields)
     assert [item["content"][0]["text"] for item in response["output"]] == ["x" * 9, "ok"]
 
@@ -247,7 +252,8 @@ async def test_a_reopened_analysis_is_followed_by_the_final_channel(model: Model
 @pytest.mark.parametrize("lost_at", [4, 10, 11])
 async def test_the_budget_survives_the_loss_of_a_router(model: Model, lost_at: int) -> None:
     model.writes(*cut_after(9))
-    router, output = model.harness.router, model.encode(cut_after(9)[1])
+    router = model.harness.router
+    output = model.encode(cut_after(9)[1])
     healthy = router.script
 
     async def crashes(call: RouterCall) -> None:

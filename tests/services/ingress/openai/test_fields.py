@@ -324,7 +324,8 @@ async def test_the_packages_stream_helper_rebuilds_the_whole_response(
     harness: Harness, fields: Json, reason: str
 ) -> None:
     fields = fields | {"n": 2, "logprobs": True, "top_logprobs": 1}
-    whole, streamed = await harness.chat(**fields), await harness.chat(stream=True, **fields)
+    whole = await harness.chat(**fields)
+    streamed = await harness.chat(stream=True, **fields)
     assert_valid(whole)
     assert_valid(streamed)
     state = pytest.importorskip("openai.lib.streaming.chat").ChatCompletionStreamState()

@@ -91,10 +91,8 @@ async def test_echo_reports_the_prompts_logprobs(harness: Harness) -> None:
 
 async def test_prompt_logprobs_have_vllms_format(harness: Harness) -> None:
     (choice,) = (await complete(harness, prompt=[BOS, 72], prompt_logprobs=1))["choices"]
-    actual, likeliest = (
-        {"logprob": -9, "rank": None, "decoded_token": "c"},
-        {"logprob": -1, "rank": 1, "decoded_token": "a"},
-    )
+    actual = {"logprob": -9, "rank": None, "decoded_token": "c"}
+    likeliest = {"logprob": -1, "rank": 1, "decoded_token": "a"}
     assert choice["prompt_logprobs"] == [None, {"72": actual, "70": likeliest}]
 
 

@@ -52,7 +52,8 @@ async def test_chat_response_and_router_request(folder: Path) -> None:
         assert (request.sampling.top_p, request.sampling.presence_penalty) == (1.0, 0.25)
         assert 0 < request.deadline_ms <= 600_000
         assert request.max_new_tokens == CONTEXT - len(request.tokens)
-        prompt, cached = len(request.tokens), len(request.tokens) // 4 * 2
+        prompt = len(request.tokens)
+        cached = len(request.tokens) // 4 * 2
         assert body["usage"] == {
             "prompt_tokens": prompt,
             "completion_tokens": len(HELLO),
@@ -160,13 +161,16 @@ async def test_a_stop_string_ends_generation_and_usage_counts_up_to_it(folder: P
         stop_end = text.index("wo\nth") + len("wo\nth")
         if stream:
             events = parse_events(response.text)
-            content, end = streamed_text(events), events[-2]
+            content = streamed_text(events)
+            end = events[-2]
             assert events[-3]["choices"][0]["finish_reason"] == "stop"
         else:
-            content, end = response.json()["choices"][0]["message"]["content"], response.json()
+            content = response.json()["choices"][0]["message"]["content"]
+            end = response.json()
             assert end["choices"][0]["finish_reason"] == "stop"
         assert content == "one\nt"
-        usage, details = end["usage"], end["segue"]
+        usage = end["usage"]
+        details = end["segue"]
         assert usage["completion_tokens"] == stop_end
         assert usage["prompt_tokens_details"]["cached_tokens"] == usage["prompt_tokens"] // 4 * 2
         assert (details["worker"], details["workers"], details["epoch"]) == ("w2", ["w2"], 7)
@@ -316,7 +320,8 @@ async def test_official_openai_client_works(folder: Path) -> None:
         assert (await client.chat.completions.create(model="m", messages=next_turn)).model_extra["segue"][
             "spliced_tokens"
         ] > 0
-        pieces, usage = [], None
+        pieces = []
+        usage = None
         stream = await client.chat.completions.create(
             model="m", messages=messages, stream=True, stream_options={"include_usage": True}
         )

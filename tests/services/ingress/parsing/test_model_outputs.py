@@ -38,7 +38,8 @@ async def answering(
 @pytest.mark.matrix
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case["name"])
 async def test_reported_output_is_parsed(tmp_path: Path, case: dict[str, Any]) -> None:
-    fields, expected = case["request"] | ({"tools": case["tools"]} if case["tools"] else {}), case["expected"]
+    fields = case["request"] | ({"tools": case["tools"]} if case["tools"] else {})
+    expected = case["expected"]
     async with answering(tmp_path, case["family"], case["output"], case.get("plain_text", ())) as harness:
         (choice,) = (await harness.chat(**fields)).json()["choices"]
         events = parse_events((await harness.chat(**fields, stream=True)).text)[:-1]
@@ -103,7 +104,8 @@ async def test_a_doubtful_call_of_a_custom_tool_has_no_input(tmp_path: Path) -> 
 
 
 async def test_the_next_prompt_keeps_plain_tokens_apart_from_control_tokens(tmp_path: Path) -> None:
-    quote, family = CALL % "x", FAMILIES["qwen3_coder"]
+    quote = CALL % "x"
+    family = FAMILIES["qwen3_coder"]
     output = f"It says {quote}.\n\n" + CALL % quote
     start = family.tokenizer().token_to_id("<tool_call>")
     async with answering(tmp_path, "qwen3_coder", output, [quote]) as harness:

@@ -33,9 +33,12 @@ from tests.services.ingress.support.parsing import Calls, parse, split, total
 
 STRINGS = {"properties": {"s": {"type": "string"}, "t": {"type": "string"}}}
 PLAN = OutputPlan(tools={"f": JsonSchema(STRINGS), "g": JsonSchema({})}, reasoning=THINK)
-F, G = '{"name": "f", "arguments": {"a": 1.50}}', '{"parameters":{},"name":"g"}'
-CALL_F, CALL_G = ("f", '{"a": 1.50}'), ("g", "{}")
-BLOCK_F, BLOCK_G = f"<tool_call>{F}</tool_call>", f"<tool_call>{G}</tool_call>"
+F = '{"name": "f", "arguments": {"a": 1.50}}'
+G = '{"parameters":{},"name":"g"}'
+CALL_F = ("f", '{"a": 1.50}')
+CALL_G = ("g", "{}")
+BLOCK_F = f"<tool_call>{F}</tool_call>"
+BLOCK_G = f"<tool_call>{G}</tool_call>"
 DSML = CALL_FORMATS["deepseek_v4"]
 
 

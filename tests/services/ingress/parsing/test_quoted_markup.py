@@ -26,7 +26,8 @@ TOOLS = {
     "write": JsonSchema({"properties": {"path": STRING, "text": STRING, "mode": STRING}}),
     "shell": JsonSchema({"properties": {"command": STRING, "timeout": {"type": "integer"}}}),
 }
-LS, RM = ("shell", {"command": "ls"}), ("shell", {"command": "rm"})
+LS = ("shell", {"command": "ls"})
+RM = ("shell", {"command": "rm"})
 NEXT = "<|end|><|start|>assistant"
 FINAL = "<|channel|>final<|message|>"
 BLOCK_FORMATS = [name for name, spelling in CALL_FORMATS.items() if not spelling.channels]
@@ -141,7 +142,8 @@ def test_a_quoted_end_of_reasoning_does_not_end_it(name: str, frame: str) -> Non
 @pytest.mark.parametrize("thought", ["A stray ` here.", "```py\nx = 1", "```py\nx = 1\n```"])
 @pytest.mark.parametrize("name", ["glm47", "harmony"])
 def test_a_quotation_in_reasoning_does_not_swallow_the_answer(name: str, thought: str) -> None:
-    plan, call = plan_of(name), ("write", {"text": "`\n```\nx\n```"})
+    plan = plan_of(name)
+    call = ("write", {"text": "`\n```\nx\n```"})
     reasoning = plan.reasoning.start + thought + plan.reasoning.end
     for answer in ("`x`:\n```py\nx\n```", "Here:\n```\nx\n```", "word " * 4_000):
         assert parse_tokens(plan, reasoning + plan.call_format.content_opening + answer) == (thought, answer, [])
@@ -171,7 +173,8 @@ def test_a_quoted_call_without_its_end_marker_does_not_run_into_later_text(name:
 
 
 def test_harmony_messages_can_be_quoted() -> None:
-    plan, call = plan_of("harmony"), spell("harmony", RM)
+    plan = plan_of("harmony")
+    call = spell("harmony", RM)
     for text in (f"No: «{NEXT}{call}»", f"No:\n```\n{NEXT}{call}\n```"):
         assert parse_tokens(plan, FINAL + text) == ("", plain(text), [])
     assert parse_tokens(plan, f"{FINAL}```\nx{NEXT}{call}").decoded_calls == [RM]
@@ -372,7 +375,8 @@ def near_markers(name: str, length: int) -> str:
 
 def count_steps(plan: OutputPlan, text: str) -> int:
     """Count the parser's function calls and the characters that it holds, which unlike its time are repeatable."""
-    steps, parser = 0, OutputParser(plan)
+    steps = 0
+    parser = OutputParser(plan)
 
     def profile(*_: object) -> None:
         nonlocal steps
@@ -395,7 +399,8 @@ def count_steps(plan: OutputPlan, text: str) -> int:
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["qwen3_coder", "mimo", "minimax_m2", "gemma4"])
 def test_a_megabyte_of_near_markers_streams_whole(name: str) -> None:
-    plan, value = plan_of(name), near_markers(name, 1 << 20)
+    plan = plan_of(name)
+    value = near_markers(name, 1 << 20)
     pieces = tokenize(plan, spell(name, ("write", {"text": f"«{value}»", "mode": "w"})))
     assert parse(plan, pieces).decoded_calls == [("write", {"text": value, "mode": "w"})]
     (index,) = (index for index, piece in enumerate(pieces) if piece == value)

@@ -23,7 +23,8 @@ stop_strings = st.text(alphabet="ab", min_size=1, max_size=4)
 @given(st.lists(st.text(alphabet="ab", max_size=5), max_size=12), st.lists(stop_strings, min_size=1, max_size=4))
 def test_stop_strings_do_not_depend_on_how_text_is_divided(pieces: list[str], stops: list[str]) -> None:
     matcher = StopMatcher(stops)
-    emitted, whole = "", "".join(pieces)
+    emitted = ""
+    whole = "".join(pieces)
     for piece in pieces:
         emitted += matcher.feed(piece)
         # Emitted text must never turn out to be part of a stop string.

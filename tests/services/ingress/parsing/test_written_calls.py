@@ -94,7 +94,8 @@ def conversation_writer(name: str) -> Callable[[list[Json]], str]:
 
 def write(name: str, calls: list[Call]) -> str:
     """Return what a model of the family generates for `calls`, without its stop token."""
-    family, encode = WRITERS[name], partial(json.dumps, ensure_ascii=False) if name in ARGUMENTS_AS_TEXT else dict
+    family = WRITERS[name]
+    encode = partial(json.dumps, ensure_ascii=False) if name in ARGUMENTS_AS_TEXT else dict
     spelling = CALL_FORMATS[family.call_format]
     tool_calls = [
         {"id": f"functions.{tool}:{i}", "type": "function", "function": {"name": tool, "arguments": encode(arguments)}}
@@ -163,7 +164,8 @@ def test_markup_in_a_value_never_changes_what_runs(name: str, data: st.DataObjec
     declared: list[Call] = [(tool, dict.fromkeys(("path", "text", "mode"), "")) for tool in ("write", "stat", "shell")]
     plan = with_tokens(replace(plan_for(name, declared), reasoning=spelling.reasoning))
     parsed = parse_tokens(plan, plain_values(name, calls))
-    runnable, tags = parsed.runnable_calls, spelling.arguments
+    runnable = parsed.runnable_calls
+    tags = spelling.arguments
     if not isinstance(tags, TaggedArguments) or any(marker in tags.closer for marker in plan.marker_ids):
         assert (parsed.content, runnable) == ("", calls)
         return
@@ -183,7 +185,8 @@ def test_markup_in_a_value_never_changes_what_runs(name: str, data: st.DataObjec
 def test_arguments_stream_and_a_cut_call_stays_a_call(name: str) -> None:
     calls: list[Call] = [("write", {"path": "a.py", "text": "one two"}), ("edit", {"edits": [{"new": "three four"}]})]
     calls = calls[: 1 if name in ONE_CALL else None]
-    plan, text = plan_for(name, calls), write(name, calls)
+    plan = plan_for(name, calls)
+    text = write(name, calls)
     assert parse(plan, text).decoded_calls == calls
     for word in ("one", "three")[: len(calls)]:
         streamed = total(OutputParser(plan).feed(text[: text.index(word) + len(word)]))

@@ -60,7 +60,8 @@ def check_response(response: Any) -> None:
     assert response["reasoning"].keys() == {"effort", "summary"}
     for tool in response["tools"]:
         assert tool["type"] != "function" or tool.keys() >= {"description", "parameters", "strict"}
-    if (text_format := response["text"]["format"])["type"] == "json_schema":
+    text_format = response["text"]["format"]
+    if text_format["type"] == "json_schema":
         assert "description" in text_format and isinstance(text_format["strict"], bool)
     assert all(item["id"] and item["status"] for item in response["output"])
 

@@ -89,7 +89,8 @@ async def test_truncation_drops_old_turns_and_later_turns_keep_the_new_prefix(ap
 async def test_truncation_keeps_its_cut_while_a_conversation_grows(api: Api, store: bool, tool_loop: bool) -> None:
     items: list[Any] = [{"role": "developer", "content": "rules"}, {"role": "user", "content": "the task"}]
     api.reply_with(tool_call("f") if tool_loop else "ok")
-    prompts, parent = [], None
+    prompts = []
+    parent = None
     for turn in range(60):
         fields = {"store": store, "previous_response_id": parent, "tools": [{"type": "function", "name": "f"}]}
         response = await api.create(input=items, truncation="auto", max_output_tokens=100, **fields)
@@ -105,7 +106,8 @@ async def test_truncation_keeps_its_cut_while_a_conversation_grows(api: Api, sto
             }
         items, parent = ([new], response["id"]) if store else ([*items, *response["output"], new], None)
     cuts = [new for old, new in pairwise(prompts) if new[: len(old)] != old]
-    step, room = len(prompts[2]) - len(prompts[1]), CONTEXT - len(prompts[0])
+    step = len(prompts[2]) - len(prompts[1])
+    room = CONTEXT - len(prompts[0])
     assert 1 <= len(cuts) <= 1 + (60 * step - room) / (room / 4) < 13
     assert min(map(len, cuts)) >= CONTEXT / 2
 
@@ -116,7 +118,9 @@ async def test_a_cut_moves_only_when_it_no_longer_fits(api: Api, sizes: list[int
     async def count(items: list[Any], **fields: Any) -> int:
         return (await api.sdk.input_tokens.count(input=items, **fields)).input_tokens
 
-    items, whole, kept = [USER], [], []
+    items = [USER]
+    whole = []
+    kept = []
     for step, size in zip(range(45), cycle(sizes)):
         items.append({"type": "function_call", "call_id": f"{step:02}", "name": "f"})
         items.append({"type": "function_call_output", "call_id": f"{step:02}", "output": "x" * size})
@@ -140,7 +144,8 @@ async def test_truncation_drops_later_system_messages_with_their_turns(api: Api)
 
 
 async def test_truncating_a_long_history_takes_few_attempts(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
-    attempts, prepare = [], routes.prepare
+    attempts = []
+    prepare = routes.prepare
     monkeypatch.setattr(
         routes, "prepare", lambda *arguments, **named: attempts.append(1) or prepare(*arguments, **named)
     )
@@ -237,7 +242,8 @@ async def test_a_chain_does_not_copy_reasoning_that_never_reaches_the_prompt(api
 
 
 async def test_a_large_response_that_is_already_stored_can_be_read_and_continued(api: Api) -> None:
-    first, stored = await api.create(metadata={"padding": "PAD"}), api.harness.catalog.responses
+    first = await api.create(metadata={"padding": "PAD"})
+    stored = api.harness.catalog.responses
     (key,) = stored
     stored[key] = stored[key].replace(b"PAD", PADDING.encode())
     assert (await api.sdk.retrieve(first["id"])).metadata == {"padding": PADDING}

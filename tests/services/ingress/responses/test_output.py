@@ -111,7 +111,8 @@ async def test_an_empty_answer_has_a_message_and_prewarming_has_none(api: Api) -
 async def test_encrypted_content_alone_keeps_the_prefix(api: Api, fields: dict[str, Any]) -> None:
     api.reply_with("<think>hé?</think>Yes.")
     reasoning, answer = (await api.stream(**fields))[-1]["response"]["output"]
-    user, item = {"role": "user", "content": "hi"}, {"type": "reasoning", "id": reasoning["id"], "summary": []}
+    user = {"role": "user", "content": "hi"}
+    item = {"type": "reasoning", "id": reasoning["id"], "summary": []}
     for packed, thought in (
         (reasoning["encrypted_content"], "<think>hé?</think>"),
         ("gAAAAAB", ""),

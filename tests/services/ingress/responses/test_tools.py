@@ -13,7 +13,8 @@ from segue_ingress.responses.tools import CustomInputStream, custom_input
 
 @given(st.text() | st.text('"\\u0d8\n🙂'), st.booleans(), st.integers(1, 13))
 def test_the_pieces_add_up_to_the_input(text: str, ensure_ascii: bool, size: int) -> None:
-    arguments, stream = json.dumps({"input": text, "more": "x" * 100}, ensure_ascii=ensure_ascii), CustomInputStream()
+    arguments = json.dumps({"input": text, "more": "x" * 100}, ensure_ascii=ensure_ascii)
+    stream = CustomInputStream()
     pieces = [stream.feed(arguments[start : start + size]) for start in range(0, len(arguments), size)]
     assert "".join(pieces) == stream.text == text
 

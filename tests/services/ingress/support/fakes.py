@@ -132,12 +132,14 @@ def generates(output: Sequence[int], *, batch: int = 1, pause_s: float = 0.0) ->
 
     async def script(call: RouterCall) -> None:
         request = call.submit.request
-        index, limit = call.submit.delivered, call.submit.delivered + request.max_new_tokens
+        index = call.submit.delivered
+        limit = call.submit.delivered + request.max_new_tokens
         tokens = [*output[:limit]]
         stop = next((i for i, token in enumerate(tokens) if token in request.stop_token_ids), None)
         reason = FinishReason.FINISH_REASON_LENGTH
         if stop is not None:
-            tokens, reason = tokens[: stop + 1], FinishReason.FINISH_REASON_STOP
+            tokens = tokens[: stop + 1]
+            reason = FinishReason.FINISH_REASON_STOP
         while index < len(tokens):
             call.tokens(tokens[index : index + batch], index)
             index += batch

@@ -71,7 +71,8 @@ class Harness:
 
     async def wait_idle(self) -> None:
         """Wait until the ingress and the routers have released the resources of all requests."""
-        api, registry = self.ingress.api, self.ingress.registry
+        api = self.ingress.api
+        registry = self.ingress.registry
         await until(lambda: api.metrics.counters.requests_in_flight == api.memory.reserved == 0, "requests running")
         assert api.request_slots.reserved == api.choice_slots.reserved == 0
         await registry.wait_idle(TIMEOUT_S)

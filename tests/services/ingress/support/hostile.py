@@ -14,8 +14,11 @@ from segue_ingress.http.json_limits import MAX_NODES, MAX_VALUES
 from tests.services.ingress.support.fakes import Script, fake_catalog, fake_router
 from tests.services.ingress.support.process import start_ingress
 
-TEXT, CHAT, TOKENIZE = "/v1/completions", "/v1/chat/completions", "/tokenize"
-TOO_LARGE, TOO_LONG = "body_too_large", "context_length_exceeded"
+TEXT = "/v1/completions"
+CHAT = "/v1/chat/completions"
+TOKENIZE = "/tokenize"
+TOO_LARGE = "body_too_large"
+TOO_LONG = "context_length_exceeded"
 USER = '"messages":[{"role":"user","content":'
 MESSAGE = '{"role":"user","content":"a"}'
 ENCODERS: dict[str, Callable[[object], bytes]] = {
@@ -38,7 +41,8 @@ class Attack:
     repeats: int | None = None
 
     def body(self) -> bytes:
-        size, unit = 8 << 20, self.unit.encode()
+        size = 8 << 20
+        unit = self.unit.encode()
         frame = ('{"model":"m",' + self.fields + "}").encode()
         return frame.replace(b"@", unit * (self.repeats or (size - len(frame)) // len(unit))).ljust(size)
 

@@ -28,7 +28,8 @@ def _loop(*results: tuple[str | Image, ...]) -> list[Message]:
     return [Message("assistant", tool_calls=calls), *answers]
 
 
-_SYSTEM, _ANSWER = Message("system", "Be brief."), Message("assistant", "A word.")
+_SYSTEM = Message("system", "Be brief.")
+_ANSWER = Message("assistant", "A word.")
 CHATS: dict[str, Chat] = {
     "text only": lambda a, b, c: [_SYSTEM, _user("Hello"), _ANSWER, _user("Again")],
     "image only": lambda a, b, c: [_user(a)],

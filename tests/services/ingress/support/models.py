@@ -14,7 +14,10 @@ from segue_ingress.tokenizing.detokenizer import TokenBytes
 from segue_ingress.tokenizing.tokenizer import LocalTokenizer
 
 SPECIALS = ("<pad>", "<eos>", "<bos>", "<unk>", "<start_of_turn>", "<end_of_turn>")
-EOS, BOS, START, END = 1, 2, 4, 5
+EOS = 1
+BOS = 2
+START = 4
+END = 5
 CONTEXT = 4_096
 
 

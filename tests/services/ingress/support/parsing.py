@@ -82,7 +82,9 @@ def is_json(text: str) -> bool:
 
 
 def total(deltas: Iterable[Delta]) -> Parsed:
-    reasoning, content, calls = "", "", Calls()
+    reasoning = ""
+    content = ""
+    calls = Calls()
     for delta in deltas:
         match delta:
             case ReasoningDelta(text):

@@ -24,7 +24,8 @@ class IngressProcess:
         async with asyncio.timeout(60):
             while line := (await self.process.stderr.readline()).decode():
                 self.log.append(line)
-                if found := re.search(pattern, line):
+                found = re.search(pattern, line)
+                if found:
                     return found
         raise AssertionError(f"no {pattern!r} in:\n{''.join(self.log)}")
 

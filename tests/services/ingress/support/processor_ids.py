@@ -14,7 +14,8 @@ from transformers import AutoProcessor
 
 
 def main(folder: str, marker: str, chats: list[list[dict[str, Any]]]) -> None:
-    processor, results = AutoProcessor.from_pretrained(folder), []
+    processor = AutoProcessor.from_pretrained(folder)
+    results = []
     for messages in chats:
         parts = [part for message in messages if isinstance(message["content"], list) for part in message["content"]]
         images = [PIL.Image.new("RGB", part.pop("size")) for part in parts if part["type"] == "image"]

@@ -81,7 +81,8 @@ class Family:
     def model(self, *, special_markers: bool = True, base: Tokenizer | None = None, **fields: Any) -> LocalTokenizer:
         """Load the model in this process. `fields` are further fields of `ModelFiles`."""
         tokenizer = self.tokenizer(special_markers=special_markers, base=base)
-        names, eos_ids = {"bos_token": "<bos>", "eos_token": self.eos}, frozenset({tokenizer.token_to_id(self.eos)})
+        names = {"bos_token": "<bos>", "eos_token": self.eos}
+        eos_ids = frozenset({tokenizer.token_to_id(self.eos)})
         return LocalTokenizer(ModelFiles(tokenizer, names, eos_ids, chat_template=self.source, **fields))
 
     def write_folder(self, folder: Path, *, special_markers: bool = True) -> Path:
@@ -101,7 +102,8 @@ def trl_template(name: str) -> str:
     return (TRL_TEMPLATES / f"{name}.jinja").read_text(encoding="utf-8")
 
 
-_IM_END, _DEEPSEEK_END = "<|im_end|>", "<｜end▁of▁sentence｜>"
+_IM_END = "<|im_end|>"
+_DEEPSEEK_END = "<｜end▁of▁sentence｜>"
 FAMILIES = {
     "qwen3": Family("qwen3", "hermes", _IM_END),
     "qwen3_coder": Family("qwen3_coder", "qwen3_coder", _IM_END),

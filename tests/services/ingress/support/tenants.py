@@ -50,7 +50,8 @@ class TwoTenants:
 
     async def connect(self, data: bytes = b"") -> socket.socket:
         """Send `data` on a new connection with a small receive buffer, which only the caller reads."""
-        client, loop = self.sockets.enter_context(socket.socket()), asyncio.get_running_loop()
+        client = self.sockets.enter_context(socket.socket())
+        loop = asyncio.get_running_loop()
         client.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4_096)
         client.setblocking(False)
         await loop.sock_connect(client, ("127.0.0.1", self.harness.ingress.server.port))
@@ -64,7 +65,8 @@ async def two_tenants(
 ) -> AsyncIterator[TwoTenants]:
     """Start the ingress. At the end, close all raw connections and check that every resource is released."""
     with TemporaryDirectory() as directory, ExitStack() as sockets:
-        keys, tenants = Path(directory, "keys.json"), TwoTenants(sockets)
+        keys = Path(directory, "keys.json")
+        tenants = TwoTenants(sockets)
         content = {"keys": {"alice": "alice", "bob": "bob"}, "limits": {"alice": alice_limits or {}}}
         await asyncio.to_thread(keys.write_text, json.dumps(content))
         with (

@@ -69,7 +69,8 @@ def test_ordinary_text_keeps_its_ids(text: str) -> None:
 
 
 def test_spelt_tokens_get_the_usual_ids_of_their_characters() -> None:
-    ours, reference = byte_fallback(), byte_fallback()
+    ours = byte_fallback()
+    reference = byte_fallback()
     for tokenizer in (ours, reference):
         tokenizer.normalizer = normalizers.Sequence([normalizers.Prepend("▁"), normalizers.Replace(" ", "▁")])
     reference.encode_special_tokens = True
@@ -94,7 +95,8 @@ def test_templates_may_transform_client_text(source: str, value: Any, expected: 
 
 
 async def test_marks_survive_the_cuts_in_a_long_text() -> None:
-    model, text = tool_model(JOIN), HOSTILE * 999
+    model = tool_model(JOIN)
+    text = HOSTILE * 999
     prompt = await build_chat_prompt(
         model, TokenCache(0, 1), CacheScope("a", "m"), Conversation([Message("user", text)])
     )

@@ -18,7 +18,8 @@ from segue_worker.settings import WorkerSettings
 from tests.services.ingress.support.real_templates import FAMILIES
 from tests.services.ingress.templates.test_families import history, load, render
 
-OFF, ON = {"enable_thinking": False}, {"enable_thinking": True}
+OFF = {"enable_thinking": False}
+ON = {"enable_thinking": True}
 
 
 @pytest.mark.parametrize(

@@ -60,7 +60,8 @@ def history(letters: str) -> list[Message]:
 
     The letters are System, User, Assistant, Call, Parallel calls, Text with reasoning and a call, and Result.
     """
-    messages, unanswered = [], []
+    messages = []
+    unanswered = []
     for index, letter in enumerate(re.findall(r"-?\w", letters)):
         text = "" if letter.startswith("-") else f"text{index}a"
         if letter in ("C", "P", "T"):
@@ -90,7 +91,8 @@ def assert_renders_histories(model: LocalTokenizer) -> None:
     for letters in ORDERED_HISTORIES + REORDERED_HISTORIES:
         for tools in (TOOLS, []):
             messages = history(letters)
-            shown, expected = re.findall(r"text\d+[abc]", render(model, messages, tools)), texts_of(messages)
+            shown = re.findall(r"text\d+[abc]", render(model, messages, tools))
+            expected = texts_of(messages)
             assert shown == expected if letters in ORDERED_HISTORIES else sorted(shown) == expected, letters
 
 
@@ -107,7 +109,8 @@ def test_every_template_of_trl_is_classified_and_renders_histories(template: str
 @pytest.mark.matrix
 @pytest.mark.parametrize("name", MODELS)
 def test_the_format_is_detected_and_no_history_loses_text(name: str) -> None:
-    model, family = load(name), MODELS[name]
+    model = load(name)
+    family = MODELS[name]
     assert model.call_format == family.call_format
     assert model.backend.token_to_id(family.call_end or family.eos) in model.chat_stop_ids
     assert_renders_histories(model)
@@ -154,7 +157,8 @@ def test_the_generic_prompt_is_only_for_templates_without_tools(name: str) -> No
 
 @pytest.mark.parametrize("name", ["deepseek_v3", "deepseek_v31", "deepseek_r1"])
 def test_deepseek_keeps_its_own_calls_and_results(name: str) -> None:
-    text, spelling = render(load(name), history("UCRCR"), TOOLS), CALL_FORMATS[MODELS[name].call_format]
+    text = render(load(name), history("UCRCR"), TOOLS)
+    spelling = CALL_FORMATS[MODELS[name].call_format]
     for index in (1, 3):
         assert spelling.spell([("read", {"path": f"text{index}b"})]) + "<｜end▁of▁sentence｜>" in text
         assert f"<｜tool▁output▁begin｜>text{index + 1}a" in text

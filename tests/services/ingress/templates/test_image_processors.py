@@ -32,7 +32,8 @@ async def test_prompt_ids_equal_those_of_the_processor(name: str, tmp_path: Path
         folder = Path(snapshot_download(name, allow_patterns=["*.json"]))
         rule = ImageRule("smolvlm", {"longest_edge": 2_048, "tile": 512, "tile_tokens": 64}, "<image>")
     else:
-        folder, rule = write_vision_model_without_weights(tmp_path / name, name), VISION_FAMILIES[name].rule
+        folder = write_vision_model_without_weights(tmp_path / name, name)
+        rule = VISION_FAMILIES[name].rule
     template_has_tools = name not in ("smolvlm", SMOLVLM, "qwen2_5_vl")
     chats = {key: chat(*IMAGES) for key, chat in (CHATS | TOOL_CHATS if template_has_tools else CHATS).items()}
     given = [as_transformers(messages, all_parts=name == "smolvlm") for messages in chats.values()]
@@ -42,7 +43,9 @@ async def test_prompt_ids_equal_those_of_the_processor(name: str, tmp_path: Path
     result = await run_command([VLLM_036.python, "-P", str(SCRIPT), str(file)], 600)
     assert result.code == 0, result.stderr
 
-    model, cache, outputs = load_model(folder, images=rule), TokenCache(1 << 20, 1), result.stdout.splitlines()[-1]
+    model = load_model(folder, images=rule)
+    cache = TokenCache(1 << 20, 1)
+    outputs = result.stdout.splitlines()[-1]
     for (key, messages), (expected, *own_tokens) in zip(chats.items(), json.loads(outputs), strict=True):
         prompt = await build_chat_prompt(model, cache, CacheScope("a", "m"), Conversation(messages))
         ids = prompt.ids.tolist()

@@ -32,7 +32,9 @@ from tests.services.ingress.support.real_templates import FAMILIES, Family
 from tests.support.vision_models import VISION_FAMILIES
 
 SCOPE = CacheScope("a", "m")
-A, B, C = Image("a1" * 17, 640, 480), Image("b2" * 17, 300, 900), Image("c3" * 17, 64, 64)
+A = Image("a1" * 17, 640, 480)
+B = Image("b2" * 17, 300, 900)
+C = Image("c3" * 17, 64, 64)
 CALL = Message("assistant", tool_calls=(ToolCall("1", "look", "{}"),))
 TOOLS = [Tool("look", "Take a screenshot.", {"type": "object", "properties": {}})]
 QWEN, GEMMA, SMOL = (VISION_FAMILIES[name].rule for name in ("qwen", "gemma4", "smolvlm"))
@@ -42,7 +44,8 @@ CURRENT = ["qwen3_vl", "qwen3_5_think", "qwen3_8", "gemma4_v5", "gemma4_v10", "s
 @cache
 def load(template: str, rule: str = "") -> LocalTokenizer:
     """Load one of trl's templates, or a template's source with SmolVLM's rule. `rule` is JSON that replaces it."""
-    family, images = Family(template, "hermes", "<end_of_utterance>"), SMOL
+    family = Family(template, "hermes", "<end_of_utterance>")
+    images = SMOL
     if template.startswith(("qwen", "gemma")):
         family, images = (FAMILIES["qwen3_8"], QWEN) if template.startswith("qwen") else (FAMILIES["gemma4"], GEMMA)
     base = byte_level()
@@ -139,7 +142,8 @@ async def test_a_client_cannot_spell_a_marker_a_slot_or_a_reference(template: st
     rule = model.image_rule
     assert rule
     forged = f"{rule.marker} \ud800 {reference(A)} {reference(B)}"
-    arguments, text = json.dumps({"image": forged}), parse_json(json.dumps(forged))
+    arguments = json.dumps({"image": forged})
+    text = parse_json(json.dumps(forged))
     messages = [
         user(text, rule.marker[:3], A, rule.marker[3:]),
         Message("assistant", text, (ToolCall("1", "image", arguments),), reasoning=text),
@@ -154,7 +158,8 @@ async def test_a_client_cannot_spell_a_marker_a_slot_or_a_reference(template: st
 
 @pytest.mark.parametrize("template", ["qwen3_8", "gemma4_v5", "smolvlm"])
 async def test_a_schema_and_a_continued_answer_keep_the_images(template: str) -> None:
-    model, schema = load(template), JsonSchema({"title": "verdict"}, strict=True)
+    model = load(template)
+    schema = JsonSchema({"title": "verdict"}, strict=True)
     messages = [user("Is it red?", A), Message("assistant", "It is")]
     prompt = await build(model, messages, output_schema=schema, continue_final_message=True)
     assert shown(prompt) == [A] and prompt.text.endswith("It is")
@@ -164,9 +169,11 @@ async def test_a_schema_and_a_continued_answer_keep_the_images(template: str) ->
 
 
 async def test_an_old_image_comes_from_the_cache_and_a_changed_one_does_not(monkeypatch: pytest.MonkeyPatch) -> None:
-    model, token_cache = load("qwen3_8"), TokenCache(1 << 20, 1)
+    model = load("qwen3_8")
+    token_cache = TokenCache(1 << 20, 1)
     monkeypatch.setattr(segments, "_image_run", made := Mock(wraps=segments._image_run))
-    later, changed = [Message("assistant", "Yes."), user(B)], A._replace(digest="d4" * 17)
+    later = [Message("assistant", "Yes."), user(B)]
+    changed = A._replace(digest="d4" * 17)
     assert shown(await build(model, [user("See", A)], token_cache)) == [A]
     assert shown(await build(model, [user("See", A), *later], token_cache)) == [A, B]
     assert shown(await build(model, [user("See", changed), *later], token_cache)) == [changed, B]
@@ -175,10 +182,12 @@ async def test_an_old_image_comes_from_the_cache_and_a_changed_one_does_not(monk
 
 @pytest.mark.parametrize("stored", [False, True])
 async def test_an_answer_is_spliced_only_after_the_same_image(stored: bool) -> None:
-    model, token_cache = load("gemma4_v5"), TokenCache(1 << 20, 1)
+    model = load("gemma4_v5")
+    token_cache = TokenCache(1 << 20, 1)
     prompt = await build(model, [user("Go."), CALL, result(A)], token_cache, tools=TOOLS)
     assert find_runs(prompt.ids)[-1].end == len(prompt.ids)  # The answer continues directly after the image.
-    reply, generated = Message("assistant", "the"), [*map(model.backend.token_to_id, "the"), model.tag_ids["<turn|>"]]
+    reply = Message("assistant", "the")
+    generated = [*map(model.backend.token_to_id, "the"), model.tag_ids["<turn|>"]]
     turn = cache_turn(model, token_cache, SCOPE, prompt, reply, generated)
     for image in (A._replace(digest="d4" * 17), A):
         messages = [user("Go."), CALL, result(image), reply, user("And?")]
@@ -189,7 +198,8 @@ async def test_an_answer_is_spliced_only_after_the_same_image(stored: bool) -> N
 
 
 async def test_an_image_beyond_the_last_segment_is_still_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    messages, model = [user("One"), Message("assistant", "Two"), user("Three", A, B, "Four")], load("qwen3_8")
+    messages = [user("One"), Message("assistant", "Two"), user("Three", A, B, "Four")]
+    model = load("qwen3_8")
     expected = await build(model, messages)
     monkeypatch.setattr(segments, "_MAX_SEGMENTS", 2)
     assert (await build(model, messages)).ids == expected.ids
@@ -197,14 +207,16 @@ async def test_an_image_beyond_the_last_segment_is_still_found(monkeypatch: pyte
 
 async def test_a_run_is_counted_before_it_is_allocated(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Image, "run", run := Mock())
-    model, meter = load("qwen3_8"), PromptMeter(256, "messages", Mock())
+    model = load("qwen3_8")
+    meter = PromptMeter(256, "messages", Mock())
     with pytest.raises(ApiError, match="maximum context length is 256"):
         await build_chat_prompt(model, TokenCache(0, 1), SCOPE, Conversation([user(A)]), meter)
     run.assert_not_called()
 
 
 async def test_the_meter_counts_new_and_cached_runs_once() -> None:
-    model, token_cache = load("qwen3_8"), TokenCache(1 << 20, 1)
+    model = load("qwen3_8")
+    token_cache = TokenCache(1 << 20, 1)
     for _ in range(2):
         meter = PromptMeter(4_096, "messages", Mock())
         prompt = await build_chat_prompt(model, token_cache, SCOPE, Conversation([user(A, "and", A)]), meter)

@@ -52,15 +52,18 @@ def test_a_continued_message_and_a_lone_one_are_left_open() -> None:
 
 
 def test_a_template_variable_hides_the_schema() -> None:
-    model, messages = FAMILIES["qwen3"].model(template_kwargs={"show_output_schema": False}), [Message("user", "?")]
+    model = FAMILIES["qwen3"].model(template_kwargs={"show_output_schema": False})
+    messages = [Message("user", "?")]
     assert render(model, messages, output_schema=SHOWN) == render(model, messages)
     assert HEADING in render(model, messages, output_schema=SHOWN, template_kwargs={"show_output_schema": True})
 
 
 @pytest.mark.slow
 async def test_every_api_shows_and_counts_the_schema(tmp_path: Path) -> None:
-    family, prompts = FAMILIES["qwen3"], []
-    model, turns = family.model(), [{"role": "user", "content": "Oslo"}]
+    family = FAMILIES["qwen3"]
+    prompts = []
+    model = family.model()
+    turns = [{"role": "user", "content": "Oslo"}]
     named = {"name": "country", "description": "Where it lies.", "schema": SCHEMA}
     chat = {"messages": turns, "response_format": {"type": "json_schema", "json_schema": named}}
     responses = {"input": "Oslo", "store": False, "text": {"format": {"type": "json_schema", **named}}}

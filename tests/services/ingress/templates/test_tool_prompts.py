@@ -31,7 +31,8 @@ SCHEMA = {"type": "object", "properties": {"z": {"type": "string"}, "a": {"type"
 ARGUMENTS = {"z": "é <i>", "a": [1.0]}
 TOOL = Tool("find", "Find it.", SCHEMA)
 CALL = ToolCall("abcDEF123", "find", json.dumps(ARGUMENTS))
-USER, RESULT = Message("user", "Where?"), Message("tool", "[here]", tool_call_id=CALL.id)
+USER = Message("user", "Where?")
+RESULT = Message("tool", "[here]", tool_call_id=CALL.id)
 HISTORY = [Message("system", "Be brief."), USER, Message("assistant", "", (CALL,), reasoning="Hm."), RESULT]
 
 
@@ -92,7 +93,8 @@ def test_mistral_gets_matching_ids_of_nine_characters() -> None:
 @pytest.mark.parametrize("name", TEMPLATES)
 @pytest.mark.parametrize("arguments", ["", '{"cut": "of', '"\\ud800"', "[" * 999], ids=lambda text: text[:9])
 async def test_parallel_calls_bare_tools_and_broken_arguments_render(name: str, arguments: str) -> None:
-    model, call = tool_model(TEMPLATES[name]), replace(CALL, arguments=arguments)
+    model = tool_model(TEMPLATES[name])
+    call = replace(CALL, arguments=arguments)
     for tools in ([Tool("other")], []):
         text = render(model, [USER, Message("assistant", "", (call, call)), RESULT, RESULT], tools)
         assert text.count('"find"') == text.count("[here]") == 2

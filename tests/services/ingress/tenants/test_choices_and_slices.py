@@ -35,7 +35,8 @@ def received(monkeypatch: pytest.MonkeyPatch) -> list[int]:
 
 async def wait_until_paused(tenants: TwoTenants) -> None:
     """Wait until alice has used up her allowance, and no router works for her."""
-    quota, calls = tenants.alice, tenants.harness.router.calls
+    quota = tenants.alice
+    calls = tenants.harness.router.calls
     await until(
         lambda: (
             bool(quota._continuing and quota._tokens.wait_s(0))
@@ -132,7 +133,8 @@ async def test_the_wait_for_allowance_has_a_deadline(folder: Path) -> None:
 @pytest.mark.parametrize(("slots", "requests"), [(1, 1), (3, 1), (3, 3)])
 async def test_choices_beyond_the_concurrency_limit_wait(folder: Path, slots: int, requests: int) -> None:
     async with two_tenants(folder, stalls_after([]), {"concurrent_requests": slots}) as tenants:
-        router, loop = tenants.harness.router, asyncio.get_running_loop()
+        router = tenants.harness.router
+        loop = asyncio.get_running_loop()
         body = {"model": "m", "prompt": [[50], [51]], "n": 3, "max_tokens": 1}
         request = raw_post("/v1/completions", body, "alice")
         clients = [await tenants.connect(request[:-1]) for _ in range(requests)]

@@ -10,7 +10,8 @@ from tokenizers import Tokenizer, decoders, models
 from segue_ingress.tokenizing.detokenizer import Detokenizer, TokenBytes, UnsupportedDecoderError
 from tests.services.ingress.support.models import END, byte_fallback, byte_level, decode
 
-BYTE_LEVEL, BYTE_FALLBACK = byte_level(), byte_fallback()
+BYTE_LEVEL = byte_level()
+BYTE_FALLBACK = byte_fallback()
 TABLES = {"byte level": TokenBytes(BYTE_LEVEL), "byte fallback": TokenBytes(BYTE_FALLBACK)}
 any_ids = st.lists(st.integers(0, BYTE_LEVEL.get_vocab_size() - 1), max_size=40)
 texts = st.text(alphabet="ab the日é🙂\n.", max_size=30)

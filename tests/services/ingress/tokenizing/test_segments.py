@@ -78,10 +78,12 @@ class Replica:
     """A token cache, and the work that its misses cause."""
 
     def __init__(self, model: LocalTokenizer, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.model, self.cache = model, TokenCache(8 << 20, 8)
+        self.model = model
+        self.cache = TokenCache(8 << 20, 8)
         self.renders = 0
         self.encoded: list[int] = []  # The characters of each step that tokenizes.
-        render, encode = JinjaTemplate.render, LocalTokenizer.encode_pieces
+        render = JinjaTemplate.render
+        encode = LocalTokenizer.encode_pieces
 
         def count_render(*arguments: Any, **options: Any) -> str:
             self.renders += 1
@@ -96,7 +98,8 @@ class Replica:
         monkeypatch.setattr(LocalTokenizer, "encode_pieces", count_encode)
 
     async def prompt(self, messages: list[Message], scope: CacheScope = SCOPE) -> ChatPrompt:
-        self.renders, self.encoded = 0, []
+        self.renders = 0
+        self.encoded = []
         tools = [Tool("read", "Read a file.")] * any(message.tool_calls for message in messages)
         return await build_chat_prompt(self.model, self.cache, scope, Conversation(list(messages), tools))
 
@@ -106,12 +109,14 @@ class Replica:
 @settings(max_examples=8, deadline=None)
 @given(st.sampled_from(KINDS), st.sampled_from([4_000, 1 << 20]), st.data())
 async def test_cached_ids_equal_uncached_ids(family: str, kind: str, cache_bytes: int, data: st.DataObject) -> None:
-    model, token_cache = load(family, kind), TokenCache(cache_bytes, 1)
+    model = load(family, kind)
+    token_cache = TokenCache(cache_bytes, 1)
     controls = sorted(model.control_tokens.ids)
     hostile = st.sampled_from(controls).flatmap(lambda text: st.sampled_from([text, text[:-1], text[1:]]))
     texts = st.lists(st.sampled_from(WORDS) | hostile, max_size=5).map("".join)
     first, second, third = data.draw(st.tuples(texts, texts, texts))
-    messages, tools = [Message("system", first), Message("user", second)], [Tool("read", third)]
+    messages = [Message("system", first), Message("user", second)]
+    tools = [Tool("read", third)]
     for more in (tool_step(first, third), [Message("assistant", second), Message("user", first)], tool_step(third, "")):
         messages = messages + more
         prompt = await build_chat_prompt(model, token_cache, SCOPE, Conversation(messages, tools))
@@ -122,7 +127,8 @@ async def test_cached_ids_equal_uncached_ids(family: str, kind: str, cache_bytes
 @settings(max_examples=40, deadline=None)
 @given(st.lists(st.sampled_from([*WORDS, *("<eos>", "<lstrip>", "<rstrip>", "<single_word>", "<normalized>") * 3])))
 async def test_tokens_that_depend_on_their_neighbours_keep_their_ids(kind: str, parts: list[str]) -> None:
-    model, token_cache = load("qwen3", kind), TokenCache(1 << 20, 1)
+    model = load("qwen3", kind)
+    token_cache = TokenCache(1 << 20, 1)
     for text in ("".join(parts), "".join(parts[1:]), "".join(reversed(parts))):
         split = segments.Segments.split(text, model.split_pattern, model.digest)
         joined = await segments.encode_segments(model, token_cache, SCOPE, split, {}, None)
@@ -151,7 +157,8 @@ async def test_a_step_renders_once_and_tokenizes_its_new_text_in_one_call(
 
 
 async def test_tenants_share_no_segments(monkeypatch: pytest.MonkeyPatch) -> None:
-    replica, messages = Replica(tool_model(HERMES), monkeypatch), [Message("user", "A secret.")]
+    replica = Replica(tool_model(HERMES), monkeypatch)
+    messages = [Message("user", "A secret.")]
     await replica.prompt(messages)
     for scope in (CacheScope("b", "m"), CacheScope("a", "n"), CacheScope("a", "m", b"other")):
         prompt = await replica.prompt(messages, scope)
@@ -165,7 +172,8 @@ async def test_tenants_share_no_segments(monkeypatch: pytest.MonkeyPatch) -> Non
 async def test_a_long_segment_that_grows_is_tokenized_from_its_last_piece(
     kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    replica, rng = Replica(tool_model(NO_SPECIAL_TOKENS, base_tokenizer(kind)), monkeypatch), random.Random(1)
+    replica = Replica(tool_model(NO_SPECIAL_TOKENS, base_tokenizer(kind)), monkeypatch)
+    rng = random.Random(1)
     messages: list[Message] = []
     for words in (30_000, 10, 1_000, 1_000):
         messages.append(Message("user", "".join(rng.choices([*WORDS, "<eos>"], k=words))))
@@ -192,7 +200,8 @@ async def test_the_number_of_segments_is_bounded(monkeypatch: pytest.MonkeyPatch
 
 @pytest.mark.parametrize("words", [100, 10_000])
 async def test_cached_ids_count_against_the_context(words: int) -> None:
-    model, token_cache = tool_model(HERMES), TokenCache(1 << 20, 1)
+    model = tool_model(HERMES)
+    token_cache = TokenCache(1 << 20, 1)
     chat = Conversation([Message("user", "the " * words)])
     tokens = len((await build_chat_prompt(model, token_cache, SCOPE, chat)).ids)
     await build_chat_prompt(model, token_cache, SCOPE, chat, PromptMeter(tokens, "", Reservation(Budget(1 << 30))))

@@ -163,11 +163,14 @@ def test_context_dependent_special_tokens_are_not_split_points() -> None:
 
 
 def test_size_is_bounded_and_the_least_recently_used_entry_is_evicted() -> None:
-    limit, cache, rng = 6_000, TokenCache(6_000, 3), random.Random(7)
+    limit = 6_000
+    cache = TokenCache(6_000, 3)
+    rng = random.Random(7)
     stored: dict[tuple[CacheScope, bytes], Piece] = {}
     for step in range(900):
         scope = CacheScope(f"tenant {3 if rng.random() < 0.01 else rng.randrange(3)}", "m")
-        key, used = bytes([rng.randrange(30)]), bytes([rng.randrange(30)])
+        key = bytes([rng.randrange(30)])
+        used = bytes([rng.randrange(30)])
         found = cache.table(scope).get(used, Piece)
         assert found is None or found == stored[scope, used]  # Eviction never corrupts a hit.
         stored[scope, key] = Piece(TokenIds([step] * rng.randrange(100)), step)

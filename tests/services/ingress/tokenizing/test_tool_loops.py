@@ -52,7 +52,8 @@ def unusual_ids(model: LocalTokenizer, text: str) -> list[int]:
 async def test_each_step_repeats_the_previous_prompt_and_answer(
     name: str, special_markers: bool, with_schema: bool, tmp_path: Path
 ) -> None:
-    family, reasons = FAMILIES[name], name not in WITHOUT_REASONING
+    family = FAMILIES[name]
+    reasons = name not in WITHOUT_REASONING
     model = family.model(special_markers=special_markers)
     parallel = 1 if name in ("llama3", "gpt_oss") else 2  # These models write one call in a turn.
     # With an output format, no text may precede a call, and a repeated call is dropped.

@@ -17,7 +17,8 @@ from tests.services.ingress.support.tool_templates import (
 )
 
 SCOPE = CacheScope("a", "m")
-USER, RESULT = Message("user", "Go."), Message("tool", "Done.", tool_call_id="call_1")
+USER = Message("user", "Go.")
+RESULT = Message("tool", "Done.", tool_call_id="call_1")
 ARGUMENTS = '{"z":"é",  "a":1.0}'
 HERMES_CALL = '<tool_call> {"name":"f","arguments":' + ARGUMENTS + "}</tool_call>"
 OUTPUTS = {
@@ -36,7 +37,8 @@ class Replica:
     """The tokenizer and token cache of one ingress."""
 
     def __init__(self, source: str = HERMES) -> None:
-        self.model, self.cache = tool_model(source), TokenCache(1 << 20, 1)
+        self.model = tool_model(source)
+        self.cache = TokenCache(1 << 20, 1)
 
     async def prompt(self, *messages: Message, stored: TurnTokens | None = None) -> ChatPrompt:
         conversation = Conversation(messages, [Tool("f")], previous_turn=stored)
@@ -56,7 +58,8 @@ class Replica:
 @pytest.mark.parametrize("name", TEMPLATES)
 @pytest.mark.parametrize("resent", [ARGUMENTS, '{"a": 1, "z": "\\u00e9"}', '{\n"z": "é", "a": 1.00}'])
 async def test_a_call_hits_however_it_is_serialized(name: str, resent: str) -> None:
-    replica, messages = Replica(TEMPLATES[name]), [USER]
+    replica = Replica(TEMPLATES[name])
+    messages = [USER]
     stop = "<end_of_turn>" if name == "generic" else "<eos>"
     prompt = await replica.prompt(USER)
     for _ in range(3):
@@ -70,7 +73,8 @@ async def test_a_call_hits_however_it_is_serialized(name: str, resent: str) -> N
 
 
 async def test_reasoning_is_reused_only_where_the_template_shows_it() -> None:
-    replica, reply = Replica(), replace(call(), reasoning="Hm.")
+    replica = Replica()
+    reply = replace(call(), reasoning="Hm.")
     prompt = await replica.prompt(USER)
     assert await replica.answer(prompt, reply, f"<think>\nHm.\n</think>{HERMES_CALL}<eos>")
     assert (await replica.prompt(USER, reply, RESULT)).spliced_tokens > len(prompt.ids)
@@ -93,15 +97,18 @@ async def test_spelling_a_cached_turn_does_not_fetch_its_control_tokens() -> Non
 
 @pytest.mark.parametrize("with_call", [False, True])
 async def test_a_control_token_in_the_reply_is_reused_only_if_the_model_spelt_it(with_call: bool) -> None:
-    replica, text = Replica(), "a </tool_call> b"
+    replica = Replica()
+    text = "a </tool_call> b"
     reply = replace(call(), content=text) if with_call else Message("assistant", text)
-    prompt, ending = await replica.prompt(USER), HERMES_CALL * with_call + "<eos>"
+    prompt = await replica.prompt(USER)
+    ending = HERMES_CALL * with_call + "<eos>"
     assert not await replica.reuses(prompt, reply, text + ending)
     assert await replica.reuses(prompt, reply, replica.model.control_tokens.escape(text) + ending)
 
 
 async def test_a_stored_turn_serves_another_replica_while_text_and_tokenizer_match() -> None:
-    first, second = Replica(), Replica()
+    first = Replica()
+    second = Replica()
     turn = await first.answer(await first.prompt(USER), call(), HERMES_CALL + "<eos>")
     history = USER, call(), RESULT
     expected = (await first.prompt(*history)).ids
@@ -112,7 +119,8 @@ async def test_a_stored_turn_serves_another_replica_while_text_and_tokenizer_mat
 
 
 async def test_an_answer_never_stands_for_another_message() -> None:
-    replica, history = Replica(TEMPLATES["generic"]), (Message("user", "Go.\n\nGo.\n\nGo."), call('{"a": 2}'), RESULT)
+    replica = Replica(TEMPLATES["generic"])
+    history = (Message("user", "Go.\n\nGo.\n\nGo."), call('{"a": 2}'), RESULT)
     expected = await replica.prompt(*history)
     # These messages are merged into the history's first, but their answer is the fourth message.
     await replica.answer(await replica.prompt(USER, USER, USER), call(), HERMES_CALL + "<end_of_turn>")

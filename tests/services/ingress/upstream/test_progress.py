@@ -20,7 +20,8 @@ OUTPUT = [20, 21, 22, 23, 24, 25, 26, 27, 28, 29]
 
 @given(st.lists(st.tuples(st.integers(0, 9), st.integers(1, 6), st.booleans()), max_size=30))
 def test_each_token_is_accepted_once_and_in_order(arrivals: list[tuple[int, int, bool]]) -> None:
-    progress, received = Progress(REQUEST, PROMPT), []
+    progress = Progress(REQUEST, PROMPT)
+    received = []
     for index, count, lost in arrivals:
         if lost:
             progress.router_lost()

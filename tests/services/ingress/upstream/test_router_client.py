@@ -45,7 +45,8 @@ async def test_stream_resumes_on_another_router(folder: Path, count: int, gracef
         (first,), (second,) = victim.calls, survivor.calls
         assert second.submit.delivered == count
         assert (first.submit.fingerprint, second.submit.fingerprint) == ("", VARIANT if count else "")
-        sent, resubmitted = first.submit.request, second.submit.request
+        sent = first.submit.request
+        resubmitted = second.submit.request
         assert list(resubmitted.tokens) == list(sent.tokens) + TOKENS[:count]
         assert resubmitted.output_start == sent.output_start == len(sent.tokens)
         assert resubmitted.max_new_tokens == len(TOKENS) - count

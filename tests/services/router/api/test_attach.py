@@ -149,7 +149,8 @@ async def test_other_duplicate_ids_are_rejected() -> None:
 
 async def test_route_must_start_with_a_submission() -> None:
     async with running(Job.run) as harness:
-        tunnel, codec = harness.ingress.tunnel, harness.ingress.codec
+        tunnel = harness.ingress.tunnel
+        codec = harness.ingress.codec
         future = UnknownMessage(b"\xfa\x01\x02hi")  # Field 31, from a future version.
         for payload in (b"\xff\xff", codec.encode(CancelRequest("x")), codec.encode(future)):
             route = await tunnel.open(payload)

@@ -148,7 +148,9 @@ async def test_explain_reports_scores_chain_and_pruned_candidates() -> None:
             for candidate in response.ranked
         }
         assert set(by_key) == {("w0", "GPU"), ("w0", "OBJECT"), ("w0", "NONE"), ("w1", "OBJECT"), ("w1", "NONE")}
-        resident, restored, computed = by_key["w0", "GPU"], by_key["w0", "OBJECT"], by_key["w1", "NONE"]
+        resident = by_key["w0", "GPU"]
+        restored = by_key["w0", "OBJECT"]
+        computed = by_key["w1", "NONE"]
         assert (resident.cached_tokens, resident.compute_tokens, resident.load_ms) == (256, 344, 0.0)
         # 599 processed tokens: two chunks and a tail of 80 (592), two nodes of them on top of what is resident.
         assert (restored.cached_tokens, restored.cached_bytes, restored.compute_tokens) == (592, 2_000, 8)

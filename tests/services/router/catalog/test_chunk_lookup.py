@@ -79,7 +79,8 @@ async def hold_on_device(harness: Harness, tokens: Sequence[int]) -> None:
 
 async def test_an_agents_step_makes_no_lookup() -> None:
     async with running(None) as harness:
-        history, answer = tuple(range(2_900)), (7,) * 300
+        history = tuple(range(2_900))
+        answer = (7,) * 300
         await hold_on_device(harness, history + answer)
         appended = await run_request(harness, history + answer + (8,) * 700)
         rewritten = await run_request(harness, history + (9,) * 700)
@@ -238,7 +239,8 @@ async def test_catalog_outage_falls_back_to_prefill() -> None:
 async def test_a_quick_failure_is_retried_unless_retries_have_just_failed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(chunk_lookup, "_HANG_MS", 60_000)
     monkeypatch.setattr(chunk_lookup, "_RPC_TIMEOUT_S", 60)
-    down, refused = grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.NOT_FOUND
+    down = grpc.StatusCode.UNAVAILABLE
+    refused = grpc.StatusCode.NOT_FOUND
     async with running(None) as harness:
         await report_tier_costs(harness)
         catalog = harness.catalog
@@ -254,7 +256,8 @@ async def test_a_quick_failure_is_retried_unless_retries_have_just_failed(monkey
         ):
             prompt = (number, *PROMPT[1:])
             catalog.publish(prompt[:-1])
-            catalog.lookup_errors, catalog.lookups = errors, []
+            catalog.lookup_errors = errors
+            catalog.lookups = []
             job = await run_request(harness, prompt)
             assert (job.offer.candidate.tier, len(catalog.lookups)) == (tier, lookups), number
         assert harness.metric("lookups_total", result="failed") == 3

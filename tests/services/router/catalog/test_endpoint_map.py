@@ -159,7 +159,8 @@ async def test_new_epoch_in_the_map_replaces_hung_tunnels() -> None:
         harness.worker.epoch = 2  # New connections reach the new process.
         await harness.catalog.put(harness.worker.endpoint)
         await harness.wait_for_heartbeats(harness.worker)
-        old, new = harness.worker.tunnels[:2], harness.worker.tunnels[2:]
+        old = harness.worker.tunnels[:2]
+        new = harness.worker.tunnels[2:]
         await until(lambda: all(tunnel.closed for tunnel in old), "both old tunnels")
         assert {tunnel.closed.reason for tunnel in old if tunnel.closed} == {CloseReason.RETIRED}
         assert any(tunnel.closed is None for tunnel in new)

@@ -18,13 +18,15 @@ from tests.services.router.routing.test_match import REQUEST, UNSTORED, stored
 
 
 async def test_chunks_after_the_last_known_state_are_looked_up_again() -> None:
-    before, after = stored(400).entries, stored(400, 1_600).entries
+    before = stored(400).entries
+    after = stored(400, 1_600).entries
     rpc = AsyncMock(
         side_effect=[
             chunks_pb2.LookupResponse(entries=map(to_proto, entries), revision=1) for entries in (before, after[1:])
         ]
     )
-    channel, cache = Mock(unary_unary=Mock(return_value=rpc)), FactCache(FactConfig(ttl_ms=float("inf")))
+    channel = Mock(unary_unary=Mock(return_value=rpc))
+    cache = FactCache(FactConfig(ttl_ms=float("inf")))
     lookups = ChunkLookup(channel, cache, Mock(), lambda work, _: asyncio.create_task(work))
     results = [await lookups.lookup(UNSTORED, REQUEST, 60.0) for _ in range(3)]
     assert [result.variant.entries for result in results] == [before, after, after]
@@ -34,7 +36,8 @@ async def test_chunks_after_the_last_known_state_are_looked_up_again() -> None:
 async def test_requests_skip_a_hung_catalog_until_a_repeated_lookup_is_answered(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    clock, metrics = Mock(return_value=0.0), Mock()
+    clock = Mock(return_value=0.0)
+    metrics = Mock()
     monkeypatch.setattr(chunk_lookup, "now_ms", clock)
     calls: asyncio.Queue[asyncio.Future[chunks_pb2.LookupResponse]] = asyncio.Queue()
 

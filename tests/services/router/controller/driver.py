@@ -97,7 +97,8 @@ class Driver:
         self, *tokens: int, index: int | None = None, usage: Usage | None = None, timings: Timings | None = None
     ) -> None:
         """Send the latest attempt's delta, or a token run if it has had one."""
-        offer, output = self.offer, self.last(effects.SendOffer).output
+        offer = self.offer
+        output = self.last(effects.SendOffer).output
         if output.bound_attempt == offer.assignment.attempt:
             output.relay(offer.assignment.attempt, TokenRun(output.next_index if index is None else index, tokens))
             return

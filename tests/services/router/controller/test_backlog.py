@@ -74,7 +74,8 @@ def test_its_own_prefill_does_not_count() -> None:
 
 
 def test_a_few_slow_parallel_requests_are_never_shed() -> None:
-    driver, slow = Driver(CONFIG), Demand(prefill_ms=60_000.0, decode_ms=10_000.0)
+    driver = Driver(CONFIG)
+    slow = Demand(prefill_ms=60_000.0, decode_ms=10_000.0)
     assert sum(arrive(driver, slow) for _ in range(30)) == MIN_REQUESTS_AHEAD
     assert driver.last(effects.Deliver).delivery.retry_after_ms == 60_000  # type: ignore[union-attr]
 

@@ -27,7 +27,8 @@ def waiter(
 
 
 def take(queue: FairQueue) -> Waiter | None:
-    if (entry := queue.checkout(WaitReason.CAPACITY)) is not None:
+    entry = queue.checkout(WaitReason.CAPACITY)
+    if entry is not None:
         queue.commit(entry)
     return entry
 

@@ -97,7 +97,8 @@ def test_queues_that_keep_growing_make_a_request_wait_and_never_fail_it(workers:
 
 
 def test_requests_that_full_workers_decline_reach_the_queue_although_the_offer_windows_are_full() -> None:
-    driver, requests = Driver(RouterConfig(max_inflight_offers=1)), 30
+    driver = Driver(RouterConfig(max_inflight_offers=1))
+    requests = 30
     for number in range(requests):
         driver.submit(request(f"r{number}"))
     for position, effect in enumerate(driver.log):  # The log grows meanwhile, so effects are answered in order.
@@ -191,7 +192,8 @@ def test_resume_appends_delivered_tokens_and_reduces_the_budget() -> None:
 
 
 def test_each_attempt_is_reported_once_and_the_summary_describes_the_first() -> None:
-    cold, restored = Usage(4, 0, 0, 4, 1), Usage(4, 4, 4, 2, 1, (TierTokens(Tier.OBJECT, 4, 99),))
+    cold = Usage(4, 0, 0, 4, 1)
+    restored = Usage(4, 4, 4, 2, 1, (TierTokens(Tier.OBJECT, 4, 99),))
     driver = Driver()
     driver.submit(request("r", 4, 3))
     driver.plan(candidate_on("a"))

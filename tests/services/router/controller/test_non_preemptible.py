@@ -58,7 +58,8 @@ def test_cache_hits_may_arrive_with_the_result() -> None:
     driver.submit(REQUEST)
     driver.plan(candidate_on("w"))
     driver.delta(7, 8, 9)
-    offer, usage = driver.offer, Usage(5, cached_tokens=4, computed_tokens=1, generated_tokens=3)
+    offer = driver.offer
+    usage = Usage(5, cached_tokens=4, computed_tokens=1, generated_tokens=3)
     result = Result(offer.assignment, offer.epoch, ResultStatus.COMPLETED, FinishReason.LENGTH, usage=usage)
     driver.feed(events.ResultReceived("w", result))
     assert driver.terminal.usage == usage

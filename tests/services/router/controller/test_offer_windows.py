@@ -10,7 +10,8 @@ from segue.protocol.messages import Process
 from segue_router.controller.fair_queue import FairQueue, Waiter, WaitReason
 from segue_router.controller.offer_windows import OfferWindows
 
-A, B = ("a", 1), ("b", 1)
+A = ("a", 1)
+B = ("b", 1)
 
 
 def waiter(key: str, arrival: int, tenant: str = "t", process: Process = A) -> Waiter:
@@ -18,7 +19,8 @@ def waiter(key: str, arrival: int, tenant: str = "t", process: Process = A) -> W
 
 
 def wake_next(windows: OfferWindows, queue: FairQueue) -> str | None:
-    if (woken := windows.wake_next()) is None:
+    woken = windows.wake_next()
+    if woken is None:
         return None
     queue.commit(woken)
     return woken.key

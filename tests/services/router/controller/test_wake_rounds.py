@@ -16,7 +16,8 @@ ROOM = Plan((RankedCandidate(candidate_on("w")),))
 
 def planned(driver: Driver, event: events.RouterEvent, fitting: str = "") -> list[str]:
     """Feed an event and answer the plans that follow, with room only for `fitting`. Return their request ids."""
-    emitted, names = list(driver.feed(event)), []
+    emitted = list(driver.feed(event))
+    names = []
     for effect in emitted:
         if isinstance(effect, effects.PlanRequested):
             names.append(effect.request_id)

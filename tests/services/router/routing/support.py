@@ -143,7 +143,8 @@ def pruned_counts(plan: Plan) -> dict[str, int]:
 def offer(fleet: Fleet, request: GenerationRequest, now_ms: float = 0.0, **options: Any) -> Candidate:
     """Plan a request and account for its best candidate as offered and accepted."""
     plan = plan_for(fleet, request, now_ms, **options)
-    best, assignment = best_of(plan), AssignmentId(request.request_id, 1)
+    best = best_of(plan)
+    assignment = AssignmentId(request.request_id, 1)
     fleet.account(LoadAssumed(assignment, best, plan.prompt), now_ms)
     fleet.account(OfferAccepted(assignment), now_ms)
     return best

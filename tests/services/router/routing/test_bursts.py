@@ -57,7 +57,8 @@ def finish_leader(fleet: Fleet) -> str:
 
 
 def test_two_routers_choose_the_same_leaders() -> None:
-    fleet, other_router = idle_fleet(), idle_fleet()
+    fleet = idle_fleet()
+    other_router = idle_fleet()
     leaders = {offer(fleet, member(index)).worker for index in (0, 1)}
     assert len(leaders) == 2 and leaders == {offer(other_router, member(index)).worker for index in (2, 3)}
 
@@ -127,7 +128,8 @@ def test_a_worker_with_part_of_the_prefix_prefills_the_rest_only_once() -> None:
 
 
 def test_a_conversation_that_continues_during_a_burst_stays_on_its_worker() -> None:
-    fleet, conversation = idle_fleet(tiers=LOCAL_TIERS), member(99, unique_tokens=300)
+    fleet = idle_fleet(tiers=LOCAL_TIERS)
+    conversation = member(99, unique_tokens=300)
     leaders = sorted({offer(fleet, member(index), 800 if index else 0).worker for index in range(30)})
     for worker, chunks in zip(leaders, (8, 9), strict=True):
         resident = cached_chunks(conversation, Tier.GPU, count=chunks)

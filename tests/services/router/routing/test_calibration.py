@@ -70,9 +70,11 @@ def test_only_rates_near_the_median_are_snapped() -> None:
 
 
 def test_equal_workers_share_new_prompts_despite_wrong_reports_and_a_slow_one_gets_none() -> None:
-    rng, fleet = random.Random(1), Fleet()
+    rng = random.Random(1)
+    fleet = Fleet()
     for worker in ["slow", *(f"w{index}" for index in range(39))]:
-        reported, actual = 0.15 * rng.uniform(0.7, 1.3), 0.15 * (1.5 if worker == "slow" else 1.0)
+        reported = 0.15 * rng.uniform(0.7, 1.3)
+        actual = 0.15 * (1.5 if worker == "slow" else 1.0)
         observe(fleet, heartbeat(worker, prefill=(PrefillCost(8_192, reported),)))
         for _ in range(40):
             tokens = rng.randint(500, 12_000)
@@ -109,7 +111,8 @@ def test_a_negative_overhead_leaves_part_of_the_first_step() -> None:
 
 
 def test_a_restore_never_has_less_overhead_than_a_gpu_hit() -> None:
-    estimator, restore = OverheadEstimator(), replace(HIT, tier=Tier.RAM, load_ms=2.0)
+    estimator = OverheadEstimator()
+    restore = replace(HIT, tier=Tier.RAM, load_ms=2.0)
     # No restore time was measured, so these samples count as GPU hits.
     assert train(estimator, restore, Timings(0, 0, 4, 9)) == estimator.overhead_ms("f", Tier.GPU) == 4
     assert train(estimator, restore, Timings(0, 12, 4, 9)) == 14
@@ -117,7 +120,8 @@ def test_a_restore_never_has_less_overhead_than_a_gpu_hit() -> None:
 
 
 def test_the_overhead_of_an_unused_tier_expires() -> None:
-    estimator, restore = OverheadEstimator(), replace(HIT, tier=Tier.SSD, load_ms=2.0)
+    estimator = OverheadEstimator()
+    restore = replace(HIT, tier=Tier.SSD, load_ms=2.0)
     assert train(estimator, restore, Timings(0, 82, 4, 5)) == 80
     train(estimator, replace(HIT, fingerprint="other"), Timings(0, 0, 4, 9), samples=300)
     train(estimator, HIT, Timings(0, 0, 4, 9), samples=200)
@@ -127,7 +131,8 @@ def test_the_overhead_of_an_unused_tier_expires() -> None:
 
 
 def test_the_overhead_of_a_retired_model_is_forgotten_after_many_rollouts() -> None:
-    estimator, timings = OverheadEstimator(), Timings(0, 0, 4, 9)
+    estimator = OverheadEstimator()
+    timings = Timings(0, 0, 4, 9)
     train(estimator, HIT, timings)
     train(estimator, replace(HIT, fingerprint="retired"), timings)
     assert estimator.overhead_ms("retired", Tier.GPU) == 4

@@ -72,7 +72,8 @@ def test_a_worker_that_is_full_of_background_work_is_offered_its_tenants_other_r
 
 @pytest.mark.parametrize("accepted", [False, True])
 def test_a_claim_is_repeated_after_a_backoff_or_once_it_was_accepted(accepted: bool) -> None:
-    fleet, assignment = fleet_of(heartbeat("full", load=FULL)), AssignmentId("r", 1)
+    fleet = fleet_of(heartbeat("full", load=FULL))
+    assignment = AssignmentId("r", 1)
     plan = plan_for(fleet, LIGHT)
     fleet.account(LoadAssumed(assignment, best_of(plan), plan.prompt), 0.0)
     if accepted:

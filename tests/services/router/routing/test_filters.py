@@ -35,7 +35,8 @@ def test_a_rejection_determines_the_obstacle(
 
 
 def test_impossible_requests_fail_even_without_workers() -> None:
-    unknown, too_long = plan_request(make_request(9), [], Fleet(), 0.0), plan_for(Fleet(), make_request(9_000))
+    unknown = plan_request(make_request(9), [], Fleet(), 0.0)
+    too_long = plan_for(Fleet(), make_request(9_000))
     assert unknown.obstacle is not None and unknown.obstacle.kind is ObstacleKind.UNKNOWN_MODEL
     assert too_long.obstacle is not None and too_long.obstacle.kind is ObstacleKind.TOO_LONG
 

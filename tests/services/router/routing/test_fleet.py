@@ -20,7 +20,8 @@ from tests.services.router.routing.support import (
     plan_for,
 )
 
-FIRST, SECOND = AssignmentId("a", 1), AssignmentId("b", 1)
+FIRST = AssignmentId("a", 1)
+SECOND = AssignmentId("b", 1)
 # This candidate adds 25 ms of work.
 CANDIDATE = Candidate(
     "w", 1, "f", Tier.SSD, restore_ms=5.0, compute_tokens=10, prefill_ms_per_token=2.0, needed_pages=9
@@ -80,7 +81,8 @@ def test_the_batch_counts_own_assignments_at_once_and_others_from_heartbeats() -
 
 @pytest.mark.parametrize("ending", ["release", "heartbeat", "restart"])
 def test_an_offered_prompt_is_assumed_to_be_in_flight(ending: str) -> None:
-    fleet, follower = fleet_of(heartbeat("w")), make_request(1_100, "b")
+    fleet = fleet_of(heartbeat("w"))
+    follower = make_request(1_100, "b")
     offer(fleet, make_request(1_100, "a"))
     fleet.observe_reply("w", OfferReply(SECOND, 1, False, load=Load(900.0)), 200)
     best = best_of(plan_for(fleet, follower, 200))

@@ -45,7 +45,8 @@ class BruteForce:
     """Finds one worker's lowest TTFT from the raw heartbeats, using the restore rules of `segue.continuation`."""
 
     def __init__(self, case: Case, worker: Heartbeat) -> None:
-        self.case, self.worker = case, worker
+        self.case = case
+        self.worker = worker
         self.length = len(case.request.tokens)
         self.costs = {cost.tier: cost for cost in worker.tiers}
         step_ms, self.first_ms = [(0, 10), (10, 30), (30, 30), (30, 30)][worker.load.active]
@@ -56,7 +57,8 @@ class BruteForce:
             ChunkEntry(Chunk(chunk.hash, chunk.parent, chunk.start, chunk.end))
             for chunk in variant.chain.chunks[len(variant.entries) :]
         ]
-        if (tail := variant.chain.tail) is not None:
+        tail = variant.chain.tail
+        if tail is not None:
             unlisted.append(variant.tail or ChunkEntry(Chunk(tail.hash, tail.parent, tail.start, tail.end)))
         self.entries = [*variant.entries, *unlisted]
 
@@ -67,7 +69,8 @@ class BruteForce:
         return min(options, default=math.inf)
 
     def fits(self, resident: int) -> bool:
-        pages, shared = self.worker.load.pages, resident // 16
+        pages = self.worker.load.pages
+        shared = resident // 16
         total = math.ceil((self.length + self.case.request.max_new_tokens) / 16)
         return total <= pages.total and total - shared <= pages.free + max(0, pages.evictable - shared)
 
@@ -161,7 +164,8 @@ def test_each_workers_best_candidate_matches_a_brute_force_search(monkeypatch: p
         }
         actual = dict.fromkeys(expected, math.inf)
         for option in plan.ranked:
-            candidate, chunks = option.candidate, [entry.chunk for entry in option.chain]
+            candidate = option.candidate
+            chunks = [entry.chunk for entry in option.chain]
             actual[candidate.worker] = min(actual[candidate.worker], candidate.ttft_ms)
             if candidate.cached_bytes:
                 assert (chunks[-1].end, chunks[-1].hash) == (candidate.cached_tokens, candidate.prefix_hash)
@@ -247,7 +251,8 @@ def test_the_shortlist_includes_the_only_worker_with_the_prefix(tier: Tier) -> N
 @pytest.mark.slow
 def test_the_shortlist_breaks_ties_as_the_full_ranking_does() -> None:
     workers = [heartbeat(f"w{index}") for index in range(200)]
-    short, full = fleet_of(*workers), observe(Fleet(SCORE_ALL), *workers)
+    short = fleet_of(*workers)
+    full = observe(Fleet(SCORE_ALL), *workers)
     requests = [make_request(200, f"r{index}") for index in range(60)]
     chosen = [best_of(plan_for(short, request)).worker for request in requests]
     assert chosen == [best_of(plan_for(full, request)).worker for request in requests]

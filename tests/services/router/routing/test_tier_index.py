@@ -43,7 +43,8 @@ def test_the_index_agrees_with_a_plain_set(operations: list[tuple[str, str, Tier
 
 
 def test_a_forgotten_worker_is_swept_out_over_several_heartbeats() -> None:
-    index, rng = TierIndex(), random.Random(1)
+    index = TierIndex()
+    rng = random.Random(1)
     held = (HeldObjects(Tier.SSD, "full", tuple(rng.getrandbits(48) for _ in range(10_000))),)
     for worker in "ab":
         index.apply(Heartbeat(worker, 1, 1, held=held))

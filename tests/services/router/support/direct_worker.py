@@ -31,12 +31,14 @@ class DirectOnlyWorker(worker_pb2_grpc.WorkerServicer):
         assignment = {"request_id": request.request_id, "attempt": message.attempt}
         response = worker_pb2.WorkerGenerateResponse()
         response.accepted.assignment.MergeFrom(type(response.accepted.assignment)(**assignment))
-        response.accepted.epoch, response.accepted.accepted = 1, True
+        response.accepted.epoch = 1
+        response.accepted.accepted = True
         yield response
         index = len(request.tokens) - request.output_start
         response = worker_pb2.WorkerGenerateResponse()
         response.delta.assignment.MergeFrom(type(response.delta.assignment)(**assignment))
-        response.delta.epoch, response.delta.index = 1, index
+        response.delta.epoch = 1
+        response.delta.index = index
         response.delta.tokens.append(token(index))
         yield response
         for later in range(index + 1, index + (2 if len(self.requests) == 1 else request.max_new_tokens)):

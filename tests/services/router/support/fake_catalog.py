@@ -89,7 +89,8 @@ class FakeCatalog(catalog_pb2_grpc.CatalogServicer):
             if node.hash not in self.chunks:
                 break
             response.entries.append(self.chunks[node.hash])
-            parent, end = node.hash, node.end
+            parent = node.hash
+            end = node.end
         for tail in reversed(tails_after(parent, tokens[end - request.start :], end)):
             if tail.hash in self.chunks:
                 response.tail.CopyFrom(self.chunks[tail.hash])

@@ -69,7 +69,9 @@ class Job:
     """One offer that the worker received, with methods that send each possible response."""
 
     def __init__(self, worker: ScriptedWorker, route: Route, offer: Offer) -> None:
-        self.worker, self.route, self.offer = worker, route, offer
+        self.worker = worker
+        self.route = route
+        self.offer = offer
         self.index = len(offer.request.tokens) - offer.request.output_start
         self.generated = 0
         self.cancelled = asyncio.Event()
@@ -78,7 +80,8 @@ class Job:
 
     @property
     def usage(self) -> Usage:
-        request, cached = self.offer.request, self.offer.candidate.cached_tokens
+        request = self.offer.request
+        cached = self.offer.candidate.cached_tokens
         restored = (TierTokens(self.offer.candidate.tier, cached),) if self.offer.chain else ()
         return Usage(
             request.output_start,
@@ -135,7 +138,8 @@ class ScriptedWorker:
     """
 
     def __init__(self, name: str, registry: Registry, script: Script | None = None, **heartbeat: Any) -> None:
-        self.name, self.script = name, script
+        self.name = name
+        self.script = script
         self.epoch = 1
         self.transport = Transport()
         """The TLS configuration for the next `start`."""
@@ -185,7 +189,9 @@ class ScriptedWorker:
 
     async def start(self) -> None:
         """Start serving. After `kill`, this reuses the same port."""
-        self._sequence, self._elected, self._is_shut_down = 0, None, False
+        self._sequence = 0
+        self._elected = None
+        self._is_shut_down = False
         self._server = attach_server(self._attach, self.interceptors)
         self._port = bind(self._server, f"127.0.0.1:{self._port}", self.transport)
         await self._server.start()

@@ -117,7 +117,8 @@ class Ingress:
     """A fake ingress with one tunnel to the router."""
 
     def __init__(self, tunnel: Tunnel, registry: Registry) -> None:
-        self.tunnel, self.registry = tunnel, registry
+        self.tunnel = tunnel
+        self.registry = registry
         self.codec = AttachCodec()
         self.run: asyncio.Task[Any] | None = None
 

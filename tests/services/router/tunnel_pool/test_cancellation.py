@@ -38,7 +38,9 @@ async def cancel_at(position: int, coroutine: Coroutine[Any, Any, Any]) -> Any:
 
     @types.coroutine
     def drive() -> Generator[Any, Any, Any]:
-        resume, value, suspensions = coroutine.send, None, 0
+        resume = coroutine.send
+        value = None
+        suspensions = 0
         while True:
             try:
                 awaited = resume(value)
@@ -48,9 +50,11 @@ async def cancel_at(position: int, coroutine: Coroutine[Any, Any, Any]) -> Any:
             if suspensions == position:
                 asyncio.current_task().cancel()
             try:
-                resume, value = coroutine.send, (yield awaited)
+                resume = coroutine.send
+                value = yield awaited
             except BaseException as error:
-                resume, value = coroutine.throw, error
+                resume = coroutine.throw
+                value = error
 
     return await drive()
 
@@ -62,7 +66,8 @@ def yielding_registry() -> Registry:
 
 
 def use_yielding_guard(harness: Harness) -> None:
-    harness.pool._guard.writers, harness.pool._guard.reinit = YieldingLock(), YieldingLock()
+    harness.pool._guard.writers = YieldingLock()
+    harness.pool._guard.reinit = YieldingLock()
 
 
 def guard_is_free(harness: Harness) -> bool:
@@ -87,7 +92,8 @@ async def test_cancelled_commit_changes_nothing(trigger: Callable[[Harness], Non
     async with running_pool(2, policy, registry=yielding_registry()) as harness:
         use_yielding_guard(harness)
         await harness.wait_connected()
-        pool, core = harness.pool, harness.pool._core
+        pool = harness.pool
+        core = harness.pool._core
         keys: list[GenerationKey] = []
 
         async def intercept(key: GenerationKey) -> None:
@@ -124,7 +130,8 @@ async def test_cancelled_commit_changes_nothing(trigger: Callable[[Harness], Non
 async def test_cancelled_replacement_restores_the_victim(monkeypatch: pytest.MonkeyPatch) -> None:
     async with running_pool(1, registry=yielding_registry()) as harness:
         use_yielding_guard(harness)
-        pool, core = harness.pool, harness.pool._core
+        pool = harness.pool
+        core = harness.pool._core
         points: list[tuple[int, bool]] = []
         failures: list[AssertionError] = []
         original = pool._run_writer

@@ -276,7 +276,8 @@ async def test_load_is_balanced_between_heartbeats() -> None:
 async def test_unanswered_offers_per_worker_are_limited() -> None:
     async with running(None, config={"max_inflight_offers": 3}) as harness:
         streams = [await harness.ingress.submit(request(40, 2)) for _ in range(20)]
-        machine, answered = harness.router.machine, 0
+        machine = harness.router.machine
+        answered = 0
         while answered < 20:
             due = min(20, answered + 3)
             await until(lambda due=due: len(harness.worker.jobs) == due, "offered")  # type: ignore[misc]

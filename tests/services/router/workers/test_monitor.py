@@ -81,11 +81,13 @@ async def test_a_worker_that_sends_tokens_but_no_heartbeats_is_alive() -> None:
 
 async def test_crash_and_slow_restart_is_reported_once() -> None:
     async with running(None) as harness:
-        worker, monitor = harness.worker, harness.router.monitor
+        worker = harness.worker
+        monitor = harness.router.monitor
         await worker.kill()
         await harness.wait_for_heartbeats()
         # The new process listens while it loads its model, and the endpoint map still has the old epoch.
-        worker.mute, worker.epoch = True, 2
+        worker.mute = True
+        worker.epoch = 2
         await worker.start()
         await until(lambda: worker._elected is not None, "redialed")
         harness.expire_heartbeat(worker)
@@ -129,7 +131,8 @@ async def test_worker_that_never_sends_a_heartbeat_is_reported() -> None:
 
 async def test_heartbeats_continue_when_a_dead_worker_is_listed_at_the_same_address() -> None:
     async with running_worker(heartbeat_s=0.02) as worker, running() as harness:
-        registry, name = harness.router.monitor.registry, worker.registration.worker_id
+        registry = harness.router.monitor.registry
+        name = worker.registration.worker_id
         shared = {"address": worker.target, "family": "ipv4", "epoch": worker.machine.epoch}
         await harness.catalog.put(registration_pb2.Endpoint(worker=name, models=["ab" * 32], **shared))
         await until(lambda: name in harness.router.monitor.fleet.views(), "the first heartbeat")

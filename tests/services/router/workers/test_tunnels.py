@@ -153,7 +153,8 @@ async def test_result_waits_for_the_heartbeat_it_overtook(event: str) -> None:
     """The heartbeat lists the newly cached prefix, which the router needs to route the client's next turn."""
     async with running(None, **SETTINGS) as harness:
         await wait_connected(harness)
-        worker, order = harness.worker, harness.router.monitor.order
+        worker = harness.worker
+        order = harness.router.monitor.order
         order.timeout_s = TIMEOUT_S
         job = (await start_streams(harness, worker, 1))[0]  # The job ends after its first token.
         if event == "nothing":
@@ -437,7 +438,8 @@ async def test_held_requests_are_limited() -> None:
 
 async def test_held_request_runs_when_a_worker_appears() -> None:
     async with running(pool={"no_coverage_wait_s": TIMEOUT_S}) as harness, scripted_worker("late", Job.run) as late:
-        stream, cancelled = await harness.ingress.submit(), await harness.ingress.submit()
+        stream = await harness.ingress.submit()
+        cancelled = await harness.ingress.submit()
         await until(lambda: harness.router.machine.uncovered == 2, "held")
         cancelled.cancel()
         await cancelled.end()

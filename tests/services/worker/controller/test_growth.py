@@ -55,14 +55,16 @@ def test_an_answer_is_preempted_when_it_fills_the_worker(limit: str, non_preempt
 
 def test_the_youngest_is_preempted_and_a_resumed_answer_keeps_its_age() -> None:
     device = growing(tokens=1_000)
-    older, youngest = device.offer("a", budget=ENDLESS, age_ms=10), device.offer("a", budget=ENDLESS)
+    older = device.offer("a", budget=ENDLESS, age_ms=10)
+    youngest = device.offer("a", budget=ENDLESS)
     resumed = device.offer("a", budget=ENDLESS, age_ms=5_000, interrupted=True)
     assert device.run(900) == 0 and device.preempted == [youngest, older] and device.running() == [resumed]
 
 
 def test_the_tenant_above_its_share_loses_the_room() -> None:
     device = growing(tokens=2_000)
-    heavy, light = device.fill("a", 3, budget=ENDLESS), device.offer("b", budget=ENDLESS)
+    heavy = device.fill("a", 3, budget=ENDLESS)
+    light = device.offer("b", budget=ENDLESS)
     device.run(800)
     assert device.preempted == heavy[:0:-1] and device.running() == [heavy[0], light]
 
@@ -96,7 +98,8 @@ def test_growth_does_not_visit_the_other_answers(monkeypatch: pytest.MonkeyPatch
         device.offer("a", 199_000, starved_ms=2_000, priority=1) in device.declined
         and device.load().starvation_reservations
     )
-    visited, growths = set(), device.growths
+    visited = set()
+    growths = device.growths
 
     def read(state: AssignmentState, name: str) -> object:
         visited.add(object.__getattribute__(state, "offer").assignment)
@@ -109,7 +112,8 @@ def test_growth_does_not_visit_the_other_answers(monkeypatch: pytest.MonkeyPatch
 
 def test_an_answer_that_ends_in_time_spares_a_preempt() -> None:
     device = growing(tokens=200)
-    long, short = device.offer("a", budget=150), device.offer("a", prompt=20, budget=70)
+    long = device.offer("a", budget=150)
+    short = device.offer("a", prompt=20, budget=70)
     assert device.run(150) == 0 and not device.preempted and device.generated == {long: 150, short: 70}
 
 
@@ -162,7 +166,8 @@ def test_a_tenants_own_request_gets_a_lane_if_it_is_more_urgent_or_has_waited_lo
     priority: int, steps: int | None
 ) -> None:
     device = growing(lanes=1)
-    long, waiting = device.offer("a", budget=ENDLESS), device.offer("a", budget=ENDLESS, priority=priority)
+    long = device.offer("a", budget=ENDLESS)
+    waiting = device.offer("a", budget=ENDLESS, priority=priority)
     device.run(4_000)
     assert device.running() == [waiting if steps else long] and device.generated[long] == (steps or 4_000)
 
@@ -170,11 +175,13 @@ def test_a_tenants_own_request_gets_a_lane_if_it_is_more_urgent_or_has_waited_lo
 @pytest.mark.slow
 @pytest.mark.parametrize(("mean_output", "max_preempted"), [(250, 0.05), (2_000, 0.4)])
 def test_a_full_queue_keeps_the_cache_full_and_causes_few_preempts(mean_output: int, max_preempted: float) -> None:
-    capacity, rng = 45_000, random.Random(0)
+    capacity = 45_000
+    rng = random.Random(0)
     device = growing(tokens=capacity, lanes=256, max_requests=256)
     queue: deque[tuple[str, int, int, float]] = deque()  # The name, output so far, output length and arrival.
     inside: dict[AssignmentId, tuple[str, int, int, float]] = {}
-    usage, waits = [], 0
+    usage = []
+    waits = 0
     for _ in range(mean_output):
         for key in [key for key in inside if device.machine.phase(key) is Phase.GONE]:
             name, done, length, arrival = inside.pop(key)
@@ -189,7 +196,8 @@ def test_a_full_queue_keeps_the_cache_full_and_causes_few_preempts(mean_output: 
             load = device.load()
             if 1_000 + done + GROWTH_TOKENS > load.pages.free - load.headroom_tokens:
                 break
-            tokens, age_ms = (len(device.offers),) * (1_000 + done), int(device.now - arrival)
+            tokens = (len(device.offers),) * (1_000 + done)
+            age_ms = int(device.now - arrival)
             key = device.offer("a", budget=length - done, name=name, tokens=tokens, output_start=1_000, age_ms=age_ms)
             inside[key] = queue.popleft()
         waits += device.run(4)

@@ -31,8 +31,11 @@ def test_lanes_are_divided_by_weight_and_every_tenant_gets_one(weight: float, la
 
 def test_priority_orders_and_protects_only_within_a_tenant() -> None:
     device = Device(lanes=2)
-    low, high = device.offer("a", priority=-1), device.offer("a", priority=-9)
-    later, urgent, stream = device.offer("a"), device.offer("a", priority=-99), device.offer("a", interrupted=True)
+    low = device.offer("a", priority=-1)
+    high = device.offer("a", priority=-9)
+    later = device.offer("a")
+    urgent = device.offer("a", priority=-99)
+    stream = device.offer("a", interrupted=True)
     other = device.offer("b", priority=99)
     assert device.preempted == [low] and device.running() == [high, other]
     for _ in range(3):
@@ -59,7 +62,8 @@ def test_background_work_gives_its_lanes_to_its_own_tenant_only() -> None:
 @pytest.mark.parametrize("limit", [{"tokens": 4_000}, {"max_requests": 4}], ids=["kv-cache", "max-requests"])
 def test_background_work_gives_its_room_to_its_own_tenant_and_does_not_take_it_back(limit: dict[str, int]) -> None:
     device = Device(**limit)
-    interactive, non_preemptible = device.offer("a"), device.offer("a", priority=1, non_preemptible=True)
+    interactive = device.offer("a")
+    non_preemptible = device.offer("a", priority=1, non_preemptible=True)
     device.decode(non_preemptible)
     older, newer = device.fill("a", 2, priority=2)
     assert device.offer("a", priority=1) in device.declined and not device.preempted
@@ -84,7 +88,8 @@ def test_background_work_is_not_preempted_in_vain_for_a_prefix_that_the_offer_sh
 
 def test_background_work_does_not_cost_its_tenant_the_claim_to_one_answer() -> None:
     device = Device(lanes=16, tokens=10_000)
-    background, others = device.fill("a", 3, priority=1), device.fill("b", 7)
+    background = device.fill("a", 3, priority=1)
+    others = device.fill("b", 7)
     large = device.offer("a", budget=5_990)
     device.step()
     assert device.preempted[:3] == background[::-1] and device.running() == [*others[:4], large]
@@ -139,7 +144,8 @@ def test_tenants_alternate_on_a_single_lane() -> None:
 
 def test_a_tenants_only_answer_runs_a_while_and_does_not_take_its_lane_back() -> None:
     device = Device(lanes=1)
-    long, short = device.offer("a"), device.offer("b")
+    long = device.offer("a")
+    short = device.offer("b")
     device.decode(long, MIN_RUN_TOKENS - 1)
     assert not device.preempted
     device.decode(long)
@@ -235,8 +241,10 @@ def test_long_prompts_of_one_tenant_do_not_fill_the_engines_prefill_queue() -> N
     device = Device(lanes=256)
     prompts = [{"prompt": 100_000, "tokens": (number,) * 100_000} for number in range(10)]
     heavy = [device.offer("a", **prompt) for prompt in prompts]
-    light, short = device.offer("b", **prompts[0]), device.offer("a")
-    follower, _ = device.offer("a", **prompts[0]), device.offer("a", **prompts[9])
+    light = device.offer("b", **prompts[0])
+    short = device.offer("a")
+    follower = device.offer("a", **prompts[0])
+    _ = device.offer("a", **prompts[9])
     assert device.started == [*heavy[:2], light, short, follower]
     device.decode(heavy[0])
     assert device.started[5:] == [heavy[2]]
@@ -247,7 +255,8 @@ def test_long_prompts_of_one_tenant_do_not_fill_the_engines_prefill_queue() -> N
 def test_every_answer_ends_although_preempted_ones_return_at_once(
     arrivals: list[tuple[str, int]], lanes: int, tight: bool
 ) -> None:
-    device, weights = Device(lanes, tokens=1_000 if tight else 10**9, max_requests=8), {"a": 1.0, "b": 1.0, "c": 5.0}
+    device = Device(lanes, tokens=1_000 if tight else 10**9, max_requests=8)
+    weights = {"a": 1.0, "b": 1.0, "c": 5.0}
     # The tenant, the generated tokens and the output length of each answer that is not on the worker.
     outside = [(tenant, 0, 100 * size) for tenant, size in arrivals]
     inside: dict[AssignmentId, tuple[str, int, int]] = {}

@@ -65,7 +65,9 @@ async def test_invalid_input_is_counted_and_changes_nothing(soak: bool) -> None:
 
 def message_attacks(exchange: Exchange, attacker: Tunnel, rng: random.Random) -> list[Attack]:
     """Return invalid messages on the request's own route and on a second router's tunnel."""
-    encode, offer, current = CODEC.encode, exchange.offer, exchange.offer.assignment
+    encode = CODEC.encode
+    offer = exchange.offer
+    current = exchange.offer.assignment
     wrong_epoch = rng.choice([0, EPOCH - 1, EPOCH + 1, 1 << 60])
     old_attempt = AssignmentId(current.request_id, rng.randrange(1, current.attempt))
     other = AssignmentId(f"other-{rng.randrange(1 << 30)}", 1)

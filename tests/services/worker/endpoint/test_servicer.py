@@ -57,7 +57,8 @@ async def test_a_cancelled_or_expired_call_cancels_its_generation() -> None:
             async for _ in worker.stub.Generate(generate_request(PROMPT), timeout=0.3):
                 pass
         assert expired.value.code() is grpc.StatusCode.DEADLINE_EXCEEDED
-        machine, results = worker.machine, worker.interpreter.results
+        machine = worker.machine
+        results = worker.interpreter.results
         await until(lambda: all(machine.phase(assignment) is Phase.FENCED for assignment in machine.assignments()))
         assert results["cancelled"] == sum(results.values()) > 0
         worker.engine.resume()
@@ -109,7 +110,8 @@ async def test_drain_finishes_running_requests_and_declines_new_ones() -> None:
 async def test_the_checkpointer_learns_of_prompts_and_of_a_drain_while_requests_still_run() -> None:
     async with running(paused=True) as worker, connect(worker) as router:
         checkpointer = worker.storage.checkpointer
-        checkpointer.note_prompt, checkpointer.begin_drain = Mock(), Mock()
+        checkpointer.note_prompt = Mock()
+        checkpointer.begin_drain = Mock()
         await router.offer(PROMPT)
         for continuation in ({"output_start": 30}, {"interrupted": True}, {"choice_index": 1}):
             assert (await router.offer(PROMPT, **continuation)).reply.accepted

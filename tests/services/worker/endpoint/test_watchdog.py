@@ -41,7 +41,8 @@ async def test_an_idle_engine_is_healthy_and_a_later_job_gets_the_whole_timeout(
 
 async def test_each_step_of_a_long_prefill_counts_also_for_the_jobs_behind_it() -> None:
     async with running(paused=True, lanes=1, max_num_batched_tokens=16) as worker, connect(worker) as router:
-        first, _ = await router.offer(PROMPT), await router.offer(PROMPT[::-1])
+        first = await router.offer(PROMPT)
+        _ = await router.offer(PROMPT[::-1])
         for step in range(20):
             assert worker.watchdog.check(2 * step * TIMEOUT_S) is None
             assert worker.watchdog.check((2 * step + 0.9) * TIMEOUT_S) is None
@@ -136,7 +137,8 @@ class Streams:
         for _ in range(seconds):
             self.watchdog.observe([*(TokensGenerated(job(name), (7,)) for name in flowing), *events])
             self._now_s += 1
-            if hang := self.watchdog.check(self._now_s):
+            hang = self.watchdog.check(self._now_s)
+            if hang:
                 return hang
         return None
 

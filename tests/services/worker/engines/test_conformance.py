@@ -153,7 +153,8 @@ async def test_a_job_waits_at_the_end_of_its_reservation_and_continues_when_that
 async def test_a_refused_growth_changes_nothing_and_the_waiting_job_can_be_cancelled(driver: Driver) -> None:
     run = driver.submit(driver.reserve(prompt(40), 1_000, output_tokens=2))
     await until(lambda: len(run.tokens) == 2)
-    others, before = driver.fill_cache(), driver.engine.stats().pages
+    others = driver.fill_cache()
+    before = driver.engine.stats().pages
     with pytest.raises(AdmissionError) as refused:
         driver.engine.grow(run.assignment, 1_000)
     assert (refused.value.reason, driver.engine.stats().pages) == (DeclineReason.INSUFFICIENT_PAGES, before)
@@ -190,7 +191,8 @@ async def test_logprobs_have_the_requested_alternatives(driver: Driver, alternat
 
 
 async def test_prompt_logprobs_bypass_cached_running_and_stored_prefixes(driver: Driver) -> None:
-    tokens, sampling = prompt(300), Sampling(prompt_logprobs=1)
+    tokens = prompt(300)
+    sampling = Sampling(prompt_logprobs=1)
     runs = [driver.submit(driver.reserve(tokens, sampling=sampling)) for _ in range(2)]
     for run in runs:
         await driver.finish(run)
@@ -268,13 +270,15 @@ async def test_a_purge_forgets_the_cached_prefixes_and_checkpoints_of_one_tenant
 
 
 async def test_requests_that_a_purge_finds_finish_but_share_and_leave_nothing(driver: Driver) -> None:
-    engine, tokens = driver.engine, prompt(300)
+    engine = driver.engine
+    tokens = prompt(300)
     expected = await driver.generate(tokens)
     running = driver.submit(driver.reserve(tokens, 500))
     await until(lambda: running.tokens)
     waiting = driver.reserve(tokens)
     leader, follower = (driver.submit(driver.reserve(prompt(270, seed=1))) for _ in range(2))
-    runs, announced = [waiting, leader, follower, running], [event.range for event in running.events_of(RangeCompleted)]
+    runs = [waiting, leader, follower, running]
+    announced = [event.range for event in running.events_of(RangeCompleted)]
 
     assert set(engine.purge(owner(SALT))) == {run.assignment for run in runs}
     assert not engine.inflight_prefixes()
@@ -292,9 +296,11 @@ async def test_requests_that_a_purge_finds_finish_but_share_and_leave_nothing(dr
 
 
 async def test_a_prefix_whose_restore_a_purge_overtakes_serves_only_its_own_request(driver: Driver) -> None:
-    engine, tokens = driver.engine, prompt(300)
+    engine = driver.engine
+    tokens = prompt(300)
     original = await driver.generate(tokens)
-    objects, chain = await driver.checkpoint(original), stored_chain(driver.info.model, tokens[:256])
+    objects = await driver.checkpoint(original)
+    chain = stored_chain(driver.info.model, tokens[:256])
     engine.purge(owner(SALT))
     restoring = driver.reserve(tokens, chain=chain)
     await driver.load(restoring, engine.plan_load(restoring.assignment, chain), objects)
@@ -385,7 +391,8 @@ async def test_captured_chunks_replace_prefill_on_another_engine(
     original = await driver.generate(tokens, 8)
     objects |= await driver.checkpoint(original)
 
-    other, chain = await new_driver(), stored_chain(driver.info.model, tokens)
+    other = await new_driver()
+    chain = stored_chain(driver.info.model, tokens)
     run = other.reserve(tokens, 8, chain=chain)
     assert run.reservation == Reservation(0, chain)
     await other.load(run, other.engine.plan_load(run.assignment, chain)[:available_chunks], objects)
@@ -411,7 +418,8 @@ async def test_concurrent_captures_of_one_running_sequence_match_serial_ones(dri
 
 async def test_a_capture_overwrites_whatever_its_memory_held(driver: Driver) -> None:
     chunk, *_ = (await driver.generate(prompt(300))).ranges
-    expected, allocate = await driver.capture(chunk), driver.allocate
+    expected = await driver.capture(chunk)
+    allocate = driver.allocate
 
     def allocate_used(size: int) -> memoryview:
         (memory := allocate(size))[:] = b"\xa5" * size
@@ -422,7 +430,9 @@ async def test_a_capture_overwrites_whatever_its_memory_held(driver: Driver) -> 
 
 
 async def test_overlapped_loads_restore_several_requests(driver: Driver, new_driver) -> None:
-    prompts, expected, objects = [prompt(900), prompt(600, seed=1)], [], {}
+    prompts = [prompt(900), prompt(600, seed=1)]
+    expected = []
+    objects = {}
     for tokens in prompts:
         original = await driver.generate(tokens, 8)
         objects |= await driver.checkpoint(original)
@@ -451,7 +461,8 @@ async def test_chunks_that_were_not_loaded_do_not_count(driver: Driver) -> None:
 
 
 async def test_a_dropped_chain_can_be_backfilled(driver: Driver) -> None:
-    engine, run = driver.engine, await driver.generate(prompt(300))
+    engine = driver.engine
+    run = await driver.generate(prompt(300))
     for chunk in run.ranges:
         engine.settle_checkpoint(chunk, durable=False)
     assert not engine.backfill(run.ranges[-1], {chunk.hash for chunk in run.ranges})

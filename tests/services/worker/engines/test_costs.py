@@ -25,7 +25,8 @@ def costs() -> StepCosts:
 def test_prefill_plus_one_decode_step_predicts_the_first_token(
     costs: StepCosts, measured: list[int], predicted: list[int], tolerance: float
 ) -> None:
-    step_ms, token_ms = 8.0, 0.1
+    step_ms = 8.0
+    token_ms = 0.1
     costs.record(step_ms, decodes=1)
     for length in measured * 20:
         for start in range(0, length, STEP_TOKENS):
@@ -46,7 +47,8 @@ def test_a_prompt_is_not_charged_for_the_decode_beside_it(costs: StepCosts) -> N
 def test_small_steps_move_the_estimate_less_than_large_ones(costs: StepCosts) -> None:
     for _ in range(8):
         costs.record(0.1 * 256, prefill_tokens=256, context=256)
-    small, large = costs.copy(), costs.copy()
+    small = costs.copy()
+    large = costs.copy()
     small.record(0.5 * 8, prefill_tokens=8, context=256)
     large.record(0.5 * 256, prefill_tokens=256, context=256)
     assert small.prefill[256].ms < 0.105 < 0.15 < large.prefill[256].ms

@@ -67,7 +67,8 @@ def assert_exact(reference: ReferenceModel):
             sampling = asdict(request.sampling) | {"logit_bias": dict(request.sampling.logit_bias)}
             if request.sampling.grammar:
                 sampling["token_ranges"] = TOKEN_RANGES
-            prompt, output = turn.tokens[: request.output_start], turn.tokens[request.output_start :]
+            prompt = turn.tokens[: request.output_start]
+            output = turn.tokens[request.output_start :]
             assert len(turn.logprobs) == (len(output) if request.sampling.logprobs else 0)
             comparison = await reference.compare(Generation(f"turn {number}", prompt, output, sampling, turn.logprobs))
             assert not comparison.errors

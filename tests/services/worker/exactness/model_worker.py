@@ -132,7 +132,8 @@ class ModelWorker(Worker):
         defaults = {"tenant_salt": secrets.token_hex(32), "deadline_ms": 3_600_000}
         request = GenerationRequest(secrets.token_hex(8), "model", tuple(prompt), len(prompt), max_new_tokens)
         turn = Turn(AssignmentId(request.request_id, 1), replace(request, **defaults | fields))
-        epoch, fingerprint = self.machine.epoch, self.engine.describe().model.fingerprint
+        epoch = self.machine.epoch
+        fingerprint = self.engine.describe().model.fingerprint
         candidate = Candidate("w", epoch, fingerprint, Tier.OBJECT if chain else Tier.NONE, queue_ms=float("inf"))
         self.interpreter.offer(Offer(turn.assignment, epoch, turn.request, fingerprint, candidate, chain), 1, turn)
         return turn
@@ -143,7 +144,8 @@ class ModelWorker(Worker):
 
     async def lookup(self, turn: Turn) -> tuple[ChunkEntry, ...]:
         """Return a turn's stored chunks."""
-        fingerprint, salt = self.engine.describe().model.fingerprint, turn.request.tenant_salt
+        fingerprint = self.engine.describe().model.fingerprint
+        salt = turn.request.tenant_salt
         request = chunks_pb2.LookupRequest(fingerprint=fingerprint, tenant_salt=salt, tokens=turn.tokens[:-1])
         response = await self.catalog.Lookup(request, timeout=TIMEOUT_S)
         entries = [*response.entries, *([response.tail] if response.HasField("tail") else [])]
@@ -154,7 +156,8 @@ class ModelWorker(Worker):
         unit = max(self.engine.describe().layout.chunking.tail_tokens, self.engine.describe().page_size)
         end = (len(turn.tokens) - 1) // unit * unit
         async for _ in poll(f"{end} tokens are stored", TIMEOUT_S):
-            if (chain := await self.lookup(turn)) and chain[-1].chunk.end >= end:
+            chain = await self.lookup(turn)
+            if chain and chain[-1].chunk.end >= end:
                 break
         return chain
 
@@ -219,8 +222,10 @@ async def serve(
     """
     async with AsyncExitStack() as stack:
         channel = await stack.enter_async_context(open_channel(settings.catalog, Transport()))
-        storage, registration = NullStorage(engine), FakeRegistration()
-        worker_id, description = f"w-{secrets.token_hex(4)}", engine.describe()
+        storage = NullStorage(engine)
+        registration = FakeRegistration()
+        worker_id = f"w-{secrets.token_hex(4)}"
+        description = engine.describe()
         if stores:
             registration = Registration(channel, settings.catalog, worker_id)
             storage = await open_storage(
@@ -236,7 +241,8 @@ async def serve(
             if not measure_costs:
                 fix_tier_order(storage)
         worker = await stack.enter_async_context(worker_class(settings, engine, storage, registration))
-        worker.worker_id, worker.catalog = worker_id, catalog_pb2_grpc.CatalogStub(channel)
+        worker.worker_id = worker_id
+        worker.catalog = catalog_pb2_grpc.CatalogStub(channel)
         server = GrpcServer("127.0.0.1:0", Transport())
         server.add(worker.servicer, worker_pb2_grpc.add_WorkerServicer_to_server, SERVICE)
         await server.start()

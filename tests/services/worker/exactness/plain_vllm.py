@@ -15,7 +15,8 @@ if __name__ == "__main__":
     task = json.loads(file.read_text())
     llm = LLM(**task["options"], enable_prefix_caching=False, skip_tokenizer_init=True, enforce_eager=True)
     greedy = SamplingParams(temperature=0, max_tokens=task["new_tokens"], ignore_eos=True, logprobs=0)
-    history, answers = [], []
+    history = []
+    answers = []
     for message in task["messages"]:
         output = llm.generate({"prompt_token_ids": history + message}, greedy, use_tqdm=False)[0].outputs[0]
         history += [*message, *output.token_ids]

@@ -67,10 +67,12 @@ async def test_a_follow_up_reuses_the_whole_previous_turn(folder, prompts, text,
 
 
 async def test_an_edited_prompt_reuses_its_unchanged_pages(folder, prompts, text, assert_exact) -> None:
-    turns, rng = [], random.Random(1)
+    turns = []
+    rng = random.Random(1)
     async with run_worker(folder) as worker:
         for prompt in prompts[:40]:
-            first, kept = await worker.submit(prompt, 2), rng.randrange(256, len(prompt))
+            first = await worker.submit(prompt, 2)
+            kept = rng.randrange(256, len(prompt))
             edited = [*prompt[:kept], prompt[kept] ^ 1, *text.continuation(24)]
             turns.append(await worker.submit(edited, 32, tenant_salt=first.request.tenant_salt))
             assert turns[-1].usage.cached_tokens == kept // 16 * 16
@@ -130,7 +132,9 @@ async def test_one_lane_and_four_lanes_agree_on_tokens_and_pages(folder, prompts
 
         async def run_on_both(requests: list[tuple[int, list[int]]], sampling: Sampling) -> list[Turn]:
             """Run (tenant number, prompt) pairs concurrently on each worker."""
-            outputs, states, prefixes = [], [], []
+            outputs = []
+            states = []
+            prefixes = []
             for worker in (serial, batched):
                 submit = partial(worker.submit, max_new_tokens=24, sampling=sampling)
                 turns = await asyncio.gather(*(submit(prompt, tenant_salt=f"{n:064x}") for n, prompt in requests))

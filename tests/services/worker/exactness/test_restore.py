@@ -27,7 +27,8 @@ def restore(text, assert_exact):
     async def run(
         worker: ModelWorker, first: Turn, chain: tuple[ChunkEntry, ...], tier: Tier, tokens: int = 32
     ) -> Turn:
-        turn, end = await worker.follow_up(first, text.continuation(24), tokens, chain=chain), chain[-1].chunk.end
+        turn = await worker.follow_up(first, text.continuation(24), tokens, chain=chain)
+        end = chain[-1].chunk.end
         assert [part.tier for part in turn.usage.restored_by_tier] == [tier]
         assert (turn.usage.restored_tokens, turn.usage.computed_tokens) == (end, len(turn.request.tokens) - end)
         await assert_exact([turn])

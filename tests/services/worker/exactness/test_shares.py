@@ -70,7 +70,8 @@ async def test_another_tenant_starts_soon_and_the_paused_answer_is_unchanged(wor
     room = (pages.free + pages.evictable) * worker.engine.describe().page_size
     light = worker.submit(tokens(8 if full == "lanes" else room + 8, seed=99), 4, tenant="light")
     assert hasattr(light, "reply") == (full == "lanes"), "an offer that needs pages is answered once they are free"
-    offered_at, started_at = len(running[0].output), []
+    offered_at = len(running[0].output)
+    started_at = []
     light.on_tokens = lambda: started_at.append(len(running[0].output))
     await until(lambda: started_at)
     await light

@@ -34,7 +34,8 @@ async def cancel_in_phase(worker: ModelWorker, turn: Turn, phase: Phase, delay_s
 
 @pytest.mark.parametrize("phase", [Phase.RESTORING, Phase.WAITING, Phase.PREFILLING, Phase.DECODING])
 async def test_cancelling_at_random_moments(phase: Phase, tiny_folder, stores, tmp_path, soak: bool) -> None:
-    text, rng = PromptGenerator(tiny_folder, seed=36), random.Random(36)
+    text = PromptGenerator(tiny_folder, seed=36)
+    rng = random.Random(36)
     message = text.continuation(200)
     async with run_worker(tiny_folder, stores, chunk_dir=tmp_path, lanes=2, max_num_batched_tokens=64) as worker:
         first_turns = [await worker.submit(text.prompt(800), 4) for _ in range(4)]
@@ -57,13 +58,15 @@ class MixedTraffic:
 
     def __init__(self, text: PromptGenerator) -> None:
         self.counts: Counter[str] = Counter()
-        self._text, self._rng = text, random.Random(40)
+        self._text = text
+        self._rng = random.Random(40)
         self._recent: deque[Turn] = deque(maxlen=48)
         self._repeated = [tuple(text.prompt(self._rng.randint(20, 300))) for _ in range(4)]
         self._answers: dict[tuple[int, ...], list[int]] = {}
 
     async def run_client(self, worker: ModelWorker) -> None:
-        rng, text = self._rng, self._text
+        rng = self._rng
+        text = self._text
         for _ in range(4):
             kind = rng.random()
             if kind < 0.1:
@@ -97,7 +100,8 @@ class MixedTraffic:
 
 async def test_mixed_traffic_with_restarts(tiny_folder, stores, tmp_path, monkeypatch, soak: bool) -> None:
     monkeypatch.setattr("segue_worker.engines.native.factory._TYPICAL_SEQUENCE_TOKENS", 512)
-    traffic, memory = MixedTraffic(PromptGenerator(tiny_folder, seed=40)), []
+    traffic = MixedTraffic(PromptGenerator(tiny_folder, seed=40))
+    memory = []
     goal = Counter(dict.fromkeys(("forks", "cancels", "restores", "evictions", "restarts"), 500 if soak else 2))
     goal["requests"] = 20_000 if soak else 100
     settings = {"chunk_dir": tmp_path, "chunk_dir_cap": "256MiB"}

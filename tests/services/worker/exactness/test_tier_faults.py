@@ -47,7 +47,9 @@ class Conversations:
     """Stores first turns, and continues them once a test has injected its fault."""
 
     def __init__(self, text, assert_exact, count: int) -> None:
-        self._text, self._assert_exact, self._count = text, assert_exact, count
+        self._text = text
+        self._assert_exact = assert_exact
+        self._count = count
         self.chains: dict[Turn, tuple[ChunkEntry, ...]] = {}
 
     async def store_and_evict(self, worker: ModelWorker) -> None:
@@ -106,7 +108,8 @@ async def test_a_corrupt_object_store_falls_back_to_prefill(kind, folder, stores
 
 def forge_collision(bucket: RawBucket, entry: ChunkEntry) -> ChunkEntry:
     """Store valid objects that have the chunk's hash but other tokens, and return an entry that points to them."""
-    receipts, length = [], entry.chunk.end - entry.chunk.start
+    receipts = []
+    length = entry.chunk.end - entry.chunk.start
     for receipt in entry.chunk.receipts:
         view = objects.view_object(bucket.read(receipt.key))
         zeros = dict.fromkeys(view.group.layers, bytes(length * view.group.tensor_bytes_per_token))

@@ -27,7 +27,9 @@ from tests.support.random_models import answer_in_transformers, write_random_mod
 pytestmark = [pytest.mark.vllm, pytest.mark.slow]
 
 HYBRID = CASES["gated-delta"]
-CHUNK_TOKENS, NEW_TOKENS, TURNS = HYBRID.chunk_tokens, 12, 4
+CHUNK_TOKENS = HYBRID.chunk_tokens
+NEW_TOKENS = 12
+TURNS = 4
 SALT = "5a" * 32
 OPTIONS = {"tenant_salt": SALT, "sampling": GREEDY}
 
@@ -42,7 +44,8 @@ async def catalog(etcd_server, s3_server) -> AsyncIterator[RunningCatalog]:
 
 async def stored_objects(catalog: RunningCatalog) -> tuple[dict[int, chunks_pb2.Receipt], ...]:
     """Return the recurrent states and the attention KV in the bucket, each by the number of chunks up to its end."""
-    states, attention = {}, {}
+    states = {}
+    attention = {}
     for listed in (await catalog.chunks()).values():
         for receipt in listed.chunk.receipts:
             kind = states if receipt.group.startswith("state-") else attention
@@ -60,7 +63,8 @@ async def converse(worker: VllmWorker, catalog: RunningCatalog, text: PromptGene
     """Store a conversation in which each prompt and each answer completes one chunk, and so leaves a state."""
     turns: list[Turn] = []
     for number in range(1, TURNS + 1):
-        history, length = turns[-1].tokens if turns else [], 2 * number * CHUNK_TOKENS - 9
+        history = turns[-1].tokens if turns else []
+        length = 2 * number * CHUNK_TOKENS - 9
         message = text.continuation(length - len(history)) if turns else text.prompt(length)
         turns.append(await worker.submit(history + message, NEW_TOKENS, **OPTIONS))
         await worker.wait_until_stored(turns[-1])
@@ -93,7 +97,8 @@ async def test_a_conversation_continues_and_branches_exactly_after_its_supersede
 
     async with run_vllm_worker(settings) as fresh:
         # Each message is short, so that its answer depends on the state before it.
-        prompt, chain = last.tokens + text.continuation(2), await fresh.lookup(last)
+        prompt = last.tokens + text.continuation(2)
+        chain = await fresh.lookup(last)
         turn = await fresh.restore(prompt, NEW_TOKENS, chain, Tier.OBJECT, 2 * TURNS * CHUNK_TOKENS, **OPTIONS)
         assert_exact(turn, await reference_answer(model, prompt))
 
@@ -109,7 +114,8 @@ async def test_a_conversation_continues_and_branches_exactly_after_its_supersede
 
         # A branch from the second turn falls back to the state that the first branch has stored again.
         await fresh.evict_all()
-        prompt, chain = second.tokens + text.continuation(2), await fresh.lookup(second)
+        prompt = second.tokens + text.continuation(2)
+        chain = await fresh.lookup(second)
         turn = await fresh.restore(prompt, NEW_TOKENS, chain, Tier.OBJECT, 2 * CHUNK_TOKENS, **OPTIONS)
         assert_exact(turn, await reference_answer(model, prompt))
     await catalog.assert_consistent()

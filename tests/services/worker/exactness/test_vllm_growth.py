@@ -66,7 +66,8 @@ async def test_a_full_cache_causes_only_pauses(config, vllm, pages, length, tmp_
     prompt_tokens = pages * engine.describe().page_size - 12
     prompts = [random.Random(seed).choices(range(6, 500), k=prompt_tokens) for seed in range(ANSWERS)]
     async with serve(VllmWorker, settings, engine, stores=False) as worker:
-        alone, together = Counter[str](), Counter[str]()
+        alone = Counter[str]()
+        together = Counter[str]()
         expected = [await answer(worker, prompt, length, alone) for prompt in prompts]
         assert (alone["PREEMPTED"], engine.stats().prefilled_tokens) == (0, ANSWERS * prompt_tokens)
 

@@ -53,7 +53,9 @@ from tests.support.random_models import (
 
 pytestmark = pytest.mark.vllm
 
-MAX_CONTEXT, CACHE_BYTES, GPU_SHARE = 1024, 128 << 20, 0.2
+MAX_CONTEXT = 1024
+CACHE_BYTES = 128 << 20
+GPU_SHARE = 0.2
 GREEDY = Sampling(logprobs=1)
 MAX_LOGPROB_ERROR = 1e-3
 
@@ -140,7 +142,8 @@ class Conversation:
 
     async def resume(self, worker: VllmWorker, first: Turn, chain: Chain, tier: Tier, end: int = 0) -> None:
         """Check that the second turn restores `end` tokens from `tier`, computes only the rest, and is exact."""
-        tokens, salt = first.tokens + self.messages[1], first.request.tenant_salt
+        tokens = first.tokens + self.messages[1]
+        salt = first.request.tenant_salt
         options = {"tenant_salt": salt, "sampling": GREEDY}
         turn = await worker.restore(tokens, len(first.output), chain, tier, end or self.stored_tokens, **options)
         assert_exact(turn, self.answers[1])
@@ -180,10 +183,12 @@ async def conversation(case: Case, model: Path, tmp_path_factory: pytest.TempPat
     """The first answer completes a chunk. It also completes a tail, if the model has only full attention."""
     text = PromptGenerator(model, seed=17)
     if STATE_WINDOW in case.groups:
-        stored_tokens, new_tokens = 2 * case.chunk_tokens, 12
+        stored_tokens = 2 * case.chunk_tokens
+        new_tokens = 12
         messages = [text.prompt(stored_tokens - 9), text.continuation(2)]
     else:
-        stored_tokens, new_tokens = 768 if any(case.groups) else 800, 38
+        stored_tokens = 768 if any(case.groups) else 800
+        new_tokens = 38
         messages = [text.prompt(765), text.continuation(20)]
     if case.build is VLLM_032_V1:
         answers = await answers_in_plain_vllm(model, messages, new_tokens, tmp_path_factory.mktemp("plain"))
@@ -206,7 +211,8 @@ async def answers_in_plain_vllm(model: Path, messages: Sequence[list[int]], leng
         "kv_cache_memory_bytes": CACHE_BYTES,
         "gpu_memory_utilization": GPU_SHARE,
     }
-    file, script = scratch / "task.json", Path(__file__).with_name("plain_vllm.py")
+    file = scratch / "task.json"
+    script = Path(__file__).with_name("plain_vllm.py")
     file.write_text(json.dumps({"options": options, "messages": messages, "new_tokens": length}))
     environment = plain_vllm_environment() | {"VLLM_ENABLE_V1_MULTIPROCESSING": "0"}
     result = await run_command([VLLM_032_V1.python, str(script), str(file)], TIMEOUT_S, env=environment)
@@ -247,7 +253,8 @@ def bucket(s3_config) -> RawBucket:
 def test_both_workers_describe_the_same_model(case, workers) -> None:
     first, second = (worker.engine for worker in workers.values())
     assert first.describe().model == second.describe().model
-    description, layout = first.process.ready.model, first.describe().layout
+    description = first.process.ready.model
+    layout = first.describe().layout
     assert {group.window: len(description.cache_groups[group.name]) for group in layout.groups} == case.groups
     assert (first.describe().model.chunk_tokens, layout.bytes_per_token) == (case.chunk_tokens, case.token_bytes)
     assert description.variant.attention.startswith(f"vllm-{case.build.version.replace('.', '_')}")
@@ -258,7 +265,8 @@ def test_both_workers_describe_the_same_model(case, workers) -> None:
 async def test_a_prefill_is_restored_in_another_process_and_zeros_are_noticed(case, model, workers) -> None:
     """The prompt ends just past a chunk, so the answer depends on the restored bytes of every layer group."""
     origin, reader = workers.values()
-    layout, end = origin.engine.describe().layout, 2 * case.chunk_tokens
+    layout = origin.engine.describe().layout
+    end = 2 * case.chunk_tokens
     assert layout.chunking.chunk_tokens == case.chunk_tokens
     prompt = PromptGenerator(model, seed=5).prompt(end + 2)
     uninterrupted = await origin.submit(prompt, 4, sampling=GREEDY)
@@ -300,7 +308,8 @@ async def test_a_corrupt_chunk_is_recomputed(workers, conversation, bucket) -> N
     origin, reader = workers.values()
     first, chain = await conversation.begin(origin)
     last = [entry.chunk for entry in chain if not entry.chunk.tail][-1]
-    key, before = last.receipts[0].key, reader.storage.counts.restore.corrupt
+    key = last.receipts[0].key
+    before = reader.storage.counts.restore.corrupt
     bucket.write(key, corrupt(bucket.read(key)))
     await conversation.resume(reader, first, chain, Tier.OBJECT, end=last.start)
     assert reader.storage.counts.restore.corrupt == before + 1
@@ -308,11 +317,14 @@ async def test_a_corrupt_chunk_is_recomputed(workers, conversation, bucket) -> N
 
 @pytest.mark.slow
 async def test_copies_that_fail_in_the_ranks_are_counted_and_leave_nothing_behind(case, model, workers) -> None:
-    worker, prompt = workers[Tier.RAM], PromptGenerator(model, seed=7).prompt(case.chunk_tokens + 2)
+    worker = workers[Tier.RAM]
+    prompt = PromptGenerator(model, seed=7).prompt(case.chunk_tokens + 2)
     first = await worker.submit(prompt, 4, sampling=GREEDY)
-    chain, counts = await worker.wait_until_stored(first), worker.storage.counts
+    chain = await worker.wait_until_stored(first)
+    counts = worker.storage.counts
     await worker.evict_all()
-    failed_restores, failed_checkpoints = counts.restore.attempts["failed"], counts.checkpoint.dropped["failed"]
+    failed_restores = counts.restore.attempts["failed"]
+    failed_checkpoints = counts.checkpoint.dropped["failed"]
     # A hybrid's chunks and states are enough failures in a row to stop the worker, which other tests share.
     with patch("segue_worker.engines.vllm.connection.MAX_FAILED_COPIES", 100):
         # The ranks refuse an offset outside the shared memory.

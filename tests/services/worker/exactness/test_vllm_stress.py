@@ -33,7 +33,8 @@ class Traffic:
     def __init__(self, worker: VllmWorker, longest_answer: int = 80) -> None:
         self.counts: Counter[str] = Counter()
         self.min_free_blocks = worker.engine.last_update.free_blocks
-        self._worker, self._rng = worker, random.Random(17)
+        self._worker = worker
+        self._rng = random.Random(17)
         self._longest_answer = longest_answer
         self._finished: deque[Turn] = deque(maxlen=40)
         self._common_prefix = self._tokens(600, 600)
@@ -66,7 +67,9 @@ class Traffic:
         await asyncio.gather(*turns, *(turn for turn in shorter if turn.reply.accepted))
 
     async def _admit(self) -> Turn:
-        kind, chain, sampling = self._rng.random(), (), Sampling(logprobs=1)
+        kind = self._rng.random()
+        chain = ()
+        sampling = Sampling(logprobs=1)
         if kind < 0.2:
             prompt = self._common_prefix + self._tokens(1, 60)
         elif kind < 0.35:
@@ -88,7 +91,8 @@ class Traffic:
             await self._worker.wait_for_host()
 
     async def _cancel(self, turn: Turn) -> None:
-        machine, skipped = self._worker.machine, PHASES[: self._rng.randrange(len(PHASES))]
+        machine = self._worker.machine
+        skipped = PHASES[: self._rng.randrange(len(PHASES))]
         await until(lambda: machine.phase(turn.assignment) not in skipped, timeout_s=TIMEOUT_S)
         for _ in range(self._rng.choice([0, 0, 1, 3])):
             await self._worker.wait_for_host()
@@ -120,9 +124,11 @@ async def test_500_mixed_requests(config, stores, tmp_path, soak: bool) -> None:
     goal.update(f"cancelled {phase.name}" for phase in PHASES if phase is not Phase.WAITING)  # Memory is full first.
     engine = await load_vllm_engine(settings)
     async with serve(VllmWorker, settings, engine, stores=True) as worker:
-        traffic, total_blocks = Traffic(worker), engine.process.ready.total_blocks
+        traffic = Traffic(worker)
+        total_blocks = engine.process.ready.total_blocks
         checkpoints = worker.storage.counts.checkpoint
-        clients, backlogs = asyncio.gather(*(traffic.run_client(goal) for _ in range(CLIENTS))), 0
+        clients = asyncio.gather(*(traffic.run_client(goal) for _ in range(CLIENTS)))
+        backlogs = 0
         while not clients.done():
             with stalled(worker.storage.tiers.store, "put"):
                 await until(lambda: checkpoints.pending >= BACKLOG_CHUNKS or clients.done(), timeout_s=TIMEOUT_S)
@@ -147,7 +153,8 @@ async def test_mixed_requests_on_a_hybrid(stores, tmp_path, soak: bool) -> None:
     goal.update(f"cancelled {phase.name}" for phase in (Phase.PREFILLING, Phase.DECODING))
     engine = await load_vllm_engine(settings)
     async with serve(VllmWorker, settings, engine, stores=True) as worker:
-        traffic, ready = Traffic(worker, longest_answer=8), engine.process.ready
+        traffic = Traffic(worker, longest_answer=8)
+        ready = engine.process.ready
         await asyncio.gather(*(traffic.run_client(goal) for _ in range(CLIENTS)))
         await traffic.fill_every_block(ready.block_size - 3, 8)
         assert traffic.min_free_blocks <= ready.total_blocks // 5, "the cache was nearly full"

@@ -18,7 +18,8 @@ from tests.support.random_models import SLIDING_WINDOW_MODEL, answer_in_transfor
 
 pytestmark = [pytest.mark.vllm, pytest.mark.slow]
 
-CHUNK, NEW_TOKENS = 256, 4
+CHUNK = 256
+NEW_TOKENS = 4
 WINDOWS = {VLLM_032_V1: 300, VLLM_036: 128}
 """The first spans two chunks, and the second is half of one."""
 
@@ -44,7 +45,8 @@ def windows_at(worker: VllmWorker, *boundaries: int) -> set[int]:
 
 
 async def stored_windows(worker: VllmWorker, turn: Turn) -> set[int]:
-    chain, groups = await worker.wait_until_stored(turn), worker.engine.describe().layout.sparse_groups
+    chain = await worker.wait_until_stored(turn)
+    groups = worker.engine.describe().layout.sparse_groups
     return {entry.chunk.end for entry in chain if entry.chunk.has_groups(groups)}
 
 

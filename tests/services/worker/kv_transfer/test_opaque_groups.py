@@ -26,7 +26,8 @@ from tests.services.worker.kv_transfer.support.harness import RAM_BYTES, TIMEOUT
 
 pytestmark = pytest.mark.slow
 
-FULL, STATE = OpaqueGroup(None, 400, 4_000), OpaqueGroup(STATE_WINDOW, 400, 30_000)
+FULL = OpaqueGroup(None, 400, 4_000)
+STATE = OpaqueGroup(STATE_WINDOW, 400, 30_000)
 TWO_CHUNKS = OpaqueGroup(800, 400, 30_000)
 HYBRID = Layout((FULL, STATE))
 SMALL_PAGES = Layout((OpaqueGroup(None, 48, 1_000),))
@@ -86,7 +87,8 @@ async def test_a_chunk_that_is_announced_again_gains_only_its_state(start, when)
     ranges = computed(worker)
     again = replace(ranges[1], with_window=True)
     if when == "captured":
-        loop, capture = asyncio.get_running_loop(), worker.engine.capture
+        loop = asyncio.get_running_loop()
+        capture = worker.engine.capture
 
         def announce_during_capture(token_range, targets):
             if token_range is ranges[1]:
@@ -153,7 +155,8 @@ async def test_a_failed_restore_goes_straight_to_the_previous_whole_window(start
     engine = Mock(plan_load=Mock(side_effect=lambda _, chunks: worker.plan(chunks, TOKENS).chunks))
     engine.finish_load = lambda _, end: end
     request = GenerationRequest("r", "m", TOKENS, len(TOKENS), 1, tenant_salt=worker.model.salt)
-    fingerprint, assignment = worker.model.fingerprint, worker.plan(entries, TOKENS).assignment
+    fingerprint = worker.model.fingerprint
+    assignment = worker.plan(entries, TOKENS).assignment
     offer = Offer(assignment, 1, request, fingerprint, Candidate("origin", 1, fingerprint, Tier.OBJECT), entries)
     done = asyncio.get_running_loop().create_future()
     manager = RestoreManager(engine, worker.storage.restorer, layout.sparse_groups, requests=lambda: 1)
@@ -164,7 +167,8 @@ async def test_a_failed_restore_goes_straight_to_the_previous_whole_window(start
 
 async def test_tails_of_whole_pages_are_restored(start):
     model = Model(SMALL_PAGES)
-    origin, reader = await start("origin", model), await start("reader", model)
+    origin = await start("origin", model)
+    reader = await start("reader", model)
     entries = await origin.save(TOKENS[:500])
     assert [(entry.chunk.end, entry.chunk.tail) for entry in entries] == [(288, False), (480, True)]
     await reader.restore(entries, tokens=TOKENS)

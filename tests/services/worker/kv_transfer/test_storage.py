@@ -26,7 +26,8 @@ from tests.support.polling import until
 @pytest.mark.parametrize("length", [256, 257, 3 * 256, 3 * 256 + 16, 5 * 256 + 255])
 async def test_another_worker_restores_from_s3_and_after_a_restart_from_its_ssd(start_worker, length):
     tokens = random_tokens(length)
-    origin, worker = await start_worker("origin"), await start_worker()
+    origin = await start_worker("origin")
+    worker = await start_worker()
     entries = await origin.save(tokens)
     assert all({receipt.group for receipt in entry.chunk.receipts} == {FULL, WINDOWED} for entry in entries)
     assert set(await worker.restore(entries, tokens=tokens)) == {Tier.OBJECT}
@@ -69,14 +70,16 @@ async def test_ram_and_the_ssd_are_filled_while_the_catalog_is_silent(start_work
 
 
 async def test_captures_and_loads_use_the_engines_host_memory_in_place(start_worker, stored):
-    engine, memory = FakeEngine(), np.zeros(1 << 29, np.uint8)
+    engine = FakeEngine()
+    memory = np.zeros(1 << 29, np.uint8)
     engine.allocate_host_memory = AsyncMock(return_value=memory.data)
     engine.capture = Mock(wraps=engine.capture)
     engine.load = AsyncMock(wraps=engine.load)
     worker = await start_worker(engine=engine, ram_bytes=RAM_BYTES)
     tokens = random_tokens(256)
     assert await worker.restore(await worker.save(tokens), "", tokens) == [Tier.RAM]
-    captured, loaded = engine.capture.call_args.args[1].values(), engine.load.call_args.args[2]
+    captured = engine.capture.call_args.args[1].values()
+    loaded = engine.load.call_args.args[2]
     assert {id(view) for view in captured} == {id(view) for view in loaded}
     assert await worker.restore(stored) == [Tier.OBJECT] * 5
     touched = [view for call in engine.load.call_args_list for view in call.args[2]]

@@ -37,7 +37,9 @@ class Source:
     """A prefix of its own that starts with `FILES`, and a worker's folder for it."""
 
     def __init__(self, server: MinioServer, cache_dir: Path) -> None:
-        self.server, self.cache_dir, self.prefix = server, cache_dir, uuid.uuid4().hex
+        self.server = server
+        self.cache_dir = cache_dir
+        self.prefix = uuid.uuid4().hex
         self.url = self.put(FILES)
 
     def put(self, files: Mapping[str, bytes]) -> str:

@@ -42,7 +42,8 @@ async def download(hub: Hub, model: str = MODEL) -> Path:
 
 async def test_revision_is_downloaded_even_if_another_is_cached(hub: Hub) -> None:
     hub.old_files = NEEDED | {"two.safetensors": shard("old")}
-    latest, old = await download(hub), await download(hub, f"{MODEL}@{OLD_COMMIT}")
+    latest = await download(hub)
+    old = await download(hub, f"{MODEL}@{OLD_COMMIT}")
     assert [(folder / "two.safetensors").read_bytes() for folder in (latest, old)] == [shard("b"), shard("old")]
 
 

@@ -122,7 +122,8 @@ def _build_slowly(
 @pytest.mark.timeout(600)
 def test_a_killed_build_is_never_used_and_a_second_one_waits(tmp_path: Path) -> None:
     context = multiprocessing.get_context("spawn")
-    started, proceed = context.Event(), context.Event()
+    started = context.Event()
+    proceed = context.Event()
     victim = context.Process(target=_build_slowly, args=(tmp_path, started, proceed))
     victim.start()
     assert started.wait(240)

@@ -99,7 +99,8 @@ class FakeEngine:
         request = AllocationRequest(namespace, TokenIds(prompt), max_new_tokens, **options)
         allocation = self.pool.reserve(assignment, request, self.now_s)
         assert allocation.cached_tokens < len(prompt)
-        pages, max_end = self.pool.job_pages(assignment), len(prompt) + max_new_tokens - 1
+        pages = self.pool.job_pages(assignment)
+        max_end = len(prompt) + max_new_tokens - 1
         job = Job(
             assignment, namespace, list(prompt), pages, max_end, allocation.cached_tokens, allocation.chunks_to_restore
         )
@@ -123,13 +124,16 @@ class FakeEngine:
     def restore(self, job: Job, chunks: Sequence[ChunkEntry]) -> None:
         for chunk in self.pool.plan_restore(job.assignment, chunks):
             self.load(job, chunk)
-        job.end, job.chunks_to_restore = self.pool.finish_restore(job.assignment, chunks[-1].chunk.end), ()
+        job.end = self.pool.finish_restore(job.assignment, chunks[-1].chunk.end)
+        job.chunks_to_restore = ()
         assert job.end == chunks[-1].chunk.end
 
     def begin(self, job: Job) -> None:
         start = job.pages.begin()
         assert start.start >= job.end
-        job.end, job.started, job.chunks_to_restore = start.start, True, ()
+        job.end = start.start
+        job.started = True
+        job.chunks_to_restore = ()
         for copy in start.copies:
             self._write(copy.group, [copy.target], 0, self.read(copy.group, [copy.source], 0, copy.slots))
 
@@ -139,10 +143,12 @@ class FakeEngine:
             self.begin(job)
         if job.end == job.max_end:
             return
-        start, end = job.end, min(job.end + max_tokens, len(job.tokens))
+        start = job.end
+        end = min(job.end + max_tokens, len(job.tokens))
         job.pages.prepare(end)
         for group in self.pool.groups:
-            table, first = job.pages.tables[group.name], max(0, start - group.window + 1) if group.window else 0
+            table = job.pages.tables[group.name]
+            first = max(0, start - group.window + 1) if group.window else 0
             assert self.read(group.name, table, first, start) == job.expected_kv(first, start), "corrupt KV cache"
             self._write(group.name, table, start, job.expected_kv(start, end))
         job.pages.computed(end)

@@ -36,6 +36,7 @@ def admission_calls(history_tokens: int, dropped_tokens: int) -> int:
 
 @pytest.mark.parametrize("dropped_tokens", [0, 320], ids=["continued", "rewritten"])
 def test_admission_makes_no_call_for_each_page_of_the_old_prefix(dropped_tokens: int) -> None:
-    short, long = 4_096, 12_288
+    short = 4_096
+    long = 12_288
     extra_calls = admission_calls(long, dropped_tokens) - admission_calls(short, dropped_tokens)
     assert 0 < extra_calls < (long - short) // PAGE_TOKENS

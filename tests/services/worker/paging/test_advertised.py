@@ -23,7 +23,8 @@ def test_changes_are_differences_while_the_log_reaches_back_and_snapshots_otherw
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(advertised, "_LOG_LENGTH", 2)
-    prefixes, second = AdvertisedPrefixes(256), (Resident("b", 528, Tier.GPU, "model"),)
+    prefixes = AdvertisedPrefixes(256)
+    second = (Resident("b", 528, Tier.GPU, "model"),)
     prefixes.add("a", 256, "model")
     prefixes.add("b", 528, "model")
     prefixes.add("b", 528, "model")

@@ -51,10 +51,12 @@ def prompts(requests: Sequence[TraceRequest]) -> Iterator[TokenIds]:
 
 def run(requests: Sequence[TraceRequest], pages: int) -> Iterator[Step]:
     """Run requests one by one on a page pool. No answer comes back unchanged, which is the harder case."""
-    pool, fleet = PagePool([GroupSpec("full", 0, pages)], PageSizes()), observe(Fleet(), heartbeat("w"))
+    pool = PagePool([GroupSpec("full", 0, pages)], PageSizes())
+    fleet = observe(Fleet(), heartbeat("w"))
     version = 0
     for number, (traced, tokens) in enumerate(zip(requests, prompts(requests), strict=True)):
-        request, assignment = replace(make_request(1), tokens=tokens), AssignmentId(str(number), 1)
+        request = replace(make_request(1), tokens=tokens)
+        assignment = AssignmentId(str(number), 1)
         matched = PrefixMatch(request, make_variant(MODEL, request), fleet).gpu_tokens("w")
         pool.reserve(assignment, AllocationRequest(NAMESPACE, tokens, traced.output_tokens + 1), number)
         cached = pool.begin(assignment).start
@@ -63,7 +65,8 @@ def run(requests: Sequence[TraceRequest], pages: int) -> Iterator[Step]:
         for token_range in (*ranges, *pool.release(assignment, number)):
             pool.settle_checkpoint(token_range, durable=True)
         update = pool.changes_since(version)
-        version, gone = update.version, tuple(Gone(digest, Tier.GPU) for digest in update.removed)
+        version = update.version
+        gone = tuple(Gone(digest, Tier.GPU) for digest in update.removed)
         fleet.index.apply(heartbeat("w", resident=update.added, gone=gone), 0.0, update.snapshot)
         yield Step(matched, cached, len(update.added) + len(gone), fleet.index.count("w"))
 
@@ -71,7 +74,8 @@ def run(requests: Sequence[TraceRequest], pages: int) -> Iterator[Step]:
 @pytest.mark.parametrize("shape", [CHAT, AGENT], ids=["chat", "agent"])
 def test_the_router_misses_under_a_page_per_request(shape: Shape) -> None:
     small = replace(shape, clients=4, shared_tokens=512, opening_tokens=LogNormal(3_000, 0.3), max_input_tokens=8_000)
-    requests, pages = generate_trace(small, 60), 2_048
+    requests = generate_trace(small, 60)
+    pages = 2_048
     steps = list(run(requests, pages))
     assert sum(step.cached for step in steps) > 0.5 * sum(request.input_tokens for request in requests)
     assert all(0 <= step.cached - step.matched < 256 for step in steps)

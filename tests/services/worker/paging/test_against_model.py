@@ -93,14 +93,16 @@ class ModelPool:
             self.sequences.remove(sequence)
             return
         end = len(sequence.tokens)
-        sequence.running, sequence.last_used_s = False, now_s
+        sequence.running = False
+        sequence.last_used_s = now_s
         del sequence.pages[math.ceil(end / PAGE) :]
         sequence.turn_ends |= {position for position in (end, end // 16 * 16) if position % 256}
         sequence.turn_ends = set(sorted(sequence.turn_ends)[-16:])
 
 
 def random_prompt(rng: random.Random) -> list[int]:
-    length, variant = rng.choice([rng.randint(1, 700), 255, 256, 257, 272, 512, 513]), rng.randrange(3)
+    length = rng.choice([rng.randint(1, 700), 255, 256, 257, 272, 512, 513])
+    variant = rng.randrange(3)
     return ([1] * 300 + [2 + variant] * 120 + [9 + variant, 10 + variant] * 150)[:length]
 
 
@@ -109,12 +111,14 @@ def random_prompt(rng: random.Random) -> list[int]:
 def test_the_pool_agrees_with_the_model(seed: int) -> None:
     rng = random.Random(seed)
     total_pages = rng.choice([50, 90, 160])
-    engine, model = FakeEngine(pages=total_pages), ModelPool(total_pages)
+    engine = FakeEngine(pages=total_pages)
+    model = ModelPool(total_pages)
     sequences: dict[Job, ModelSequence] = {}
     admitted = cache_hits = 0
     for _ in range(220):
         if not sequences or rng.random() < 0.45:
-            namespace, prompt = rng.choice([TENANT, OTHER_TENANT]), random_prompt(rng)
+            namespace = rng.choice([TENANT, OTHER_TENANT])
+            prompt = random_prompt(rng)
             if sequences and rng.random() < 0.2:
                 prompt = [*rng.choice(engine.jobs).tokens, 77]
             max_new_tokens = rng.choice([1, 20, 200])
@@ -132,7 +136,9 @@ def test_the_pool_agrees_with_the_model(seed: int) -> None:
         elif rng.random() < 0.6:
             job, sequence = rng.choice(list(sequences.items()))
             engine.run_until(job, min(job.end + rng.randint(1, 300), job.max_end))
-            sequence.tokens, sequence.copy_source, sequence.has_computed = job.tokens[: job.end], None, True
+            sequence.tokens = job.tokens[: job.end]
+            sequence.copy_source = None
+            sequence.has_computed = True
         else:
             job = rng.choice(engine.jobs)
             engine.release(job)

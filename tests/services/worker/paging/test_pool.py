@@ -39,7 +39,8 @@ def test_a_full_pool_evicts_the_sequence_that_was_idle_longest() -> None:
 def test_pending_checkpoints_protect_only_the_pages_that_are_being_copied() -> None:
     engine = FakeEngine(pages=32)
     engine.generate(ids(400), settle=False)
-    pool, ranges = engine.pool, engine.checkpoints
+    pool = engine.pool
+    ranges = engine.checkpoints
     assert [(part.start, part.end, part.tail) for part in ranges] == [(0, 256, False), (256, 400, True)]
     chunk, tail = map(pool.begin_capture, ranges)
     with pytest.raises(InsufficientPagesError, match="16 needed, 7 free"):
@@ -99,7 +100,8 @@ def test_a_chain_with_gaps_or_other_tokens_is_not_restored() -> None:
 
 def test_restored_chunks_are_not_checkpointed_after_a_switch_to_a_longer_prefix() -> None:
     engine = FakeEngine()
-    leader, follower = engine.reserve(ids(1_000)), engine.reserve(ids(1_000), chain=stored_chain(ids(512)))
+    leader = engine.reserve(ids(1_000))
+    follower = engine.reserve(ids(1_000), chain=stored_chain(ids(512)))
     engine.begin(leader)
     engine.restore(follower, follower.chunks_to_restore)
     leader.pages.prepare(800)
@@ -114,7 +116,9 @@ def test_restored_chunks_are_not_checkpointed_after_a_switch_to_a_longer_prefix(
 
 def test_a_shared_prefix_is_reported_once_and_only_later_requests_wait_for_it() -> None:
     engine = FakeEngine()
-    pool, leader, follower = engine.pool, engine.reserve((*ids(1_000), 1)), engine.reserve((*ids(1_000), 2))
+    pool = engine.pool
+    leader = engine.reserve((*ids(1_000), 1))
+    follower = engine.reserve((*ids(1_000), 2))
     engine.run_until(leader, 600)
     assert [(prefix.end, prefix.remaining) for prefix in pool.inflight_prefixes()] == [(768, 168)]
     assert pool.pending_prefix(follower.assignment).leader == leader.assignment
@@ -132,7 +136,8 @@ def test_common_chunks_counts_the_shared_hashes(shared: int, left: int, right: i
 
 def test_calls_out_of_order_are_rejected() -> None:
     engine = FakeEngine((0, 300))
-    pool, job = engine.pool, engine.reserve(ids(600))
+    pool = engine.pool
+    job = engine.reserve(ids(600))
     engine.run_until(job, 600)
     with pytest.raises(PageStateError, match="already has a reservation"):
         pool.reserve(job.assignment, AllocationRequest(TENANT, TokenIds([0]), 1), 0.0)

@@ -67,7 +67,8 @@ def test_at_most_one_page_of_a_resident_prefix_is_recomputed(
     shared = min(shared, prompt + answer - 1)  # The last sampled token has no KV cache.
     second = ids(shared) + ids(suffix, 5_000)
     whole_pages = min(shared, len(second) - 1) // page * page
-    choice, cached = worker.routed(second), worker.generate(second)
+    choice = worker.routed(second)
+    cached = worker.generate(second)
     assert shared - page <= whole_pages <= cached <= shared
     assert max(whole_pages // 2, whole_pages // 256 * 256) <= choice.cached_tokens <= cached
     if whole_pages:
@@ -113,7 +114,8 @@ def test_only_recently_used_pages_are_advertised_but_all_are_reused(monkeypatch:
 
 
 def test_a_shared_template_page_does_not_skip_the_catalog_lookup() -> None:
-    worker, request = Worker(), make_request(208)
+    worker = Worker()
+    request = make_request(208)
     worker.generate(ids(20) + ids(100, 5_000))
     assert not device_prefix(request, make_variant(MODEL, request), worker.fleet(), 0.0)
     worker.generate(request.tokens)
@@ -124,7 +126,8 @@ def test_a_shared_template_page_does_not_skip_the_catalog_lookup() -> None:
 @pytest.mark.parametrize("answer_tokens", [40, 300, 500])
 @pytest.mark.parametrize("window", [128, 1_024])
 def test_a_rewritten_answer_continues_from_the_window_at_its_prompts_end(window: int, answer_tokens: int) -> None:
-    engine, prompt = FakeEngine(windows=(0, window), pages=2_000), ids(4_080)
+    engine = FakeEngine(windows=(0, window), pages=2_000)
+    prompt = ids(4_080)
     for step in range(1, 4):
         cached = engine.generate(history := prompt + ids(688, 10_000 * step), ids(answer_tokens, 90_000))
         assert cached == (len(prompt) if step > 1 else 0)

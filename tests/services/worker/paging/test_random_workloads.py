@@ -44,7 +44,8 @@ class Workload:
 
     def run(self, num_actions: int) -> None:
         for _ in range(num_actions):
-            jobs, checkpoints = self.engine.jobs, self.engine.checkpoints
+            jobs = self.engine.jobs
+            checkpoints = self.engine.checkpoints
             actions = [  # Each entry is an action, its weight and its precondition.
                 (self.new_request, 4 if self._long_prompts else 8, True),
                 (self.restore, 4, self._restorable()),
@@ -94,7 +95,8 @@ class Workload:
     def new_request(self) -> None:
         rng = self.rng
         if self.engine.jobs and rng.random() < 0.4:
-            prompt, namespace = [*self.engine.jobs[-1].tokens, 5, 6], self.engine.jobs[-1].namespace
+            prompt = [*self.engine.jobs[-1].tokens, 5, 6]
+            namespace = self.engine.jobs[-1].namespace
         else:
             short = rng.choice([rng.randint(1, 700), 255, 256, 257, 272, 300, 301, 512, 513, 528, 1_100])
             prompt = document(rng.randrange(4), rng.randint(700, 1_700) if self._long_prompts else short)
@@ -103,7 +105,8 @@ class Workload:
         self.try_reserve(prompt, rng.choice([1, 40, 300]), namespace, chain)
 
     def step(self) -> Job:
-        job, max_tokens = self.rng.choice(self.engine.jobs), self.rng.choice([1, 17, STEP_TOKENS])
+        job = self.rng.choice(self.engine.jobs)
+        max_tokens = self.rng.choice([1, 17, STEP_TOKENS])
         for _ in range(self.rng.choice([1, 4, 16])):
             self.engine.step(job, max_tokens)
         return job
@@ -133,7 +136,8 @@ class Workload:
         namespace = self.rng.choice(self.engine.jobs).namespace
         running = {job.assignment for job in self.engine.jobs if job.namespace == namespace}
         assert set(self.pool.purge(namespace.owner)) == running
-        if job := self.try_reserve(document(0, 600), 1, namespace):
+        job = self.try_reserve(document(0, 600), 1, namespace)
+        if job:
             assert job.end == 0
 
     # --- Restores ---
@@ -143,7 +147,8 @@ class Workload:
 
     def restore(self, max_chunks: int = 4) -> Job:
         """Plan a full restore, find only some chunks available, and complete a second plan for those."""
-        job, available = self.rng.choice(self._restorable()), self.rng.randint(1, max_chunks)
+        job = self.rng.choice(self._restorable())
+        available = self.rng.randint(1, max_chunks)
         plan = self.pool.plan_restore(job.assignment, job.chunks_to_restore)
         for chunk in plan[:available]:
             self.engine.load(job, chunk)
@@ -156,7 +161,8 @@ class Workload:
         job = self.restore(max_chunks=1)
         running = [other for other in self.engine.jobs if other.started and other.namespace == job.namespace]
         use_running = running and self.rng.random() < 0.5
-        if other := running[-1] if use_running else self.try_reserve([*job.tokens, 9], 40, job.namespace):
+        other = running[-1] if use_running else self.try_reserve([*job.tokens, 9], 40, job.namespace)
+        if other:
             self.engine.run_until(other, min(job.end + self.rng.randint(200, 800), len(other.tokens)))
         check_integrity(self.pool)
         self.engine.step(job, self.rng.choice([1, STEP_TOKENS]))
@@ -184,7 +190,8 @@ class Workload:
         has_window = any(group.window for group in self.pool.groups)
         if has_window and self._is_being_captured(token_range.sequence_id):
             return
-        if capture := self.pool.begin_capture(token_range):
+        capture = self.pool.begin_capture(token_range)
+        if capture:
             assert "w0" in {part.group for part in capture.groups}
             self._captures[capture] = self._contents(capture)
             for slots in self._captures[capture]:
@@ -197,7 +204,8 @@ class Workload:
         self.pool.end_capture(capture)
 
     def settle(self) -> None:
-        token_range, durable = self.rng.choice(self.engine.checkpoints), self.rng.random() < 0.5
+        token_range = self.rng.choice(self.engine.checkpoints)
+        durable = self.rng.random() < 0.5
         if not self._is_being_captured(token_range.sequence_id):
             self.engine.checkpoints.remove(token_range)
             self.pool.settle_checkpoint(token_range, durable=durable)

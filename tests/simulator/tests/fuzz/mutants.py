@@ -61,7 +61,8 @@ def _without_fence(disabled: RouterFence | WorkerFence) -> AbstractContextManage
 
 
 def _without_rejection(disabled: Rejection) -> AbstractContextManager[Any]:
-    original_rejection, original_opened = WorkerRegistry._rejection, WorkerRegistry.tunnel_opened
+    original_rejection = WorkerRegistry._rejection
+    original_opened = WorkerRegistry.tunnel_opened
 
     def rejection(self: WorkerRegistry, *arguments: Any) -> Rejection | None:
         reason = original_rejection(self, *arguments)
@@ -119,7 +120,8 @@ class _RecordingTable(dict[Any, Any]):
         self._misses = misses
 
     def __contains__(self, row: Any) -> bool:
-        if not (present := super().__contains__(row)):
+        present = super().__contains__(row)
+        if not present:
             self._misses.add(f"{self._side} illegal/{row[0]}, {row[1]}")
         return present
 

@@ -52,7 +52,8 @@ def test_failure_shrinks_to_a_minimal_schedule_that_replays_in_another_process()
     with allow_duplicate_submissions():
         original = next(schedule for schedule in map(generate, range(500)) if World(schedule).run())
         shrunk = shrink(original)
-        before, after = World(original).run(), World(shrunk).run()
+        before = World(original).run()
+        after = World(shrunk).run()
     assert before is not None and after is not None and after.invariant is before.invariant
     assert len(shrunk.requests) == 1
     assert [fault.kind for fault in shrunk.faults] == [FaultKind.RESUBMIT]

@@ -15,8 +15,10 @@ from tests.simulator.nodes.kv_cache import KVCache
 
 @pytest.mark.parametrize("other_pages", [0, 3])
 def test_pressure_during_a_capture_leaves_the_captured_pages_alone(other_pages: int) -> None:
-    spec, assignment = WorkerSpec("w0"), AssignmentId("a", 1)
-    cache, captured_pages = KVCache(spec, EventQueue()), CHUNK_TOKENS // spec.page_tokens
+    spec = WorkerSpec("w0")
+    assignment = AssignmentId("a", 1)
+    cache = KVCache(spec, EventQueue())
+    captured_pages = CHUNK_TOKENS // spec.page_tokens
     tokens = tuple(range(CHUNK_TOKENS + other_pages * spec.page_tokens))
     request = GenerationRequest("a", MODEL_NAME, TokenIds(tokens), len(tokens), 1)
     cache.reserve(Offer(assignment, 1, request, FINGERPRINT, Candidate("w0", 1, FINGERPRINT, Tier.NONE)), 1)

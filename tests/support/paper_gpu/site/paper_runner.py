@@ -108,7 +108,9 @@ class _Driver:
 
 class _RunningStep(AsyncModelRunnerOutput):
     def __init__(self, output: Any, report: Mapping[str, Any], driver: _Driver | None, access: Access | None) -> None:
-        self._output, self._report, self._driver = output, report, driver
+        self._output = output
+        self._report = report
+        self._driver = driver
         self._access = access
 
     def get_kv_connector_output(self) -> None:
@@ -130,8 +132,10 @@ class PaperRunner:
         self._groups = [_Group(group, owned, config.num_blocks) for group in config.kv_cache_groups]
         self._requests: dict[str, _Request] = {}
         self._random = random.Random(0)
-        self._driver, self._has_tags = None, False
-        if path := os.environ.get("PAPER_GPU_DRIVER"):
+        self._driver = None
+        self._has_tags = False
+        path = os.environ.get("PAPER_GPU_DRIVER")
+        if path:
             self._driver = _Driver(path)
             groups = [(group.block_bytes, group.block_size, group.window, group.is_state) for group in self._groups]
             sizes = {
@@ -144,11 +148,13 @@ class PaperRunner:
             paper_copies.detector = RaceDetector() if options["detects_races"] else None
 
     def execute_model(self, step: Any) -> Any:
-        self._step, self._counts = step, Counter[str]()
+        self._step = step
+        self._counts = Counter[str]()
         for request_id in step.finished_req_ids:
             self._requests.pop(request_id, None)
         for new in step.scheduled_new_reqs:
-            tokens, tables = new.prefill_token_ids, [list(table) for table in new.block_ids]
+            tokens = new.prefill_token_ids
+            tables = [list(table) for table in new.block_ids]
             request = self._requests[new.req_id] = _Request(len(tokens), new.num_computed_tokens, tokens[-1], tables)
             if self._has_tags:
                 request.extend_hashes(tokens)
@@ -159,7 +165,9 @@ class PaperRunner:
         return None if step.total_num_scheduled_tokens else EMPTY_MODEL_RUNNER_OUTPUT
 
     def sample_tokens(self, _grammar: Any) -> _RunningStep:
-        step, sampled, drafted = self._step, [], []
+        step = self._step
+        sampled = []
+        drafted = []
         access = None
         if paper_copies.detector:
             access = self._access_of(step)
@@ -194,13 +202,16 @@ class PaperRunner:
 
     def _advance(self, request: _Request, rows: int, drafts: int) -> list[int]:
         """Compute a request's next rows, accept a random number of its drafts, and return its new tokens."""
-        end, tokens = request.computed + rows, []
+        end = request.computed + rows
+        tokens = []
         if request.computed < request.input_tokens:
             self._counts["prefilled_tokens"] += min(end, request.input_tokens) - request.computed
         if end >= request.input_tokens:
-            accepted, previous = drafts and self._random.randint(0, drafts), request.last_token
+            accepted = drafts and self._random.randint(0, drafts)
+            previous = request.last_token
             tokens = [max(STOP_TOKEN, previous - distance) for distance in range(1, accepted + 2)]
-            end, request.last_token = end + accepted, tokens[-1]
+            end = end + accepted
+            request.last_token = tokens[-1]
             self._counts["generated_tokens"] += max(0, previous - tokens[-1])
         if self._has_tags:
             request.extend_hashes(tokens)

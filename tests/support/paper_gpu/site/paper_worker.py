@@ -86,7 +86,8 @@ class PaperWorker(gpu_worker.Worker):
             super().initialize_from_config(kv_cache_config)
 
     def compile_or_warm_up_model(self) -> Any:
-        if not (cache := self.model_runner.extensible_kv_cache):
+        cache = self.model_runner.extensible_kv_cache
+        if not cache:
             self._start_paper_runner()
             return gpu_worker.CompilationTimes(0.0, 0.0)
         # Without a peak of activations, vLLM leaves the least margin that it ever does.
@@ -102,14 +103,16 @@ class PaperWorker(gpu_worker.Worker):
 
     def _start_paper_runner(self) -> None:
         runner = PaperRunner(self.model_runner.kv_cache_config, self.model_runner.kv_caches_by_layer)
-        self.execute_model, self.sample_tokens = runner.execute_model, runner.sample_tokens
+        self.execute_model = runner.execute_model
+        self.sample_tokens = runner.sample_tokens
 
     def _scoped_allocator_max_split(self, *_: Any, **__: Any) -> Any:
         return contextlib.nullcontext()
 
     def _join_absent_ranks(self) -> None:
         """Set up process groups of the full size, whose collectives do nothing."""
-        distributed, new_group = torch.distributed, torch.distributed.new_group
+        distributed = torch.distributed
+        new_group = torch.distributed.new_group
         distributed.init_process_group("fake", store=FakeStore(), rank=0, world_size=self.parallel_config.world_size)
         distributed.new_group = lambda ranks=None, **_: new_group(ranks, backend="fake")
         parallel_state._node_count = lambda _: 1
@@ -120,7 +123,8 @@ class PaperWorker(gpu_worker.Worker):
 
     def _initialize_kv_cache(self, kv_cache_config: Any, extensible: bool = False, **_: Any) -> None:
         """Run the model runner's own grouping, choice of graphs, views and registration, but build no block tables."""
-        runner, vllm_config = self.model_runner, self.vllm_config
+        runner = self.model_runner
+        vllm_config = self.vllm_config
         runner.kv_cache_config = config = copy.deepcopy(kv_cache_config)
         drafts = getattr(runner.speculator, "draft_attn_layer_names", None)
         groups, graphs, sizes = attn_utils.init_attn_backend(config, vllm_config, self.device, draft_layer_names=drafts)
@@ -133,7 +137,9 @@ class PaperWorker(gpu_worker.Worker):
             is_profiling=False,
             piecewise_capture_available=True,
         )
-        runner.attn_groups, runner.kernel_block_sizes, runner.extensible_kv_cache = groups, sizes, None
+        runner.attn_groups = groups
+        runner.kernel_block_sizes = sizes
+        runner.extensible_kv_cache = None
         if extensible:
             layout = self.cache_config.get_resolved_kv_cache_layout()
             runner.extensible_kv_cache = ExtensibleKVCache(config, self.device, layout)

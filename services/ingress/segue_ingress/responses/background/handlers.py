@@ -53,7 +53,9 @@ async def accept(
     Raises:
         ApiError: 400 if it cannot be stored, 413 or 429 if the tenant is over a limit, 503 during an outage.
     """
-    exchange, tenant, (prompt,) = generation.exchange, generation.tenant, generation.prompts
+    exchange = generation.exchange
+    tenant = generation.tenant
+    (prompt,) = generation.prompts
     deadline_ms = unix_ms() + round(1_000 * api.settings.background_deadline_s)
 
     def encode() -> tuple[Record, PutResponseRequest, int]:
@@ -62,7 +64,8 @@ async def accept(
         except ValueError:
             raise _not_storable("a schema is nested too deeply") from None
         record = replace(new, response=as_queued(new.response), job=job)
-        if (body := encode_record(record, len(prompt.ids))) is None or job.ByteSize() > _MAX_JOB_BYTES:
+        body = encode_record(record, len(prompt.ids))
+        if body is None or job.ByteSize() > _MAX_JOB_BYTES:
             raise _not_storable("it is too large, or most of it is not part of the prompt")
         request = records.put_request(record.response["id"], body, job.SerializeToString())
         return record, request, 2 * request.ByteSize() + parsed_bytes(body) + choice_bytes(job.request)
@@ -87,7 +90,8 @@ async def current_response(api: ResponsesContext, records: TenantRecords, respon
     Raises:
         ApiError: As `TenantRecords.load`.
     """
-    if not is_running(response := await records.load_response(response_id)):
+    response = await records.load_response(response_id)
+    if not is_running(response):
         return response
     reply = await api.background_store.read_one(OutputPosition(owner=records.owner, id=response_id, start=_ALL_TOKENS))
     if reply.deleted_ids:
@@ -104,7 +108,8 @@ async def cancel(api: ResponsesContext, records: TenantRecords, response_id: str
     Raises:
         ApiError: 400 for a foreground response, 503 if no ingress ends it in time, or as `TenantRecords.load`.
     """
-    if not (response := await records.load_response(response_id))["background"]:
+    response = await records.load_response(response_id)
+    if not response["background"]:
         raise bad_request("Only a background response can be cancelled: close the connection to cancel any other.")
     if not is_running(response):
         return response
@@ -153,7 +158,8 @@ class Reader:
         Raises:
             ClientDisconnectedError: If the connection ends before the response does.
         """
-        exchange, transcript = self._exchange, self._transcript
+        exchange = self._exchange
+        transcript = self._transcript
         size = await offload(lambda: measure_json(to_json(transcript.response)), inline=exchange.memory.is_small)
         exchange.memory.shrink_to(size.kept() + transcript.job.ByteSize())
         exchange.tenant_slot.close()
@@ -169,7 +175,8 @@ class Reader:
         await exchange.response.end_stream()
 
     async def _send_all(self, wait_s: float) -> None:
-        transcript, job = self._transcript, self._transcript.job
+        transcript = self._transcript
+        job = self._transcript.job
         self._send(transcript.begin())
         if not job.HasField("output"):
             async with asyncio.timeout(wait_s):
@@ -196,7 +203,8 @@ class Reader:
 
     async def _wait(self, feed: Feed) -> None:
         response = self._exchange.response
-        if (silence_s := response.flushed_at + self._api.settings.stream_keep_alive_s - time.monotonic()) > 0:
+        silence_s = response.flushed_at + self._api.settings.stream_keep_alive_s - time.monotonic()
+        if silence_s > 0:
             await feed.wait(silence_s)
         else:
             response.add_comment("keep-alive")

@@ -88,14 +88,17 @@ class Holder:
         running = RunningResponse(owner=response.owner, id=response.id, tenant=tenant.id, memory_bytes=memory_bytes)
         self._count(tenant, running, 1)
         self._accepting.add(response.id)
-        holder, is_refused = "", False
+        holder = ""
+        is_refused = False
         try:
             await wait_until_set(self._has_lease, _LEASE_WAIT_S)
-            if not (holder := self._id):
+            holder = self._id
+            if not holder:
                 raise self._store.failure("start", "this ingress has no lease for background responses")
             stored = await self._store.start(holder, tenant.id, response, memory_bytes)
         except ApiError as error:
-            if is_refused := bool(holder) and error.status == 503 and not self._refused.full():
+            is_refused = bool(holder) and error.status == 503 and not self._refused.full()
+            if is_refused:
                 self._refused.put_nowait(running)
             raise
         finally:
@@ -125,15 +128,18 @@ class Holder:
                 "shorten it, send it without 'background', or raise the setting `request_memory_bytes`."
             )
             raise ApiError(413, message, code="body_too_large")
-        slots, memory = self._slots, self._memory
+        slots = self._slots
+        memory = self._memory
         max_bytes = min(memory.share_of(memory.room_for(tenant.id)), self._api.memory.room_for(tenant.id) // 2)
-        if (count := slots.held_by(tenant.id)) >= slots.share_of(slots.room_for(tenant.id)):
+        count = slots.held_by(tenant.id)
+        if count >= slots.share_of(slots.room_for(tenant.id)):
             raise overloaded(
                 f"This tenant has {count} background responses running, which is its share of the ingress now: "
                 "retry later, or raise the setting `max_requests`.",
                 1.0,
             )
-        if (held := memory.held_by(tenant.id)) + memory_bytes > max_bytes:
+        held = memory.held_by(tenant.id)
+        if held + memory_bytes > max_bytes:
             raise overloaded(
                 f"This tenant's background responses hold {held} of the {max_bytes} bytes of memory that they may use "
                 f"now, and this one needs {memory_bytes}: retry later, or raise the setting `request_memory_bytes`.",
@@ -145,9 +151,11 @@ class Holder:
 
         If no router has been connected for too long, revoke the lease so that another ingress claims the responses.
         """
-        expires_at, no_router_since = 0.0, time.monotonic()
+        expires_at = 0.0
+        no_router_since = time.monotonic()
         while not self._released:
-            sent_at, pause_s = time.monotonic(), _LEASE_RETRY_S
+            sent_at = time.monotonic()
+            pause_s = _LEASE_RETRY_S
             if self._api.router_client.tunnels.any_up or not self._runs:
                 no_router_since = sent_at
             elif sent_at - no_router_since > self._api.settings.router_wait_s + _NO_ROUTER_S:
@@ -162,7 +170,8 @@ class Holder:
                     self._lose_lease(str(error))
             else:
                 if not self._released:
-                    self._id, expires_at = lease.holder, sent_at + lease.ttl_s
+                    self._id = lease.holder
+                    expires_at = sent_at + lease.ttl_s
                     self._has_lease.set()
                     pause_s = lease.ttl_s / _RENEWALS_PER_LEASE
             await asyncio.sleep(pause_s)
@@ -225,7 +234,8 @@ class Holder:
                 self._runs[response_id][0].cancel_response()
 
     def _start(self, response: RunningResponse) -> None:
-        tenant, response.holder = self._api.tenants.by_id(response.tenant), self._id
+        tenant = self._api.tenants.by_id(response.tenant)
+        response.holder = self._id
         run = Run(self._api, tenant, response, self._router_losses)
         task = spawn(run.run(), "background response")
         self._runs[response.id] = run, task

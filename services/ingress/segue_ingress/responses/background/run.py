@@ -150,7 +150,9 @@ class Run:
     async def run(self) -> None:
         """Bring the response to its end. Writes are retried for as long as the holder keeps its lease."""
         CURRENT_TENANT.set(self._tenant.id)
-        running, body, job = self._running, b"", b""
+        running = self._running
+        body = b""
+        job = b""
         try:
             body, job = await self._produce()
         except Exception as error:
@@ -178,7 +180,8 @@ class Run:
             transcript.feed(tokens[position : position + REPLAY_TOKENS])
             await asyncio.sleep(0)
         self._stored_tokens = len(tokens)
-        request, model = replace(transcript.request, input=Conversation(())), record.job.request.model
+        request = replace(transcript.request, input=Conversation(()))
+        model = record.job.request.model
         images = ItemImages(self._api, self._tenant, record.input, stored=True)
         with inference_span(request, model, self._running.id, stream=False) as span:
             if not output.HasField("ending"):
@@ -193,7 +196,8 @@ class Run:
 
     async def _load(self) -> tuple[Record, ModelTokenizer, Output] | None:
         """Return the response and its stored output, or None if it needs no more work."""
-        api, running = self._api, self._running
+        api = self._api
+        running = self._running
         if running.owner != tenancy.owner(self._tenant.salt):
             return None  # The tenant's salt has changed, so it can neither read nor cancel the response.
         record = await self._records.load(running.id)
@@ -211,7 +215,8 @@ class Run:
         generator = self._generator = _Generator(self._api, self._tenant, transcript, stored, recover, self._held_at)
         if self._running.cancelled:
             generator.cancel()
-        demand, model = self._api.demand, transcript.job.request.model
+        demand = self._api.demand
+        model = transcript.job.request.model
         with demand.in_background(model):
             self._ending = await generator.run(self._router_losses)
         demand.count_ended(model, shed=False)  # It retries instead, and stays in flight meanwhile.
@@ -221,12 +226,15 @@ class Run:
         return output
 
     def _cache_turn(self, record: Record, transcript: Transcript, tokenizer: ModelTokenizer) -> TurnTokens | None:
-        turn, output, job = transcript.format.turn, transcript.output, transcript.job
+        turn = transcript.format.turn
+        output = transcript.output
+        job = transcript.job
         if turn is None or transcript.finished is None:
             return None
         scope = CacheScope(self._tenant.id, job.request.model, tokenizer.digest)
         messages = to_messages(record.response["instructions"], record.input)
-        prompt, generated = TokenIds.from_bytes(job.prompt), output.turn_ids(tokenizer.chat_stop_ids)
+        prompt = TokenIds.from_bytes(job.prompt)
+        generated = output.turn_ids(tokenizer.chat_stop_ids)
         return close_turn(tokenizer, self._api.token_cache, scope, turn, messages, prompt, output.message, generated)
 
 
@@ -250,7 +258,8 @@ class _Generator:
         self._cancelled = False
         self._timeout: asyncio.Timeout | None = None
         self._last_error: ApiError | None = None
-        self._started_at, self._ttft_s = time.monotonic(), 0.0
+        self._started_at = time.monotonic()
+        self._ttft_s = 0.0
         # The job has only its deadline, from which follows when an ingress accepted it.
         age_s = api.settings.background_deadline_s - (transcript.job.deadline_ms - unix_ms()) / 1_000
         self._record = RequestRecord(
@@ -296,13 +305,16 @@ class _Generator:
 
     async def run(self, router_losses: MutableMapping[str, int]) -> Ending:
         """Generate until the output ends, fails, is cancelled or reaches its deadline."""
-        job, error, cancelled = self._transcript.job, None, False
+        job = self._transcript.job
+        error = None
+        cancelled = False
         remaining_s = (job.deadline_ms - unix_ms()) / 1_000
         try:
             async with asyncio.timeout(remaining_s) as self._timeout:
                 await self._generate(router_losses)
         except TimeoutError:
-            cancelled, error = self._cancelled, None if self._cancelled else _deadline_exceeded(self._last_error)
+            cancelled = self._cancelled
+            error = None if self._cancelled else _deadline_exceeded(self._last_error)
         except ApiError as failure:
             error = failure
         except Exception as failure:
@@ -320,7 +332,8 @@ class _Generator:
 
     async def _generate(self, router_losses: MutableMapping[str, int]) -> None:
         """Submit the request until its output ends, retrying the errors that a foreground client would retry."""
-        output, failures = self._transcript.output, 0
+        output = self._transcript.output
+        failures = 0
         while not (output.ended_by_text or self._progress.finished):
             if self._cancelled or unix_ms() >= self._transcript.job.deadline_ms:
                 raise TimeoutError  # The timeout in `run` could fire only after the request has reached a router.
@@ -331,9 +344,11 @@ class _Generator:
                 if error.status not in _TEMPORARY_STATUSES or error.code in _FINAL_CODES:
                     raise
                 if self.tokens > tokens_before:
-                    failures, losses = 1, 0
+                    failures = 1
+                    losses = 0
                 else:
-                    failures, losses = failures + 1, router_losses.get(self._id, 0) + self._progress.routers_used - 1
+                    failures = failures + 1
+                    losses = router_losses.get(self._id, 0) + self._progress.routers_used - 1
                 router_losses[self._id] = losses
                 if losses >= _MAX_ROUTER_LOSSES:
                     raise unavailable(f"The response lost its router {losses} times; send it again.") from None
@@ -343,11 +358,14 @@ class _Generator:
                 await asyncio.sleep(max(error.retry_after_s or 0, _RETRY.delay_s(failures, random.random())))  # noqa: S311
 
     def _new_progress(self, fingerprint: str, weights_hash: str) -> Progress:
-        job, tenant = self._transcript.job, self._tenant
+        job = self._transcript.job
+        tenant = self._tenant
         request = GenerationRequest()
         request.CopyFrom(job.request)
         # Routers and workers refuse an id that they may still be running for the previous submission.
-        request.request_id, request.tenant, request.tenant_salt = new_request_id(), tenant.id, tenant.salt
+        request.request_id = new_request_id()
+        request.tenant = tenant.id
+        request.tenant_salt = tenant.salt
         progress = Progress(request, TokenIds.from_bytes(job.prompt))
         progress.received_at = self._held_at  # A purge before that would have stopped the response.
         progress.resume(self._transcript.output.ids, fingerprint, weights_hash)
@@ -368,7 +386,8 @@ class _Generator:
         self._cached_tokens = self._progress.cached_tokens
 
     def add(self, tokens: Sequence[int], logprobs: Sequence[TokenLogprobs]) -> bool:
-        tokens_before, self._last_error = self.tokens, None
+        tokens_before = self.tokens
+        self._last_error = None
         self._ttft_s = self._ttft_s or time.monotonic() - self._started_at
         if not tokens_before:
             self._record.first_token_at = time.monotonic()

@@ -74,7 +74,8 @@ def make_job(generation: Generation, style: OutputStyle, deadline_ms: int) -> Ba
     Raises:
         ValueError: If the job could not be read back, because a schema is nested too deeply.
     """
-    request, (choice,) = generation.request, generation.choices
+    request = generation.request
+    (choice,) = generation.choices
     job_format = JobFormat(
         plan=generation.plan,
         budget=choice.output.thinking.budget if choice.output.thinking else None,
@@ -134,7 +135,8 @@ class Transcript:
             include_stop_str_in_output=self.format.include_stop_str_in_output,
             skip_special_tokens=self.format.skip_special_tokens,
         )
-        stop_ids, id_seed = job.request.stop_token_ids, job.request.request_id
+        stop_ids = job.request.stop_token_ids
+        id_seed = job.request.request_id
         self.output = ChoiceOutput(self.request, self.format.plan, token_bytes, stop_ids, id_seed, self.format.budget)
         self.finished: Finished | None = None
         self._builder = ResponseBuilder(as_queued(response), self.format.style)
@@ -165,11 +167,13 @@ class Transcript:
         return self._builder.error_events(error)
 
     def _start(self) -> list[Json]:
-        was_started, self._started = self._started, True
+        was_started = self._started
+        self._started = True
         return [] if was_started else self._builder.feed(Started(self.job.request.output_start, cached_tokens=0))
 
     def _finish(self, output: Output) -> Iterator[Json]:
-        ending, builder = output.ending, self._builder
+        ending = output.ending
+        builder = self._builder
         if not ending.cancelled:
             yield from self._start()
         for delta in self.output.finish():

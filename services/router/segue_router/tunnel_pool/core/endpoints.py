@@ -86,7 +86,8 @@ class MapDebouncer:
 
     def read(self, desired: DesiredMap, now: float) -> None:
         """Record a map received from the source."""
-        self.read_at, self.revision_read = now, desired.revision
+        self.read_at = now
+        self.revision_read = desired.revision
         if self.accepted is not None and desired.hash == self.accepted.hash:
             self.candidate = self.unsettled_since = None
             return
@@ -103,7 +104,8 @@ class MapDebouncer:
         candidate = self.candidate
         if candidate is None or not self._settled(candidate, now):
             return None
-        self.accepted, self.accepted_at = candidate.map, now
+        self.accepted = candidate.map
+        self.accepted_at = now
         self.candidate = self.unsettled_since = None
         return self.accepted
 

@@ -70,7 +70,8 @@ class Floors:
                 continue
             activity.last_active = now
             if activity.idle:
-                activity.idle, activity.restored_at = False, now
+                activity.idle = False
+                activity.restored_at = now
                 restored = True
         return restored
 

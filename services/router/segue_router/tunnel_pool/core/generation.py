@@ -154,7 +154,8 @@ class Generations:
 
     def drop(self) -> PendingGeneration | None:
         """Discard and return the pending generation, if any."""
-        previous, self.pending = self.pending, None
+        previous = self.pending
+        self.pending = None
         return previous
 
     def has_expired(self, now: float) -> bool:
@@ -174,8 +175,10 @@ class Generations:
         pending = self.pending
         if pending is None:
             raise PoolBugError("there is no pending generation to commit")
-        self.active, self.committed = pending.key.generation, pending.map
-        self.pending, self.missing_at_commit = None, missing
+        self.active = pending.key.generation
+        self.committed = pending.map
+        self.pending = None
+        self.missing_at_commit = missing
 
     def check(self, accepted: DesiredMap | None) -> None:
         """Raise PoolBugError if the pending generation's number or map is inconsistent."""

@@ -174,7 +174,9 @@ class Inventory:
         """Add a newly connected writer as Warm."""
         if record.writer in self._writers:
             raise PoolBugError(f"writer {record.writer} is in the inventory already")
-        record.contour, record.since, record.idle_since = Contour.WARM, now, now
+        record.contour = Contour.WARM
+        record.since = now
+        record.idle_since = now
         self._writers[record.writer] = record
         self._index(record)
         self.version += 1
@@ -184,14 +186,17 @@ class Inventory:
         contour = next_contour(record.contour, transition)
         if contour is Contour.GONE or not record.live:
             raise PoolBugError(f"writer {record.writer} cannot take {transition.value}; use close() and remove()")
-        record.contour, record.since, record.last_transition = contour, now, transition
+        record.contour = contour
+        record.since = now
+        record.last_transition = transition
         self.version += 1
 
     def close(self, record: WriterRecord, transition: Transition) -> None:
         """Mark a writer as closing. Its record stays until the tunnel ends and `remove` is called."""
         if next_contour(record.contour, transition) is not Contour.GONE or not record.live:
             raise PoolBugError(f"writer {record.writer} cannot be closed by {transition.value}")
-        record.closing, record.fallback = transition, False
+        record.closing = transition
+        record.fallback = False
         self.version += 1
 
     def remove(self, writer: WriterId) -> WriterRecord | None:
@@ -225,14 +230,16 @@ class Inventory:
     def identify(self, record: WriterRecord, epoch: int) -> None:
         """Record the epoch that the worker process reported on this writer."""
         if record.epoch != epoch or not record.epoch_confirmed:
-            record.epoch, record.epoch_confirmed = epoch, True
+            record.epoch = epoch
+            record.epoch_confirmed = True
             self.version += 1
 
     def set_fallback(self, record: WriterRecord, fallback: bool, until: float | None = None) -> None:
         """Set whether, and until when, a draining writer accepts routes as a last resort."""
         if record.contour is not Contour.DRAINING or not record.live:
             raise PoolBugError(f"writer {record.writer} is not draining and cannot be a fallback")
-        record.fallback, record.stale_until = fallback, until
+        record.fallback = fallback
+        record.stale_until = until
         self.version += 1
 
     def update_endpoint(self, endpoint: Endpoint) -> None:

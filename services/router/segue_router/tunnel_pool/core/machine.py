@@ -205,7 +205,8 @@ class PoolCore:
         Raises:
             PoolBugError: If the state is inconsistent afterwards.
         """
-        self._now, self._effects = now, Effects()
+        self._now = now
+        self._effects = Effects()
         if self._dispatch(event) and not self._defer(event):
             self._reconcile()
             self.check_integrity()
@@ -252,7 +253,8 @@ class PoolCore:
             case WriterEnded():
                 self._on_writer_ended(event.writer, event.reason)
             case HealthChanged():
-                if (record := self.inventory.get(event.writer)) is not None:
+                record = self.inventory.get(event.writer)
+                if record is not None:
                     self.inventory.set_degraded(record, event.reasons)
             case Identified():
                 self._on_identified(event.writer, event.epoch)
@@ -296,7 +298,8 @@ class PoolCore:
         self._deferred_events = 0
 
     def _set_policy(self, policy: PoolPolicy) -> None:
-        previous, self.policy = self.policy, policy
+        previous = self.policy
+        self.policy = policy
         if policy.reinit_interval_s != previous.reinit_interval_s:
             self.generations.reinit_at = None
 
@@ -457,7 +460,8 @@ class PoolCore:
         if record is None or epoch <= 0:
             return
         self.inventory.identify(record, epoch)
-        if (entry := self.endpoints.get(record.key)) is not None:
+        entry = self.endpoints.get(record.key)
+        if entry is not None:
             self._evict_superseded(entry.endpoint)
 
     def _evict_superseded(self, endpoint: Endpoint) -> None:
@@ -596,7 +600,8 @@ class PoolCore:
             return
         required = groups_of(self.endpoints.dialable())
         listed = {endpoint.key for endpoint in self.endpoints.listed()}
-        active, serving = count_coverage(self.inventory, lambda record: record.active), self.coverage()
+        active = count_coverage(self.inventory, lambda record: record.active)
+        serving = self.coverage()
         for record in fallbacks:
             if fallback_can_end(record, active, serving, listed, required, self.policy, self._now):
                 self.inventory.set_fallback(record, False)
@@ -735,7 +740,8 @@ class PoolCore:
     # --- Generations ---
 
     def _update_generation_for(self, accepted: DesiredMap) -> None:
-        committed, pending = self.generations.committed, self.generations.pending
+        committed = self.generations.committed
+        pending = self.generations.pending
         if committed is None:
             if accepted.endpoints:
                 self.generations.bootstrap(accepted)
@@ -790,7 +796,8 @@ class PoolCore:
         self.generations.reinit_at = self._now + self.policy.reinit_interval_s + self._rng.uniform(-jitter_s, jitter_s)
 
     def _propose_commit(self) -> None:
-        pending, assessment = self.generations.pending, self.assess_pending()
+        pending = self.generations.pending
+        assessment = self.assess_pending()
         if pending is None or assessment is None or assessment.obstacle is not CommitObstacle.NONE:
             return
         # A periodic swap is in no hurry, so it does not leave an endpoint uncovered before it has tried to dial it.
@@ -802,7 +809,8 @@ class PoolCore:
         # The state may have changed while the caller waited for the publication guard.
         if not self.generations.is_valid(key, self.debouncer.accepted, self._now):
             return
-        pending, assessment = self.generations.pending, self.assess_pending()
+        pending = self.generations.pending
+        assessment = self.assess_pending()
         if pending is None or assessment is None or assessment.obstacle is not CommitObstacle.NONE:
             return
         for record in self.inventory:

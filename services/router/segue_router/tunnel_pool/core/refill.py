@@ -115,7 +115,9 @@ class Refill:
     def connected(self, key: EndpointKey) -> None:
         """Clear the endpoint's backoff and quarantine after a successful dial."""
         history = self._history(key)
-        history.failures, history.next_at, history.quarantined_until = 0, float("-inf"), None
+        history.failures = 0
+        history.next_at = float("-inf")
+        history.quarantined_until = None
 
     def failed(self, key: EndpointKey, policy: PoolPolicy, outage: bool, rng: RandomSource, now: float) -> bool:
         """Record a failed dial. Return True if the endpoint is quarantined as a result."""
@@ -209,7 +211,8 @@ class Refill:
         chosen: list[DialRequest] = []
         wake_at: float | None = None
         for request in requests:
-            key, cells = request.endpoint.key, request.endpoint.cells
+            key = request.endpoint.key
+            cells = request.endpoint.cells
             until = self.blocked_until(key, key in outage)
             if now < until:
                 wake_at = until if wake_at is None else min(wake_at, until)

@@ -114,7 +114,9 @@ class PoolSnapshot:
 
 def take_snapshot(core: PoolCore, now: float) -> PoolSnapshot:
     """Copy the core's current state. `now` is in the core's monotonic seconds."""
-    inventory, generations, refill = core.inventory, core.generations, core.refill
+    inventory = core.inventory
+    generations = core.generations
+    refill = core.refill
     writers = tuple(_writer_view(core, record, now) for record in inventory)
     serving = core.coverage()
     current = generations.current
@@ -188,7 +190,8 @@ def _endpoint_views(core: PoolCore, now: float) -> tuple[EndpointView, ...]:
 
 
 def _map_view(core: PoolCore, now: float) -> MapView:
-    debouncer, committed = core.debouncer, core.generations.committed
+    debouncer = core.debouncer
+    committed = core.generations.committed
     accepted = debouncer.accepted
     return MapView(
         accepted.hash if accepted else "",
@@ -202,7 +205,8 @@ def _map_view(core: PoolCore, now: float) -> MapView:
 
 
 def _pending_view(core: PoolCore, now: float) -> PendingView | None:
-    pending, assessment = core.generations.pending, core.assess_pending()
+    pending = core.generations.pending
+    assessment = core.assess_pending()
     if pending is None or assessment is None:
         return None
     number = pending.key.generation

@@ -172,7 +172,8 @@ class EchoEngine(PagedEngine):
     def _fill_lane(self, index: int) -> JobStarted:
         job = self._waiting.popleft()
         start = job.pages.begin().start
-        output, pending = echo_tokens(job.request), len(job.request.tokens) - start
+        output = echo_tokens(job.request)
+        pending = len(job.request.tokens) - start
         self._lanes[index] = _Lane(index, pending, next(self._admission_order), job, output, start, computed=start)
         return JobStarted(job.assignment, start)
 
@@ -203,7 +204,8 @@ class EchoEngine(PagedEngine):
     def _advance(self, index: int, tokens: int) -> list[EngineEvent]:
         """Record a lane's computed tokens, and generate the next token if its prompt is complete."""
         lane = self._lanes[index]
-        assignment, request = lane.job.assignment, lane.job.request
+        assignment = lane.job.assignment
+        request = lane.job.request
         lane.computed += tokens
         lane.pending -= tokens
         lane.job.pages.computed(lane.computed)
@@ -212,9 +214,11 @@ class EchoEngine(PagedEngine):
         events: list[EngineEvent] = []
         if not lane.generated:
             events.append(PrefillFinished(assignment, lane.computed - lane.start))
-        token, lane.pending = next(lane.output), 1
+        token = next(lane.output)
+        lane.pending = 1
         lane.generated += 1
-        vocab, width = self._info.model.vocab_size, request.sampling.logprobs
+        vocab = self._info.model.vocab_size
+        width = request.sampling.logprobs
         logprobs = (echo_logprobs(token, width - 1, vocab),) if width else ()
         scored = lane.generated == 1 and request.scores_prompt
         prompt_logprobs = echo_prompt_logprobs(request, vocab) if scored else NO_PROMPT_LOGPROBS

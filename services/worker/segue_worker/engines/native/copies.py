@@ -88,7 +88,8 @@ class PageCopier:
             for target, view in zip(targets, objects, strict=True):
                 if abort.is_set():
                     return
-                start, end = view.metadata.start, view.metadata.end
+                start = view.metadata.start
+                end = view.metadata.end
                 if not start <= target.start < target.end <= end:
                     raise ValueError(f"range [{target.start}, {target.end}) does not fit an object of [{start}, {end})")
                 tokens = slice(target.start - start, target.end - start)
@@ -100,7 +101,8 @@ class PageCopier:
         await asyncio.get_running_loop().run_in_executor(self._executor, self._probe)
 
     def _probe(self) -> None:
-        group, page_size = self._kv.layout.groups[0], self._kv.page_size
+        group = self._kv.layout.groups[0]
+        page_size = self._kv.page_size
         most = min(CHUNK_TOKENS // page_size, math.ceil(_PROBE_BYTES / group.stored_bytes(page_size)))
         memory = mmap.mmap(-1, group.stored_bytes(most * page_size), flags=mmap.MAP_PRIVATE)
         if self._kv.device.type == "cuda":
@@ -119,7 +121,8 @@ class PageCopier:
 
     def _blocks(self, part: GroupPages) -> _Blocks:
         """Describe a range as blocks, which are whole pages unless it ends inside one."""
-        page_size, tokens = self._kv.page_size, part.end - part.start
+        page_size = self._kv.page_size
+        tokens = part.end - part.start
         if part.start % page_size:
             raise ValueError(f"range [{part.start}, {part.end}) does not fit pages of {page_size} tokens")
         self._kv.check_range(part.group, part.pages, tokens)

@@ -139,7 +139,8 @@ class NativeEngine(PagedEngine):
                     ended.put_nowait(event)
 
         # A failed warm-up aborts startup. The sink then stays diverted, so the worker never sees a dummy job.
-        worker_sink, self._sink = self._sink, collect
+        worker_sink = self._sink
+        self._sink = collect
         assignments = [AssignmentId(f"warm-up {index}", 1) for index in range(size)]
         prompt = (0,) * prompt_tokens
         for assignment in assignments:
@@ -151,6 +152,7 @@ class NativeEngine(PagedEngine):
         for assignment in assignments:
             self.submit(assignment)
         for _ in assignments:
-            if error := (await ended.get()).error:
+            error = (await ended.get()).error
+            if error:
                 raise RuntimeError(f"warm-up failed: {error}")
         self._sink = worker_sink

@@ -171,7 +171,8 @@ class PagedEngine(Engine):
         chain: Sequence[ChunkEntry] = (),
         shared_tokens: int = 0,
     ) -> Reservation:
-        fingerprint, salt = self._info.model.fingerprint, request.tenant_salt
+        fingerprint = self._info.model.fingerprint
+        salt = request.tenant_salt
         namespace = Namespace(fingerprint, root(fingerprint, salt, NATIVE_CHUNKING), owner(salt))
         allocation = AllocationRequest(
             namespace,

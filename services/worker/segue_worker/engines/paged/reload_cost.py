@@ -22,7 +22,8 @@ class ReloadCost:
 
     def update(self, prefill: Sequence[PrefillCost], tiers: Sequence[TierCost]) -> None:
         """Replace the measurements. In `tiers`, Tier.GPU stands for the copy from host to device."""
-        self._prefill, self._tiers = prefill, tiers
+        self._prefill = prefill
+        self._tiers = tiers
 
     def __call__(self, tokens: int, durable_tokens: int) -> float:
         """Return the milliseconds to restore or recompute a prefix whose first `durable_tokens` are stored."""

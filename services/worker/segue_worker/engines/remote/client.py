@@ -103,7 +103,8 @@ class Client:
                 async for line in _lines(response.aiter_bytes()):
                     if not line.startswith(b"data:"):
                         continue
-                    if (data := line.removeprefix(b"data:").strip()) == b"[DONE]":
+                    data = line.removeprefix(b"data:").strip()
+                    if data == b"[DONE]":
                         return
                     event = _parse(data)
                     if isinstance(event.get("error"), dict):  # The engine's own checks run after the status is sent.

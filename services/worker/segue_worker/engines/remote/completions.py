@@ -62,7 +62,8 @@ def request_body(request: GenerationRequest, vocab: int, *, seeded: bool) -> Jso
         InvalidJobError: If no server could run the job.
     """
     _validate(request, vocab)
-    sampling, earlier_tokens = request.sampling, len(request.tokens) - request.output_start
+    sampling = request.sampling
+    earlier_tokens = len(request.tokens) - request.output_start
     stop_token_ids = [token for token in request.stop_token_ids if token < vocab]
     body: Json = {
         "prompt": request.tokens.tolist(),
@@ -82,7 +83,8 @@ def request_body(request: GenerationRequest, vocab: int, *, seeded: bool) -> Jso
         body["logit_bias"] = clamped_bias(sampling, _MAX_BIAS)
     if sampling.grammar and not request.resumed:
         body["structured_outputs"] = {"grammar": to_lark(sampling.grammar, stop_token_ids)}
-    if width := max(sampling.logprobs, sampling.prompt_logprobs if request.scores_prompt else 0):
+    width = max(sampling.logprobs, sampling.prompt_logprobs if request.scores_prompt else 0)
+    if width:
         # A stream has the prompt's logprobs only as an echo, which is as wide as the output's.
         body |= {"logprobs": width - 1, "echo": request.scores_prompt, "return_tokens_as_token_ids": True}
         # Beside token ids, vLLM 0.36 echoes nothing. The logprobs then name the tokens.
@@ -134,9 +136,11 @@ def read_event(event: Mapping[str, Any], request: GenerationRequest, vocab: int,
             cached = (event["usage"].get("prompt_tokens_details") or {}).get("cached_tokens")
             return Step(cached_tokens=None if cached is None else min(max(int(cached), 0), len(request.tokens) - 1))
         (choice,) = event["choices"]
-        if (reason := _FINISH_REASONS.get(choice.get("finish_reason"))) is None:
+        reason = _FINISH_REASONS.get(choice.get("finish_reason"))
+        if reason is None:
             raise ServerError(f"the vLLM server ended the request with finish reason {choice['finish_reason']!r}")
-        sampling, echoed = request.sampling, 0
+        sampling = request.sampling
+        echoed = 0
         if request.scores_prompt:
             names = choice["logprobs"]["tokens"] if choice["logprobs"] else ()
             echoed = len(request.tokens) if first and names else 0

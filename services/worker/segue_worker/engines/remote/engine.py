@@ -380,7 +380,8 @@ class RemoteEngine:
         self._events.append(event)
 
     def _flush(self) -> None:
-        events, self._events = self._events, []
+        events = self._events
+        self._events = []
         if events:
             self._sink(events)
 
@@ -415,7 +416,8 @@ class RemoteEngine:
         for attempt in range(_HEALTH_ATTEMPTS):
             await asyncio.sleep(attempt * _HEALTH_RETRY_S)
             try:
-                if (response := await self._client.get("/health")).is_success:
+                response = await self._client.get("/health")
+                if response.is_success:
                     return
                 problem = f"/health answers with status {response.status_code}"
             except ServerError as error:

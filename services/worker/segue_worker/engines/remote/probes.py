@@ -69,11 +69,14 @@ async def find_model(client: Client, settings: WorkerSettings) -> ServedModel:
     """
     models = await _list_models(client, settings.startup_wait_s)
     if settings.engine_model:
-        wanted, matches = settings.engine_model, [model for model in models if model.name == settings.engine_model]
+        wanted = settings.engine_model
+        matches = [model for model in models if model.name == settings.engine_model]
     else:
-        wanted, matches = settings.served_model_name, [m for m in models if m.name == settings.served_model_name]
+        wanted = settings.served_model_name
+        matches = [m for m in models if m.name == settings.served_model_name]
         if "model" in settings.model_fields_set:
-            wanted, names = settings.model, {_last_part(settings.model), _last_part(settings.model_name)}
+            wanted = settings.model
+            names = {_last_part(settings.model), _last_part(settings.model_name)}
             matches += [model for model in models if names & {_last_part(model.name), _last_part(model.root)}]
         else:
             matches += models
@@ -91,7 +94,8 @@ def _last_part(model: str) -> str:
 
 async def _list_models(client: Client, wait_s: float) -> list[ServedModel]:
     async def attempt() -> httpx2.Response:
-        if (response := await client.get("/v1/models")).is_server_error:
+        response = await client.get("/v1/models")
+        if response.is_server_error:
             raise ServerError(f"the vLLM server answered with status {response.status_code}")
         return response
 
@@ -137,7 +141,8 @@ class Prober:
             StartError: If the server cannot generate from token ids, or has another tokenizer.
         """
         try:
-            if not (health := await self._client.get("/health")).is_success:
+            health = await self._client.get("/health")
+            if not health.is_success:
                 raise ServerError(f"/health answers with status {health.status_code}")
             await self._check_tokenizer()
             greedy = await self._run(self._request(Sampling(), 1))
@@ -203,7 +208,8 @@ class Prober:
     async def _draws_by_position(self) -> bool:
         """Repeat each draw of one answer from its prefix. A majority decides, because 16 bits may change a draw."""
         request = self._request(Sampling(temperature=2.0, seed=1), _DRAWS)
-        answer, repeated = _tokens(await self._run(request)), 0
+        answer = _tokens(await self._run(request))
+        repeated = 0
         for index in range(1, len(answer)):
             resumed = replace(request, tokens=request.tokens + answer[:index], max_new_tokens=1)
             repeated += _tokens(await self._run(resumed)) == (answer[index],)

@@ -87,7 +87,8 @@ class HostConnection:
         """
         if self.closed:
             raise CopyError("vLLM has stopped")
-        kind, answer = type(command).__name__.lower(), asyncio.get_running_loop().create_future()
+        kind = type(command).__name__.lower()
+        answer = asyncio.get_running_loop().create_future()
         self._copies[command.id] = _PendingCopy(kind, PendingCall("copy KV cache"), answer)
         self.send(command)
         copied: protocol.Copied = await shield(answer)

@@ -63,15 +63,18 @@ class Copier:
         return asyncio.run_coroutine_threadsafe(copy, self._event_loop).result()  # The watchdog bounds this wait.
 
     def _pages_of(self, part: GroupRange, stored: ObjectView) -> _Pages:
-        page_tokens, pages = self._process.ready.block_size, stored.array(PAGES_TENSOR)
+        page_tokens = self._process.ready.block_size
+        pages = stored.array(PAGES_TENSOR)
         first = stored.metadata.end // page_tokens - len(pages)  # An object has no page before its window.
-        start, end = part.start // page_tokens - first, part.end // page_tokens - first
+        start = part.start // page_tokens - first
+        end = part.end // page_tokens - first
         if not 0 <= start < end <= len(pages):
             raise ValueError(f"the object that ends at {stored.metadata.end} lacks {part}")
         return pages[start:end]
 
     def _offsets(self, keys: protocol.PageKeys, pages: Mapping[str, _Pages]) -> dict[str, int]:
-        memory, offsets = np.frombuffer(self._process.memory, np.uint8), {}
+        memory = np.frombuffer(self._process.memory, np.uint8)
+        offsets = {}
         for group, of_group in pages.items():
             # The ranks know only where an object begins, so a smaller one would let them reach into its neighbour.
             shape = len(keys[group]), self._process.ready.model.layout.group(group).page_bytes

@@ -128,9 +128,11 @@ class VllmEngine(Engine):
     async def warm_up(self) -> None:
         # A failed warm-up aborts startup. The sink then stays diverted, so the worker never sees a dummy job.
         worker_sink = self._sink
-        lanes, capacity_tokens = min(self._info.lanes, _WARMUP_LANES), self._ledger.max_sequence_tokens()
+        lanes = min(self._info.lanes, _WARMUP_LANES)
+        capacity_tokens = self._ledger.max_sequence_tokens()
         await measure_steps(self._run_dummy_batch, lanes, capacity_tokens, self._info.model.max_context)
-        self._sink, self._costs.warming_up = worker_sink, False
+        self._sink = worker_sink
+        self._costs.warming_up = False
         self._prefixes = PrefixTree(self._info)  # No request can match the dummy pages, which vLLM will evict.
 
     async def _run_dummy_batch(self, size: int, prompt_tokens: int) -> None:
@@ -141,10 +143,12 @@ class VllmEngine(Engine):
                 if isinstance(event, JobEnded):
                     ended.put_nowait(event)
 
-        self._sink, prompt = collect, (0,) * prompt_tokens
+        self._sink = collect
+        prompt = (0,) * prompt_tokens
         with suppress(AdmissionError):  # A small cache gets a smaller batch.
             for index in range(size):
-                assignment, salt = AssignmentId(f"warm-up {index}", 1), secrets.token_hex(32)
+                assignment = AssignmentId(f"warm-up {index}", 1)
+                salt = secrets.token_hex(32)
                 sampling = Sampling(temperature=0.7 if index == 1 else 0.0)  # vLLM warms up only unseeded sampling.
                 request = GenerationRequest(
                     "warm-up",
@@ -229,7 +233,8 @@ class VllmEngine(Engine):
         self._assignments[assignment] = self._jobs[job.id] = job
         if cached:
             self._pin_prefix(job)
-        if chunks := _chunks_to_restore(job, chain):
+        chunks = _chunks_to_restore(job, chain)
+        if chunks:
             job.stage, job.start = JobStage.RESTORING, job.page_start(chunks[-1].chunk.end)
         return Reservation(cached, chunks, hashes)
 
@@ -308,7 +313,8 @@ class VllmEngine(Engine):
         if runs and not any(job.loaded.values()):  # The ledger covers one more window, unless a restore has used it.
             cached = self._prefixes.cached_tokens(job.keys_between(0, job.reusable_tokens))
             if cached >= runs[0].end:
-                job.start, job.computed = max(job.start, cached), cached
+                job.start = max(job.start, cached)
+                job.computed = cached
                 self._pin_prefix(job)
         return list(dict.fromkeys(run.image.digest for run in runs if run.end > job.computed))
 
@@ -348,7 +354,8 @@ class VllmEngine(Engine):
         self.last_update = update
         new_pages = self._prefixes.apply(update.cached, update.evicted)
         record_step(self._costs, update.events, self._jobs)
-        if events := [translated for event in update.events for translated in self._on_event(event, new_pages)]:
+        events = [translated for event in update.events for translated in self._on_event(event, new_pages)]
+        if events:
             self._sink(events)
 
     def _on_event(self, event: protocol.Event, new_pages: set[bytes]) -> Iterator[EngineEvent]:
@@ -423,10 +430,13 @@ class VllmEngine(Engine):
         return self._copier.meter
 
     def plan_load(self, assignment: AssignmentId, chunks: Sequence[ChunkEntry]) -> tuple[ChunkLoad, ...]:
-        job, size, plan = self._assignments[assignment], self._info.page_size, []
+        job = self._assignments[assignment]
+        size = self._info.page_size
+        plan = []
         missing = self._missing_pages(job, chunks[-1].chunk.end)
         for entry in chunks:
-            start, end = entry.chunk.start, entry.chunk.end
+            start = entry.chunk.start
+            end = entry.chunk.end
             ranges = tuple(
                 GroupRange(group, min(pages) * size, (max(pages) + 1) * size)
                 for group, indices in missing.items()
@@ -533,7 +543,8 @@ class VllmEngine(Engine):
         jobs = (job for job in self._jobs.values() if job.active and not job.purged)
         for job in sorted(jobs, key=lambda job: -job.computed):
             for index in range(job.computed // size, len(job.chunk_hashes)):
-                digest, end = job.chunk_hashes[index], (index + 1) * size
+                digest = job.chunk_hashes[index]
+                end = (index + 1) * size
                 if digest not in prefixes and not self._prefixes.has_chunk(digest):
                     arrival_ms = self._costs.prefill_ms(job.computed, end)
                     prefixes[digest] = Resident(digest, end, Tier.INFLIGHT, self._info.model.fingerprint, arrival_ms)

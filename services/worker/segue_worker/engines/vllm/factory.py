@@ -53,7 +53,8 @@ async def load_vllm_engine(settings: WorkerSettings) -> VllmEngine:
         info, process = await _start_host(settings)
     except ModelError as error:
         raise StartError(error.problem, remedy=error.remedy) from error
-    blocks, context = process.ready.total_blocks, info.model.max_context
+    blocks = process.ready.total_blocks
+    context = info.model.max_context
     sizes = {"block_size": info.page_size, "chunk_tokens": info.model.chunk_tokens}
     device = process.ready.model.variant.device
     log.info("model loaded", model=settings.model_name, device=device, context=context, blocks=blocks, **sizes)
@@ -80,7 +81,8 @@ def host_environment(settings: WorkerSettings, inherited: Mapping[str, str]) -> 
     if "expandable_segments:True" in (allocator := environment.get("PYTORCH_CUDA_ALLOC_CONF", "")):
         log.warning("ignoring expandable_segments in PYTORCH_CUDA_ALLOC_CONF; vLLM refuses it with a KV connector")
         environment["PYTORCH_CUDA_ALLOC_CONF"] = allocator.replace("segments:True", "segments:False")
-    if paths := environment.get("PYTHONPATH"):
+    paths = environment.get("PYTHONPATH")
+    if paths:
         kept = (path for path in paths.split(os.pathsep) if Path(path).name != "site-packages")
         environment["PYTHONPATH"] = os.pathsep.join(kept)
     if os.sep in settings.vllm_python:
@@ -170,12 +172,14 @@ def _describe(settings: WorkerSettings, folder: Path, ready: protocol.Ready, wei
     _check_device(settings, ready.model.variant.device)
     if settings.device == "auto" and ready.model.variant.device == "cpu" and has_nvidia_driver():
         warn_of_unused_gpu("this build of vLLM runs on the CPU", "set --vllm-python to a build for CUDA")
-    if (page_tokens := ready.model.layout.groups[0].page_tokens) != ready.block_size:
+    page_tokens = ready.model.layout.groups[0].page_tokens
+    if page_tokens != ready.block_size:
         raise StartError(
             f"vLLM schedules blocks of {ready.block_size} tokens, but its cache groups make pages of {page_tokens}",
             remedy=f"set --page-size to {page_tokens}, or put --engine remote in front of `vllm serve`",
         )
-    identity, layout = identify(folder, ready.model, weights), ready.model.layout
+    identity = identify(folder, ready.model, weights)
+    layout = ready.model.layout
     model = Model(
         identity.fingerprint,
         catalog_groups(layout),

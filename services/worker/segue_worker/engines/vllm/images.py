@@ -98,7 +98,8 @@ class ImageFetcher:
                 message = f"the images of earlier prompts have left no room for {_BUDGET_TIMEOUT_S:g} s"
                 raise TimeoutError(message) from None
             found = await self._read_each(tenant, digests, read_file)
-            if lost := [digest for digest in digests if not found[digest]]:
+            lost = [digest for digest in digests if not found[digest]]
+            if lost:
                 raise ImagesLostError(lost)
             yield
 

@@ -132,7 +132,8 @@ class Job:
 
         The second serves a resumed stream, and a next turn whose history differs from the answer that was generated.
         """
-        size, last = self.chunking.chunk_tokens, len(self.request.tokens) - 1
+        size = self.chunking.chunk_tokens
+        last = len(self.request.tokens) - 1
         return min(self.shared_tokens, last) // size * size, last // size * size
 
     def leaves_window(self, end: int) -> bool:

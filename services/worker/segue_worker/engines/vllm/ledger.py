@@ -80,7 +80,8 @@ class BlockLedger:
 
     def max_sequence_tokens(self) -> int:
         """Return the length of the longest sequence that always fits an empty ledger."""
-        size, lookahead = self._ready.block_size, self._needs.lookahead_tokens
+        size = self._ready.block_size
+        lookahead = self._needs.lookahead_tokens
 
         def too_long(pages: int) -> bool:
             end = pages * size
@@ -143,7 +144,8 @@ class BlockLedger:
 
     def pages(self, cached_pages: int) -> Pages:
         """Express the pool in full-attention pages, which routers convert to tokens, given how many are cached."""
-        total, available = self._ready.total_blocks // self._page_blocks, max(0, self.available) // self._page_blocks
+        total = self._ready.total_blocks // self._page_blocks
+        available = max(0, self.available) // self._page_blocks
         shared = min(len(self._sharers), total - available)
         evictable = min(available, max(0, cached_pages - shared))
         return Pages(
@@ -169,27 +171,34 @@ class BlockLedger:
     def _charge(self, account: _Account, extent: _Extent, own: int, borrowed: int) -> None:
         self._private_blocks += own - account.own
         self._borrowed_blocks += borrowed - account.borrowed
-        account.extent, account.own, account.borrowed = extent, own, borrowed
+        account.extent = extent
+        account.own = own
+        account.borrowed = borrowed
 
     def _unshare(self, account: _Account) -> None:
         for key in account.shared:
-            if (count := self._sharers.pop(key)) > 1:
+            count = self._sharers.pop(key)
+            if count > 1:
                 self._sharers[key] = count - 1
         self._private_blocks += len(account.shared) * self._full_blocks
         account.shared.clear()
 
     def _peak(self, extent: _Extent) -> tuple[int, int]:
         """Return a job's own and borrowed blocks in all cache groups."""
-        end, all_own, all_borrowed = extent.end + self._needs.lookahead_tokens, 0, 0
+        end = extent.end + self._needs.lookahead_tokens
+        all_own = 0
+        all_borrowed = 0
         for group in self._needs.groups:
             pinned = self._pinned(group, extent)
             own, borrowed = group.peak(extent.start, end, prefilling=extent.prefilling, pinned=pinned)
-            all_own, all_borrowed = all_own + group.count * own, all_borrowed + group.count * borrowed
+            all_own = all_own + group.count * own
+            all_borrowed = all_borrowed + group.count * borrowed
         return all_own, all_borrowed
 
     def _pinned(self, group: GroupNeeds, extent: _Extent) -> int:
         """Return the blocks of a waiting job's cached window, and those of restored windows beyond its reservation."""
-        window, size = self._windows.get(group.name), self._ready.block_size
+        window = self._windows.get(group.name)
+        size = self._ready.block_size
         if window is None or extent.loaded is None:
             return 0
         per_page = stored_blocks(window, size, group.block_size)

@@ -150,7 +150,8 @@ class PrefixTree:
 
     def extend(self, job: Job, *, restored: bool = False) -> list[CheckpointRange]:
         """Index the pages that a job has gained, and return the full chunks among them that need a checkpoint."""
-        first, stop = job.indexed_pages, job.computed // self._page_size
+        first = job.indexed_pages
+        stop = job.computed // self._page_size
         if first >= stop or job.purged:
             return []
         known = bisect_left(job.keys, True, hi=stop, key=lambda key: key not in self._by_key)
@@ -178,15 +179,18 @@ class PrefixTree:
 
     def _pages_to_visit(self, pages: range, known: int, boundaries: set[int]) -> list[int]:
         """Omit from `pages` those of the first `known` that are not the last and end no chunk or boundary."""
-        size, per_chunk = self._page_size, self._chunking.chunk_tokens // self._page_size
+        size = self._page_size
+        per_chunk = self._chunking.chunk_tokens // self._page_size
         stop = max(pages.start, min(known, pages.stop - 1))
         chunk_ends = range(pages.start // per_chunk * per_chunk + per_chunk - 1, stop, per_chunk)
         inside = (end // size - 1 for end in boundaries if pages.start < end // size <= stop)
         return sorted([*chunk_ends, *inside, *range(stop, pages.stop)])
 
     def _add(self, job: Job, index: int) -> _Page:
-        start, end = index * self._page_size, (index + 1) * self._page_size
-        parent, previous_chunk = None, job.root_hash
+        start = index * self._page_size
+        end = (index + 1) * self._page_size
+        parent = None
+        previous_chunk = job.root_hash
         if index:
             parent = self._by_key[job.keys[index - 1]]
             previous_chunk = parent.hash if parent.ends_chunk else parent.previous_chunk
@@ -216,7 +220,8 @@ class PrefixTree:
     def _evict(self, group: str, key: bytes) -> None:
         self.evicted_pages += group not in self._spans  # Most of the others are discarded on purpose.
         self._announced_windows.get(group, set()).discard(key)
-        page, window = self._by_key.get(key), self._windows[group]
+        page = self._by_key.get(key)
+        window = self._windows[group]
         if page is None:
             return
         if not window:

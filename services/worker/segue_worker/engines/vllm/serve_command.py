@@ -64,12 +64,14 @@ def adopt_serve_command(settings: WorkerSettings) -> WorkerSettings:
     written: dict[str, Sequence[str]] = {}
     kept: list[str] = []
     for flag in _split_flags(words[len(command) :]):
-        if (changes := _translate(flag, settings)) is None:
+        changes = _translate(flag, settings)
+        if changes is None:
             kept += flag
             continue
         for name, value in changes.items():
             if name == "aliases" or not given.get(name):
-                adopted[name], written[name] = value, flag
+                adopted[name] = value
+                written[name] = flag
             elif str(given[name]) != value and name != "served_model_name":
                 _warn(flag, f"the worker's setting {name} is {given[name]}")
     adopted["vllm_args"] = shlex.join(kept)
@@ -84,7 +86,8 @@ def adopt_serve_command(settings: WorkerSettings) -> WorkerSettings:
 
 def _model_of(command: Sequence[str], settings: WorkerSettings) -> dict[str, Any]:
     """Return the setting for the model in a leading `vllm serve MODEL`."""
-    if variables := [word.partition("=")[0] for word in command if re.match(r"\w+=", word)]:
+    variables = [word.partition("=")[0] for word in command if re.match(r"\w+=", word)]
+    if variables:
         # A value may be a secret.
         raise StartError(f"--vllm-args sets {', '.join(variables)}", remedy="use the worker's environment for that")
     named = [word for word in command if word not in ("vllm", "serve")]
@@ -108,7 +111,8 @@ def _split_flags(words: Sequence[str]) -> Iterator[Sequence[str]]:
 def _translate(flag: Sequence[str], settings: WorkerSettings) -> dict[str, Any] | None:
     """Return the worker settings that replace a flag, or None if it is for the host."""
     name, equals, attached = flag[0].partition("=")
-    name, values = name.replace("_", "-"), [attached, *flag[1:]] if equals else flag[1:]
+    name = name.replace("_", "-")
+    values = [attached, *flag[1:]] if equals else flag[1:]
     for reason, names in _IGNORED.items():
         if name in names:
             _warn(flag, reason)

@@ -170,10 +170,14 @@ class ChunkCheckpointer:
         """Record the use of a request's chunks. For a new request, prefer unsaved ones and queue dropped ones again."""
         # If a continuation were a reuse, every long answer would compete with the reused prefixes in a drain.
         is_reuse = not (request.resumed or request.interrupted)
-        tokens, tenant_salt = request.tokens, request.tenant_salt
-        chunking, size = self._layout.chunking, self._layout.chunking.chunk_tokens
-        hashes, full_end = [root(fingerprint, tenant_salt, chunking), *chunk_hashes], len(chunk_hashes) * size
-        if tail := Chain(hashes[-1], full_end, chunking=chunking).extend(tokens[full_end:]).tail:
+        tokens = request.tokens
+        tenant_salt = request.tenant_salt
+        chunking = self._layout.chunking
+        size = self._layout.chunking.chunk_tokens
+        hashes = [root(fingerprint, tenant_salt, chunking), *chunk_hashes]
+        full_end = len(chunk_hashes) * size
+        tail = Chain(hashes[-1], full_end, chunking=chunking).extend(tokens[full_end:]).tail
+        if tail:
             hashes.append(tail.hash)
         prompt_chunks = max(0, request.output_start - 1) // size if self._layout.sparse_groups else 0
         self._usage.record(owner(tenant_salt), hashes[1:], prompt_chunks)
@@ -218,7 +222,8 @@ class ChunkCheckpointer:
 
     def _retry(self, key: str, reason: str) -> None:
         """Queue a dropped checkpoint again, if it is worth retrying."""
-        if (token_range := self._retryable.pop(key, None)) is not None:
+        token_range = self._retryable.pop(key, None)
+        if token_range is not None:
             self._enqueue_again(token_range, reason)
 
     def _enqueue_again(self, token_range: CheckpointRange, reason: str) -> None:
@@ -230,7 +235,8 @@ class ChunkCheckpointer:
     def begin_drain(self) -> None:
         """Lift the bandwidth limit for good, put reused chunks first, and give the backlog a new timeout."""
         self._pacer = UploadPacer(0)
-        self._queue.draining, self._catalog_failure = True, None
+        self._queue.draining = True
+        self._catalog_failure = None
         for checkpoint in self._queue.pending():
             checkpoint.waiting_since = time.monotonic()
         for key in sorted(filter(self._queue.was_reused, self._retryable), key=lambda key: self._retryable[key].start):
@@ -297,7 +303,8 @@ class ChunkCheckpointer:
 
     async def _capture_loop(self) -> None:
         while True:
-            if (checkpoint := self._queue.start_capture()) is None:
+            checkpoint = self._queue.start_capture()
+            if checkpoint is None:
                 await self._wait_for_change()
                 continue
             # If RAM has no room now, the upload tries again.
@@ -310,7 +317,8 @@ class ChunkCheckpointer:
 
     async def _capture(self, checkpoint: Checkpoint, held: ExitStack) -> None:
         """Bring a checkpoint into the local tiers, or drop it if the engine has evicted its only copy."""
-        groups, tried_ranges = self._groups_of(checkpoint), len(checkpoint.ranges)
+        groups = self._groups_of(checkpoint)
+        tried_ranges = len(checkpoint.ranges)
         objects = await self._gather(checkpoint, groups, self._capture_executor, held)
         for cached in objects:
             self._tiers.local.write_behind(cached)
@@ -468,9 +476,11 @@ class ChunkCheckpointer:
 
     def _put(self, token_range: CheckpointRange, objects: Sequence[BorrowedObject]) -> Chunk:
         """Upload objects to S3 and return the chunk's catalog record. It is safe to repeat after a `TierError`."""
-        store, receipts = self._tiers.store, []
+        store = self._tiers.store
+        receipts = []
         for cached in objects:
-            key, size = cached.key, cached.size
+            key = cached.key
+            size = cached.size
             timeout_s = self._settings.put_timeout_s * max(1.0, size / _PUT_TIMEOUT_BYTES)
             store.put(key, [cached.view.data], timeout_s=timeout_s)
             receipts.append(Receipt(key.group, store.bucket, key.text, size, key.content_id))
@@ -542,7 +552,8 @@ class ChunkCheckpointer:
         """Have the catalog delete uploads that no checkpoint will publish. After a failure, the next call does it."""
         copying = {checkpoint.key for checkpoint in self._copying}
         unwanted = [key for key, user in self._unpublished.items() if user not in self._queue and user not in copying]
-        if keys := unwanted[:_ABANDON_BATCH_SIZE]:
+        keys = unwanted[:_ABANDON_BATCH_SIZE]
+        if keys:
             with suppress(CatalogError):
                 await self._catalog.abandon(keys[0].fingerprint, [key.text for key in keys])
                 for key in keys:
@@ -596,7 +607,8 @@ class ChunkCheckpointer:
             (self._counts.durable if outcome.durable else self._counts.dropped)[outcome.name.lower()] += 1
 
     def _track_for_retry(self, settlement: Settlement) -> None:
-        key, outcome = settlement.key, settlement.outcome
+        key = settlement.key
+        outcome = settlement.outcome
         if outcome.durable or outcome is Outcome.LOCAL_ONLY:
             self._retryable.pop(key, None)
         elif outcome in _RETRYABLE:

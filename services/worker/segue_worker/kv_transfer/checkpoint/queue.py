@@ -227,7 +227,8 @@ class CheckpointQueue:
         checkpoint = Checkpoint([token_range], now, is_window=is_window)
         key = checkpoint.key
         line = self._lines[Stage.AWAITING_CAPTURE]
-        if (existing := self._pending.get(key)) is not None:
+        existing = self._pending.get(key)
+        if existing is not None:
             if len(existing.ranges) == _MAX_RANGES:
                 return [Settlement(token_range, Outcome.QUEUE_FULL, is_window)]
             existing.ranges.append(token_range)
@@ -252,7 +253,8 @@ class CheckpointQueue:
     def note_reuse(self, key: str) -> None:
         """Have the write policy prefer a checkpoint, whether it is pending or is enqueued later."""
         self._reused_hashes[key] = None
-        if (checkpoint := self._pending.get(key)) is not None:
+        checkpoint = self._pending.get(key)
+        if checkpoint is not None:
             self._prefer(checkpoint)
 
     def was_reused(self, key: str) -> bool:
@@ -317,12 +319,14 @@ class CheckpointQueue:
     def start_lookup(self, max_chunks: int) -> list[Checkpoint]:
         """Take the next captured chunk and a chain of its descendants, which one catalog lookup can cover."""
         batch = []
-        if (first := self._take(Stage.AWAITING_LOOKUP)) is not None:
+        first = self._take(Stage.AWAITING_LOOKUP)
+        if first is not None:
             self._move(first, Stage.LOOKING_UP)
             batch.append(first)
         while 0 < len(batch) < max_chunks:
             waiting = (child for child in batch[-1].children if child.stage is Stage.AWAITING_LOOKUP)
-            if (child := min(waiting, key=lambda child: (child.is_window, not child.reused), default=None)) is None:
+            child = min(waiting, key=lambda child: (child.is_window, not child.reused), default=None)
+            if child is None:
                 break
             self._move(child, Stage.LOOKING_UP)
             batch.append(child)
@@ -347,7 +351,8 @@ class CheckpointQueue:
         holds only for its first attempt, so that a chunk that keeps failing does not block the others.
         """
         exclusive = self.draining and any(other.reused and not other.upload_failed for other in self._uploading)
-        if (checkpoint := self._take(Stage.AWAITING_UPLOAD, reused_only=exclusive)) is not None:
+        checkpoint = self._take(Stage.AWAITING_UPLOAD, reused_only=exclusive)
+        if checkpoint is not None:
             self._move(checkpoint, Stage.UPLOADING)
             self._uploading.add(checkpoint)
         return checkpoint
@@ -355,7 +360,8 @@ class CheckpointQueue:
     def finish_upload(self, checkpoint: Checkpoint, record: Chunk, now: float) -> None:
         """Queue an uploaded chunk for its publication."""
         if not checkpoint.settled:
-            checkpoint.record, checkpoint.waiting_since = record, now
+            checkpoint.record = record
+            checkpoint.waiting_since = now
             self._move(checkpoint, Stage.UPLOADED)
 
     def start_publish(self, max_chunks: int) -> list[Checkpoint]:
@@ -407,7 +413,8 @@ class CheckpointQueue:
                 continue
             self._move(checkpoint, Stage.SETTLED)
             del self._pending[checkpoint.key]
-            if (parent := self._pending.get(checkpoint.parent_key)) is not None:
+            parent = self._pending.get(checkpoint.parent_key)
+            if parent is not None:
                 parent.children.pop(checkpoint, None)
             settlements += (Settlement(token_range, outcome, checkpoint.is_window) for token_range in checkpoint.ranges)
             if outcome.durable:

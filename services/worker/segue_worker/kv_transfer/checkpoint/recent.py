@@ -42,7 +42,8 @@ class RecentChunks(OrderedDict[str, CheckpointRange]):
             taken |= {chunk.hash: chunk for chunk in reversed(prefix)}
             # The next turn continues from the last window, or from the prompt's if the answer comes back rewritten.
             # A long answer has left more windows between these two.
-            windows, span = [chunk.hash for chunk in prefix if chunk.with_window], self._window_chunks
+            windows = [chunk.hash for chunk in prefix if chunk.with_window]
+            span = self._window_chunks
             prompt_end = next((at for at, digest in enumerate(windows) if at and digest in prompt_ends), span)
             parts = windows[:1] + windows[prompt_end : prompt_end + 1]
             for _ in range(span):  # A window may reach back into a prefix that was taken earlier.

@@ -116,7 +116,8 @@ class CacheCleaner:
             return
         with suppress(TimeoutError):  # All purges then count as missed.
             self._handled = dict(await asyncio.wait_for(self._eraser.load_applied_purges(), _CATCH_UP_STEP_S))
-        if missed := {owner: serial for owner, serial in serials.items() if self._handled.get(owner) != serial}:
+        missed = {owner: serial for owner, serial in serials.items() if self._handled.get(owner) != serial}
+        if missed:
             await self._eraser.hide(missed)
             with suppress(OSError, TimeoutError):
                 await asyncio.wait_for(self._eraser.erase_ssd(missed), _CATCH_UP_STEP_S)
@@ -176,7 +177,8 @@ class CacheCleaner:
             rules = await self._catalog.cleanup_rules(self._version if time.monotonic() < self._refresh_at else "")
             if not rules.HasField("retentions"):
                 return
-            self._version, self._refresh_at = rules.version, time.monotonic() + _REFRESH_INTERVAL_S
+            self._version = rules.version
+            self._refresh_at = time.monotonic() + _REFRESH_INTERVAL_S
             self._confirmed = None  # The catalog forgets a worker that does not renew its confirmation.
             if self._eraser is not None:
                 self._eraser.apply_rules(rules.retentions)
@@ -202,7 +204,8 @@ class CacheCleaner:
             self._confirmed = progress
 
     def _start_purge(self, owner: str, serial: int) -> None:
-        if older := self._running.get(owner):
+        older = self._running.get(owner)
+        if older:
             older.task.cancel()
             older.hidden.set()  # `refresh` goes on to wait for its successor.
         self._handled[owner] = serial
@@ -246,7 +249,8 @@ def _owner_of(salt: str) -> str:
 
 
 async def _erase_ssd(eraser: Eraser, serials: Mapping[str, int]) -> None:
-    retry, failed = RetryDelay(), False
+    retry = RetryDelay()
+    failed = False
     while True:
         try:
             await eraser.erase_ssd(serials)

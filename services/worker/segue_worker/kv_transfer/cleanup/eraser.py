@@ -74,7 +74,8 @@ class Eraser:
         """Apply the retention limits until cancelled, also while the catalog is unavailable."""
         while True:
             self._sweep_due.clear()
-            if expired := await asyncio.to_thread(self._find_expired, self._retentions, time.time()):
+            expired = await asyncio.to_thread(self._find_expired, self._retentions, time.time())
+            if expired:
                 await asyncio.to_thread(self._cache.remove, lambda key: key.hash in expired)
             self._files_due.set()
             await wait_until_set(self._sweep_due, _SWEEP_INTERVAL_S)
@@ -105,7 +106,8 @@ class Eraser:
         Raises:
             OSError: If a file may be left.
         """
-        if (ssd := self._cache.ssd) is None or (root := self._ssd_path) is None:
+        ssd = self._cache.ssd
+        if ssd is None or (root := self._ssd_path) is None:
             return
         await self._reads.wait_for_owners(serials, remote=False)
         writes = {key for key in self._cache.keys_being_written() if key.owner in serials}
@@ -127,7 +129,8 @@ class Eraser:
         old: set[str] = set()
         idle: set[str] = set()
         in_use: set[str] = set()
-        ram, ssd = self._cache.ram, self._cache.ssd
+        ram = self._cache.ram
+        ssd = self._cache.ssd
         for entries in (ram.entries(), () if ssd is None else ssd.entries()):
             for entry in entries:
                 limits = overrides.get(entry.key.owner, default)

@@ -33,7 +33,8 @@ class RestoreCosts:
 
     def observe_ram_restore(self, size: int, chunks: int, elapsed_ms: float) -> None:
         """Record a complete restore of `size` bytes that were all in RAM, beside which no other restore ran."""
-        if (meter := self._read_meters.get(Tier.RAM)) is not None:
+        meter = self._read_meters.get(Tier.RAM)
+        if meter is not None:
             copy_ms = self._load_meter.estimate().predict_ms(size)
             meter.observe(size, max(_MIN_RESTORE_MS, elapsed_ms - copy_ms), reads=chunks)
 

@@ -90,7 +90,8 @@ def _sizes_by_sources(tiers: TierSet, requests: Sequence[ObjectRequest]) -> Coun
     for request in requests:
         if tiers.local.in_ram(request.id):
             continue
-        if kinds := [candidate.source.kind for candidate in tiers.candidates(request)]:
+        kinds = [candidate.source.kind for candidate in tiers.candidates(request)]
+        if kinds:
             sources = frozenset(filter(is_remote, kinds)) if is_remote(kinds[0]) else _FROM_SSD
             sizes[sources] += request.size
     return sizes
@@ -149,7 +150,8 @@ class ObjectFetcher:
         self._counts.waiting += 1
         try:
             while True:
-                if (fetches := self._join_all(requests)) is not None:
+                fetches = self._join_all(requests)
+                if fetches is not None:
                     return fetches
                 if queue.is_first(restore):
                     break
@@ -160,7 +162,8 @@ class ObjectFetcher:
             self._counts.waiting -= 1
         acquired = []
         for request in requests:
-            if (joined := self._join(request)) is not None:
+            joined = self._join(request)
+            if joined is not None:
                 gate.release(request.size)
             acquired.append(joined or self._start(request, gate))
         self._count_bytes()

@@ -100,7 +100,8 @@ class RestoreManager:
             await asyncio.wait(self._tasks)
 
     async def _run(self, restore: _Restore, on_done: Callable[[RestoreResult], None]) -> None:
-        offer, assignment = restore.offer, restore.offer.assignment
+        offer = restore.offer
+        assignment = restore.offer.assignment
         parent = telemetry.extract(offer.request.trace.traceparent, offer.request.trace.tracestate)
         cached = resident = restore.reservation.cached_tokens
         outcome = RestoreOutcome(RestoreEnd.GONE, resident, "the offered chunks do not extend the cached prefix")

@@ -207,7 +207,9 @@ class _Loader:
         report: Callable[[ChunkLoad, Sequence[FetchedObject]], None],
         limit: int,
     ) -> None:
-        self._load, self._report, self._limit = load, report, limit
+        self._load = load
+        self._report = report
+        self._limit = limit
         self._tasks: deque[asyncio.Task[None]] = deque()
 
     async def __aenter__(self) -> Self:

@@ -23,7 +23,8 @@ class TierError(Exception):
 
     def __init__(self, message: str, *, remedy: str = "") -> None:
         super().__init__(f"{message}: {remedy}" if remedy else message)
-        self.message, self.remedy = message, remedy
+        self.message = message
+        self.remedy = remedy
 
 
 class MissingObjectError(TierError):

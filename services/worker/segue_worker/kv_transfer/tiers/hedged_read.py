@@ -181,11 +181,12 @@ class SharedReads:
 
     async def wait_for_owners(self, owners: Container[str], *, remote: bool) -> None:
         """Wait for some tenants' current remote reads, or SSD reads. Even a cancelled one can still fill RAM."""
-        if reads := [
+        reads = [
             future
             for future, (source, expected) in self._running.items()
             if expected.metadata.owner in owners and is_remote(source.kind) == remote
-        ]:
+        ]
+        if reads:
             await asyncio.wait(reads)
 
     async def aclose(self) -> None:
@@ -223,7 +224,8 @@ class HedgedRead:
         self._untried = deque(self._shared_reads.order(self._untried, self._request.size))
         try:
             while self._attempts or self._start_next():
-                if (fetched := await self._wait_or_hedge()) is not None:
+                fetched = await self._wait_or_hedge()
+                if fetched is not None:
                     return fetched
                 self._abandon_overdue()
                 self._hold_hedge_slots(max(0, len(self._attempts) - 1))
@@ -265,7 +267,8 @@ class HedgedRead:
         done, _ = await asyncio.wait(self._attempts, timeout=max(0.0, wait_s), return_when=asyncio.FIRST_COMPLETED)
         for future in done:
             attempt = self._attempts.pop(future)
-            if (cached := self._take_result(future, attempt)) is not None:
+            cached = self._take_result(future, attempt)
+            if cached is not None:
                 self._cool_down_overtaken(attempt)
                 return FetchedObject(cached, attempt.candidate.source.kind)
         return None

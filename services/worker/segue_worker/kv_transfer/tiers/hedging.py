@@ -22,7 +22,8 @@ class HedgeDelay:
     """
 
     def __init__(self, min_ms: float = 100.0, max_ms: float = 1_000.0) -> None:
-        self._min_ms, self._max_ms = min_ms, max_ms
+        self._min_ms = min_ms
+        self._max_ms = max_ms
         self._ratios: deque[float] = deque(maxlen=_WINDOW)
         self._lock = threading.Lock()
 

@@ -146,7 +146,9 @@ class ObjectStoreTier:
         self.bucket = config.bucket
         self.meter = CostMeter(_INITIAL_COST)
         self.counts = TierCounts()
-        self._range_bytes, self._max_put_bytes, self._part_bytes = range_bytes, max_put_bytes, part_bytes
+        self._range_bytes = range_bytes
+        self._max_put_bytes = max_put_bytes
+        self._part_bytes = part_bytes
         self._check_timeout_s = 2 * stall_timeout_s
         # The pool also keeps the connections of the callers' own threads.
         self._client = S3Client(config, connections=2 * (connections + part_threads), timeout_s=stall_timeout_s)
@@ -247,7 +249,8 @@ class ObjectStoreTier:
 
     def _content_id(self, key: str, operation: _Operation) -> str:
         """Hash an object as it arrives."""
-        hasher, block = blake3(), memoryview(bytearray(_READ_BLOCK_BYTES))
+        hasher = blake3()
+        block = memoryview(bytearray(_READ_BLOCK_BYTES))
         with closing(self._download(key)) as download:
             size = download.object_size(ranged=False) or 0
             for start in range(0, size, len(block)):

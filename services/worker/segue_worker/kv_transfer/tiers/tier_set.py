@@ -101,7 +101,8 @@ class TierSet:
     def candidates(self, request: ObjectRequest) -> list[ReadCandidate]:
         """List the sources from which an object can be read into RAM, best first."""
         candidates: list[ReadCandidate] = []
-        if (ssd := self.local.ssd) is not None:
+        ssd = self.local.ssd
+        if ssd is not None:
             candidates += [ReadCandidate(ssd, request.expect(key.content_id)) for key in ssd.find(*request.id)]
         peers = filter(None, map(self.peers.find, request.holders))
         candidates += [ReadCandidate(peer, request.expect(ANY_CONTENT)) for peer in peers]

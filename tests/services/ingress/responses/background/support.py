@@ -140,7 +140,8 @@ class BackgroundApi(Api):
         """Start a response whose router stalls after `text`, and read its stream up to there."""
         self.stall_after(text)
         calls = self.harness.router.calls
-        calls_before, body = len(calls), {"model": "m", "input": "hi", "background": True, "stream": True, **fields}
+        calls_before = len(calls)
+        body = {"model": "m", "input": "hi", "background": True, "stream": True, **fields}
         stream = Stream(await self.http.send(self.http.build_request("POST", "/v1/responses", json=body), stream=True))
         await stream.read(text)
         await until(lambda: len(calls) > calls_before, "the submission")

@@ -37,7 +37,8 @@ async def drain(api: BackgroundApi, stream: Stream) -> None:
 
 
 async def test_tokens_that_were_not_stored_are_never_seen_and_may_change(cluster: Cluster) -> None:
-    first, catalog = await cluster.add_ingress(), cluster.catalog
+    first = await cluster.add_ingress()
+    catalog = cluster.catalog
     stream, call = await first.start_stalled("hel")
     second = await cluster.add_ingress("???p me")
     with catalog.failing("SyncBackground"):
@@ -73,7 +74,8 @@ async def test_a_takeover_submits_the_same_request_after_the_stored_tokens(clust
     await drain(first, stream)
     response = await second.result(stream.id)
 
-    before, (resumed,) = call.submit.request, second.harness.router.calls
+    before = call.submit.request
+    (resumed,) = second.harness.router.calls
     after = resumed.submit.request
     assert before.sampling.seed and before.sampling.grammar and before.tenant_salt
     for name in ("sampling", "tenant", "tenant_salt", "tokenizer", "output_start", "stop_token_ids"):
@@ -89,7 +91,8 @@ async def test_a_takeover_submits_the_same_request_after_the_stored_tokens(clust
 async def test_a_full_ingress_leaves_responses_for_later_and_still_polls_and_cancels_them(cluster: Cluster) -> None:
     cluster.catalog.max_context = 200_000
     first, second = [await cluster.add_ingress(request_memory_bytes=64 << 20) for _ in range(2)]
-    left, own = await first.fill(LONG_INPUT), await second.fill(LONG_INPUT)
+    left = await first.fill(LONG_INPUT)
+    own = await second.fill(LONG_INPUT)
     await first.harness.ingress.drain(TIMEOUT_S)
     await cluster.catalog.wait_for_calls("SyncBackground", 6)
     assert len(left) > 3 and second.harness.metric("background_claims_total") == 1
@@ -106,7 +109,8 @@ async def test_a_full_ingress_leaves_responses_for_later_and_still_polls_and_can
 
 
 async def test_a_response_whose_bundle_is_lost_counts_as_demand(cluster: Cluster) -> None:
-    first, catalog = await cluster.add_ingress(), cluster.catalog
+    first = await cluster.add_ingress()
+    catalog = cluster.catalog
     stream, _ = await first.start_stalled("hel")
     await drain(first, stream)
     catalog.without_workers, catalog.lost_bundles = {"m"}, {catalog.bundles["m"][0].digest}
@@ -135,7 +139,8 @@ async def test_a_response_counts_as_demand_once_and_only_at_its_holder(cluster: 
 
 
 async def test_a_response_whose_ending_is_stored_is_finished_without_a_router(cluster: Cluster) -> None:
-    first, catalog = await cluster.add_ingress(), cluster.catalog
+    first = await cluster.add_ingress()
+    catalog = cluster.catalog
     with catalog.failing("FinishBackground"):
         response_id = await first.start()
         await catalog.wait_for_calls("FinishBackground", 1)
@@ -186,7 +191,8 @@ async def test_an_ingress_that_cannot_renew_its_lease_stops_once_it_has_expired(
 ) -> None:
     clock = Mock(return_value=0.0)
     monkeypatch.setattr(holder, "time", Mock(monotonic=clock))
-    api, catalog = await cluster.add_ingress(), cluster.catalog
+    api = await cluster.add_ingress()
+    catalog = cluster.catalog
     stream, call = await api.start_stalled("hel")
     await stream.close()
     with catalog.failing("RenewBackgroundLease"):
@@ -202,7 +208,8 @@ async def test_an_ingress_without_a_router_leaves_its_responses_to_another(
 ) -> None:
     clock = Mock(return_value=0.0)
     monkeypatch.setattr(holder, "time", Mock(monotonic=clock))
-    first, catalog = await cluster.add_ingress(), cluster.catalog
+    first = await cluster.add_ingress()
+    catalog = cluster.catalog
     stream, _ = await first.start_stalled("hel")
     second = await cluster.add_ingress("hello")
     await first.harness.router.kill()
@@ -234,7 +241,8 @@ async def test_a_new_response_is_not_counted_as_a_claim(api: BackgroundApi, monk
 async def test_a_response_whose_client_got_503_is_deleted(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, lease_ends: bool
 ) -> None:
-    api, catalog = await cluster.add_ingress(), cluster.catalog
+    api = await cluster.add_ingress()
+    catalog = cluster.catalog
     store = api.harness.ingress.api.background_store
     start = store.start
 

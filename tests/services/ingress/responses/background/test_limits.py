@@ -103,7 +103,8 @@ async def test_a_response_that_a_takeover_might_not_fit_is_refused(cluster: Clus
 
 
 async def test_polls_and_cancellations_need_neither_free_memory_nor_the_prompt(cluster: Cluster) -> None:
-    holder, other = await cluster.add_ingress(), await cluster.add_ingress()
+    holder = await cluster.add_ingress()
+    other = await cluster.add_ingress()
     stream, _ = await holder.start_stalled("hel")
     await stream.close()
     budgets = [api.harness.ingress.api.memory for api in cluster.apis]
@@ -122,7 +123,8 @@ async def test_polls_and_cancellations_need_neither_free_memory_nor_the_prompt(c
 
 
 async def test_held_responses_leave_room_to_hold_interactive_requests(cluster: Cluster) -> None:
-    cluster.catalog.bundles["other"], cluster.catalog.without_workers = cluster.catalog.bundles["m"], {"m"}
+    cluster.catalog.bundles["other"] = cluster.catalog.bundles["m"]
+    cluster.catalog.without_workers = {"m"}
     api = await cluster.add_ingress(max_requests=4)
     ids = await api.fill("hi")
     await until(lambda: len(api.harness.router.calls) == 4, "all are submitted")
@@ -148,7 +150,8 @@ async def test_a_tenant_keeps_to_its_share_of_the_ingress_and_to_its_own_respons
 async def test_output_waits_for_the_tokens_per_minute(start: Start, clock: Clock) -> None:
     api = await start({"tokens_per_minute": 100})
     api.reply_with("a" * 150)
-    response_id, tenants = await api.start(), api.harness.ingress.api.tenants
+    response_id = await api.start()
+    tenants = api.harness.ingress.api.tenants
     await until(lambda: bool(tenants.quota(tenants.authenticate("Bearer alice"))._yielding), "a paused answer")
     assert (
         25 <= tenants.quota(tenants.authenticate("Bearer alice"))._tokens._used <= 50 + 25

@@ -81,7 +81,8 @@ def events_of_stored_job(model: Path, text: str, batch: int) -> list[Any]:
         response, BackgroundJob(request=request, format=STORED_FORMAT), load_model(model).token_bytes
     )
     think = transcript.format.plan.marker_ids["<think>"]
-    tokens, events = [think, *spelt_out(text.removeprefix("<think>")), END], transcript.begin()
+    tokens = [think, *spelt_out(text.removeprefix("<think>")), END]
+    events = transcript.begin()
     for start in range(0, len(tokens), batch):
         events += transcript.feed(tokens[start : start + batch])
     return events + transcript.end(Output(ending=Ending(ended_ms=1_000, details=b"{}")))
@@ -98,8 +99,10 @@ def test_a_stored_job_stays_readable_and_its_events_do_not_depend_on_batches(mod
 
 
 def test_a_replay_tells_control_tokens_from_their_spelling() -> None:
-    family, quote = FAMILIES["qwen3"], tool_call("weather", city="Quoted")
-    model, stored = family.model(), _FORMAT.validate_json(STORED_FORMAT)
+    family = FAMILIES["qwen3"]
+    quote = tool_call("weather", city="Quoted")
+    model = family.model()
+    stored = _FORMAT.validate_json(STORED_FORMAT)
     plan = replace(stored.plan, marker_ids={marker: model.tag_ids[marker] for marker in HERMES.markers})
     request = GenerationRequest(output_start=3, stop_token_ids=model.chat_stop_ids)
     job = BackgroundJob(request=request, format=_FORMAT.dump_json(replace(stored, plan=plan)))

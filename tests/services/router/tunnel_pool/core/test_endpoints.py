@@ -11,7 +11,8 @@ from tests.services.router.tunnel_pool.support.simulation import endpoint
 
 def test_changed_map_is_accepted_once_stable() -> None:
     debouncer = MapDebouncer()
-    first, second = DesiredMap.of([endpoint(0)], 1), DesiredMap.of([endpoint(0), endpoint(1)], 2)
+    first = DesiredMap.of([endpoint(0)], 1)
+    second = DesiredMap.of([endpoint(0), endpoint(1)], 2)
     debouncer.read(first, 0.0)
     assert debouncer.settle(0.0) is first  # The first map is accepted immediately.
     debouncer.read(second, 10.0)

@@ -42,7 +42,8 @@ def test_floors_respect_the_minimum_and_the_cap(
 
 
 def test_floor_shrinks_after_a_delay_and_recovers_immediately() -> None:
-    floors, cells = Floors(), {"A"}
+    floors = Floors()
+    cells = {"A"}
     floors.update(cells, (), 0.0)
 
     def count(now: float) -> int:

@@ -47,7 +47,9 @@ def test_a_commit_must_not_leave_a_cell_below_its_minimum() -> None:
 
 def test_commit_protects_cells_of_vanished_endpoints() -> None:
     """Cell B has one listed endpoint with a floor of zero, and one vanished endpoint in its grace period."""
-    a, b, vanished = endpoint(0, "A"), endpoint(1, "B", epoch=2), endpoint(2, "B")
+    a = endpoint(0, "A")
+    b = endpoint(1, "B", epoch=2)
+    vanished = endpoint(2, "B")
     desired = DesiredMap.of([a, b], 2)
     pending = PendingGeneration(GenerationKey(2, desired.hash, 2), desired, False, frozenset({Trigger.MAP}), 0.0, 0.0)
     records = [record(1, a), record(2, b)]  # Writer 2 leads to an outdated epoch.

@@ -104,7 +104,9 @@ def test_fallback_ends_only_when_its_cell_can_spare_it(
 ) -> None:
     stale = record(1, contour=Contour.DRAINING, fallback=True, stale_until=90.0)
     fresh = [record(2 + index) for index in range(others)]
-    active, serving = count_coverage(fresh), count_coverage([stale, *fresh])
-    keys, policy = {endpoint(0).key} if listed else set(), POLICY.updated(survivability_min=minimum)
+    active = count_coverage(fresh)
+    serving = count_coverage([stale, *fresh])
+    keys = {endpoint(0).key} if listed else set()
+    policy = POLICY.updated(survivability_min=minimum)
     assert fallback_can_end(stale, active, serving, keys, {CellFamily("A", "ipv4")}, policy, now) is expected
     assert fallback_can_end(stale, active, serving, keys, set(), policy, 500.0)  # Its cell is no longer required.

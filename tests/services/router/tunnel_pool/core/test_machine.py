@@ -223,7 +223,8 @@ def test_fallback_of_a_vanished_endpoint_gets_the_grace_period(sim: Simulation) 
 
 
 def test_one_address_family_compensates_for_the_other(sim: Simulation) -> None:
-    ipv4, ipv6 = endpoint(0), endpoint(0, host="[::1]")
+    ipv4 = endpoint(0)
+    ipv6 = endpoint(0, host="[::1]")
     sim.publish_map(ipv4, ipv6)
     sim.run(1)
     assert len(sim.active(ipv4.key)) == len(sim.active(ipv6.key)) == 2
@@ -308,7 +309,9 @@ def test_shrinking_skips_writers_with_routes(sim: Simulation) -> None:
 
 
 def test_a_new_endpoint_serves_before_its_generation_is_committed(sim: Simulation) -> None:
-    first, second, dead = endpoint(0, "A"), endpoint(1, "A"), endpoint(2, "B")
+    first = endpoint(0, "A")
+    second = endpoint(1, "A")
+    dead = endpoint(2, "B")
     sim.publish_map(first)
     sim.run(1)
     sim.up[dead.key] = False
@@ -432,11 +435,14 @@ def test_quarantine_is_ignored_once_the_cell_has_no_writer(monkeypatch: pytest.M
 @pytest.mark.slow
 def test_day_of_varying_load_loses_no_request_and_bounds_churn(soak: bool) -> None:
     requests_per_hour = [0] * 8 + [2, 30, 200, 700, 900, 500, 800, 1000, 700, 400, 500, 300, 120, 40, 8, 4]
-    hour_s, rng = 3_600 if soak else 300, Random(1)
+    hour_s = 3_600 if soak else 300
+    rng = Random(1)
     with closing(Simulation(PoolPolicy(), tick_s=5)) as sim:
         connect_workers(sim, 3)
         InvariantChecker(sim)
-        arrivals, writers_by_hour, idle_states = [sim.now], [], []
+        arrivals = [sim.now]
+        writers_by_hour = []
+        idle_states = []
         check_invariants = sim.around_event
 
         def record_idle_state(event: PoolEvent, handle: Callable[[], Effects]) -> Effects:

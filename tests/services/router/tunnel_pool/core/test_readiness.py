@@ -10,7 +10,8 @@ POLICY = PoolPolicy()
 
 def test_readiness_follows_coverage() -> None:
     gate = ReadinessGate()
-    a, b = endpoint(0, "A"), endpoint(1, "B")
+    a = endpoint(0, "A")
+    b = endpoint(1, "B")
     assert gate.current.state is ReadinessState.NO_MAP
     gate.update(POLICY, (), count_coverage([]), True, 0.0)
     assert gate.current.state is ReadinessState.EMPTY_MAP

@@ -42,7 +42,8 @@ def test_concurrent_dials_are_limited_per_cell_and_failing_endpoint() -> None:
 
 
 def test_failures_and_flaps_quarantine_except_in_outage_mode() -> None:
-    key, rng = endpoint(0).key, Random(1)
+    key = endpoint(0).key
+    rng = Random(1)
     refill = Refill()
     assert [refill.failed(key, POLICY, False, rng, 0.0) for _ in range(24)] == [False] * 23 + [True]
     assert refill.quarantined(key, 24.9)
@@ -63,7 +64,8 @@ def test_failures_and_flaps_quarantine_except_in_outage_mode() -> None:
 
 
 def test_probes_come_at_their_interval_one_at_a_time() -> None:
-    probes, key = Probes(), endpoint(0).key
+    probes = Probes()
+    key = endpoint(0).key
     assert not probes.due([key], 0.0)
     assert probes.due([key], 60.0) == [key]
     assert not probes.due([key], 120.0)

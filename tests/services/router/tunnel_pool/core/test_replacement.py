@@ -32,7 +32,8 @@ def test_a_reservation_restores_open_unless_committed() -> None:
 
 def test_rotation_chooses_the_oldest_idle_writer() -> None:
     policy = POLICY.updated(shadow_writers=1)
-    rotation, key = Rotation(), endpoint(0).key
+    rotation = Rotation()
+    key = endpoint(0).key
     writers = [record(1, opened_at=0.0, bound=1), record(2, opened_at=1.0), record(3, opened_at=2.0)]
     assert rotation.choose_victim(policy, key, writers, True, 0.0) is None
     chosen = rotation.choose_victim(policy, key, writers, True, 900.0)

@@ -24,7 +24,8 @@ def test_ranking_lists_each_serving_writer_once_by_tier(data: st.DataObject) -> 
 
 
 def test_routes_fill_one_writer_before_the_next() -> None:
-    tiers, loads = preference_tiers([record(writer) for writer in (1, 2)]), {1: 0, 2: 1}
+    tiers = preference_tiers([record(writer) for writer in (1, 2)])
+    loads = {1: 0, 2: 1}
     for added, expected in ((FULL_LOAD - 1, (0, FULL_LOAD)), (FULL_LOAD + 4, (FULL_LOAD + 2,) * 2)):
         for _ in range(added):
             loads[rank_writers(tiers, loads.__getitem__)[0].writer] += 1

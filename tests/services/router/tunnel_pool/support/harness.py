@@ -58,7 +58,9 @@ class EchoWorker:
     """Echoes each route's payloads until b"bye". A first payload of b"stream N" gets N one-byte tokens instead."""
 
     def __init__(self, name: str, host: str = "127.0.0.1") -> None:
-        self.name, self.host, self.port = name, host, 0
+        self.name = name
+        self.host = host
+        self.port = 0
         self.epoch = 0
         self.tunnels: list[Tunnel] = []
         self._tasks: set[asyncio.Task[None]] = set()
@@ -92,13 +94,15 @@ class EchoWorker:
 
     async def kill(self) -> None:
         """Stop without closing tunnels gracefully, like a crash."""
-        server, self._server = self._server, None
+        server = self._server
+        self._server = None
         if server is not None:
             await server.stop(None)
         for task in tuple(self._tasks):
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
-        registry, self._registry = self._registry, None
+        registry = self._registry
+        self._registry = None
         if registry is not None:
             await registry.__aexit__(None, None, None)
         self.tunnels.clear()

@@ -231,7 +231,8 @@ class _Kernels(TorchDispatchMode):
         self._thread.stream.queue.append(compute)
 
     def _raise_last_error(self) -> None:
-        if error := self._thread.last_error:
+        error = self._thread.last_error
+        if error:
             self._thread.last_error = 0
             raise RuntimeError(f"CUDA error {error} of an earlier call")
 

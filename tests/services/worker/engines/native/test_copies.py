@@ -36,7 +36,9 @@ LAYERS = (0, 2, 10)  # As text, which is how an object orders them, 10 precedes 
 
 def stored_object(dtype: str = "float32", length: int = 256, seed: int = 1) -> ObjectView:
     """Return an object of random bytes that begins at position 512."""
-    group, tokens, parent = LayerGroup(None, 2, 16, dtype, LAYERS), [1] * length, "cd" * 32
+    group = LayerGroup(None, 2, 16, dtype, LAYERS)
+    tokens = [1] * length
+    parent = "cd" * 32
     metadata = ObjectMetadata("ab" * 32, parent, node_hash(parent, tokens), "00" * 16, group.name, 512, 512 + length)
     return begin_object(
         metadata, group, tokens, lambda size: memoryview(bytearray(random.Random(seed).randbytes(size)))
@@ -52,7 +54,8 @@ def whole(view: ObjectView, pages: tuple[int, ...] = PAGES) -> GroupPages:
 
 
 def assert_holds_only(kv: KVCache, target: GroupPages, view: ObjectView) -> None:
-    rows, size = range(target.end - target.start), kv.page_size
+    rows = range(target.end - target.start)
+    size = kv.page_size
     slots = [target.pages[row // size] * size + row % size for row in rows]
     for kind, tensors in (("k", kv.keys), ("v", kv.values)):
         for layer, tensor in tensors.items():
@@ -70,7 +73,8 @@ def assert_holds_only(kv: KVCache, target: GroupPages, view: ObjectView) -> None
 async def test_loads_and_captures_preserve_every_bit(
     monkeypatch: pytest.MonkeyPatch, dtype: str, scratch_bytes: int, page_size: int, length: int
 ) -> None:
-    view, captured = stored_object(dtype, length), stored_object(dtype, length, seed=2)
+    view = stored_object(dtype, length)
+    captured = stored_object(dtype, length, seed=2)
     part = GroupPages(view.group.name, 544, 714, PAGES[2:])
     cuda = LazyCuda()
     if scratch_bytes:
@@ -127,7 +131,9 @@ def test_a_failed_copy_raises_and_leaves_nothing_queued(monkeypatch: pytest.Monk
 
 async def test_loads_overlap_and_a_cancelled_one_waits_for_its_current_object(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("segue.service.machine.usable_cores", lambda: 2)
-    view, proceed, writes = stored_object(), threading.Event(), []
+    view = stored_object()
+    proceed = threading.Event()
+    writes = []
 
     def blocked_write(*args: object) -> None:
         writes.append(args)

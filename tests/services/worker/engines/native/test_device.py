@@ -18,7 +18,8 @@ from segue_worker.engines.native.model.descriptor import describe
 from segue_worker.engines.native.model.load import LoadedModel, load, resolve_device, resolve_dtype
 from segue_worker.settings import WorkerSettings
 
-CPU, CUDA = torch.device("cpu"), torch.device("cuda")
+CPU = torch.device("cpu")
+CUDA = torch.device("cuda")
 GIB = 1 << 30
 
 

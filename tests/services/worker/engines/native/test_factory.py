@@ -39,7 +39,8 @@ def test_no_thread_outlives_the_loading(folders: dict[str, Path]) -> None:
 
 @pytest.mark.parametrize(("threads", "cores", "expected"), [(0, 1, 1), (0, 64, 2), (3, 1, 3)])
 async def test_threads_follow_the_cpu_limit(folders, tiny, monkeypatch, request, threads, cores, expected) -> None:
-    original, while_loading = torch.get_num_threads(), []
+    original = torch.get_num_threads()
+    while_loading = []
     request.addfinalizer(lambda: torch.set_num_threads(original))
     torch.set_num_threads(2)
     monkeypatch.setattr("segue.service.machine.usable_cores", lambda: cores)

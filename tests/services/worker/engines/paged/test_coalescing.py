@@ -89,7 +89,8 @@ async def test_a_declined_request_has_no_followers() -> None:
 
 async def test_a_cancelled_follower_is_released_without_waiting_for_a_step() -> None:
     async with paused_worker() as worker, connect(worker) as router:
-        leader, follower = await router.offer(PROMPT), await router.offer(branch())
+        leader = await router.offer(PROMPT)
+        follower = await router.offer(branch())
         follower.cancel()
         assert (await follower.finish()).status is ResultStatus.CANCELLED
         await worker.wait_for_phase(follower, Phase.GONE)
@@ -183,7 +184,8 @@ async def test_the_timeout_does_not_apply_to_a_leader_that_computes() -> None:
 
 async def test_a_request_that_waits_for_its_turn_has_no_followers() -> None:
     async with paused_worker(lanes=1) as worker, connect(worker) as router:
-        running, earlier = await router.offer((0, 1, 2)), await router.offer(PROMPT)
+        running = await router.offer((0, 1, 2))
+        earlier = await router.offer(PROMPT)
         urgent = await router.offer(branch(), priority=-1)
         assert await computed_tokens(worker, running, urgent, earlier) == [3, 1_401, 1_500 - 1_392]
         await worker.wait_idle()

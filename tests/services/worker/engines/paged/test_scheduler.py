@@ -63,8 +63,10 @@ def test_a_prompt_beside_seven_decoding_lanes_advances_every_step() -> None:
 
 @given(st.lists(st.tuples(st.integers(1, 30), st.integers(1, 5)), min_size=1, max_size=8))
 def test_a_single_lane_never_interleaves(jobs: list[tuple[int, int]]) -> None:
-    limits, waiting = BatchLimits(1, 8), list(range(len(jobs)))
-    pending, remaining = [prompt for prompt, _ in jobs], [new for _, new in jobs]
+    limits = BatchLimits(1, 8)
+    waiting = list(range(len(jobs)))
+    pending = [prompt for prompt, _ in jobs]
+    remaining = [new for _, new in jobs]
     running: int | None = None
     trace: list[int] = []
     for _ in range(1000):

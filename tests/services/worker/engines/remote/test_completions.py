@@ -131,7 +131,8 @@ def test_subgrammars_are_inlined_and_any_stop_token_may_follow() -> None:
         {"name": "g1", "json_schema": {"const": "@g10}"}},
         {"name": "g10", "lark_grammar": 'start: answer\nanswer: "b"+ // comment'},
     ]
-    lark, tokenizer = to_lark(json.dumps({"grammars": parts}), [0, 1]), LLTokenizer("byte")
+    lark = to_lark(json.dumps({"grammars": parts}), [0, 1])
+    tokenizer = LLTokenizer("byte")
 
     def may_stop_after(text: str) -> bool:
         matcher = LLMatcher(tokenizer, LLMatcher.grammar_from_lark(lark), log_level=0)

@@ -16,7 +16,9 @@ def resumed(output: Sequence[int], **sampling: Any) -> GenerationRequest:
 
 
 def test_a_long_answer_keeps_the_clients_bias_and_its_latest_tokens() -> None:
-    oldest, reused, biased = 1, 2, 3
+    oldest = 1
+    reused = 2
+    biased = 3
     request = resumed(
         [*range(1, 3_000), reused], presence_penalty=1.0, frequency_penalty=0.5, logit_bias=((biased, 5.0),)
     )

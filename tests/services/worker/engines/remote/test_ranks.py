@@ -149,7 +149,9 @@ async def test_only_a_later_request_on_its_own_rank_shows_that_a_stream_has_stal
 
 
 def test_routers_learn_of_every_long_conversation_on_a_large_server() -> None:
-    ranks, chunks_per_conversation, conversations_per_rank = 32, 400, 10
+    ranks = 32
+    chunks_per_conversation = 400
+    conversations_per_rank = 10
     prefixes = RecentPrefixes("model", 256, chunks_per_conversation * conversations_per_rank, ranks)
     for number in range(ranks * conversations_per_rank):
         ends = range(256, 256 * chunks_per_conversation + 1, 256)

@@ -24,7 +24,9 @@ from tests.support.vllm_server import vllm_servers
 
 pytestmark = [pytest.mark.vllm, pytest.mark.slow]
 
-OPEN, CLOSE, LENGTH = 4, 5, 10
+OPEN = 4
+CLOSE = 5
+LENGTH = 10
 SCHEMA = {"type": "array", "items": {"enum": [1, 2, 3]}, "minItems": 2, "maxItems": 2}
 CALLS = [
     {"lark_grammar": f"start: (TEXT | <[{OPEN}]> @call <[{CLOSE}]>)*\nTEXT: /(?s:.*)/"},

@@ -94,7 +94,8 @@ class ScriptedHost:
             self._updates.put_nowait(protocol.Update((protocol.Pong(),), {}, {}, 0, 0, 0))
 
     async def receive(self) -> protocol.Update:
-        if (update := await self._updates.get()) is None:
+        update = await self._updates.get()
+        if update is None:
             raise EOFError
         return update
 

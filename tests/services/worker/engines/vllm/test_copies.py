@@ -30,7 +30,8 @@ def plan(driver: Driver, tokens: int) -> tuple[Run, Sequence[ChunkLoad]]:
 
 
 def objects_of(driver: Driver, load: ChunkLoad) -> list[ObjectView]:
-    chunk, objects = load.entry.chunk, []
+    chunk = load.entry.chunk
+    objects = []
     for part in load.ranges:
         identity = driver.info.model.fingerprint, chunk.parent, chunk.hash, "ab" * 16, part.group
         metadata = ObjectMetadata(*identity, chunk.start, chunk.end)
@@ -53,7 +54,8 @@ async def test_a_load_points_at_its_pages_within_each_object(window: int, skippe
         run, loads = plan(driver, 512)
         last = next(load for load in loads if len(load.ranges) == 2)
         full, partial = objects = objects_of(driver, last)
-        full.array(PAGES_TENSOR)[0], partial.array(PAGES_TENSOR)[skipped_pages] = 1, 2
+        full.array(PAGES_TENSOR)[0] = 1
+        partial.array(PAGES_TENSOR)[skipped_pages] = 2
         loading = asyncio.create_task(driver.engine.load(run.assignment, last, objects))
         load = await host.take(protocol.Load)
         pages = [np.frombuffer(host.memory, np.uint8, 16 * PAGE, offset) for offset in load.offsets.values()]
@@ -123,7 +125,8 @@ async def test_captures_that_keep_failing_stop_the_worker_although_loads_succeed
             for error in ["Xid 79"] * (MAX_FAILED_COPIES - 1) + [""] + ["Xid 79"] * MAX_FAILED_COPIES:
                 assert not crashes
                 calls = start_load(driver, run, load), asyncio.create_task(driver.capture(chunk))
-                loaded, captured = await host.take(protocol.Load), await host.take(protocol.Capture)
+                loaded = await host.take(protocol.Load)
+                captured = await host.take(protocol.Capture)
                 groups = tuple(loaded.pages)
                 await host.report(
                     protocol.Copied(loaded.id, groups), protocol.Copied(captured.id, () if error else groups, error)
@@ -135,7 +138,8 @@ async def test_captures_that_keep_failing_stop_the_worker_although_loads_succeed
 
 @pytest.mark.parametrize("ending", ["death", "aclose"])
 async def test_a_copy_ends_only_when_the_ranks_are_gone(ending: str) -> None:
-    stopping, stopped = asyncio.Event(), asyncio.Event()
+    stopping = asyncio.Event()
+    stopped = asyncio.Event()
 
     async def stop() -> None:
         stopping.set()

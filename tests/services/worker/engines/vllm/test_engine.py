@@ -65,7 +65,8 @@ async def test_blocks_stay_reserved_until_the_host_has_released_them() -> None:
 
 async def test_growth_reaches_the_host_only_after_the_job_and_only_if_it_fits() -> None:
     async with scripted() as (driver, host):
-        engine, run = driver.engine, driver.reserve(prompt(40), 10**6, output_tokens=1)
+        engine = driver.engine
+        run = driver.reserve(prompt(40), 10**6, output_tokens=1)
         engine.grow(run.assignment, 2)
         driver.submit(run)
         submit = await host.take(protocol.Submit)
@@ -93,7 +94,8 @@ async def test_a_running_prompt_is_pinned_for_its_other_choices_and_counted_once
 
 async def test_an_aborted_load_keeps_its_memory_and_blocks_until_the_host_is_done(objects: StoredObjects) -> None:
     async with scripted() as (driver, host):
-        engine, chain = driver.engine, stored_chain(driver.info.model, prompt(256))
+        engine = driver.engine
+        chain = stored_chain(driver.info.model, prompt(256))
         run = driver.reserve(prompt(300), chain=chain)
         loading = asyncio.create_task(driver.load(run, engine.plan_load(run.assignment, chain), objects))
         load = await host.take(protocol.Load)

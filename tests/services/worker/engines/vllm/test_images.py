@@ -66,7 +66,8 @@ class Bucket(AsyncS3Client):
         finally:
             self.waiting -= 1
         self.calls[operation] += 1
-        if error := self.error():
+        error = self.error()
+        if error:
             raise error
         return request()
 
@@ -89,7 +90,8 @@ def files_of(*numbers: int) -> dict[str, bytes]:
 
 @asynccontextmanager
 async def with_bucket(ready: protocol.Ready | None = None) -> AsyncIterator[tuple[Driver, ScriptedHost, Bucket]]:
-    bucket, crashes = Bucket(), []
+    bucket = Bucket()
+    crashes = []
     with handle_crashes(lambda _, error: crashes.append(error)):
         async with scripted(ready, images=images.ImageFetcher(bucket)) as (driver, host):
             yield driver, host, bucket
@@ -174,7 +176,8 @@ async def test_a_follower_pins_what_its_leader_has_restored_and_needs_no_bytes(w
         driver.submit(driver.reserve(tokens, min_cached_tokens=256))
         assert driver.engine.stats().coalesced_jobs == 1
         await restore(driver, host, leader, 256)
-        submit, pin = await host.take(protocol.Submit), await host.take(protocol.Pin)
+        submit = await host.take(protocol.Submit)
+        pin = await host.take(protocol.Pin)
         assert (submit.pinned_tokens, pin.holder, bucket.calls) == (256, submit.job, {})
         assert [len(keys) for keys in pin.pages.values()] == [8, 2][: len(windows)]
 
@@ -192,7 +195,8 @@ async def test_all_lost_images_are_reported_at_once_as_the_requests_fault() -> N
 
 async def test_another_tenant_cannot_name_an_image() -> None:
     async with with_bucket() as (driver, _, bucket):
-        tokens, salt = bucket.upload(1), "cd" * 32
+        tokens = bucket.upload(1)
+        salt = "cd" * 32
         bucket.objects[image_key(owner(salt), digest_of(1))] = file_of(1)
         assert (await driver.generate(tokens, tenant_salt=salt)).events[-1].lost_images == (digest_of(1),)
 
@@ -238,7 +242,8 @@ async def test_an_unavailable_bucket_fails_the_job_as_retryable(fault: str) -> N
 
 async def test_a_fetching_job_grows_counts_as_queued_and_is_no_hang() -> None:
     async with with_bucket() as (driver, host, bucket):
-        engine, watchdog = driver.engine, EngineWatchdog(driver.engine, timeout_s=1)
+        engine = driver.engine
+        watchdog = EngineWatchdog(driver.engine, timeout_s=1)
         driver.submit(driver.reserve(prompt(256, seed=1)))
         submit, _ = await submitted(host)
         await prefill(host, submit, step_ms=512)

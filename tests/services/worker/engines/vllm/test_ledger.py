@@ -49,7 +49,8 @@ class Allocator:
         return len(full) + 2 * sum(len(request.window_pages) for request in self.requests)
 
     def admit(self, job: int, document: int, prompt: int, output: int) -> None:
-        hit, before = self._lookup(document, prompt), self.ledger.available
+        hit = self._lookup(document, prompt)
+        before = self.ledger.available
         try:
             self.ledger.reserve(job, prompt + output, hit)
         except AdmissionError:
@@ -63,7 +64,8 @@ class Allocator:
         held = request.window_pages
         if not request.started:
             hit = self._lookup(request.document, request.prompt)
-            request.started, request.computed = True, len(hit) * PAGE
+            request.started = True
+            request.computed = len(hit) * PAGE
             request.blocks = [self._cache[key] for key in hit]
             self.ledger.start(request.id, hit)
             held = set()

@@ -28,7 +28,8 @@ def computed_job(tokens: list[int]) -> Job:
 @given(st.sampled_from([(None,), (None, 100), (64,)]), st.randoms(use_true_random=True))
 def test_advertised_prefixes_are_usable_under_any_order_of_eviction(windows, rng) -> None:
     info = make_info(make_ready(windows))
-    index, names = prefixes.PrefixTree(info), [group.name for group in info.layout.groups]
+    index = prefixes.PrefixTree(info)
+    names = [group.name for group in info.layout.groups]
     cached: set[tuple[str, bytes]] = set()
     needs: dict[str, set[tuple[str, bytes]]] = {}
 
@@ -64,7 +65,8 @@ def test_advertised_prefixes_are_usable_under_any_order_of_eviction(windows, rng
 
 def indexed(job: Job, windows: tuple[int | None, ...] = (None,)) -> tuple[prefixes.PrefixTree, list[str]]:
     info = make_info(make_ready(windows))
-    index, names = prefixes.PrefixTree(info), [group.name for group in info.layout.groups]
+    index = prefixes.PrefixTree(info)
+    names = [group.name for group in info.layout.groups]
     index.apply(dict.fromkeys(names, job.keys), {})
     index.extend(job)
     return index, names

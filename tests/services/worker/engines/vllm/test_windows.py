@@ -24,7 +24,9 @@ class Hybrid:
     """An engine whose host keeps the window or state of every page, which is the most that vLLM would."""
 
     def __init__(self, driver: Driver, host: ScriptedHost) -> None:
-        self.engine, self.driver, self._host = driver.engine, driver, host
+        self.engine = driver.engine
+        self.driver = driver
+        self._host = host
         self.full, self.state = (group.name for group in host.ready.model.layout.groups)
         self.keys: list[bytes] = []
 
@@ -33,7 +35,8 @@ class Hybrid:
     ) -> list[CheckpointRange]:
         """Run a request, and return the ranges that it announces."""
         run = self.driver.submit(self.driver.reserve(tokens, max_new_tokens=output))
-        job, root = (submit := await self._host.take(protocol.Submit)).job, submit.root
+        job = (submit := await self._host.take(protocol.Submit)).job
+        root = submit.root
         self.keys = protocol.page_keys(root, [*tokens, *[7] * (output - 1)], self._host.ready.block_size)
         prefilled = protocol.Prefilled(job, len(tokens), len(tokens) - cached)
         await self._host.report(protocol.Started(job, cached, shared), prefilled, cached=self.keys)
@@ -125,7 +128,8 @@ async def test_a_request_counts_on_an_earlier_prefill_only_where_that_will_leave
 
 @pytest.mark.parametrize(("common", "waits"), [(900, False), (1_300, True)])
 async def test_a_request_waits_for_a_restore_only_if_it_can_use_its_state(hybrid: Hybrid, common, waits) -> None:
-    driver, earlier = hybrid.driver, prompt(1_700)
+    driver = hybrid.driver
+    earlier = prompt(1_700)
     leader = driver.reserve(earlier, chain=stored_chain(driver.info.model, earlier[:1_200]))
     assert len(leader.reservation.chunks_to_restore) == 3
     driver.submit(driver.reserve(earlier[:common] + prompt(100, seed=1)))
@@ -144,7 +148,8 @@ async def test_the_window_of_a_running_turn_is_stored_once_as_soon_as_reservatio
         def announced() -> list[CheckpointRange]:
             return [event.range for event in run.events_of(RangeCompleted)]
 
-        job, root = (submit := await host.take(protocol.Submit)).job, submit.root
+        job = (submit := await host.take(protocol.Submit)).job
+        root = submit.root
         keys = protocol.page_keys(root, [*tokens, *[7] * 10], host.ready.block_size)
         await host.report(protocol.Started(job, 0), protocol.Prefilled(job, 250, 250), cached=keys)
         await host.report(sampled(job, *[7] * 10))

@@ -37,7 +37,8 @@ async def test_uses_are_bounded_and_survive_a_catalog_outage(monkeypatch):
 
 
 async def test_prompts_that_arrive_during_a_flush_wait_for_the_next():
-    client, digits = AsyncMock(), iter("abc")
+    client = AsyncMock()
+    digits = iter("abc")
     reporter = usage.UsageReporter(client)
     client.record_use.side_effect = lambda _uses: reporter.record("owner", [next(digits, "c") * 64])
     reporter.record("owner", [next(digits) * 64])

@@ -135,7 +135,8 @@ async def test_the_backoff_does_not_grow_with_each_chunk_of_a_prefix_that_lost_i
 
 
 async def test_uploads_continue_while_a_publication_waits_for_its_first_retry(start_worker):
-    worker, never = await start_worker(), asyncio.Event()
+    worker = await start_worker()
+    never = asyncio.Event()
     with (
         patch.object(worker.checkpointer._catalog, "publish", side_effect=CatalogUnavailableError("down")),
         patch.object(retry.RetryDelay, "wait", lambda *_: never.wait()),

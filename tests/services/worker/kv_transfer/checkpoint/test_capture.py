@@ -26,7 +26,8 @@ BFLOAT16_LAYOUT = Layout.from_layers([LayerSpec(0, 512, 2, 16, "bfloat16"), Laye
 
 @pytest.mark.parametrize("layout", [LAYOUT, BFLOAT16_LAYOUT, GEMMA_LAYOUT])
 def test_a_capture_is_exact_and_within_its_size_bound(layout):
-    engine, ranges = FakeEngine(layout), Model(layout).ranges(random_tokens(256 + 48))
+    engine = FakeEngine(layout)
+    ranges = Model(layout).ranges(random_tokens(256 + 48))
     engine.compute(ranges)
     ram = RamTier(memoryview(mmap.mmap(-1, max_chunk_bytes(layout))), cap=0)
     for token_range in ranges:
@@ -42,7 +43,8 @@ def test_a_capture_is_exact_and_within_its_size_bound(layout):
 
 @pytest.mark.parametrize("result", [None, [], MemoryError()])
 def test_a_capture_that_fills_nothing_stores_nothing(result):
-    engine, (token_range,) = Mock(capture=Mock(side_effect=[result])), Model().ranges(random_tokens(256))
+    engine = Mock(capture=Mock(side_effect=[result]))
+    (token_range,) = Model().ranges(random_tokens(256))
     ram = RamTier(memoryview(mmap.mmap(-1, 1 << 20)), cap=1 << 20)
     with ExitStack() as held, suppress(MemoryError):
         assert capture(engine, ram, token_range, LAYOUT.groups, held) == []

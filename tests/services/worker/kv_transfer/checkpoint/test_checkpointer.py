@@ -24,7 +24,8 @@ from tests.support.polling import until
 @pytest.mark.parametrize("length", [48, 256, 3 * 256 + 40])
 async def test_chunks_saved_by_another_worker_are_only_cached_locally(start_worker, length):
     tokens = random_tokens(length)
-    origin, worker = await start_worker("origin"), await start_worker()
+    origin = await start_worker("origin")
+    worker = await start_worker()
     await origin.save(tokens)
     entries = await worker.save(tokens)
     assert (origin.store.counts.transfers["write"], worker.store.counts.transfers["write"]) == (2 * len(entries), 0)
@@ -236,7 +237,8 @@ async def drop_during_outage(worker):
 
 @pytest.mark.parametrize("tiers", [{"ram_bytes": RAM_BYTES, "ssd_bytes": 0}, {}], ids=["ram", "ssd"])
 async def test_a_drain_uploads_dropped_chunks_from_a_local_tier_once(start_worker, tiers):
-    origin, worker = await start_worker("origin", **tiers), await start_worker()
+    origin = await start_worker("origin", **tiers)
+    worker = await start_worker()
     await drop_during_outage(origin)
     for _ in range(2):
         assert await origin.drain() == 0

@@ -71,7 +71,8 @@ class QueueMachine(RuleBasedStateMachine):
 
     @rule()
     def start_capture(self):
-        if (checkpoint := self.queue.start_capture()) is not None:
+        checkpoint = self.queue.start_capture()
+        if checkpoint is not None:
             self.capturing.append(checkpoint)
 
     @rule(index=st.integers(-2, 1))
@@ -91,7 +92,8 @@ class QueueMachine(RuleBasedStateMachine):
 
     @rule()
     def start_upload(self):
-        if (checkpoint := self.queue.start_upload()) is not None:
+        checkpoint = self.queue.start_upload()
+        if checkpoint is not None:
             self.uploading.append(checkpoint)
 
     @rule(index=st.integers(-2, 1), result=st.sampled_from(["uploaded", "failed", "gone"]))
@@ -107,7 +109,8 @@ class QueueMachine(RuleBasedStateMachine):
 
     @rule(limit=st.integers(1, 4), outcome=st.sampled_from([Outcome.PUBLISHED, Outcome.REFUSED, None]))
     def publish(self, limit, outcome):
-        batch, unpublished = self.queue.start_publish(limit), self.pending_hashes()
+        batch = self.queue.start_publish(limit)
+        unpublished = self.pending_hashes()
         for checkpoint in batch:
             assert checkpoint.range.parent not in unpublished
             unpublished.remove(checkpoint.range.hash)

@@ -7,7 +7,8 @@ from tests.services.worker.kv_transfer.support.fake_engine import PROMPT, Model,
 
 
 def test_the_latest_prefix_goes_first_with_its_last_two_states_and_the_oldest_is_forgotten():
-    model, recent = Model(), RecentChunks(max_chunks=6)
+    model = Model()
+    recent = RecentChunks(max_chunks=6)
     oldest, older = (model.ranges(random_tokens(512, seed)) for seed in range(2))
     latest = [replace(chunk, with_window=True) for chunk in model.ranges(PROMPT[:1_024])]
     for chunk in (*oldest, *older, *latest, replace(latest[-1], with_window=False)):
@@ -26,7 +27,9 @@ def test_windows_of_several_chunks_are_taken_whole():
 
 
 def test_a_short_conversation_keeps_the_part_of_its_window_that_a_longer_one_shares():
-    model, recent, system = Model(), RecentChunks(max_chunks=16, window_chunks=3), random_tokens(3 * 256)
+    model = Model()
+    recent = RecentChunks(max_chunks=16, window_chunks=3)
+    system = random_tokens(3 * 256)
     short, long = (model.ranges([*system, *random_tokens(count * 256, count)]) for count in (1, 8))
     for chunk in (*short, *long):
         recent.add(replace(chunk, with_window=True))

@@ -70,7 +70,8 @@ async def start(start_worker):
 
 async def serve(worker, tokens) -> int:
     """Prefill a prompt, enqueue its chunks, and return the number of tokens that were already cached."""
-    engine, assignment = worker.engine, AssignmentId(secrets.token_hex(4), 1)
+    engine = worker.engine
+    assignment = AssignmentId(secrets.token_hex(4), 1)
     request = GenerationRequest(assignment.request_id, "echo", tokens, len(tokens), 1, tenant_salt=worker.model.salt)
     reservation = engine.reserve(assignment, request)
     worker.note_prompt(tokens)
@@ -179,7 +180,8 @@ async def test_a_resident_conversation_is_durable_again_after_bucket_loss(start,
 @pytest.mark.parametrize("fill_value", [0, 1], ids=["same bytes", "different bytes"])
 async def test_recomputing_replaces_only_the_lost_objects(start, bucket, fill_value):
     tokens = CHAT[:768]
-    first, second = await start(), await start(fill_value)
+    first = await start()
+    second = await start(fill_value)
     await serve(first, tokens)
     await wait_idle(first)
     before = await first.lookup(tokens)
@@ -195,7 +197,8 @@ async def test_recomputing_replaces_only_the_lost_objects(start, bucket, fill_va
 @pytest.mark.parametrize("fill_value", [0, 1], ids=["same bytes", "different bytes"])
 async def test_a_corrupt_object_is_logged_and_replaced_at_the_next_checkpoint(start, bucket, fill_value, caplog):
     tokens = CHAT[:768]
-    first, second = await start(), await start(fill_value)
+    first = await start()
+    second = await start(fill_value)
     await serve(first, tokens)
     await wait_idle(first)
     entries = await first.lookup(tokens)
@@ -263,7 +266,8 @@ async def test_a_purged_tenant_is_neither_captured_nor_uploaded_nor_retried(star
 async def evict_to(catalog, chunks: int) -> None:
     """Have the catalog evict all but about `chunks` chunks, and then give it room again."""
     budget = catalog.servicer.records.budget
-    limit, budget.limit = budget.limit, Usage(budget.limit.bytes, chunks)
+    limit = budget.limit
+    budget.limit = Usage(budget.limit.bytes, chunks)
     await catalog.collect()
     budget.limit = limit
 
@@ -325,7 +329,8 @@ async def test_a_worker_can_upload_only_during_its_drain(start, catalog, tiers):
     # Without a local tier, this write buffer keeps nothing.
     settings = CheckpointSettings(upload_only_in_drain=True, upload_concurrency=1, capture_threads=1)
     worker = await start(checkpoint=settings, write_buffer_bytes=RAM_BYTES if tiers else 1, **tiers)
-    counts, once = worker.counts.checkpoint, random_tokens(512, seed=2)
+    counts = worker.counts.checkpoint
+    once = random_tokens(512, seed=2)
     for prompt in (CHAT[:600], CHAT, once):
         await serve(worker, prompt)
         await wait_idle(worker)

@@ -49,7 +49,8 @@ def constant_kv(engine, chunk_hash, group_name, tokens) -> bytes:
 )
 async def test_one_chain_is_uploaded_and_fetched_concurrently(start_worker, monkeypatch, layers, options, concurrency):
     monkeypatch.setattr(FakeEngine, "kv", constant_kv)
-    model, tokens = Model(llama_layout(layers)), random_tokens(concurrency * 256)
+    model = Model(llama_layout(layers))
+    tokens = random_tokens(concurrency * 256)
     monkeypatch.setattr(machine, "usable_cores", lambda: 2)
     settings = storage_settings(WorkerSettings(**options), model.layout)
     restore = replace(settings.restore, read_timeout_s=RESTORE.read_timeout_s)
@@ -64,7 +65,8 @@ async def test_one_chain_is_uploaded_and_fetched_concurrently(start_worker, monk
 
 
 async def test_chunks_that_overtake_their_parent_are_published_after_it(start_worker, model):
-    worker, tokens = await start_worker(), random_tokens(12 * 256)
+    worker = await start_worker()
+    tokens = random_tokens(12 * 256)
     first = model.ranges(tokens)[0].hash
     with stalled(worker.store, "put", when=lambda key, _: key.hash == first):
         ranges = worker.prefill(tokens)
@@ -82,7 +84,8 @@ async def test_a_stalled_store_does_not_hold_up_local_tiers_and_reused_chunks_go
     with stalled(worker.store, "put") as uploading:
         running = worker.prefill(random_tokens(256, seed=1))
         await until(uploading.is_set)
-        used_once, reused = worker.prefill(random_tokens(1_024)), worker.prefill()
+        used_once = worker.prefill(random_tokens(1_024))
+        reused = worker.prefill()
         last = worker.prefill(random_tokens(256, seed=2))
         await until(lambda: all(len(tier.objects()) == 2 * 11 for tier in worker.storage.tiers.local.tiers))
         await until(
@@ -124,7 +127,8 @@ async def test_a_dropped_prefix_is_stored_from_ssd_when_it_is_reused(start_worke
 async def test_reused_chunks_outlast_an_outage_of_any_length(start_worker):
     worker = await start_worker()
     with failing_uploads(worker):
-        reused, used_once = worker.prefill(), worker.prefill(random_tokens(512))
+        reused = worker.prefill()
+        used_once = worker.prefill(random_tokens(512))
         await until(lambda: len(worker.ssd.objects()) == 2 * 7)
         worker.note_prompt()
         await expire_all(worker)
@@ -197,7 +201,8 @@ async def test_a_drain_ignores_the_bandwidth_limit_and_saves_displaced_chunks(st
 
 
 def test_the_pacer_keeps_its_rate_despite_late_timers_and_saves_no_idle_time():
-    pacer, now = UploadPacer(1_000), 500.0
+    pacer = UploadPacer(1_000)
+    now = 500.0
     for _ in range(100):
         pacer.charge(5_000, now)
         pacer.refund(5_000)

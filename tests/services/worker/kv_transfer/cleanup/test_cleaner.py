@@ -51,7 +51,9 @@ class Cleaned:
     """A worker's storage with its cleaner. The test plays the engine and the state machine."""
 
     def __init__(self, worker: StorageWorker, catalog: RunningCatalog) -> None:
-        self.worker, self.catalog, self.owner = worker, catalog, worker.model.owner
+        self.worker = worker
+        self.catalog = catalog
+        self.owner = worker.model.owner
         self.salts: dict[AssignmentId, str] = {}
         self.reserved: list[AssignmentId] = []
         self.device_purges: list[str] = []
@@ -106,7 +108,8 @@ class Cleaned:
     def places(self, tokens: tuple[int, ...]) -> set[str]:
         """Name the indexes that list a chunk, and "files" if any file contains its tokens."""
         tiers = {"ram": self.worker.ram, "ssd": self.worker.ssd}
-        chunk_hash, packed = self._hash(tokens), struct.pack("<16I", *tokens[:16])
+        chunk_hash = self._hash(tokens)
+        packed = struct.pack("<16I", *tokens[:16])
         found = {name for name, tier in tiers.items() if tier and any(key.hash == chunk_hash for key in tier.objects())}
         return found | {"files" for path in files_under(self.worker.folder) if packed in read_if_present(path)}
 
@@ -138,7 +141,8 @@ async def start(start_worker, catalog, monkeypatch):
 
 async def test_a_purge_erases_files_that_the_index_lacks(start):
     node = await start()
-    worker, other_tenant = node.worker, "ab" * 32
+    worker = node.worker
+    other_tenant = "ab" * 32
     await node.cache(SECRET)
     await node.cache(NEWER, salt=other_tenant)
     source = worker.files(worker.model.ranges(SECRET)[0].hash)[0]

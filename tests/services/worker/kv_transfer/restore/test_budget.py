@@ -55,8 +55,10 @@ def test_a_position_is_resumable_only_if_its_sliding_window_is_loaded():
 )
 def test_a_restore_wastes_at_most_its_prediction_and_the_slack(costs, layout, predicted_ms, fetch_times_ms):
     plan = make_plan(layout, len(fetch_times_ms))
-    budget, resumable = RestoreBudget(plan, predicted_ms, costs, SETTINGS), resumable_positions(plan, layout)
-    elapsed_ms, position = 0.0, 0
+    budget = RestoreBudget(plan, predicted_ms, costs, SETTINGS)
+    resumable = resumable_positions(plan, layout)
+    elapsed_ms = 0.0
+    position = 0
     for chunk, fetch_ms in zip(plan.chunks, fetch_times_ms, strict=True):
         if elapsed_ms + fetch_ms > budget.limit_ms(position):
             elapsed_ms = max(elapsed_ms, budget.limit_ms(position))

@@ -19,7 +19,8 @@ def test_the_device_copy_is_always_reported_and_a_tier_once_it_has_answered():
 
 
 def test_ram_costs_what_its_restores_take_beyond_the_device_copy():
-    ram, load = CostMeter(ReadCost(0.1, 1e9)), CostMeter(ReadCost(0.1, 1e6))
+    ram = CostMeter(ReadCost(0.1, 1e9))
+    load = CostMeter(ReadCost(0.1, 1e6))
     costs = RestoreCosts({Tier.RAM: ram}, load, prefill=list)
     for chunks in (1, 32, 2, 64):
         costs.observe_ram_restore(chunks * MB, chunks, 5.0 * chunks + load.estimate().predict_ms(chunks * MB))

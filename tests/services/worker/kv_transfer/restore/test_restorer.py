@@ -54,7 +54,8 @@ async def test_a_corrupt_ssd_file_is_replaced_from_s3(start_worker, corruption):
 
 @pytest.mark.parametrize("corruption", CORRUPTIONS)
 async def test_a_corrupt_s3_object_ends_the_restore_before_its_chunk(start_worker, stored, bucket, corruption):
-    key, other_key = stored[2].chunk.receipts[0].key, stored[1].chunk.receipts[0].key
+    key = stored[2].chunk.receipts[0].key
+    other_key = stored[1].chunk.receipts[0].key
     bucket.write(key, corrupt(bucket.read(key), corruption, bucket.read(other_key)))
     worker = await start_worker()
     outcome, _ = await worker.run(worker.plan(stored))
@@ -236,7 +237,8 @@ async def test_loads_overlap_each_other_and_reads_and_are_reported_in_order(star
 
 
 async def test_a_failed_load_reaches_the_caller_and_no_later_chunk_is_reported(start_worker, stored):
-    worker, loaded = await start_worker(), []
+    worker = await start_worker()
+    loaded = []
     worker.engine.load = AsyncMock(side_effect=[None, OSError("the copy failed"), None, None, None])
     with pytest.raises(OSError, match="the copy failed"):
         await worker.storage.restorer.restore(worker.plan(stored), loaded.append, asyncio.Event())
@@ -310,7 +312,8 @@ async def test_a_restore_that_keeps_to_its_prediction_is_not_abandoned(start_wor
 async def test_a_restore_far_behind_its_prediction_goes_on_while_it_beats_prefill(start_worker, stored, monkeypatch):
     monkeypatch.setattr(budget, "_SLACK_FRACTION", 0)
     worker = await start_worker(prefill_ms_per_token=10_000.0, restore=replace(RESTORE, slack_ms=1_000))
-    read_into, complete_at = worker.store.read_into, time.monotonic() + 1.3
+    read_into = worker.store.read_into
+    complete_at = time.monotonic() + 1.3
 
     def read_slowly(key, buffer, *, timeout_s, abort):
         while time.monotonic() < complete_at and not abort.wait(0.02):
@@ -333,7 +336,8 @@ async def test_a_restore_predicted_to_be_slower_than_prefill_is_not_started(star
 
 def pause_loads(engine) -> tuple[asyncio.Event, asyncio.Event]:
     """Make `load` uninterruptible, like a device copy. It sets the first event and then waits for the second."""
-    loading, resume = asyncio.Event(), asyncio.Event()
+    loading = asyncio.Event()
+    resume = asyncio.Event()
 
     async def load(*args):
         loading.set()
@@ -344,14 +348,16 @@ def pause_loads(engine) -> tuple[asyncio.Event, asyncio.Event]:
 
 
 async def test_stop_finishes_the_chunk_that_is_being_loaded(start_worker, stored):
-    worker, stop = await start_worker(restore=replace(RESTORE, concurrent_loads=1)), asyncio.Event()
+    worker = await start_worker(restore=replace(RESTORE, concurrent_loads=1))
+    stop = asyncio.Event()
     with sampled(worker.engine, "load", stop.set):
         assert await worker.try_restore(stored, stop) == (RestoreEnd.STOPPED, 256)
     assert await worker.try_restore(stored, stop) == (RestoreEnd.STOPPED, 0)
 
 
 async def test_stop_does_not_wait_for_a_stalled_read(start_worker, stored):
-    worker, stop = await start_worker(), asyncio.Event()
+    worker = await start_worker()
+    stop = asyncio.Event()
     with stalled(worker.store, "read_into") as reading:
         restore = asyncio.create_task(worker.try_restore(stored, stop))
         await until(reading.is_set)

@@ -59,7 +59,8 @@ class RawBucket:
 @contextmanager
 def stalled(owner: object, name: str, when: Callable[..., object] = lambda *_: True) -> Iterator[threading.Event]:
     """Block threads that call a function until the block ends. The yielded event is set once a call is blocked."""
-    entered, resume = threading.Event(), threading.Event()
+    entered = threading.Event()
+    resume = threading.Event()
     original = getattr(owner, name)
 
     def blocked(*args, **kwargs):

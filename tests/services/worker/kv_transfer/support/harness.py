@@ -133,7 +133,8 @@ class StorageWorker:
         boundary = entries[-1].chunk.end
         chunks = []
         for entry in entries:
-            start, end = entry.chunk.start, entry.chunk.end
+            start = entry.chunk.start
+            end = entry.chunk.end
             ranges = tuple(
                 GroupRange(needed.group, max(start, needed.start), end)
                 for needed in self.model.layout.needed(boundary)

@@ -274,7 +274,8 @@ def test_read_updates_the_cost_estimate(harness, chunk):
 
 @pytest.mark.parametrize("fixture", ["directory", "store"])
 def test_a_tier_measures_itself_and_refuses_calls_once_closed(request, fixture, chunk):
-    tier, (encoded, expected) = request.getfixturevalue(fixture), chunk
+    tier = request.getfixturevalue(fixture)
+    (encoded, expected) = chunk
     tier.probe()
     cost = tier.meter.estimate()
     assert cost.samples >= 1 and cost.latency_ms > 0 and cost.bytes_per_ms > 0
@@ -316,7 +317,8 @@ def test_unused_object_is_evicted_first(open_bounded_tier):
 
 
 def test_oversized_object_is_refused_without_evicting(open_bounded_tier):
-    small, large = sample(60_000, tokens=range(16)), sample(60_001)
+    small = sample(60_000, tokens=range(16))
+    large = sample(60_001)
     tier = open_bounded_tier(large[0].size - 1)
     tier.put(small[0].key, small[0].parts, timeout_s=TIMEOUT_S)
     with pytest.raises(TierFullError):

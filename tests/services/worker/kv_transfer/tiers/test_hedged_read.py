@@ -119,7 +119,8 @@ def test_a_reachable_good_source_always_wins(script, max_hedges):
 
 @pytest.mark.parametrize(("behaviour", "wasted_buffers"), [("stalled", 0), ("late", 1)])
 async def test_a_source_that_loses_to_a_hedge_is_cancelled_and_cools_down(behaviour, wasted_buffers):
-    slow, fast = FakeSource(TierKind.PEER, behaviour), FakeSource(TierKind.OBJECT, "good")
+    slow = FakeSource(TierKind.PEER, behaviour)
+    fast = FakeSource(TierKind.OBJECT, "good")
     pool = make_pool(max_hedges=1)
     assert (await read_and_close(pool, [slow, fast])).kind is TierKind.OBJECT
     assert pool.counts == RestoreCounts(hedged=1)
@@ -146,7 +147,8 @@ async def test_concurrent_reads_are_divided_between_a_peer_and_s3_by_bandwidth(p
 
 
 async def test_without_hedging_a_slow_source_is_awaited():
-    slow, fast = FakeSource(TierKind.PEER, "good", delay_s=0.1), FakeSource(TierKind.OBJECT, "good")
+    slow = FakeSource(TierKind.PEER, "good", delay_s=0.1)
+    fast = FakeSource(TierKind.OBJECT, "good")
     assert (await read_and_close(make_pool(max_hedges=0), [slow, fast])).kind is TierKind.PEER
     assert fast.reads == 0
 
@@ -171,8 +173,10 @@ async def test_a_time_limit_starts_with_its_read_and_grows_with_the_size(monkeyp
     monkeypatch.setattr(hedged_read, "time", clock)
     # Each read has 3 s, and 10 s for its size. It takes 12 s, so the last of them waits 48 s for the only thread.
     pool = make_pool(read_threads=1, read_timeout_s=3, min_read_bytes_per_s=REQUEST.size / 10)
-    source, limits = FakeSource(TierKind.OBJECT, "good"), []
-    read_into, loop = source.read_into, asyncio.get_running_loop()
+    source = FakeSource(TierKind.OBJECT, "good")
+    limits = []
+    read_into = source.read_into
+    loop = asyncio.get_running_loop()
 
     def slow_read(key, buffer, *, timeout_s, abort):
         limits.append(timeout_s)
@@ -202,7 +206,8 @@ def polling(wait):
 
 
 async def test_a_tier_whose_threads_are_stuck_holds_up_neither_queued_reads_nor_other_tiers():
-    pool, resume = make_pool(read_threads=1, max_hedges=0, read_timeout_s=0.01, cooldown_s=0), threading.Event()
+    pool = make_pool(read_threads=1, max_hedges=0, read_timeout_s=0.01, cooldown_s=0)
+    resume = threading.Event()
     disk = FakeSource(TierKind.SSD, "good")
 
     def hang(*args, **options):

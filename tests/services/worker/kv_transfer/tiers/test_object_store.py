@@ -139,7 +139,8 @@ def test_reads_work_again_after_an_outage(link: FaultyLink, proxied: ObjectStore
 
 
 def test_cancellation_stops_a_running_read(store: ObjectStoreTier, large) -> None:
-    transfer, read_into = Transfer(), Download.read_into
+    transfer = Transfer()
+    read_into = Download.read_into
 
     def cancel_after_first_block(download: Download, buffer: memoryview) -> int:
         transfer.set()
@@ -151,7 +152,8 @@ def test_cancellation_stops_a_running_read(store: ObjectStoreTier, large) -> Non
 
 def test_transfers_neither_copy_nor_hash_the_object(store: ObjectStoreTier, huge) -> None:
     encoded, _ = huge
-    body, buffer = memoryview(encoded.to_bytes()), memoryview(bytearray(encoded.size))
+    body = memoryview(encoded.to_bytes())
+    buffer = memoryview(bytearray(encoded.size))
     store.remove(encoded.key, timeout_s=TIMEOUT_S)
     with patch("minio.api.sha256_hash", wraps=sha256_hash) as hashed:
         tracemalloc.start()
@@ -167,8 +169,10 @@ def test_transfers_neither_copy_nor_hash_the_object(store: ObjectStoreTier, huge
 
 
 def test_failed_read_returns_only_after_its_other_ranges(proxied: ObjectStoreTier, large) -> None:
-    caller, read_into = threading.current_thread(), Download.read_into
-    receiving, failed = threading.Event(), threading.Event()
+    caller = threading.current_thread()
+    read_into = Download.read_into
+    receiving = threading.Event()
+    failed = threading.Event()
     running: list[None] = []
 
     def fail_on_the_callers_thread(download: Download, buffer: memoryview) -> int:
@@ -250,7 +254,8 @@ def test_the_check_of_the_bucket_is_retried(store: ObjectStoreTier) -> None:
 
 
 def test_a_chunk_of_a_70b_model_is_one_request(store: ObjectStoreTier) -> None:
-    key, body = sample(time.monotonic_ns())[0].key, memoryview(bytes((80 << 20) + 6_000))
+    key = sample(time.monotonic_ns())[0].key
+    body = memoryview(bytes((80 << 20) + 6_000))
     with patch.object(store, "_client") as client:
         assert store.put(key, [body], timeout_s=TIMEOUT_S).created
     assert [name for name, _, _ in client.method_calls if name != "deadline"] == ["put"]

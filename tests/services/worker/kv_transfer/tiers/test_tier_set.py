@@ -17,7 +17,9 @@ async def test_sources_are_listed_by_their_penalized_cost(start_worker, catalog,
     endpoint = registration_pb2.Endpoint(worker="other", address="127.0.0.1:1", family="ipv4")
     await catalog.stub.Register(model.registration(endpoint), timeout=TIMEOUT_S)
     await until(lambda: worker.peers.find("other"))
-    tiers, first, group = worker.storage.tiers, model.ranges(PROMPT)[0], model.layout.groups[0]
+    tiers = worker.storage.tiers
+    first = model.ranges(PROMPT)[0]
+    group = model.layout.groups[0]
     local = ObjectRequest(object_metadata(first, group), group, first.tokens)
     assert tiers.candidates(local) == []
     await worker.save()
@@ -29,5 +31,7 @@ async def test_sources_are_listed_by_their_penalized_cost(start_worker, catalog,
         return [(source.kind.value, expected.key.content_id) for source, expected in tiers.candidates(request)]
 
     # A peer takes 2 ms, and S3 takes 5 ms.
-    ssd, peer, s3 = ("ssd", key.content_id), ("peer", ANY_CONTENT), ("object", "ab" * 32)
+    ssd = ("ssd", key.content_id)
+    peer = ("peer", ANY_CONTENT)
+    s3 = ("object", "ab" * 32)
     assert [order(3), order(15), order(25)] == [[ssd, peer, s3], [peer, ssd, s3], [peer, s3, ssd]]

@@ -27,7 +27,8 @@ def source_of(data: bytes, error: Exception | None = None) -> Mock:
 
 
 def test_any_copy_is_stored_under_its_own_content_id() -> None:
-    ram, source = new_ram(), source_of(ENCODED.to_bytes())
+    ram = new_ram()
+    source = source_of(ENCODED.to_bytes())
     with read_into_ram(source, replace(EXPECTED, content=ANY_CONTENT), ram, timeout_s=0) as borrowed:
         assert ram.objects() == (borrowed.key,) == (ENCODED.key,)
         check_tokens(borrowed.view, EXPECTED.tokens)
@@ -37,7 +38,8 @@ def test_any_copy_is_stored_under_its_own_content_id() -> None:
 
 @pytest.mark.parametrize("error", [ContentMismatchError, SizeMismatchError, UnreachableError])
 def test_a_failed_read_frees_its_memory_and_only_corruption_is_reported(error, caplog) -> None:
-    ram, data = new_ram(), ENCODED.to_bytes()
+    ram = new_ram()
+    data = ENCODED.to_bytes()
     source = source_of(data[:-1] + bytes([data[-1] ^ 1]), None if error is ContentMismatchError else error("failed"))
     with pytest.raises(error):
         read_into_ram(source, EXPECTED, ram, timeout_s=0)

@@ -63,11 +63,13 @@ def paged_attention(
         if options.get(name) is not None:
             raise NotImplementedError(f"paged attention does not implement {name}; use a model without it")
     layer: int = module.layer_idx  # type: ignore[assignment]
-    step, kv = segue_step.step, segue_step.kv
+    step = segue_step.step
+    kv = segue_step.kv
     if segue_step.on_layer is not None:
         segue_step.on_layer()
     group = step.groups[step.group_of_layer[layer]]
-    keys, values = kv.keys[layer], kv.values[layer]
+    keys = kv.keys[layer]
+    values = kv.values[layer]
     kv_heads, dim = keys.shape[2:]
     keys.view(-1, kv_heads, dim).index_copy_(0, group.slots, key[0].transpose(0, 1))
     values.view(-1, kv_heads, dim).index_copy_(0, group.slots, value[0].transpose(0, 1))

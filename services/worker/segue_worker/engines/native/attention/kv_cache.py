@@ -100,7 +100,8 @@ class KVCache:
     def zero(self, group: str, table: Sequence[int], start: int, end: int) -> None:
         """Reset the token positions [start, end) of a page table in every layer of a group, and wait for that."""
         positions = range(start, end)
-        pages, slots = [table[at // self.page_size] for at in positions], [at % self.page_size for at in positions]
+        pages = [table[at // self.page_size] for at in positions]
+        slots = [at % self.page_size for at in positions]
         self.groups[group][:, pages, slots] = 0
         if self.device.type == "cuda":
             torch.cuda.current_stream(self.device).synchronize()

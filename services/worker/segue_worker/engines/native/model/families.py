@@ -89,7 +89,8 @@ def check_attention(config: PreTrainedConfig, family: Family) -> None:
     if config.is_heterogeneous:
         raise _unsupported(family, "per_layer_config")
     for field in _UNSUPPORTED_FIELDS:
-        if value := getattr(config, field, None):
+        value = getattr(config, field, None)
+        if value:
             raise _unsupported(family, f"{field}={value!r}")
     if not getattr(config, "is_causal", True):
         raise _unsupported(family, "is_causal=False")

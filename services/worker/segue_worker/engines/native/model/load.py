@@ -179,7 +179,8 @@ def load(folder: Path, device: str = "auto", dtype: str = "auto", quantization: 
         raise ModelFilesError(f"{folder} cannot be loaded ({error})", "Fetch or convert it again") from error
     model, report = loaded
     # transformers fills missing tensors at random, so workers with one fingerprint would compute different KV cache.
-    if missing := sorted(key for key in report["missing_keys"] if not key.startswith(_VISION_MODULES)):
+    missing = sorted(key for key in report["missing_keys"] if not key.startswith(_VISION_MODULES))
+    if missing:
         raise ModelFilesError(
             f"{folder} lacks {len(missing)} tensors that its config.json needs, such as {missing[0]}",
             "Fetch or convert it again",

@@ -76,7 +76,9 @@ class Lane:
 
     def sample(self, logits: Tensor, argmax: int) -> list[EngineEvent]:
         """Append the next token, given its `[vocab]` logits and their argmax, and end the job if it is the last."""
-        sampler, assignment, request = self._sampler, self.job.assignment, self.job.request
+        sampler = self._sampler
+        assignment = self.job.assignment
+        request = self.job.request
         allowed = self._allowed_tokens(len(logits))
         takes_argmax = sampler.takes_argmax and (allowed is None or allowed[argmax])
         token = argmax if takes_argmax else sampler.sample(logits, len(self.tokens), allowed)

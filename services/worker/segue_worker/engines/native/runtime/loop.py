@@ -161,8 +161,10 @@ class DeviceLoop:
     def queue_ms(self, upcoming: Sequence[int] = (), upcoming_steps: Sequence[int] = ()) -> float:
         """Predict a new job's wait, given the prefill lengths and output limits of unsubmitted jobs."""
         with self._lock:
-            costs, started_s = self.costs(), self._step_started_s
-            lanes, waiting = list(self._lanes.values()), [job for job, _ in self._waiting.values()]
+            costs = self.costs()
+            started_s = self._step_started_s
+            lanes = list(self._lanes.values())
+            waiting = [job for job, _ in self._waiting.values()]
         prefilling = [range(lane.computed, len(lane.tokens)) for lane in lanes if lane.pending > 1]
         decoding = len(lanes) - len(prefilling)
         backlog = Backlog(
@@ -195,7 +197,9 @@ class DeviceLoop:
 
     def _validate(self, job: Job) -> None:
         """Raise the errors of `submit` for a job that could not use its reservation."""
-        request, length, vocab = job.request, len(job.request.tokens), self._model.descriptor.vocab
+        request = job.request
+        length = len(job.request.tokens)
+        vocab = self._model.descriptor.vocab
         if not 0 <= job.cached_tokens < length:
             raise JobRejectedError(f"{job.cached_tokens} of {length} tokens are cached; the last must be computed")
         if request.max_new_tokens < 1 or job.pages.max_end >= self._max_context:
@@ -277,7 +281,8 @@ class DeviceLoop:
         return JobEnded.from_error(job.assignment, error)
 
     def _next_batch(self) -> Batch:
-        if masks := [lane.grammar.mask for lane in self._lanes.values() if lane.grammar]:
+        masks = [lane.grammar.mask for lane in self._lanes.values() if lane.grammar]
+        if masks:
             wait(masks, MASK_WAIT_S)
         ready = [lane for lane in self._lanes.values() if lane.ready]
         return schedule([lane.view() for lane in ready], (), self._limits, _prefill_budget(self._costs, ready))
@@ -354,14 +359,17 @@ class DeviceLoop:
         """Map pages for a lane's next `count` tokens, and upload its page tables if they have changed."""
         if lane.grammar is not None:
             lane.grammar.mask.result()  # Raises for an invalid grammar, before any device time is spent on it.
-        span, page_size = lane.next_span(count), self._kv.page_size
-        max_end, changed = lane.job.pages.max_end, lane.job.pages.prepare(span.end)
+        span = lane.next_span(count)
+        page_size = self._kv.page_size
+        max_end = lane.job.pages.max_end
+        changed = lane.job.pages.prepare(span.end)
         for group in self._kv.layout.groups:
             if lane.uploaded_end == max_end and group.name not in changed:
                 continue
             # On CUDA an index out of range would break the whole process, so the ids are checked on the host.
             table = lane.job.pages.tables[group.name]
-            first, stop = first_page(group, span.start, page_size), math.ceil(span.end / page_size)
+            first = first_page(group, span.start, page_size)
+            stop = math.ceil(span.end / page_size)
             self._kv.check_range(group.name, table[first:stop], span.end - first * page_size)
             self._tables.upload(lane.index, group.name, table)
         lane.uploaded_end = max_end
@@ -423,7 +431,8 @@ class DeviceLoop:
     def _score_prompts(self, spans: Sequence[TokenSpan], hidden: Tensor) -> None:
         row = 0
         for span in spans:
-            if scorer := self._lanes[span.lane].scorer:
+            scorer = self._lanes[span.lane].scorer
+            if scorer:
                 scorer.add(hidden[row : row + len(span.tokens)], self._model.logits)
             row += len(span.tokens)
 

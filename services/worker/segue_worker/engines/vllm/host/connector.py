@@ -49,7 +49,8 @@ class SegueConnector(PassiveConnector):
         except HostStartError as error:
             host.send(StartFailed(str(error)))  # vLLM would bury an exception's text in its own.
             return
-        self.rank_cache, self._fence = cache, cache.fence
+        self.rank_cache = cache
+        self._fence = cache.fence
         threading.Thread(target=_RankServer(host, cache).start, name="kv-setup", daemon=True).start()
 
     def finish_forward(self) -> None:
@@ -77,7 +78,8 @@ class _RankServer:
     def __init__(self, host: Channel, cache: RankCache) -> None:
         self._host = host
         self._cache = cache
-        self._receiving, self._sending = threading.Lock(), threading.Lock()
+        self._receiving = threading.Lock()
+        self._sending = threading.Lock()
 
     def start(self) -> None:
         """Answer `Ranks.attach` and `Ranks.map_memory`, and then start a copy thread for each link."""
@@ -138,7 +140,8 @@ class Ranks:
         self._listener = socket.create_server(str(directory / _SOCKET), family=socket.AF_UNIX)
         self._listener.settimeout(_CONNECT_TIMEOUT_S)
         self._channels: list[Channel] = []
-        self._started, self._finished = itertools.count(), itertools.count()
+        self._started = itertools.count()
+        self._finished = itertools.count()
         self._answers: dict[tuple[Channel, int], str] = {}  # A rank's threads can finish copies out of order.
 
     def attach(self, count: int, memory_fd: int) -> ModelDescription:

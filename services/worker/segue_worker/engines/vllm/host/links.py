@@ -150,7 +150,8 @@ class CudaLink:
         pinned: list[Bytes] = []
         try:
             for piece in executor.map(_fault_in, _pinned_pieces(memory)):
-                if error := _runtime().cudaHostRegister(piece.ctypes.data, piece.nbytes, 0):
+                error = _runtime().cudaHostRegister(piece.ctypes.data, piece.nbytes, 0)
+                if error:
                     # vLLM pins memory of its own during steps, which would fail if these pieces used up the limit.
                     for earlier in pinned:
                         _runtime().cudaHostUnregister(earlier.ctypes.data)
@@ -179,7 +180,8 @@ class CudaLink:
         capacity = min(len(self._buffer) // run_bytes, len(self._index))
         if not capacity:  # The self-test finds this.
             raise HostStartError(f"a layer's block of {run_bytes} bytes exceeds the copy buffer: lower --page-size")
-        page_step, run_step = max(1, capacity // runs), min(runs, capacity)
+        page_step = max(1, capacity // runs)
+        run_step = min(runs, capacity)
         for page, run in itertools.product(range(0, pages, page_step), range(0, runs, run_step)):
             ids = torch.from_numpy(index[page : page + page_step, run : run + run_step].ravel())
             piece = host[page : page + page_step, run * run_bytes : (run + run_step) * run_bytes]
@@ -191,9 +193,11 @@ class CudaLink:
         address = self._buffer.data_ptr()
         for part in _rectangles(host):
             height, width = part.shape
-            on_host, on_device = (part.ctypes.data, part.strides[0] if height > 1 else width), (address, width)
+            on_host = (part.ctypes.data, part.strides[0] if height > 1 else width)
+            on_device = (address, width)
             target, source = (on_device, on_host) if kind == _TO_DEVICE else (on_host, on_device)
-            if error := _runtime().cudaMemcpy2DAsync(*target, *source, width, height, kind, self._stream.cuda_stream):
+            error = _runtime().cudaMemcpy2DAsync(*target, *source, width, height, kind, self._stream.cuda_stream)
+            if error:
                 raise RuntimeError(f"CUDA cannot copy {height} x {width} bytes: {_describe(error)}")
             address += part.nbytes
 
@@ -224,7 +228,8 @@ def _fault_in(piece: Bytes) -> Bytes:
 def _runtime() -> ctypes.CDLL:
     """Return the CUDA runtime that PyTorch has loaded."""
     runtime = ctypes.CDLL(f"libcudart.so.{str(torch.version.cuda).partition('.')[0]}")
-    pointer, size = ctypes.c_void_p, ctypes.c_size_t
+    pointer = ctypes.c_void_p
+    size = ctypes.c_size_t
     runtime.cudaHostRegister.argtypes = (pointer, size, ctypes.c_uint)
     runtime.cudaHostUnregister.argtypes = (pointer,)
     runtime.cudaMemcpy2DAsync.argtypes = (pointer, size, pointer, size, size, size, ctypes.c_int, pointer)

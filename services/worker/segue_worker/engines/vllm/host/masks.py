@@ -28,7 +28,8 @@ _HANDOVER_S = 0.0001  # The CPU time that it costs to have another thread comput
 
 def fill_bitmask(jobs: Iterable[tuple[JobMasks, Sequence[int], npt.NDArray[np.int32]]]) -> None:
     """Write a step's masks, given each job, its draft tokens and its rows of the bitmask."""
-    rest, credit_s = deque(jobs), MASK_WAIT_S
+    rest = deque(jobs)
+    credit_s = MASK_WAIT_S
     while rest and credit_s > 0:
         masks, drafts, rows = rest.popleft()
         credit_s += _HANDOVER_S - masks.fill_rows(drafts, rows)
@@ -87,7 +88,8 @@ class JobMasks:
     def _advance(self) -> None:
         if self._unconsumed:
             self._grammar.advance(*self._unconsumed)
-            self._unconsumed, self._due_at = (), time.monotonic() + MASK_WAIT_S
+            self._unconsumed = ()
+            self._due_at = time.monotonic() + MASK_WAIT_S
 
     def hand_over(self, drafts: Sequence[int]) -> None:
         """Make another thread compute the masks for the next call of `fill_rows`."""
@@ -95,14 +97,18 @@ class JobMasks:
 
     def fill_rows(self, drafts: Sequence[int], rows: npt.NDArray[np.int32]) -> float:
         """Write a step's masks into `[at least 1 + drafts, ceil(vocab / 32)]` rows, and return the delay in seconds."""
-        began, future = time.monotonic(), self._handed_over
+        began = time.monotonic()
+        future = self._handed_over
         try:
             self._masks = future.result() if future else self._grammar.masks_after(self._unconsumed, drafts)
         except Exception as error:
-            self._masks, self.error = [], error
-        self._unconsumed, self._handed_over = (), None
+            self._masks = []
+            self.error = error
+        self._unconsumed = ()
+        self._handed_over = None
         # A grammar is not slow merely because its thread had to wait for a core.
-        cpu_s, self._counted_cpu_s = self._grammar.cpu_s - self._counted_cpu_s, self._grammar.cpu_s
+        cpu_s = self._grammar.cpu_s - self._counted_cpu_s
+        self._counted_cpu_s = self._grammar.cpu_s
         delay_s = min(time.monotonic() - began, cpu_s)
         self._delay_s += max(0.0, delay_s - MASK_WAIT_S)
         for index, mask in enumerate(self._masks):

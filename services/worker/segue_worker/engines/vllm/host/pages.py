@@ -244,7 +244,8 @@ class PageCache:
 
     def take_unwritten(self) -> dict[int, BlockName]:
         """Return the blocks that vLLM has cached since the last call, for `on_written` once their step is done."""
-        blocks, self._unwritten = self._unwritten, {}
+        blocks = self._unwritten
+        self._unwritten = {}
         return blocks
 
     def on_written(self, blocks: Mapping[int, BlockName]) -> None:
@@ -255,7 +256,8 @@ class PageCache:
             self._written.add(block)
             self._changed[name] = None
             # vLLM reuses the oldest of equal blocks, but the worker expects later jobs to share the one that is in use.
-            if (oldest := self._pool.find(name)) is not None and oldest != block:
+            oldest = self._pool.find(name)
+            if oldest is not None and oldest != block:
                 if oldest in self._kept:
                     self._kept.add(block)
                 self._pool.evict_unused([oldest])
@@ -266,7 +268,8 @@ class PageCache:
         self._kept.discard(block)
         if block in self.spared:  # The rest of that window is useless, so it goes before a part of any other.
             self._stop_sparing(self.spared[block])
-        if (name := self._pool.name_of(block)) is not None:
+        name = self._pool.name_of(block)
+        if name is not None:
             self._changed[name] = None
 
     def take_changes(self) -> tuple[PageKeys, PageKeys]:

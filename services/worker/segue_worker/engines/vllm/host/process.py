@@ -97,7 +97,8 @@ def _prepare_environment(directory: Path) -> None:
     # Temporary files go where the guardian removes them, except for compiled kernels, which speed up the next start.
     os.environ.setdefault("TORCHINDUCTOR_CACHE_DIR", str(directory.with_name(f"torchinductor_{os.getuid()}")))
     tempfile.tempdir = str(directory)
-    if cubin_folder := os.environ.get("FLASHINFER_CUBIN_DIR"):
+    cubin_folder = os.environ.get("FLASHINFER_CUBIN_DIR")
+    if cubin_folder:
         link_packaged_cubins(Path(cubin_folder))
 
 

@@ -61,7 +61,9 @@ PageKeys = Mapping[str, Sequence[bytes]]
 
 def page_keys(parent: bytes, tokens: Sequence[int], block_size: int) -> list[bytes]:
     """Return the key of each full page in `tokens`. `parent` is the key of the page before them, or `Submit.root`."""
-    keys, data, size = [], TokenIds(tokens).data, block_size * TOKEN_BYTES
+    keys = []
+    data = TokenIds(tokens).data
+    size = block_size * TOKEN_BYTES
     for end in range(size, len(data) + 1, size):
         parent = hashlib.sha256(parent + data[end - size : end]).digest()
         keys.append(parent)

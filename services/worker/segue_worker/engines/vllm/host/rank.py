@@ -64,7 +64,8 @@ def by_block(tensor: Tensor, blocks: int, block_stride: int) -> Tensor:
 
 def runs_of(view: Tensor) -> list[tuple[int, int]]:
     """Return the offset and length of each run in a block of a `by_block` view, in ascending order."""
-    offsets, length = [0], 1
+    offsets = [0]
+    length = 1
     for stride, size in sorted(zip(view.stride()[1:], view.shape[1:], strict=True)):
         if stride == length and len(offsets) == 1:
             length *= size
@@ -95,7 +96,9 @@ class RankCache:
     ) -> None:
         """Take the `by_block` views of each stored layer, by name. Raise `HostStartError` if they cannot be stored."""
         self.description = describe_model(model, groups)
-        self._groups, self._views, self._rank = groups, views, rank
+        self._groups = groups
+        self._views = views
+        self._rank = rank
         self._members = {group.name: members for group, members in layer_groups(model, groups).items()}
         self._memory = _AddressSpace([view for of_layer in views.values() for view in of_layer])
         self.fence = StepFence(self._memory.device)
@@ -159,9 +162,12 @@ class RankCache:
         end = offset + count * sum(self._members[group].shard_bytes)
         if offset < 0 or end > len(memory):
             raise IndexError(f"bytes {offset} to {end} are not all among the shared memory's {len(memory)}")
-        pages, column, shards = memory[offset:end].reshape(count, -1), 0, {}
+        pages = memory[offset:end].reshape(count, -1)
+        column = 0
+        shards = {}
         for copier in self._sections[group]:
-            size, shard = copier.section.shard_bytes, self._rank // copier.section.replicas
+            size = copier.section.shard_bytes
+            shard = self._rank // copier.section.replicas
             shards[copier] = pages[:, column + shard * size : column + (shard + 1) * size]
             column += copier.section.shards * size
         return shards
@@ -170,7 +176,8 @@ class RankCache:
     def _self_test(self, link: Link, group: str) -> None:
         """Copy a page to other blocks by way of the host, and check the result through the layers' own tensors."""
         counts = self._members[group].blocks_per_page
-        needed, total = 2 * sum(counts.values()) + 1, self._memory.blocks
+        needed = 2 * sum(counts.values()) + 1
+        total = self._memory.blocks
         if needed > total:
             raise HostStartError(
                 f"the KV cache has {total} blocks, and two pages need {needed}: give it more memory, "
@@ -245,7 +252,8 @@ class _AddressSpace:
     """
 
     def __init__(self, views: Sequence[Tensor]) -> None:
-        self.device, self.blocks = views[0].device, len(views[0])
+        self.device = views[0].device
+        self.blocks = len(views[0])
         self.start = min(view.data_ptr() for view in views)
         runs = [
             (view.data_ptr() + offset, length, view.stride(0)) for view in views for offset, length in runs_of(view)

@@ -49,7 +49,8 @@ class WindowRetention:
 
     def __init__(self, layout: Layout[OpaqueGroup], start: int, shared_tokens: int, input_tokens: int) -> None:
         self._groups = [layout.group(name) for name in layout.sparse_groups]
-        self._page, self._chunk = layout.groups[0].page_tokens, layout.chunking.chunk_tokens
+        self._page = layout.groups[0].page_tokens
+        self._chunk = layout.chunking.chunk_tokens
         self._interval = answer_interval(layout)
         self._answer_start = (input_tokens - 1) // self._chunk * self._chunk
         self._boundaries = (start, min(shared_tokens, input_tokens - 1), input_tokens - 1)

@@ -52,7 +52,8 @@ class Translator:
     """Converts between the protocol and one started engine core."""
 
     def __init__(self, config: Any, core: Any, tokenizer: Path | None, images: ImageProcessor | None) -> None:
-        model, scheduler = config.model_config, core.scheduler
+        model = config.model_config
+        scheduler = core.scheduler
         self._images = images
         self._max_embeddings = min(scheduler.max_num_encoder_input_tokens, scheduler.encoder_cache_manager.cache_size)
         self._vocab: int = model.get_vocab_size()
@@ -92,7 +93,8 @@ class Translator:
         self._validate(request)
         job = JobRequest(request, _sampling_parameters(request, self._vocab), self._masks(request))
         job.on_v1, job.reserved_tokens = self._speculates_on_v1, job.input_tokens + reserved
-        job.mm_features, job.images = features, images
+        job.mm_features = features
+        job.images = images
         return job
 
     def output(self, submit: Submit, output: StepOutput) -> Output:
@@ -116,7 +118,8 @@ class Translator:
         return Ended(submit.job, error=str(error or "vLLM failed the job"), invalid=isinstance(error, InvalidJobError))
 
     def _validate(self, request: GenerationRequest) -> None:
-        length, sampling = len(request.tokens), request.sampling
+        length = len(request.tokens)
+        sampling = request.sampling
         if not 0 < request.output_start <= length:
             raise InvalidJobError(f"output_start={request.output_start} must be between 1 and the {length} tokens")
         validate_tokens(request.tokens, self._vocab)
@@ -129,7 +132,8 @@ class Translator:
                 "this worker speculates on vLLM's V1 model runner, which cannot apply min_p or logit_bias; "
                 "set min_p to 0 and leave logit_bias out"
             )
-        if (count := len(sampling.logit_bias)) > (limit := MAX_NUM_LOGIT_BIAS_TOKENS):
+        count = len(sampling.logit_bias)
+        if count > (limit := MAX_NUM_LOGIT_BIAS_TOKENS):
             raise InvalidJobError(f"logit_bias has {count} entries; use at most {limit}")
         if sampling.min_tokens and (count := len(request.stop_token_ids)) > (limit := MAX_NUM_STOP_TOKEN_IDS):
             raise InvalidJobError(f"there are {count} stop tokens, including EOS; with min_tokens, use at most {limit}")

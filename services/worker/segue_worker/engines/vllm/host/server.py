@@ -97,7 +97,8 @@ def configure(start: protocol.Start, directory: Path, overrides: Mapping[str, An
         except Exception as failure:
             problem = "vLLM needs the model's own Python code, so it may read only local folders"
             raise protocol.HostStartError(f"{problem}, and has failed: {failure}") from None
-    if (target := config.model_config.model) != start.model:  # The fingerprint would not cover its weights.
+    target = config.model_config.model
+    if target != start.model:  # The fingerprint would not cover its weights.
         raise protocol.HostStartError(f"this is a draft model: serve {target}, and name it in --speculative-config")
     check_windows(config)
     check_model(model_facts(config))
@@ -259,7 +260,8 @@ class Server:
                 self._pages.release_unusable(item.submit.job, partial(self._core.reusable_blocks, item.request))
                 self._core.add(item.request, item.submit.shared_tokens)
             case protocol.Grow():
-                if job := self._jobs.get(item.job):
+                job = self._jobs.get(item.job)
+                if job:
                     self._core.budget.grow(job.request, job.request.input_tokens + item.output_tokens)
             case protocol.Cancel():
                 self._abort(protocol.Ended(item.job, cancelled=True))
@@ -276,10 +278,13 @@ class Server:
         running: list[JobImages] = []
         waiting: list[JobImages] = []
         for job_id, job in self._jobs.items():
-            if (images := job.request.images) and images.remaining and not job.request.is_finished():
-                if computed := job.request.num_computed_tokens:
+            images = job.request.images
+            if images and images.remaining and not job.request.is_finished():
+                computed = job.request.num_computed_tokens
+                if computed:
                     images.move_to(computed)
-                if ended := images.failure(job_id):
+                ended = images.failure(job_id)
+                if ended:
                     self._abort(ended)
                 else:
                     (running if computed else waiting).append(images)
@@ -320,14 +325,16 @@ class Server:
         if step.rows:
             self._count_rows(step)
             self._retain_windows(step)
-        if outputs := [self._translator.output(self._jobs[job].submit, output) for job, output in sampled.items()]:
+        outputs = [self._translator.output(self._jobs[job].submit, output) for job, output in sampled.items()]
+        if outputs:
             self._events.append(protocol.Sampled(outputs))
         self._ending += (self._jobs[job] for job in finished)
         self._report()
 
     def _retain_windows(self, step: _Step) -> None:
         for job_id, _, end in step.rows:
-            request, retention = self._jobs[job_id].request, self._jobs[job_id].retention
+            request = self._jobs[job_id].request
+            retention = self._jobs[job_id].retention
             # The rows may include rejected draft tokens.
             if retention and (sorted_pages := retention.advance(min(end, request.num_tokens - 1))):
                 keep, discard, spare = (self._core.pool.keys_of(request, pages) for pages in sorted_pages)
@@ -351,7 +358,8 @@ class Server:
                 job.prefilled = input_end == len(job.submit.tokens)
                 self._events.append(protocol.Prefilled(job_id, input_end, input_end - start))
         self._prefilled_rows += prefill_rows
-        began, self._last_step_end = max(step.scheduled_at, self._last_step_end), time.monotonic()
+        began = max(step.scheduled_at, self._last_step_end)
+        self._last_step_end = time.monotonic()
         self._events.append(protocol.Stepped((self._last_step_end - began) * 1e3, prefill_rows, decode_rows))
 
     # --- Reporting, on any thread ---
@@ -362,7 +370,8 @@ class Server:
         self._release_holders()
         if not self._events:
             return
-        events, self._events = tuple(self._events), []
+        events = tuple(self._events)
+        self._events = []
         cached, evicted = self._pages.take_changes()
         scheduler = self._core.scheduler
         counts = scheduler.preemptions, self._prefilled_rows, scheduler.draft_tokens, scheduler.accepted_tokens

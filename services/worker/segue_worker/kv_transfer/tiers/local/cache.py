@@ -131,13 +131,15 @@ class LocalCache:
         """Return any copy of an object in RAM, or None. With `ram_bytes` 0, none is found for a use."""
         if self._caches_in_ram or not is_use:
             for key in self.ram.find(*object_id):
-                if borrowed := self.ram.borrow(key, is_use=is_use):
+                borrowed = self.ram.borrow(key, is_use=is_use)
+                if borrowed:
                     return borrowed
         return None
 
     def write_behind(self, cached: BorrowedObject) -> None:
         """Queue an object for the SSD, unless it is there already or the disk is too far behind. This never blocks."""
-        key, view = cached.key, cached.view
+        key = cached.key
+        view = cached.view
         if self.ssd is None or self.ssd.find(key.fingerprint, key.owner, key.hash, key.group):
             return
         with self._lock:
@@ -151,7 +153,8 @@ class LocalCache:
                 if not view.group.window:
                     self._gaps[key.hash] = None
                 return
-            if (borrowed := self.ram.borrow(key, is_use=False)) is None:
+            borrowed = self.ram.borrow(key, is_use=False)
+            if borrowed is None:
                 return
             if not view.group.window:
                 self._gaps.pop(key.hash, None)

@@ -113,7 +113,8 @@ class CacheIndex:
         if self._entries.get(entry.key) is entry:
             del self._entries[entry.key]
             self._order.remove(entry.key)
-            if siblings := tuple(key for key in self._keys_by_chunk.pop(entry.key.hash) if key != entry.key):
+            siblings = tuple(key for key in self._keys_by_chunk.pop(entry.key.hash) if key != entry.key)
+            if siblings:
                 self._keys_by_chunk[entry.key.hash] = siblings
             entry.removed = True
         return entry.readers == 0

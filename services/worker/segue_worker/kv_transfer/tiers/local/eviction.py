@@ -125,7 +125,8 @@ class EvictionOrder:
 
     def choose_victim(self) -> ObjectKey | None:
         """Return the object that the caller must evict and `remove`, or None if all are protected."""
-        if (first := self._owners_by_excess.first()) is None:
+        first = self._owners_by_excess.first()
+        if first is None:
             return None
         tenant = self._tenants[first[1]]
         candidate = tenant.evictable.first()
@@ -141,7 +142,8 @@ class EvictionOrder:
 
     def _rank_tenant(self, owner: str) -> None:
         tenant = self._tenants[owner]
-        if (candidate := tenant.evictable.first()) is None:
+        candidate = tenant.evictable.first()
+        if candidate is None:
             self._owners_by_excess.discard(owner)
             return
         # The logarithm of the excess, without the term for the present time that all tenants have in common.

@@ -48,7 +48,8 @@ class Extents:
         end = offset + self._remove(offset)
         if end in self._lengths and end not in self._taken:
             end += self._remove(end)
-        if (before := self._starts.get(offset)) is not None and before not in self._taken:
+        before = self._starts.get(offset)
+        if before is not None and before not in self._taken:
             self._remove(offset := before)
         self._add_hole(offset, end - offset)
 

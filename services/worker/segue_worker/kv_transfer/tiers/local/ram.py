@@ -109,7 +109,8 @@ class RamTier:
     def borrow(self, key: ObjectKey, *, is_use: bool = True) -> BorrowedObject | None:
         """Return an object, or None if it is not stored. A copy to another tier does not count as a use."""
         with self._lock:
-            if (stored := self._by_key.get(key)) is None:
+            stored = self._by_key.get(key)
+            if stored is None:
                 return None
             if is_use:
                 self.counts.record_read(stored.entry.size)
@@ -139,7 +140,8 @@ class RamTier:
     def remove(self, key: ObjectKey) -> None:
         """Remove an object if it is stored. Its borrowers keep their bytes."""
         with self._lock:
-            if (stored := self._by_key.get(key)) is not None:
+            stored = self._by_key.get(key)
+            if stored is not None:
                 self._index.remove(stored.entry)
                 self._forget(stored)
 
@@ -154,7 +156,8 @@ class RamTier:
             raise TierClosedError("the RAM tier is closed")
         if size <= self.cap:  # A larger object only passes through, and must not empty the tier.
             self._evict_down_to(self.cap - size)
-        if (offset := self._extents.take(size)) is not None:
+        offset = self._extents.take(size)
+        if offset is not None:
             return offset
         # Neighbours are evicted whatever their priority, so spare the small tenants if that is possible.
         neighbours = self._extents.in_the_way(size, partial(self._is_evictable, self._order.large_tenants()))
@@ -210,7 +213,8 @@ class RamTier:
         size = view.data.nbytes
         with self._lock:
             self._index.unreserve(size)
-            if (stored := self._by_key.get(key)) is None:
+            stored = self._by_key.get(key)
+            if stored is None:
                 stored = _Object(self._index.add(key, size), offset, view)
                 self._by_key[key] = self._by_offset[offset] = stored
                 self.counts.record_write(size)
@@ -230,7 +234,9 @@ class Allocation:
 
     def __init__(self, tier: RamTier, offset: int, data: memoryview) -> None:
         self.data = data
-        self._tier, self._offset, self._size = tier, offset, data.nbytes
+        self._tier = tier
+        self._offset = offset
+        self._size = data.nbytes
         self._committed = False
 
     def commit(self, key: ObjectKey, view: ObjectView) -> BorrowedObject:
@@ -254,8 +260,10 @@ class BorrowedObject:
     """
 
     def __init__(self, tier: RamTier, stored: _Object) -> None:
-        self.key, self.view = stored.entry.key, stored.view
-        self._tier, self._stored = tier, stored
+        self.key = stored.entry.key
+        self.view = stored.view
+        self._tier = tier
+        self._stored = stored
         self._released = threading.Lock()
 
     @property

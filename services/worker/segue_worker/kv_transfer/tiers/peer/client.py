@@ -201,7 +201,9 @@ class Peer:
     kind = TierKind.PEER
 
     def __init__(self, client: PeerClient, address: str, epoch: int) -> None:
-        self._client, self.address, self.epoch = client, address, epoch
+        self._client = client
+        self.address = address
+        self.epoch = epoch
 
     @property
     def meter(self) -> CostMeter:
@@ -212,7 +214,9 @@ class Peer:
         self, key: ObjectKey, buffer: memoryview, *, timeout_s: float, abort: Transfer | None = None
     ) -> ObjectKey:
         """Download an object, or with `ANY_CONTENT` any copy of it."""
-        target, offset, transfer = np.frombuffer(buffer, np.uint8), 0, abort or Transfer()
+        target = np.frombuffer(buffer, np.uint8)
+        offset = 0
+        transfer = abort or Transfer()
         try:
             with closing(self._client.responses(self, key, timeout_s, transfer)) as responses:
                 for response in responses:

@@ -17,7 +17,8 @@ _MAX_VARINT_BYTES = 5
 
 def encode_piece(data: memoryview, offset: int, size: int, content_id: str) -> bytes:
     """Return the serialized response for the bytes at `offset` of an object of `size` bytes."""
-    varint, rest = bytearray(), data.nbytes
+    varint = bytearray()
+    rest = data.nbytes
     while rest >= 0x80:
         varint.append(rest & 0x7F | 0x80)
         rest >>= 7
@@ -34,7 +35,8 @@ def decode_piece(response: bytes) -> tuple[pb.FetchChunkResponse, memoryview]:
             length |= (byte & 0x7F) << 7 * index
             if byte < 0x80:
                 start = index + 2
-                if (end := start + length) <= len(response):
+                end = start + length
+                if end <= len(response):
                     return pb.FetchChunkResponse.FromString(response[end:]), memoryview(response)[start:end]
                 break
     piece = pb.FetchChunkResponse.FromString(response)

@@ -43,7 +43,8 @@ class PeerServer:
         self.counts = counts
         self.waiting = 0
         self._tiers = tiers
-        self._max_streams, self._wait_s = max_streams, wait_s
+        self._max_streams = max_streams
+        self._wait_s = wait_s
         self._slots = asyncio.Semaphore(max_streams)
         self._executor = DaemonExecutor(_THREADS, "peer-server")
 
@@ -121,7 +122,8 @@ class PeerServer:
 
 
 async def _from_ram(ram: RamTier, key: ObjectKey) -> AsyncGenerator[tuple[bytes, int], None]:
-    if (borrowed := ram.borrow(key)) is None:
+    borrowed = ram.borrow(key)
+    if borrowed is None:
         raise KeyError(key.text)
     with borrowed:
         for offset in range(0, borrowed.size, PIECE_BYTES):
@@ -130,7 +132,8 @@ async def _from_ram(ram: RamTier, key: ObjectKey) -> AsyncGenerator[tuple[bytes,
 
 
 def _read_file(ssd: SsdTier, key: ObjectKey) -> Generator[tuple[bytes, int], None, None]:
-    buffer, offset = aligned_buffer(PIECE_BYTES), 0
+    buffer = aligned_buffer(PIECE_BYTES)
+    offset = 0
     with ssd.open(key) as (file, size):
         while True:  # Even an empty file has a piece, from which the peer learns that it is corrupt.
             count = file.read(buffer)

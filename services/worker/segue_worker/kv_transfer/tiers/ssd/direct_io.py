@@ -32,7 +32,8 @@ class DirectFile:
     """Reads or writes an open file from its start, and takes over its descriptor. All methods may raise `OSError`."""
 
     def __init__(self, fd: int, watch: StallWatch) -> None:
-        self._fd, self._watch = fd, watch
+        self._fd = fd
+        self._watch = watch
         self._offset = 0
         self._direct = bool(portability.O_DIRECT)
         self._cached_bytes = 0

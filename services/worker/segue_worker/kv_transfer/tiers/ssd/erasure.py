@@ -42,7 +42,8 @@ def erase_owners(root: Path, owners: Collection[str]) -> None:
 
     Temporary and corrupt files do not reliably show their owner, so all of them go. Writes get time to finish first.
     """
-    temporaries, deadline = _entries(root / "tmp"), time.monotonic() + _WRITE_WAIT_S
+    temporaries = _entries(root / "tmp")
+    deadline = time.monotonic() + _WRITE_WAIT_S
     while (temporaries := [path for path in temporaries if path.exists()]) and time.monotonic() < deadline:
         time.sleep(_POLL_S)
     for path in temporaries:

@@ -61,7 +61,8 @@ class DirectoryFiles:
     def __init__(self, root: Path, watch: StallWatch) -> None:
         self.root = root
         self._watch = watch
-        self._tmp, self._corrupt = root / "tmp", root / "quarantine"
+        self._tmp = root / "tmp"
+        self._corrupt = root / "quarantine"
         self._lock_fd = -1
         try:
             with watch.call():
@@ -117,7 +118,8 @@ class DirectoryFiles:
 
     def close(self) -> None:
         """Release the directory lock. Idempotent."""
-        lock, self._lock_fd = self._lock_fd, -1
+        lock = self._lock_fd
+        self._lock_fd = -1
         if lock >= 0:
             with self._watch.call(), suppress(OSError):
                 os.close(lock)

@@ -51,7 +51,8 @@ class StallWatch:
 
     def tick(self, on_change: Callable[[], None]) -> None:
         """Advance the time by one tick."""
-        if (stalled := self._advance()) != self.stalled:
+        stalled = self._advance()
+        if stalled != self.stalled:
             self.stalled = stalled
             on_change()
 

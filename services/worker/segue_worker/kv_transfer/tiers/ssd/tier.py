@@ -96,8 +96,10 @@ class SsdTier:
     ) -> None:
         self._watch = StallWatch(stall_s)
         self._index = CacheIndex(cap, EvictionOrder(reload_ms, _SHARE_HALF_LIFE_S))
-        self._keep_free, self._full_cooldown_s = keep_free, full_cooldown_s
-        self._on_changed, self._on_stalled = on_changed, on_stalled
+        self._keep_free = keep_free
+        self._full_cooldown_s = full_cooldown_s
+        self._on_changed = on_changed
+        self._on_stalled = on_stalled
         self.meter = CostMeter(_INITIAL_COST)
         self.counts = TierCounts()
         self._lock = threading.Lock()
@@ -179,7 +181,8 @@ class SsdTier:
         self, key: ObjectKey, buffer: memoryview, *, timeout_s: float, abort: Transfer | None = None
     ) -> ObjectKey:
         """Read an object's file. Raises `SizeMismatchError` unless it is as long as the buffer."""
-        deadline, transfer = time.monotonic() + timeout_s, abort or Transfer()
+        deadline = time.monotonic() + timeout_s
+        transfer = abort or Transfer()
         with self.open(key) as (file, size):
             done = 0
             while size == buffer.nbytes and done < size:
@@ -188,7 +191,8 @@ class SsdTier:
                 if time.monotonic() > deadline:
                     self.counts.errors["timeout"] += 1
                     raise TierTimeoutError(f"read of {key.text} timed out", remedy="check the disk")
-                if not (count := file.read(buffer[done:])):
+                count = file.read(buffer[done:])
+                if not count:
                     size = done
                 done += count
                 transfer.advance(count)
@@ -256,7 +260,8 @@ class SsdTier:
         with self._lock:
             self._check_usable()
             self._wait_for_key(key, timeout_s)
-            if (entry := self._index.get(key)) is not None:
+            entry = self._index.get(key)
+            if entry is not None:
                 return StoredObject(entry.size)
             self._busy.add(key)
         try:
@@ -336,7 +341,8 @@ class SsdTier:
         """
         with self._lock:
             self._wait_for_key(key, timeout_s)
-            if (entry := self._index.get(key)) is None:
+            entry = self._index.get(key)
+            if entry is None:
                 return
             self._hide(entry)
         self._delete(key)
@@ -355,7 +361,8 @@ class SsdTier:
 
     def reject(self, key: ObjectKey, error: ObjectError | SizeMismatchError) -> None:
         """Set a corrupt file aside."""
-        if (entry := self._index.get(key)) is not None and self._take(entry):
+        entry = self._index.get(key)
+        if entry is not None and self._take(entry):
             self.counts.errors["corrupt"] += 1
             try:
                 self._files.set_aside(self._files.path(key), error.reason)
@@ -424,7 +431,8 @@ class SsdTier:
         """
         if self._closed or not self._recovering.acquire(timeout=wait_s):
             return
-        root, lost = self._files.root, 0
+        root = self._files.root
+        lost = 0
         try:
             for entry in self.entries():
                 if not self._files.exists(entry.key) and self._take(entry):
@@ -447,7 +455,8 @@ class SsdTier:
     def _note_io_error(self, error: Exception) -> None:
         """Count a disk error. A broken disk fails every operation, so the warning is rate-limited."""
         self.counts.errors["failed"] += 1
-        if (now := time.monotonic()) >= self._next_warning:
+        now = time.monotonic()
+        if now >= self._next_warning:
             self._next_warning = now + _WARNING_INTERVAL_S
             _LOG.warning("chunk directory %s is failing (%s); check the disk", self._files.root, error)
 

@@ -84,7 +84,8 @@ def logits(folder: Path) -> torch.Tensor:
 
 def fields_missing_from_the_fingerprint(folder: Path, name: str) -> set[str]:
     write_toy_model(folder, name)
-    original_fingerprint, original_logits = fingerprint(folder), logits(folder)
+    original_fingerprint = fingerprint(folder)
+    original_logits = logits(folder)
     assert original_fingerprint
     config = SHAPE | TOY_MODELS[name]
     missing = set()

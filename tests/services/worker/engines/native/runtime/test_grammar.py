@@ -72,7 +72,8 @@ def test_a_hostile_grammar_is_invalid(harness: Harness, grammar: str, compiles: 
 
 
 def test_a_stuck_grammar_stalls_no_other_job(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
-    entered, release = threading.Event(), threading.Event()
+    entered = threading.Event()
+    release = threading.Event()
     with monkeypatch.context() as patch:
         patch.setattr(Grammar, "_mask_after", lambda *_: entered.set() or release.wait(2 * TIMEOUT_S))
         harness.loop.submit(harness.job("stuck", [2], 9, ANY_TEXT, stop=(1,)))

@@ -40,7 +40,8 @@ async def test_a_broken_device_ends_all_jobs_and_stops_the_worker(
 def test_a_request_that_keeps_running_out_of_memory_does_not_stop_the_worker(
     tiny: ModelPair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    harness, forward = Harness(tiny, lanes=1), LoadedModel.hidden
+    harness = Harness(tiny, lanes=1)
+    forward = LoadedModel.hidden
     allocations: list[weakref.ref[torch.Tensor]] = []
     probes = 0
 
@@ -65,7 +66,8 @@ def test_a_request_that_keeps_running_out_of_memory_does_not_stop_the_worker(
 
 
 async def test_a_sink_that_loses_events_stops_the_worker(tiny: ModelPair) -> None:
-    harness, injected = Harness(tiny, lanes=1), RuntimeError("planted")
+    harness = Harness(tiny, lanes=1)
+    injected = RuntimeError("planted")
     harness.on_events = Mock(side_effect=injected)
     with recorded_crashes() as crashes, harness:
         harness.loop.submit(harness.job("a", tiny.prompt(20, seed=1), 5))

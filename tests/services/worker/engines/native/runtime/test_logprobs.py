@@ -13,7 +13,8 @@ from tests.services.worker.engines.native.harness import Harness, ModelPair
 
 def test_token_logprobs_are_ordered_and_finite() -> None:
     logits = torch.tensor([-torch.inf, 2.0, 2.0, 1.0])
-    actual, expected = token_logprobs(logits, 3, 2), logits.double().log_softmax(0).tolist()
+    actual = token_logprobs(logits, 3, 2)
+    expected = logits.double().log_softmax(0).tolist()
     assert (actual.logprob, actual.top_ids) == (pytest.approx(expected[3]), (1, 2))
     assert actual.top_logprobs == pytest.approx(expected[1:3])
     assert token_logprobs(logits, 3, 0).top_ids == ()
@@ -38,6 +39,7 @@ def test_chunked_and_batched_prompts_match_transformers(tiny: ModelPair) -> None
 
 
 def test_logits_are_computed_in_small_blocks() -> None:
-    scorer, rows = PromptScorer([0] * 1_000, 0), []
+    scorer = PromptScorer([0] * 1_000, 0)
+    rows = []
     scorer.add(torch.zeros(1_000, 4), lambda hidden: rows.append(len(hidden)) or hidden)
     assert (max(rows), sum(rows)) == (64, 999)

@@ -119,7 +119,8 @@ def test_decode_steps_are_measured_and_upload_no_page_tables(tiny: ModelPair) ->
 async def test_warm_up_excludes_compilation_from_the_costs(
     tiny: ModelPair, folders: dict[str, Path], monkeypatch: pytest.MonkeyPatch, lanes: int
 ) -> None:
-    record, durations_ms = StepCosts.record, iter([1_000.0])
+    record = StepCosts.record
+    durations_ms = iter([1_000.0])
     monkeypatch.setattr(StepCosts, "record", lambda costs, _, **step: record(costs, next(durations_ms, 30.0), **step))
     monkeypatch.setattr("segue_worker.engines.costs._WARMUP_PREFILL_BUDGET_S", float("inf"))
     settings = WorkerSettings.model_validate(
@@ -275,7 +276,8 @@ def test_nan_logits_fail_only_their_job(tiny: ModelPair, harness: Harness) -> No
 def test_a_step_with_nan_is_not_cached_and_leaves_no_nan_in_its_pages(
     folders: dict[str, Path], position: int, sound_steps: list[int]
 ) -> None:
-    pair, poison = ModelPair.load(folders["llama"]), 5
+    pair = ModelPair.load(folders["llama"])
+    poison = 5
     embedding = next(module for module in pair.model.body.modules() if isinstance(module, torch.nn.Embedding))
     embedding.register_forward_hook(lambda _, ids, rows: rows.masked_fill(ids[0][..., None] == poison, torch.nan))
     prompt = pair.prompt(150, seed=11)
@@ -347,7 +349,8 @@ def test_close_waits_for_the_step_and_cancels_all_jobs(tiny: ModelPair) -> None:
     harness = Harness(tiny, lanes=2)
     for key in range(5):
         harness.loop.submit(harness.job(key, tiny.prompt(30, seed=key), 10))
-    in_step, proceed = threading.Event(), threading.Event()
+    in_step = threading.Event()
+    proceed = threading.Event()
 
     def pause(_: Sequence[EngineEvent]) -> None:
         in_step.set()
@@ -366,7 +369,8 @@ def test_close_waits_for_the_step_and_cancels_all_jobs(tiny: ModelPair) -> None:
 
 
 def test_neither_prefill_nor_decode_starves_at_the_smallest_token_budget(tiny: ModelPair, soak: bool) -> None:
-    length, harness = 1_000 if soak else 100, Harness(tiny, lanes=8, token_budget=9)
+    length = 1_000 if soak else 100
+    harness = Harness(tiny, lanes=8, token_budget=9)
     for key in range(7):
         harness.loop.submit(harness.job(key, [2], length))
     job = harness.job("prompt", tiny.prompt(length, seed=1), 1)

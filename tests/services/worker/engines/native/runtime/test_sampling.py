@@ -90,7 +90,8 @@ def test_ties_go_to_the_lowest_token_id() -> None:
 
 
 def test_a_token_without_weight_is_never_sampled() -> None:
-    sampler, allowed = Sampler(Sampling(temperature=2.0)), torch.arange(32) % 8 == 3
+    sampler = Sampler(Sampling(temperature=2.0))
+    allowed = torch.arange(32) % 8 == 3
     assert {sampler.sample(torch.zeros(32), position, allowed) for position in range(100)} == {3, 11, 19, 27}
 
 

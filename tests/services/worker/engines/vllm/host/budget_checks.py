@@ -52,7 +52,8 @@ class BudgetTest(unittest.TestCase):
 
     def test_growth_that_does_not_fit_waits_for_another_request_to_end(self) -> None:
         steps = Steps(blocks=4)
-        growing, other = steps.add(8, reserved=8, answer=100), steps.add(60, reserved=30, answer=30)
+        growing = steps.add(8, reserved=8, answer=100)
+        other = steps.add(60, reserved=30, answer=30)
         steps.run()
         steps.grow(growing, 108)
         steps.run(25)
@@ -84,12 +85,14 @@ class BudgetTest(unittest.TestCase):
 
     def test_random_prefills_and_growth_in_a_tight_pool_all_finish(self) -> None:
         for seed in range(6):
-            rng, steps = random.Random(seed), Steps(blocks=110, window=512)
+            rng = random.Random(seed)
+            steps = Steps(blocks=110, window=512)
             steps.scheduler.scheduler_config.long_prefill_token_threshold = 50 * (seed % 3)  # Prefills then overlap.
             requests = [steps.add(rng.randint(1, 1_200), 1, rng.randint(2, 60)) for _ in range(30)]
             least_free = 110
             for _ in range(5_000):
-                if not (requests := [request for request in requests if not request.is_finished()]):
+                requests = [request for request in requests if not request.is_finished()]
+                if not requests:
                     break
                 for request in steps.scheduler.running:
                     assert request.num_tokens + request.num_output_placeholders <= request.reserved_tokens

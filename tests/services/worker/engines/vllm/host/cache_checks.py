@@ -36,7 +36,8 @@ if OLD:
 else:
     from vllm.v1.core.kv_cache_planning import get_kv_cache_config_from_groups, get_kv_cache_groups
 
-BLOCKS, STALE = 300, 255
+BLOCKS = 300
+STALE = 255
 HEADS = {"block_size": 32, "num_kv_heads": 4, "head_size": 16, "dtype": torch.bfloat16}
 LATENT = {"block_size": 64, "num_kv_heads": 1, "max_tp_shards": 1, "head_size": 576, "dtype": torch.uint8}
 PACKED = LATENT | {"state_content_bytes": 584, "alignment": 576, "model_version": "deepseek_v4"}
@@ -54,7 +55,8 @@ def attention(manager: str = "FullAttention", shape: dict = HEADS, **parameters)
 
 def state(draft_tokens: int = 0, **fields):
     """Return a recurrent layer whose convolution has a width of 4. Its page is padded to that of `HEADS`."""
-    shapes, dtypes = ((3 + draft_tokens, 20), (2, 16, 16)), (torch.bfloat16, torch.float32)
+    shapes = ((3 + draft_tokens, 20), (2, 16, 16))
+    dtypes = (torch.bfloat16, torch.float32)
     if OLD:
         return specs.MambaSpec(32, shapes, dtypes, page_size_padded=8192, mamba_cache_mode="align", **fields)
     spec = specs.MambaSpec(32, shapes, dtypes, page_size_padded=8192, **fields)
@@ -82,9 +84,11 @@ class Cache:
     blocks: int = BLOCKS
 
     def __post_init__(self) -> None:
-        CONFIG.cache_config.kv_cache_layout, CONFIG.cache_config.num_gpu_blocks_override = self.layout, self.blocks
+        CONFIG.cache_config.kv_cache_layout = self.layout
+        CONFIG.cache_config.num_gpu_blocks_override = self.blocks
         CONFIG.scheduler_config.disable_hybrid_kv_cache_manager = False
-        layout, asked = KVCacheLayout[self.layout], {f"layers.{i}.attn": layer for i, layer in enumerate(self.layers)}
+        layout = KVCacheLayout[self.layout]
+        asked = {f"layers.{i}.attn": layer for i, layer in enumerate(self.layers)}
         groups = get_kv_cache_groups(CONFIG, dict(asked))
         self.config = get_kv_cache_config_from_groups(CONFIG, groups, 1 << 30 if OLD else self.blocks)
         of_layer = {name: self._spec(group, name) for group in groups for name in group.layer_names}
@@ -101,7 +105,8 @@ class Cache:
     def _bind(self, spec, tensor: torch.Tensor) -> Mock:
         module = Mock(kv_cache=tensor, **{"get_attn_backend.return_value.get_name.return_value": "BACKEND"})
         if isinstance(spec, specs.MambaSpec):
-            module.get_state_shape.return_value, module.get_state_dtype.return_value = spec.shapes, spec.dtypes
+            module.get_state_shape.return_value = spec.shapes
+            module.get_state_dtype.return_value = spec.dtypes
             module.named_parameters.return_value = [("conv1d.weight", torch.empty(20, 1, 4))]
             MambaBase.bind_kv_cache(module, tensor)
         elif self.kernel_block and spec.tokens_per_state > 1:

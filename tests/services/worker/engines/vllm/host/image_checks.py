@@ -63,7 +63,8 @@ class ImagesTest(unittest.TestCase):
             ("smolvlm", "resample=2", {}),
         ):
             with self.subTest(setting):
-                plain, other = load(family), load(family, f"--mm-processor-kwargs.{setting}")
+                plain = load(family)
+                other = load(family, f"--mm-processor-kwargs.{setting}")
                 self.assertNotIsInstance(other, str)
                 assert other.rule.settings == plain.rule.settings | changed and other.settings != plain.settings
 
@@ -99,7 +100,8 @@ class ImagesTest(unittest.TestCase):
             self.assertIn("use one draft token", load("qwen"))
 
     def test_tokens_follow_from_the_size_and_names_from_the_tenant(self) -> None:
-        images, tokens = load("qwen"), []
+        images = load("qwen")
+        tokens = []
         for number in range(100):
             image = Image("ab" * 17, 1000 + 9 * number, 1080)
             tokens += image.run(images.rule.tokens(image.width, image.height))

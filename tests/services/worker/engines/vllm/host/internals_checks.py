@@ -82,7 +82,8 @@ class InternalsTest(unittest.TestCase):
             self.assert_refused(name, describe, *arguments)
 
     def test_the_description_has_the_effective_config_and_no_path(self) -> None:
-        plain, overridden = describe(LLAMA), describe(LLAMA, '--hf-overrides={"rms_norm_eps": 0.01}')
+        plain = describe(LLAMA)
+        overridden = describe(LLAMA, '--hf-overrides={"rms_norm_eps": 0.01}')
         assert plain == describe(LLAMA, "--max-model-len=512", "--seed=3")
         assert plain != overridden == describe(LLAMA | {"rms_norm_eps": 0.01})
         assert plain != describe(

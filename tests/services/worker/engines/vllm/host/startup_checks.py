@@ -44,7 +44,8 @@ def check(config: dict, *arguments: str, may_run_code: bool = False):
     The hub's cache has a model with the same code as owner/name, and as name.
     """
     with tempfile.TemporaryDirectory() as name:
-        folder, commit = Path(name), "a" * 40
+        folder = Path(name)
+        commit = "a" * 40
         write_model(folder / "model", config)
         for repository in (folder / "models--owner--name", folder / "models--name"):
             write_model(repository / "snapshots" / commit, LLAMA | OWN_CONFIG | {"model_type": "own"})
@@ -62,7 +63,8 @@ def check(config: dict, *arguments: str, may_run_code: bool = False):
 
 class StartupTest(unittest.TestCase):
     def test_code_runs_only_from_the_operators_folder_and_only_if_it_is_needed(self) -> None:
-        trust, own = "--trust-remote-code", LLAMA | OWN_CONFIG | {"model_type": "own"}
+        trust = "--trust-remote-code"
+        own = LLAMA | OWN_CONFIG | {"model_type": "own"}
         assert not check(LLAMA | OWN_CONFIG, trust, may_run_code=True).model_config.trust_remote_code
         elsewhere = own | {"auto_map": {"AutoConfig": "owner/name--own.OwnConfig"}}
         draft = '--speculative-config={"model": "owner/name", "num_speculative_tokens": 1}'

@@ -16,7 +16,8 @@ from segue_worker.engines.base import InvalidJobError
 from segue_worker.engines.vllm.host.images import MAX_PREPROCESSED, JobImages, Preprocessor, decode
 from tests.support.vision_models import picture
 
-IMAGE, FILE = Image("a", 3, 2), picture(3, 2)
+IMAGE = Image("a", 3, 2)
+FILE = picture(3, 2)
 
 
 def saved(pixels: PIL.Image.Image, file_format: str = "PNG", **options: Any) -> bytes:
@@ -123,13 +124,16 @@ def test_more_tenants_than_there_is_room_for_all_get_their_turn() -> None:
 
 
 def test_many_jobs_with_a_hundred_images_hold_only_a_few_and_all_finish() -> None:
-    preprocessor, jobs, steps = Preprocessor(lambda pixels: pixels), [job(100) for _ in range(20)], 0
+    preprocessor = Preprocessor(lambda pixels: pixels)
+    jobs = [job(100) for _ in range(20)]
+    steps = 0
     while jobs:  # Only the first job runs, as if the others waited for its blocks.
         preprocessor.start_next(jobs)
         assert sum(len(each.inputs) for each in jobs) <= MAX_PREPROCESSED + 1
         wait(jobs[0].inputs)
         assert not jobs[0].is_blocked()
-        missing, steps = jobs[0].waits_for(), steps + 1
+        missing = jobs[0].waits_for()
+        steps = steps + 1
         jobs[0].move_to(missing.start if missing else 1000)
         if not missing:
             assert not jobs[0].files and not jobs.pop(0).inputs
@@ -138,7 +142,9 @@ def test_many_jobs_with_a_hundred_images_hold_only_a_few_and_all_finish() -> Non
 
 def test_one_image_does_not_wait_for_a_hundred_and_cached_ones_are_not_read() -> None:
     release = threading.Event()
-    many, cached, one = job(100), job(100, position=999), job(3, position=25)
+    many = job(100)
+    cached = job(100, position=999)
+    one = job(3, position=25)
     Preprocessor(lambda _: release.wait(60)).start_next([many, cached, one])
     assert [len(each.inputs) for each in (many, cached, one)] == [2, 0, 1]
     assert one.is_blocked() and not cached.is_blocked()
@@ -149,7 +155,8 @@ def test_one_image_does_not_wait_for_a_hundred_and_cached_ones_are_not_read() ->
 
 
 def test_a_preempted_job_starts_over_while_it_has_its_files_and_is_retryable_afterwards() -> None:
-    preprocessor, images = Preprocessor(lambda pixels: pixels), job(3, position=15)
+    preprocessor = Preprocessor(lambda pixels: pixels)
+    images = job(3, position=15)
     preprocessor.start_next([images])
     images.move_to(0)
     assert not images.inputs and images.is_blocked() and not images.failure(1)

@@ -60,7 +60,8 @@ def test_flashinfer_finds_its_packaged_kernels_in_a_writable_folder(tmp_path: Pa
     for module in ("torch", "vllm"):
         (tmp_path / f"{module}.py").write_text("raise ImportError('this is far enough')")
     (tmp_path / "flashinfer_cubin.py").write_text(f"def get_cubin_dir(): return {str(tmp_path / 'package')!r}")
-    packaged, cached = tmp_path / "package/gemm", tmp_path / "cache/gemm"
+    packaged = tmp_path / "package/gemm"
+    cached = tmp_path / "cache/gemm"
     packaged.mkdir(parents=True)
     for name in ("a.cubin", "a.cubin.lock"):
         (packaged / name).write_text("kernel")

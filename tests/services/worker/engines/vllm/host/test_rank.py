@@ -19,9 +19,12 @@ from segue_worker.engines.vllm.host.protocol import HostStartError
 from segue_worker.engines.vllm.host.rank import RankCache, StepFence, by_block, runs_of
 from tests.services.worker.engines.vllm.host.facts import MODEL
 
-BLOCKS, BLOCK, STALE = 14, 32, 255
+BLOCKS = 14
+BLOCK = 32
+STALE = 255
 ORDERS = ["LBHNC", "LBNHC", "LHBNC", "BLHNC", "BLNHC", "BHLNC"]
-WRITTEN, LOADED = {0: [5, 2], 1: [1, 9], 2: [3, 4]}, {0: [8, 12], 1: [11, 6], 2: [10, 7]}
+WRITTEN = {0: [5, 2], 1: [1, 9], 2: [3, 4]}
+LOADED = {0: [8, 12], 1: [11, 6], 2: [10, 7]}
 OFFSET = 4_100  # A stored object's pages are aligned to 4 bytes.
 
 
@@ -74,7 +77,8 @@ def copy_of(cache: RankCache, blocks, *, to_device: bool, offset: int = OFFSET) 
 def round_trip(ranks: list[list[Layer]], written=WRITTEN, loaded=LOADED, link=None, host=None, **shape) -> RankCache:
     """Capture blocks and load them elsewhere. Check that each distinct byte, and no other, was stored exactly once."""
     caches = [rank_cache(layers, index, len(ranks), **shape) for index, layers in enumerate(ranks)]
-    link, host = link or DirectLink(), host_memory() if host is None else host
+    link = link or DirectLink()
+    host = host_memory() if host is None else host
     distinct = []
     for index, (cache, layers) in enumerate(zip(caches, ranks, strict=True)):
         cache.self_test(link)
@@ -132,17 +136,20 @@ def test_kernel_blocks_that_are_spread_over_a_padded_page_between_other_layers()
 def test_a_state_is_one_block_per_page_without_the_gaps_between_its_parts() -> None:
     memory = torch.zeros(BLOCKS, 1024, dtype=torch.uint8)
     states = [Layer(group, [packed(0, 24, memory), packed(64, 800, memory)]) for group in (0, 1)]
-    written, loaded = {0: [5], 1: [1], 2: [3]}, {0: [8], 1: [11], 2: [10]}
+    written = {0: [5], 1: [1], 2: [3]}
+    loaded = {0: [8], 1: [11], 2: [10]}
     layers = [*states, Layer(2, [packed(0, 1024, memory)])]
     cache = round_trip([layers], written, loaded, windows=(1, 1, None), sizes=(384,) * 3)
     assert list(cache.description.cache_groups) == ["full-raw-p384-b1024", "state-raw-p384-b1648"]
 
 
 def test_cache_groups_with_smaller_blocks() -> None:
-    written, loaded = {0: [5, 2, 0, 13], 1: [1, 9], 2: [3, 4]}, {0: [8, 12, 7, 6], 1: [10, 11], 2: [14, 15]}
+    written = {0: [5, 2, 0, 13], 1: [1, 9], 2: [3, 4]}
+    loaded = {0: [8, 12, 7, 6], 1: [10, 11], 2: [14, 15]}
     with pytest.raises(IndexError, match="cache's 14"):
         round_trip([allocate()], written, loaded, sizes=(16, 32, 32))
-    written, loaded = {0: [5, 2], 1: [1], 2: [3]}, {0: [8, 12], 1: [10], 2: [13]}
+    written = {0: [5, 2], 1: [1], 2: [3]}
+    loaded = {0: [8, 12], 1: [10], 2: [13]}
     round_trip([allocate()], written, loaded, sizes=(16, 32, 32))
 
 
@@ -291,7 +298,8 @@ def test_the_cuda_path_stores_the_same_bytes(
 ) -> None:
     for name, value in limits.items():
         monkeypatch.setattr(links, name, value)
-    direct, host = host_memory(), host_memory()
+    direct = host_memory()
+    host = host_memory()
     round_trip([allocate() for _ in range(ranks)], host=direct)
     round_trip([allocate() for _ in range(ranks)], link=cuda_link(buffer_bytes), host=host)
     assert np.array_equal(host, direct) and sum(map(len, cuda.pinned)) == len(host)
@@ -375,7 +383,8 @@ def test_a_cuda_copy_makes_few_torch_calls_and_none_that_allocates(cuda: CudaRun
 
 
 def test_a_failed_cuda_copy_raises_but_still_waits_for_its_stream(cuda: CudaRuntime) -> None:
-    cache, cuda.error = rank_cache(allocate()), 2
+    cache = rank_cache(allocate())
+    cuda.error = 2
     with pytest.raises(RuntimeError, match="cannot copy 1 x 6144 bytes: error 2, out of memory"):
         cache.copy(cuda_link(), host_memory(), copy_of(cache, WRITTEN, to_device=False))
     cuda.stream.synchronize.assert_called_once()
@@ -387,7 +396,8 @@ def test_copies_wait_for_the_drafter_of_a_reported_step_but_not_for_a_later_step
 ) -> None:
     cache = round_trip([allocate()])
     cache.fence = fence = StepFence(torch.device("cuda"))
-    forwards, ends = [Mock(**{"query.return_value": step < forwards_done}) for step in range(3)], [Mock(), Mock()]
+    forwards = [Mock(**{"query.return_value": step < forwards_done}) for step in range(3)]
+    ends = [Mock(), Mock()]
     stream = Mock(**{"record_event.side_effect": [forwards[0], ends[0], forwards[1], ends[1], forwards[2]]})
     monkeypatch.setattr(torch.cuda, "current_stream", lambda: stream)
     for _ in ends:

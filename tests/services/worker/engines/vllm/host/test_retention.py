@@ -12,11 +12,13 @@ def layout_of(*windows: int | None, page: int = 128) -> Layout[OpaqueGroup]:
 
 def left_behind(layout: Layout[OpaqueGroup], prompt: int, answer: int, *, start: int = 0, shared: int = 0) -> list[int]:
     """Run a job, and return the ends of the last group's pages that it has computed and not discarded."""
-    group, retention = layout.groups[-1], WindowRetention(layout, start, shared, prompt)
+    group = layout.groups[-1]
+    retention = WindowRetention(layout, start, shared, prompt)
     kept: set[int] = set()
     discarded: set[int] = set()
     for computed in (*range(start + 700, prompt, 700), *range(prompt, prompt + answer)):
-        if pages := retention.advance(computed):
+        pages = retention.advance(computed)
+        if pages:
             kept |= pages[0][group.name]
             discarded |= pages[1][group.name]
     kept |= retention.last_pages()[group.name]

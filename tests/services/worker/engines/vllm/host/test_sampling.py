@@ -29,7 +29,9 @@ from tests.support.random_models import write_random_model
 
 pytestmark = pytest.mark.vllm
 
-CONTEXT, LANES, STEP_TOKENS = 2_048, 4, 48
+CONTEXT = 2_048
+LANES = 4
+STEP_TOKENS = 48
 EOS = 1
 PROMPT = tuple(random.Random(0).choices(range(6, VOCAB), k=STEP_TOKENS + 12))  # Its prefill takes two steps.
 PENALIZED = Sampling(repetition_penalty=1.5, presence_penalty=1.0, frequency_penalty=1.5)
@@ -120,7 +122,8 @@ def test_penalties_apply_to_the_biased_logits(host: Host, logits: Logits) -> Non
     ],
 )
 def test_truncation_keeps_these_tokens(host: Host, logits: Logits, sampling: Sampling, expected: set[int]) -> None:
-    raw, shares = logits(PROMPT[:1])[0], {10: 0.4, 11: 0.35, 12: 0.25}
+    raw = logits(PROMPT[:1])[0]
+    shares = {10: 0.4, 11: 0.35, 12: 0.25}
     bias = tuple((token, 80 + math.log(share) - float(raw[token])) for token, share in shares.items())
     sampling = replace(sampling, logit_bias=bias)
     jobs = [submit(host, sampling, 1, tokens=PROMPT[:1], output_start=1, choice_index=index) for index in range(12)]
@@ -150,7 +153,8 @@ def test_resume_and_slices_keep_draws_penalties_and_grammar_together(host: Host,
 
 
 def test_only_the_requests_stop_tokens_end_it_and_not_before_min_tokens(host: Host) -> None:
-    sampling, stops = Sampling(logit_bias=((EOS, 90.0), (9, 150.0)), min_tokens=3), (9, VOCAB + 5)
+    sampling = Sampling(logit_bias=((EOS, 90.0), (9, 150.0)), min_tokens=3)
+    stops = (9, VOCAB + 5)
     whole, resumed = (submit(host, sampling, 9, earlier, stop_token_ids=stops) for earlier in ((), (EOS, EOS)))
     short = submit(host, sampling, 2, stop_token_ids=stops)
     assert (whole.tokens, resumed.tokens, short.tokens) == ((EOS, EOS, EOS, 9), (EOS, 9), (EOS, EOS))
@@ -174,7 +178,8 @@ def test_logprobs_follow_the_grammars_mask_and_precede_all_other_stages(host: Ho
         rows = logits(sequence[:-1])
         rows[len(PROMPT) - 1 :, :10] = rows[len(PROMPT) - 1 :, 20:] = -math.inf
         rows = rows.log_softmax(1).clamp(min=MIN_LOGPROB)
-        scores, entries = job.outputs[0].prompt_logprobs, [output.logprobs[0] for output in job.outputs]
+        scores = job.outputs[0].prompt_logprobs
+        entries = [output.logprobs[0] for output in job.outputs]
         chosen = [*scores.logprobs, *(entry.logprob for entry in entries)]
         assert chosen == pytest.approx(rows[range(len(rows)), sequence[1:]].tolist(), abs=2e-3)
         ids = torch.tensor(sum((entry.top_ids for entry in entries), scores.top_ids), dtype=torch.int64)
@@ -222,7 +227,8 @@ def test_a_grammar_that_fails_in_mid_answer_ends_only_its_job(host: Host) -> Non
 def test_a_resumed_job_starts_before_waiting_new_ones(host: Host) -> None:
     running = [submit(host, Sampling(), CONTEXT - len(PROMPT)) for _ in range(LANES)]
     host.wait(protocol.Started, job=running[-1].id)
-    new, resumed = submit(host, Sampling(), 1), submit(host, Sampling(), 1, (7,))
+    new = submit(host, Sampling(), 1)
+    resumed = submit(host, Sampling(), 1, (7,))
     for job in running:
         host.send(protocol.Cancel(job.id))
     assert new.tokens and resumed.tokens

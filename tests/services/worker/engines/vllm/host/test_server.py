@@ -164,7 +164,8 @@ def test_generated_pages_are_cached_for_their_own_tenant_only(host: Host) -> Non
 
 
 def test_an_ended_job_keeps_its_full_attention_pages_until_its_release(host: Host) -> None:
-    job, tokens = next(job_ids), prompt(3 * PAGE + 1)
+    job = next(job_ids)
+    tokens = prompt(3 * PAGE + 1)
     host.send(protocol.Submit(job, ROOT, tokens, len(tokens), 1))
     host.wait(protocol.Ended, job=job)
     clear_cache(host)
@@ -189,7 +190,8 @@ def test_the_windows_that_a_long_prompt_has_passed_displace_no_other_prefix(host
 
 
 def test_the_window_at_a_turns_last_chunk_outlasts_the_prompts_that_pass_through_the_cache(host: Host) -> None:
-    job, tokens = next(job_ids), prompt(250)
+    job = next(job_ids)
+    tokens = prompt(250)
     host.send(protocol.Submit(job, ROOT, tokens, len(tokens), 200, output_tokens=150))
     host.wait(Output, 150, job=job)  # vLLM has now freed the window that ends at 256.
     tokens += tuple(token for output in host.events(Output, job=job) for token in output.tokens)

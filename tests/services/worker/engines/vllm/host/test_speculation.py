@@ -103,7 +103,8 @@ def test_a_job_with_a_schema_resumes_and_drafts_from_its_earlier_output(host: Ho
 
 @slow
 def test_drafts_stop_at_the_end_of_a_reservation_and_go_on_when_it_grows(host: Host) -> None:
-    sampling, earlier = Sampling(grammar="start: (<[10]> <[11]> <[12]> <[13]> <[14]>)+"), (*range(10, 15),) * 2
+    sampling = Sampling(grammar="start: (<[10]> <[11]> <[12]> <[13]> <[14]>)+")
+    earlier = (*range(10, 15),) * 2
     job = submit(host, replace(sampling, min_tokens=99), 20, earlier, output_tokens=2, **STOP)
 
     def generated() -> int:
@@ -148,7 +149,8 @@ def test_every_token_of_a_step_has_its_own_logprobs(host: Host, plain: Host) -> 
 
 @slow
 def test_a_limit_or_a_stop_token_cuts_accepted_drafts_short(host: Host) -> None:
-    sampling, earlier = Sampling(grammar="start: (<[10]> <[11]> <[12]> <[13]> <[14]>)+", logprobs=1), (*range(10, 15),)
+    sampling = Sampling(grammar="start: (<[10]> <[11]> <[12]> <[13]> <[14]>)+", logprobs=1)
+    earlier = (*range(10, 15),)
     limited = submit(host, replace(sampling, min_tokens=99), 3, earlier * 2, **STOP)
     stopped = submit(host, replace(sampling, min_tokens=99), 9, earlier * 2, stop_token_ids=(12,))
     for job, reason in ((limited, FinishReason.LENGTH), (stopped, FinishReason.STOP)):

@@ -73,13 +73,15 @@ class Model:
 
     def job(self, files: Sequence[bytes] = FILES, **fields: Any) -> Job:
         """Return a job of a new tenant."""
-        rule, tokenizer = VISION_FAMILIES[self.family].rule, AutoTokenizer.from_pretrained(self.folder)
+        rule = VISION_FAMILIES[self.family].rule
+        tokenizer = AutoTokenizer.from_pretrained(self.folder)
         text = tokenizer.apply_chat_template(self.messages(files), add_generation_prompt=True, tokenize=False)
         tokens, *later = (tokenizer.encode(part, add_special_tokens=False) for part in text.split(rule.marker))
         for file, after in zip(files, later, strict=True):
             size = PIL.Image.open(io.BytesIO(file)).size
             tokens += Image(digest(file), *size).run(rule.tokens(*size)) + after
-        root, images = next(numbers).to_bytes(32), {digest(file): file for file in files}
+        root = next(numbers).to_bytes(32)
+        images = {digest(file): file for file in files}
         job = Job(0, root, TokenIds(tokens), len(tokens), 3, Sampling(logprobs=1), images=images)
         return replace(job, **fields)
 
@@ -131,7 +133,9 @@ def host(model: Model) -> Iterator[Host]:
 
 def test_logprobs_are_those_of_transformers_cold_and_after_a_restore_inside_an_image(model: Model, host: Host) -> None:
     files = [*(picture(200 + 20 * seed, 60, seed) for seed in range(MAX_PREPROCESSED)), FILES[0], *FILES]
-    job, layout, page = model.job(files), host.ready.model.layout, host.ready.block_size
+    job = model.job(files)
+    layout = host.ready.model.layout
+    page = host.ready.block_size
     *_, last = find_runs(job.tokens)
     cut = last.end // layout.chunking.chunk_tokens * layout.chunking.chunk_tokens
     assert last.start + 10 < cut < last.end - 10
@@ -155,7 +159,8 @@ def test_logprobs_are_those_of_transformers_cold_and_after_a_restore_inside_an_i
 
 
 def test_one_changed_pixel_misses_the_cache_from_its_image_on(model: Model, host: Host) -> None:
-    pixels, changed = PIL.Image.open(io.BytesIO(FILES[1])), io.BytesIO()
+    pixels = PIL.Image.open(io.BytesIO(FILES[1]))
+    changed = io.BytesIO()
     pixels.putpixel((639, 639), (1, 2, 3))
     pixels.save(changed, "PNG")
     job = model.job()
@@ -170,7 +175,8 @@ def test_only_gemmas_images_are_never_split_between_steps(model: Model, host: Ho
     jobs = model.job(), model.job()
     first, second = run_together(host, *jobs)
     assert first.logprobs == pytest.approx(second.logprobs, abs=1e-4)
-    ends, runs = first.step_ends + second.step_ends, find_runs(jobs[0].tokens)
+    ends = first.step_ends + second.step_ends
+    runs = find_runs(jobs[0].tokens)
     assert any(run.start + 1 < end < run.end - 1 for run in runs for end in ends) == (model.family != "gemma4")
 
 
@@ -205,7 +211,8 @@ def test_bad_runs_and_files_are_invalid(model: Model, host: Host) -> None:
 
 
 def test_placeholders_outside_a_run_are_text_and_prompt_logprobs_have_the_real_tokens(model: Model, host: Host) -> None:
-    config, job = json.loads((model.folder / "config.json").read_text()), model.job(FILES[:1])
+    config = json.loads((model.folder / "config.json").read_text())
+    job = model.job(FILES[:1])
     placeholders = [config[name] for name in VISION_FAMILIES[model.family].token_ids]
     tokens = TokenIds(placeholders) + job.tokens + placeholders
     resumed = replace(job, tokens=tokens, output_start=len(tokens) - len(placeholders))

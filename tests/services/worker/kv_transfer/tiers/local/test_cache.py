@@ -132,7 +132,9 @@ async def test_a_disk_that_falls_behind_keeps_the_start_of_a_prefix(start_worker
 async def test_a_hung_disk_is_withdrawn_while_ram_and_s3_go_on(start_worker):
     worker = await start_worker("origin", ram_bytes=RAM_BYTES)
     await worker.save()
-    before, counts, prompt = advertised(worker, Tier.SSD), worker.counts, random_tokens(1_024)
+    before = advertised(worker, Tier.SSD)
+    counts = worker.counts
+    prompt = random_tokens(1_024)
     with stalled(os, "pwritev") as hung:
         worker.prefill(prompt)
         await until(lambda: hung.is_set() and counts.checkpoint.durable["published"] == 5 + 4)

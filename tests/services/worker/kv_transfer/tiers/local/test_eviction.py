@@ -20,7 +20,8 @@ from tests.services.worker.kv_transfer.tiers.support.memory import new_ram
 from tests.services.worker.kv_transfer.tiers.support.samples import FINGERPRINT, GROUP
 
 QUIET, FLOOD, THIRD = range(3)
-SIZE, SLOTS = 100, 12
+SIZE = 100
+SLOTS = 12
 HALF_LIFE_S = 600.0
 
 
@@ -47,7 +48,8 @@ def held(tier: RamTier | SsdTier) -> dict[int, int]:
 
 
 def evict(order: EvictionOrder) -> ObjectKey | None:
-    if (victim := order.choose_victim()) is not None:
+    victim = order.choose_victim()
+    if victim is not None:
         order.remove(victim)
     return victim
 
@@ -96,7 +98,8 @@ def test_shares_and_idle_times_survive_a_restart(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(("half_lives", "loser"), [(2.9, FLOOD), (3.1, QUIET)])
 def test_an_eighth_of_the_space_is_kept_for_three_half_lives(half_lives: float, loser: int) -> None:
-    order, now = EvictionOrder(lambda size: 1.0, HALF_LIFE_S), half_lives * HALF_LIFE_S
+    order = EvictionOrder(lambda size: 1.0, HALF_LIFE_S)
+    now = half_lives * HALF_LIFE_S
     order.add(key(QUIET, 0), SIZE, 0.0)
     order.add(key(QUIET, 1), 1, now)  # A small request must not renew the tenant's other objects.
     order.add(key(FLOOD, 0), 8 * SIZE, now)

@@ -19,7 +19,8 @@ def largest_gap(extents: dict[int, int]) -> int:
 
 @given(st.lists(st.tuples(st.integers(0, 20 * ALIGNMENT), st.integers(0, 99), st.integers(0, 3)), max_size=60))
 def test_extents_never_overlap_and_all_holes_coalesce(steps: list[tuple[int, int, int]]) -> None:
-    extents, taken = Extents(SIZE + 100), {}
+    extents = Extents(SIZE + 100)
+    taken = {}
     for size, choice, action in steps:
         if action == 0 and taken:
             extents.free(offset := sorted(taken)[choice % len(taken)])

@@ -31,7 +31,9 @@ CHANGES = st.tuples(st.sampled_from([TierKind.RAM, TierKind.SSD]), KEYS, st.samp
 @given(st.lists(st.lists(CHANGES, max_size=12), max_size=6), st.sampled_from([3, 1_000]))
 def test_the_router_catches_up_with_changes_before_and_during_a_listing(batches, max_changes):
     journal = TierJournal(LAYOUT, FINGERPRINT, page_size=1, max_changes=max_changes)
-    index, cursor, objects = TierIndex(), None, set()
+    index = TierIndex()
+    cursor = None
+    objects = set()
     for batch in [*batches, *[[]] * 40]:
         for kind, key, present in batch:
             journal.record(kind, key, present)

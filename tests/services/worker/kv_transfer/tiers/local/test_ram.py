@@ -25,7 +25,8 @@ from tests.services.worker.kv_transfer.tiers.support.samples import FINGERPRINT,
 
 # A page stands for 1 MiB.
 CHUNK, STATE, CAP, SURPLUS = (pages * ALIGNMENT for pages in (32, 600, 20_000, 2_500))
-BUSY, QUIET = "aa" * 16, "bb" * 16
+BUSY = "aa" * 16
+QUIET = "bb" * 16
 HASHES = (f"{number:064x}" for number in count())
 
 
@@ -81,7 +82,8 @@ def test_an_allocation_waits_for_borrowers(ending: str) -> None:
 
 def churn(ram: RamTier, rng: random.Random, steps: int, state_share: float) -> list[int]:
     """Store chunks, tails and states, reuse some of them, and return the bytes that each state has displaced."""
-    displaced, keys = [], []
+    displaced = []
+    keys = []
     for _ in range(steps):
         size = STATE if rng.random() < state_share else CHUNK if rng.random() < 0.9 else rng.randrange(1, CHUNK)
         before = ram.used
@@ -89,14 +91,16 @@ def churn(ram: RamTier, rng: random.Random, steps: int, state_share: float) -> l
             keys.append(borrowed.key)
         if size == STATE:
             displaced.append(before + size - ram.used)
-        if reused := ram.borrow(rng.choice(keys[-500:])):
+        reused = ram.borrow(rng.choice(keys[-500:]))
+        if reused:
             reused.release()
     return displaced
 
 
 @pytest.mark.parametrize("state_share", [0.005, 0.1])
 def test_a_state_among_chunks_evicts_about_its_own_size(state_share: float) -> None:
-    ram, rng = new_ram(CAP, SURPLUS), random.Random(1)
+    ram = new_ram(CAP, SURPLUS)
+    rng = random.Random(1)
     churn(ram, rng, 1_500, 0.0)
     displaced = churn(ram, rng, 2_000, state_share)
     assert len(displaced) > 5 and max(displaced) <= 4 * STATE and sum(displaced) <= 2 * STATE * len(displaced)
@@ -104,7 +108,8 @@ def test_a_state_among_chunks_evicts_about_its_own_size(state_share: float) -> N
 
 
 def test_a_tenant_that_writes_states_evicts_its_own_objects() -> None:
-    ram, rng = new_ram(CAP, SURPLUS), random.Random(2)
+    ram = new_ram(CAP, SURPLUS)
+    rng = random.Random(2)
     churn(ram, rng, 1_000, 0.0)
     for _ in range(20):  # The quiet tenant's prompts end up all over the memory.
         for _ in range(5):

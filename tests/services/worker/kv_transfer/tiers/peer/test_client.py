@@ -153,7 +153,8 @@ class ScriptedChunks:
 
     def __init__(self, pieces: list[pb.FetchChunkResponse | bytes | None]) -> None:
         self.pieces = pieces
-        self.resume, self.ended = threading.Event(), threading.Event()
+        self.resume = threading.Event()
+        self.ended = threading.Event()
 
     async def stream(self, request):
         try:
@@ -167,10 +168,12 @@ class ScriptedChunks:
 
 
 def test_only_the_reading_thread_writes_and_cancelling_frees_the_server(served: ServedPeer, large) -> None:
-    key, buffer = large[1].key, memoryview(bytearray(large[0].size))
+    key = large[1].key
+    buffer = memoryview(bytearray(large[0].size))
     first, second = (encode_piece(memoryview(b"x"), offset, buffer.nbytes, key.content_id) for offset in (0, 1))
     served.servicer.chunks = chunks = ScriptedChunks([first, second, None])
-    transfer, arrivals = Transfer(), []
+    transfer = Transfer()
+    arrivals = []
     check = served.peer._check_piece
 
     def cancel_once_the_next_piece_has_arrived(*args):
@@ -235,7 +238,8 @@ def test_connection_refused(served: ServedPeer, large) -> None:
     ],
 )
 def test_malformed_response_is_rejected(served: ServedPeer, large, fault: str, error: type[TierError]) -> None:
-    data, size = large[0].to_bytes(), large[0].size
+    data = large[0].to_bytes()
+    size = large[0].size
 
     def piece(offset: int, end: int, content_id: str = large[0].content_id) -> pb.FetchChunkResponse:
         return pb.FetchChunkResponse(offset=offset, data=data[offset:end], size=size, content_id=content_id)

@@ -23,7 +23,9 @@ def test_round_trip(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, size: int, 
         os.close(os.open(tmp_path / "probe", os.O_CREAT | os.O_WRONLY | os.O_DIRECT))
     except (AttributeError, OSError):
         pytest.skip("unsupported here: O_DIRECT")
-    cached, most_cached, set_flags = [0], [0], fcntl.fcntl
+    cached = [0]
+    most_cached = [0]
+    set_flags = fcntl.fcntl
 
     def counted(call):
         def transfer(fd, buffers, offset):

@@ -87,7 +87,8 @@ def test_disk_errors_are_tier_errors_and_logged_once(
 ) -> None:
     failing = Mock(side_effect=OSError(errno.EIO, os.strerror(errno.EIO)))
     with closing(SsdTier(tmp_path, cap=1 << 30)) as directory:
-        removed, damaged = put(directory, 0), put(directory, 1)
+        removed = put(directory, 0)
+        damaged = put(directory, 1)
         with pytest.MonkeyPatch.context() as patch:
             for call in calls.split():
                 patch.setattr(call, failing)

@@ -59,7 +59,8 @@ def test_restart_indexes_objects_and_discards_other_files(tmp_path: Path) -> Non
     samples = [sample(seed) for seed in range(5)]
     for encoded, _ in samples:
         first.put(encoded.key, encoded.parts, timeout_s=5)
-    volume_id, used = first.volume_id, first.used
+    volume_id = first.volume_id
+    used = first.used
     first.close()
     (root / "tmp" / "half").write_bytes(b"half a file")
     (root / "v1" / "stray").write_bytes(b"not an object")

@@ -21,7 +21,8 @@ class FetchOnly(worker_pb2_grpc.WorkerServicer):
     """A worker servicer that implements only `FetchChunk`."""
 
     def __init__(self, chunks: PeerServer, epoch: int = EPOCH) -> None:
-        self.chunks, self.epoch = chunks, epoch
+        self.chunks = chunks
+        self.epoch = epoch
 
     async def FetchChunk(self, request, context):
         async for piece in fetch_chunk(request, self.epoch, self.chunks):
@@ -34,9 +35,12 @@ class ServedPeer:
     def __init__(
         self, directory: SsdTier | None, memory: RamTier | None = None, *, streams: int = 8, silence_s: float = NEVER_S
     ) -> None:
-        self.directory, self.memory = directory, memory
-        self.server_loop, self.client_loop = BackgroundLoop(), BackgroundLoop()
-        self._streams, self._silence_s = streams, silence_s
+        self.directory = directory
+        self.memory = memory
+        self.server_loop = BackgroundLoop()
+        self.client_loop = BackgroundLoop()
+        self._streams = streams
+        self._silence_s = silence_s
         self.server_loop.run(self._serve())
         self.client_loop.run(self._dial())
         self.peer = self.connect(self.server.target)

@@ -13,7 +13,9 @@ from segue.continuation.object_format import ObjectMetadata
 from segue_worker.kv_transfer.tiers.base import ExpectedObject
 from tests.support.objects import EncodedObject, encode_object
 
-FINGERPRINT, SALT, OWNER = "ab" * 32, "cd" * 32, "ef" * 16
+FINGERPRINT = "ab" * 32
+SALT = "cd" * 32
+OWNER = "ef" * 16
 GROUP = LayerGroup(None, 1, 16, "float32", (0, 2))
 ROOT = root(FINGERPRINT, SALT, NATIVE_CHUNKING)
 

@@ -60,7 +60,8 @@ class BlockBudget:
         if not self._scheduler.running:
             return True
         self._last_lookup = {request: self._look_up(request)}
-        reused, start = self._last_lookup[request][0].blocks, self._last_lookup[request][1]
+        reused = self._last_lookup[request][0].blocks
+        start = self._last_lookup[request][1]
         owed, borrowed = self._blocks_to_finish(request, start, request.reserved_tokens, reused)
         for index, group in self._groups.items():
             owed += group.count * self._managers[index]._get_num_evictable_blocks(reused[index])
@@ -76,7 +77,8 @@ class BlockBudget:
             if request.num_computed_tokens and not request.is_finished():
                 owed, borrowed = self._of_running(request, tokens)
                 old_owed, old_borrowed = self._of_running(request, request.reserved_tokens)
-                more_owed, more_borrowed = owed - old_owed, borrowed - old_borrowed
+                more_owed = owed - old_owed
+                more_borrowed = borrowed - old_borrowed
                 if more_owed or more_borrowed:
                     if self._spare_after(more_owed, more_borrowed) < 0 and not self._is_deadlocked():
                         continue
@@ -85,7 +87,8 @@ class BlockBudget:
 
     def all_held(self) -> bool:
         """Return whether no request can run until the worker grows or cancels one."""
-        scheduler, running = self._scheduler, self._scheduler.running
+        scheduler = self._scheduler
+        running = self._scheduler.running
         if self._growing or not all(request.is_held for request in running):
             return False
         return len(running) in (scheduler.get_num_unfinished_requests(), scheduler.max_num_active_reqs)

@@ -36,7 +36,8 @@ def model_facts(config: Any) -> ModelFacts:
     draft = speculation and speculation.draft_model_config
     if draft is None or draft is config.model_config:  # Drafting from n-grams leaves attention's blocks as they are.
         return facts
-    loading, folder = speculation.draft_load_config or config.load_config, draft.model
+    loading = speculation.draft_load_config or config.load_config
+    folder = draft.model
     if not Path(folder).is_dir():
         check_model(facts)  # A refusal must not wait for the download.
         folder = download_weights_from_hf(draft.model, loading.download_dir, ["*.safetensors"], draft.revision)
@@ -119,9 +120,11 @@ def read_cache(
     """
     # This leaves out layers that read another layer's KV cache.
     owners = {name for tensor in cache_config.kv_cache_tensors for name in tensor.layers}
-    groups, views = [], {}
+    groups = []
+    views = {}
     for group in map(versions.cache_group, cache_config.kv_cache_groups):
-        window, layers = _window(group), []
+        window = _window(group)
+        layers = []
         for name, spec in group.specs.items():
             if name in owners and group.prefix_cacheable:
                 if name not in modules:
@@ -167,7 +170,8 @@ def _views(name: str, module: Any, spec: Any, registered: Tensor, blocks: int) -
         sizes = [math.prod(shape) * dtype.itemsize for shape, dtype in zip(spec.shapes, spec.dtypes, strict=True)]
     else:
         sizes = [spec.unpadded_page_size_bytes]
-    if (actual := [view[0].numel() for view in views]) != sizes:
+    actual = [view[0].numel() for view in views]
+    if actual != sizes:
         raise self_test_failed(f"{name} uses {actual} bytes of each block, but declares {sizes}")
     if views[0].data_ptr() != registered.data_ptr():
         raise self_test_failed(f"{name} does not use the memory that vLLM has allocated for it")

@@ -48,7 +48,8 @@ def parse_arguments(arguments: Sequence[str]) -> tuple[dict[str, Any], dict[str,
     flags = {flag.replace("_", "-"): flag for flag in as_written}
     parser = AsyncEngineArgs.add_cli_args(FlexibleArgumentParser(add_help=False))
     parser.error = refuse
-    defaults, parsed = vars(parser.parse_args([])), vars(parser.parse_args(list(arguments)))
+    defaults = vars(parser.parse_args([]))
+    parsed = vars(parser.parse_args(list(arguments)))
     given = {name: value for name, value in parsed.items() if name not in defaults or value != defaults[name]}
     options = parser._option_string_actions
     return given, {options[flag].dest: written for flag, written in flags.items() if flag in options}
@@ -79,7 +80,8 @@ def disconnect_hub(empty_cache: Path) -> None:
     Many flags and config fields can name a repository, whose code vLLM would run once it trusts remote code.
     """
     require(hub, "HF_HUB_OFFLINE", "HF_HUB_CACHE")
-    hub.HF_HUB_OFFLINE, hub.HF_HUB_CACHE = True, str(empty_cache)
+    hub.HF_HUB_OFFLINE = True
+    hub.HF_HUB_CACHE = str(empty_cache)
     os.environ.update(HF_HUB_OFFLINE="1", HF_HUB_CACHE=str(empty_cache), VLLM_USE_MODELSCOPE="false")
 
 

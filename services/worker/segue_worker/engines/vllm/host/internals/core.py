@@ -273,7 +273,8 @@ class Core:
         Only the end of a step leaves a state. The stop at the last page also keeps vLLM from saving that state in
         mid-step, which would take another block.
         """
-        chunk, page = self._model.layout.chunking.chunk_tokens, self.page_size
+        chunk = self._model.layout.chunking.chunk_tokens
+        page = self.page_size
         # A drafter that reads ahead cannot stop any closer to the end of the input.
         last = request.num_tokens - max(1, self.scheduler.num_prefill_lookahead)
         if start < last:

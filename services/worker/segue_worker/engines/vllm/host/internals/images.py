@@ -81,10 +81,12 @@ class ImageProcessor:
     """
 
     def __init__(self, config: Any, family: str) -> None:
-        self.config, model = config, config.model_config
+        self.config = config
+        model = config.model_config
         versions.check_images(config)
         self._processor = MULTIMODAL_REGISTRY.create_processor(model)
-        info, options = self._processor.info, model.multimodal_config
+        info = self._processor.info
+        options = model.multimodal_config
         given = options.mm_processor_kwargs or {}
         given = {**given, **given.get("images_kwargs", {})}
         processor = info.get_hf_processor()
@@ -98,7 +100,8 @@ class ImageProcessor:
         self.rule = ImageRule(family, limits, FAMILIES[family].marker)
         backend = processor.image_processor.backend, options.mm_device_do_normalize, options.mm_encoder_attn_dtype
         self.settings = json.loads(json.dumps([settings, limits, backend], default=str))
-        tokenizer, self._placeholder = info.get_tokenizer(), processor.image_token_id
+        tokenizer = info.get_tokenizer()
+        self._placeholder = processor.image_token_id
         self._marker = tokenizer.encode(self.rule.marker, add_special_tokens=False)
         # Only the thread that preprocesses may use the tokenizer later.
         self._ids = {text: tokenizer.encode(text, add_special_tokens=False)[0] for text in ("\n", "\n\n")}
@@ -123,11 +126,14 @@ class ImageProcessor:
 
         No image is read, and the features have no pixels. Raises `ValueError` if a run is invalid.
         """
-        if not (runs := find_runs(tokens := TokenIds(submit.tokens))):
+        runs = find_runs(tokens := TokenIds(submit.tokens))
+        if not runs:
             return tokens, [], None
         if len(runs) > MAX_IMAGES or runs[-1].end > submit.output_start:
             raise InvalidJobError(f"a request may have {MAX_IMAGES} images, all in its prompt; it has {len(runs)}")
-        expanded, features, spans = np.frombuffer(tokens.data, np.uint32).copy(), [], []
+        expanded = np.frombuffer(tokens.data, np.uint32).copy()
+        features = []
+        spans = []
         for start, end, image in runs:
             check_size(image.width, image.height)
             ids, grid = self._predict(image.width, image.height)
@@ -138,7 +144,8 @@ class ImageProcessor:
             if len(embedded) > max_embeddings:  # vLLM would never schedule it.
                 raise InvalidJobError(f"{name} exceeds the encoder's {max_embeddings} tokens; send a smaller one")
             expanded[start:end] = ids
-            first, last = int(embedded[0]), int(embedded[-1]) + 1
+            first = int(embedded[0])
+            last = int(embedded[-1]) + 1
             mask = None if len(embedded) == last - first else torch.from_numpy(ids[first:last] == self._placeholder)
             # With the root in their names, the encoder's cached outputs follow tenants and purges.
             place = PlaceholderRange(start + first, last - first, mask)
@@ -149,7 +156,9 @@ class ImageProcessor:
 
     def _predict(self, width: int, height: int) -> tuple[Any, Any]:
         """Return an image's token ids, and the part of the encoder's input from which M-RoPE takes its positions."""
-        layout, model, grid = self.rule.layout(width, height), self.config.model_config, MultiModalKwargsItem({})
+        layout = self.rule.layout(width, height)
+        model = self.config.model_config
+        grid = MultiModalKwargsItem({})
         if model.uses_mrope:
             merge = model.hf_config.vision_config.spatial_merge_size
             patches = torch.tensor([1, layout.rows * merge, layout.columns * merge])
@@ -159,7 +168,8 @@ class ImageProcessor:
 
     def _check_steps(self) -> None:
         """Keep an image in one step if the model needs that. Raise `ValueError` if the settings rule out images."""
-        steps, model = self.config.scheduler_config, self.config.model_config
+        steps = self.config.scheduler_config
+        model = self.config.model_config
         if not steps.enable_chunked_prefill:
             raise ValueError("a prefill must be able to wait for an image, so remove --no-enable-chunked-prefill")
         # In these two cases, a job can finish an image only when the next one is ready. It would occupy the encoder's

@@ -52,7 +52,8 @@ class VllmBlockPool:
             tokens: The ids to hash in place of the request's first ones. They tell images apart, whereas the request
                 has the same placeholder for every image.
         """
-        unit, named = self._pool.hash_block_size, TokenIds(tokens)
+        unit = self._pool.hash_block_size
+        named = TokenIds(tokens)
 
         def new_hashes(request: Any) -> list[bytes]:
             known = request.block_hashes
@@ -69,7 +70,8 @@ class VllmBlockPool:
 
     def keys_of(self, request: Any, pages: Mapping[str, Iterable[int]]) -> PageKeys:
         """Return the keys of a request's pages, which are given as indices by layer group name."""
-        hashes, step = request.block_hashes, self._page_size // self._pool.hash_block_size
+        hashes = request.block_hashes
+        step = self._page_size // self._pool.hash_block_size
         return {group: [hashes[index * step][:KEY_BYTES] for index in indices] for group, indices in pages.items()}
 
     def observe(self, on_cached: Callable[[int], None], on_evicting: Callable[[int], None]) -> None:
@@ -77,7 +79,8 @@ class VllmBlockPool:
 
         vLLM's KV events cannot do this. They name no block, arrive only after the next step, and copy every token.
         """
-        insert, remove = self._pool._insert_block_hash, self._pool._remove_cached_block_hashes
+        insert = self._pool._insert_block_hash
+        remove = self._pool._remove_cached_block_hashes
 
         def observed_insert(name: bytes, block: Any, num_tokens: int | None) -> None:
             insert(name, block, num_tokens)
@@ -87,7 +90,8 @@ class VllmBlockPool:
             on_evicting(block.block_id)
             return remove(block)
 
-        self._pool._insert_block_hash, self._pool._remove_cached_block_hashes = observed_insert, observed_remove
+        self._pool._insert_block_hash = observed_insert
+        self._pool._remove_cached_block_hashes = observed_remove
 
     def evict_last(self, spared: Container[int]) -> None:
         """Make vLLM reuse a free block that is in `spared` at that moment only if it has no other."""

@@ -42,7 +42,8 @@ class JobRequest(Request):  # type: ignore[misc]
     on_v1 = False  # Whether it runs on an engine that `speculates_on_v1`.
 
     def __init__(self, request: GenerationRequest, parameters: Mapping[str, Any], masks: JobMasks | None) -> None:
-        prompt, output = request.tokens[: request.output_start].tolist(), list(request.tokens[request.output_start :])
+        prompt = request.tokens[: request.output_start].tolist()
+        output = list(request.tokens[request.output_start :])
         structured = StructuredOutputsParams(grammar="never compiled") if masks else None
         try:
             params = SamplingParams(**parameters, structured_outputs=structured, extra_args={"earlier_output": output})
@@ -151,10 +152,12 @@ class _BitmaskBuilder:
         self._bitmask = np.zeros((rows, math.ceil(config.model_config.get_vocab_size() / 32)), np.int32)
 
     def __call__(self, requests: Mapping[str, Any], ids: Sequence[str], drafts: Mapping[str, Sequence[int]]) -> Any:
-        jobs, end = [], 0
+        jobs = []
+        end = 0
         for request_id in ids:
             tokens = drafts.get(request_id, ())
-            start, end = end, end + mask_rows(len(tokens), self._max_drafts)
+            start = end
+            end = end + mask_rows(len(tokens), self._max_drafts)
             jobs.append((requests[request_id].masks, tokens, self._bitmask[start:end]))
         fill_bitmask(jobs)
         return self._bitmask[:end]
@@ -183,10 +186,12 @@ def _count_nans_by_request_on_v1(worker: Any) -> None:
     """Do the same for the older model runner, which counts after it has sampled."""
     from vllm.v1.worker import gpu_model_runner
 
-    sample, count = worker.model_runner._sample, gpu_model_runner.count_nans_per_row
+    sample = worker.model_runner._sample
+    count = gpu_model_runner.count_nans_per_row
 
     def sample_and_count(logits: Any, drafts: Any) -> Any:
-        counts, output = count(logits), sample(logits, drafts)
+        counts = count(logits)
+        output = sample(logits, drafts)
         if drafts is not None:
             first_rows = torch.nn.functional.pad(drafts.cu_num_sampled_tokens[:-1], (1, 0))
             counts = _sum_rows(counts, first_rows, (output.sampled_token_ids >= 0).sum(1))
@@ -205,7 +210,8 @@ def _make_v1_resumable(worker: Any) -> None:
     from vllm.v1.sample import sampler as sampler_module
     from vllm.v1.worker import gpu_model_runner
 
-    runner, request_state = worker.model_runner, gpu_model_runner.CachedRequestState
+    runner = worker.model_runner
+    request_state = gpu_model_runner.CachedRequestState
     sample = runner._sample
 
     def resumed_state(**fields: Any) -> Any:

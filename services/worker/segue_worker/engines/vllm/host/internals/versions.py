@@ -60,7 +60,8 @@ class CacheGroup(NamedTuple):
 def cache_group(group: Any) -> CacheGroup:
     """Read an entry of `KVCacheConfig.kv_cache_groups`. In 0.32, the class of a layer's spec selects the manager."""
     if not _IS_0_32:
-        manager, parameters = group.manager_cls.__name__, group.manager_config.params
+        manager = group.manager_cls.__name__
+        parameters = group.manager_config.params
         window = parameters.sliding_window if manager == "SlidingWindowManager" else None
         return CacheGroup(manager, group.block_size, window, group.prefix_cacheable, group.kv_cache_specs)
     from vllm.v1.kv_cache_interface import UniformTypeKVCacheSpecs
