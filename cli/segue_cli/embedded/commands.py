@@ -146,7 +146,7 @@ def _choose_engine(
         shlex.split(arguments)
     except ValueError as error:
         raise typer.BadParameter(f"{redact_input(arguments)!r}: {error}", param_hint="--vllm-args") from None
-    problem = interpreter_problem(os.path.expanduser(python))  # noqa: PTH111
+    problem = interpreter_problem(os.path.expanduser(python))  # noqa: PTH111 - keeps a "./" prefix
     if problem:
         raise typer.BadParameter(problem, param_hint="--vllm-python")
     return engine, {"vllm_python": python, "vllm_args": arguments}

@@ -172,7 +172,7 @@ async def test_a_stream_waits_for_a_listed_worker_with_the_same_weights() -> Non
 
 @pytest.mark.parametrize(
     "difference",
-    [{"weights": OTHER_WEIGHTS}, {"tokenizer": "44" * 32}, {"max_context": 9}],
+    [{"weights_hash": OTHER_WEIGHTS}, {"tokenizer": "44" * 32}, {"max_context": 9}],
     ids=["weights", "tokenizer", "context"],
 )
 async def test_a_stream_ends_if_the_new_variant_cannot_continue_it(difference: dict[str, Any]) -> None:

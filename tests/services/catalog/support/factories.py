@@ -54,7 +54,7 @@ def make_model(fingerprint: str | None = None, **overrides: Any) -> registration
             registration_pb2.LayerGroup(name=WINDOWED, layers=[0], window=512, kv_heads=1, head_dim=4, dtype="float32"),
         ],
         "chunk_tokens": CHUNK_TOKENS,
-        "weights": "ab" * 32,
+        "weights_hash": "ab" * 32,
         "variant": "cpu.float32.none.eager.linear.1",
         "max_context": 32_768,
         "vocab_size": 1_000,

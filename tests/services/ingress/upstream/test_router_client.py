@@ -54,7 +54,7 @@ async def test_stream_resumes_on_another_router(folder: Path, count: int, gracef
         assert (sent.interrupted, resubmitted.interrupted) == (False, count > 0)
         assert (sent.weights_hash, resubmitted.weights_hash) == ("", WEIGHTS if count else "")
         for request in (sent, resubmitted):
-            request.ClearField("weights")
+            request.ClearField("weights_hash")
             request.ClearField("interrupted")
             request.ClearField("tokens")
             request.ClearField("deadline_ms")
