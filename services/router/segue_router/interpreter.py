@@ -100,7 +100,7 @@ class Interpreter:
             case SendOffer():
                 if effect.output.tokens:
                     self._metrics.record_resume()
-                self._assignments.offer(effect, self._requests.sink(effect.output.origin).forward)
+                self._assignments.offer(effect, self._requests.sink(effect.output.submission_id).forward)
             case SendCancel():
                 self._assignments.cancel(effect)
             case CloseRoute():

@@ -33,16 +33,16 @@ _FAILURES = {Outcome.TIMED_OUT, Outcome.WORKER_LOST, Outcome.ROUTE_DROPPED, Outc
 class RequestSpans:
     """The open spans of all active requests.
 
-    Request spans are keyed by origin, the router's unique number for a submission, because request ids can repeat.
+    Request spans are keyed by submission_id, the router's unique number for a submission, because request ids can repeat.
     """
 
     def __init__(self) -> None:
-        self._requests: dict[int, tuple[str, Span]] = {}  # origin -> (request id, span)
-        self._contexts: dict[str, tuple[int, Context]] = {}  # request id -> (origin, parent context)
+        self._requests: dict[int, tuple[str, Span]] = {}  # submission_id -> (request id, span)
+        self._contexts: dict[str, tuple[int, Context]] = {}  # request id -> (submission_id, parent context)
         self._attempts: dict[AssignmentId, Span] = {}
         self._previous: dict[str, Span] = {}  # request id -> its last attempt that ended
 
-    def start_request(self, origin: int, request: GenerationRequest, delivered: int) -> None:
+    def start_request(self, submission_id: int, request: GenerationRequest, delivered: int) -> None:
         """Open the `route` span. `delivered` counts the tokens that another router already delivered."""
         attributes: dict[str, str | bool | int | float] = {
             "segue.request_id": request.request_id,
@@ -52,8 +52,8 @@ class RequestSpans:
         }
         parent = telemetry.extract(request.trace.traceparent, request.trace.tracestate)
         span = telemetry.begin("route", attributes, parent=parent)
-        self._requests[origin] = (request.request_id, span)
-        self._contexts.setdefault(request.request_id, (origin, telemetry.context_of(span)))
+        self._requests[submission_id] = (request.request_id, span)
+        self._contexts.setdefault(request.request_id, (submission_id, telemetry.context_of(span)))
 
     @contextmanager
     def planning(self, request_id: str, plan_id: int) -> Iterator[Span]:
@@ -93,13 +93,13 @@ class RequestSpans:
         if ended.assignment.request_id in self._contexts:
             self._previous[ended.assignment.request_id] = span
 
-    def finish_request(self, origin: int, delivery: CompletedDelivery | ErrorDelivery | CancelledDelivery) -> None:
+    def finish_request(self, submission_id: int, delivery: CompletedDelivery | ErrorDelivery | CancelledDelivery) -> None:
         """Close the `route` span with the request's outcome and usage."""
-        entry = self._requests.pop(origin, None)
+        entry = self._requests.pop(submission_id, None)
         if entry is None:
             return
         request_id, span = entry
-        if self._contexts.get(request_id, (0,))[0] == origin:
+        if self._contexts.get(request_id, (0,))[0] == submission_id:
             del self._contexts[request_id]
             self._previous.pop(request_id, None)
         span.set_attribute("segue.generated_tokens", delivery.usage.generated_tokens)

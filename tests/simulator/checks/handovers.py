@@ -95,7 +95,7 @@ class HandoverChecker:
                     self._record_outcome(self._prefetches[effect.assignment.request_id], effect.outcome)
                 case Deliver() if not isinstance(effect.delivery, TokensDelivery):
                     for source in self._sources.values():
-                        if source.stream.origin == effect.origin:
+                        if source.stream.submission_id == effect.submission_id:
                             source.is_answer_complete = isinstance(effect.delivery, CompletedDelivery)
         self._check_limits()
         for request_id, prefetch in self._prefetches.items():
@@ -159,7 +159,7 @@ class HandoverChecker:
 
     def _check_limits(self) -> None:
         sources = [prefetch.source for prefetch in self._prefetches.values()]
-        _check_counts(Counter(source.stream.origin for source in sources), 1, "submission")
+        _check_counts(Counter(source.stream.submission_id for source in sources), 1, "submission")
         _check_counts(Counter(source.process for source in sources), MAX_HANDOVERS_PER_WORKER, "leaving worker")
 
     def _is_active_prefetch(self, assignment: AssignmentId) -> bool:

@@ -63,7 +63,7 @@ class TrackedRequest:
     """The model's view of one submission that has not had its final delivery, or of a prefetch that has not ended."""
 
     spec: RequestSpec
-    origin: int
+    submission_id: int
     delivered: int  # Includes tokens that other routers delivered.
     delivered_at_timer: int = 0  # The same when its deadline timer was last set.
     streaming: bool = False  # Whether this router has delivered tokens.
@@ -90,7 +90,7 @@ class RouterChecker:
         self._machine = machine
         self._specs = specs
         self._always_fits = always_fits
-        self._by_origin: dict[int, TrackedRequest] = {}
+        self._by_submission_id: dict[int, TrackedRequest] = {}
         self._timers: set[TimerId] = set()
         self._had_interruption: set[Process] = set()
 
@@ -135,12 +135,12 @@ class RouterChecker:
             if request_id in self.requests and (reason := self._stall_reason(request_id)):
                 raise Invariant.TERMINATION.violated(f"{request_id} is {self._machine.phase(request_id)} but {reason}")
 
-    def check_run(self, origin: int, assignment: AssignmentId, run: TokenRun, relayed: bool) -> None:
+    def check_run(self, submission_id: int, assignment: AssignmentId, run: TokenRun, relayed: bool) -> None:
         """Check that a run was relayed exactly if it continues the bound attempt. Raises `ViolationError`."""
         request = self.requests.get(assignment.request_id)
         attempt = self.active.get(assignment.request_id)
         is_bound = attempt is not None and attempt.bound and attempt.assignment == assignment
-        if relayed != (is_bound and request is not None and request.origin == origin and _continues(request, run)):
+        if relayed != (is_bound and request is not None and request.submission_id == submission_id and _continues(request, run)):
             raise Invariant.FENCING.violated(f"{run} of {assignment} was {'relayed' if relayed else 'ignored'}")
         if relayed and request is not None:
             check_delivery(request.spec, run, request.delivered, self._always_fits)
@@ -178,9 +178,9 @@ class RouterChecker:
             case events.WaitExpired():
                 applies = TimerId(TimerKind.WAIT, request_id, event.plan_id) in self._timers
             case events.RequestStarved():
-                applies = TimerId(TimerKind.STARVED, request_id, event.origin) in self._timers
+                applies = TimerId(TimerKind.STARVED, request_id, event.submission_id) in self._timers
             case events.RequestCancelled() | events.DeadlineReached():
-                applies = request is not None and event.origin in (None, request.origin)
+                applies = request is not None and event.submission_id in (None, request.submission_id)
             case WorkerUnavailable():
                 process = (event.worker, event.epoch)
                 applies = bool(self._attempts_on(process))
@@ -217,8 +217,8 @@ class RouterChecker:
         request_id = request_id_of(event)
         match event:
             case events.Submitted():
-                request = TrackedRequest(self._specs[request_id], event.origin, event.submission.delivered)
-                self._by_origin[event.origin] = request
+                request = TrackedRequest(self._specs[request_id], event.submission_id, event.submission.delivered)
+                self._by_submission_id[event.submission_id] = request
                 self.requests.setdefault(request_id, request)
             case events.Planned():
                 self.requests[request_id].planning = False
@@ -273,7 +273,7 @@ class RouterChecker:
         assert isinstance(deadline, events.DeadlineReached)
         if stream_id(request_id) and request_id not in self.requests:
             spec = workload.prefetch_spec(self._specs[stream_id(request_id)], request_id)
-            self.requests[request_id] = TrackedRequest(spec, deadline.origin, delivered=0)
+            self.requests[request_id] = TrackedRequest(spec, deadline.submission_id, delivered=0)
         request = self.requests[request_id]
         request.delivered_at_timer = request.delivered
 
@@ -287,7 +287,7 @@ class RouterChecker:
         usage = effect.delivery.usage
         if stream_id(delivery.request_id):
             raise Invariant.HANDOVER.violated(f"{delivery} is for a prefetch")
-        request = self._by_origin.get(effect.origin)
+        request = self._by_submission_id.get(effect.submission_id)
         if request is None or request.spec.name != delivery.request_id:
             raise Invariant.TERMINATION.violated(f"{delivery} is for a submission that has ended or never existed")
         check_delivery(request.spec, delivery, request.delivered, self._always_fits)
@@ -295,7 +295,7 @@ class RouterChecker:
             request.delivered += len(delivery.tokens)
             request.streaming = self.active[delivery.request_id].bound = True
         else:
-            del self._by_origin[effect.origin]
+            del self._by_submission_id[effect.submission_id]
             if self.requests.get(delivery.request_id) is request:
                 del self.requests[delivery.request_id]
         if request.streaming and usage.cached_tokens + usage.computed_tokens != request.spec.prompt_tokens:
@@ -306,7 +306,7 @@ class RouterChecker:
         request = self.requests[request_id]
         attempt = self.active.get(request_id)
         phase = self._machine.phase(request_id)
-        if TimerId(TimerKind.DEADLINE, request_id, request.origin) not in self._timers:
+        if TimerId(TimerKind.DEADLINE, request_id, request.submission_id) not in self._timers:
             return "has no deadline timer"
         if phase is Phase.DONE:
             return "had no final delivery"
@@ -345,7 +345,7 @@ def _reaction_matches(expected: _Expected, event: events.RouterEvent, effects: l
     match expected, event, effects:
         case (_Expected.IGNORE, _, []) | (_Expected.ANYTHING, _, _) | (_Expected.CANCEL_ONLY, _, [SendCancel()]):
             return True
-        case _Expected.REJECT_ONLY, events.Submitted(origin=submitter), [Deliver(recipient, ErrorDelivery())]:
+        case _Expected.REJECT_ONLY, events.Submitted(submission_id=submitter), [Deliver(recipient, ErrorDelivery())]:
             return submitter == recipient
         case _Expected.APPLY, events.Planned(), _:
             return True  # Queueing a request has no effects.

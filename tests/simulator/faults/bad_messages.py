@@ -38,7 +38,7 @@ from tests.simulator.nodes.router import RouterNode
 from tests.simulator.nodes.worker import WorkerNode
 
 UNUSED_ID = 1_000_000
-"""Larger than any epoch, sequence number, origin or tunnel id that occurs in a run."""
+"""Larger than any epoch, sequence number, submission id or tunnel id that occurs in a run."""
 
 
 def send_to_router(router: RouterNode, selector: int) -> bool:

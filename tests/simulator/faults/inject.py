@@ -99,8 +99,8 @@ def _inject_router_fault(cluster: Cluster, router: RouterNode, fault: Fault) -> 
             router.feed(router.last_plan)
         case FaultKind.STRAY_CANCEL if router.checker.requests:
             request_id = next(iter(router.checker.requests))
-            router.feed(RequestCancelled(request_id, origin=bad_messages.UNUSED_ID))
-            router.feed(DeadlineReached(request_id, origin=bad_messages.UNUSED_ID))
+            router.feed(RequestCancelled(request_id, submission_id=bad_messages.UNUSED_ID))
+            router.feed(DeadlineReached(request_id, submission_id=bad_messages.UNUSED_ID))
         case FaultKind.BAD_ROUTER_MESSAGE:
             return bad_messages.send_to_router(router, fault.n)
         case _:

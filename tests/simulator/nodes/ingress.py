@@ -40,7 +40,7 @@ class _Stream:
 
     router: RouterNode
     incarnation: int  # The router's start count, so that a restarted router ignores this stream.
-    origin: int  # Distinguishes submissions that have the same request id.
+    submission_id: int  # Distinguishes submissions that have the same request id.
 
 
 @dataclass(slots=True, eq=False)
@@ -71,7 +71,7 @@ class Ingress:
         self.unfinished = len(self.calls)
         self._env = env
         self._routers = routers
-        self._origins = count(1)
+        self._submission_ids = count(1)
 
     def start(self) -> None:
         for call in self.calls.values():
@@ -101,7 +101,7 @@ class Ingress:
             return False
         call.cancelled = True
         if call.stream is not None:
-            self._send(call.stream, call.stream.router.feed, RequestCancelled(request_id, call.stream.origin))
+            self._send(call.stream, call.stream.router.feed, RequestCancelled(request_id, call.stream.submission_id))
         return True
 
     def connection_lost(self, router: RouterNode, incarnation: int) -> None:
@@ -109,7 +109,7 @@ class Ingress:
         for request_id, call in self.calls.items():
             stream = call.stream
             if stream is not None and stream.router is router and stream.incarnation == incarnation:
-                self._send(stream, router.feed, RequestCancelled(request_id, stream.origin))
+                self._send(stream, router.feed, RequestCancelled(request_id, stream.submission_id))
                 call.stream = None
                 self._submit(call)
 
@@ -130,10 +130,10 @@ class Ingress:
         self._env.queue.after(_RETRY_MS, self._submit, call)
 
     def _open_stream(self, call: Call, router: RouterNode) -> _Stream:
-        stream = _Stream(router, router.incarnation, next(self._origins))
+        stream = _Stream(router, router.incarnation, next(self._submission_ids))
         request = workload.build_request(call.spec, tuple(call.delivered), self._remaining_ms(call))
         submission = Submission(request, len(call.delivered), call.fingerprint)
-        event = Submitted(submission, stream.origin)
+        event = Submitted(submission, stream.submission_id)
         self._send(stream, router.submit, event, partial(self._on_delivery, call, stream))
         return stream
 

@@ -95,7 +95,7 @@ class RouterNode(SimulatedProcess):
         self._leaving = LeavingWorkers()
         self._tunnels_with_frames: set[int] = set()  # Since the last tick.
         self._timers: dict[TimerId, SetTimer] = {}
-        self._submitters: dict[int, Callable[[Delivery | TokenRun], None]] = {}  # By origin.
+        self._submitters: dict[int, Callable[[Delivery | TokenRun], None]] = {}  # By submission id.
         self._routes: dict[AssignmentId, tuple[int, Candidate]] = {}  # The tunnel id and candidate of each open route.
         self._cancel_tunnels: dict[AssignmentId, int] = {}  # Outlives the route, until the worker's result arrives.
         self._outputs: dict[tuple[int, AssignmentId], Output] = {}  # By tunnel id. Kept, so that late runs are fenced.
@@ -127,7 +127,7 @@ class RouterNode(SimulatedProcess):
 
     def submit(self, event: events.Submitted, on_delivery: Callable[[Delivery | TokenRun], None]) -> None:
         """Accept a submission from ingress. `on_delivery` is called as each delivery arrives there."""
-        self._submitters[event.origin] = on_delivery
+        self._submitters[event.submission_id] = on_delivery
         self.feed(event)
 
     def receive(self, tunnel: Tunnel, data: bytes, route: AssignmentId | None = None) -> None:
@@ -146,9 +146,9 @@ class RouterNode(SimulatedProcess):
     def _relay(self, output: Output, assignment: AssignmentId, run: TokenRun) -> None:
         relayed = output.relay(assignment.attempt, run)
         self.env.log.append((self.env.queue.now, self.name, (assignment, run, "relayed" if relayed else "fenced"), ()))
-        self.checker.check_run(output.origin, assignment, run, relayed)
+        self.checker.check_run(output.submission_id, assignment, run, relayed)
         if relayed:
-            self.env.network.link(self.name, "ingress").send(self._submitters[output.origin], run)
+            self.env.network.link(self.name, "ingress").send(self._submitters[output.submission_id], run)
 
     def handle_message(self, tunnel: Tunnel, message: TunnelValue) -> None:
         worker = tunnel.worker.name
@@ -266,7 +266,7 @@ class RouterNode(SimulatedProcess):
     def _apply(self, effect: RouterEffect) -> None:
         match effect:
             case Deliver():
-                self.env.network.link(self.name, "ingress").send(self._submitters[effect.origin], effect.delivery)
+                self.env.network.link(self.name, "ingress").send(self._submitters[effect.submission_id], effect.delivery)
             case LoadAssumed() | OfferAccepted() | LoadReleased() | AttemptJudged() | AttemptMeasured():
                 if isinstance(effect, OfferAccepted):
                     self.env.accepted_at_ms[effect.assignment.request_id] = self.env.queue.now

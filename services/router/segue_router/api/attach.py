@@ -109,8 +109,8 @@ class AttachServer:
         if self._draining:
             self._refuse(route, message, "the router is shutting down")
             return
-        origin = self._requests.submit(message, _RouteSink(route, self.codec), route.tunnel_id)
-        self._spawn(self._read_route(route, origin), "route reader")
+        submission_id = self._requests.submit(message, _RouteSink(route, self.codec), route.tunnel_id)
+        self._spawn(self._read_route(route, submission_id), "route reader")
 
     def _refuse(self, route: Route, submission: Submission, reason: str) -> None:
         """Hand a request back, so that the ingress tries another router."""
@@ -118,7 +118,7 @@ class AttachServer:
         refusal = ErrorDelivery(request_id, StatusCode.UNAVAILABLE, f"request {request_id}: {reason}", refused=True)
         _RouteSink(route, self.codec).deliver(refusal)
 
-    async def _read_route(self, route: Route, origin: int) -> None:
+    async def _read_route(self, route: Route, submission_id: int) -> None:
         """Cancel the request when the ingress sends a cancel message or the route closes."""
         while True:
             try:
@@ -127,10 +127,10 @@ class AttachServer:
                 route.close(CloseReason.PROTOCOL, str(error))  # This does nothing if the route has closed already.
                 break
             if isinstance(message, CancelRequest):
-                self._requests.cancel(origin)
+                self._requests.cancel(submission_id)
             else:
                 self.codec.counts["out-of-place"] += 1
-        self._requests.cancel(origin)
+        self._requests.cancel(submission_id)
         tunnel = self._tunnels.get(route.tunnel_id)
         if tunnel:
             self._close_if_idle(tunnel)

@@ -1,6 +1,6 @@
 """Submit requests to the router's state machine and return each delivery to the right requester.
 
-A delivery is an attempt's first tokens or the request's final outcome. Each submission gets an *origin*, a number that
+A delivery is an attempt's first tokens or the request's final outcome. Each submission gets an *submission_id*, a number that
 is never reused and that the machine repeats in every delivery. A late delivery therefore cannot reach a newer
 submission with the same request id.
 """
@@ -74,8 +74,8 @@ class ActiveRequests:
         self._metrics = metrics
         self._weights_hash_of = weights_hash_of
         self._requesters: dict[int, _Requester] = {}
-        self._origin_by_request_id: dict[str, int] = {}
-        self._origins = count(1)
+        self._submission_by_request_id: dict[str, int] = {}
+        self._submission_ids = count(1)
         self._idle = asyncio.Event()
         self._idle.set()
 
@@ -92,71 +92,71 @@ class ActiveRequests:
         return True
 
     def submit(self, submission: Submission, sink: DeliverySink, tunnel_id: int = 0) -> int:
-        """Submit a request and return its origin. The sink may receive deliveries before this returns.
+        """Submit a request and return its submission_id. The sink may receive deliveries before this returns.
 
         If the same tenant submits an active request id on another tunnel, the ingress has failed over before the router
         noticed the broken connection, so the old submission is cancelled. The machine rejects any other duplicate id.
         """
         request = submission.request
-        origin = next(self._origins)
+        submission_id = next(self._submission_ids)
         if not request.tenant_salt:
             submission = replace(submission, request=replace(request, tenant_salt=DEFAULT_TENANT_SALT))
-        previous = self._requesters.get(self._origin_by_request_id.get(request.request_id, 0))
+        previous = self._requesters.get(self._submission_by_request_id.get(request.request_id, 0))
         if previous is not None and tunnel_id not in (0, previous.tunnel_id) and previous.tenant == request.tenant:
-            self.cancel(self._origin_by_request_id[request.request_id])
-        self._requesters[origin] = _Requester(
+            self.cancel(self._submission_by_request_id[request.request_id])
+        self._requesters[submission_id] = _Requester(
             sink, request.request_id, request.tenant, submission.request.tenant_salt, tunnel_id
         )
-        self._origin_by_request_id.setdefault(request.request_id, origin)
+        self._submission_by_request_id.setdefault(request.request_id, submission_id)
         self._idle.clear()
-        self._spans.start_request(origin, request, submission.delivered)
+        self._spans.start_request(submission_id, request, submission.delivered)
         if not _SALT_PATTERN.fullmatch(submission.request.tenant_salt):
             message = f"request {request.request_id}: tenant_salt must be empty or 64 lowercase hex digits"
-            self.deliver(Deliver(origin, ErrorDelivery(request.request_id, StatusCode.INVALID_ARGUMENT, message)))
-            return origin
-        self._feed(Submitted(submission, origin))
-        return origin
+            self.deliver(Deliver(submission_id, ErrorDelivery(request.request_id, StatusCode.INVALID_ARGUMENT, message)))
+            return submission_id
+        self._feed(Submitted(submission, submission_id))
+        return submission_id
 
-    def cancel(self, origin: int) -> None:
+    def cancel(self, submission_id: int) -> None:
         """Cancel a submission. This does nothing if it has already finished."""
-        requester = self._requesters.get(origin)
+        requester = self._requesters.get(submission_id)
         if requester is not None:
-            self._feed(RequestCancelled(requester.request_id, origin))
+            self._feed(RequestCancelled(requester.request_id, submission_id))
 
     def cancel_attached(self) -> None:
         """Cancel every submission that arrived on a tunnel."""
-        for origin, requester in tuple(self._requesters.items()):
+        for submission_id, requester in tuple(self._requesters.items()):
             if requester.tunnel_id:
-                self.cancel(origin)
+                self.cancel(submission_id)
 
-    def sink(self, origin: int) -> DeliverySink:
+    def sink(self, submission_id: int) -> DeliverySink:
         """Return the sink of a submission that has not finished."""
-        return self._requesters[origin].sink
+        return self._requesters[submission_id].sink
 
     def tenant_salt(self, request_id: str) -> str:
         """Return the salt of the active request with this id, or an empty string if there is none."""
-        requester = self._requesters.get(self._origin_by_request_id.get(request_id, 0))
+        requester = self._requesters.get(self._submission_by_request_id.get(request_id, 0))
         return requester.salt if requester else ""
 
     def deliver(self, effect: Deliver) -> None:
         """Pass a delivery to its sink, and remove the request if the delivery is final."""
         delivery = effect.delivery
         if isinstance(delivery, TokensDelivery):
-            requester = self._requesters.get(effect.origin)
+            requester = self._requesters.get(effect.submission_id)
             if requester is not None:
                 # The router that resumes the stream may not know this fingerprint.
                 requester.sink.deliver(replace(delivery, weights_hash=self._weights_hash_of(delivery.fingerprint)))
             return
-        requester = self._requesters.pop(effect.origin, None)
-        self._spans.finish_request(effect.origin, delivery)
+        requester = self._requesters.pop(effect.submission_id, None)
+        self._spans.finish_request(effect.submission_id, delivery)
         self._metrics.record_request(_outcome_label(delivery))
         if requester is not None:
             quarantined = isinstance(delivery, ErrorDelivery) and delivery.code is StatusCode.FAILED_PRECONDITION
             if quarantined and delivery.served.attempts:  # Resends that never ran would flood the log.
                 owner = tenancy.owner(requester.salt)
                 log.warning("request may have crashed workers", owner=owner, request_id=requester.request_id)
-            if self._origin_by_request_id.get(requester.request_id) == effect.origin:
-                del self._origin_by_request_id[requester.request_id]
+            if self._submission_by_request_id.get(requester.request_id) == effect.submission_id:
+                del self._submission_by_request_id[requester.request_id]
             requester.sink.deliver(delivery)
         if not self._requesters:
             self._idle.set()

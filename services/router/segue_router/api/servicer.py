@@ -130,7 +130,7 @@ class RouterServicer(router_pb2_grpc.RouterServicer):
         if unknown:
             raise InvalidRequestError(unknown, remedy="leave the field out, or upgrade the router")
         sink = _BufferedSink()
-        origin = self._requests.submit(_with_defaults(from_proto(Submission, request), context.time_remaining()), sink)
+        submission_id = self._requests.submit(_with_defaults(from_proto(Submission, request), context.time_remaining()), sink)
         try:
             while True:
                 delivery = await sink.receive()
@@ -140,7 +140,7 @@ class RouterServicer(router_pb2_grpc.RouterServicer):
                 if not delivery.HasField("tokens"):
                     return
         finally:
-            self._requests.cancel(origin)
+            self._requests.cancel(submission_id)
 
     async def Cancel(self, request: router_pb2.CancelRequest, context: Any) -> router_pb2.CancelResponse:
         request_id = request.request_id

@@ -36,7 +36,7 @@ class TimerKind(Enum):
 
 @dataclass(frozen=True, slots=True)
 class TimerId:
-    """Identifies a timer. `number` is the attempt (OFFER), the plan id (WAIT) or else the origin."""
+    """Identifies a timer. `number` is the attempt (OFFER), the plan id (WAIT) or else the submission_id."""
 
     kind: TimerKind
     request_id: str
@@ -188,7 +188,7 @@ class CancelTimer:
 class Deliver:
     """Send a delivery to the submitter. Each `Submitted` gets exactly one final delivery."""
 
-    origin: int
+    submission_id: int
     delivery: Delivery
 
 

@@ -15,10 +15,10 @@ from segue_router.routing.plan import Plan
 
 @dataclass(frozen=True, slots=True)
 class Submitted:
-    """A request arrived. `origin` is the interpreter's id for this submission and is echoed in each `Deliver`."""
+    """A request arrived. `submission_id` is the interpreter's id for this submission and is echoed in each `Deliver`."""
 
     submission: Submission
-    origin: int = 0
+    submission_id: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,26 +81,26 @@ class WaitExpired:
 
 @dataclass(frozen=True, slots=True)
 class RequestStarved:
-    """The submission `origin` has been its tenant's oldest blocked request for too long. This event repeats."""
+    """The submission `submission_id` has been its tenant's oldest blocked request for too long. This event repeats."""
 
     request_id: str
-    origin: int
+    submission_id: int
 
 
 @dataclass(frozen=True, slots=True)
 class DeadlineReached:
-    """The deadline timer of the submission identified by `origin` fired. Tokens may have renewed the deadline."""
+    """The deadline timer of the submission identified by `submission_id` fired. Tokens may have renewed the deadline."""
 
     request_id: str
-    origin: int
+    submission_id: int
 
 
 @dataclass(frozen=True, slots=True)
 class RequestCancelled:
-    """The client cancelled or disconnected. An `origin` of None, from the Cancel RPC, matches any submission."""
+    """The client cancelled or disconnected. An `submission_id` of None, from the Cancel RPC, matches any submission."""
 
     request_id: str
-    origin: int | None = None
+    submission_id: int | None = None
 
 
 @dataclass(frozen=True, slots=True)

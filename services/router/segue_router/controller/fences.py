@@ -10,7 +10,7 @@ class RouterFence(Enum):
 
     DUPLICATE_SUBMISSION = "duplicate-submission"
     UNKNOWN_REQUEST = "unknown-request"  # The request has ended or was never submitted here.
-    OTHER_ORIGIN = "other-origin"  # The event refers to another submission of the same request id.
+    OTHER_SUBMISSION = "other-submission"  # The event refers to another submission of the same request id.
     STALE_PLAN = "stale-plan"
     STALE_ATTEMPT = "stale-attempt"  # The event refers to an attempt that is not the active one.
     WRONG_WORKER = "wrong-worker"  # The sender is not the worker of the active attempt.

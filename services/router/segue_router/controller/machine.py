@@ -35,7 +35,7 @@ that bring it there go through the same phases as other requests, but nothing is
 
 A prompt that may have crashed a worker is tried once more on one chosen worker, and then refused (see `quarantine`).
 
-Request ids can repeat, so each submission has its own number, its *origin*. Whatever workers and the network do, each
+Request ids can repeat, so each submission has its own number, its *submission_id*. Whatever workers and the network do, each
 submission gets:
 
 - exactly one final delivery, at the latest when a token misses its deadline;
@@ -354,7 +354,7 @@ class RouterMachine:
         if problem:
             self._reject_submission(event, StatusCode.INVALID_ARGUMENT, problem)
             return
-        output = Output(self.fence, event.origin, delivered_elsewhere, request.max_new_tokens)
+        output = Output(self.fence, event.submission_id, delivered_elsewhere, request.max_new_tokens)
         self._arrivals += 1
         budget_ms = request.deadline_ms or self.config.default_deadline_ms
         state = RequestState(
@@ -500,7 +500,7 @@ class RouterMachine:
                 (attempt.report(attempt.first_delta_ms),),
                 delta.prompt_logprobs,
             )
-            self._effects.append(Deliver(state.origin, delivery))
+            self._effects.append(Deliver(state.submission_id, delivery))
         self._renew_deadline(state, check_progress=True)
         if attempt.process in self._handovers.leaving:
             self._may_begin_handover = True
@@ -578,7 +578,7 @@ class RouterMachine:
 
     def _on_starved(self, event: RequestStarved) -> None:
         state = self._find_request(event, event.request_id)
-        if state is None or self.fence.stops(RouterFence.OTHER_ORIGIN, event.origin != state.origin, event):
+        if state is None or self.fence.stops(RouterFence.OTHER_SUBMISSION, event.submission_id != state.submission_id, event):
             return
         if not self.fence.stops(RouterFence.WRONG_PHASE, state.oldest_since_ms is None, event):
             state.reserve_if_declined = True
@@ -605,7 +605,7 @@ class RouterMachine:
 
     def _on_cancelled(self, event: RequestCancelled) -> None:
         state = self._find_request(event, event.request_id)
-        if state is None or self.fence.stops(RouterFence.OTHER_ORIGIN, event.origin not in (None, state.origin), event):
+        if state is None or self.fence.stops(RouterFence.OTHER_SUBMISSION, event.submission_id not in (None, state.submission_id), event):
             return
         if self._begin_or_fence(state, Trigger.CANCELLED, event):
             self._abandon(state, Outcome.CANCELLED, "cancelled by the requester")
@@ -613,7 +613,7 @@ class RouterMachine:
 
     def _on_deadline(self, event: DeadlineReached) -> None:
         state = self._find_request(event, event.request_id)
-        if state is None or self.fence.stops(RouterFence.OTHER_ORIGIN, event.origin != state.origin, event):
+        if state is None or self.fence.stops(RouterFence.OTHER_SUBMISSION, event.submission_id != state.submission_id, event):
             return
         if state.delivered > state.renewed_at_index:
             self._renew_deadline(state, check_progress=True)
@@ -1270,7 +1270,7 @@ class RouterMachine:
     def _reject_submission(self, event: Submitted, code: StatusCode, detail: str) -> None:
         """Answer a submission with an error without creating a request."""
         request_id = event.submission.request.request_id
-        self._effects.append(Deliver(event.origin, self._error(request_id, code, detail, None)))
+        self._effects.append(Deliver(event.submission_id, self._error(request_id, code, detail, None)))
 
     def _end_request(
         self,
@@ -1294,7 +1294,7 @@ class RouterMachine:
         if state.request.prefetch:
             self._on_prefetch_ended(_handover_of(state), completed=completed)
         else:
-            self._effects.append(Deliver(state.origin, delivery))
+            self._effects.append(Deliver(state.submission_id, delivery))
             if state.handover is not None and not (completed and _prepares_next_turn(state.handover)):
                 self._cancel_handover(state.handover, "the stream has ended")
         if state.wakes_left:
@@ -1360,11 +1360,11 @@ def _handover_of(prefetch: RequestState) -> Handover:
 
 
 def _deadline_timer(state: RequestState) -> TimerId:
-    return TimerId(TimerKind.DEADLINE, state.request.request_id, state.origin)
+    return TimerId(TimerKind.DEADLINE, state.request.request_id, state.submission_id)
 
 
 def _starved_timer(state: RequestState) -> TimerId:
-    return TimerId(TimerKind.STARVED, state.request.request_id, state.origin)
+    return TimerId(TimerKind.STARVED, state.request.request_id, state.submission_id)
 
 
 def _active_attempt(state: RequestState) -> Attempt:

@@ -38,7 +38,7 @@ class Output:
     """The output of one submission, across its attempts."""
 
     fence: Fence
-    origin: int  # The interpreter's id of the submission.
+    submission_id: int  # The interpreter's id of the submission.
     start: int  # The number of tokens that earlier submissions delivered.
     max_new_tokens: int
     tokens: array[int] = field(default_factory=lambda: array("I"))  # Delivered by this router, at 4 bytes each.

@@ -179,9 +179,9 @@ class RequestState:
         return len(self.request.tokens) + len(self.output.tokens)
 
     @property
-    def origin(self) -> int:
+    def submission_id(self) -> int:
         """The interpreter's id of the submission."""
-        return self.output.origin
+        return self.output.submission_id
 
     def finished_early(self) -> FinishReason | None:
         """Return the finish reason if all tokens were delivered and only the worker's result was lost."""

@@ -51,8 +51,8 @@ class Driver:
     def all(self, kind: type[E]) -> list[E]:
         return [effect for effect in self.log if isinstance(effect, kind)]
 
-    def submit(self, value: GenerationRequest, origin: int = 1, delivered: int = 0, fingerprint: str = "") -> None:
-        self.feed(events.Submitted(Submission(value, delivered, fingerprint), origin))
+    def submit(self, value: GenerationRequest, submission_id: int = 1, delivered: int = 0, fingerprint: str = "") -> None:
+        self.feed(events.Submitted(Submission(value, delivered, fingerprint), submission_id))
 
     def plan(
         self,

@@ -40,7 +40,7 @@ def test_the_excess_is_refused_at_once_with_the_predicted_wait() -> None:
 def test_requests_in_the_queues_of_workers_count_until_their_first_token() -> None:
     driver = Driver(CONFIG)
     for number in range(41):
-        driver.submit(request(f"accepted{number}"), origin=number)
+        driver.submit(request(f"accepted{number}"), submission_id=number)
         driver.plan(candidate_on("w"), demand=QUARTER_SECOND)
         driver.reply()
     assert driver.machine.waiting == 0 and not arrive(driver)
@@ -85,7 +85,7 @@ def test_later_choices_begun_streams_and_models_without_a_worker_are_not_shed() 
     while arrive(driver):
         pass
     assert arrive(driver, admitted=True) and arrive(driver, demand=None)
-    driver.submit(replace(request("stream"), output_start=3), origin=0, delivered=2)
+    driver.submit(replace(request("stream"), output_start=3), submission_id=0, delivered=2)
     driver.plan(obstacle=ObstacleKind.NO_CAPACITY, demand=QUARTER_SECOND)
     assert driver.machine.phase("stream") is Phase.WAITING
 

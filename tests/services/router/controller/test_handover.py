@@ -60,7 +60,7 @@ class Streams(Driver):
 
     def begin(self, name: str = "r", prompt: int = 3, **fields: Any) -> Streams:
         request = GenerationRequest(name, "m", tuple(range(prompt)), prompt, 1_000, **fields)
-        self.submit(request, origin=len(self.sent) + 1)
+        self.submit(request, submission_id=len(self.sent) + 1)
         self.plan(candidate_on("old"), request_id=name)
         self.sent[name] = self.last(effects.SendOffer)
         self.delta(7)
@@ -133,7 +133,7 @@ def test_a_stream_runs_on_until_its_successor_has_caught_up() -> None:
     assert isinstance(final, CompletedDelivery)
     assert (final.usage.prompt_tokens, final.usage.generated_tokens) == (3, 110)
     assert (final.served.workers, final.served.attempts) == (("old", "new"), 2)
-    assert {effect.origin for effect in driver.all(effects.Deliver)} == {1}
+    assert {effect.submission_id for effect in driver.all(effects.Deliver)} == {1}
     decisions = [effect.decision for effect in driver.all(effects.RecordDecision) if not effect.decision.prefetch]
     assert [each.attempts[-1].outcome.value for each in decisions] == ["handed-over", "completed"]
     assert not driver.all(effects.AttemptMeasured)
@@ -249,7 +249,7 @@ def test_prefetches_that_fit_nowhere_make_way_for_a_shorter_stream() -> None:
     driver.feed(DRAINING)
     for plan in driver.all(effects.PlanRequested)[MAX_HANDOVERS_PER_WORKER:]:
         driver.plan(obstacle=ObstacleKind.NO_CAPACITY, request_id=plan.request_id)
-    driver.submit(GenerationRequest("short", "m", (1,), 1, 10, interrupted=True), origin=9)
+    driver.submit(GenerationRequest("short", "m", (1,), 1, 10, interrupted=True), submission_id=9)
     driver.plan(candidate_on("old"))
     driver.delta(7)
     assert "short" not in driver.warmed()
@@ -265,8 +265,8 @@ def test_a_router_that_hears_from_no_worker_begins_no_handover() -> None:
 def test_many_workers_that_fall_silent_together_begin_their_handovers_a_few_at_a_time() -> None:
     driver = Driver()
     processes = tuple((f"w{number}", 1) for number in range(3 * MAX_HANDOVERS_PER_EVENT))
-    for origin, (worker, _) in enumerate(processes):
-        driver.submit(GenerationRequest(f"on {worker}", "m", (origin,), 1, 1_000), origin)
+    for submission_id, (worker, _) in enumerate(processes):
+        driver.submit(GenerationRequest(f"on {worker}", "m", (submission_id,), 1, 1_000), submission_id)
         driver.plan(candidate_on(worker))
         driver.delta(7)
     for reports in (1, 2, 3):
@@ -276,7 +276,7 @@ def test_many_workers_that_fall_silent_together_begin_their_handovers_a_few_at_a
 
 def test_a_prefetch_does_not_overtake_another_tenants_waiting_request() -> None:
     driver = Streams().begin(tenant="b")
-    driver.submit(GenerationRequest("waiting", "m", (1,), 1, 1, tenant="a"), origin=9)
+    driver.submit(GenerationRequest("waiting", "m", (1,), 1, 1, tenant="a"), submission_id=9)
     driver.plan(obstacle=ObstacleKind.NO_CAPACITY)
     driver.feed(DRAINING)
     driver.plan(candidate_on("new"))
@@ -298,7 +298,7 @@ def test_few_streams_move_at_a_time_with_tenants_in_turn_and_short_ones_first() 
 @pytest.mark.parametrize("non_preemptible", [False, True])
 def test_a_request_moves_only_from_its_first_token(non_preemptible: bool) -> None:
     driver = Streams()
-    driver.submit(GenerationRequest("r", "m", (1,), 1, 10, non_preemptible=non_preemptible), origin=9)
+    driver.submit(GenerationRequest("r", "m", (1,), 1, 10, non_preemptible=non_preemptible), submission_id=9)
     driver.plan(candidate_on("old"))
     driver.reply()
     driver.feed(DRAINING)

@@ -139,11 +139,11 @@ def test_a_whole_turn_counts_in_favour_of_its_worker_once() -> None:
 
 def test_an_answer_that_has_had_its_turn_lets_a_waiting_request_become_starved() -> None:
     driver = streaming()
-    driver.submit(request("waiting"), origin=2)
+    driver.submit(request("waiting"), submission_id=2)
     driver.plan(obstacle=ObstacleKind.NO_CAPACITY, request_id="waiting")
     preempt(driver)
     driver.plan(obstacle=ObstacleKind.NO_CAPACITY, request_id="r")
-    driver.submit(request("urgent", priority=-1), origin=3)
+    driver.submit(request("urgent", priority=-1), submission_id=3)
     driver.plan(obstacle=ObstacleKind.NO_CAPACITY, request_id="urgent")
     driver.feed(events.RequestCancelled("urgent"))
     assert driver.last(effects.SetTimer).timer == effects.TimerId(effects.TimerKind.STARVED, "waiting", 2)

@@ -344,7 +344,7 @@ def test_impossible_request_fails_and_blocked_request_queues(kind: ObstacleKind,
 def test_a_full_queue_refuses_the_tenant_that_filled_it() -> None:
     driver = Driver(RouterConfig(max_queue_size=3))
     for number, tenant in enumerate("aaaab"):
-        driver.submit(request(f"r{number}", tenant=tenant), origin=number)
+        driver.submit(request(f"r{number}", tenant=tenant), submission_id=number)
         driver.plan(obstacle=ObstacleKind.NO_CAPACITY, request_id=f"r{number}")
         # Answer any plan requests of queued requests that the arrival woke.
         while any(phase is Phase.PLANNING for phase in map(driver.machine.phase, [f"r{i}" for i in range(5)])):
@@ -357,14 +357,14 @@ def test_a_full_queue_refuses_the_tenant_that_filled_it() -> None:
 
 def enqueue(driver: Driver, *names: str, **kwargs: object) -> None:
     for name in names:
-        driver.submit(request(name, **kwargs), origin=len(driver.log))  # type: ignore[arg-type]
+        driver.submit(request(name, **kwargs), submission_id=len(driver.log))  # type: ignore[arg-type]
         driver.plan(obstacle=ObstacleKind.NO_CAPACITY, request_id=name)
 
 
 def test_unused_slot_passes_to_the_next_queued_request() -> None:
     driver = Driver()
     enqueue(driver, "low", "other")
-    driver.submit(request("high", priority=-5), origin=99)
+    driver.submit(request("high", priority=-5), submission_id=99)
     driver.plan(obstacle=ObstacleKind.NO_CAPACITY, request_id="high")
     driver.log.clear()
     driver.feed(events.CapacityFreed(1))
@@ -424,7 +424,7 @@ def test_a_request_without_a_worker_fails_when_its_own_time_is_up(kind: Obstacle
 def test_new_request_does_not_overtake_queued_requests() -> None:
     driver = Driver()
     enqueue(driver, "first")
-    driver.submit(request("second"), origin=50)
+    driver.submit(request("second"), submission_id=50)
     driver.plan(candidate_on("a"), request_id="second")
     assert driver.machine.phase("second") is Phase.WAITING
     assert driver.last(effects.PlanRequested).request_id == "first"
@@ -564,10 +564,10 @@ def test_invalid_submission_is_rejected(value: GenerationRequest, delivered: int
 
 def test_duplicate_submission_is_rejected_without_affecting_the_first() -> None:
     driver = Driver()
-    driver.submit(request("r"), origin=1)
-    driver.submit(request("r"), origin=2)
+    driver.submit(request("r"), submission_id=1)
+    driver.submit(request("r"), submission_id=2)
     final = driver.all(effects.Deliver)
-    assert [effect.origin for effect in final] == [2]
+    assert [effect.submission_id for effect in final] == [2]
     assert isinstance(final[0].delivery, ErrorDelivery) and final[0].delivery.code is StatusCode.ALREADY_EXISTS
     assert driver.feed(events.RequestCancelled("r", 2)) == []
     assert driver.machine.phase("r") is Phase.PLANNING

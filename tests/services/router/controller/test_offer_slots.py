@@ -16,7 +16,7 @@ from tests.services.router.controller.driver import Driver, candidate_on
 
 def submit_all(driver: Driver, *names: str) -> None:
     for name in names:
-        driver.submit(request(name), origin=len(driver.log))
+        driver.submit(request(name), submission_id=len(driver.log))
 
 
 def deliver_plan(driver: Driver, name: str, *workers: str) -> None:
@@ -83,8 +83,8 @@ def test_request_that_ends_while_held_passes_its_turn_on(cause: str) -> None:
     submit_all(driver, "r1", "r2", "r3")
     for name in ("r1", "r2", "r3"):
         deliver_plan(driver, name, "a")
-    origin = driver.machine._requests["r2"].origin
-    driver.feed(events.RequestCancelled("r2") if cause == "cancelled" else events.DeadlineReached("r2", origin))
+    submission_id = driver.machine._requests["r2"].submission_id
+    driver.feed(events.RequestCancelled("r2") if cause == "cancelled" else events.DeadlineReached("r2", submission_id))
     assert driver.machine.phase("r2") is Phase.DONE and driver.machine.waiting == 1
     answer_offer(driver, "r1")
     assert driver.machine.phase("r3") is Phase.PLANNING
@@ -103,8 +103,8 @@ def test_offer_timeouts_are_limited_only_by_the_deadline() -> None:
         assert driver.machine.phase("r") is Phase.WAITING
         driver.feed(events.CapacityFreed(1))
         assert driver.last(effects.PlanRequested).avoid == ("a", "b")
-    origin = driver.machine._requests["r"].origin
-    driver.feed(events.DeadlineReached("r", origin))
+    submission_id = driver.machine._requests["r"].submission_id
+    driver.feed(events.DeadlineReached("r", submission_id))
     final = driver.terminal
     assert isinstance(final, ErrorDelivery) and final.code is StatusCode.DEADLINE_EXCEEDED
     assert len({cancel.cancel.assignment for cancel in driver.all(effects.SendCancel)}) == 40

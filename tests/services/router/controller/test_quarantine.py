@@ -159,7 +159,7 @@ def test_a_copy_that_is_streaming_runs_on() -> None:
 def test_hundreds_of_queued_copies_of_a_quarantined_prompt_fail_without_an_offer() -> None:
     driver = Driver()
     for number in range(800):
-        driver.submit(replace(POISON, request_id=f"copy{number}"), origin=number)
+        driver.submit(replace(POISON, request_id=f"copy{number}"), submission_id=number)
         driver.plan(obstacle=ObstacleKind.NO_CAPACITY)
     report_crash(driver, "a")
     report_crash(driver, "b")
