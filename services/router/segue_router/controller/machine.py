@@ -397,7 +397,7 @@ class RouterMachine:
             else:
                 self._offer_next(state)
             return
-        state.obstacle = obstacle = plan.obstacle
+        obstacle = plan.obstacle
         # After the loss of a worker, the answer waits instead, because that worker may have been the largest.
         if obstacle.kind is ObstacleKind.TOO_LONG and state.delivered and (state.preempted or not state.interrupted):
             if self._begin_or_fence(state, Trigger.PLAN_IMPOSSIBLE, event):
@@ -406,6 +406,7 @@ class RouterMachine:
             if self._begin_or_fence(state, Trigger.PLAN_IMPOSSIBLE, event):
                 self._end_request(state, error)
         elif self._begin_or_fence(state, Trigger.PLAN_BLOCKED, event) and self._admit(state, plan.demand):
+            state.obstacle = obstacle
             if obstacle.kind is ObstacleKind.NO_CAPACITY:
                 state.no_worker_since_ms = None
                 self._enqueue(state, WaitReason.CAPACITY)

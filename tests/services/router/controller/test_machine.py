@@ -341,6 +341,15 @@ def test_impossible_request_fails_and_blocked_request_queues(kind: ObstacleKind,
         assert isinstance(driver.terminal, ErrorDelivery) and driver.terminal.code is code
 
 
+def test_an_ignored_plan_does_not_appear_in_the_error_at_the_deadline() -> None:
+    driver = Driver()
+    driver.submit(request("r"))
+    driver.plan(candidate_on("a"))
+    driver.plan(obstacle=ObstacleKind.NO_CAPACITY)  # A second answer to the same plan request.
+    driver.feed(events.DeadlineReached("r", submission_id=1))
+    assert driver.terminal.message == "request r: deadline passed"
+
+
 def test_a_full_queue_refuses_the_tenant_that_filled_it() -> None:
     driver = Driver(RouterConfig(max_queue_size=3))
     for number, tenant in enumerate("aaaab"):
