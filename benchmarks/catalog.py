@@ -24,7 +24,7 @@ from segue.contracts.v1 import chunks_pb2, maintenance_pb2
 from segue.contracts.v1.catalog_pb2_grpc import CatalogStub
 from segue_catalog.chunks.budget import Usage
 from segue_catalog.chunks.records import RECORDS_PER_TRANSACTION, Record
-from segue_catalog.gc.eviction import PLAN_FRACTION, TARGET_RATIO
+from segue_catalog.gc.eviction import QUEUED_FRACTION, TARGET_RATIO
 from segue_catalog.parallel import batched, gather
 from segue_cli.embedded.children import Supervisor
 from segue_cli.embedded.etcd import EtcdServer
@@ -136,7 +136,7 @@ async def collection_round(stub: CatalogStub, pids: Mapping[str, int | None], re
 
 
 async def count_chunks(setup: RunningCatalog) -> int:
-    return sum(usage.chunks for usage in (await setup.servicer.records.ledger.read()).values())
+    return sum(usage.chunks for usage in (await setup.servicer.records.usage_counter.read()).values())
 
 
 async def time_eviction(address: ServiceAddress, setup: RunningCatalog, count: int, remaining: int) -> dict[str, float]:
@@ -159,7 +159,7 @@ async def time_eviction(address: ServiceAddress, setup: RunningCatalog, count: i
             break
     scan_s = scanned - started
     s_per_chunk = (time.perf_counter() - scanned) / count
-    return {"scan_s": scan_s, "sustained_per_s": 1 / (s_per_chunk + scan_s / (remaining * PLAN_FRACTION))}
+    return {"scan_s": scan_s, "sustained_per_s": 1 / (s_per_chunk + scan_s / (remaining * QUEUED_FRACTION))}
 
 
 async def store_batch_rate(setup: RunningCatalog, count: int) -> float:

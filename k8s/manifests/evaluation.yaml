@@ -689,10 +689,10 @@ spec:
             - {name: SEGUE_CATALOG_S3_REGION, value: "us-east-1"}
             - {name: SEGUE_CATALOG_SHUTDOWN_GRACE_S, value: "30"}
             - {name: SEGUE_CATALOG_STARTUP_WAIT_S, value: "86400"}
+            - {name: SEGUE_CATALOG_TEMPORARY_IMAGE_BYTES, value: "256MiB"}
             - {name: SEGUE_CATALOG_TLS_CA_FILE, value: "/etc/segue/tls/ca.crt"}
             - {name: SEGUE_CATALOG_TLS_CERT_FILE, value: "/etc/segue/tls/tls.crt"}
             - {name: SEGUE_CATALOG_TLS_KEY_FILE, value: "/etc/segue/tls/tls.key"}
-            - {name: SEGUE_CATALOG_UNSTORED_IMAGE_BYTES, value: "256MiB"}
           resources:
             limits:
               cpu: 1

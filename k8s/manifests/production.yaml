@@ -1656,7 +1656,7 @@ spec:
           for: 2m
           labels: {severity: critical}
           annotations:
-            summary: The bucket's ownership marker does not match etcd, so uploads and collection have stopped.
+            summary: The bucket's ownership record does not match etcd, so uploads and collection have stopped.
             runbook: docs/runbook.md#seguebucketunowned
         - alert: SegueEtcdFilling
           expr: max by (namespace) (segue_catalog_etcd_ratio) > 0.6

@@ -18,7 +18,7 @@ from typing import Any
 import grpc
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
-from segue.contracts.v1 import catalog_pb2_grpc, maintenance_pb2, pool_pb2, router_pb2, router_pb2_grpc
+from segue.contracts.v1 import catalog_pb2_grpc, cleanup_pb2, pool_pb2, router_pb2, router_pb2_grpc
 from segue.service.access import Role
 from segue_cli.embedded.polling import WaitTimeoutError, poll
 from segue_router.tunnel_pool.core.policy import PoolPolicy
@@ -232,8 +232,8 @@ class NetworkFaults:
 
 async def _serves_from_etcd(catalog: grpc.aio.Channel) -> bool:
     """Return whether a catalog reads from etcd and reports itself as healthy, which it does with a delay."""
-    retentions = maintenance_pb2.ListRetentionsRequest()
-    await catalog_pb2_grpc.CatalogStub(catalog).ListRetentions(retentions, timeout=_CALL_TIMEOUT_S)
+    request = cleanup_pb2.GetCleanupRulesRequest()
+    await catalog_pb2_grpc.CatalogStub(catalog).GetCleanupRules(request, timeout=_CALL_TIMEOUT_S)
     health = await health_pb2_grpc.HealthStub(catalog).Check(health_pb2.HealthCheckRequest(), timeout=_CALL_TIMEOUT_S)
     return health.status == health_pb2.HealthCheckResponse.SERVING
 

@@ -296,7 +296,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, namespace: bad}
             exp_annotations:
-              summary: The bucket's ownership marker does not match etcd, so uploads and collection have stopped.
+              summary: The bucket's ownership record does not match etcd, so uploads and collection have stopped.
               runbook: docs/runbook.md#seguebucketunowned
       - {alertname: SegueBucketUnowned, eval_time: 6m}
   - interval: 1m

@@ -127,7 +127,7 @@ def test_the_bundled_stores_have_room_for_the_budget(name: str) -> None:
         for pod in (etcd, minio)
     )
     stored_bytes = OVERSHOOT * catalog.cache_budget_bytes + catalog.decision_bytes + ingress.stored_response_bytes
-    stored_bytes += catalog.unstored_image_bytes
+    stored_bytes += catalog.temporary_image_bytes
     assert stored_bytes <= 0.8 * minio_volume, "bundles, MinIO's trash and reserve, and the file system need the rest"
 
     (container,) = etcd.containers

@@ -25,7 +25,7 @@ from segue.service.settings import load
 from segue_catalog.etcd.client import Tls
 from segue_catalog.etcd.errors import EtcdError
 from segue_catalog.facts.decisions import DECISIONS_PREFIX
-from segue_catalog.gc.ownership import MARKER_KEY, REGISTRY_KEY
+from segue_catalog.gc.ownership import METADATA_BACKUP_KEY, OWNERSHIP_KEY
 from segue_catalog.responses.journals import JOURNALS_PREFIX
 from segue_catalog.responses.store import RESPONSES_PREFIX
 from segue_catalog.settings import CatalogSettings
@@ -153,7 +153,7 @@ async def test_permissions_cover_a_chunks_whole_life(stores: Stores) -> None:
     async with running_catalog(stores.catalog_settings()) as catalog:
         await catalog.store.ensure_bucket(create=False)
         await catalog.servicer.upkeep.refresh_ownership()
-        assert await catalog.store.stat(MARKER_KEY) and await catalog.store.stat(REGISTRY_KEY)
+        assert await catalog.store.stat(OWNERSHIP_KEY) and await catalog.store.stat(METADATA_BACKUP_KEY)
         tenant = await catalog.register_tenant()
         chunks = tenant.chain(TOKENS)
         with closing(ObjectStoreTier(stores.worker_s3(), stall_timeout_s=60)) as worker:
@@ -177,7 +177,7 @@ def test_workers_cannot_touch_responses_and_the_catalog_cannot_write_chunks(stor
     ):
         records = (f"{RESPONSES_PREFIX}owner/id", f"{JOURNALS_PREFIX}holder/1", f"{DECISIONS_PREFIX}day/batch")
         assert all(catalog.put(key, b"private", overwrite=True) for key in records)
-        for key in (*records, MARKER_KEY, REGISTRY_KEY):
+        for key in (*records, OWNERSHIP_KEY, METADATA_BACKUP_KEY):
             with pytest.raises(StoreDeniedError):
                 worker.download(key)
             with pytest.raises(StoreDeniedError):

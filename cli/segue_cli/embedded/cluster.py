@@ -67,7 +67,7 @@ _RAM_SHARE = 0.1
 """Fraction of the memory that the workers' RAM tiers split equally."""
 _SSD_SHARE = 0.35
 """Fraction of the disk budget that the workers' SSD tiers split equally."""
-_BUCKET_SHARES = {"cache_budget_bytes": 0.45, "unstored_image_bytes": 0.1, "decision_bytes": 0.02}
+_BUCKET_SHARES = {"cache_budget_bytes": 0.45, "temporary_image_bytes": 0.1, "decision_bytes": 0.02}
 """Fractions of the disk budget, by catalog setting. The rest allows for metadata, and for eviction lagging behind."""
 _CALL_TIMEOUT_S = 30.0
 _CHANNEL_OPTIONS = [

@@ -35,7 +35,7 @@ catalog:
   resources:
     requests: {cpu: 50m}
     limits: {cpu: 1, memory: 256Mi}
-  settings: {cache_budget_chunks: 32768, decision_bytes: 256MiB, unstored_image_bytes: 256MiB}
+  settings: {cache_budget_chunks: 32768, decision_bytes: 256MiB, temporary_image_bytes: 256MiB}
 
 etcd:
   resources:

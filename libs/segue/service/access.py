@@ -70,13 +70,12 @@ ALLOWED_ROLES: Mapping[str, set[Role]] = {
     "/segue.v1.Catalog/ListChunks": {Role.OPERATOR},
     # Catalog: maintenance
     "/segue.v1.Catalog/SetRetention": {Role.OPERATOR},
-    "/segue.v1.Catalog/ListRetentions": _READERS,
     "/segue.v1.Catalog/CollectGarbage": {Role.OPERATOR},
     "/segue.v1.Catalog/Purge": {Role.OPERATOR},
     "/segue.v1.Catalog/Rebuild": {Role.OPERATOR},
     "/segue.v1.Catalog/Repair": {Role.OPERATOR},
     # Catalog: cleanup of workers' caches
-    "/segue.v1.Catalog/GetCleanupRules": {Role.WORKER},
+    "/segue.v1.Catalog/GetCleanupRules": {Role.WORKER, *_READERS},
     "/segue.v1.Catalog/ConfirmPurges": {Role.WORKER},
     # Catalog: routing decisions and stored responses
     "/segue.v1.Catalog/AppendDecisions": {Role.ROUTER},

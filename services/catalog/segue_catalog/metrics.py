@@ -36,7 +36,7 @@ class CatalogMetrics:
             "segue_catalog_bucket_missing", "1 while the object store does not have the bucket."
         )
         self.bucket_unowned = gauge(
-            "segue_catalog_bucket_unowned", "1 while the bucket's ownership marker does not match etcd's."
+            "segue_catalog_bucket_unowned", "1 while the bucket's ownership record does not match etcd's."
         )
         self.budget_ratio = gauge(
             "segue_catalog_budget_ratio", "The fraction of the cache's budget that is in use.", ("resource",)

@@ -17,17 +17,17 @@ from segue.service.startup import wait_for_dependency
 from segue_catalog.api.servicer import CatalogServicer
 from segue_catalog.bundles import BundleStore
 from segue_catalog.chunks.budget import ETCD_BYTES_PER_CHUNK, Budget, Usage
+from segue_catalog.chunks.last_use import LastUseRecorder
 from segue_catalog.chunks.lookup import PrefixLookup
 from segue_catalog.chunks.publish import Publisher
 from segue_catalog.chunks.records import ChunkRecords
-from segue_catalog.chunks.usage import UsageRecorder
 from segue_catalog.etcd.client import EtcdClient, Login, Tls
 from segue_catalog.etcd.errors import EtcdError, EtcdFullError, EtcdUnavailableError
 from segue_catalog.facts.cleanup import Cleanup
 from segue_catalog.facts.decisions import DecisionLog
 from segue_catalog.facts.endpoints import EndpointWatcher
-from segue_catalog.facts.holders import Holders
-from segue_catalog.facts.models import ModelRegistry
+from segue_catalog.facts.leaseholders import Leaseholders
+from segue_catalog.facts.models import RegisteredModels
 from segue_catalog.facts.retention import RetentionLimits, Retentions
 from segue_catalog.facts.schema import MS_PER_DAY, Keys
 from segue_catalog.facts.tenant_bytes import TenantBytes
@@ -71,14 +71,14 @@ def create_servicer(
     """Wire the components together. The caller must run the servicer's watches and upkeep, and close the clients."""
     keys = Keys(settings.etcd_prefix)
     endpoint_watcher = EndpointWatcher(etcd, keys, metrics)
-    models = ModelRegistry(etcd, keys)
+    models = RegisteredModels(etcd, keys)
     retentions = Retentions(etcd, keys, RetentionLimits(settings.gc_idle_hours, settings.gc_max_age_hours))
     cleanup = Cleanup(etcd, keys, retentions, now_ms=now_ms)
     response_ms = round(settings.response_days * MS_PER_DAY)
-    policy = GcPolicy(settings.decision_days, response_ms, retentions.default, settings.unstored_image_bytes)
-    holders = Holders(etcd, keys)
+    policy = GcPolicy(settings.decision_days, response_ms, retentions.default, settings.temporary_image_bytes)
+    leaseholders = Leaseholders(etcd, keys)
     response_bytes = TenantBytes(etcd, keys, keys.response_counts)
-    responses = ResponseStore(store, response_bytes, holders, response_ms, now_ms=now_ms)
+    responses = ResponseStore(store, response_bytes, leaseholders, response_ms, now_ms=now_ms)
     max_chunks = min(settings.cache_budget_chunks, settings.etcd_quota_bytes // ETCD_BYTES_PER_CHUNK)
     records = ChunkRecords(etcd, keys, store.config.bucket, Budget(Usage(settings.cache_budget_bytes, max_chunks)))
     publisher = Publisher(records, store, models, metrics, now_ms=now_ms)
@@ -98,7 +98,7 @@ def create_servicer(
         lookup=PrefixLookup(records, models, metrics),
         publisher=publisher,
         cleanup=cleanup,
-        usage=UsageRecorder(records, now_ms=now_ms),
+        last_use=LastUseRecorder(records, now_ms=now_ms),
         retentions=retentions,
         collector=collector,
         upkeep=Upkeep(settings, etcd, retrying_records, publisher, collector, ownership, metrics, now_ms=now_ms),
@@ -107,11 +107,11 @@ def create_servicer(
             store,
             response_bytes if response_ms else None,
             TenantBytes(etcd, keys, keys.image_counts),
-            settings.unstored_image_bytes,
+            settings.temporary_image_bytes,
             now_ms=now_ms,
         ),
         background=BackgroundResponses(
-            holders, JournalStore(store), responses, settings.background_lease_s, now_ms=now_ms
+            leaseholders, JournalStore(store), responses, settings.background_lease_s, now_ms=now_ms
         ),
         decisions=DecisionLog(
             etcd,

@@ -102,7 +102,7 @@ class CatalogSettings(ServiceSettings):
     response_days: Annotated[float, GC] = Field(
         30.0, ge=0, le=36_500, description="Days that a response of /v1/responses is kept. With 0, none is stored."
     )
-    unstored_image_bytes: Annotated[ByteSize, GC] = Field(
+    temporary_image_bytes: Annotated[ByteSize, GC] = Field(
         ByteSize(8 << 30),
         ge=1,
         description="Space for each tenant's images outside stored responses. At 75 % of it, the oldest are evicted.",

@@ -26,7 +26,7 @@ SETTINGS = {
         "gc_max_age_hours": "72",
         "decision_days": "3",
         "response_days": "5",  # This must exceed `background_deadline_s`.
-        "unstored_image_bytes": "512KiB",
+        "temporary_image_bytes": "512KiB",
     },
     "router": {"fact_cache_size": "500"},
     "worker": {"chunk_dir_cap": str(SSD_BYTES), "ram_bytes": str(RAM_BYTES)},
@@ -40,11 +40,11 @@ CONSTANTS: dict[str, dict[str, dict[str, float]]] = {
     "catalog": {
         "segue.images": {"KEEP_IMAGES_INTERVAL_S": 3},
         "segue_catalog.facts.schema": {"MS_PER_HOUR": _DAY_MS // 24, "MS_PER_DAY": _DAY_MS},
-        "segue_catalog.facts.holders": {"_DELETION_MARKER_TTL_S": DAY_S},
-        "segue_catalog.facts.tenant_bytes": {"_DELETION_MARKER_TTL_S": DAY_S},
+        "segue_catalog.facts.leaseholders": {"_TOMBSTONE_TTL_S": DAY_S},
+        "segue_catalog.facts.tenant_bytes": {"_TOMBSTONE_TTL_S": DAY_S},
         "segue_catalog.gc.workers": {"EPOCH_MS": _DAY_MS, "CONFIRMATION_MS": 2 * _DAY_MS},
         "segue_catalog.gc.orphans": {"ORPHAN_AGE_MS": 2 * _DAY_MS},  # It must exceed the timeouts of checkpoints.
-        "segue_catalog.gc.eviction": {"_PLAN_TTL_S": DAY_S},
+        "segue_catalog.gc.eviction": {"_QUEUE_TTL_S": DAY_S},
         "segue_catalog.gc.upkeep": {"_COMPACTION_INTERVAL_S": 10},
     },
     "router": {
@@ -53,7 +53,8 @@ CONSTANTS: dict[str, dict[str, dict[str, float]]] = {
     },
     "worker": {
         "segue_worker.kv_transfer.checkpoint.queue": {"_MAX_REMEMBERED_HASHES": 512},
-        "segue_worker.kv_transfer.checkpoint.checkpointer": {"_MAX_REMEMBERED_HASHES": 512, "_MAX_RETRYABLE": 128},
+        "segue_worker.kv_transfer.checkpoint.checkpointer": {"_MAX_REMEMBERED_HASHES": 512},
+        "segue_worker.kv_transfer.checkpoint.retries": {"_MAX_REMEMBERED_HASHES": 512, "_MAX_RETRYABLE": 128},
         "segue_worker.kv_transfer.cleanup.eraser": {"_HOUR_S": DAY_S / 24, "_SWEEP_INTERVAL_S": 10},
         "segue_worker.kv_transfer.cleanup.cleaner": {"_REFRESH_INTERVAL_S": 10},
     },

@@ -14,7 +14,7 @@ from segue.continuation import tenancy
 from segue.contracts.v1 import cleanup_pb2, maintenance_pb2
 from segue.s3.errors import StoreError
 from segue_catalog.etcd.transaction import Delete, DeletePrefix
-from segue_catalog.gc.ownership import MARKER_KEY
+from segue_catalog.gc.ownership import OWNERSHIP_KEY
 from segue_catalog.gc.removal import Remover
 from segue_catalog.settings import CatalogSettings
 from segue_cli.cache import verify
@@ -128,7 +128,7 @@ async def test_rebuild_fails_until_it_has_read_and_adopted_the_bucket(
 ) -> None:
     chunks = tenant.chain(OTHER_TOKENS)
     await catalog.upload(tenant, chunks)
-    await catalog.store.put(MARKER_KEY, b"another-cluster 1")
+    await catalog.store.put(OWNERSHIP_KEY, b"another-cluster 1")
     assert "segue cache rebuild --adopt" in await segue("gc", exit_code=1)
     assert not (await segue.json("rebuild", "--dry-run"))["owns_bucket"]
     read = catalog.store.read

@@ -20,8 +20,8 @@ from segue.images import KEEP_IMAGES_INTERVAL_S, MAX_IMAGE_BYTES, MAX_IMAGES, im
 from segue.s3.errors import StoreDeniedError, StoreError, StoreUnavailableError
 from segue_catalog.errors import CatalogUnavailableError, QuotaExceededError
 from segue_catalog.gc.orphans import OrphanSearch
-from segue_catalog.images import HOLDS
 from segue_catalog.images import MIN_COUNTED_BYTES as UNIT
+from segue_catalog.images import PINS
 from segue_catalog.parallel import gather
 from segue_cli.embedded.minio import MinioServer
 from segue_cli.embedded.polling import poll
@@ -43,9 +43,9 @@ def request(numbers: Iterable[int], data: bytes = b"", owner: str = OWNER, **fie
 
 @dataclass
 class Scene(MemoryCatalog):
-    """Images are numbered. Each counts as `UNIT` bytes, and a tenant has room for eight unstored ones."""
+    """Images are numbered. Each counts as `UNIT` bytes, and a tenant has space for eight temporary ones."""
 
-    settings: dict[str, Any] = field(default_factory=lambda: {"unstored_image_bytes": 8 * UNIT})
+    settings: dict[str, Any] = field(default_factory=lambda: {"temporary_image_bytes": 8 * UNIT})
 
     def process(self, hook: Hook = no_hook, **settings: Any) -> Any:
         return super().process(hook, **self.settings | settings)
@@ -75,7 +75,7 @@ class Scene(MemoryCatalog):
 
     def images(self, owner: str = OWNER) -> list[int]:
         prefix = image_key(owner, "")
-        return sorted(int(key[-34:], 16) for key in self.objects if key.startswith(prefix) and HOLDS not in key)
+        return sorted(int(key[-34:], 16) for key in self.objects if key.startswith(prefix) and PINS not in key)
 
     def is_empty(self) -> bool:
         counts = self.etcd.under(self.keys.image_counts) + self.etcd.under(self.keys.response_counts)
@@ -129,7 +129,7 @@ async def test_uploads_that_await_a_slow_bucket_are_bounded(scene: Scene) -> Non
     assert scene.images() == [1, 2]
 
 
-async def test_an_unstored_image_goes_after_a_day_and_is_asked_for_well_before(scene: Scene) -> None:
+async def test_an_temporary_image_goes_after_a_day_and_is_asked_for_well_before(scene: Scene) -> None:
     await scene.send(1, 2)
     scene.now_ms += 17 * HOUR_MS
     assert not await scene.missing(1, 2) and not await scene.used()
@@ -146,7 +146,7 @@ async def test_an_unstored_image_goes_after_a_day_and_is_asked_for_well_before(s
 
 
 @pytest.mark.parametrize("limit", ["idle_hours", "max_age_hours"])
-async def test_a_shorter_retention_applies_to_unstored_images(scene: Scene, limit: str) -> None:
+async def test_a_shorter_retention_applies_to_temporary_images(scene: Scene, limit: str) -> None:
     await scene.set_retention(0, **{limit: 2})
     await scene.send(1)
     await scene.send(1, owner=OTHER_OWNER)
@@ -154,17 +154,17 @@ async def test_a_shorter_retention_applies_to_unstored_images(scene: Scene, limi
     assert await scene.after(2 * HOUR_MS) == [2] and scene.images(OTHER_OWNER) == [1]
 
 
-async def test_many_stored_responses_do_not_postpone_the_expiry_of_unstored_images(scene: Scene) -> None:
+async def test_many_stored_responses_do_not_postpone_the_expiry_of_temporary_images(scene: Scene) -> None:
     await scene.set_retention(0, idle_hours=2)
     await scene.send(1)
     await scene.send(2, **STORED)
     await scene.respond(1)
     collector = scene.process().collector
     with patch("segue_catalog.gc.collector._LISTED_RESPONSES_PER_HOUR", 0.01):
-        await collector.collect_unattended(OrphanSearch())
+        await collector.collect_periodically(OrphanSearch())
     scene.now_ms += 12 * HOUR_MS
     with patch("segue_catalog.gc.collector.remove_responses") as listing:
-        await collector.collect_unattended(OrphanSearch())
+        await collector.collect_periodically(OrphanSearch())
     assert scene.images() == [2] and not listing.called
 
 
@@ -205,7 +205,7 @@ async def test_a_copy_of_the_bucket_that_resets_all_times_keeps_the_images_of_re
 
 
 async def test_a_collection_never_takes_an_image_that_is_being_held() -> None:
-    """The first image is as old as an unstored one may be, and the second is inherited from an expiring response."""
+    """The first image is as old as a temporary one may be, and the second is inherited from an expiring response."""
     for number in itertools.count(1):
         scene = Scene()
         await scene.send(2, **STORED)
@@ -253,7 +253,7 @@ async def test_nothing_is_held_if_responses_are_not_stored(scene: Scene) -> None
     assert len([key for key in scene.objects if key.startswith("images/")]) == 2
 
 
-async def test_a_flood_of_unstored_images_displaces_only_its_own_oldest(scene: Scene) -> None:
+async def test_a_flood_of_temporary_images_displaces_only_its_own_oldest(scene: Scene) -> None:
     await scene.send(0, **STORED)
     await scene.send(0, owner=OTHER_OWNER)
     upkeep = scene.process().upkeep
@@ -277,7 +277,7 @@ async def test_the_limit_holds_while_eviction_fails_and_lifts_afterwards(scene: 
 
     with patch.object(MemoryStore, "remove_many", refuse), pytest.raises(StoreDeniedError):
         await scene.process().collector.evict_images()
-    with pytest.raises(CatalogUnavailableError, match="unstored_image_bytes"):
+    with pytest.raises(CatalogUnavailableError, match="temporary_image_bytes"):
         await scene.send(8)
     await scene.process().collector.evict_images()
     await scene.send(8)
@@ -319,7 +319,7 @@ async def test_background_work_keeps_up_with_two_busy_catalogs_whose_bucket_fail
                 await instance.servicer.images.keep(request([number], b"file", **({} if number % 10 else STORED)))
                 return
 
-    limit = {"unstored_image_bytes": 16 * UNIT}
+    limit = {"temporary_image_bytes": 16 * UNIT}
     with patch("segue_catalog.gc.upkeep.TICK_S", 0.05), patch.object(type(catalog.store), "put", unreliable_put):
         async with (
             catalog.second_instance(**limit) as first,
@@ -330,7 +330,7 @@ async def test_background_work_keeps_up_with_two_busy_catalogs_whose_bucket_fail
             await gather((send((first, second)[number % 2], number) for number in range(90)), limit=4)
             for upkeep in upkeeps:
                 upkeep.cancel()
-    left = {int(key[-34:], 16) for key in await catalog.objects() if key.startswith("images/") and HOLDS not in key}
+    left = {int(key[-34:], 16) for key in await catalog.objects() if key.startswith("images/") and PINS not in key}
     assert failures and left >= set(range(0, 90, 10)) and len(left) < 60
 
 

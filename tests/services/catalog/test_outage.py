@@ -65,7 +65,6 @@ def valid_requests() -> list[Message]:
         tenant.use(chunks),
         chunks_pb2.ListChunksRequest(),
         maintenance_pb2.SetRetentionRequest(retention=maintenance_pb2.Retention(owner=tenant.owner, idle_hours=1)),
-        maintenance_pb2.ListRetentionsRequest(),
         maintenance_pb2.CollectGarbageRequest(dry_run=True),
         maintenance_pb2.PurgeRequest(owner=tenant.owner),
         maintenance_pb2.RepairRequest(dry_run=True),

@@ -19,13 +19,13 @@ import grpc
 import pytest
 
 from segue.continuation import tenancy
-from segue.contracts.v1 import catalog_pb2_grpc, maintenance_pb2, registration_pb2, responses_pb2
+from segue.contracts.v1 import catalog_pb2_grpc, cleanup_pb2, maintenance_pb2, registration_pb2, responses_pb2
 from segue.models.bundle import pack
 from segue.service.channel import open_channel
 from segue.service.transport import Transport
 from segue_catalog.etcd.errors import EtcdFullError
 from segue_catalog.etcd.transaction import Put
-from segue_catalog.gc.ownership import MARKER_KEY, REGISTRY_KEY
+from segue_catalog.gc.ownership import METADATA_BACKUP_KEY, OWNERSHIP_KEY
 from segue_catalog.responses.store import RESPONSES_PREFIX
 from segue_catalog.settings import CatalogSettings
 from segue_cli.embedded.children import Supervisor
@@ -137,11 +137,11 @@ class Installation:
         await stub.Deregister(registration_pb2.DeregisterRequest(worker="w", epoch=epoch))
 
     async def store(self, name: str, tokens: list[int]) -> set[str]:
-        """Store a tenant's sequence, wait until the bucket's marker has advanced, and return the chunks' hashes."""
-        before = await self.catalog.store.read(MARKER_KEY)
+        """Store a tenant's sequence, wait until the bucket's ownership record has advanced, and return the chunks' hashes."""
+        before = await self.catalog.store.read(OWNERSHIP_KEY)
         chunks = await self.catalog.checkpoint(self.tenant(name), tokens)
-        async for _ in poll("the marker advances", TIMEOUT_S):
-            if await self.catalog.store.read(MARKER_KEY) != before:
+        async for _ in poll("the ownership record advances", TIMEOUT_S):
+            if await self.catalog.store.read(OWNERSHIP_KEY) != before:
                 break
         return set(hashes(chunks))
 
@@ -153,8 +153,8 @@ class Installation:
             owner=self.tenant("acme").owner, id=f"resp_{hex_id(16)}", body=b"{}"
         )
         await self.catalog.stub.PutResponse(response)
-        async for _ in poll("the bucket has the registry", TIMEOUT_S):
-            if b"bundles/gemma" in (await self.catalog.store.read(REGISTRY_KEY) or b""):
+        async for _ in poll("the bucket has the metadata backup", TIMEOUT_S):
+            if b"bundles/gemma" in (await self.catalog.store.read(METADATA_BACKUP_KEY) or b""):
                 break
         return await self.store("acme", TOKENS)
 
@@ -285,7 +285,8 @@ async def test_an_empty_etcd_regains_a_model_without_workers(
     (served,) = (await catalog.stub.ListModels(list_models)).names
     assert (served.name, served.fingerprints, served.has_workers) == ("gemma", [MODEL.fingerprint], False)
     assert [bundle.digest for bundle in served.bundles] == [BUNDLE.digest]
-    assert (await catalog.stub.ListRetentions(maintenance_pb2.ListRetentionsRequest())).owners == [site.retention]
+    rules = await catalog.stub.GetCleanupRules(cleanup_pb2.GetCleanupRulesRequest())
+    assert rules.retentions.owners == [site.retention]
     if not restart:
         await site.assert_purged()
 

@@ -7,7 +7,7 @@ from contextlib import aclosing
 
 import pytest
 
-from segue.contracts.v1 import maintenance_pb2, registration_pb2
+from segue.contracts.v1 import cleanup_pb2, maintenance_pb2, registration_pb2
 from segue_catalog.etcd.client import Login, Tls, _has_quorum
 from segue_catalog.etcd.errors import EtcdDeniedError, EtcdError
 from segue_catalog.etcd.transaction import Put
@@ -88,7 +88,7 @@ async def test_client_without_a_certificate_cannot_read(secured: SecuredEtcd) ->
 
 async def test_missing_permission_is_an_internal_error(secured: SecuredEtcd, s3_server: MinioServer) -> None:
     async with running_catalog(restricted_settings(secured, s3_server, "forbidden/")) as catalog:
-        error = await expect_error(catalog.stub.ListRetentions(maintenance_pb2.ListRetentionsRequest()), "INTERNAL")
+        error = await expect_error(catalog.stub.GetCleanupRules(cleanup_pb2.GetCleanupRulesRequest()), "INTERNAL")
     assert "role" in error.message
 
 

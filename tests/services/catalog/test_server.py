@@ -28,7 +28,7 @@ from segue.service.transport import Transport
 from segue_catalog.etcd.client import _has_quorum
 from segue_catalog.etcd.errors import EtcdUnavailableError
 from segue_catalog.etcd.transaction import Put, build_request
-from segue_catalog.gc.ownership import MARKER_KEY, REGISTRY_KEY, BucketOwnership
+from segue_catalog.gc.ownership import METADATA_BACKUP_KEY, OWNERSHIP_KEY, BucketOwnership
 from segue_catalog.gc.upkeep import Upkeep
 from segue_catalog.server import build
 from segue_catalog.settings import CatalogSettings
@@ -134,7 +134,7 @@ async def test_vanished_bucket_is_reported_until_it_returns(
     base_settings: dict[str, str], s3_server: MinioServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("segue_catalog.server._BUCKET_CHECK_INTERVAL_S", 0.01)
-    # The upkeep would write the marker again before the bucket is removed.
+    # The upkeep would write the ownership record again before the bucket is removed.
     monkeypatch.setattr(Upkeep, "run", lambda _upkeep: asyncio.Event().wait())
     bucket = f"new-{hex_id(4)}"
     admin = Minio(s3_server.endpoint, s3_server.access_key, s3_server.secret_key, secure=False, region="us-east-1")
@@ -142,7 +142,7 @@ async def test_vanished_bucket_is_reported_until_it_returns(
     async def delete_and_create(service: Service) -> None:
         missing = partial(service.metrics.registry.get_sample_value, "segue_catalog_bucket_missing")
         assert missing() == 0
-        for key in (MARKER_KEY, REGISTRY_KEY):
+        for key in (OWNERSHIP_KEY, METADATA_BACKUP_KEY):
             admin.remove_object(bucket, key)
         admin.remove_bucket(bucket)
         await until(lambda: missing() == 1)

@@ -117,11 +117,6 @@ class CatalogStub:
                 request_serializer=segue_dot_v1_dot_maintenance__pb2.SetRetentionRequest.SerializeToString,
                 response_deserializer=segue_dot_v1_dot_maintenance__pb2.SetRetentionResponse.FromString,
                 _registered_method=True)
-        self.ListRetentions = channel.unary_unary(
-                '/segue.v1.Catalog/ListRetentions',
-                request_serializer=segue_dot_v1_dot_maintenance__pb2.ListRetentionsRequest.SerializeToString,
-                response_deserializer=segue_dot_v1_dot_maintenance__pb2.ListRetentionsResponse.FromString,
-                _registered_method=True)
         self.CollectGarbage = channel.unary_stream(
                 '/segue.v1.Catalog/CollectGarbage',
                 request_serializer=segue_dot_v1_dot_maintenance__pb2.CollectGarbageRequest.SerializeToString,
@@ -300,7 +295,7 @@ class CatalogServicer:
         raise NotImplementedError('Method not implemented!')
 
     def GetBundle(self, request, context):
-        """GetBundle streams a bundle. It fails with NOT_FOUND if that is missing or corrupt. It does not use etcd.
+        """GetBundle streams a bundle. It fails with NOT_FOUND if the bundle is missing or corrupt. It needs no etcd.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -351,17 +346,10 @@ class CatalogServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def ListRetentions(self, request, context):
-        """ListRetentions returns the default retention and all per-tenant overrides.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
     def CollectGarbage(self, request, context):
         """CollectGarbage runs the periodic collection now, and streams its progress. It removes expired chunks, chunks
         beyond the budget, all orphaned objects, and old decisions, responses and images. It can be cancelled and restarted
-        at any point. It fails with FAILED_PRECONDITION (reason BUCKET_NOT_OWNED) unless the bucket's ownership marker
+        at any point. It fails with FAILED_PRECONDITION (reason BUCKET_NOT_OWNED) unless the bucket's ownership record
         matches etcd's.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -396,7 +384,8 @@ class CatalogServicer:
     def GetCleanupRules(self, request, context):
         """Cleanup of workers' caches (cleanup.proto)
 
-        GetCleanupRules returns the purges and retention limits. The endpoint map tells workers when to call it.
+        GetCleanupRules returns the purges, the default retention and all per-tenant overrides. Workers call it whenever
+        the endpoint map shows a new `cleanup_version`.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -412,7 +401,7 @@ class CatalogServicer:
     def AppendDecisions(self, request, context):
         """Routing decisions (decisions.proto)
 
-        AppendDecisions stores a batch of routing decisions as one object, and deletes the oldest to make room.
+        AppendDecisions stores a batch of routing decisions as one object, and deletes the oldest to free space.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -443,7 +432,7 @@ class CatalogServicer:
         raise NotImplementedError('Method not implemented!')
 
     def GetResponse(self, request, context):
-        """GetResponse returns one of an owner's responses. It fails with NOT_FOUND if that is missing, expired or corrupt.
+        """GetResponse returns one of an owner's responses. A missing, expired or corrupt response gives NOT_FOUND.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -466,25 +455,26 @@ class CatalogServicer:
     def KeepImages(self, request, context):
         """Images (images.proto)
 
-        KeepImages makes sure that a tenant's images are in the bucket, where workers read them, and returns those whose
-        data it needs. It works without etcd. It fails with RESOURCE_EXHAUSTED (reason QUOTA_EXCEEDED) as PutResponse does,
-        and with UNAVAILABLE and a RetryInfo if the bucket is unavailable, or uploads are ahead of it or of eviction.
+        KeepImages makes sure that a tenant's images are in the bucket, where workers read them, and returns the digests of
+        the missing images. It works without etcd. It fails with RESOURCE_EXHAUSTED (reason QUOTA_EXCEEDED) as PutResponse
+        does. It fails with UNAVAILABLE and a RetryInfo if the bucket is unavailable, or if images arrive faster than the
+        catalog can store or evict them.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RenewBackgroundLease(self, request, context):
-        """Background responses (background.proto). A call fails with FAILED_PRECONDITION if its holder's lease has ended.
+        """Background responses (background.proto). A call fails with FAILED_PRECONDITION if the caller's lease has ended.
 
-        RenewBackgroundLease creates a holder, or extends its lease by `background_lease_s`.
+        RenewBackgroundLease creates a leaseholder, or extends its lease by `background_lease_s`.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ReleaseBackgroundLease(self, request, context):
-        """ReleaseBackgroundLease ends a lease, so that other holders can claim its responses at once.
+        """ReleaseBackgroundLease ends a lease, so that other leaseholders can claim its responses at once.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -498,15 +488,16 @@ class CatalogServicer:
         raise NotImplementedError('Method not implemented!')
 
     def SyncBackground(self, request, context):
-        """SyncBackground stores new output in one write, claims responses whose holder has no lease, and lists all that the
-        caller holds. It fails with ABORTED, and changes nothing, if another call changed the same records.
+        """SyncBackground stores new output in one write, takes over responses whose leaseholder's lease has ended, and lists
+        all responses that the caller holds. It fails with ABORTED, and changes nothing, if another call changed the same
+        records.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def FinishBackground(self, request, context):
-        """FinishBackground stores the result of a response that the caller holds, after which no one holds it.
+        """FinishBackground stores the result of a response that the caller holds, and removes its record from etcd.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -520,7 +511,7 @@ class CatalogServicer:
         raise NotImplementedError('Method not implemented!')
 
     def ReadBackground(self, request, context):
-        """ReadBackground returns the stored output of running responses. It never changes once it has been returned.
+        """ReadBackground returns the stored output of running responses. Tokens that it has returned never change.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -598,11 +589,6 @@ def add_CatalogServicer_to_server(servicer, server):
                     servicer.SetRetention,
                     request_deserializer=segue_dot_v1_dot_maintenance__pb2.SetRetentionRequest.FromString,
                     response_serializer=segue_dot_v1_dot_maintenance__pb2.SetRetentionResponse.SerializeToString,
-            ),
-            'ListRetentions': grpc.unary_unary_rpc_method_handler(
-                    servicer.ListRetentions,
-                    request_deserializer=segue_dot_v1_dot_maintenance__pb2.ListRetentionsRequest.FromString,
-                    response_serializer=segue_dot_v1_dot_maintenance__pb2.ListRetentionsResponse.SerializeToString,
             ),
             'CollectGarbage': grpc.unary_stream_rpc_method_handler(
                     servicer.CollectGarbage,
@@ -1094,33 +1080,6 @@ class Catalog:
             '/segue.v1.Catalog/SetRetention',
             segue_dot_v1_dot_maintenance__pb2.SetRetentionRequest.SerializeToString,
             segue_dot_v1_dot_maintenance__pb2.SetRetentionResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def ListRetentions(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/segue.v1.Catalog/ListRetentions',
-            segue_dot_v1_dot_maintenance__pb2.ListRetentionsRequest.SerializeToString,
-            segue_dot_v1_dot_maintenance__pb2.ListRetentionsResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15segue/v1/chunks.proto\x12\x08segue.v1\"\x8e\x01\n\rLookupRequest\x12\x13\n\x0b\x66ingerprint\x18\x01 \x01(\t\x12\x13\n\x0btenant_salt\x18\x02 \x01(\t\x12\r\n\x05\x61\x66ter\x18\x03 \x01(\t\x12\x0e\n\x06tokens\x18\x04 \x03(\x07\x12\r\n\x05start\x18\x05 \x01(\r\x12\x16\n\x0everify_objects\x18\x06 \x01(\x08\x12\r\n\x05owner\x18\x07 \x01(\t\"W\n\x07Receipt\x12\r\n\x05group\x18\x01 \x01(\t\x12\x0e\n\x06\x62ucket\x18\x02 \x01(\t\x12\x0b\n\x03key\x18\x03 \x01(\t\x12\x0c\n\x04size\x18\x05 \x01(\x04\x12\x12\n\ncontent_id\x18\x06 \x01(\t\"(\n\x07Replica\x12\r\n\x05group\x18\x02 \x01(\t\x12\x0e\n\x06worker\x18\x05 \x01(\t\"\x97\x01\n\x05\x43hunk\x12\x0c\n\x04hash\x18\x01 \x01(\t\x12\x0e\n\x06parent\x18\x02 \x01(\t\x12\r\n\x05start\x18\x03 \x01(\r\x12\x0b\n\x03\x65nd\x18\x04 \x01(\r\x12\r\n\x05owner\x18\x06 \x01(\t\x12#\n\x08receipts\x18\x07 \x03(\x0b\x32\x11.segue.v1.Receipt\x12\x12\n\ncreated_ms\x18\x08 \x01(\x04\x12\x0c\n\x04tail\x18\t \x01(\x08\"?\n\x0cStoredObject\x12\r\n\x05group\x18\x01 \x01(\t\x12\x12\n\ncontent_id\x18\x02 \x01(\x0c\x12\x0c\n\x04size\x18\x03 \x01(\x04\"\xea\x01\n\x0bStoredChunk\x12\x13\n\x0b\x66ingerprint\x18\x01 \x01(\x0c\x12\x0e\n\x06parent\x18\x02 \x01(\x0c\x12\r\n\x05start\x18\x03 \x01(\r\x12\x0b\n\x03\x65nd\x18\x04 \x01(\r\x12\x0c\n\x04tail\x18\x05 \x01(\x08\x12\x12\n\ncreated_ms\x18\x06 \x01(\x04\x12\x0f\n\x07used_ms\x18\x07 \x01(\x04\x12\'\n\x07objects\x18\x08 \x03(\x0b\x32\x16.segue.v1.StoredObject\x12)\n\tcondemned\x18\t \x03(\x0b\x32\x16.segue.v1.StoredObject\x12\x13\n\x0b\x65nds_prompt\x18\n \x01(\x08\"Q\n\nChunkEntry\x12\x1e\n\x05\x63hunk\x18\x01 \x01(\x0b\x32\x0f.segue.v1.Chunk\x12#\n\x08replicas\x18\x02 \x03(\x0b\x32\x11.segue.v1.Replica\"\x85\x01\n\x0eLookupResponse\x12%\n\x07\x65ntries\x18\x01 \x03(\x0b\x32\x14.segue.v1.ChunkEntry\x12\"\n\x04tail\x18\x02 \x01(\x0b\x32\x14.segue.v1.ChunkEntry\x12\x10\n\x08revision\x18\x03 \x01(\x03\x12\x16\n\x0eparent_missing\x18\x04 \x01(\x08\"^\n\x0ePublishRequest\x12\x13\n\x0b\x66ingerprint\x18\x01 \x01(\t\x12\x1f\n\x06\x63hunks\x18\x02 \x03(\x0b\x32\x0f.segue.v1.Chunk\x12\x16\n\x0e\x61\x62\x61ndoned_keys\x18\x03 \x03(\t\"*\n\tPublished\x12\x0c\n\x04hash\x18\x01 \x01(\t\x12\x0f\n\x07\x63reated\x18\x02 \x01(\x08\"6\n\x0fPublishResponse\x12#\n\x06\x63hunks\x18\x01 \x03(\x0b\x32\x13.segue.v1.Published\"A\n\x03Use\x12\r\n\x05owner\x18\x01 \x01(\t\x12\x14\n\x0cshort_hashes\x18\x02 \x01(\x0c\x12\x15\n\rprompt_chunks\x18\x03 \x01(\r\"/\n\x10RecordUseRequest\x12\x1b\n\x04uses\x18\x01 \x03(\x0b\x32\r.segue.v1.Use\"\x13\n\x11RecordUseResponse\"s\n\x11ListChunksRequest\x12\x13\n\x0b\x66ingerprint\x18\x01 \x01(\t\x12\r\n\x05owner\x18\x02 \x01(\t\x12\x13\n\x0bhash_prefix\x18\x03 \x01(\t\x12\x11\n\tpage_size\x18\x04 \x01(\r\x12\x12\n\npage_token\x18\x05 \x01(\t\"S\n\x0bListedChunk\x12\x13\n\x0b\x66ingerprint\x18\x01 \x01(\t\x12\x1e\n\x05\x63hunk\x18\x02 \x01(\x0b\x32\x0f.segue.v1.Chunk\x12\x0f\n\x07used_ms\x18\x03 \x01(\x04\"T\n\x12ListChunksResponse\x12%\n\x06\x63hunks\x18\x01 \x03(\x0b\x32\x15.segue.v1.ListedChunk\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\tb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15segue/v1/chunks.proto\x12\x08segue.v1\"\x8e\x01\n\rLookupRequest\x12\x13\n\x0b\x66ingerprint\x18\x01 \x01(\t\x12\x13\n\x0btenant_salt\x18\x02 \x01(\t\x12\r\n\x05\x61\x66ter\x18\x03 \x01(\t\x12\x0e\n\x06tokens\x18\x04 \x03(\x07\x12\r\n\x05start\x18\x05 \x01(\r\x12\x16\n\x0everify_objects\x18\x06 \x01(\x08\x12\r\n\x05owner\x18\x07 \x01(\t\"W\n\x07Receipt\x12\r\n\x05group\x18\x01 \x01(\t\x12\x0e\n\x06\x62ucket\x18\x02 \x01(\t\x12\x0b\n\x03key\x18\x03 \x01(\t\x12\x0c\n\x04size\x18\x05 \x01(\x04\x12\x12\n\ncontent_id\x18\x06 \x01(\t\"(\n\x07Replica\x12\r\n\x05group\x18\x02 \x01(\t\x12\x0e\n\x06worker\x18\x05 \x01(\t\"\x97\x01\n\x05\x43hunk\x12\x0c\n\x04hash\x18\x01 \x01(\t\x12\x0e\n\x06parent\x18\x02 \x01(\t\x12\r\n\x05start\x18\x03 \x01(\r\x12\x0b\n\x03\x65nd\x18\x04 \x01(\r\x12\r\n\x05owner\x18\x06 \x01(\t\x12#\n\x08receipts\x18\x07 \x03(\x0b\x32\x11.segue.v1.Receipt\x12\x12\n\ncreated_ms\x18\x08 \x01(\x04\x12\x0c\n\x04tail\x18\t \x01(\x08\"?\n\x0cStoredObject\x12\r\n\x05group\x18\x01 \x01(\t\x12\x12\n\ncontent_id\x18\x02 \x01(\x0c\x12\x0c\n\x04size\x18\x03 \x01(\x04\"\xe9\x01\n\x0bStoredChunk\x12\x13\n\x0b\x66ingerprint\x18\x01 \x01(\x0c\x12\x0e\n\x06parent\x18\x02 \x01(\x0c\x12\r\n\x05start\x18\x03 \x01(\r\x12\x0b\n\x03\x65nd\x18\x04 \x01(\r\x12\x0c\n\x04tail\x18\x05 \x01(\x08\x12\x12\n\ncreated_ms\x18\x06 \x01(\x04\x12\x0f\n\x07used_ms\x18\x07 \x01(\x04\x12\'\n\x07objects\x18\x08 \x03(\x0b\x32\x16.segue.v1.StoredObject\x12(\n\x08\x64\x65leting\x18\t \x03(\x0b\x32\x16.segue.v1.StoredObject\x12\x13\n\x0b\x65nds_prompt\x18\n \x01(\x08\"Q\n\nChunkEntry\x12\x1e\n\x05\x63hunk\x18\x01 \x01(\x0b\x32\x0f.segue.v1.Chunk\x12#\n\x08replicas\x18\x02 \x03(\x0b\x32\x11.segue.v1.Replica\"\x85\x01\n\x0eLookupResponse\x12%\n\x07\x65ntries\x18\x01 \x03(\x0b\x32\x14.segue.v1.ChunkEntry\x12\"\n\x04tail\x18\x02 \x01(\x0b\x32\x14.segue.v1.ChunkEntry\x12\x10\n\x08revision\x18\x03 \x01(\x03\x12\x16\n\x0eparent_missing\x18\x04 \x01(\x08\"^\n\x0ePublishRequest\x12\x13\n\x0b\x66ingerprint\x18\x01 \x01(\t\x12\x1f\n\x06\x63hunks\x18\x02 \x03(\x0b\x32\x0f.segue.v1.Chunk\x12\x16\n\x0e\x61\x62\x61ndoned_keys\x18\x03 \x03(\t\"*\n\tPublished\x12\x0c\n\x04hash\x18\x01 \x01(\t\x12\x0f\n\x07\x63reated\x18\x02 \x01(\x08\"6\n\x0fPublishResponse\x12#\n\x06\x63hunks\x18\x01 \x03(\x0b\x32\x13.segue.v1.Published\"A\n\x03Use\x12\r\n\x05owner\x18\x01 \x01(\t\x12\x14\n\x0cshort_hashes\x18\x02 \x01(\x0c\x12\x15\n\rprompt_chunks\x18\x03 \x01(\r\"/\n\x10RecordUseRequest\x12\x1b\n\x04uses\x18\x01 \x03(\x0b\x32\r.segue.v1.Use\"\x13\n\x11RecordUseResponse\"s\n\x11ListChunksRequest\x12\x13\n\x0b\x66ingerprint\x18\x01 \x01(\t\x12\r\n\x05owner\x18\x02 \x01(\t\x12\x13\n\x0bhash_prefix\x18\x03 \x01(\t\x12\x11\n\tpage_size\x18\x04 \x01(\r\x12\x12\n\npage_token\x18\x05 \x01(\t\"S\n\x0bListedChunk\x12\x13\n\x0b\x66ingerprint\x18\x01 \x01(\t\x12\x1e\n\x05\x63hunk\x18\x02 \x01(\x0b\x32\x0f.segue.v1.Chunk\x12\x0f\n\x07used_ms\x18\x03 \x01(\x04\"T\n\x12ListChunksResponse\x12%\n\x06\x63hunks\x18\x01 \x03(\x0b\x32\x15.segue.v1.ListedChunk\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\tb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -42,27 +42,27 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_STOREDOBJECT']._serialized_start=465
   _globals['_STOREDOBJECT']._serialized_end=528
   _globals['_STOREDCHUNK']._serialized_start=531
-  _globals['_STOREDCHUNK']._serialized_end=765
-  _globals['_CHUNKENTRY']._serialized_start=767
-  _globals['_CHUNKENTRY']._serialized_end=848
-  _globals['_LOOKUPRESPONSE']._serialized_start=851
-  _globals['_LOOKUPRESPONSE']._serialized_end=984
-  _globals['_PUBLISHREQUEST']._serialized_start=986
-  _globals['_PUBLISHREQUEST']._serialized_end=1080
-  _globals['_PUBLISHED']._serialized_start=1082
-  _globals['_PUBLISHED']._serialized_end=1124
-  _globals['_PUBLISHRESPONSE']._serialized_start=1126
-  _globals['_PUBLISHRESPONSE']._serialized_end=1180
-  _globals['_USE']._serialized_start=1182
-  _globals['_USE']._serialized_end=1247
-  _globals['_RECORDUSEREQUEST']._serialized_start=1249
-  _globals['_RECORDUSEREQUEST']._serialized_end=1296
-  _globals['_RECORDUSERESPONSE']._serialized_start=1298
-  _globals['_RECORDUSERESPONSE']._serialized_end=1317
-  _globals['_LISTCHUNKSREQUEST']._serialized_start=1319
-  _globals['_LISTCHUNKSREQUEST']._serialized_end=1434
-  _globals['_LISTEDCHUNK']._serialized_start=1436
-  _globals['_LISTEDCHUNK']._serialized_end=1519
-  _globals['_LISTCHUNKSRESPONSE']._serialized_start=1521
-  _globals['_LISTCHUNKSRESPONSE']._serialized_end=1605
+  _globals['_STOREDCHUNK']._serialized_end=764
+  _globals['_CHUNKENTRY']._serialized_start=766
+  _globals['_CHUNKENTRY']._serialized_end=847
+  _globals['_LOOKUPRESPONSE']._serialized_start=850
+  _globals['_LOOKUPRESPONSE']._serialized_end=983
+  _globals['_PUBLISHREQUEST']._serialized_start=985
+  _globals['_PUBLISHREQUEST']._serialized_end=1079
+  _globals['_PUBLISHED']._serialized_start=1081
+  _globals['_PUBLISHED']._serialized_end=1123
+  _globals['_PUBLISHRESPONSE']._serialized_start=1125
+  _globals['_PUBLISHRESPONSE']._serialized_end=1179
+  _globals['_USE']._serialized_start=1181
+  _globals['_USE']._serialized_end=1246
+  _globals['_RECORDUSEREQUEST']._serialized_start=1248
+  _globals['_RECORDUSEREQUEST']._serialized_end=1295
+  _globals['_RECORDUSERESPONSE']._serialized_start=1297
+  _globals['_RECORDUSERESPONSE']._serialized_end=1316
+  _globals['_LISTCHUNKSREQUEST']._serialized_start=1318
+  _globals['_LISTCHUNKSREQUEST']._serialized_end=1433
+  _globals['_LISTEDCHUNK']._serialized_start=1435
+  _globals['_LISTEDCHUNK']._serialized_end=1518
+  _globals['_LISTCHUNKSRESPONSE']._serialized_start=1520
+  _globals['_LISTCHUNKSRESPONSE']._serialized_end=1604
 # @@protoc_insertion_point(module_scope)

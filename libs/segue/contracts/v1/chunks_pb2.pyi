@@ -77,7 +77,7 @@ class StoredObject(_message.Message):
     def __init__(self, group: _Optional[str] = ..., content_id: _Optional[bytes] = ..., size: _Optional[int] = ...) -> None: ...
 
 class StoredChunk(_message.Message):
-    __slots__ = ("fingerprint", "parent", "start", "end", "tail", "created_ms", "used_ms", "objects", "condemned", "ends_prompt")
+    __slots__ = ("fingerprint", "parent", "start", "end", "tail", "created_ms", "used_ms", "objects", "deleting", "ends_prompt")
     FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
     PARENT_FIELD_NUMBER: _ClassVar[int]
     START_FIELD_NUMBER: _ClassVar[int]
@@ -86,7 +86,7 @@ class StoredChunk(_message.Message):
     CREATED_MS_FIELD_NUMBER: _ClassVar[int]
     USED_MS_FIELD_NUMBER: _ClassVar[int]
     OBJECTS_FIELD_NUMBER: _ClassVar[int]
-    CONDEMNED_FIELD_NUMBER: _ClassVar[int]
+    DELETING_FIELD_NUMBER: _ClassVar[int]
     ENDS_PROMPT_FIELD_NUMBER: _ClassVar[int]
     fingerprint: bytes
     parent: bytes
@@ -96,9 +96,9 @@ class StoredChunk(_message.Message):
     created_ms: int
     used_ms: int
     objects: _containers.RepeatedCompositeFieldContainer[StoredObject]
-    condemned: _containers.RepeatedCompositeFieldContainer[StoredObject]
+    deleting: _containers.RepeatedCompositeFieldContainer[StoredObject]
     ends_prompt: bool
-    def __init__(self, fingerprint: _Optional[bytes] = ..., parent: _Optional[bytes] = ..., start: _Optional[int] = ..., end: _Optional[int] = ..., tail: _Optional[bool] = ..., created_ms: _Optional[int] = ..., used_ms: _Optional[int] = ..., objects: _Optional[_Iterable[_Union[StoredObject, _Mapping]]] = ..., condemned: _Optional[_Iterable[_Union[StoredObject, _Mapping]]] = ..., ends_prompt: _Optional[bool] = ...) -> None: ...
+    def __init__(self, fingerprint: _Optional[bytes] = ..., parent: _Optional[bytes] = ..., start: _Optional[int] = ..., end: _Optional[int] = ..., tail: _Optional[bool] = ..., created_ms: _Optional[int] = ..., used_ms: _Optional[int] = ..., objects: _Optional[_Iterable[_Union[StoredObject, _Mapping]]] = ..., deleting: _Optional[_Iterable[_Union[StoredObject, _Mapping]]] = ..., ends_prompt: _Optional[bool] = ...) -> None: ...
 
 class ChunkEntry(_message.Message):
     __slots__ = ("chunk", "replicas")

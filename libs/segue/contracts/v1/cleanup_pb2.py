@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from segue.contracts.v1 import maintenance_pb2 as segue_dot_v1_dot_maintenance__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x16segue/v1/cleanup.proto\x12\x08segue.v1\x1a\x1asegue/v1/maintenance.proto\"N\n\x0bPurgeRecord\x12\r\n\x05owner\x18\x01 \x01(\t\x12\x0e\n\x06serial\x18\x02 \x01(\x04\x12\x11\n\tmin_age_s\x18\x03 \x01(\r\x12\r\n\x05lease\x18\x04 \x01(\x03\"/\n\x16GetCleanupRulesRequest\x12\x15\n\rknown_version\x18\x01 \x01(\t\"|\n\x0c\x43leanupRules\x12\x0f\n\x07version\x18\x01 \x01(\t\x12%\n\x06purges\x18\x02 \x03(\x0b\x32\x15.segue.v1.PurgeRecord\x12\x34\n\nretentions\x18\x03 \x01(\x0b\x32 .segue.v1.ListRetentionsResponse\"\xda\x01\n\x14\x43onfirmPurgesRequest\x12\x0e\n\x06worker\x18\x01 \x01(\t\x12\x11\n\tvolume_id\x18\x02 \x01(\t\x12\x0f\n\x07version\x18\x03 \x01(\t\x12\x42\n\nunfinished\x18\x04 \x03(\x0b\x32..segue.v1.ConfirmPurgesRequest.UnfinishedEntry\x1aJ\n\x0fUnfinishedEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12&\n\x05value\x18\x02 \x01(\x0e\x32\x17.segue.v1.PendingReason:\x02\x38\x01\"\x17\n\x15\x43onfirmPurgesResponse\"\\\n\x12StoredConfirmation\x12\x30\n\x08progress\x18\x01 \x01(\x0b\x32\x1e.segue.v1.ConfirmPurgesRequest\x12\x14\n\x0c\x63onfirmed_ms\x18\x02 \x01(\x04\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x16segue/v1/cleanup.proto\x12\x08segue.v1\x1a\x1asegue/v1/maintenance.proto\"N\n\x0bPurgeRecord\x12\r\n\x05owner\x18\x01 \x01(\t\x12\x0e\n\x06serial\x18\x02 \x01(\x04\x12\x11\n\tmin_age_s\x18\x03 \x01(\r\x12\r\n\x05lease\x18\x04 \x01(\x03\"/\n\x16GetCleanupRulesRequest\x12\x15\n\rknown_version\x18\x01 \x01(\t\"s\n\x0c\x43leanupRules\x12\x0f\n\x07version\x18\x01 \x01(\t\x12%\n\x06purges\x18\x02 \x03(\x0b\x32\x15.segue.v1.PurgeRecord\x12+\n\nretentions\x18\x03 \x01(\x0b\x32\x17.segue.v1.RetentionList\"\xda\x01\n\x14\x43onfirmPurgesRequest\x12\x0e\n\x06worker\x18\x01 \x01(\t\x12\x11\n\tvolume_id\x18\x02 \x01(\t\x12\x0f\n\x07version\x18\x03 \x01(\t\x12\x42\n\nunfinished\x18\x04 \x03(\x0b\x32..segue.v1.ConfirmPurgesRequest.UnfinishedEntry\x1aJ\n\x0fUnfinishedEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12&\n\x05value\x18\x02 \x01(\x0e\x32\x17.segue.v1.PendingReason:\x02\x38\x01\"\x17\n\x15\x43onfirmPurgesResponse\"\\\n\x12StoredConfirmation\x12\x30\n\x08progress\x18\x01 \x01(\x0b\x32\x1e.segue.v1.ConfirmPurgesRequest\x12\x14\n\x0c\x63onfirmed_ms\x18\x02 \x01(\x04\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -39,13 +39,13 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_GETCLEANUPRULESREQUEST']._serialized_start=144
   _globals['_GETCLEANUPRULESREQUEST']._serialized_end=191
   _globals['_CLEANUPRULES']._serialized_start=193
-  _globals['_CLEANUPRULES']._serialized_end=317
-  _globals['_CONFIRMPURGESREQUEST']._serialized_start=320
-  _globals['_CONFIRMPURGESREQUEST']._serialized_end=538
-  _globals['_CONFIRMPURGESREQUEST_UNFINISHEDENTRY']._serialized_start=464
-  _globals['_CONFIRMPURGESREQUEST_UNFINISHEDENTRY']._serialized_end=538
-  _globals['_CONFIRMPURGESRESPONSE']._serialized_start=540
-  _globals['_CONFIRMPURGESRESPONSE']._serialized_end=563
-  _globals['_STOREDCONFIRMATION']._serialized_start=565
-  _globals['_STOREDCONFIRMATION']._serialized_end=657
+  _globals['_CLEANUPRULES']._serialized_end=308
+  _globals['_CONFIRMPURGESREQUEST']._serialized_start=311
+  _globals['_CONFIRMPURGESREQUEST']._serialized_end=529
+  _globals['_CONFIRMPURGESREQUEST_UNFINISHEDENTRY']._serialized_start=455
+  _globals['_CONFIRMPURGESREQUEST_UNFINISHEDENTRY']._serialized_end=529
+  _globals['_CONFIRMPURGESRESPONSE']._serialized_start=531
+  _globals['_CONFIRMPURGESRESPONSE']._serialized_end=554
+  _globals['_STOREDCONFIRMATION']._serialized_start=556
+  _globals['_STOREDCONFIRMATION']._serialized_end=648
 # @@protoc_insertion_point(module_scope)

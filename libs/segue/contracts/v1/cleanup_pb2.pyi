@@ -32,8 +32,8 @@ class CleanupRules(_message.Message):
     RETENTIONS_FIELD_NUMBER: _ClassVar[int]
     version: str
     purges: _containers.RepeatedCompositeFieldContainer[PurgeRecord]
-    retentions: _maintenance_pb2.ListRetentionsResponse
-    def __init__(self, version: _Optional[str] = ..., purges: _Optional[_Iterable[_Union[PurgeRecord, _Mapping]]] = ..., retentions: _Optional[_Union[_maintenance_pb2.ListRetentionsResponse, _Mapping]] = ...) -> None: ...
+    retentions: _maintenance_pb2.RetentionList
+    def __init__(self, version: _Optional[str] = ..., purges: _Optional[_Iterable[_Union[PurgeRecord, _Mapping]]] = ..., retentions: _Optional[_Union[_maintenance_pb2.RetentionList, _Mapping]] = ...) -> None: ...
 
 class ConfirmPurgesRequest(_message.Message):
     __slots__ = ("worker", "volume_id", "version", "unfinished")

@@ -24,51 +24,49 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1asegue/v1/maintenance.proto\x12\x08segue.v1\"E\n\tRetention\x12\r\n\x05owner\x18\x01 \x01(\t\x12\x12\n\nidle_hours\x18\x02 \x01(\r\x12\x15\n\rmax_age_hours\x18\x03 \x01(\r\"L\n\x13SetRetentionRequest\x12&\n\tretention\x18\x01 \x01(\x0b\x32\x13.segue.v1.Retention\x12\r\n\x05reset\x18\x02 \x01(\x08\"\x16\n\x14SetRetentionResponse\"\x17\n\x15ListRetentionsRequest\"m\n\x16ListRetentionsResponse\x12.\n\x11\x64\x65\x66\x61ult_retention\x18\x01 \x01(\x0b\x32\x13.segue.v1.Retention\x12#\n\x06owners\x18\x02 \x03(\x0b\x32\x13.segue.v1.Retention\"\x82\x01\n\tCollected\x12\'\n\x06reason\x18\x01 \x01(\x0e\x32\x17.segue.v1.CollectReason\x12\x13\n\x0b\x66ingerprint\x18\x02 \x01(\t\x12\x0c\n\x04hash\x18\x03 \x01(\t\x12\r\n\x05owner\x18\x04 \x01(\t\x12\x0b\n\x03key\x18\x05 \x01(\t\x12\r\n\x05\x62ytes\x18\x07 \x01(\x04\"\x9a\x02\n\rCollectTotals\x12\x17\n\x0f\x63hunks_examined\x18\x01 \x01(\x04\x12\x16\n\x0e\x63hunks_removed\x18\x02 \x01(\x04\x12\x18\n\x10objects_examined\x18\x04 \x01(\x04\x12\x17\n\x0fobjects_removed\x18\x05 \x01(\x04\x12\x15\n\rbytes_removed\x18\x06 \x01(\x04\x12\x19\n\x11\x64\x65\x63isions_removed\x18\t \x01(\x04\x12\r\n\x05raced\x18\n \x01(\x04\x12\x17\n\x0f\x66oreign_objects\x18\x0b \x01(\x04\x12\x17\n\x0fuploads_aborted\x18\x0c \x01(\x04\x12\x17\n\x0fuploads_waiting\x18\r \x01(\x04\x12\x19\n\x11responses_removed\x18\x0e \x01(\x04\"(\n\x15\x43ollectGarbageRequest\x12\x0f\n\x07\x64ry_run\x18\x01 \x01(\x08\"\x86\x01\n\x16\x43ollectGarbageResponse\x12\r\n\x05phase\x18\x01 \x01(\t\x12&\n\tcollected\x18\x02 \x03(\x0b\x32\x13.segue.v1.Collected\x12\'\n\x06totals\x18\x03 \x01(\x0b\x32\x17.segue.v1.CollectTotals\x12\x0c\n\x04\x64one\x18\x04 \x01(\x08\"?\n\x0cPurgeRequest\x12\r\n\x05owner\x18\x01 \x01(\t\x12\x0f\n\x07\x64ry_run\x18\x02 \x01(\x08\x12\x0f\n\x07wait_ms\x18\x04 \x01(\r\"Z\n\x0cPendingPurge\x12\x0e\n\x06worker\x18\x01 \x01(\t\x12\x11\n\tvolume_id\x18\x02 \x01(\t\x12\'\n\x06reason\x18\x03 \x01(\x0e\x32\x17.segue.v1.PendingReason\"\xb9\x01\n\rPurgeResponse\x12\r\n\x05phase\x18\x01 \x01(\t\x12&\n\tcollected\x18\x02 \x03(\x0b\x32\x13.segue.v1.Collected\x12\'\n\x06totals\x18\x03 \x01(\x0b\x32\x17.segue.v1.CollectTotals\x12\x0c\n\x04\x64one\x18\x04 \x01(\x08\x12\x11\n\tdata_left\x18\x05 \x01(\x08\x12\'\n\x07pending\x18\x08 \x03(\x0b\x32\x16.segue.v1.PendingPurge\"Z\n\rRepairRequest\x12\x13\n\x0b\x66ingerprint\x18\x01 \x01(\t\x12\r\n\x05owner\x18\x02 \x01(\t\x12\x0f\n\x07\x64ry_run\x18\x03 \x01(\x08\x12\x14\n\x0c\x63orrupt_keys\x18\x04 \x03(\t\"N\n\rMissingObject\x12\x13\n\x0b\x66ingerprint\x18\x01 \x01(\t\x12\x0c\n\x04hash\x18\x02 \x01(\t\x12\r\n\x05group\x18\x03 \x01(\t\x12\x0b\n\x03key\x18\x04 \x01(\t\"\xa8\x01\n\x0eRepairResponse\x12\r\n\x05phase\x18\x01 \x01(\t\x12(\n\x07missing\x18\x02 \x03(\x0b\x32\x17.segue.v1.MissingObject\x12&\n\tcollected\x18\x03 \x03(\x0b\x32\x13.segue.v1.Collected\x12\'\n\x06totals\x18\x04 \x01(\x0b\x32\x17.segue.v1.CollectTotals\x12\x0c\n\x04\x64one\x18\x05 \x01(\x08\"0\n\x0eRebuildRequest\x12\r\n\x05\x61\x64opt\x18\x01 \x01(\x08\x12\x0f\n\x07\x64ry_run\x18\x02 \x01(\x08\"=\n\x0eUnusableObject\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\x0e\n\x06reason\x18\x02 \x01(\t\x12\x0e\n\x06\x64\x65tail\x18\x03 \x01(\t\"\xab\x01\n\x0fRebuildResponse\x12\x13\n\x0bowns_bucket\x18\x01 \x01(\x08\x12\x0f\n\x07objects\x18\x02 \x01(\x04\x12\x0c\n\x04read\x18\x03 \x01(\x04\x12\x11\n\tpublished\x18\x04 \x01(\x04\x12\x17\n\x0f\x61lready_present\x18\x05 \x01(\x04\x12*\n\x08unusable\x18\x06 \x03(\x0b\x32\x18.segue.v1.UnusableObject\x12\x0c\n\x04\x64one\x18\x07 \x01(\x08*\xfd\x02\n\rCollectReason\x12\x1e\n\x1a\x43OLLECT_REASON_UNSPECIFIED\x10\x00\x12\x17\n\x13\x43OLLECT_REASON_IDLE\x10\x01\x12\x16\n\x12\x43OLLECT_REASON_AGE\x10\x02\x12\x1d\n\x19\x43OLLECT_REASON_SUPERSEDED\x10\x03\x12\x19\n\x15\x43OLLECT_REASON_PURGED\x10\x04\x12\x1b\n\x17\x43OLLECT_REASON_ORPHANED\x10\x05\x12\x1a\n\x16\x43OLLECT_REASON_EVICTED\x10\x06\x12 \n\x1c\x43OLLECT_REASON_OLD_DECISIONS\x10\x07\x12!\n\x1d\x43OLLECT_REASON_OBJECT_MISSING\x10\x08\x12$\n COLLECT_REASON_UNFINISHED_UPLOAD\x10\t\x12\x1f\n\x1b\x43OLLECT_REASON_OLD_RESPONSE\x10\n\x12\x1c\n\x18\x43OLLECT_REASON_OLD_IMAGE\x10\x0b*\xa3\x01\n\rPendingReason\x12\x1e\n\x1aPENDING_REASON_UNSPECIFIED\x10\x00\x12\x1e\n\x1aPENDING_REASON_UNCONFIRMED\x10\x01\x12\x19\n\x15PENDING_REASON_IN_USE\x10\x02\x12\x17\n\x13PENDING_REASON_DISK\x10\x03\x12\x1e\n\x1aPENDING_REASON_WORKER_DOWN\x10\x04\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1asegue/v1/maintenance.proto\x12\x08segue.v1\"E\n\tRetention\x12\r\n\x05owner\x18\x01 \x01(\t\x12\x12\n\nidle_hours\x18\x02 \x01(\r\x12\x15\n\rmax_age_hours\x18\x03 \x01(\r\"L\n\x13SetRetentionRequest\x12&\n\tretention\x18\x01 \x01(\x0b\x32\x13.segue.v1.Retention\x12\r\n\x05reset\x18\x02 \x01(\x08\"\x16\n\x14SetRetentionResponse\"d\n\rRetentionList\x12.\n\x11\x64\x65\x66\x61ult_retention\x18\x01 \x01(\x0b\x32\x13.segue.v1.Retention\x12#\n\x06owners\x18\x02 \x03(\x0b\x32\x13.segue.v1.Retention\"\x82\x01\n\tCollected\x12\'\n\x06reason\x18\x01 \x01(\x0e\x32\x17.segue.v1.CollectReason\x12\x13\n\x0b\x66ingerprint\x18\x02 \x01(\t\x12\x0c\n\x04hash\x18\x03 \x01(\t\x12\r\n\x05owner\x18\x04 \x01(\t\x12\x0b\n\x03key\x18\x05 \x01(\t\x12\r\n\x05\x62ytes\x18\x07 \x01(\x04\"\x9a\x02\n\rCollectTotals\x12\x17\n\x0f\x63hunks_examined\x18\x01 \x01(\x04\x12\x16\n\x0e\x63hunks_removed\x18\x02 \x01(\x04\x12\x18\n\x10objects_examined\x18\x04 \x01(\x04\x12\x17\n\x0fobjects_removed\x18\x05 \x01(\x04\x12\x15\n\rbytes_removed\x18\x06 \x01(\x04\x12\x19\n\x11\x64\x65\x63isions_removed\x18\t \x01(\x04\x12\r\n\x05raced\x18\n \x01(\x04\x12\x17\n\x0f\x66oreign_objects\x18\x0b \x01(\x04\x12\x17\n\x0fuploads_aborted\x18\x0c \x01(\x04\x12\x17\n\x0fuploads_waiting\x18\r \x01(\x04\x12\x19\n\x11responses_removed\x18\x0e \x01(\x04\"(\n\x15\x43ollectGarbageRequest\x12\x0f\n\x07\x64ry_run\x18\x01 \x01(\x08\"\x86\x01\n\x16\x43ollectGarbageResponse\x12\r\n\x05phase\x18\x01 \x01(\t\x12&\n\tcollected\x18\x02 \x03(\x0b\x32\x13.segue.v1.Collected\x12\'\n\x06totals\x18\x03 \x01(\x0b\x32\x17.segue.v1.CollectTotals\x12\x0c\n\x04\x64one\x18\x04 \x01(\x08\"?\n\x0cPurgeRequest\x12\r\n\x05owner\x18\x01 \x01(\t\x12\x0f\n\x07\x64ry_run\x18\x02 \x01(\x08\x12\x0f\n\x07wait_ms\x18\x04 \x01(\r\"Z\n\x0cPendingPurge\x12\x0e\n\x06worker\x18\x01 \x01(\t\x12\x11\n\tvolume_id\x18\x02 \x01(\t\x12\'\n\x06reason\x18\x03 \x01(\x0e\x32\x17.segue.v1.PendingReason\"\xb9\x01\n\rPurgeResponse\x12\r\n\x05phase\x18\x01 \x01(\t\x12&\n\tcollected\x18\x02 \x03(\x0b\x32\x13.segue.v1.Collected\x12\'\n\x06totals\x18\x03 \x01(\x0b\x32\x17.segue.v1.CollectTotals\x12\x0c\n\x04\x64one\x18\x04 \x01(\x08\x12\x11\n\tdata_left\x18\x05 \x01(\x08\x12\'\n\x07pending\x18\x08 \x03(\x0b\x32\x16.segue.v1.PendingPurge\"Z\n\rRepairRequest\x12\x13\n\x0b\x66ingerprint\x18\x01 \x01(\t\x12\r\n\x05owner\x18\x02 \x01(\t\x12\x0f\n\x07\x64ry_run\x18\x03 \x01(\x08\x12\x14\n\x0c\x63orrupt_keys\x18\x04 \x03(\t\"N\n\rMissingObject\x12\x13\n\x0b\x66ingerprint\x18\x01 \x01(\t\x12\x0c\n\x04hash\x18\x02 \x01(\t\x12\r\n\x05group\x18\x03 \x01(\t\x12\x0b\n\x03key\x18\x04 \x01(\t\"\xa8\x01\n\x0eRepairResponse\x12\r\n\x05phase\x18\x01 \x01(\t\x12(\n\x07missing\x18\x02 \x03(\x0b\x32\x17.segue.v1.MissingObject\x12&\n\tcollected\x18\x03 \x03(\x0b\x32\x13.segue.v1.Collected\x12\'\n\x06totals\x18\x04 \x01(\x0b\x32\x17.segue.v1.CollectTotals\x12\x0c\n\x04\x64one\x18\x05 \x01(\x08\"0\n\x0eRebuildRequest\x12\r\n\x05\x61\x64opt\x18\x01 \x01(\x08\x12\x0f\n\x07\x64ry_run\x18\x02 \x01(\x08\"=\n\x0eUnusableObject\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\x0e\n\x06reason\x18\x02 \x01(\t\x12\x0e\n\x06\x64\x65tail\x18\x03 \x01(\t\"\xab\x01\n\x0fRebuildResponse\x12\x13\n\x0bowns_bucket\x18\x01 \x01(\x08\x12\x0f\n\x07objects\x18\x02 \x01(\x04\x12\x0c\n\x04read\x18\x03 \x01(\x04\x12\x11\n\tpublished\x18\x04 \x01(\x04\x12\x17\n\x0f\x61lready_present\x18\x05 \x01(\x04\x12*\n\x08unusable\x18\x06 \x03(\x0b\x32\x18.segue.v1.UnusableObject\x12\x0c\n\x04\x64one\x18\x07 \x01(\x08*\xfd\x02\n\rCollectReason\x12\x1e\n\x1a\x43OLLECT_REASON_UNSPECIFIED\x10\x00\x12\x17\n\x13\x43OLLECT_REASON_IDLE\x10\x01\x12\x16\n\x12\x43OLLECT_REASON_AGE\x10\x02\x12\x1d\n\x19\x43OLLECT_REASON_SUPERSEDED\x10\x03\x12\x19\n\x15\x43OLLECT_REASON_PURGED\x10\x04\x12\x1b\n\x17\x43OLLECT_REASON_ORPHANED\x10\x05\x12\x1a\n\x16\x43OLLECT_REASON_EVICTED\x10\x06\x12 \n\x1c\x43OLLECT_REASON_OLD_DECISIONS\x10\x07\x12!\n\x1d\x43OLLECT_REASON_OBJECT_MISSING\x10\x08\x12$\n COLLECT_REASON_UNFINISHED_UPLOAD\x10\t\x12\x1f\n\x1b\x43OLLECT_REASON_OLD_RESPONSE\x10\n\x12\x1c\n\x18\x43OLLECT_REASON_OLD_IMAGE\x10\x0b*\xa3\x01\n\rPendingReason\x12\x1e\n\x1aPENDING_REASON_UNSPECIFIED\x10\x00\x12\x1e\n\x1aPENDING_REASON_UNCONFIRMED\x10\x01\x12\x19\n\x15PENDING_REASON_IN_USE\x10\x02\x12\x17\n\x13PENDING_REASON_DISK\x10\x03\x12\x1e\n\x1aPENDING_REASON_WORKER_DOWN\x10\x04\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'segue.v1.maintenance_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_COLLECTREASON']._serialized_start=1922
-  _globals['_COLLECTREASON']._serialized_end=2303
-  _globals['_PENDINGREASON']._serialized_start=2306
-  _globals['_PENDINGREASON']._serialized_end=2469
+  _globals['_COLLECTREASON']._serialized_start=1888
+  _globals['_COLLECTREASON']._serialized_end=2269
+  _globals['_PENDINGREASON']._serialized_start=2272
+  _globals['_PENDINGREASON']._serialized_end=2435
   _globals['_RETENTION']._serialized_start=40
   _globals['_RETENTION']._serialized_end=109
   _globals['_SETRETENTIONREQUEST']._serialized_start=111
   _globals['_SETRETENTIONREQUEST']._serialized_end=187
   _globals['_SETRETENTIONRESPONSE']._serialized_start=189
   _globals['_SETRETENTIONRESPONSE']._serialized_end=211
-  _globals['_LISTRETENTIONSREQUEST']._serialized_start=213
-  _globals['_LISTRETENTIONSREQUEST']._serialized_end=236
-  _globals['_LISTRETENTIONSRESPONSE']._serialized_start=238
-  _globals['_LISTRETENTIONSRESPONSE']._serialized_end=347
-  _globals['_COLLECTED']._serialized_start=350
-  _globals['_COLLECTED']._serialized_end=480
-  _globals['_COLLECTTOTALS']._serialized_start=483
-  _globals['_COLLECTTOTALS']._serialized_end=765
-  _globals['_COLLECTGARBAGEREQUEST']._serialized_start=767
-  _globals['_COLLECTGARBAGEREQUEST']._serialized_end=807
-  _globals['_COLLECTGARBAGERESPONSE']._serialized_start=810
-  _globals['_COLLECTGARBAGERESPONSE']._serialized_end=944
-  _globals['_PURGEREQUEST']._serialized_start=946
-  _globals['_PURGEREQUEST']._serialized_end=1009
-  _globals['_PENDINGPURGE']._serialized_start=1011
-  _globals['_PENDINGPURGE']._serialized_end=1101
-  _globals['_PURGERESPONSE']._serialized_start=1104
-  _globals['_PURGERESPONSE']._serialized_end=1289
-  _globals['_REPAIRREQUEST']._serialized_start=1291
-  _globals['_REPAIRREQUEST']._serialized_end=1381
-  _globals['_MISSINGOBJECT']._serialized_start=1383
-  _globals['_MISSINGOBJECT']._serialized_end=1461
-  _globals['_REPAIRRESPONSE']._serialized_start=1464
-  _globals['_REPAIRRESPONSE']._serialized_end=1632
-  _globals['_REBUILDREQUEST']._serialized_start=1634
-  _globals['_REBUILDREQUEST']._serialized_end=1682
-  _globals['_UNUSABLEOBJECT']._serialized_start=1684
-  _globals['_UNUSABLEOBJECT']._serialized_end=1745
-  _globals['_REBUILDRESPONSE']._serialized_start=1748
-  _globals['_REBUILDRESPONSE']._serialized_end=1919
+  _globals['_RETENTIONLIST']._serialized_start=213
+  _globals['_RETENTIONLIST']._serialized_end=313
+  _globals['_COLLECTED']._serialized_start=316
+  _globals['_COLLECTED']._serialized_end=446
+  _globals['_COLLECTTOTALS']._serialized_start=449
+  _globals['_COLLECTTOTALS']._serialized_end=731
+  _globals['_COLLECTGARBAGEREQUEST']._serialized_start=733
+  _globals['_COLLECTGARBAGEREQUEST']._serialized_end=773
+  _globals['_COLLECTGARBAGERESPONSE']._serialized_start=776
+  _globals['_COLLECTGARBAGERESPONSE']._serialized_end=910
+  _globals['_PURGEREQUEST']._serialized_start=912
+  _globals['_PURGEREQUEST']._serialized_end=975
+  _globals['_PENDINGPURGE']._serialized_start=977
+  _globals['_PENDINGPURGE']._serialized_end=1067
+  _globals['_PURGERESPONSE']._serialized_start=1070
+  _globals['_PURGERESPONSE']._serialized_end=1255
+  _globals['_REPAIRREQUEST']._serialized_start=1257
+  _globals['_REPAIRREQUEST']._serialized_end=1347
+  _globals['_MISSINGOBJECT']._serialized_start=1349
+  _globals['_MISSINGOBJECT']._serialized_end=1427
+  _globals['_REPAIRRESPONSE']._serialized_start=1430
+  _globals['_REPAIRRESPONSE']._serialized_end=1598
+  _globals['_REBUILDREQUEST']._serialized_start=1600
+  _globals['_REBUILDREQUEST']._serialized_end=1648
+  _globals['_UNUSABLEOBJECT']._serialized_start=1650
+  _globals['_UNUSABLEOBJECT']._serialized_end=1711
+  _globals['_REBUILDRESPONSE']._serialized_start=1714
+  _globals['_REBUILDRESPONSE']._serialized_end=1885
 # @@protoc_insertion_point(module_scope)

@@ -69,11 +69,7 @@ class SetRetentionResponse(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
 
-class ListRetentionsRequest(_message.Message):
-    __slots__ = ()
-    def __init__(self) -> None: ...
-
-class ListRetentionsResponse(_message.Message):
+class RetentionList(_message.Message):
     __slots__ = ("default_retention", "owners")
     DEFAULT_RETENTION_FIELD_NUMBER: _ClassVar[int]
     OWNERS_FIELD_NUMBER: _ClassVar[int]

@@ -21,17 +21,17 @@ from segue.contracts.v1 import (
 from segue.s3.async_client import AsyncS3Client
 from segue_catalog.api.status import RETRY_AFTER_S, rpc_scope
 from segue_catalog.bundles import BundleStore
+from segue_catalog.chunks.last_use import LastUseRecorder
 from segue_catalog.chunks.listing import list_chunks
 from segue_catalog.chunks.lookup import PrefixLookup
 from segue_catalog.chunks.publish import Publisher
 from segue_catalog.chunks.records import ChunkRecords
-from segue_catalog.chunks.usage import UsageRecorder
 from segue_catalog.errors import CatalogUnavailableError
 from segue_catalog.etcd.client import EtcdClient
 from segue_catalog.facts.cleanup import Cleanup
 from segue_catalog.facts.decisions import DecisionLog
 from segue_catalog.facts.endpoints import EndpointWatcher
-from segue_catalog.facts.models import ModelRegistry
+from segue_catalog.facts.models import RegisteredModels
 from segue_catalog.facts.retention import Retentions
 from segue_catalog.facts.schema import Keys
 from segue_catalog.facts.workers import WorkerRegistrar
@@ -55,13 +55,13 @@ class CatalogServicer(catalog_pb2_grpc.CatalogServicer):
     metrics: CatalogMetrics
     workers: WorkerRegistrar
     endpoint_watcher: EndpointWatcher
-    models: ModelRegistry
+    models: RegisteredModels
     bundles: BundleStore
     records: ChunkRecords
     lookup: PrefixLookup
     publisher: Publisher
     cleanup: Cleanup
-    usage: UsageRecorder
+    last_use: LastUseRecorder
     retentions: Retentions
     collector: Collector
     upkeep: Upkeep
@@ -148,7 +148,7 @@ class CatalogServicer(catalog_pb2_grpc.CatalogServicer):
 
     async def RecordUse(self, request: chunks_pb2.RecordUseRequest, context: Any) -> chunks_pb2.RecordUseResponse:
         with rpc_scope(self.metrics, "RecordUse"):
-            return await self.usage.record(request)
+            return await self.last_use.record(request)
 
     # Maintenance
 
@@ -157,12 +157,6 @@ class CatalogServicer(catalog_pb2_grpc.CatalogServicer):
     ) -> maintenance_pb2.SetRetentionResponse:
         with rpc_scope(self.metrics, "SetRetention"):
             return await self.retentions.set(request)
-
-    async def ListRetentions(
-        self, request: maintenance_pb2.ListRetentionsRequest, context: Any
-    ) -> maintenance_pb2.ListRetentionsResponse:
-        with rpc_scope(self.metrics, "ListRetentions"):
-            return await self.retentions.list_all()
 
     async def CollectGarbage(
         self, request: maintenance_pb2.CollectGarbageRequest, context: Any

@@ -64,7 +64,7 @@ class Budget:
         total: The usage of all tenants when the ledger was last read, plus this process's changes since.
         exceeded: Set whenever `total` is found to be over the limit. The evictor clears it.
         etcd_ratio: The fraction of etcd's quota that is in use.
-        owns_bucket: Whether the ownership markers matched. Otherwise nothing is evicted and the usage is unknown.
+        owns_bucket: Whether the ownership records matched. Otherwise nothing is evicted and the usage is unknown.
     """
 
     def __init__(self, limit: Usage) -> None:
@@ -84,7 +84,7 @@ class Budget:
         if self.ratio > 1:
             self.exceeded.set()
 
-    def check_room(self) -> None:
+    def check_space(self) -> None:
         """Raise `CacheFullError` unless workers may store more chunks."""
         self.check_etcd()
         if not self.owns_bucket:
@@ -99,7 +99,7 @@ class Budget:
             raise CacheFullError(cause, "see the runbook for SegueEtcdFilling")
 
 
-class Ledger:
+class UsageCounter:
     """Reads and writes the entries in etcd."""
 
     def __init__(self, etcd: EtcdClient, keys: Keys) -> None:
@@ -109,22 +109,24 @@ class Ledger:
     def writes(self, changes: Mapping[str, Usage]) -> list[Put]:
         """Return the entries that record changes, given by owner id."""
         return [
-            Put(self._keys.ledger(owner) + secrets.token_hex(8).encode(), _ENTRY.pack(change.bytes, change.chunks))
+            Put(
+                self._keys.usage_deltas(owner) + secrets.token_hex(8).encode(), _ENTRY.pack(change.bytes, change.chunks)
+            )
             for owner, change in changes.items()
             if change
         ]
 
     async def scan(self, owner: str = "", *, first: str = "") -> AsyncIterator[tuple[str, Sequence[KeyValue]]]:
         """Yield the owner id and the entries of one tenant, or of all from the owner id `first` on."""
-        start = self._keys.ledger(owner or first)
-        end = prefix_end(self._keys.ledger(owner))
+        start = self._keys.usage_deltas(owner or first)
+        end = prefix_end(self._keys.usage_deltas(owner))
         while start < end:
             (page,) = (await self._etcd.read([GetRange(start, end, _ENTRIES_PER_PAGE)])).reads
             entries = {name: tuple(own) for name, own in groupby(page, lambda kv: self._keys.split(kv.key)[2])}
             start = end
             if len(page) == _ENTRIES_PER_PAGE:
                 # A tenant is read in one request, or a merge between two pages could count it twice or not at all.
-                prefix = self._keys.ledger(last := next(reversed(entries)))
+                prefix = self._keys.usage_deltas(last := next(reversed(entries)))
                 (entries[last],) = (await self._etcd.read([GetPrefix(prefix)])).reads
                 start = prefix_end(prefix)
             for item in entries.items():
@@ -155,7 +157,7 @@ class Ledger:
 
         The two differ only if records or entries were corrupted or changed by hand.
         """
-        prefix = self._keys.ledger(owner)
+        prefix = self._keys.usage_deltas(owner)
         recorded = (await self.read(owner)).get(owner)
         # Entries that add up to nothing are merged into none, so the comparison would not see that change.
         if recorded is not None and recorded != counted:

@@ -29,7 +29,7 @@ async def list_chunks(records: ChunkRecords, request: chunks_pb2.ListChunksReque
     response = chunks_pb2.ListChunksResponse()
     remaining = request.page_size or MAX_CHUNKS_PER_PAGE
     tenants = 0
-    async for owner, _ in records.ledger.scan(request.owner, first=token[: 2 * OWNER_BYTES]):
+    async for owner, _ in records.usage_counter.scan(request.owner, first=token[: 2 * OWNER_BYTES]):
         start = max(records.keys.chunk(owner, hash_prefix.ljust(64, "0")), records.keys.chunk(token) + b"\0")
         async for page in records.scan(owner, start, records.keys.chunk(owner, hash_prefix.ljust(64, "f")) + b"\0"):
             for record in (Record.decode(kv.key, kv) for kv in page):

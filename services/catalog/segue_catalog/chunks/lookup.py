@@ -27,7 +27,7 @@ from segue.service.logs import get_logger
 from segue_catalog.chunks.records import ChunkRecords, Record
 from segue_catalog.errors import InvalidRequestError, UnknownModelError
 from segue_catalog.etcd.transaction import MAX_OPERATIONS, Get
-from segue_catalog.facts.models import ModelRegistry
+from segue_catalog.facts.models import RegisteredModels
 from segue_catalog.facts.validation import check_at_most, check_hex, check_owner
 from segue_catalog.metrics import CatalogMetrics
 
@@ -41,7 +41,7 @@ _LATER_READ_CHUNKS = 4 * MAX_OPERATIONS  # More would block the event loop for t
 class PrefixLookup:
     """Implements Lookup."""
 
-    def __init__(self, records: ChunkRecords, models: ModelRegistry, metrics: CatalogMetrics) -> None:
+    def __init__(self, records: ChunkRecords, models: RegisteredModels, metrics: CatalogMetrics) -> None:
         self._records = records
         self._models = models
         self._metrics = metrics

@@ -41,8 +41,8 @@ from segue_catalog.errors import (
     NotDurableError,
 )
 from segue_catalog.etcd.transaction import Get, Unchanged
-from segue_catalog.facts.access import retry_on_conflict
-from segue_catalog.facts.models import ModelRegistry
+from segue_catalog.facts.models import RegisteredModels
+from segue_catalog.facts.retry import retry_on_conflict
 from segue_catalog.facts.validation import check_at_most, check_hex, check_owner
 from segue_catalog.metrics import CatalogMetrics
 from segue_catalog.parallel import batched, gather
@@ -66,7 +66,7 @@ class Publisher:
         self,
         records: ChunkRecords,
         store: AsyncS3Client,
-        models: ModelRegistry,
+        models: RegisteredModels,
         metrics: CatalogMetrics,
         *,
         now_ms: Callable[[], int],
@@ -97,7 +97,7 @@ class Publisher:
         self._abandon(request.abandoned_keys)
         if not request.chunks:
             return chunks_pb2.PublishResponse()
-        self._records.budget.check_room()
+        self._records.budget.check_space()
         model = await self._models.model(request.fingerprint)
         groups = [group.name for group in model.groups]
         chunking = model.chunking
@@ -123,7 +123,7 @@ class Publisher:
         Raises:
             CacheFullError: If the worker's uploads could not be published.
         """
-        self._records.budget.check_room()
+        self._records.budget.check_space()
         chunks = [entry.chunk for entry in (*response.entries, response.tail)]
         receipts = [(chunk, receipt) for chunk in chunks for receipt in chunk.receipts]
         stats = await gather((self._store.stat(receipt.key) for _, receipt in receipts), limit=_CONCURRENT_STATS)
@@ -165,7 +165,7 @@ class _PublishCall:
         self._created: set[bytes] = set()
         # The remaining state belongs to one attempt.
         self._read: dict[bytes, Record] = {}
-        self._rounds: dict[str, Unchanged] = {}  # By owner id.
+        self._gc_versions: dict[str, Unchanged] = {}  # By owner id.
         self._changed: dict[bytes, Record] = {}  # In the order of writing.
         self._new_objects: list[tuple[Record, chunks_pb2.Receipt]] = []
 
@@ -184,7 +184,7 @@ class _PublishCall:
             for record in batch:
                 growth[record.owner] += record.usage - usage_before[record.key]
             self.has_written = True
-            if not await self._records.commit(batch, growth, compare=[self._rounds[owner] for owner in growth]):
+            if not await self._records.commit(batch, growth, compare=[self._gc_versions[owner] for owner in growth]):
                 return None
             self._created |= unpublished.intersection(record.key for record in batch)
         response = chunks_pb2.PublishResponse()
@@ -194,10 +194,10 @@ class _PublishCall:
 
     async def _read_records(self) -> None:
         keys = self._records.keys
-        rounds = {chunk.owner: keys.round(chunk.owner) for chunk in self._chunks}
+        rounds = {chunk.owner: keys.gc_version(chunk.owner) for chunk in self._chunks}
         chunk_keys = {keys.chunk(chunk.owner, name) for chunk in self._chunks for name in (chunk.hash, chunk.parent)}
         found = (await self._records.etcd.read([Get(key) for key in (*rounds.values(), *chunk_keys)])).by_key()
-        self._rounds = {owner: Unchanged.since_read(key, found.get(key)) for owner, key in rounds.items()}
+        self._gc_versions = {owner: Unchanged.since_read(key, found.get(key)) for owner, key in rounds.items()}
         self._read = {key: Record.decode(key, found.get(key)) for key in chunk_keys}
         self._changed = {}
         self._new_objects = []
@@ -262,7 +262,7 @@ class _PublishCall:
         for receipt in requested.receipts:
             offered = stored_object(receipt, receipt.size)
             if all(stored.group != receipt.group for stored in chunk.objects):
-                if has_object(chunk.condemned, offered):
+                if has_object(chunk.deleting, offered):
                     raise BeingCollectedError(requested.hash, receipt.key)
                 chunk.objects.append(offered)
                 chunk.used_ms = max(chunk.used_ms, self._now_ms)
@@ -280,7 +280,7 @@ class _PublishCall:
             parent = self._parent(requested)
             if not parent.published or parent.chunk.tail or parent.chunk.end != requested.start:
                 raise MissingParentError(requested.hash, requested.parent, requested.start)
-            if parent.revision <= self._rounds[requested.owner].mod_revision:
+            if parent.revision <= self._gc_versions[requested.owner].mod_revision:
                 self._changed[parent.key] = parent
         chunk = record.chunk
         chunk.fingerprint = chunk.fingerprint or self._fingerprint

@@ -25,7 +25,7 @@ from segue.continuation.hashing import HASH_BYTES
 from segue.continuation.keys import ObjectKey, format_key
 from segue.continuation.tenancy import OWNER_BYTES
 from segue.contracts.v1 import chunks_pb2
-from segue_catalog.chunks.budget import Budget, Ledger, Usage
+from segue_catalog.chunks.budget import Budget, Usage, UsageCounter
 from segue_catalog.etcd.client import EtcdClient
 from segue_catalog.etcd.transaction import (
     MAX_OPERATIONS,
@@ -38,7 +38,7 @@ from segue_catalog.etcd.transaction import (
     Unchanged,
     prefix_end,
 )
-from segue_catalog.facts.access import retry_on_conflict
+from segue_catalog.facts.retry import retry_on_conflict
 from segue_catalog.facts.schema import Keys, encode_proto
 from segue_catalog.parallel import batched
 
@@ -85,28 +85,28 @@ class Record:
     @property
     def needs_erasing(self) -> bool:
         """Whether the record has condemned objects, or exists without any object."""
-        return bool(self.chunk.condemned or (self.revision and not self.chunk.objects))
+        return bool(self.chunk.deleting or (self.revision and not self.chunk.objects))
 
     @property
     def usage(self) -> Usage:
-        objects = [*self.chunk.objects, *self.chunk.condemned]
+        objects = [*self.chunk.objects, *self.chunk.deleting]
         return Usage(sum(stored.size for stored in objects), int(bool(objects)))
 
     def object_key(self, stored: chunks_pb2.StoredObject) -> str:
         """Return the key in the bucket of one of this chunk's objects."""
         return format_key(self.chunk.fingerprint.hex(), self.owner, self.hash, stored.group, stored.content_id.hex())
 
-    def condemn(self, objects: Iterable[chunks_pb2.StoredObject]) -> None:
+    def mark_for_deletion(self, objects: Iterable[chunks_pb2.StoredObject]) -> None:
         """Condemn objects, whether or not they are published. With its last object, the chunk is removed."""
         chunk = self.chunk
-        chunk.condemned.extend(list(objects))
-        remove_objects(chunk.objects, chunk.condemned)
+        chunk.deleting.extend(list(objects))
+        remove_objects(chunk.objects, chunk.deleting)
         if not chunk.objects:
-            self.chunk = chunks_pb2.StoredChunk(fingerprint=chunk.fingerprint, condemned=chunk.condemned)
+            self.chunk = chunks_pb2.StoredChunk(fingerprint=chunk.fingerprint, deleting=chunk.deleting)
 
     def write(self) -> Put | Delete:
         chunk = self.chunk
-        return Put(self.key, encode_proto(chunk)) if chunk.objects or chunk.condemned else Delete(self.key)
+        return Put(self.key, encode_proto(chunk)) if chunk.objects or chunk.deleting else Delete(self.key)
 
     def describe(self, bucket: str, message: chunks_pb2.Chunk) -> None:
         """Fill in the form of a published chunk that clients get."""
@@ -157,7 +157,7 @@ class ChunkRecords:
         self.keys = keys
         self.bucket = bucket
         self.budget = budget
-        self.ledger = Ledger(etcd, keys)
+        self.usage_counter = UsageCounter(etcd, keys)
 
     async def read(self, keys: Sequence[bytes]) -> list[Record]:
         """Return one record for each key. A key may end after the first 8 bytes of its hash."""
@@ -171,7 +171,7 @@ class ChunkRecords:
         into ranges that hold a little less than a page each.
         """
         prefix = self.keys.chunk(owner)
-        chunks = (await self.ledger.read(owner)).get(owner, Usage()).chunks
+        chunks = (await self.usage_counter.read(owner)).get(owner, Usage()).chunks
         num_ranges = max(1, chunks * 5 // (4 * _SCAN_PAGE_SIZE))
         bounds = [prefix + ((index << 32) // num_ranges).to_bytes(4) for index in range(1, num_ranges)]
         start = max(start, prefix)
@@ -183,16 +183,16 @@ class ChunkRecords:
                 if page:
                     yield page
 
-    async def begin_round(self, owner: str) -> int:
+    async def bump_gc_version(self, owner: str) -> int:
         """Begin a round, and return its revision."""
-        return (await self.etcd.transact(success=[Put(self.keys.round(owner), b"")])).revision
+        return (await self.etcd.transact(success=[Put(self.keys.gc_version(owner), b"")])).revision
 
     async def update(
         self,
         keys: Sequence[bytes],
         change: Callable[[Record], T | None],
         *,
-        begin_round: bool = False,
+        bump_gc_version: bool = False,
         dry_run: bool = False,
     ) -> list[tuple[Record, T]]:
         """Change records in the order of their distinct `keys`, in as many transactions as their number requires.
@@ -200,7 +200,7 @@ class ChunkRecords:
         Args:
             keys: As for `read`.
             change: Changes a record in memory, or returns None to leave it. It is called again after a conflict.
-            begin_round: Whether each transaction begins a round. All records must then belong to one tenant.
+            bump_gc_version: Whether each transaction begins a round. All records must then belong to one tenant.
             dry_run: Whether to write nothing.
 
         Returns:
@@ -219,7 +219,7 @@ class ChunkRecords:
             if dry_run or not changed:
                 return changed
             records = [record for record, _ in changed]
-            rounds = [Put(self.keys.round(records[0].owner), b"")] if begin_round else []
+            rounds = [Put(self.keys.gc_version(records[0].owner), b"")] if bump_gc_version else []
             return changed if await self.commit(records, growth, writes=rounds) else None
 
         written: list[tuple[Record, T]] = []
@@ -238,7 +238,7 @@ class ChunkRecords:
         """Write records and their change of usage, by owner id. Return False if one has changed since it was read."""
         result = await self.etcd.transact(
             compare=[*(Unchanged(record.key, record.revision) for record in records), *compare],
-            success=[*(record.write() for record in records), *self.ledger.writes(growth), *writes],
+            success=[*(record.write() for record in records), *self.usage_counter.writes(growth), *writes],
         )
         if result.succeeded:
             self.budget.set_total(sum(growth.values(), self.budget.total))

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from segue_catalog.etcd.client import EtcdClient
 from segue_catalog.etcd.transaction import MAX_OPERATIONS, Delete, Get, GetRange, KeyValue, Put, Unchanged
-from segue_catalog.facts.access import retry_on_conflict
+from segue_catalog.facts.retry import retry_on_conflict
 from segue_catalog.facts.schema import Keys
 
 _HEADER = struct.Struct("<QQII")

@@ -82,7 +82,7 @@ class DecisionLog:
         day = min(today, max(day_of(summary.last_ms), today - 1))
         index_key = self._batch_key(day, summary.last_ms, _content_hash(body))
         async with self._index_lock:
-            await self._make_room(summary.size)
+            await self._free_space(summary.size)
         await self._store.put(batch_object_key(self._keys, index_key), body)
         async with self._index_lock:
             await self._index.add(index_key, summary)
@@ -91,7 +91,7 @@ class DecisionLog:
     def _batch_key(self, day: int, last_ms: int, content_hash: str) -> bytes:
         return self._keys.decision(sortable_day(day), f"{last_ms:0{_TIMESTAMP_DIGITS}d}-{content_hash}")
 
-    async def _make_room(self, needed: Size) -> None:
+    async def _free_space(self, needed: Size) -> None:
         """Delete the oldest batches until `needed` fits. Objects go first, so that a crash leaves none uncounted."""
         while (total := (await self._index.total()).plus(needed)).exceeds(self._limit):
             evicted = []

@@ -111,7 +111,7 @@ def _rank_bundles(endpoints: Iterable[registration_pb2.Endpoint]) -> list[regist
     ]
 
 
-class ModelRegistry:
+class RegisteredModels:
     """Reads registered models and manages served names."""
 
     def __init__(self, etcd: EtcdClient, keys: Keys) -> None:

@@ -54,9 +54,9 @@ class Retentions:
         pages = self._etcd.scan(self._keys.retentions)
         return {last_part(kv.key): RetentionLimits(**json.loads(kv.value)) async for page in pages for kv in page}
 
-    async def list_all(self) -> maintenance_pb2.ListRetentionsResponse:
+    async def list_all(self) -> maintenance_pb2.RetentionList:
         overrides = await self.read_overrides()
-        return maintenance_pb2.ListRetentionsResponse(
+        return maintenance_pb2.RetentionList(
             default_retention=maintenance_pb2.Retention(**asdict(self.default)),
             owners=[
                 maintenance_pb2.Retention(owner=owner, idle_hours=limits.idle_hours, max_age_hours=limits.max_age_hours)

@@ -14,13 +14,13 @@
     cache/chunks/<raw owner><raw hash>         protobuf StoredChunk                       until evicted or expired
     cache/ledger/<owner>/<random>              a change in bytes and in chunks            until merged
     cache/rounds/<2 digits of owner>           empty, see chunks/records.py               permanent
-    cache/markers/<bucket>                     the bucket's ownership marker              permanent
+    cache/markers/<bucket>                     the bucket's ownership record              permanent
     retentions/<owner>                         JSON {idle_hours, max_age_hours}           permanent
     purges/<owner>                             protobuf PurgeRecord                       permanent
     confirmations/volumes/<volume>             protobuf StoredConfirmation                7 days
     confirmations/workers/<id>                 the same, for a worker without a volume    7 days
     response-bytes/<owner>                     JSON {used, written}                       while it has responses
-    image-bytes/<owner>                        the same, for unstored images              while it has any
+    image-bytes/<owner>                        the same, for temporary images              while it has any
     deleted-responses/<owner>/<id>             empty                                      lease
     background/leases/<holder>                 empty                                      lease
     background/journals/<holder>               the key of its journal in the bucket       until all is claimed
@@ -110,14 +110,14 @@ class Keys:
     def chunks(self) -> bytes:
         return self._join("cache", "chunks", "")
 
-    def ledger(self, owner: str = "") -> bytes:
+    def usage_deltas(self, owner: str = "") -> bytes:
         """Return the prefix of one tenant's ledger entries, or of all."""
         return self._join("cache", "ledger", f"{owner}/" if owner else "")
 
-    def round(self, owner: str) -> bytes:
+    def gc_version(self, owner: str) -> bytes:
         return self._join("cache", "rounds", owner[:2])
 
-    def marker(self, bucket: str) -> bytes:
+    def ownership(self, bucket: str) -> bytes:
         return self._join("cache", "markers", bucket)
 
     def retention(self, owner: str) -> bytes:

@@ -29,9 +29,9 @@ _MAX_ATTEMPTS = 16
 # An account is dropped with any changes that an outage kept from etcd. The next collection corrects the count.
 _MAX_ACCOUNTS = 10_000
 # Without a pause after a failure, every response would wait for etcd's timeout.
-_OUTAGE_PAUSE_S = 10.0
+_OUTAGE_BACKOFF_S = 10.0
 # This exceeds the time that a deletion can take.
-_DELETION_MARKER_TTL_S = 300
+_TOMBSTONE_TTL_S = 300
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,7 +86,7 @@ class TenantBytes:
         self._keys = keys
         self._prefix = prefix
         self._accounts: LRUCache[str, _Account] = LRUCache(_MAX_ACCOUNTS)
-        self._paused_until = 0.0
+        self._backoff_until = 0.0
 
     async def add(self, owner: str, size: int) -> int:
         """Add `size` bytes, which may be 0 or negative, and return the count before this change."""
@@ -96,21 +96,21 @@ class TenantBytes:
         account.calls += 1
         call = account.calls
         async with account.lock:
-            if account.synced_calls < call and time.monotonic() >= self._paused_until:
+            if account.synced_calls < call and time.monotonic() >= self._backoff_until:
                 # A transaction that was abandoned halfway could be applied twice.
                 await run_to_completion(self._sync(owner, account))
             return max(0, account.others + own_before)
 
     async def subtract_deleted(self, owner: str, response_id: str, size: int) -> None:
         """Uncount a deleted response once, however many concurrent calls found and deleted it."""
-        if time.monotonic() < self._paused_until:
+        if time.monotonic() < self._backoff_until:
             return
-        marker = self._keys.deleted_response(owner, response_id)
+        tombstone = self._keys.deleted_response(owner, response_id)
         try:
-            lease, _ = await self._etcd.grant_lease(_DELETION_MARKER_TTL_S)
-            result = await self._etcd.transact(compare=[Unchanged(marker, 0)], success=[Put(marker, b"", lease)])
+            lease, _ = await self._etcd.grant_lease(_TOMBSTONE_TTL_S)
+            result = await self._etcd.transact(compare=[Unchanged(tombstone, 0)], success=[Put(tombstone, b"", lease)])
         except EtcdError as error:
-            self._pause(error)
+            self._back_off(error)
             return
         if result.succeeded:
             await self.add(owner, -size)
@@ -138,10 +138,10 @@ class TenantBytes:
                     break
                 stored = next(iter(result.reads[0]), None)
         except EtcdError as error:
-            self._pause(error)
+            self._back_off(error)
         account.synced_calls = calls
 
-    def _pause(self, error: EtcdError) -> None:
-        if time.monotonic() >= self._paused_until:
+    def _back_off(self, error: EtcdError) -> None:
+        if time.monotonic() >= self._backoff_until:
             log.warning("storage quotas use the last known counts until etcd is available", error=str(error))
-        self._paused_until = time.monotonic() + _OUTAGE_PAUSE_S
+        self._backoff_until = time.monotonic() + _OUTAGE_BACKOFF_S

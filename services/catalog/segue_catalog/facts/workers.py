@@ -26,9 +26,9 @@ from segue_catalog.errors import DuplicateWorkerError, InvalidRequestError, NotR
 from segue_catalog.etcd.client import EtcdClient
 from segue_catalog.etcd.errors import EtcdError
 from segue_catalog.etcd.transaction import Delete, Get, Put, Unchanged
-from segue_catalog.facts.access import retry_on_conflict
 from segue_catalog.facts.models import MAX_MODELS_PER_NAME, bundle_value, check_model, model_value, name_value
 from segue_catalog.facts.retention import cleanup_version
+from segue_catalog.facts.retry import retry_on_conflict
 from segue_catalog.facts.schema import Keys, encode_json, encode_proto, last_part
 from segue_catalog.facts.validation import check_at_most, check_hex, check_served_name, check_volume_id, check_worker_id
 

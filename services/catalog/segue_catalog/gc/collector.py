@@ -17,8 +17,8 @@ from segue.s3.errors import StoreError
 from segue_catalog.chunks.records import ChunkRecords
 from segue_catalog.errors import ContendedError
 from segue_catalog.facts.cleanup import Cleanup
-from segue_catalog.facts.holders import Holders
-from segue_catalog.facts.models import ModelRegistry
+from segue_catalog.facts.leaseholders import Leaseholders
+from segue_catalog.facts.models import RegisteredModels
 from segue_catalog.facts.retention import RetentionLimits, Retentions, new_cleanup_version
 from segue_catalog.facts.schema import MS_PER_HOUR
 from segue_catalog.facts.validation import check_at_most, check_filters, check_owner
@@ -28,9 +28,9 @@ from segue_catalog.gc.images import evict_images, remove_images
 from segue_catalog.gc.models import remove_unused_bundles, remove_unused_models
 from segue_catalog.gc.orphans import OrphanSearch, abort_stale_uploads, purge_orphans, purge_uploads
 from segue_catalog.gc.ownership import BucketOwnership
-from segue_catalog.gc.ranking import ChunkForest, Ids
+from segue_catalog.gc.ranking import ChunkForest, ShortHashes
 from segue_catalog.gc.rebuild import Rebuild
-from segue_catalog.gc.removal import Plan, Remover
+from segue_catalog.gc.removal import RemovalQueue, Remover
 from segue_catalog.gc.repair import repair_tenant
 from segue_catalog.gc.responses import (
     purge_journals,
@@ -93,7 +93,7 @@ class Collector:
         return run.has_deleted
 
     async def evict_images(self) -> None:
-        """Evict the oldest unstored images of the tenants that are near their limit."""
+        """Evict the oldest temporary images of the tenants that are near their limit."""
         run = await self._start_run()
         async for _ in evict_images(run):
             run.take_reported()
@@ -118,7 +118,7 @@ class Collector:
         run.raise_failure()
         yield maintenance_pb2.CollectGarbageResponse(collected=run.take_reported(), totals=run.totals, done=True)
 
-    async def collect_unattended(self, search: OrphanSearch) -> maintenance_pb2.CollectTotals:
+    async def collect_periodically(self, search: OrphanSearch) -> maintenance_pb2.CollectTotals:
         """Remove everything that has expired, and the orphans that `search` finds. Eviction runs separately."""
         run = await self._start_run()
         for _name, phase in self._phases(run, search, by_hand=False):
@@ -160,11 +160,11 @@ class Collector:
     async def _remove_expired_chunks(self, run: Run) -> Phase:
         overrides = await self._retentions.read_overrides()
         remover = Remover(run)
-        for owner in await run.records.ledger.read():
+        for owner in await run.records.usage_counter.read():
             limits = overrides.get(owner, self._retentions.default)
             revision, expired = await remover.scan(owner, partial(_find_expired, limits, run.now_ms))
             for reason, ids in expired.items():
-                async for _ in remover.carry_out(Plan(owner, revision, reason, ids)):
+                async for _ in remover.carry_out(RemovalQueue(owner, revision, reason, ids)):
                     yield
             yield
         await remover.flush()
@@ -178,7 +178,7 @@ class Collector:
         run = await self._start_run(request.dry_run, needs_ownership=False)
         if not run.dry_run:
             # Background responses stop first, because one that another ingress takes over counts as a new request.
-            await Holders(run.etcd, run.keys).mark_all_deleted(request.owner)
+            await Leaseholders(run.etcd, run.keys).mark_all_deleted(request.owner)
             # This precedes the bucket, so that an outage of the object store does not keep the purge from the workers.
             await self._cleanup.order_purge(request.owner)
         for name, phase in self._purge_phases(run, request, result):
@@ -225,7 +225,7 @@ class Collector:
         check_filters(request.fingerprint, request.owner)
         run = await self._start_run(request.dry_run)
         corrupt_keys = frozenset(request.corrupt_keys)
-        for owner in await run.records.ledger.read(request.owner):
+        for owner in await run.records.usage_counter.read(request.owner):
             async for phase, missing in repair_tenant(run, owner, request.fingerprint, corrupt_keys):
                 yield maintenance_pb2.RepairResponse(
                     phase=phase, missing=missing, collected=run.take_reported(), totals=run.totals
@@ -237,7 +237,9 @@ class Collector:
     async def rebuild(self, request: maintenance_pb2.RebuildRequest) -> AsyncGenerator[maintenance_pb2.RebuildResponse]:
         """Recreate the records from the bucket."""
         run = await self._start_run(request.dry_run, needs_ownership=False)
-        async for message in Rebuild(run, self._ownership, ModelRegistry(run.etcd, run.keys)).run(adopt=request.adopt):
+        async for message in Rebuild(run, self._ownership, RegisteredModels(run.etcd, run.keys)).run(
+            adopt=request.adopt
+        ):
             yield message
 
     async def _start_run(self, dry_run: bool = False, *, needs_ownership: bool = True) -> Run:
@@ -251,7 +253,7 @@ class Collector:
 
 def _find_expired(
     limits: RetentionLimits, now_ms: int, forest: ChunkForest
-) -> dict[maintenance_pb2.CollectReason, Ids]:
+) -> dict[maintenance_pb2.CollectReason, ShortHashes]:
     # A limit of 0 becomes the beginning of time.
     max_age_ms, idle_ms = (hours * MS_PER_HOUR or now_ms + 1 for hours in (limits.max_age_hours, limits.idle_hours))
     aged = forest.aged(now_ms - max_age_ms)

@@ -14,18 +14,18 @@ from cachetools import TTLCache
 
 from segue.contracts.v1 import maintenance_pb2
 from segue_catalog.chunks.budget import Usage
-from segue_catalog.gc.ranking import ChunkForest, Ids
-from segue_catalog.gc.removal import Plan, Remover
+from segue_catalog.gc.ranking import ChunkForest, ShortHashes
+from segue_catalog.gc.removal import RemovalQueue, Remover
 from segue_catalog.gc.run import Phase, Run
 
 TARGET_RATIO = 0.99
 """Eviction goes a little below the budget, so that it works in batches."""
 
 # A plan covers this part of a tenant's chunks. Windows that are superseded meanwhile wait for the next plan.
-PLAN_FRACTION = 1 / 4
+QUEUED_FRACTION = 1 / 4
 # Fewer superseded windows than this part of a tenant's bytes are not worth a scan of their own.
 _MIN_WINDOWS_FRACTION = 0.02
-_PLAN_TTL_S = 3_600
+_QUEUE_TTL_S = 3_600
 _MAX_PLANS = 10_000
 # Each tenant costs several requests, however little it loses. Beyond this number, fewer tenants lose more each.
 _MAX_TENANTS_PER_PASS = 1_000
@@ -61,14 +61,14 @@ class Evictor:
     """Evicts chunks, and keeps the unused rest of each tenant's plan for the next time."""
 
     def __init__(self) -> None:
-        self._plans: TTLCache[str, Plan] = TTLCache(_MAX_PLANS, _PLAN_TTL_S)
+        self._plans: TTLCache[str, RemovalQueue] = TTLCache(_MAX_PLANS, _QUEUE_TTL_S)
 
-    def forget_plans(self) -> None:
+    def forget_queues(self) -> None:
         self._plans.clear()
 
     async def evict(self, run: Run) -> Phase:
         """Evict what is over the budget now, from at most `_MAX_TENANTS_PER_PASS` tenants."""
-        usage = await run.records.ledger.read()
+        usage = await run.records.usage_counter.read()
         budget = run.records.budget
         remover = Remover(run)
         budget.set_total(sum(usage.values(), Usage()))
@@ -84,10 +84,10 @@ class Evictor:
                     yield
             await remover.flush()
         except BaseException:
-            self.forget_plans()  # Only a new scan finds the objects that are condemned but not deleted.
+            self.forget_queues()  # Only a new scan finds the objects that are condemned but not deleted.
             raise
         if run.failure and not run.has_deleted:
-            self.forget_plans()
+            self.forget_queues()
 
     async def _evict_from(
         self, run: Run, remover: Remover, owner: str, resource: _Resource, level: int, excess: int
@@ -102,7 +102,7 @@ class Evictor:
                 revision, (reason, ids, scanned_excess) = await remover.scan(owner, partial(_choose, resource, level))
                 # What a concurrent or failed run has condemned must not be evicted a second time from other chunks.
                 excess = excess_at_scan = min(excess, scanned_excess)
-                plan = Plan(owner, revision, reason, ids)
+                plan = RemovalQueue(owner, revision, reason, ids)
             else:
                 excess -= getattr(await remover.advance(plan, Usage(**{resource: excess})), resource)
             yield
@@ -110,12 +110,14 @@ class Evictor:
             self._plans[owner] = plan
 
 
-def _choose(resource: _Resource, level: int, forest: ChunkForest) -> tuple[maintenance_pb2.CollectReason, Ids, int]:
+def _choose(
+    resource: _Resource, level: int, forest: ChunkForest
+) -> tuple[maintenance_pb2.CollectReason, ShortHashes, int]:
     """Return a plan's reason and chunks, and by how much the published chunks exceed `level`."""
     amount = forest.size if resource == "bytes" else len(forest)
     if resource == "bytes":  # Removing a window frees no record.
         windows, size = forest.superseded_windows()
         if size and size >= amount * _MIN_WINDOWS_FRACTION:
             return maintenance_pb2.COLLECT_REASON_SUPERSEDED, windows, amount - level
-    count = int(len(forest) * max(PLAN_FRACTION, 1 - level / max(1, amount))) + 1
+    count = int(len(forest) * max(QUEUED_FRACTION, 1 - level / max(1, amount))) + 1
     return maintenance_pb2.COLLECT_REASON_EVICTED, forest.least_recently_used(count), amount - level

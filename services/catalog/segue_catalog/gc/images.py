@@ -1,6 +1,6 @@
 """Delete the images that are expired, evicted or purged, and recount the rest. `images.py` describes the objects.
 
-No object is read. An image is deleted right after the page that lists it, so only an upload or a hold in that moment
+No object is read. An image is deleted right after the page that lists it, so only an upload or a pin in that moment
 can be lost. The ingress recovers from that as from any lost image.
 """
 
@@ -20,22 +20,22 @@ from segue_catalog.facts.schema import MS_PER_DAY, MS_PER_HOUR
 from segue_catalog.facts.tenant_bytes import Count
 from segue_catalog.gc.counts import read_counts, recount
 from segue_catalog.gc.run import Phase, Run
-from segue_catalog.images import HOLD_PERIOD_MS, HOLDS, MIN_COUNTED_BYTES, UNSTORED_MS
+from segue_catalog.images import MIN_COUNTED_BYTES, PIN_PERIOD_MS, PINS, TEMPORARY_LIFETIME_MS
 
-_KEY = re.compile(rf"{IMAGES_PREFIX}[0-9a-f]{{32}}/[0-9a-f]{{{2 * DIGEST_BYTES}}}({HOLDS}[0-9]+)?")
-# These are shares of `unstored_image_bytes`. Uploads go on during an eviction, which is rare because it lists twice.
+_KEY = re.compile(rf"{IMAGES_PREFIX}[0-9a-f]{{32}}/[0-9a-f]{{{2 * DIGEST_BYTES}}}({PINS}[0-9]+)?")
+# These are shares of `temporary_image_bytes`. Uploads go on during an eviction, which is rare because it lists twice.
 _EVICTION_START = 0.75
 _EVICTION_TARGET = 0.5
 
 
-async def remove_images(run: Run, response_periods: Mapping[str, Set[int]] | None, held_bytes: Counter[str]) -> Phase:
+async def remove_images(run: Run, response_periods: Mapping[str, Set[int]] | None, pinned_bytes: Counter[str]) -> Phase:
     """Delete the expired images.
 
     Args:
         run: The collection.
-        response_periods: By owner id, the times at which its responses were written, in units of `HOLD_PERIOD_MS`. If
-            it is None, all holds stay, and only the tenants that have unstored images are listed.
-        held_bytes: Is increased by the size of each owner's remaining images that have holds.
+        response_periods: By owner id, the times at which its responses were written, in units of `PIN_PERIOD_MS`. If
+            it is None, all pins stay, and only the tenants that have temporary images are listed.
+        pinned_bytes: Is increased by the size of each owner's remaining images that have pins.
     """
     overrides = await Retentions(run.etcd, run.keys, run.policy.retention).read_overrides()
     owners = set(await read_counts(run, run.keys.image_counts))
@@ -43,36 +43,39 @@ async def remove_images(run: Run, response_periods: Mapping[str, Set[int]] | Non
         owners.update(folder.split("/")[1] for folder in await run.store.folders(IMAGES_PREFIX))
     for owner in sorted(owners):
         limits = overrides.get(owner, run.policy.retention)
-        life_ms = min(UNSTORED_MS, *(h * MS_PER_HOUR or UNSTORED_MS for h in (limits.idle_hours, limits.max_age_hours)))
+        life_ms = min(
+            TEMPORARY_LIFETIME_MS,
+            *(h * MS_PER_HOUR or TEMPORARY_LIFETIME_MS for h in (limits.idle_hours, limits.max_age_hours)),
+        )
         periods = None if response_periods is None else response_periods.get(owner, set())
         sweep = _Sweep(run, owner, run.now_ms - life_ms, periods)
         async for _ in sweep.remove():
             yield
-        held_bytes[owner] += sweep.held_bytes
+        pinned_bytes[owner] += sweep.pinned_bytes
 
 
 async def evict_images(run: Run) -> Phase:
-    """Delete the oldest unstored images of each tenant that is near its limit."""
-    limit = run.policy.unstored_image_bytes
+    """Delete the oldest temporary images of each tenant that is near its limit."""
+    limit = run.policy.temporary_image_bytes
     for owner, count in (await read_counts(run, run.keys.image_counts)).items():
         if count.used < _EVICTION_START * limit:
             continue
         survey = _Sweep(run, owner, cutoff_ms=0)
         async for _ in survey.remove():
             yield
-        excess = survey.unstored_bytes.total() - _EVICTION_TARGET * limit
+        excess = survey.temporary_bytes.total() - _EVICTION_TARGET * limit
         cutoff_ms = 0
-        for uploaded_ms, size in sorted(survey.unstored_bytes.items()):
+        for uploaded_ms, size in sorted(survey.temporary_bytes.items()):
             if excess > 0:
                 excess = excess - size
                 cutoff_ms = uploaded_ms
-        if cutoff_ms:  # The second listing spares the images that have gained a hold since the first.
+        if cutoff_ms:  # The second listing spares the images that have gained a pin since the first.
             async for _ in _Sweep(run, owner, cutoff_ms).remove():
                 yield
 
 
-async def purge_images(run: Run, owner: str, held_bytes: Counter[str]) -> Phase:
-    """Delete everything in a tenant's folder of images. `held_bytes` is as for `remove_images`."""
+async def purge_images(run: Run, owner: str, pinned_bytes: Counter[str]) -> Phase:
+    """Delete everything in a tenant's folder of images. `pinned_bytes` is as for `remove_images`."""
     key = run.keys.image_counts + owner.encode()
     before = (await read_counts(run, key)).get(owner)
     sweep = _Sweep(run, owner, cutoff_ms=run.now_ms)
@@ -80,9 +83,9 @@ async def purge_images(run: Run, owner: str, held_bytes: Counter[str]) -> Phase:
         run.totals.objects_examined += len(page)
         await sweep.delete(list(page), maintenance_pb2.COLLECT_REASON_PURGED)
         yield
-    held_bytes[owner] += sweep.held_bytes
-    if before or sweep.unstored_bytes:
-        await recount(run, key, sweep.unstored_bytes.total(), before or Count())
+    pinned_bytes[owner] += sweep.pinned_bytes
+    if before or sweep.temporary_bytes:
+        await recount(run, key, sweep.temporary_bytes.total(), before or Count())
 
 
 @dataclass
@@ -90,18 +93,18 @@ class _Sweep:
     """One pass over a tenant's images.
 
     Attributes:
-        cutoff_ms: Unstored images that were uploaded at this Unix time or before are deleted.
-        response_periods: As for `remove_images`, or None to keep all holds.
-        held_bytes: The counted size of the remaining images that have holds.
-        unstored_bytes: That of the others, by the time of their upload.
+        cutoff_ms: Temporary images that were uploaded at this Unix time or before are deleted.
+        response_periods: As for `remove_images`, or None to keep all pins.
+        pinned_bytes: The counted size of the remaining images that have pins.
+        temporary_bytes: That of the others, by the time of their upload.
     """
 
     run: Run
     owner: str
     cutoff_ms: int
     response_periods: Set[int] | None = None
-    held_bytes: int = 0
-    unstored_bytes: Counter[int] = field(default_factory=Counter)
+    pinned_bytes: int = 0
+    temporary_bytes: Counter[int] = field(default_factory=Counter)
 
     async def remove(self) -> Phase:
         run = self.run
@@ -111,23 +114,23 @@ class _Sweep:
             due = [listed for _, group in groupby(page, _image_of) for listed in self._judge(list(group))]
             await self.delete(due, maintenance_pb2.COLLECT_REASON_OLD_IMAGE)
             yield
-        await recount(run, key, self.unstored_bytes.total(), before)
+        await recount(run, key, self.temporary_bytes.total(), before)
 
     async def delete(self, objects: list[ListedObject], reason: maintenance_pb2.CollectReason) -> None:
         """Delete objects and report the images among them. An image that the store keeps is counted as remaining."""
         refused = await self.run.delete([listed.key for listed in objects])
-        still_held = {_image_of(listed) for listed in objects if HOLDS in listed.key and listed.key in refused}
-        for image in (listed for listed in objects if HOLDS not in listed.key):
+        still_pinned = {_image_of(listed) for listed in objects if PINS in listed.key and listed.key in refused}
+        for image in (listed for listed in objects if PINS not in listed.key):
             if image.key not in refused:
                 item = maintenance_pb2.Collected(reason=reason, owner=self.owner, key=image.key, bytes=image.size)
                 self.run.report(item)
-            elif image.key in still_held:
-                self.held_bytes += max(image.size, MIN_COUNTED_BYTES)
+            elif image.key in still_pinned:
+                self.pinned_bytes += max(image.size, MIN_COUNTED_BYTES)
             else:
-                self.unstored_bytes[image.modified_ms] += max(image.size, MIN_COUNTED_BYTES)
+                self.temporary_bytes[image.modified_ms] += max(image.size, MIN_COUNTED_BYTES)
 
     async def _list(self) -> AsyncIterator[list[ListedObject]]:
-        """Yield the tenant's objects in pages that never separate an image from its holds."""
+        """Yield the tenant's objects in pages that never separate an image from its pins."""
         rest: list[ListedObject] = []
         async for page in self.run.store.list(image_key(self.owner, "")):
             self.run.responses_listed += len(page)
@@ -138,27 +141,27 @@ class _Sweep:
 
     def _judge(self, objects: list[ListedObject]) -> list[ListedObject]:
         """Return those of an image's objects that are due for deletion, and count the image if it stays."""
-        holds = [listed for listed in objects if HOLDS in listed.key]
-        unused = [hold for hold in holds if not self._is_needed(hold)]
-        for image in (listed for listed in objects if HOLDS not in listed.key):
-            if len(unused) < len(holds):
-                self.held_bytes += max(image.size, MIN_COUNTED_BYTES)
-            elif holds or image.modified_ms <= self.cutoff_ms:
+        pins = [listed for listed in objects if PINS in listed.key]
+        unused = [pin for pin in pins if not self._is_needed(pin)]
+        for image in (listed for listed in objects if PINS not in listed.key):
+            if len(unused) < len(pins):
+                self.pinned_bytes += max(image.size, MIN_COUNTED_BYTES)
+            elif pins or image.modified_ms <= self.cutoff_ms:
                 return objects
             else:
-                self.unstored_bytes[image.modified_ms] += max(image.size, MIN_COUNTED_BYTES)
+                self.temporary_bytes[image.modified_ms] += max(image.size, MIN_COUNTED_BYTES)
         return unused
 
-    def _is_needed(self, hold: ListedObject) -> bool:
-        end_ms = int(hold.key.rpartition("/")[2])
+    def _is_needed(self, pin: ListedObject) -> bool:
+        end_ms = int(pin.key.rpartition("/")[2])
         if self.response_periods is None or self.run.now_ms < end_ms:
             return True
-        if end_ms <= hold.modified_ms:
+        if end_ms <= pin.modified_ms:
             # Copying the bucket has reset the times of all objects, so any response of that copy may name the image.
-            copied_by = (hold.modified_ms + MS_PER_DAY) // HOLD_PERIOD_MS
+            copied_by = (pin.modified_ms + MS_PER_DAY) // PIN_PERIOD_MS
             return any(period <= copied_by for period in self.response_periods)
-        return not self.response_periods.isdisjoint(range(hold.modified_ms // HOLD_PERIOD_MS, end_ms // HOLD_PERIOD_MS))
+        return not self.response_periods.isdisjoint(range(pin.modified_ms // PIN_PERIOD_MS, end_ms // PIN_PERIOD_MS))
 
 
 def _image_of(listed: ListedObject) -> str:
-    return listed.key.partition(HOLDS)[0]
+    return listed.key.partition(PINS)[0]

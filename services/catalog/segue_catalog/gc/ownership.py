@@ -21,14 +21,14 @@ from segue.s3.async_client import AsyncS3Client
 from segue_catalog.errors import BucketNotOwnedError
 from segue_catalog.etcd.client import EtcdClient
 from segue_catalog.etcd.transaction import Get, GetPrefix, KeyValue, Put, Read, Unchanged
-from segue_catalog.facts.access import retry_on_conflict
 from segue_catalog.facts.models import MAX_MODELS_PER_NAME
 from segue_catalog.facts.retention import new_cleanup_version
+from segue_catalog.facts.retry import retry_on_conflict
 from segue_catalog.facts.schema import Keys, encode_json
-from segue_catalog.responses.store import RESPONSES_PREFIX, seal, unseal
+from segue_catalog.responses.store import RESPONSES_PREFIX, add_checksum, verify_checksum
 
-MARKER_KEY = "segue-owner"
-REGISTRY_KEY = "segue-registry"
+OWNERSHIP_KEY = "segue-owner"
+METADATA_BACKUP_KEY = "segue-registry"
 
 
 class BucketOwnership:
@@ -38,24 +38,24 @@ class BucketOwnership:
         self._etcd = etcd
         self._keys = keys
         self._store = store
-        self._key = keys.marker(store.config.bucket)
+        self._key = keys.ownership(store.config.bucket)
         self._saved_state: tuple[tuple[KeyValue, ...], ...] | None = None
 
     async def require(self) -> KeyValue:
         """Return etcd's marker, or raise `BucketNotOwnedError`."""
         # etcd is written first and read last, so neither a crash nor a concurrent write can look like a mismatch.
-        return self._compare(await self._store.read(MARKER_KEY), await self._etcd.get(self._key))
+        return self._compare(await self._store.read(OWNERSHIP_KEY), await self._etcd.get(self._key))
 
     async def claim(self) -> KeyValue:
         """Do the same, but first mark a bucket that has no marker, unless it has data that etcd never knew."""
-        in_bucket = await self._store.read(MARKER_KEY)
+        in_bucket = await self._store.read(OWNERSHIP_KEY)
         in_etcd = await self._etcd.get(self._key)
         if in_bucket is not None or (in_etcd is None and await self._has_data()):
             return self._compare(in_bucket, in_etcd)
         await self._etcd.transact(compare=[Unchanged(self._key, 0)], success=[Put(self._key, _new_marker())])
         in_etcd = await self._etcd.get(self._key)
         if in_etcd:
-            await self._store.put_if_absent(MARKER_KEY, in_etcd.value)
+            await self._store.put_if_absent(OWNERSHIP_KEY, in_etcd.value)
         self._saved_state = None
         return await self.require()
 
@@ -83,15 +83,15 @@ class BucketOwnership:
                 compare=[Unchanged(self._key, marker.mod_revision)], success=[Put(self._key, advanced)]
             )
             if result.succeeded:
-                await self._store.put(MARKER_KEY, advanced)
+                await self._store.put(OWNERSHIP_KEY, advanced)
         if is_changed:
             values = {kv.key.decode().removeprefix(keys.prefix): kv.value.hex() for kv in registry}
-            await self._store.put(REGISTRY_KEY, seal(encode_json(values)))
+            await self._store.put(METADATA_BACKUP_KEY, add_checksum(encode_json(values)))
             self._saved_state = state
 
-    async def restore_registry(self) -> None:
+    async def restore_metadata(self) -> None:
         """Write the bucket's copy of the registry to etcd, if it is intact, and keep what workers have added since."""
-        values = json.loads(unseal(await self._store.read(REGISTRY_KEY) or b"") or "{}")
+        values = json.loads(verify_checksum(await self._store.read(METADATA_BACKUP_KEY) or b"") or "{}")
         for name, value in values.items():
             key = (self._keys.prefix + name).encode()
             await retry_on_conflict(f"restoration of {name}", partial(self._restore, key, bytes.fromhex(value)))
@@ -101,7 +101,7 @@ class BucketOwnership:
         """Take the bucket over from its previous owner."""
         marker = _new_marker()
         await self._etcd.transact(success=[Put(self._key, marker)])
-        await self._store.put(MARKER_KEY, marker)
+        await self._store.put(OWNERSHIP_KEY, marker)
 
     async def _restore(self, key: bytes, value: bytes) -> bool | None:
         stored = await self._etcd.get(key)
@@ -122,7 +122,7 @@ class BucketOwnership:
 
     def _compare(self, in_bucket: bytes | None, in_etcd: KeyValue | None) -> KeyValue:
         if in_bucket is None:
-            cause = "it has no ownership marker"
+            cause = "it has no ownership record"
         elif in_etcd is None:
             cause = "etcd has lost its data, or the bucket belongs to another cluster"
         elif _parse(in_bucket)[0] != _parse(in_etcd.value)[0]:

@@ -17,9 +17,9 @@ from numpy.typing import NDArray
 from segue.continuation.layout import sparse_groups
 from segue.contracts.v1 import chunks_pb2
 
-Ids = NDArray[np.uint64]
+ShortHashes = NDArray[np.uint64]
 
-ID_BYTES = 8
+SHORT_HASH_BYTES = 8
 
 _RECENT_TURNS = 2
 _WINDOWS_PER_TURN = 2
@@ -28,8 +28,8 @@ _USE_DELAY_MS = 60_000
 """A worker reports a prompt within this time, which may be after the conversation's next turn."""
 
 
-def chunk_id(raw_hash: bytes) -> int:
-    return int.from_bytes(raw_hash[:ID_BYTES])
+def short_hash(raw_hash: bytes) -> int:
+    return int.from_bytes(raw_hash[:SHORT_HASH_BYTES])
 
 
 def windows_of(chunk: chunks_pb2.StoredChunk) -> list[chunks_pb2.StoredObject]:
@@ -60,8 +60,8 @@ class ChunkForest:
         return len(self._ids)
 
     def add(self, raw_hash: bytes, chunk: chunks_pb2.StoredChunk) -> None:
-        self._ids.append(chunk_id(raw_hash))
-        self._parent_ids.append(chunk_id(chunk.parent))
+        self._ids.append(short_hash(raw_hash))
+        self._parent_ids.append(short_hash(chunk.parent))
         self._starts.append(chunk.start)
         self._created_ms.append(chunk.created_ms)
         self._used_ms.append(chunk.used_ms)
@@ -72,25 +72,25 @@ class ChunkForest:
         self._window_bytes.append(sum(stored.size for stored in windows_of(chunk)) if sparse else 0)
         self._window_chunks.append(max(sparse.values(), default=0))
 
-    def least_recently_used(self, count: int) -> Ids:
+    def least_recently_used(self, count: int) -> ShortHashes:
         """Return the chunks that have gone longest without a use of themselves or of a descendant."""
         by_use = np.argsort(self._last_use_ms[self._deepest_first], kind="stable")[:count]
         return np.asarray(self._ids)[self._deepest_first[by_use]]
 
-    def idle(self, since_ms: int) -> Ids:
+    def idle(self, since_ms: int) -> ShortHashes:
         """Return the chunks that have not been used after the Unix time `since_ms`, nor have their descendants."""
         return self._select(self._last_use_ms <= since_ms)
 
-    def aged(self, since_ms: int) -> Ids:
+    def aged(self, since_ms: int) -> ShortHashes:
         """Return the chunks that were not published after the Unix time `since_ms`, and their descendants."""
         return self._select(self._with_descendants(np.asarray(self._created_ms) <= since_ms))
 
-    def unreachable(self, lost: Sequence[int], before_ms: int) -> Ids:
+    def unreachable(self, lost: Sequence[int], before_ms: int) -> ShortHashes:
         """Return the `lost` chunks, those published before `before_ms` without a parent, and their descendants."""
         detached = (self._parents < 0) & (np.asarray(self._starts) > 0) & (np.asarray(self._created_ms) <= before_ms)
         return self._select(self._with_descendants(detached | np.isin(self._ids, np.asarray(lost, np.uint64))))
 
-    def superseded_windows(self) -> tuple[Ids, int]:
+    def superseded_windows(self) -> tuple[ShortHashes, int]:
         """Return the chunks whose windows are superseded, least recently used first, and the bytes of those windows.
 
         A window is superseded if as many follow it as two turns leave, unless it ends one of the last two prompts or is
@@ -170,5 +170,5 @@ class ChunkForest:
             marked[level] |= marked[parents]
         return marked
 
-    def _select(self, marked: NDArray[np.bool_]) -> Ids:
+    def _select(self, marked: NDArray[np.bool_]) -> ShortHashes:
         return np.asarray(self._ids)[self._deepest_first[marked[self._deepest_first]]]

@@ -25,7 +25,7 @@ from segue.s3.client import ListedObject
 from segue.s3.errors import StoreError
 from segue_catalog.chunks.records import Record, has_object, remove_objects, stored_object
 from segue_catalog.errors import BucketNotOwnedError, UnknownModelError
-from segue_catalog.facts.models import ModelRegistry
+from segue_catalog.facts.models import RegisteredModels
 from segue_catalog.gc.orphans import CHUNK_OBJECTS_PREFIX
 from segue_catalog.gc.ownership import BucketOwnership
 from segue_catalog.gc.run import CONCURRENT_REQUESTS, Run
@@ -43,7 +43,7 @@ _Objects = dict[ObjectKey, ListedObject]
 class Rebuild:
     """One Rebuild call."""
 
-    def __init__(self, run: Run, ownership: BucketOwnership, models: ModelRegistry) -> None:
+    def __init__(self, run: Run, ownership: BucketOwnership, models: RegisteredModels) -> None:
         self._run = run
         self._store = run.store
         self._ownership = ownership
@@ -68,7 +68,7 @@ class Rebuild:
                 raise
             is_owned = False
         if not (is_owned or dry_run):
-            await self._ownership.restore_registry()
+            await self._ownership.restore_metadata()
         async for chunks in self._list_chunks():
             self._run.records.budget.check_etcd()
             await self._record(chunks)
@@ -227,5 +227,5 @@ def _unrecorded(record: Record, objects: _Objects) -> _Objects:
     return {
         key: listed
         for key, listed in objects.items()
-        if key.group not in present and not has_object(record.chunk.condemned, stored[key])
+        if key.group not in present and not has_object(record.chunk.deleting, stored[key])
     }

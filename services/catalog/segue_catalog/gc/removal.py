@@ -15,7 +15,7 @@ from segue.contracts.v1 import chunks_pb2, maintenance_pb2
 from segue_catalog.chunks.budget import Usage
 from segue_catalog.chunks.records import Record, decode_chunk, has_object, remove_objects, stored_object
 from segue_catalog.etcd.transaction import MAX_OPERATIONS
-from segue_catalog.gc.ranking import ID_BYTES, ChunkForest, Ids, chunk_id, windows_of
+from segue_catalog.gc.ranking import SHORT_HASH_BYTES, ChunkForest, ShortHashes, short_hash, windows_of
 from segue_catalog.gc.run import Phase, Run
 from segue_catalog.parallel import batched, gather
 
@@ -29,7 +29,7 @@ _UNCONDITIONAL = frozenset({maintenance_pb2.COLLECT_REASON_AGE, maintenance_pb2.
 
 
 @dataclass(slots=True)
-class Plan:
+class RemovalQueue:
     """Chunks of one tenant that are to be removed.
 
     Attributes:
@@ -41,7 +41,7 @@ class Plan:
     owner: str
     revision: int
     reason: maintenance_pb2.CollectReason
-    ids: Ids
+    ids: ShortHashes
     has_kept_child: set[int] = field(default_factory=set)
 
 
@@ -60,7 +60,7 @@ class Remover:
         run = self._run
         records = self._records
         async with run.scan_lock:
-            revision = await (records.etcd.revision() if run.dry_run else records.begin_round(owner))
+            revision = await (records.etcd.revision() if run.dry_run else records.bump_gc_version(owner))
             forest = ChunkForest()
             condemned = Usage()
             async for page in records.scan(owner):
@@ -69,34 +69,34 @@ class Remover:
                     chunk = decode_chunk(kv.value)
                     if chunk.objects:
                         forest.add(kv.key[-HASH_BYTES:], chunk)
-                    if chunk.condemned or not chunk.objects:  # The run that condemned them may have failed.
+                    if chunk.deleting or not chunk.objects:  # The run that condemned them may have failed.
                         self._condemned[kv.key] = None
-                        size = sum(stored.size for stored in chunk.condemned)
-                        condemned += Usage(size, bool(chunk.condemned and not chunk.objects))
+                        size = sum(stored.size for stored in chunk.deleting)
+                        condemned += Usage(size, bool(chunk.deleting and not chunk.objects))
             if not run.dry_run:
-                await records.ledger.correct(owner, Usage(forest.size, len(forest)) + condemned, revision)
+                await records.usage_counter.correct(owner, Usage(forest.size, len(forest)) + condemned, revision)
             return revision, await asyncio.to_thread(decide, forest)
 
-    async def carry_out(self, plan: Plan) -> Phase:
+    async def carry_out(self, plan: RemovalQueue) -> Phase:
         """Remove all chunks of a plan."""
         while len(plan.ids):
             await self.advance(plan)
             yield
 
-    async def advance(self, plan: Plan, enough: Usage | None = None) -> Usage:
+    async def advance(self, plan: RemovalQueue, enough: Usage | None = None) -> Usage:
         """Remove the next few chunks of a plan, and return what was freed.
 
         If `enough` is given, in either bytes or chunks, no more is removed than it takes to free that.
         """
         enough = enough or Usage()
         ids = plan.ids[:_RECORDS_PER_STEP][: enough.chunks or None]
-        keys = [self._records.keys.chunk(plan.owner) + int(number).to_bytes(ID_BYTES) for number in ids]
+        keys = [self._records.keys.chunk(plan.owner) + int(number).to_bytes(SHORT_HASH_BYTES) for number in ids]
         if enough.bytes:
             keys = keys[: _count_to_free(enough.bytes, plan, await self._records.read(keys))]
         # An unconditional plan also removes chunks of the current round, which a publication must not miss.
-        begin_round = plan.reason in _UNCONDITIONAL
+        bump_gc_version = plan.reason in _UNCONDITIONAL
         written = await self._records.update(
-            keys, partial(self._condemn, plan), begin_round=begin_round, dry_run=self._run.dry_run
+            keys, partial(self._condemn, plan), bump_gc_version=bump_gc_version, dry_run=self._run.dry_run
         )
         plan.ids = plan.ids[len(keys) :]
         return await self._finish(written, plan.reason)
@@ -113,12 +113,12 @@ class Remover:
             is_empty = False
             self._run.totals.chunks_examined += len(page)
             for keys in batched([kv.key for kv in page], _RECORDS_PER_STEP):
-                written = await self._records.update(keys, condemn, begin_round=True, dry_run=self._run.dry_run)
+                written = await self._records.update(keys, condemn, bump_gc_version=True, dry_run=self._run.dry_run)
                 await self._finish(written, maintenance_pb2.COLLECT_REASON_PURGED)
                 yield
         await self.flush()
         if is_empty and not self._run.dry_run:  # A ledger that had lost entries is negative by now.
-            await self._records.ledger.correct(owner, Usage(), revision)
+            await self._records.usage_counter.correct(owner, Usage(), revision)
 
     async def discard(self, sizes: Mapping[ObjectKey, int], reason: maintenance_pb2.CollectReason) -> None:
         """Remove those of some objects, given with their sizes in bytes, that no chunk refers to."""
@@ -135,12 +135,14 @@ class Remover:
                 stored = stored_object(key, sizes[key])
                 if key.fingerprint != chunk.fingerprint.hex():  # A hash has one model, so nothing can publish this.
                     misplaced.add(key.text)
-                elif not has_object([*chunk.objects, *chunk.condemned], stored):
+                elif not has_object([*chunk.objects, *chunk.deleting], stored):
                     unreferenced.append(stored)
             return self._take(record, unreferenced)
 
         for objects in by_owner.values():
-            written = await self._records.update(list(objects), condemn, begin_round=True, dry_run=self._run.dry_run)
+            written = await self._records.update(
+                list(objects), condemn, bump_gc_version=True, dry_run=self._run.dry_run
+            )
             await self._finish(written, reason, whole_chunks=False)
         await self._run.delete(sorted(misplaced))
 
@@ -157,7 +159,7 @@ class Remover:
         for batch in batched(keys, MAX_OPERATIONS):
             for record in await self._records.read(batch):
                 if record.needs_erasing:
-                    condemned[record.key] = {record.object_key(stored): stored for stored in record.chunk.condemned}
+                    condemned[record.key] = {record.object_key(stored): stored for stored in record.chunk.deleting}
         undeleted = await self._run.delete([key for objects in condemned.values() for key in objects])
         for record_key in keys:
             objects = condemned.get(record_key, {})
@@ -168,7 +170,7 @@ class Remover:
             if not record.needs_erasing:
                 return None
             deleted = [stored for key, stored in condemned[record.key].items() if key not in undeleted]
-            remove_objects(record.chunk.condemned, deleted)
+            remove_objects(record.chunk.deleting, deleted)
             return True
 
         await self._records.update(list(condemned), erase)
@@ -185,22 +187,22 @@ class Remover:
                 totals.chunks_removed += is_chunk
                 self._run.report(item)
 
-    def _condemn(self, plan: Plan, record: Record) -> list[chunks_pb2.StoredObject] | None:
+    def _condemn(self, plan: RemovalQueue, record: Record) -> list[chunks_pb2.StoredObject] | None:
         if not record.published:
             return self._take(record, [])
         is_changed = record.revision > plan.revision
-        has_kept_child = chunk_id(record.key[-HASH_BYTES:]) in plan.has_kept_child
+        has_kept_child = short_hash(record.key[-HASH_BYTES:]) in plan.has_kept_child
         if (is_changed or has_kept_child) and plan.reason not in _UNCONDITIONAL:
             self._run.totals.raced += is_changed
             if plan.reason != maintenance_pb2.COLLECT_REASON_SUPERSEDED:
-                plan.has_kept_child.add(chunk_id(record.chunk.parent))
+                plan.has_kept_child.add(short_hash(record.chunk.parent))
             return None
         return self._take(record, _planned_objects(plan, record))
 
     def _take(self, record: Record, objects: Sequence[chunks_pb2.StoredObject]) -> list[chunks_pb2.StoredObject] | None:
         """Condemn objects in memory and return them, or None if there are none."""
         taken = list(objects)
-        record.condemn(taken)
+        record.mark_for_deletion(taken)
         if record.needs_erasing:  # That includes objects of a transaction whose reply was lost.
             self._condemned[record.key] = None
         return taken or None
@@ -236,13 +238,13 @@ class Remover:
         return freed
 
 
-def _planned_objects(plan: Plan, record: Record) -> Sequence[chunks_pb2.StoredObject]:
+def _planned_objects(plan: RemovalQueue, record: Record) -> Sequence[chunks_pb2.StoredObject]:
     return (
         windows_of(record.chunk) if plan.reason == maintenance_pb2.COLLECT_REASON_SUPERSEDED else record.chunk.objects
     )
 
 
-def _count_to_free(size: int, plan: Plan, records: Sequence[Record]) -> int:
+def _count_to_free(size: int, plan: RemovalQueue, records: Sequence[Record]) -> int:
     """Return how many of a plan's next records free `size` bytes, or else all."""
     for count, record in enumerate(records, start=1):
         size -= sum(stored.size for stored in _planned_objects(plan, record))

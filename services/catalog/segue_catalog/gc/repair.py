@@ -15,8 +15,8 @@ from collections.abc import AsyncIterator, Sequence
 
 from segue.contracts.v1 import maintenance_pb2
 from segue_catalog.chunks.records import Record
-from segue_catalog.gc.ranking import ID_BYTES, chunk_id
-from segue_catalog.gc.removal import Plan, Remover
+from segue_catalog.gc.ranking import SHORT_HASH_BYTES, short_hash
+from segue_catalog.gc.removal import RemovalQueue, Remover
 from segue_catalog.gc.run import CONCURRENT_REQUESTS, Run
 from segue_catalog.parallel import batched, gather
 
@@ -42,7 +42,7 @@ async def repair_tenant(
             yield "objects", missing
     # A worker may have uploaded an object again during the search.
     for ids in batched(suspects, _RECORDS_PER_STEP):
-        found = await records.read([records.keys.chunk(owner) + number.to_bytes(ID_BYTES) for number in ids])
+        found = await records.read([records.keys.chunk(owner) + number.to_bytes(SHORT_HASH_BYTES) for number in ids])
         lost.extend(_ids(await _find_missing(run, found, corrupt_keys)))
     # A bucket that disappeared during the search would have answered "not found" for every object.
     await run.require_ownership()
@@ -50,7 +50,9 @@ async def repair_tenant(
     # The ranking does not know the models, so chunks without a parent are left to a repair of all.
     before_ms = 0 if fingerprint else run.now_ms
     revision, unreachable = await remover.scan(owner, lambda forest: forest.unreachable(lost, before_ms))
-    async for _ in remover.carry_out(Plan(owner, revision, maintenance_pb2.COLLECT_REASON_OBJECT_MISSING, unreachable)):
+    async for _ in remover.carry_out(
+        RemovalQueue(owner, revision, maintenance_pb2.COLLECT_REASON_OBJECT_MISSING, unreachable)
+    ):
         yield "chunks", []
     await remover.flush()
 
@@ -70,4 +72,4 @@ async def _find_missing(
 
 
 def _ids(missing: Sequence[maintenance_pb2.MissingObject]) -> set[int]:
-    return {chunk_id(bytes.fromhex(item.hash)) for item in missing}
+    return {short_hash(bytes.fromhex(item.hash)) for item in missing}

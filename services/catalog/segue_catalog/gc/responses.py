@@ -6,13 +6,13 @@ from collections import Counter, defaultdict
 
 from segue.contracts.v1 import background_pb2, maintenance_pb2
 from segue_catalog.etcd.transaction import KeyValue, Put, Unchanged
-from segue_catalog.facts.holders import Holders, Holding
+from segue_catalog.facts.leaseholders import Leaseholders, LeaseholderState
 from segue_catalog.facts.schema import last_part
 from segue_catalog.facts.tenant_bytes import Count
 from segue_catalog.gc.counts import read_counts, recount
 from segue_catalog.gc.images import purge_images, remove_images
 from segue_catalog.gc.run import CONCURRENT_REQUESTS, Phase, Run
-from segue_catalog.images import HOLD_PERIOD_MS
+from segue_catalog.images import PIN_PERIOD_MS
 from segue_catalog.parallel import gather
 from segue_catalog.responses.journals import JOURNAL_KEY, JOURNALS_PREFIX, JournalStore
 from segue_catalog.responses.store import RESPONSE_KEY, RESPONSES_PREFIX, response_key
@@ -28,9 +28,9 @@ async def remove_responses(run: Run, purged_owner: str = "") -> Phase:
     its deletion. Images follow, because the responses decide which of them stay, and share their count.
     """
     reason = maintenance_pb2.COLLECT_REASON_PURGED if purged_owner else maintenance_pb2.COLLECT_REASON_OLD_RESPONSE
-    holders = Holders(run.etcd, run.keys)
+    leaseholders = Leaseholders(run.etcd, run.keys)
     if purged_owner and not run.dry_run:
-        await holders.mark_all_deleted(purged_owner)
+        await leaseholders.mark_all_deleted(purged_owner)
     counts_before = await read_counts(run, run.keys.response_count(purged_owner))
     kept_bytes: Counter[str] = Counter()
     periods: defaultdict[str, set[int]] = defaultdict(set)
@@ -41,19 +41,21 @@ async def remove_responses(run: Run, purged_owner: str = "") -> Phase:
             run.totals.objects_examined += len(page)
             await run.delete([listed.key for listed in page if not RESPONSE_KEY.fullmatch(listed.key)])
         if purged_owner and not run.dry_run:
-            # A background response may have just ended, while a former holder's write of it is still under way.
+            # A background response may have just ended, while a former leaseholder's write of it is still under way.
             # The store's clock is at least at its newest object, and may disagree with the catalog's.
             store_ms = max(listed.modified_ms for listed in page)
             recent = {match["id"] for listed, match in found if store_ms < listed.modified_ms + _FINISH_MS}
-            await gather((holders.mark_deleted(purged_owner, name) for name in recent), limit=CONCURRENT_REQUESTS)
+            await gather((leaseholders.mark_deleted(purged_owner, name) for name in recent), limit=CONCURRENT_REQUESTS)
         # The records are read after the listing, because each is older than the spills of its response.
-        located = await holders.locate([] if purged_owner else [(match["owner"], match["id"]) for _, match in found])
+        located = await leaseholders.locate(
+            [] if purged_owner else [(match["owner"], match["id"]) for _, match in found]
+        )
         due = []
         for listed, match in found:
             owner = match["owner"]
             response = (match["owner"], match["id"])
             # The images of an expired response stay until the next run, since a request may have just inherited them.
-            periods[owner].add(listed.modified_ms // HOLD_PERIOD_MS)
+            periods[owner].add(listed.modified_ms // PIN_PERIOD_MS)
             unused = response not in located.journal_keys if match["spill"] else response in located.deleted
             if purged_owner or unused or listed.modified_ms + run.policy.response_ms <= run.now_ms:
                 due.append(maintenance_pb2.Collected(reason=reason, owner=owner, key=listed.key, bytes=listed.size))
@@ -79,17 +81,17 @@ async def remove_responses(run: Run, purged_owner: str = "") -> Phase:
 
 async def remove_deleted_responses(run: Run) -> Phase:
     """Delete the objects of the responses that are marked as deleted, and then let their markers expire."""
-    holders = Holders(run.etcd, run.keys)
-    async for markers in holders.scan_deleted():
+    leaseholders = Leaseholders(run.etcd, run.keys)
+    async for markers in leaseholders.scan_deleted():
         if not await run.delete([response_key(*response) for response in markers]) and not run.dry_run:
-            await holders.expire_markers(list(markers.values()))
+            await leaseholders.expire_tombstones(list(markers.values()))
         yield
 
 
 async def remove_unused_journals(run: Run) -> Phase:
     """Delete the journals that a crash or an outage left behind."""
     async for page in run.store.list(JOURNALS_PREFIX):
-        # The pointers are read after the listing, so that they include every listed holder that still exists.
+        # The pointers are read after the listing, so that they include every listed leaseholder that still exists.
         pointers = {last_part(kv.key): kv async for found in run.etcd.scan(run.keys.journals) for kv in found}
         for listed in page:
             if run.dry_run or not (match := JOURNAL_KEY.fullmatch(listed.key)):
@@ -97,7 +99,7 @@ async def remove_unused_journals(run: Run) -> Phase:
             pointer = pointers.get(match["holder"])
             if pointer and pointer.value.decode() == listed.key:
                 continue
-            # A journal of this revision could still be committed, and an idle holder would never replace it.
+            # A journal of this revision could still be committed, and an idle leaseholder would never replace it.
             if pointer and pointer.mod_revision <= int(match["revision"]) and not await _fence(run, pointer):
                 continue
             await run.delete([listed.key])
@@ -124,7 +126,7 @@ async def purge_journals(run: Run, owner: str) -> Phase:
 async def _fence(run: Run, pointer: KeyValue) -> bool:
     """Give a journal's pointer a new revision, or return False if another write has changed the pointer.
 
-    The commit of a journal that was written earlier then fails, and its holder writes another.
+    The commit of a journal that was written earlier then fails, and its leaseholder writes another.
     """
     result = await run.write([Unchanged(pointer.key, pointer.mod_revision)], [Put(pointer.key, pointer.value)])
     return result.succeeded
@@ -133,16 +135,16 @@ async def _fence(run: Run, pointer: KeyValue) -> bool:
 async def _replace_journal(
     run: Run, journals: JournalStore, holder: str, key: str, journal: background_pb2.Journal
 ) -> None:
-    """Delete a journal. If it is the holder's current one, first commit a copy with only the running responses."""
+    """Delete a journal. If it is the leaseholder's current one, first commit a copy with only the running responses."""
     unused = {key}
     pointer = await run.etcd.get(run.keys.journal(holder))
     if pointer:
         current = pointer.value.decode()
         if current == key:
             responses = [(entry.owner, name) for name, entry in journal.entries.items()]
-            running = (await Holders(run.etcd, run.keys).locate(responses)).journal_keys
+            running = (await Leaseholders(run.etcd, run.keys).locate(responses)).journal_keys
             kept = background_pb2.Journal(entries={name: journal.entries[name] for _, name in running})
-            unused.add(current := await journals.write(Holding(pointer, ()), kept))
+            unused.add(current := await journals.write(LeaseholderState(pointer, ()), kept))
         await run.write([Unchanged(pointer.key, pointer.mod_revision)], [Put(pointer.key, current.encode())])
         # Whichever write has won, the pointer has a new revision, so neither journal can be committed from now on.
         pointer = await run.etcd.get(pointer.key)

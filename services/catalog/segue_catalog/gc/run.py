@@ -32,13 +32,13 @@ class GcPolicy:
         decision_days: How long routing decisions are kept.
         response_ms: How long stored responses are kept.
         retention: The limits of tenants without an override.
-        unstored_image_bytes: The space for each tenant's images outside stored responses.
+        temporary_image_bytes: The space for each tenant's images outside stored responses.
     """
 
     decision_days: int
     response_ms: int
     retention: RetentionLimits
-    unstored_image_bytes: int
+    temporary_image_bytes: int
 
 
 @dataclass(slots=True)
@@ -53,7 +53,7 @@ class Run:
         totals: Running totals for progress messages.
         failure: An error that the run has continued past, and that `raise_failure` raises at its end.
         has_deleted: Whether the store has deleted any object.
-        responses_listed: The number of stored responses, images and holds that the run has come across.
+        responses_listed: The number of stored responses, images and pins that the run has come across.
     """
 
     records: ChunkRecords

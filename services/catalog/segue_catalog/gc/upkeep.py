@@ -1,4 +1,4 @@
-"""The background work of every catalog process: measure, keep the ownership marker current, evict and collect.
+"""The background work of every catalog process: measure, keep the ownership record current, evict and collect.
 
 Each step repeats in a task of its own, so that a hung object store or a long collection delays no other.
 """
@@ -37,7 +37,7 @@ _COMPACTION_INTERVAL_S = 300.0
 _COMPACTION_GROWTH_RATIO = 0.1
 _LISTED_OBJECTS_PER_COLLECTION = 100_000
 _COLLECTION_RETRY_S = 300.0
-_EVICTION_PAUSE_FACTOR = 10
+_EVICTION_BACKOFF_FACTOR = 10
 
 
 class Upkeep:
@@ -110,7 +110,7 @@ class Upkeep:
 
     async def measure_cache(self) -> None:
         """Read what all processes have stored, and how late the next collection is."""
-        usage = await self._records.ledger.read(merge=self.lock.held.is_set())
+        usage = await self._records.usage_counter.read(merge=self.lock.held.is_set())
         self._budget.set_total(sum(usage.values(), Usage()))
         total = self._budget.total
         limit = self._budget.limit
@@ -127,7 +127,7 @@ class Upkeep:
             if self._budget.owns_bucket:
                 log.error("uploads and garbage collection have stopped", error=str(error))
             self._budget.owns_bucket = False
-            self._collector.evictor.forget_plans()  # Their revisions mean nothing in another etcd.
+            self._collector.evictor.forget_queues()  # Their revisions mean nothing in another etcd.
         else:
             self._budget.owns_bucket = True
             self._marked_commits = commits
@@ -152,7 +152,7 @@ class Upkeep:
             cursor if self._unsaved_cursor is None else self._unsaved_cursor, _LISTED_OBJECTS_PER_COLLECTION
         )
         try:
-            totals = await self._collector.collect_unattended(search)
+            totals = await self._collector.collect_periodically(search)
         except BaseException:
             self._collect_after = time.monotonic() + min(_COLLECTION_RETRY_S, self._settings.gc_interval_s)
             self._unsaved_cursor = search.cursor
@@ -181,11 +181,11 @@ class Upkeep:
             except StoreError as error:
                 if not error.is_outage:  # A refusal usually lasts, and each new attempt scans the tenants again.
                     now = time.monotonic()
-                    self._evict_after = now + min(_COLLECTION_RETRY_S, _EVICTION_PAUSE_FACTOR * (now - started))
+                    self._evict_after = now + min(_COLLECTION_RETRY_S, _EVICTION_BACKOFF_FACTOR * (now - started))
                 raise
 
     async def evict_images(self) -> None:
-        """Keep each tenant's unstored images below their limit, if this process has the lock."""
+        """Keep each tenant's temporary images below their limit, if this process has the lock."""
         if self.lock.held.is_set() and self._budget.owns_bucket and time.monotonic() >= self._evict_images_after:
             try:
                 await self._collector.evict_images()

@@ -1,7 +1,7 @@
 """The catalog's calls for background responses (docs/decisions/0009-background-responses.md).
 
-A running response's output is its entry in the committed journal of its holder, together with that entry's spill.
-`sync` is the only call that changes either the entry or the holder, and it changes both in one etcd transaction.
+A running response's output is its entry in the committed journal of its leaseholder, together with that entry's spill.
+`sync` is the only call that changes either the entry or the leaseholder, and it changes both in one etcd transaction.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from segue.supervision import run_to_completion
 from segue.token_ids import TOKEN_BYTES
 from segue_catalog.errors import BackgroundConflictError, BackgroundLeaseLostError
 from segue_catalog.etcd.transaction import KeyValue
-from segue_catalog.facts.holders import MAX_CLAIMS, Holders, Holding
+from segue_catalog.facts.leaseholders import MAX_CLAIMS, Leaseholders, LeaseholderState
 from segue_catalog.facts.validation import check_text
 from segue_catalog.parallel import batched, gather
 from segue_catalog.responses import journals
@@ -29,17 +29,17 @@ log = get_logger(__name__)
 
 _MAX_TENANT_BYTES = 1_024
 _MAX_READ_BYTES = 4 << 20  # A reply ends with the output that crosses this size.
-_CANCELLED_BYTES = 16 << 20  # A full holder claims cancelled responses until those that it holds reach this sum.
+_CANCELLED_BYTES = 16 << 20  # A full leaseholder claims cancelled responses until those that it holds reach this sum.
 
 
 class BackgroundResponses:
     """Implements the calls in background.proto.
 
-    Every method can raise `InvalidRequestError`, `EtcdError` or `StoreError`. Those that take a holder raise
+    Every method can raise `InvalidRequestError`, `EtcdError` or `StoreError`. Those that take a leaseholder raise
     `BackgroundLeaseLostError` if its lease has ended.
 
     Args:
-        holders: The leases and records in etcd.
+        leaseholders: The leases and records in etcd.
         journal_store: The tokens in the bucket.
         responses: The responses in the bucket.
         lease_ttl_s: How long a lease lasts after its last renewal.
@@ -48,14 +48,14 @@ class BackgroundResponses:
 
     def __init__(
         self,
-        holders: Holders,
+        leaseholders: Leaseholders,
         journal_store: JournalStore,
         responses: ResponseStore,
         lease_ttl_s: int,
         *,
         now_ms: Callable[[], int],
     ) -> None:
-        self._holders = holders
+        self._leaseholders = leaseholders
         self._journals = journal_store
         self._responses = responses
         self._lease_ttl_s = lease_ttl_s
@@ -64,23 +64,23 @@ class BackgroundResponses:
     async def renew_lease(self, request: pb.RenewBackgroundLeaseRequest) -> pb.RenewBackgroundLeaseResponse:
         if request.holder:
             holder = request.holder
-            ttl_s = await self._holders.renew(request.holder)
+            ttl_s = await self._leaseholders.renew(request.holder)
         else:
-            holder, ttl_s = await self._holders.grant(self._lease_ttl_s)
+            holder, ttl_s = await self._leaseholders.grant(self._lease_ttl_s)
         return pb.RenewBackgroundLeaseResponse(holder=holder, ttl_s=ttl_s)
 
     async def release_lease(self, request: pb.ReleaseBackgroundLeaseRequest) -> pb.ReleaseBackgroundLeaseResponse:
-        await self._holders.release(request.holder)
+        await self._leaseholders.release(request.holder)
         return pb.ReleaseBackgroundLeaseResponse()
 
     async def start(self, request: pb.StartBackgroundRequest) -> pb.StartBackgroundResponse:
-        """Store a response and then record its holder, or raise `QuotaExceededError` or `BackgroundConflictError`."""
+        """Store a response and then record its leaseholder, or raise `QuotaExceededError` or `BackgroundConflictError`."""
         owner = request.response.owner
         response_id = request.response.id
         check_response_id(owner, response_id)
         check_text("tenant", request.tenant, _MAX_TENANT_BYTES)
         # etcd is read first, so that a request during an etcd outage leaves no object in the bucket.
-        holder = await self._holders.holder_of(owner, response_id, caller=request.holder)
+        holder = await self._leaseholders.holder_of(owner, response_id, caller=request.holder)
         if holder == request.holder:
             return pb.StartBackgroundResponse(stored=True)
         if holder is not None:
@@ -90,15 +90,15 @@ class BackgroundResponses:
             record = pb.RunningResponse(owner=owner, id=response_id, tenant=request.tenant, holder=request.holder)
             record.memory_bytes = request.memory_bytes
             try:
-                await self._holders.add(record)
+                await self._leaseholders.add(record)
             except BackgroundLeaseLostError:  # The client never learns the id, so it could not free these bytes.
                 await self._responses.delete(DeleteResponseRequest(owner=owner, id=response_id))
                 raise
         return pb.StartBackgroundResponse(stored=stored)
 
     async def sync(self, request: pb.SyncBackgroundRequest) -> pb.SyncBackgroundResponse:
-        """Store a holder's new output and claim responses for it, or raise `BackgroundConflictError`."""
-        holding, expired = await self._holders.read(request.holder)
+        """Store a leaseholder's new output and claim responses for it, or raise `BackgroundConflictError`."""
+        holding, expired = await self._leaseholders.read(request.holder)
         previous = await self._read_own_journal(holding)
         held = {response.id: response for response in holding.responses}
         journal = pb.Journal()
@@ -130,20 +130,20 @@ class BackgroundResponses:
         owner = request.response.owner
         response_id = request.response.id
         check_response_id(owner, response_id)
-        if await self._holders.holder_of(owner, response_id, caller=request.holder) == request.holder:
+        if await self._leaseholders.holder_of(owner, response_id, caller=request.holder) == request.holder:
             await run_to_completion(self._finish(request))
         return pb.FinishBackgroundResponse()
 
     async def cancel(self, request: pb.CancelBackgroundRequest) -> pb.CancelBackgroundResponse:
         check_response_id(request.owner, request.id)
-        await self._holders.cancel(request.owner, request.id)
+        await self._leaseholders.cancel(request.owner, request.id)
         return pb.CancelBackgroundResponse()
 
     async def read(self, request: pb.ReadBackgroundRequest) -> pb.ReadBackgroundResponse:
         """Return the committed output of running responses."""
         for position in request.positions:
             check_response_id(position.owner, position.id)
-        located = await self._holders.locate([(position.owner, position.id) for position in request.positions])
+        located = await self._leaseholders.locate([(position.owner, position.id) for position in request.positions])
         keys = list(set(located.journal_keys.values()))
         journal_by_key = dict(zip(keys, await gather(map(self._journals.read, keys)), strict=True))
         reply = pb.ReadBackgroundResponse()
@@ -172,40 +172,47 @@ class BackgroundResponses:
             output.id = position.id
             reply.outputs.append(output)
 
-    async def _read_own_journal(self, holding: Holding) -> pb.Journal:
+    async def _read_own_journal(self, holding: LeaseholderState) -> pb.Journal:
         journal = await self._journals.read(holding.journal_key)
         if journal is not None:
             return journal
-        current, _ = await self._holders.read(holding.holder)
+        current, _ = await self._leaseholders.read(holding.holder)
         if current.pointer == holding.pointer:  # The object is lost, so nothing can be appended to it.
-            await self._holders.release(holding.holder)
+            await self._leaseholders.release(holding.holder)
         raise BackgroundConflictError
 
     async def _find_claim(
         self, expired: Sequence[KeyValue], request: pb.SyncBackgroundRequest, held: Sequence[pb.RunningResponse]
-    ) -> tuple[Holding, pb.Journal] | None:
-        """Return some responses of a holder without a lease, and its journal. Remove a holder that has none left."""
+    ) -> tuple[LeaseholderState, pb.Journal] | None:
+        """Return some responses of a leaseholder without a lease, and its journal. Remove a leaseholder that has none left."""
         if not expired:
             return None
-        holding = await self._holders.read_expired(random.choice(expired))  # noqa: S311
+        holding = await self._leaseholders.read_expired(random.choice(expired))  # noqa: S311
         if not holding.records:
             await self._journals.remove_all_of(holding.holder)
-            await self._holders.retire(holding)
+            await self._leaseholders.retire(holding)
         elif (holding := _choose_claims(holding, request, held)).records:
             journal = await self._journals.read(holding.journal_key)
             if journal is not None:
                 return holding, journal
             # Starting these again could contradict the tokens that their readers have seen.
-            if await self._holders.drop(holding):  # Otherwise another holder has claimed them and deleted the journal.
+            if await self._leaseholders.drop(
+                holding
+            ):  # Otherwise another leaseholder has claimed them and deleted the journal.
                 log.warning("a journal is missing or corrupt, so its responses fail", count=len(holding.records))
         return None
 
     async def _commit(
-        self, holding: Holding, previous: pb.Journal, journal: pb.Journal, spills: set[str], claimed: Holding | None
+        self,
+        holding: LeaseholderState,
+        previous: pb.Journal,
+        journal: pb.Journal,
+        spills: set[str],
+        claimed: LeaseholderState | None,
     ) -> None:
-        """Write and commit a journal, and delete what it replaces. `spills` are the holder's old and new ones."""
+        """Write and commit a journal, and delete what it replaces. `spills` are the leaseholder's old and new ones."""
         key = await self._journals.write(holding, journal)
-        committed = await self._holders.commit(holding, key, claimed)
+        committed = await self._leaseholders.commit(holding, key, claimed)
         unused_key, current = (holding.journal_key, journal) if committed else (key, previous)
         with suppress(StoreError):  # Garbage collection deletes what remains.
             await self._journals.remove([unused_key, *(spills - journals.spill_keys(current))])
@@ -217,12 +224,14 @@ class BackgroundResponses:
         response_id = request.response.id
         if request.response.body:
             await self._responses.replace(request.response)
-        await self._holders.remove(request.holder, owner, response_id)
-        if (await self._holders.locate([(owner, response_id)])).deleted:  # The write may have undone a deletion.
+        await self._leaseholders.remove(request.holder, owner, response_id)
+        if (await self._leaseholders.locate([(owner, response_id)])).deleted:  # The write may have undone a deletion.
             await self._responses.delete(DeleteResponseRequest(owner=owner, id=response_id))
 
 
-def _choose_claims(expired: Holding, request: pb.SyncBackgroundRequest, held: Sequence[pb.RunningResponse]) -> Holding:
+def _choose_claims(
+    expired: LeaseholderState, request: pb.SyncBackgroundRequest, held: Sequence[pb.RunningResponse]
+) -> LeaseholderState:
     """Return the part of an expired holding for which the caller has room, cancelled responses first.
 
     The last claim may cross `full_at_bytes`. New responses would otherwise take all room before a large one fits.
@@ -239,7 +248,7 @@ def _choose_claims(expired: Holding, request: pb.SyncBackgroundRequest, held: Se
         chosen.append(stored)
         held_bytes += response.memory_bytes
         cancelled_bytes += response.memory_bytes
-    return Holding(expired.pointer, chosen)
+    return LeaseholderState(expired.pointer, chosen)
 
 
 def _copy_entries(source: pb.Journal, response_ids: Sequence[str], target: pb.Journal) -> None:

@@ -1,6 +1,6 @@
 """Keep the tokens of running background responses in the bucket (docs/decisions/0009-background-responses.md).
 
-    journals/<holder>/<revision>-<random>   the recent tokens of all responses of one holder
+    journals/<holder>/<revision>-<random>   the recent tokens of all responses of one leaseholder
     responses/<owner>/<id>.<random>         a spill: one response's tokens up to those in the journal
 
 Both are the BLAKE3-256 hash of their content, followed by that content. No key is written twice. `revision` is that of
@@ -19,9 +19,9 @@ from segue.contracts.v1.background_pb2 import Journal, JournalEntry, Output
 from segue.s3.async_client import AsyncS3Client
 from segue.token_ids import TOKEN_BYTES
 from segue_catalog.errors import InvalidRequestError
-from segue_catalog.facts.holders import Holding
+from segue_catalog.facts.leaseholders import LeaseholderState
 from segue_catalog.parallel import batched, gather
-from segue_catalog.responses.store import seal, spill_prefix, unseal
+from segue_catalog.responses.store import add_checksum, spill_prefix, verify_checksum
 
 JOURNALS_PREFIX = "journals/"
 JOURNAL_KEY = re.compile(rf"{JOURNALS_PREFIX}(?P<holder>[0-9a-f]+)/(?P<revision>[0-9]+)-[0-9a-f]+")
@@ -94,12 +94,12 @@ class JournalStore:
             journal = self._cache[key] = Journal.FromString(content)
         return journal
 
-    async def write(self, replaced: Holding, journal: Journal) -> str:
+    async def write(self, replaced: LeaseholderState, journal: Journal) -> str:
         """Store a journal under a new key, and return that key. The journal must not change afterwards."""
         if not journal.entries:
             return ""
         key = f"{JOURNALS_PREFIX}{replaced.holder}/{replaced.pointer.mod_revision}-{secrets.token_hex(8)}"
-        await self._store.put(key, seal(journal.SerializeToString()))
+        await self._store.put(key, add_checksum(journal.SerializeToString()))
         self._cache[key] = journal
         return key
 
@@ -123,7 +123,7 @@ class JournalStore:
         if whole is None:
             return
         key = spill_prefix(owner, response_id) + secrets.token_hex(8)
-        await self._store.put(key, seal(whole.tokens))
+        await self._store.put(key, add_checksum(whole.tokens))
         entry.spill = key
         entry.recent.start = stored_tokens(whole)
         entry.recent.tokens = b""
@@ -134,13 +134,13 @@ class JournalStore:
             await gather(self._remove(key) for key in batch)
 
     async def remove_all_of(self, holder: str) -> None:
-        """Delete a holder's journals, including those that were never committed."""
+        """Delete a leaseholder's journals, including those that were never committed."""
         async for page in self._store.list(f"{JOURNALS_PREFIX}{holder}/"):
             await self.remove(listed.key for listed in page)
 
     async def _read(self, key: str) -> bytes | None:
         data = await self._store.read(key)
-        return None if data is None else unseal(data)
+        return None if data is None else verify_checksum(data)
 
     async def _remove(self, key: str) -> None:
         self._cache.pop(key, None)

@@ -25,7 +25,7 @@ from segue.s3.errors import StoreError
 from segue.service.logs import get_logger
 from segue_catalog.errors import InvalidRequestError, QuotaExceededError, UnknownResponseError
 from segue_catalog.etcd.errors import EtcdError
-from segue_catalog.facts.holders import Holders
+from segue_catalog.facts.leaseholders import Leaseholders
 from segue_catalog.facts.tenant_bytes import TenantBytes
 from segue_catalog.facts.validation import check_at_most, check_owner
 
@@ -56,7 +56,7 @@ class ResponseStore:
     Args:
         store: The bucket.
         response_bytes: Counts each tenant's bytes.
-        holders: The records of running background responses.
+        leaseholders: The records of running background responses.
         retention_ms: How long a response can be read after it was stored. Zero disables storing.
         now_ms: Returns the Unix time in milliseconds.
     """
@@ -65,14 +65,14 @@ class ResponseStore:
         self,
         store: AsyncS3Client,
         response_bytes: TenantBytes,
-        holders: Holders,
+        leaseholders: Leaseholders,
         retention_ms: int,
         *,
         now_ms: Callable[[], int],
     ) -> None:
         self._store = store
         self._bytes = response_bytes
-        self._holders = holders
+        self._leaseholders = leaseholders
         self._retention_ms = retention_ms
         self._now_ms = now_ms
 
@@ -114,7 +114,7 @@ class ResponseStore:
         if replaced:
             with suppress(EtcdError, TimeoutError):  # Finished responses stay readable while etcd is down.
                 async with asyncio.timeout(_MARKER_TIMEOUT_S):
-                    if (await self._holders.locate([(request.owner, request.id)])).deleted:
+                    if (await self._leaseholders.locate([(request.owner, request.id)])).deleted:
                         raise UnknownResponseError(request.id)
         return reply
 
@@ -126,7 +126,7 @@ class ResponseStore:
             return responses_pb2.DeleteResponseResponse(removed=False)
         stored = await self._decode(key, data)
         if stored and stored[0].job:
-            await self._holders.mark_deleted(request.owner, request.id)
+            await self._leaseholders.mark_deleted(request.owner, request.id)
             async for spills in self._store.list(spill_prefix(request.owner, request.id)):
                 for spill in spills:
                     await self._store.remove(spill.key)
@@ -150,8 +150,8 @@ class ResponseStore:
         part = partial(responses_pb2.StoredResponse, key=key, stored_ms=self._now_ms(), replaced=replaced)
 
         def encode() -> bytes:
-            head = seal(part(body=body[: request.head_bytes]).SerializeToString())
-            rest = seal(part(body=body[request.head_bytes :], job=job).SerializeToString())
+            head = add_checksum(part(body=body[: request.head_bytes]).SerializeToString())
+            rest = add_checksum(part(body=body[request.head_bytes :], job=job).SerializeToString())
             return b"".join((len(head).to_bytes(_LENGTH_BYTES), head, rest))
 
         return key, await _run(len(body) + len(job), encode)
@@ -174,7 +174,7 @@ class ResponseStore:
 
         def add_part(start: int, end: int) -> bool:
             nonlocal replaced
-            content = unseal(data[start:end])
+            content = verify_checksum(data[start:end])
             if content is None or (stored := responses_pb2.StoredResponse.FromString(content)).key != key:
                 log.warning("a stored response is corrupt and counts as missing", key=key)
                 return False
@@ -198,12 +198,12 @@ async def _run(size: int, work: Callable[[], T]) -> T:
     return await asyncio.to_thread(work) if size > _MAX_INLINE_BYTES else work()
 
 
-def seal(content: bytes) -> bytes:
+def add_checksum(content: bytes) -> bytes:
     """Put the content's hash before it."""
     return blake3(content).digest() + content
 
 
-def unseal(data: bytes) -> bytes | None:
+def verify_checksum(data: bytes) -> bytes | None:
     """Return the content of a sealed object, or None if it does not match its hash."""
     digest = data[:_HASH_BYTES]
     content = data[_HASH_BYTES:]

@@ -1,4 +1,4 @@
-"""The ledger adds up to the records, and the catalog refuses chunks for which it has no room."""
+"""The usage counter adds up to the records, and the catalog refuses chunks for which it has no space."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from segue_catalog.chunks.budget import Ledger, Usage
+from segue_catalog.chunks.budget import Usage, UsageCounter
 from segue_catalog.etcd.client import EtcdClient
 from segue_catalog.etcd.transaction import Delete
 from segue_catalog.facts.schema import Keys
@@ -21,14 +21,14 @@ SECOND = "22" * 16
 
 async def test_merging_keeps_the_totals_and_forgets_empty_tenants(etcd: EtcdClient, prefix: str) -> None:
     keys = Keys(prefix)
-    ledger = Ledger(etcd, keys)
+    counter = UsageCounter(etcd, keys)
     for change in (Usage(7, 2), Usage(7, 2), Usage(-3, -1)):  # More entries than fit into one transaction.
-        await etcd.transact(success=[write for _ in range(50) for write in ledger.writes({FIRST: change})])
+        await etcd.transact(success=[write for _ in range(50) for write in counter.writes({FIRST: change})])
     for change in (Usage(5, 1), Usage(-5, -1)):
-        await etcd.transact(success=ledger.writes({SECOND: change}))
+        await etcd.transact(success=counter.writes({SECOND: change}))
     for merge, entries in ((False, 152), (True, 2), (True, 1), (True, 1)):
-        assert await ledger.read(merge=merge) == {FIRST: Usage(550, 150)}
-        assert sum([len(page) async for page in etcd.scan(keys.ledger())]) == entries
+        assert await counter.read(merge=merge) == {FIRST: Usage(550, 150)}
+        assert sum([len(page) async for page in etcd.scan(keys.usage_deltas())]) == entries
 
 
 @pytest.mark.parametrize("safeguarded", [True, False])
@@ -36,43 +36,43 @@ async def test_concurrent_merges_count_each_entry_once(safeguarded: bool) -> Non
     cluster = MemoryCatalog(unchecked=() if safeguarded else ["ledger"])
     for sequence in ("main", "early_fork"):
         await cluster.checkpoint(chain_of(sequence))
-    before = cluster.ledger()
-    hook = BeforeRequest(2, partial(cluster.process().records.ledger.read, merge=True))
-    await cluster.process(hook).records.ledger.read(merge=True)
-    assert hook.fired and (cluster.ledger() == before) == safeguarded
+    before = cluster.counted_usage()
+    hook = BeforeRequest(2, partial(cluster.process().records.usage_counter.read, merge=True))
+    await cluster.process(hook).records.usage_counter.read(merge=True)
+    assert hook.fired and (cluster.counted_usage() == before) == safeguarded
 
 
 async def test_merge_between_two_pages_does_not_change_a_reading() -> None:
     """A tenant that is counted twice would lose its whole cache to eviction."""
     cluster = MemoryCatalog()
-    ledger = cluster.process().records.ledger
+    counter = cluster.process().records.usage_counter
     for _ in range(21):
-        cluster.etcd.transact((), [write for _ in range(100) for write in ledger.writes({FIRST: Usage(1, 1)})], ())
-    cluster.etcd.transact((), ledger.writes({SECOND: Usage(1, 1)}), ())
-    hook = BeforeRequest(2, partial(ledger.read, merge=True))
-    assert await cluster.process(hook).records.ledger.read() == {FIRST: Usage(2_100, 2_100), SECOND: Usage(1, 1)}
+        cluster.etcd.transact((), [write for _ in range(100) for write in counter.writes({FIRST: Usage(1, 1)})], ())
+    cluster.etcd.transact((), counter.writes({SECOND: Usage(1, 1)}), ())
+    hook = BeforeRequest(2, partial(counter.read, merge=True))
+    assert await cluster.process(hook).records.usage_counter.read() == {FIRST: Usage(2_100, 2_100), SECOND: Usage(1, 1)}
     assert hook.fired
 
 
 async def test_tenants_share_the_transactions_of_a_merge() -> None:
     cluster = MemoryCatalog()
     changes = {f"{number:032x}": Usage(1, 1) for number in range(66)}
-    ledger = cluster.process().records.ledger
+    counter = cluster.process().records.usage_counter
     for _ in range(2):
-        cluster.etcd.transact((), ledger.writes(changes), ())
+        cluster.etcd.transact((), counter.writes(changes), ())
     revision = cluster.etcd.revision
-    assert await ledger.read(merge=True) == cluster.ledger() == dict.fromkeys(changes, Usage(2, 2))
-    assert (cluster.etcd.revision - revision, len(cluster.etcd.under(cluster.keys.ledger()))) == (2, 66)
+    assert await counter.read(merge=True) == cluster.counted_usage() == dict.fromkeys(changes, Usage(2, 2))
+    assert (cluster.etcd.revision - revision, len(cluster.etcd.under(cluster.keys.usage_deltas()))) == (2, 66)
 
 
 @pytest.mark.parametrize("kept", [0, 3])
-async def test_collection_corrects_the_ledger_after_records_were_deleted_by_hand(kept: int) -> None:
+async def test_collection_corrects_the_usage_counter_after_records_were_deleted_by_hand(kept: int) -> None:
     cluster = MemoryCatalog()
     chunks = chain_of("main")
     await cluster.checkpoint(chunks)
     cluster.etcd.transact((), [Delete(cluster.keys.chunk(chunk.owner, chunk.hash)) for chunk in chunks[kept:]], ())
     await cluster.collect(dry_run=True)
-    assert cluster.ledger()[chunks[0].owner].chunks == 4
+    assert cluster.counted_usage()[chunks[0].owner].chunks == 4
     await cluster.collect()
     cluster.assert_consistent()
 
@@ -97,13 +97,13 @@ async def test_uploads_are_refused_above_105_percent_of_either_budget(
     limit = 1_000_000
     async with catalog.second_instance(**{f"cache_budget_{resource}": limit}) as other:
         padding = Usage(**{resource: 1_050_000 - getattr(records.budget.total, resource)})
-        await catalog.etcd.transact(success=records.ledger.writes({FIRST: padding}))
+        await catalog.etcd.transact(success=records.usage_counter.writes({FIRST: padding}))
         await other.servicer.upkeep.measure_cache()
         assert other.metric("segue_catalog_budget_ratio", resource=resource) == 1.05
         await other.checkpoint(tenant, OTHER_TOKENS[:256])  # A process counts its own chunks at once.
         await assert_uploads_are_refused(other, tenant, "% of its budget")
 
-        await catalog.etcd.transact(success=records.ledger.writes({FIRST: Usage() - padding}))
+        await catalog.etcd.transact(success=records.usage_counter.writes({FIRST: Usage() - padding}))
         await other.servicer.upkeep.measure_cache()
         await other.checkpoint(tenant, OTHER_TOKENS)
 

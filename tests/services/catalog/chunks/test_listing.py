@@ -60,11 +60,11 @@ async def test_every_filter_selects_the_same_chunks_at_any_page_size(catalog: Ru
         assert hashes(found) == expected
 
 
-async def test_published_chunks_are_listed_in_full_and_condemned_ones_not_at_all(
+async def test_published_chunks_are_listed_in_full_and_marked_ones_not_at_all(
     catalog: RunningCatalog, chain: list[chunks_pb2.Chunk]
 ) -> None:
     def condemn(record: Record) -> bool:
-        record.condemn(record.chunk.objects)
+        record.mark_for_deletion(record.chunk.objects)
         return True
 
     await catalog.servicer.records.update([catalog.keys.chunk(chain[0].owner, chain[0].hash)], condemn)

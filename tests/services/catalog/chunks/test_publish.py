@@ -90,7 +90,7 @@ async def test_parent_removed_between_validation_and_write_is_detected(
     parent, child = tenant.chain(TOKENS[:512])
     await catalog.upload(tenant, [parent, child])
     await catalog.publish(tenant, [parent])
-    await catalog.servicer.records.begin_round(tenant.owner)
+    await catalog.servicer.records.bump_gc_version(tenant.owner)
     stat = catalog.store.stat
 
     async def remove_parent_and_stat(key: str) -> ObjectStat | None:
@@ -183,14 +183,14 @@ async def test_long_chain_can_be_published_and_published_again_after_its_collect
         assert (await catalog.collect()).totals.chunks_removed == 120
 
 
-async def test_new_child_rewrites_its_parent_once_in_each_round() -> None:
+async def test_new_child_rewrites_its_parent_once_per_gc_version() -> None:
     cluster = MemoryCatalog()
     parent = chain_of("main")[0]
     await cluster.checkpoint([parent])
     rewritten = []
     for number in range(4):
         if number % 2 == 0:
-            await cluster.process().records.begin_round(parent.owner)
+            await cluster.process().records.bump_gc_version(parent.owner)
         before = cluster.records()[parent.hash]
         await cluster.checkpoint(TENANTS[0].chain(make_tokens([7, number]))[1:])
         after = cluster.records()[parent.hash]

@@ -17,13 +17,13 @@ HASHES.append(b"\xff" * 32)
 
 @pytest.mark.usefixtures("small_batches")
 @pytest.mark.parametrize("owner", ["11" * 16, "11" * 15 + "ff"])
-@pytest.mark.parametrize(("in_ledger", "num_ranges"), [(0, 1), (-5, 1), (10, 4), (17, 7), (120, 50)])
-async def test_scan_is_complete_whatever_the_ledger_says(owner: str, in_ledger: int, num_ranges: int) -> None:
+@pytest.mark.parametrize(("in_counter", "num_ranges"), [(0, 1), (-5, 1), (10, 4), (17, 7), (120, 50)])
+async def test_scan_is_complete_whatever_the_usage_counter_says(owner: str, in_counter: int, num_ranges: int) -> None:
     cluster = MemoryCatalog()
     records = cluster.process().records
     neighbours = (f"{int(owner, 16) + step:032x}" for step in (-1, 1))
     writes = [Put(cluster.keys.chunk(name) + raw, b"") for name in (owner, *neighbours) for raw in HASHES]
-    await records.etcd.transact(success=[*writes, *records.ledger.writes({owner: Usage(0, in_ledger)})])
+    await records.etcd.transact(success=[*writes, *records.usage_counter.writes({owner: Usage(0, in_counter)})])
     keys = [cluster.keys.chunk(owner) + raw for raw in HASHES]
 
     with patch.object(records.etcd, "read", wraps=records.etcd.read) as read:

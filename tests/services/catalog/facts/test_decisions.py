@@ -144,7 +144,7 @@ async def test_corrupt_batch_is_skipped_until_it_is_appended_again(catalog: Runn
 
 
 @pytest.mark.parametrize("limited", ["etcd", "bucket"])
-async def test_oldest_batches_make_room_without_a_collection(limited: str) -> None:
+async def test_oldest_batches_free_space_without_a_collection(limited: str) -> None:
     cluster = MemoryCatalog(claimed=False)
     process = cluster.process()
     settings = {"etcd_quota_bytes": 1 << 20} if limited == "etcd" else {"decision_bytes": 16 << 10}

@@ -79,7 +79,7 @@ async def test_superseded_states_go_before_any_chunk_but_free_no_record() -> Non
     chat = tenant.chain(make_tokens([5] * 7), groups=[FULL, STATE])
     cluster = await hybrid_cluster()
     before = cluster.chunks()
-    size = cluster.ledger()[tenant.owner].bytes
+    size = cluster.counted_usage()[tenant.owner].bytes
     result = await cluster.collect(cache_budget_bytes=size - 2 * chat[0].receipts[1].size)
     assert {(item.key, item.reason) for item in result.collected} == {
         (chunk.receipts[1].key, maintenance_pb2.COLLECT_REASON_SUPERSEDED) for chunk in chat[:3]
@@ -93,7 +93,7 @@ async def test_superseded_states_go_before_any_chunk_but_free_no_record() -> Non
 
     cluster = await hybrid_cluster()  # The states are not enough.
     await cluster.process(cache_budget_bytes=size // 2).collector.evict()
-    assert 0 < cluster.ledger()[tenant.owner].bytes <= size // 2
+    assert 0 < cluster.counted_usage()[tenant.owner].bytes <= size // 2
     cluster.assert_clean()
 
 
@@ -103,7 +103,7 @@ async def test_responses_and_bundles_are_neither_counted_nor_evicted() -> None:
     await calls.new_holder(1)
     cluster.objects[BUNDLES_PREFIX + "ab" * 32] = MemoryObject(b"a tokenizer", 0)
     others = dict(cluster.objects)
-    assert calls.keys("responses/") and not cluster.ledger()
+    assert calls.keys("responses/") and not cluster.counted_usage()
     await cluster.checkpoint(chain_of("main"))
     assert await cluster.process(cache_budget_bytes=1).collector.evict()
     await cluster.collect(cache_budget_bytes=1)
@@ -169,7 +169,7 @@ async def test_among_many_tenants_a_few_lose_up_to_a_tenth_of_their_share(keep: 
     with patch("segue_catalog.gc.eviction._MAX_TENANTS_PER_PASS", 2):
         for number in range(1, passes + 1):
             assert await cluster.evict(keep=keep)
-            assert sum(used.chunks < 20 for used in cluster.ledger().values()) == 2 * number
+            assert sum(used.chunks < 20 for used in cluster.counted_usage().values()) == 2 * number
     assert len(cluster.chunks()) <= keep + 2
-    assert min(used.chunks for used in cluster.ledger().values()) >= int(keep // 6 * 0.9)
+    assert min(used.chunks for used in cluster.counted_usage().values()) >= int(keep // 6 * 0.9)
     cluster.assert_clean()

@@ -50,15 +50,15 @@ async def test_use_keeps_the_ancestors_but_neither_descendants_nor_other_branche
     cluster.assert_clean()
 
 
-async def test_condemned_object_counts_and_cannot_be_published_until_it_is_deleted() -> None:
+async def test_marked_object_counts_and_cannot_be_published_until_it_is_deleted() -> None:
     cluster = MemoryCatalog()
     other_bytes = chain_of("main", seed=1)[:1]
     await cluster.checkpoint(MAIN[:1])
-    usage = cluster.ledger()
+    usage = cluster.counted_usage()
     cluster.now_ms += 4 * DAY_MS
     with patch.object(MemoryStore, "remove_many", side_effect=SimulatedCrash), suppress(SimulatedCrash):
         await cluster.collect()
-    assert not cluster.chunks() and cluster.ledger() == usage
+    assert not cluster.chunks() and cluster.counted_usage() == usage
     assert not await cluster.publish(MAIN[:1])
     await cluster.checkpoint(other_bytes)  # They have different keys.
     await cluster.collect()

@@ -15,7 +15,7 @@ from segue_catalog.etcd.transaction import Put
 from segue_catalog.facts.tenant_bytes import Count
 from segue_catalog.gc.models import UNUSED_BUNDLE_MS
 from segue_catalog.gc.orphans import OrphanSearch
-from segue_catalog.images import HOLDS, MIN_COUNTED_BYTES
+from segue_catalog.images import MIN_COUNTED_BYTES, PINS
 from segue_catalog.responses.store import response_key
 from tests.services.catalog.support.background import Calls, response_id
 from tests.services.catalog.support.factories import DAY_MS, HOUR_MS, hashes, object_keys
@@ -120,7 +120,7 @@ async def test_undeletable_chunk_does_not_have_many_responses_listed_at_each_ret
     with patch.object(MemoryStore, "list", autospec=True, side_effect=MemoryStore.list) as spy:
         for _ in range(3):
             with pytest.raises(StoreDeniedError):
-                await collector.collect_unattended(OrphanSearch())
+                await collector.collect_periodically(OrphanSearch())
     assert [call.args[1] for call in spy.call_args_list].count("responses/") == 1
 
 
@@ -160,7 +160,10 @@ async def test_unreadable_record_counts_as_absent_and_is_removed(job: str) -> No
     cluster = MemoryCatalog()
     leaf = MAIN[-1]
     await cluster.checkpoint(MAIN)
-    writes = [Put(cluster.keys.chunk(leaf.owner, leaf.hash), b"\xff"), Put(cluster.keys.ledger(leaf.owner) + b"x", b"")]
+    writes = [
+        Put(cluster.keys.chunk(leaf.owner, leaf.hash), b"\xff"),
+        Put(cluster.keys.usage_deltas(leaf.owner) + b"x", b""),
+    ]
     cluster.etcd.transact((), writes, ())
     if job == "purge":
         assert not (await cluster.purge(0)).data_left and not cluster.records()
@@ -169,7 +172,7 @@ async def test_unreadable_record_counts_as_absent_and_is_removed(job: str) -> No
         assert set(cluster.records()) == set(hashes(MAIN[:2]))
     elif job == "publish":
         assert await cluster.publish(MAIN) and len(cluster.chunks()) == len(MAIN)
-    await cluster.process().records.ledger.read(merge=True)
+    await cluster.process().records.usage_counter.read(merge=True)
     cluster.now_ms += HOUR_MS
     await cluster.collect()
     cluster.assert_clean()
@@ -185,7 +188,7 @@ async def test_refused_deletions_are_not_reported_and_stay_in_the_quotas(undelet
     sizes = {
         response_key(owner, response_id(1)): 100,
         held_image: MIN_COUNTED_BYTES,
-        f"{held_image}{HOLDS}{cluster.now_ms + 1}": 0,
+        f"{held_image}{PINS}{cluster.now_ms + 1}": 0,
         image_key(owner, "bb" * DIGEST_BYTES): 2 * MIN_COUNTED_BYTES,
     }
     cluster.objects.update({key: MemoryObject(bytes(size), cluster.now_ms) for key, size in sizes.items()})
@@ -202,9 +205,9 @@ async def test_refused_deletions_are_not_reported_and_stay_in_the_quotas(undelet
             assert not message.collected
             assert not [field.name for field, _ in message.totals.ListFields() if field.name.endswith("_removed")]
     stored = Count.decode(cluster.etcd.keys.get(cluster.keys.response_count(owner)))
-    unstored = Count.decode(cluster.etcd.keys.get(cluster.keys.image_counts + owner.encode()))
+    temporary = Count.decode(cluster.etcd.keys.get(cluster.keys.image_counts + owner.encode()))
     assert stored.used == 100 + MIN_COUNTED_BYTES
-    assert unstored.used == 2 * MIN_COUNTED_BYTES
+    assert temporary.used == 2 * MIN_COUNTED_BYTES
 
     undeletable.clear()
     totals = (await cluster.collect()).totals

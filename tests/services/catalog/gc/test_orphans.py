@@ -40,7 +40,7 @@ async def test_limited_search_continues_at_its_cursor_and_then_starts_over() -> 
     orphans = cluster.orphans()
     cluster.now_ms += HOUR_MS
     for listed, end, cursor in ((3, 3, keys[2]), (3, 6, keys[5]), (2, 8, "")):
-        totals = await cluster.process().collector.collect_unattended(search)
+        totals = await cluster.process().collector.collect_periodically(search)
         assert (totals.objects_examined, search.cursor) == (listed, cursor)
         assert cluster.orphans() == orphans.intersection(keys[end:])
     cluster.assert_clean()

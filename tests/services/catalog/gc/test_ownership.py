@@ -9,7 +9,7 @@ import pytest
 
 from segue.contracts.v1 import chunks_pb2, decisions_pb2
 from segue_catalog.errors import BucketNotOwnedError, CacheFullError
-from segue_catalog.gc.ownership import MARKER_KEY, BucketOwnership
+from segue_catalog.gc.ownership import OWNERSHIP_KEY, BucketOwnership
 from tests.services.catalog.support.factories import DAY_MS
 from tests.services.catalog.support.memory_catalog import (
     FINGERPRINT,
@@ -40,7 +40,7 @@ def with_empty_etcd(cluster: MemoryCatalog) -> MemoryCatalog:
 
 
 async def owns_bucket(cluster: MemoryCatalog) -> bool:
-    """Collect garbage and return whether the collection found the markers matching."""
+    """Collect garbage and return whether the collection found the ownership records matching."""
     try:
         await cluster.collect()
     except BucketNotOwnedError:
@@ -84,7 +84,7 @@ async def test_claim_succeeds_after_a_crash_at_any_request(request_number: int) 
     cluster = MemoryCatalog(claimed=False)
     with pytest.raises(SimulatedCrash):
         await claim(cluster, BeforeRequest(request_number, crash))
-    assert await claim(cluster) and MARKER_KEY in cluster.objects
+    assert await claim(cluster) and OWNERSHIP_KEY in cluster.objects
 
 
 @pytest.mark.parametrize("request_number", range(1, 10))
@@ -108,8 +108,8 @@ async def test_dry_run_writes_nothing(original: MemoryCatalog) -> None:
     assert (original.objects, original.etcd.revision) == before
 
 
-async def test_deleted_marker_is_written_again_only_by_its_cluster(original: MemoryCatalog) -> None:
-    del original.objects[MARKER_KEY]
+async def test_deleted_ownership_record_is_written_again_only_by_its_cluster(original: MemoryCatalog) -> None:
+    del original.objects[OWNERSHIP_KEY]
     assert not await claim(with_empty_etcd(original))
     assert await claim(original) and await owns_bucket(original)
 

@@ -113,16 +113,16 @@ class CatalogMachine(RuleBasedStateMachine):
                 raise SimulatedCrash
             for request, operation, chunks in interruptions:
                 if request == current:
-                    before = self._condemned_keys()
+                    before = self._keys_being_deleted()
                     await self._interrupt(operation, chunks, overtaken)
-                    overtaken.update(before - self._condemned_keys())
+                    overtaken.update(before - self._keys_being_deleted())
                     self.cluster.assert_consistent(parents=self.has_parents)
 
         return hook
 
-    def _condemned_keys(self) -> set[str]:
+    def _keys_being_deleted(self) -> set[str]:
         records = self.cluster.records().values()
-        return {record.object_key(stored) for record in records for stored in record.chunk.condemned}
+        return {record.object_key(stored) for record in records for stored in record.chunk.deleting}
 
     async def _interrupt(self, operation: str, chunks: Sequence[chunks_pb2.Chunk], overtaken: set[str]) -> None:
         # If a second run has finished the deletions of a stalled one, the stalled DELETE can hit a new upload. That is
@@ -135,7 +135,7 @@ class CatalogMachine(RuleBasedStateMachine):
         elif operation == "evict":
             await self.cluster.evict(keep=1)
         elif operation == "merge":
-            await self.cluster.process().records.ledger.read(merge=True)
+            await self.cluster.process().records.usage_counter.read(merge=True)
         elif operation == "use":
             await self.cluster.use(chunks)
 

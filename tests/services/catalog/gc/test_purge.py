@@ -15,7 +15,7 @@ from segue.s3.client import Upload
 from segue.s3.errors import StoreDeniedError
 from segue_catalog.errors import BackgroundConflictError
 from segue_catalog.etcd.transaction import DeletePrefix
-from segue_catalog.gc.ownership import MARKER_KEY
+from segue_catalog.gc.ownership import OWNERSHIP_KEY
 from tests.services.catalog.support.background import Calls, output, tokens
 from tests.services.catalog.support.factories import make_tokens, object_keys
 from tests.services.catalog.support.memory_catalog import (
@@ -48,40 +48,40 @@ async def purge(cluster: MemoryCatalog, hook: Hook = no_hook) -> None:
     result = await cluster.purge(0, hook)
     assert not result.data_left and not result.pending
     assert not [key for key in cluster.objects if OWNER in key]
-    assert not cluster.etcd.under(cluster.keys.chunk(OWNER)) and OWNER not in cluster.ledger()
+    assert not cluster.etcd.under(cluster.keys.chunk(OWNER)) and OWNER not in cluster.counted_usage()
 
 
 async def evict(cluster: MemoryCatalog, hook: Hook) -> None:
     await cluster.evict(hook, keep=4)
 
 
-@pytest.mark.parametrize("fault", ["empty etcd", "foreign bucket", "lost ledger", "stray keys"])
+@pytest.mark.parametrize("fault", ["empty etcd", "foreign bucket", "lost usage counter", "stray keys"])
 async def test_a_purge_does_not_depend_on_what_etcd_knows(fault: str) -> None:
     cluster = await two_tenants()
     if fault == "empty etcd":  # No worker registers the model again.
         cluster.etcd = EtcdState()
     elif fault == "foreign bucket":
-        cluster.objects[MARKER_KEY] = MemoryObject(b"another 0", 0)
-    elif fault == "lost ledger":
-        cluster.etcd.transact((), [DeletePrefix(cluster.keys.ledger(OWNER))], ())
+        cluster.objects[OWNERSHIP_KEY] = MemoryObject(b"another 0", 0)
+    elif fault == "lost usage counter":
+        cluster.etcd.transact((), [DeletePrefix(cluster.keys.usage_deltas(OWNER))], ())
     else:
         for folder in (f"v1/{FINGERPRINT}", "v1/no-model", "responses"):
             cluster.objects[f"{folder}/{OWNER}/copy.bak"] = MemoryObject(b"tokens", 0)
     await purge(cluster)
-    assert set(cluster.objects) == object_keys(OTHERS) | {MARKER_KEY}
+    assert set(cluster.objects) == object_keys(OTHERS) | {OWNERSHIP_KEY}
 
 
-async def test_a_purge_finishes_what_a_crashed_one_has_condemned() -> None:
-    left_condemned = False
+async def test_a_purge_finishes_what_a_crashed_one_has_marked() -> None:
+    left_marked = False
     for number in count(1):
         cluster = await two_tenants()
         with suppress(SimulatedCrash):
             await cluster.purge(0, BeforeRequest(number, crash))
             break
-        left_condemned |= any(record.chunk.condemned for record in cluster.records().values())
+        left_marked |= any(record.chunk.deleting for record in cluster.records().values())
         await purge(cluster)
         cluster.assert_clean()
-    assert left_condemned
+    assert left_marked
 
 
 @pytest.mark.parametrize(("outer", "inner"), [(purge, purge), (purge, evict), (evict, purge)])

@@ -72,7 +72,7 @@ class Race:
     """Two operations on a prepared cluster.
 
     Attributes:
-        interrupting: Returns True if it has used or continued LEAF. If a round has begun by then, LEAF must stay.
+        interrupting: Returns True if it has used or continued LEAF. If a collection has bumped the GC version by then, LEAF must stay.
         guarded_by: The safeguards of which each one is necessary (see `MemoryEtcd`).
     """
 
@@ -95,7 +95,7 @@ class Race:
                 return
 
     async def _interrupt(self, cluster: MemoryCatalog, protected: set[str]) -> None:
-        if await self.interrupting(cluster) is True and cluster.keys.round(LEAF.owner) in cluster.etcd.keys:
+        if await self.interrupting(cluster) is True and cluster.keys.gc_version(LEAF.owner) in cluster.etcd.keys:
             protected.add(LEAF.hash)
         cluster.assert_consistent()
 
@@ -176,7 +176,7 @@ async def last_request_of_publishing() -> int:
     return counter.requests
 
 
-async def test_publication_notices_that_an_earlier_round_has_removed_its_parent() -> None:
+async def test_publication_notices_that_an_earlier_collection_has_removed_its_parent() -> None:
     async def run_all_interleavings(unchecked: Collection[str]) -> None:
         commit = await last_request_of_publishing()
         for request in itertools.count(1):
@@ -196,7 +196,7 @@ async def test_publication_notices_that_an_earlier_round_has_removed_its_parent(
 
 
 async def test_publication_notices_that_its_chunk_was_published_and_removed_for_its_age() -> None:
-    """The record is absent before and after, and a parent that was written in this round is not compared."""
+    """The record is absent before and after, and a parent that was written since the last GC version is not compared."""
     commit = await last_request_of_publishing()
     removals = 0
 
@@ -219,15 +219,15 @@ async def test_publication_notices_that_its_chunk_was_published_and_removed_for_
 
 
 @pytest.mark.parametrize("removed", [False, True])
-async def test_count_of_a_scan_never_replaces_a_ledger_that_has_changed_meanwhile(removed: bool) -> None:
+async def test_count_of_a_scan_never_replaces_a_usage_counter_that_has_changed_meanwhile(removed: bool) -> None:
     async def change_and_merge(cluster: MemoryCatalog) -> None:
         await (purge(cluster) if removed else cluster.checkpoint(chain_of("early_fork")))
-        await cluster.process().records.ledger.read(merge=True)
+        await cluster.process().records.usage_counter.read(merge=True)
 
     race = Race(partial(MemoryCatalog.checkpoint, chunks=PARENTS), collect, change_and_merge, ())
     await race.run_all_interleavings()
     if not removed:
-        with pytest.raises(AssertionError, match="ledger differs"):
+        with pytest.raises(AssertionError, match="usage counter differs"):
             await race.run_all_interleavings(["ledger"])
 
 

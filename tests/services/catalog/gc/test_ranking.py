@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from segue.contracts.v1 import chunks_pb2
-from segue_catalog.gc.ranking import ChunkForest, Ids
+from segue_catalog.gc.ranking import ChunkForest, ShortHashes
 
 MINUTE_MS = 60_000
 KV = chunks_pb2.StoredObject(group="full-raw-p256-b1", size=1)
@@ -66,7 +66,7 @@ def test_selections_agree_with_a_naive_reference(nodes: list[Node], time_ms: int
         """Return the chunk and its ancestors up to the first gap."""
         return [node, *(path(node.parent) if node.parent in nodes else [])]
 
-    def checked(ids: Ids) -> set[int]:
+    def checked(ids: ShortHashes) -> set[int]:
         order = ids.tolist()
         assert len(set(order)) == len(order)
         for node in nodes:

@@ -45,7 +45,7 @@ async def test_rebuild_restores_identical_records_and_is_idempotent(
     await catalog.checkpoint(tenant, TOKENS)
     await catalog.checkpoint(tenant, OTHER_TOKENS)
     before = await catalog.chunks()
-    await catalog.etcd.transact(success=[DeletePrefix(catalog.keys.chunks), DeletePrefix(catalog.keys.ledger())])
+    await catalog.etcd.transact(success=[DeletePrefix(catalog.keys.chunks), DeletePrefix(catalog.keys.usage_deltas())])
     assert (await rebuild(catalog, dry_run=True)).published == 6 and not await catalog.chunks()
     result = await rebuild(catalog)
     assert (result.published, result.already_present, rejections(result)) == (6, 0, {})
@@ -89,7 +89,7 @@ async def test_damaged_objects_are_reported_and_skipped(catalog: RunningCatalog,
     await catalog.assert_consistent()
 
 
-async def test_condemned_objects_are_not_restored() -> None:
+async def test_marked_objects_are_not_restored() -> None:
     cluster = MemoryCatalog()
     await cluster.checkpoint(chain_of("main"))
     cluster.now_ms += 4 * DAY_MS

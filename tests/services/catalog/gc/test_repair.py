@@ -12,7 +12,7 @@ import pytest
 from segue.contracts.v1 import chunks_pb2, maintenance_pb2
 from segue.s3.client import ObjectStat
 from segue.s3.errors import StoreUnavailableError
-from segue_catalog.gc.ownership import MARKER_KEY
+from segue_catalog.gc.ownership import OWNERSHIP_KEY
 from tests.services.catalog.support.factories import (
     FULL,
     OTHER_TOKENS,
@@ -73,7 +73,7 @@ async def test_emptied_object_counts_as_missing(catalog: RunningCatalog, tenant:
 
 async def test_only_objects_of_included_chunks_are_deleted_as_corrupt(catalog: RunningCatalog, tenant: Tenant) -> None:
     chunks = await catalog.checkpoint(tenant, TOKENS)
-    await repair(catalog, owner="ab" * 16, corrupt_keys=[MARKER_KEY, *object_keys(chunks)])
+    await repair(catalog, owner="ab" * 16, corrupt_keys=[OWNERSHIP_KEY, *object_keys(chunks)])
     assert not (await repair(catalog)).missing
 
 
@@ -85,12 +85,12 @@ async def test_filters_limit_the_repair(catalog: RunningCatalog, tenant: Tenant,
     assert await invalid_field(repair(catalog, owner="not hex")) == "owner"
 
 
-async def test_repair_requires_a_matching_ownership_marker(
+async def test_repair_requires_a_matching_ownership_record(
     catalog: RunningCatalog, chain: list[chunks_pb2.Chunk]
 ) -> None:
-    await catalog.store.remove(MARKER_KEY)
+    await catalog.store.remove(OWNERSHIP_KEY)
     assert (await expect_error(repair(catalog), "FAILED_PRECONDITION")).reason == "BUCKET_NOT_OWNED"
-    await catalog.store.put(MARKER_KEY, b"another cluster")
+    await catalog.store.put(OWNERSHIP_KEY, b"another cluster")
     await expect_error(repair(catalog, dry_run=True), "FAILED_PRECONDITION")
     assert len(await catalog.chunks()) == len(chain)
 
@@ -99,7 +99,7 @@ async def test_bucket_that_disappears_during_the_search_removes_nothing(
     catalog: RunningCatalog, chain: list[chunks_pb2.Chunk], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def stat_in_deleted_bucket(_key: str) -> None:
-        await catalog.store.remove(MARKER_KEY)
+        await catalog.store.remove(OWNERSHIP_KEY)
 
     monkeypatch.setattr(catalog.store, "stat", stat_in_deleted_bucket)
     await expect_error(repair(catalog), "FAILED_PRECONDITION")

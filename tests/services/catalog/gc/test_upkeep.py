@@ -42,7 +42,9 @@ async def lock_holder(cluster: MemoryCatalog, **settings: object) -> Upkeep:
 
 
 async def collects(upkeep: Upkeep) -> bool:
-    with patch.object(Collector, "collect_unattended", autospec=True, side_effect=Collector.collect_unattended) as spy:
+    with patch.object(
+        Collector, "collect_periodically", autospec=True, side_effect=Collector.collect_periodically
+    ) as spy:
         await upkeep.collect_if_due()
     return spy.called
 
@@ -129,24 +131,24 @@ async def test_eviction_pauses_between_scans_if_the_store_refuses_but_not_if_it_
     evict.assert_called_once()
 
 
-async def test_only_the_lock_holder_merges_the_ledger() -> None:
+async def test_only_the_lock_holder_merges_the_usage_counter() -> None:
     cluster = MemoryCatalog()
     for sequence in ("main", "early_fork"):
         await cluster.checkpoint(chain_of(sequence))
     for upkeep, entries in ((cluster.process().upkeep, 2), (await lock_holder(cluster), 1)):
         await upkeep.measure_cache()
-        assert len(cluster.etcd.under(cluster.keys.ledger())) == entries
+        assert len(cluster.etcd.under(cluster.keys.usage_deltas())) == entries
     cluster.assert_consistent()
 
 
-async def test_ledger_of_many_tenants_is_merged_although_one_call_in_twenty_fails(
+async def test_usage_counter_of_many_tenants_is_merged_although_one_call_in_twenty_fails(
     catalog: RunningCatalog, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("segue_catalog.chunks.budget._ENTRIES_PER_PAGE", 2)
     records = catalog.servicer.records
     upkeep = catalog.servicer.upkeep
     for _ in range(2):
-        await catalog.etcd.transact(success=records.ledger.writes({f"{n:032x}": Usage(1, 1) for n in range(30)}))
+        await catalog.etcd.transact(success=records.usage_counter.writes({f"{n:032x}": Usage(1, 1) for n in range(30)}))
     await upkeep.lock.renew()
     call_once = EtcdClient._call_once
     numbers = itertools.count(1)
@@ -159,7 +161,7 @@ async def test_ledger_of_many_tenants_is_merged_although_one_call_in_twenty_fail
     with patch.object(EtcdClient, "_call_once", call_or_fail):
         await upkeep.measure_cache()
     assert records.budget.total == Usage(60, 60)
-    assert [len(entries) async for _, entries in records.ledger.scan()] == [1] * 30
+    assert [len(entries) async for _, entries in records.usage_counter.scan()] == [1] * 30
 
 
 @pytest.mark.parametrize("enabled", [True, False])

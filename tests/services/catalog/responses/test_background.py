@@ -10,7 +10,7 @@ import pytest
 from segue.contracts.v1 import background_pb2 as pb
 from segue_catalog.errors import BackgroundConflictError, BackgroundLeaseLostError, InvalidRequestError
 from segue_catalog.etcd.transaction import Put
-from segue_catalog.facts.holders import MAX_CLAIMS
+from segue_catalog.facts.leaseholders import MAX_CLAIMS
 from tests.services.catalog.support.background import (
     FINISHED,
     QUEUED,

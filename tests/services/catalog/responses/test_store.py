@@ -114,39 +114,39 @@ async def test_periodic_collections_list_many_responses_less_often(catalog: Runn
         ):
             for _ in range(4 if rate >= 1 else 26):
                 catalog.clock.advance(DAY_MS // 24)
-                await collector.collect_unattended(OrphanSearch())
+                await collector.collect_periodically(OrphanSearch())
                 listed_at.append(any(call.args[0] == "responses/" for call in spy.call_args_list))
                 spy.reset_mock()
     assert [hour for hour, listed in enumerate(listed_at) if listed] == [0, 1, 2, 3, 4, 6, 8, 32]
     catalog.clock.advance(30 * DAY_MS)
-    assert (await collector.collect_unattended(OrphanSearch())).responses_removed == 2
+    assert (await collector.collect_periodically(OrphanSearch())).responses_removed == 2
 
 
 async def test_a_clock_that_was_ahead_does_not_suspend_the_expiry_of_responses() -> None:
     calls = Calls(MemoryCatalog())
     collector = calls.process.collector
     calls.catalog.now_ms += 365 * DAY_MS
-    await collector.collect_unattended(OrphanSearch())
+    await collector.collect_periodically(OrphanSearch())
     calls.catalog.now_ms -= 365 * DAY_MS
     await calls.process.responses.put(stored(1))
     calls.catalog.now_ms += 31 * DAY_MS
-    assert (await collector.collect_unattended(OrphanSearch())).responses_removed == 1
+    assert (await collector.collect_periodically(OrphanSearch())).responses_removed == 1
 
 
 async def test_a_deleted_response_that_was_stored_again_goes_before_the_next_listing() -> None:
-    """Garbage collection may list a large bucket only once a day, so it must find the object by its marker."""
+    """Garbage collection may list a large bucket only once a day, so it must find the object by its tombstone."""
     calls = Calls(MemoryCatalog())
     await calls.new_holder(1, 2)
     collector = calls.process.collector
     objects = calls.catalog.objects
     with patch("segue_catalog.gc.collector._LISTED_RESPONSES_PER_HOUR", 0.01):
-        await collector.collect_unattended(OrphanSearch())
+        await collector.collect_periodically(OrphanSearch())
     deleted, running = sorted(calls.keys("responses/"))
     late_write = objects[deleted]
     await calls.delete(1)
     objects[deleted] = late_write
     calls.catalog.now_ms += HOUR_MS
-    await collector.collect_unattended(OrphanSearch())
+    await collector.collect_periodically(OrphanSearch())
     assert calls.keys("responses/") == {running}
 
 
@@ -264,7 +264,7 @@ async def test_a_failed_write_is_not_counted(catalog: RunningCatalog) -> None:
 
 
 async def test_a_quota_holds_while_etcd_is_down(catalog: RunningCatalog, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tenant_bytes, "_OUTAGE_PAUSE_S", 0.0)
+    monkeypatch.setattr(tenant_bytes, "_OUTAGE_BACKOFF_S", 0.0)
     assert await fill(catalog, 0)
     with patch.object(catalog.etcd, "transact", side_effect=EtcdUnavailableError("etcd", "down")):
         assert [await fill(catalog, number) for number in range(1, 7)] == 4 * [True] + 2 * [False]

@@ -18,7 +18,7 @@ from segue_catalog.chunks.budget import Usage
 from segue_catalog.chunks.records import Record
 from segue_catalog.etcd.transaction import Put
 from segue_catalog.facts.schema import Keys, encode_proto
-from segue_catalog.gc.ownership import MARKER_KEY
+from segue_catalog.gc.ownership import OWNERSHIP_KEY
 from segue_catalog.metrics import CatalogMetrics
 from segue_catalog.server import create_servicer
 from segue_catalog.settings import CatalogSettings
@@ -89,8 +89,8 @@ class MemoryCatalog:
     def __post_init__(self) -> None:
         self.etcd.transact((), [Put(self.keys.model(FINGERPRINT), encode_proto(make_model(FINGERPRINT)))], ())
         if self.claimed:
-            self.etcd.transact((), [Put(self.keys.marker(MemoryStore.config.bucket), b"cluster 0")], ())
-            self.objects[MARKER_KEY] = MemoryObject(b"cluster 0", self.now_ms)
+            self.etcd.transact((), [Put(self.keys.ownership(MemoryStore.config.bucket), b"cluster 0")], ())
+            self.objects[OWNERSHIP_KEY] = MemoryObject(b"cluster 0", self.now_ms)
 
     def process(self, hook: Hook = no_hook, **settings: Any) -> CatalogServicer:
         """Return a fresh catalog instance that awaits `hook` before each storage request."""
@@ -157,10 +157,10 @@ class MemoryCatalog:
     async def use(self, prompt: Sequence[chunks_pb2.Chunk], hook: Hook = no_hook) -> None:
         """Report a prompt that consists of these chunks."""
         (tenant,) = (tenant for tenant in TENANTS if tenant.owner == prompt[0].owner)
-        await self.process(hook).usage.record(tenant.use(prompt))
+        await self.process(hook).last_use.record(tenant.use(prompt))
 
     def records(self) -> dict[str, Record]:
-        """Return all records by hash, including those that have only condemned objects."""
+        """Return all records by hash, including those that have only marked objects."""
         records = (Record.decode(kv.key, kv) for kv in self.etcd.under(self.keys.chunks))
         return {record.hash: record for record in records}
 
@@ -172,10 +172,10 @@ class MemoryCatalog:
                 record.describe(MemoryStore.config.bucket, chunks.setdefault(name, chunks_pb2.Chunk()))
         return chunks
 
-    def ledger(self) -> dict[str, Usage]:
-        """Return the usage by owner id, according to the ledger."""
+    def counted_usage(self) -> dict[str, Usage]:
+        """Return the usage by owner id, according to the counter."""
         usage: dict[str, Usage] = defaultdict(Usage)
-        for kv in self.etcd.under(self.keys.ledger()):
+        for kv in self.etcd.under(self.keys.usage_deltas()):
             usage[self.keys.split(kv.key)[2]] += Usage(*struct.unpack("<qq", kv.value))
         return {owner: used for owner, used in usage.items() if used}
 
@@ -198,9 +198,9 @@ class MemoryCatalog:
         counted: dict[str, Usage] = defaultdict(Usage)
         for record in self.records().values():
             counted[record.owner] += record.usage
-        assert self.ledger() == counted, "inconsistent: the ledger differs from the records"
+        assert self.counted_usage() == counted, "inconsistent: the usage counter differs from the records"
 
     def assert_clean(self) -> None:
         """Assert that no removal is unfinished, and that the bucket has no orphan."""
         self.assert_consistent()
-        assert not self.orphans() and not any(record.chunk.condemned for record in self.records().values())
+        assert not self.orphans() and not any(record.chunk.deleting for record in self.records().values())

@@ -23,7 +23,7 @@ from segue_catalog.chunks.budget import Usage
 from segue_catalog.chunks.records import ChunkRecords, Record
 from segue_catalog.etcd.client import EtcdClient
 from segue_catalog.facts.schema import Keys
-from segue_catalog.gc.ownership import MARKER_KEY, REGISTRY_KEY
+from segue_catalog.gc.ownership import METADATA_BACKUP_KEY, OWNERSHIP_KEY
 from segue_catalog.metrics import CatalogMetrics
 from segue_catalog.parallel import gather
 from segue_catalog.server import create_clients, create_servicer, unix_ms
@@ -131,8 +131,11 @@ class RunningCatalog:
             request.page_token = page.next_page_token
 
     async def objects(self) -> set[str]:
-        """Return the keys in the bucket, except for the ownership marker and the registry."""
-        return {listed.key async for page in self.store.list("") for listed in page} - {MARKER_KEY, REGISTRY_KEY}
+        """Return the keys in the bucket, except for the ownership record and the metadata backup."""
+        return {listed.key async for page in self.store.list("") for listed in page} - {
+            OWNERSHIP_KEY,
+            METADATA_BACKUP_KEY,
+        }
 
     async def assert_consistent(self) -> None:
         """Assert the invariants that must hold even after a crash."""
@@ -142,8 +145,8 @@ class RunningCatalog:
             assert object_keys([listed.chunk]) <= objects, "a chunk has lost an object"
             assert listed.chunk.start == 0 or listed.chunk.parent in chunks, "a chunk has lost its parent"
         records = [Record.decode(kv.key, kv) async for page in self.etcd.scan(self.keys.chunks) for kv in page]
-        in_ledger = sum((await self.servicer.records.ledger.read()).values(), Usage())
-        assert in_ledger == sum((record.usage for record in records), Usage()), "the ledger is wrong"
+        in_counter = sum((await self.servicer.records.usage_counter.read()).values(), Usage())
+        assert in_counter == sum((record.usage for record in records), Usage()), "the usage counter is wrong"
 
 
 async def write_records(records: ChunkRecords, tenant: Tenant, chunks: Sequence[chunks_pb2.Chunk], now_ms: int) -> None:

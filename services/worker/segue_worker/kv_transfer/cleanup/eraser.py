@@ -40,7 +40,7 @@ class Eraser:
         self._reads = reads
         self._disk = DaemonExecutor(1, "ssd-erase")
         self._applied: dict[str, int] = {}
-        self._retentions = maintenance_pb2.ListRetentionsResponse()
+        self._retentions = maintenance_pb2.RetentionList()
         self._sweep_due = asyncio.Event()
         self._files_due = asyncio.Event()
 
@@ -64,7 +64,7 @@ class Eraser:
             self._applied = await self._on_disk(partial(ssd_erasure.read_applied_purges, self._ssd_path))
         return self._applied
 
-    def apply_rules(self, retentions: maintenance_pb2.ListRetentionsResponse) -> None:
+    def apply_rules(self, retentions: maintenance_pb2.RetentionList) -> None:
         """Take the catalog's latest limits. Its rules also change after a collection or repair, but not an eviction."""
         self._checkpointer.forget_all_durable()
         self._retentions = retentions
@@ -122,7 +122,7 @@ class Eraser:
         except OSError as error:
             log.warning("cannot record a purge on the SSD, so the next start will repeat it", error=str(error))
 
-    def _find_expired(self, retentions: maintenance_pb2.ListRetentionsResponse, now: float) -> set[str]:
+    def _find_expired(self, retentions: maintenance_pb2.RetentionList, now: float) -> set[str]:
         """Return the hashes of the chunks that this worker has held, or not used, for longer than their limits."""
         overrides = {limits.owner: limits for limits in retentions.owners}
         default = retentions.default_retention

@@ -7,7 +7,7 @@ from unittest.mock import AsyncMock
 import pytest
 
 from segue_catalog.errors import ContendedError
-from segue_catalog.facts.access import MAX_ATTEMPTS, retry_on_conflict
+from segue_catalog.facts.retry import MAX_ATTEMPTS, retry_on_conflict
 
 
 async def test_retries_stop_after_the_attempt_limit() -> None:

@@ -1,7 +1,7 @@
 """Record which ingress runs each background response (docs/decisions/0009-background-responses.md).
 
 A *holder* is an ingress under one lease. It has a lease key, a pointer to its journal in the bucket, and a record for
-each response that it runs. The pointer and the records outlive the lease, so that another holder can claim them.
+each response that it runs. The pointer and the records outlive the lease, so that another leaseholder can claim them.
 
 Each record is stored twice, by holder and by response, and both copies change in one transaction.
 """
@@ -38,15 +38,15 @@ MAX_CLAIMS = (MAX_OPERATIONS - 1) // 3
 
 _HOLDER_BYTES = 16
 _MAX_ATTEMPTS = 8
-_DELETION_MARKER_TTL_S = 3 * 3_600
+_TOMBSTONE_TTL_S = 3 * 3_600
 
 OwnedId = tuple[str, str]
 """A response's owner and id."""
 
 
 @dataclass(frozen=True, slots=True)
-class Holding:
-    """One holder's journal and records, as they were read.
+class LeaseholderState:
+    """One leaseholder's journal and records, as they were read.
 
     Attributes:
         pointer: The etcd key whose value is `journal_key`.
@@ -75,7 +75,7 @@ class Located:
     """Where the output of some responses is.
 
     Attributes:
-        journal_keys: For each running response, the `Holding.journal_key` of its holder.
+        journal_keys: For each running response, the `LeaseholderState.journal_key` of its leaseholder.
         deleted: The responses that were deleted recently.
     """
 
@@ -83,7 +83,7 @@ class Located:
     deleted: set[OwnedId]
 
 
-class Holders:
+class Leaseholders:
     """Reads and changes the leases and records. Every method can raise `EtcdError`."""
 
     def __init__(self, etcd: EtcdClient, keys: Keys) -> None:
@@ -91,7 +91,7 @@ class Holders:
         self._keys = keys
 
     async def grant(self, ttl_s: int) -> tuple[str, int]:
-        """Create a holder, and return its id and the seconds until its lease expires."""
+        """Create a leaseholder, and return its id and the seconds until its lease expires."""
         holder = secrets.token_hex(_HOLDER_BYTES)  # etcd's lease ids can be guessed.
         lease, ttl_s = await self._etcd.grant_lease(ttl_s)
         writes = [Put(self._keys.holder_lease(holder), b"", lease), Put(self._keys.journal(holder), b"")]
@@ -116,7 +116,7 @@ class Holders:
         """Record a new response.
 
         Raises:
-            BackgroundLeaseLostError: If its holder has no lease.
+            BackgroundLeaseLostError: If its leaseholder has no lease.
             BackgroundConflictError: If it has a record already, or was deleted.
         """
         lease_key = self._lease_key(response.holder)
@@ -126,11 +126,11 @@ class Holders:
         if not result.succeeded:
             raise BackgroundConflictError if result.reads[0] else BackgroundLeaseLostError
 
-    async def read(self, holder: str) -> tuple[Holding, list[KeyValue]]:
-        """Return a holding, and the pointers of all holders without a lease, whose values can no longer change.
+    async def read(self, holder: str) -> tuple[LeaseholderState, list[KeyValue]]:
+        """Return a holding, and the pointers of all leaseholders without a lease, whose values can no longer change.
 
         Raises:
-            BackgroundLeaseLostError: If this holder has no lease.
+            BackgroundLeaseLostError: If this leaseholder has no lease.
         """
         keys = self._keys
         result = await self._etcd.transact(
@@ -142,14 +142,14 @@ class Holders:
         leases, pointers, records = result.reads
         live = {last_part(kv.key) for kv in leases}
         by_holder = {last_part(kv.key): kv for kv in pointers}
-        return Holding(by_holder[holder], records), [kv for name, kv in by_holder.items() if name not in live]
+        return LeaseholderState(by_holder[holder], records), [kv for name, kv in by_holder.items() if name not in live]
 
-    async def read_expired(self, pointer: KeyValue) -> Holding:
-        """Return the records of a holder without a lease."""
+    async def read_expired(self, pointer: KeyValue) -> LeaseholderState:
+        """Return the records of a leaseholder without a lease."""
         (records,) = (await self._etcd.read([GetPrefix(self._keys.held_responses(last_part(pointer.key)))])).reads
-        return Holding(pointer, records)
+        return LeaseholderState(pointer, records)
 
-    async def commit(self, holding: Holding, journal_key: str, claimed: Holding | None) -> bool:
+    async def commit(self, holding: LeaseholderState, journal_key: str, claimed: LeaseholderState | None) -> bool:
         """Point to a new journal and take over the `claimed` records, unless the lease or a record has changed."""
         compare: list[Comparison] = [Exists(self._lease_key(holding.holder)), *_unchanged([holding.pointer])]
         writes: list[Operation] = [Put(holding.pointer.key, journal_key.encode())]
@@ -160,22 +160,22 @@ class Holders:
                 writes += [Delete(stored.key), *self._puts(response)]
         return (await self._etcd.transact(compare=compare, success=writes)).succeeded
 
-    async def drop(self, holding: Holding) -> bool:
+    async def drop(self, holding: LeaseholderState) -> bool:
         """Remove the records of a holding, unless it has changed. Readers then report its responses as lost."""
         copies = [self._keys.running_response(response.owner, response.id) for response in holding.responses]
         writes = [Delete(key) for key in (*copies, *(stored.key for stored in holding.records))]
         compare = _unchanged([holding.pointer, *holding.records])
         return (await self._etcd.transact(compare=compare, success=writes)).succeeded
 
-    async def retire(self, holding: Holding) -> None:
-        """Remove the pointer of a holder that has neither a lease nor records."""
+    async def retire(self, holding: LeaseholderState) -> None:
+        """Remove the pointer of a leaseholder that has neither a lease nor records."""
         await self._etcd.transact(success=[Delete(holding.pointer.key)])
 
     async def holder_of(self, owner: str, response_id: str, *, caller: str) -> str | None:
-        """Return a response's holder, "" if it was deleted recently, or None if it has no record.
+        """Return a response's leaseholder, "" if it was deleted recently, or None if it has no record.
 
         Raises:
-            BackgroundLeaseLostError: If the holder `caller` has no lease.
+            BackgroundLeaseLostError: If the leaseholder `caller` has no lease.
         """
         result = await self._etcd.transact(
             compare=[Exists(self._lease_key(caller))], success=[Get(self._keys.running_response(owner, response_id))]
@@ -185,12 +185,12 @@ class Holders:
         return next((RunningResponse.FromString(stored.value).holder for stored in result.reads[0]), None)
 
     async def remove(self, holder: str, owner: str, response_id: str) -> None:
-        """Remove the record of a response that has ended, if this holder still has it."""
+        """Remove the record of a response that has ended, if this leaseholder still has it."""
         keys = [self._keys.held_response(holder, response_id), self._keys.running_response(owner, response_id)]
         await self._etcd.transact(compare=[Exists(keys[0])], success=[Delete(key) for key in keys])
 
     async def cancel(self, owner: str, response_id: str) -> None:
-        """Ask the present or next holder to cancel a response, if it is running."""
+        """Ask the present or next leaseholder to cancel a response, if it is running."""
         for _attempt in range(_MAX_ATTEMPTS):
             stored = await self._etcd.get(self._keys.running_response(owner, response_id))
             if stored is None or not stored.value:
@@ -204,11 +204,11 @@ class Holders:
     async def mark_deleted(self, owner: str, response_id: str) -> None:
         """Remove a response from the ingress that runs it, and mark it as deleted in etcd.
 
-        The marker lasts three hours. If the response was running, they begin only with `expire_markers`, because a
+        The marker lasts three hours. If the response was running, they begin only with `expire_tombstones`, because a
         catalog process may store its result and die before it has deleted that again.
         """
         key = self._keys.running_response(owner, response_id)
-        lease, _ = await self._etcd.grant_lease(_DELETION_MARKER_TTL_S)
+        lease, _ = await self._etcd.grant_lease(_TOMBSTONE_TTL_S)
         for _attempt in range(_MAX_ATTEMPTS):
             stored = await self._etcd.get(key)
             writes: list[Operation] = [Put(key, b"", lease if stored is None or stored.lease else 0)]
@@ -231,14 +231,14 @@ class Holders:
             paths = ((self._keys.split(stored.key), stored) for stored in page if not stored.value)
             yield {(owner, response_id): stored for (*_, owner, response_id), stored in paths}
 
-    async def expire_markers(self, markers: Sequence[KeyValue]) -> None:
+    async def expire_tombstones(self, markers: Sequence[KeyValue]) -> None:
         """Let those of the markers that would stay for ever expire in three hours."""
         for batch in batched([marker for marker in markers if not marker.lease], MAX_OPERATIONS):
-            lease, _ = await self._etcd.grant_lease(_DELETION_MARKER_TTL_S)
+            lease, _ = await self._etcd.grant_lease(_TOMBSTONE_TTL_S)
             await self._etcd.transact(success=[Put(marker.key, b"", lease) for marker in batch])
 
     async def locate(self, responses: Sequence[OwnedId]) -> Located:
-        """Look up the responses' records and their holders' pointers."""
+        """Look up the responses' records and their leaseholders' pointers."""
         located = Located({}, set())
         await gather(self._locate(batch, located) for batch in batched(responses, MAX_OPERATIONS - 1))
         return located

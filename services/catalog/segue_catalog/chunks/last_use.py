@@ -35,7 +35,7 @@ class _Search:
         self.probe = (self.low + self.high + 1) // 2
 
 
-class UsageRecorder:
+class LastUseRecorder:
     """Implements RecordUse. `now_ms` returns the Unix time in milliseconds."""
 
     def __init__(self, records: ChunkRecords, *, now_ms: Callable[[], int]) -> None:

@@ -39,7 +39,7 @@ async def test_one_call_serves_several_tenants_and_repeated_prompts() -> None:
     request = TENANTS[1].use(other[:1])
     for prompt in (main, main, chain_of("late_fork"), other, ()):  # `other` is not this tenant's.
         request.MergeFrom(TENANTS[0].use(prompt))
-    await cluster.process().usage.record(request)
+    await cluster.process().last_use.record(request)
     assert just_used(cluster) == {other[0].hash, main[-1].hash, main[1].hash}
 
 
@@ -50,7 +50,7 @@ async def test_resumed_request_marks_the_end_of_its_prompt_without_using_it() ->
     cluster.now_ms += 1
     request = TENANTS[0].use(chain)
     for request.uses[0].prompt_chunks, marked in ((3, []), (1_000, []), (1, [chain[0].hash]), (1, [chain[0].hash])):
-        await cluster.process().usage.record(request)
+        await cluster.process().last_use.record(request)
         assert [name for name, record in cluster.records().items() if record.chunk.ends_prompt] == marked
         assert just_used(cluster) == {chain[1].hash}
 
