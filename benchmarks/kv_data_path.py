@@ -66,7 +66,7 @@ from segue_worker.engines.base import CheckpointRange, Engine, EngineEvent, JobE
 from segue_worker.engines.native.attention.kv_cache import KVCache
 from segue_worker.engines.vllm.engine import VllmEngine
 from segue_worker.engines.vllm.factory import load_vllm_engine
-from segue_worker.engines.vllm.host.links import COPY_THREADS
+from segue_worker.engines.vllm.host.device_copy import COPY_THREADS
 from segue_worker.kv_transfer.base import LoadedChunk, RestoreEnd, RestorePlan
 from segue_worker.kv_transfer.catalog.client import CatalogClient
 from segue_worker.kv_transfer.checkpoint.checkpointer import ChunkCheckpointer

@@ -70,7 +70,7 @@ async def kill_and_await_cleanup(deployment: Deployment, victim: str) -> None:
     """Kill one process of the busy worker, and check that all its processes and shared memory go with it."""
     worker = (await deployment.admin.busiest_worker()).child.pid
     processes = [worker, *descendants(worker)]
-    engine = next(pid for pid in processes[1:] if descendants(pid))  # The parent of the guardian and any ranks.
+    engine = next(pid for pid in processes[1:] if descendants(pid))  # The parent of the cleanup process and any ranks.
     segments = shared_memory(processes)
     assert Path("/memfd:segue-ram-tier") in segments
     os.kill(worker if victim == "worker" else engine, signal.SIGKILL)

@@ -25,7 +25,7 @@ TOO_SMALL = {
 
 
 @pytest.mark.parametrize("family", TOO_SMALL, ids=str)
-async def test_answers_that_outgrow_the_cache_are_paused_and_not_preempted(
+async def test_answers_that_outgrow_the_cache_are_preempted_by_the_worker_and_not_by_vllm(
     family: families.Family, tmp_path: Path
 ) -> None:
     size, prompt_tokens, answer_tokens = TOO_SMALL[family]
@@ -37,11 +37,11 @@ async def test_answers_that_outgrow_the_cache_are_paused_and_not_preempted(
         await asyncio.gather(*(checked_answer(server, prompt) for prompt in prompts))
         await server.wait_idle()
         stats = server.engine.stats()
-    assert server.pauses
+    assert server.preemptions
     assert (stats.preemptions, stats.largest_group.reserved, server.gpu.totals["wrong_blocks"]) == (0, 0, 0)
 
 
-async def test_waiting_prompts_share_the_room_for_their_prefills(tmp_path: Path) -> None:
+async def test_waiting_prompts_share_the_headroom_for_their_prefills(tmp_path: Path) -> None:
     family = families.DEEPSEEK_V4
     source = random.Random(0)
     async with servers.segue(family.write(tmp_path), family.gpu, family.flags) as server:

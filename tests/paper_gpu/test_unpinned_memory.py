@@ -12,13 +12,13 @@ from tests.support.paper_gpu import families, servers, workloads
 pytestmark = pytest.mark.timeout(900)
 
 REFUSE_TO_PIN = """
-from segue_worker.engines.vllm.host import links
+from segue_worker.engines.vllm.host import device_copy
 
-runtime = links._runtime()
+runtime = device_copy._runtime()
 runtime.cudaHostRegister = lambda *_: 2
 runtime.cudaGetLastError = lambda: 2
 runtime.cudaGetErrorString = lambda _: b"out of memory"
-links._runtime = lambda: runtime
+device_copy._runtime = lambda: runtime
 """
 
 

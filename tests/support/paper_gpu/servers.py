@@ -236,7 +236,7 @@ class Server(Protocol):
     gpu: Gpu
 
     async def generate(self, prompt: Sequence[int], *, max_tokens: int = MAX_TOKENS, grammar: str = "") -> list[int]:
-        """Wait for room behind the earlier requests, and return the whole answer."""
+        """Wait for capacity behind the earlier requests, and return the whole answer."""
         ...
 
 
@@ -268,17 +268,17 @@ class _Request:
 
 
 class Segue:
-    """A real worker, with the least of a router: it offers requests in their order, and resumes those that pause.
+    """A real worker, with the least of a router: it offers requests in order, and resumes preempted ones.
 
     Attributes:
-        pauses: The attempts that the worker has paused.
+        preemptions: The attempts that the worker has preempted.
     """
 
     def __init__(self, gpu: Gpu, worker: Worker, engine: VllmEngine) -> None:
         self.gpu = gpu
         self.worker = worker
         self.engine = engine
-        self.pauses = 0
+        self.preemptions = 0
         self._numbers = itertools.count(1)
         self._waiting: list[_Request] = []
         self._has_news = asyncio.Event()
@@ -404,9 +404,9 @@ class Segue:
         match request.last_message:
             case OfferReply(reason=DeclineReason.INSUFFICIENT_PAGES | DeclineReason.QUEUE_FULL):
                 insort(self._waiting, request, key=lambda request: request.name)
-            # A pause can fall between the stop token and the end of its job. A router then ends the answer too.
+            # A preemption can fall between the stop token and the end of its job. A router then ends the answer too.
             case Result(status=ResultStatus.PREEMPTED) if STOP_TOKEN not in request.output[-1:]:
-                self.pauses += 1
+                self.preemptions += 1
                 self._enqueue(request)
             case Result(status=ResultStatus.COMPLETED | ResultStatus.PREEMPTED):
                 request.answer.set_result(request.output)

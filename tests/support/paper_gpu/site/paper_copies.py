@@ -11,15 +11,15 @@ detector: RaceDetector | None = None
 moves_bytes = True
 
 
-class _LinkWithoutBytes:
-    """Prepares each piece of a copy as `CudaLink` does, but leaves out the kernel and the DMA, which are the GPU's."""
+class _CopierWithoutBytes:
+    """Prepares each piece of a copy as `CudaCopier` does, but leaves out the GPU's kernel and DMA."""
 
-    def __init__(self, link: Any) -> None:
-        self._link = link
-        self.wait = link.wait
+    def __init__(self, copier: Any) -> None:
+        self._copier = copier
+        self.wait = copier.wait
 
     def gather(self, *args: Any) -> None:
-        for _ in self._link._pieces(*args):
+        for _ in self._copier._pieces(*args):
             pass
 
     scatter = gather
@@ -29,8 +29,8 @@ def patch(rank_cache: Any) -> None:
     """Make the class `RankCache` follow this module's variables. Its self-test always moves bytes."""
     original = rank_cache.copy
 
-    def copy(self: Any, link: Any, memory: Any, copy: Any) -> None:
+    def copy(self: Any, copier: Any, memory: Any, copy: Any) -> None:
         with detector.copying(copy) if detector else nullcontext():
-            original(self, link if moves_bytes else _LinkWithoutBytes(link), memory, copy)
+            original(self, copier if moves_bytes else _CopierWithoutBytes(copier), memory, copy)
 
     rank_cache.copy = copy

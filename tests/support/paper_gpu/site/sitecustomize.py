@@ -1,7 +1,7 @@
 """A *paper GPU*: makes the makers' CUDA wheel of vLLM believe that it has eight GPUs, such as H100s.
 
 vLLM builds rank 0 of a full-size model on PyTorch's meta device, and chooses the backends, the blocks and the layout
-itself. Its scheduler and KV cache manager run unchanged, and so does Segue's host, with its self-test and `CudaLink`.
+itself. Its scheduler and KV cache manager run unchanged, and so does Segue's host, with its self-test and `CudaCopier`.
 vLLM also sizes and extends its KV cache itself, which is a sparse mapping in host memory. No kernel, stream, CUDA graph
 or second rank runs, no weight is loaded, and the memory for activations is assumed.
 **Nothing here is a measurement of a GPU.**
@@ -122,22 +122,22 @@ def _build_on_the_meta_device(module: Any) -> None:
     module.Worker.__init__ = init
 
 
-@after_import("segue_worker.engines.vllm.host.links")
+@after_import("segue_worker.engines.vllm.host.device_copy")
 def _copy_within_host_memory(module: Any) -> None:
     def copy_2d(target: int, target_pitch: int, source: int, source_pitch: int, width: int, rows: int, *_: int) -> None:
         for row in range(rows):
             ctypes.memmove(target + row * target_pitch, source + row * source_pitch, width)
 
-    def reserve_links(*args: Any, original: Any = module.reserve_links) -> None:
+    def reserve_copiers(*args: Any, original: Any = module.reserve_copiers) -> None:
         from paper_worker import CudaIs
 
         with CudaIs("cpu") as mode:
             original(*args)
-        paper_device.allocated["links"] = mode.allocated_bytes
+        paper_device.allocated["copy_buffers"] = mode.allocated_bytes
 
     module._runtime = lambda: SimpleNamespace(cudaHostRegister=nothing, cudaMemcpy2DAsync=copy_2d)
     module._fault_in = lambda piece: piece  # The RAM tier then takes up memory only as it fills.
-    module.reserve_links = reserve_links
+    module.reserve_copiers = reserve_copiers
 
 
 @after_import("segue_worker.engines.vllm.host.connector")

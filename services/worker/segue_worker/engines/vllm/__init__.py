@@ -1,10 +1,14 @@
-"""The vLLM engine: the worker's side, which imports neither vLLM nor PyTorch, and the `host` process that runs vLLM.
+"""The vLLM engine, which runs a worker's model in vLLM. Three kinds of process take part:
+
+    worker   Runs this package. It imports neither vLLM nor PyTorch.
+    host     The worker's child. It runs vLLM's engine core and scheduler, in vLLM's own environment. See `host`.
+    ranks    One for each GPU, started by vLLM, which calls them workers. A single rank may run inside the host.
 
 `factory` starts the host and builds `engine.VllmEngine`, which implements the engine interface from these parts:
 
     process      Starts and stops the host.
-    connection   Exchanges messages with it, and detects that it has died or hangs.
-    copies       Has it copy KV cache from and to stored objects in shared memory.
+    connection   Exchanges messages with the host, and detects that it has died or hangs.
+    copies       Asks the host to copy KV cache from and to stored objects in shared memory.
     images       Fetches a job's images from the bucket.
     job          The state of one admitted request.
     ledger       Counts reserved blocks, so that vLLM never has to preempt a request.

@@ -1,4 +1,9 @@
-"""Exchange messages with a started host, and detect that it has died or cannot copy."""
+"""The worker's connection to the host, the child process that runs vLLM, once that has loaded the model.
+
+`VllmEngine` sends its commands through here, and receives the host's updates (see `host.protocol`). The connection
+fails if the host exits or its copies keep failing. A host that hangs is left to the worker's watchdog, which times the
+`pending_calls`.
+"""
 
 from __future__ import annotations
 
@@ -28,8 +33,8 @@ class CopyError(RuntimeError):
 
 
 class _PendingCopy(NamedTuple):
-    kind: str
-    call: PendingCall
+    kind: str  # "load" or "capture".
+    call: PendingCall  # For the watchdog.
     answer: asyncio.Future[protocol.Copied]
 
 
@@ -57,7 +62,7 @@ class HostConnection:
         self._on_failure = on_failure
         # Admission bounds this queue: a job sends a few commands, and holds its blocks until they are answered.
         self._outbox: asyncio.Queue[bytes] = asyncio.Queue()
-        self._copies: dict[int, _PendingCopy] = {}
+        self._copies: dict[int, _PendingCopy] = {}  # By the command's id.
         self._failed_in_a_row: Counter[str] = Counter()  # By kind of copy.
         self._pending_ping: PendingCall | None = None
         self._tasks: list[asyncio.Task[None]] = []
@@ -119,20 +124,21 @@ class HostConnection:
         await run_to_completion(self._stop_host())
 
     async def _read_until_failure(self) -> str:
+        """Pass on the host's updates, and finally return a description of the failure."""
         while True:
             try:
                 update = await self._process.receive()
             except (EOFError, ConnectionError):
                 return f"vLLM {await self._process.describe_exit()}; see its output above"
             for event in update.events:
-                self._note_answer(event)
+                self._resolve_pending_call(event)
             self._on_update(update)
             for kind, failures in self._failed_in_a_row.items():
                 if failures >= MAX_FAILED_COPIES:
                     return f"{failures} {kind}s of KV cache failed in a row; see the errors above, and check the device"
             await asyncio.sleep(0)  # `receive` does not yield while updates are waiting.
 
-    def _note_answer(self, event: protocol.Event) -> None:
+    def _resolve_pending_call(self, event: protocol.Event) -> None:
         match event:
             case protocol.Copied():
                 copy = self._copies.pop(event.id)
@@ -150,7 +156,7 @@ class HostConnection:
             try:
                 await self._process.write(await self._outbox.get())
             except ConnectionError:
-                return  # The reader reports the host's end.
+                return  # `_read` reports that the host has gone.
             self._outbox.task_done()
 
     async def _ping(self) -> None:

@@ -1,6 +1,8 @@
-"""Have vLLM's ranks copy KV cache from and to stored objects, which lie in the memory that they share with the worker.
+"""Ask vLLM to load KV cache from stored objects, and to capture it into them.
 
-The worker touches no byte of KV cache here. It only tells the host at which offset each object's pages are.
+`VllmEngine` calls this in the worker. The objects lie in the RAM tier, which the worker shares with vLLM's ranks (its
+processes for each GPU), so the worker touches no byte of KV cache here. It only sends the keys of the pages, and their
+offsets in that memory, to the host, the child process that runs vLLM's scheduler.
 """
 
 from __future__ import annotations
@@ -49,7 +51,7 @@ class Copier:
         with self.meter.reading() as sample:
             if not await self._host.copy(protocol.Load(next(self._copy_ids), job_id, keys, offsets)):
                 raise CopyError("vLLM has no free blocks for a restored chunk")
-            sample.bytes = sum(of_group.nbytes for of_group in pages.values())
+            sample.bytes = sum(array.nbytes for array in pages.values())
 
     def capture(self, keys: protocol.PageKeys, targets: Mapping[str, ObjectView]) -> Collection[str]:
         """Fill and return the layer groups that still have all their pages. Call this off the event loop.
@@ -63,9 +65,11 @@ class Copier:
         return asyncio.run_coroutine_threadsafe(copy, self._event_loop).result()  # The watchdog bounds this wait.
 
     def _pages_of(self, part: GroupRange, stored: ObjectView) -> _Pages:
+        """Return the pages of a stored object that hold `part`, as `[pages, page bytes]`."""
         page_tokens = self._process.ready.block_size
         pages = stored.array(PAGES_TENSOR)
-        first = stored.metadata.end // page_tokens - len(pages)  # An object has no page before its window.
+        # An object of a sliding window may lack the first pages of its chunk, so count back from its end.
+        first = stored.metadata.end // page_tokens - len(pages)
         start = part.start // page_tokens - first
         end = part.end // page_tokens - first
         if not 0 <= start < end <= len(pages):
@@ -73,14 +77,15 @@ class Copier:
         return pages[start:end]
 
     def _offsets(self, keys: protocol.PageKeys, pages: Mapping[str, _Pages]) -> dict[str, int]:
+        """Check each layer group's array of pages, and return its offset in the shared memory, in bytes."""
         memory = np.frombuffer(self._process.memory, np.uint8)
         offsets = {}
-        for group, of_group in pages.items():
+        for group, array in pages.items():
             # The ranks know only where an object begins, so a smaller one would let them reach into its neighbour.
             shape = len(keys[group]), self._process.ready.model.layout.group(group).page_bytes
-            if of_group.shape != shape:
-                raise ValueError(f"a copy of {group} needs pages of shape {shape}, not {of_group.shape}")
-            offsets[group] = of_group.ctypes.data - memory.ctypes.data
-            if not 0 <= offsets[group] <= memory.nbytes - of_group.nbytes:
+            if array.shape != shape:
+                raise ValueError(f"a copy of {group} needs pages of shape {shape}, not {array.shape}")
+            offsets[group] = array.ctypes.data - memory.ctypes.data
+            if not 0 <= offsets[group] <= memory.nbytes - array.nbytes:
                 raise ValueError(f"an object of {group} is not in the memory from allocate_host_memory")
         return offsets

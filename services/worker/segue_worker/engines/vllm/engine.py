@@ -1,8 +1,18 @@
-"""The engine interface implemented on vLLM, which runs in a child process (the *host*).
+"""The engine interface implemented on vLLM. This runs in the worker, and vLLM runs in a child process, the host.
 
-The worker decides admission from local state, so an offer never waits for a step. Everything else goes through vLLM's
-prefix cache: a reservation pins the cached prefix, a restore adds pages to it, and the job then starts from whatever is
-there. A restore that fails therefore costs only the prefill that it would have saved.
+The worker decides admission from two local models of vLLM's state, so an offer never waits for a step: `BlockLedger`
+counts the reserved blocks, and `PrefixTree` mirrors the prefix cache. Each admitted request is a `Job`:
+
+    the worker calls   the host is sent   the host answers                    the job is then
+    reserve            Pin                                                    RESERVED or RESTORING
+    load               Load               Copied
+    finish_load                                                               RESERVED
+    submit             Submit                                                 QUEUED
+                                          Started, Prefilled..., Sampled...   PREFILLING, DECODING
+                       Release            (after its Ended) Released          RELEASING, ENDED
+
+A reservation pins the cached prefix in vLLM's prefix cache, and a restore adds pages to that cache. The job then starts
+like any request with a cache hit. A restore that fails therefore costs only the prefill that it would have saved.
 """
 
 from __future__ import annotations
@@ -76,7 +86,7 @@ from segue_worker.read_cost import CostMeter
 log = get_logger(__name__)
 
 _WARMUP_LANES = 8
-_HELD_BACK = (JobStage.FOLLOWING, JobStage.FETCHING)
+_DEFERRED = (JobStage.AWAITING_RESTORE, JobStage.FETCHING)  # Submitted by the worker, but not to the host yet.
 _IN_VLLM = (JobStage.QUEUED, JobStage.PREFILLING, JobStage.DECODING)
 
 
@@ -96,18 +106,22 @@ class VllmEngine(Engine):
 
     def __init__(self, info: EngineInfo, process: HostProcess, images: ImageFetcher | None = None) -> None:
         self.process = process
-        self.last_update = protocol.Update((), {}, {}, process.ready.total_blocks, 0, 0)
+        self.last_update = protocol.Update(
+            events=(), cached={}, evicted={}, free_blocks=process.ready.total_blocks, preemptions=0, prefilled_tokens=0
+        )
         self._info = info
         self._images = images
         self._event_loop = asyncio.get_running_loop()
         self._host = HostConnection(process, self._on_update, self._on_failure)
         self._copier = Copier(process, self._host)
-        self._ledger = BlockLedger(process.ready)
+        self._ledger = BlockLedger.for_host(process.ready)
         self._prefixes = PrefixTree(info)
         self._costs = StepCosts(info.max_num_batched_tokens, warming_up=True)
-        self._step_started_s = 0.0
+        self._step_started_s = 0.0  # On the monotonic clock.
+
+        # The keys of pages in vLLM's prefix cache derive from a secret. A purge gives its tenant a new secret.
         self._key_secret = secrets.token_bytes(protocol.KEY_BYTES)
-        self._purged_secrets: dict[str, bytes] = {}  # By owner. Each takes the place of `_key_secret`.
+        self._purged_secrets: dict[str, bytes] = {}  # By owner.
         self._job_ids = itertools.count(1)
         # A job is in the first map until the worker releases it, and in the second until the host does.
         self._assignments: dict[AssignmentId, Job] = {}
@@ -126,7 +140,8 @@ class VllmEngine(Engine):
         self._host.start()
 
     async def warm_up(self) -> None:
-        # A failed warm-up aborts startup. The sink then stays diverted, so the worker never sees a dummy job.
+        # `_run_dummy_batch` replaces the sink, so that the worker never sees a dummy job. A failure aborts startup, and
+        # must leave that sink in place.
         worker_sink = self._sink
         lanes = min(self._info.lanes, _WARMUP_LANES)
         capacity_tokens = self._ledger.max_sequence_tokens()
@@ -149,18 +164,20 @@ class VllmEngine(Engine):
             for index in range(size):
                 assignment = AssignmentId(f"warm-up {index}", 1)
                 salt = secrets.token_hex(32)
-                sampling = Sampling(temperature=0.7 if index == 1 else 0.0)  # vLLM warms up only unseeded sampling.
+                # One job samples with a seed, because vLLM's own warm-up covers only unseeded sampling.
+                sampling = Sampling(temperature=0.7 if index == 1 else 0.0)
                 request = GenerationRequest(
-                    "warm-up",
-                    "",
-                    TokenIds(prompt),
-                    prompt_tokens,
-                    WARMUP_NEW_TOKENS,
+                    request_id="warm-up",
+                    model="",
+                    tokens=TokenIds(prompt),
+                    output_start=prompt_tokens,
+                    max_new_tokens=WARMUP_NEW_TOKENS,
                     sampling=sampling,
                     tenant_salt=salt,
                 )
                 self.reserve(assignment, request)
                 self.submit(assignment)
+
         while self._assignments:
             result = await ended.get()
             if result.error:
@@ -185,7 +202,7 @@ class VllmEngine(Engine):
         """End the submitted jobs of a host that is gone, as cancelled unless there is an `error`."""
         events: list[EngineEvent] = []
         for job in list(self._jobs.values()):
-            if job.stage in (*_HELD_BACK, *_IN_VLLM):
+            if job.stage in (*_DEFERRED, *_IN_VLLM):
                 job.result = JobEnded(job.assignment, error=error, cancelled=not error)
             if job.stage not in (JobStage.RESERVED, JobStage.RESTORING):
                 events += self._on_released(job)
@@ -204,39 +221,31 @@ class VllmEngine(Engine):
         chain: Sequence[ChunkEntry] = (),
         shared_tokens: int = 0,
     ) -> Reservation:
-        layout = self._info.layout
-        root_hash = root(self._info.model.fingerprint, request.tenant_salt, layout.chunking)
-        secret = self._purged_secrets.get(owner(request.tenant_salt), self._key_secret)
-        root_key = hmac.digest(secret, root_hash.encode(), "sha256")
-        hashes = chunk_hashes(root_hash, request.tokens, layout.chunking)
-        job = Job(
-            next(self._job_ids),
-            assignment,
-            request,
-            root_hash,
-            root_key,
-            self._info.page_size,
-            layout.chunking,
-            shared_tokens,
-            window_interval=answer_interval(layout),
-            chunk_hashes=hashes,
-            keys=self._prefixes.known_keys(hashes),
-            output_tokens=request.max_new_tokens if output_tokens is None else output_tokens,
-        )
-        cached = job.computed = self._prefixes.cached_tokens(job.keys_between(0, job.reusable_tokens))
+        if output_tokens is None:
+            output_tokens = request.max_new_tokens
+        job = self._create_job(assignment, request, output_tokens, shared_tokens)
+
+        # Prefill will start after the cached prefix, or after a longer one that another job is about to compute.
+        cached = self._cached_tokens(job)
+        job.computed = cached
         job.start = max([cached, *(job.tokens_shared_with(other) for other in self._jobs.values() if other.active)])
-        if job.start < min(job.page_start(min_cached_tokens), job.reusable_tokens):
+        expected_start = min(job.page_start(min_cached_tokens), job.reusable_tokens)
+        if job.start < expected_start:
             raise AdmissionError(
                 DeclineReason.PREFIX_GONE, f"expected {min_cached_tokens} cached tokens, but found {cached}"
             )
+
         self._ledger.reserve(job.id, len(request.tokens) + job.output_tokens, job.keys_between(0, cached))
-        self._assignments[assignment] = self._jobs[job.id] = job
+        self._assignments[assignment] = job
+        self._jobs[job.id] = job
         if cached:
             self._pin_prefix(job)
+
         chunks = _chunks_to_restore(job, chain)
         if chunks:
-            job.stage, job.start = JobStage.RESTORING, job.page_start(chunks[-1].chunk.end)
-        return Reservation(cached, chunks, hashes)
+            job.stage = JobStage.RESTORING
+            job.start = job.page_start(chunks[-1].chunk.end)
+        return Reservation(cached, chunks, job.chunk_hashes)
 
     def grow(self, assignment: AssignmentId, output_tokens: int) -> None:
         job = self._assignments.get(assignment)
@@ -251,13 +260,14 @@ class VllmEngine(Engine):
         if self._awaits_restore(job):
             # Storage may be slow, so wait only as long as computing the prefix would take.
             timeout_s = (self.queue_ms() + self._costs.prefill_ms(job.computed, job.start)) / 1e3
-            job.stage, job.follow_timer = JobStage.FOLLOWING, self._event_loop.call_later(timeout_s, self._enqueue, job)
+            job.stage = JobStage.AWAITING_RESTORE
+            job.restore_wait_timer = self._event_loop.call_later(timeout_s, self._enqueue, job)
         else:
             self._enqueue(job)
 
     def cancel(self, assignment: AssignmentId) -> None:
         job = self._assignments.get(assignment)
-        if job and job.stage in _HELD_BACK:
+        if job and job.stage in _DEFERRED:
             self._free_blocks(job, JobEnded(assignment, cancelled=True))
         elif job and job.stage in _IN_VLLM:
             self._host.send(protocol.Cancel(job.id))
@@ -266,7 +276,7 @@ class VllmEngine(Engine):
         job = self._assignments.pop(assignment)
         if job.active:  # It was never submitted.
             self._free_blocks(job, None)
-            self._start_followers()
+            self._start_jobs_awaiting_restore()
         return self._prefixes.announce_end(job)
 
     def purge(self, owner: str) -> Collection[AssignmentId]:
@@ -278,6 +288,32 @@ class VllmEngine(Engine):
             job.purged = True
         return [job.assignment for job in jobs]
 
+    def _create_job(
+        self, assignment: AssignmentId, request: GenerationRequest, output_tokens: int, shared_tokens: int
+    ) -> Job:
+        layout = self._info.layout
+        root_hash = root(self._info.model.fingerprint, request.tenant_salt, layout.chunking)
+        hashes = chunk_hashes(root_hash, request.tokens, layout.chunking)
+        secret = self._purged_secrets.get(owner(request.tenant_salt), self._key_secret)
+        return Job(
+            id=next(self._job_ids),
+            assignment=assignment,
+            request=request,
+            root_hash=root_hash,
+            root_key=hmac.digest(secret, root_hash.encode(), "sha256"),
+            page_size=self._info.page_size,
+            chunking=layout.chunking,
+            shared_tokens=shared_tokens,
+            window_interval=answer_interval(layout),
+            chunk_hashes=hashes,
+            keys=self._prefixes.known_keys(hashes),
+            output_tokens=output_tokens,
+        )
+
+    def _cached_tokens(self, job: Job) -> int:
+        """Return the length of the cache hit that the job would get now."""
+        return self._prefixes.cached_tokens(job.keys_between(0, job.reusable_tokens))
+
     def _pin_prefix(self, job: Job) -> None:
         pages = {part.group: job.keys_between(part.start, part.end) for part in self._info.layout.needed(job.computed)}
         job.known_to_host = True
@@ -288,15 +324,19 @@ class VllmEngine(Engine):
         restoring = (other for other in self._jobs.values() if other.stage is JobStage.RESTORING and other is not job)
         return any(job.tokens_shared_with(other) > job.computed for other in restoring)
 
-    def _start_followers(self) -> None:
+    def _start_jobs_awaiting_restore(self) -> None:
         for job in list(self._jobs.values()):
-            if job.stage is JobStage.FOLLOWING and not self._awaits_restore(job):
+            if job.stage is JobStage.AWAITING_RESTORE and not self._awaits_restore(job):
                 self._enqueue(job)
 
     def _enqueue(self, job: Job) -> None:
+        """Pass a submitted job to the host, after the images that it needs."""
         if self._host.closed:
             self._free_blocks(job, JobEnded(job.assignment, error="vLLM has stopped; retry on another worker"))
-        elif self._images and (digests := self._pin_for_images(job)):
+            return
+
+        digests = self._pin_for_images(job) if self._images else []
+        if self._images and digests:
             job.advance(JobStage.FETCHING)
             job.image_task = spawn(self._submit_with_images(job, self._images, digests), name="a job's images")
         else:
@@ -308,27 +348,34 @@ class VllmEngine(Engine):
         self._host.send(job.submit_command())
 
     def _pin_for_images(self, job: Job) -> list[str]:
-        """Pin the prefix that other jobs have cached meanwhile, and return the digests of the images beyond it."""
-        runs = [run for run in find_runs(job.request.tokens) if run.end > job.computed]
-        if runs and not any(job.loaded.values()):  # The ledger covers one more window, unless a restore has used it.
-            cached = self._prefixes.cached_tokens(job.keys_between(0, job.reusable_tokens))
-            if cached >= runs[0].end:
+        """Pin the prefix that other jobs have cached meanwhile, and return the digests of the images beyond it.
+
+        An image inside a pinned prefix need not be fetched.
+        """
+        spans = [span for span in find_runs(job.request.tokens) if span.end > job.computed]
+        # A longer prefix pins a second window. The reservation covers that, unless a restore has already pinned one.
+        has_restored = any(job.loaded.values())
+        if spans and not has_restored:
+            cached = self._cached_tokens(job)
+            if cached >= spans[0].end:
                 job.start = max(job.start, cached)
                 job.computed = cached
                 self._pin_prefix(job)
-        return list(dict.fromkeys(run.image.digest for run in runs if run.end > job.computed))
+        return list(dict.fromkeys(span.image.digest for span in spans if span.end > job.computed))
 
     async def _submit_with_images(self, job: Job, images: ImageFetcher, digests: Collection[str]) -> None:
         try:
             async with images.fetch(job.request.tenant_salt, digests, partial(self._send_image, job)):
                 self._send_submit(job)
-                await self._event_loop.create_future()  # `Job.advance` cancels this when the host needs no more files.
+                # Keep the files' bytes in the budget. `Job.advance` cancels this task when the prefill is over.
+                await self._event_loop.create_future()
         except ImagesLostError as error:
             result = JobEnded(job.assignment, error=str(error), invalid=True, lost_images=error.digests)
         except (StoreError, TimeoutError) as error:
             log.warning("cannot read a prompt's images", error=str(error) or "the object store is too slow")
             result = JobEnded(job.assignment, error="the prompt's images are unavailable on this worker; retry")
-        if job.active:  # A read's error takes the place of a cancellation that coincides with it.
+        # If a read fails just as the job is cancelled, its error hides the cancellation, and the job has already ended.
+        if job.active:
             self._free_blocks(job, result)
 
     async def _send_image(self, job: Job, digest: str, data: bytes) -> None:
@@ -338,13 +385,16 @@ class VllmEngine(Engine):
             self._host.send(protocol.ImageFile(job.id, digest, data))
 
     def _free_blocks(self, job: Job, result: JobEnded | None) -> None:
-        """Have the host free a job's blocks. `result` waits for that, so that the client's next request finds room."""
+        """Have the host free a job's blocks, and only then emit `result`, so that the client's next request fits."""
         job.advance(JobStage.RELEASING)
         job.result = result
         if job.known_to_host and not self._host.closed:
             self._host.send(protocol.Release(job.id))
-        elif events := self._on_released(job):
-            self._event_loop.call_soon(self._sink, events)
+            return
+
+        events = self._on_released(job)
+        if events:
+            self._event_loop.call_soon(self._sink, events)  # The sink must not run inside a call from the worker.
 
     # --- The host's events ---
 
@@ -368,10 +418,12 @@ class VllmEngine(Engine):
                 yield self._on_started(self._jobs[event.job], event.cached_tokens, event.shared_tokens)
             case protocol.Ended():
                 job = self._jobs[event.job]
-                result = JobEnded(job.assignment, event.finish_reason, event.error, event.cancelled, event.invalid)
+                result = JobEnded(
+                    job.assignment, event.finish_reason, event.error, cancelled=event.cancelled, invalid=event.invalid
+                )
                 self._free_blocks(job, result)
             case protocol.Released():
-                yield from self._on_released(self._jobs[event.holder])
+                yield from self._on_released(self._jobs[event.job])
             case protocol.Stepped():
                 self._step_started_s = time.monotonic()
 
@@ -386,12 +438,15 @@ class VllmEngine(Engine):
     def _on_prefilled(self, job: Job, end: int, new_pages: set[bytes]) -> Iterator[EngineEvent]:
         if job.stage is not JobStage.PREFILLING or end <= job.computed:
             return  # vLLM is recomputing a job that it has preempted.
-        # If several jobs compute the same page, later requests get the first one's copy.
+
+        # If several jobs compute the same page, only the first job's copy enters the prefix cache. `new_pages` has the
+        # pages that this update has added to the cache, and that no job has been credited with yet.
         first_copies = new_pages.intersection(job.keys_between(job.computed, end))
         new_pages -= first_copies
-        self._ledger.share(job.id, first_copies)
+        self._ledger.mark_cached(job.id, first_copies)
         self._ledger.advance(job.id, end, prefilling=end < len(job.tokens))
         job.computed = end
+
         if end < len(job.tokens):
             yield PrefillProgress(job.assignment, end)
         else:
@@ -402,18 +457,23 @@ class VllmEngine(Engine):
         yield from (RangeCompleted(job.assignment, chunk) for chunk in self._prefixes.extend(job))
 
     def _on_sampled(self, outputs: Sequence[protocol.Output]) -> Iterator[EngineEvent]:
-        is_crowded = self._ledger.crowds_out_windows  # A window may then not last until its turn ends.
+        may_evict_windows = self._ledger.may_evict_windows
         for job_id, tokens, logprobs, prompt_logprobs in outputs:
             job = self._jobs[job_id]
             job.append(tokens)
-            job.computed = len(job.tokens) - 1
-            if 0 < job.computed % job.page_size <= len(tokens):  # The job has entered a page, and left a state behind.
+            job.computed = len(job.tokens) - 1  # The next step computes the KV cache of the last token.
+            # vLLM can free a block of a window or of recurrent state only when the job moves to another page.
+            has_entered_page = 0 < job.computed % job.page_size <= len(tokens)
+            if has_entered_page:
                 self._ledger.advance(job_id, job.computed, prefilling=False)
             yield TokensGenerated(job.assignment, tokens, logprobs, prompt_logprobs)
+
             chunks = self._prefixes.extend(job)
+            # The window at the last chunk is normally stored when the job ends. In a full cache it would be gone by
+            # then, so store it after every chunk.
             indexed_chunks = job.indexed_pages * job.page_size // job.chunking.chunk_tokens
-            if is_crowded and job.saved_chunks < indexed_chunks:
-                job.saved_chunks = indexed_chunks
+            if may_evict_windows and job.early_window_chunks < indexed_chunks:
+                job.early_window_chunks = indexed_chunks
                 chunks += self._prefixes.announce_end(job)
             yield from (RangeCompleted(job.assignment, chunk) for chunk in chunks)
 
@@ -437,12 +497,12 @@ class VllmEngine(Engine):
         for entry in chunks:
             start = entry.chunk.start
             end = entry.chunk.end
-            ranges = tuple(
-                GroupRange(group, min(pages) * size, (max(pages) + 1) * size)
-                for group, indices in missing.items()
-                if (pages := indices.intersection(range(start // size, end // size)))
-            )
-            plan.append(ChunkLoad(entry, job.request.tokens[start:end], ranges))
+            ranges = []
+            for group, indices in missing.items():
+                pages = indices.intersection(range(start // size, end // size))
+                if pages:
+                    ranges.append(GroupRange(group, min(pages) * size, (max(pages) + 1) * size))
+            plan.append(ChunkLoad(entry, job.request.tokens[start:end], tuple(ranges)))
         return tuple(plan)
 
     async def load(self, assignment: AssignmentId, chunk: ChunkLoad, objects: Sequence[ObjectView]) -> None:
@@ -451,7 +511,8 @@ class VllmEngine(Engine):
         job = self._assignments[assignment]
         pages = {part.group: job.keys_between(part.start, part.end) for part in chunk.ranges}
         counts = Counter({group: len(keys) for group, keys in pages.items()})
-        # The windows of abandoned plans stay pinned until the job starts.
+
+        # Every loaded page stays pinned until the job starts, even if a later plan no longer needs it.
         loaded = Counter({group: len(indices) for group, indices in job.loaded.items()})
         self._ledger.load(job.id, loaded + job.loading + counts)
 
@@ -472,17 +533,18 @@ class VllmEngine(Engine):
         if job.page_start(end) > job.computed and not any(self._missing_pages(job, end).values()):
             job.computed = job.page_start(end)
             self._prefixes.extend(job, restored=True)
-        job.stage, job.start = JobStage.RESERVED, job.computed
-        self._start_followers()
+        job.stage = JobStage.RESERVED
+        job.start = job.computed
+        self._start_jobs_awaiting_restore()
         return job.computed
 
     def _missing_pages(self, job: Job, end: int) -> dict[str, set[int]]:
-        """Return the page indices that each layer group lacks for prefill to start at the last page before `end`."""
-        size = job.page_size
-        return {
-            part.group: set(range(max(part.start, job.computed) // size, part.end // size)) - job.loaded[part.group]
-            for part in self._info.layout.needed(job.page_start(end))
-        }
+        """Return the page indices that each layer group lacks for a prefill from `end`, rounded down to a page."""
+        missing = {}
+        for part in self._info.layout.needed(job.page_start(end)):
+            first = max(part.start, job.computed) // job.page_size
+            missing[part.group] = set(range(first, part.end // job.page_size)) - job.loaded[part.group]
+        return missing
 
     # --- Checkpoint ---
 
@@ -490,12 +552,17 @@ class VllmEngine(Engine):
         keys = self._prefixes.keys_of(token_range)
         if not keys or self._host.closed:
             return None
+
         groups = [self._info.layout.group(name) for name in targets]
-        pages = {
-            group.name: keys[group.first_needed(len(token_range.tokens)) // self._info.page_size :] for group in groups
-        }
+        pages = {}
+        for group in groups:
+            first_page = group.first_needed(len(token_range.tokens)) // self._info.page_size  # Skip to its window.
+            pages[group.name] = keys[first_page:]
         captured = self._copier.capture(pages, targets) if pages else ()
-        return captured if all(group.window or group.name in captured for group in groups) else None
+
+        # A chunk is useful without its windows, but not without its full attention.
+        lacks_full_attention = any(not group.window and group.name not in captured for group in groups)
+        return None if lacks_full_attention else captured
 
     def settle_checkpoint(self, token_range: CheckpointRange, *, durable: bool) -> None:
         self._prefixes.settle(token_range, durable=durable)
@@ -514,12 +581,12 @@ class VllmEngine(Engine):
         return EngineStats(
             pages={group.name: pool for group in self._info.layout.groups},
             evicted_pages={"capacity": self._prefixes.evicted_pages},
-            coalesced_jobs=self._count(JobStage.FOLLOWING),
+            coalesced_jobs=self._count(JobStage.AWAITING_RESTORE),
             fetching_jobs=self._count(JobStage.FETCHING),
             fetched_images=self._images.fetched if self._images else 0,
             delayed_jobs={job.assignment for job in self._jobs.values() if job.generated >= job.output_tokens},
             preemptions=self.last_update.preemptions,
-            prefilled_tokens=self.last_update.prefilled_rows,
+            prefilled_tokens=self.last_update.prefilled_tokens,
             draft_tokens=self.last_update.draft_tokens,
             accepted_tokens=self.last_update.accepted_tokens,
         )
@@ -556,11 +623,12 @@ class VllmEngine(Engine):
 
 def _chunks_to_restore(job: Job, chain: Sequence[ChunkEntry]) -> tuple[ChunkEntry, ...]:
     """Return the offered chunks that add whole pages to a job's cached prefix, if they match its tokens."""
-    chunks = tuple(
-        entry
-        for entry in chain
-        if max(job.computed, entry.chunk.start) < job.page_start(entry.chunk.end) <= job.reusable_tokens
-    )
+
+    def adds_pages(entry: ChunkEntry) -> bool:
+        end = job.page_start(entry.chunk.end)
+        return max(job.computed, entry.chunk.start) < end <= job.reusable_tokens
+
+    chunks = tuple(filter(adds_pages, chain))
     start = job.computed // job.chunking.chunk_tokens * job.chunking.chunk_tokens
     matches = chain_matches(chunks, start, job.root_hash, job.request.tokens, job.chunk_hashes, job.chunking)
     return chunks if matches else ()

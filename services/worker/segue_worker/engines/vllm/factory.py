@@ -1,4 +1,8 @@
-"""Start vLLM from the worker's settings, and build the engine around it."""
+"""Start vLLM from the worker's settings, and build the engine around it.
+
+The worker calls `load_vllm_engine` once, at startup. vLLM runs in a child process, the host, under its own interpreter.
+If the weights have yet to be downloaded, the host first checks the configuration, so that a wrong flag fails early.
+"""
 
 from __future__ import annotations
 
@@ -65,7 +69,10 @@ async def load_vllm_engine(settings: WorkerSettings) -> VllmEngine:
 def vllm_arguments(settings: WorkerSettings) -> tuple[str, ...]:
     """Return vLLM's arguments. Settings that were not given are left out, because its defaults suit a GPU better."""
     given = settings.model_dump(include=set(_VLLM_FLAGS), exclude_unset=True)
-    flags = [part for name, value in given.items() if value for part in (_VLLM_FLAGS[name], str(value))]
+    flags: list[str] = []
+    for name, value in given.items():
+        if value:
+            flags += (_VLLM_FLAGS[name], str(value))
     return (*flags, *shlex.split(settings.vllm_args))
 
 
@@ -78,9 +85,12 @@ def host_environment(settings: WorkerSettings, inherited: Mapping[str, str]) -> 
     environment = {name: value for name, value in inherited.items() if not name.startswith(("SEGUE_", "AWS_"))}
     # vLLM starts helpers with `python -m`, which would otherwise import from the current folder.
     environment["PYTHONSAFEPATH"] = "1"
-    if "expandable_segments:True" in (allocator := environment.get("PYTORCH_CUDA_ALLOC_CONF", "")):
+
+    allocator = environment.get("PYTORCH_CUDA_ALLOC_CONF", "")
+    if "expandable_segments:True" in allocator:
         log.warning("ignoring expandable_segments in PYTORCH_CUDA_ALLOC_CONF; vLLM refuses it with a KV connector")
         environment["PYTORCH_CUDA_ALLOC_CONF"] = allocator.replace("segments:True", "segments:False")
+
     paths = environment.get("PYTHONPATH")
     if paths:
         kept = (path for path in paths.split(os.pathsep) if Path(path).name != "site-packages")
@@ -89,11 +99,14 @@ def host_environment(settings: WorkerSettings, inherited: Mapping[str, str]) -> 
         # vLLM compiles kernels with programs from its environment, such as ninja.
         programs = Path(settings.vllm_python).expanduser().absolute().parent
         environment["PATH"] = f"{programs}{os.pathsep}{inherited.get('PATH', os.defpath)}"
+
     if settings.threads:
         environment["OMP_NUM_THREADS"] = str(settings.threads)
-    elif settings.device in ("auto", "cpu") and (cores := machine.usable_cores()) < (os.cpu_count() or 1):
+    elif settings.device in ("auto", "cpu"):
+        cores = machine.usable_cores()
         # Without a CPU limit, PyTorch's default is better, because it counts only physical cores.
-        environment.setdefault("OMP_NUM_THREADS", str(cores))
+        if cores < (os.cpu_count() or 1):
+            environment.setdefault("OMP_NUM_THREADS", str(cores))
     if settings.device not in ("auto", "cpu", "cuda"):
         environment["CUDA_VISIBLE_DEVICES"] = _gpu_of(settings.device, inherited.get("CUDA_VISIBLE_DEVICES"))
     return environment
@@ -141,7 +154,8 @@ async def _start_host(settings: WorkerSettings) -> tuple[EngineInfo, HostProcess
         folder = await fetch_weights(model)
         with startup_phase("start vLLM"):
             weights, _ = await asyncio.gather(hash_weights(folder), process.start(_start_message(settings, folder)))
-        return await asyncio.to_thread(_describe, settings, folder, process.ready, weights), process
+        info = await asyncio.to_thread(_describe, settings, folder, process.ready, weights)
+        return info, process
     except BaseException:
         await process.stop()
         raise
@@ -149,15 +163,22 @@ async def _start_host(settings: WorkerSettings) -> tuple[EngineInfo, HostProcess
 
 async def _check(settings: WorkerSettings, folder: Path, process: HostProcess) -> None:
     with startup_phase("check vLLM's config"):
-        _check_device(settings, (await process.check(_start_message(settings, folder))).device)
+        checked = await process.check(_start_message(settings, folder))
+        _check_device(settings, checked.device)
 
 
 def _start_message(settings: WorkerSettings, folder: Path) -> protocol.Start:
+    # Only code in a folder that the operator has filled may run. A folder inside the cache is a download, whose path
+    # `segue up` passes as the model.
     given = Path(settings.model).expanduser().absolute()
-    # `segue up` names a download from a bucket by its place in the cache.
-    is_operators = given.is_dir() and not given.is_relative_to(settings.cache_dir.expanduser().absolute())
-    pinned = int(settings.ram_bytes or default_host_memory_bytes())
-    return protocol.Start(str(folder), vllm_arguments(settings), str(settings.tokenizer or ""), pinned, is_operators)
+    is_download = given.is_relative_to(settings.cache_dir.expanduser().absolute())
+    return protocol.Start(
+        model=str(folder),
+        arguments=vllm_arguments(settings),
+        tokenizer=str(settings.tokenizer or ""),
+        pinned_bytes=int(settings.ram_bytes or default_host_memory_bytes()),
+        may_run_code=given.is_dir() and not is_download,
+    )
 
 
 def _check_device(settings: WorkerSettings, device: str) -> None:
@@ -169,6 +190,7 @@ def _check_device(settings: WorkerSettings, device: str) -> None:
 
 
 def _describe(settings: WorkerSettings, folder: Path, ready: protocol.Ready, weights: str = "") -> EngineInfo:
+    """Check what vLLM has reported, and return the engine's properties. `weights` is as in `identify`."""
     _check_device(settings, ready.model.variant.device)
     if settings.device == "auto" and ready.model.variant.device == "cpu" and has_nvidia_driver():
         warn_of_unused_gpu("this build of vLLM runs on the CPU", "set --vllm-python to a build for CUDA")
@@ -178,6 +200,7 @@ def _describe(settings: WorkerSettings, folder: Path, ready: protocol.Ready, wei
             f"vLLM schedules blocks of {ready.block_size} tokens, but its cache groups make pages of {page_tokens}",
             remedy=f"set --page-size to {page_tokens}, or put --engine remote in front of `vllm serve`",
         )
+
     identity = identify(folder, ready.model, weights)
     layout = ready.model.layout
     model = Model(
@@ -186,8 +209,16 @@ def _describe(settings: WorkerSettings, folder: Path, ready: protocol.Ready, wei
         layout.chunking.chunk_tokens,
         weights_hash(identity.weights, folder, ready.overrides),
         identity.variant.text,
-        min(ready.max_model_len, BlockLedger(ready).max_sequence_tokens()),
+        min(ready.max_model_len, BlockLedger.for_host(ready).max_sequence_tokens()),
         ready.vocab_size,
     )
-    sizes = ready.block_size, ready.max_num_seqs, ready.max_num_batched_tokens
-    return EngineInfo(model, settings.model_name, layout, *sizes, folder, images=ready.images)
+    return EngineInfo(
+        model=model,
+        served_model_name=settings.model_name,
+        layout=layout,
+        page_size=ready.block_size,
+        lanes=ready.max_num_seqs,
+        max_num_batched_tokens=ready.max_num_batched_tokens,
+        folder=folder,
+        images=ready.images,
+    )

@@ -1,4 +1,8 @@
-"""Compute the fingerprint of a model that vLLM serves, from its weights and the host's description of it."""
+"""Compute the fingerprint of a model that vLLM serves.
+
+The worker does this once at startup. It hashes the model's files itself, and vLLM's process reports the rest as a
+`ModelDescription`: the effective config, the layout of the KV cache and the numerics.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +17,7 @@ from segue_worker.models.content import weights_identity
 
 @dataclass(frozen=True, slots=True)
 class ModelIdentity:
-    """A fingerprint, and those of its inputs that the catalog records."""
+    """A fingerprint, and the inputs to it that the catalog records. `weights` is the hash of the model's tensors."""
 
     weights: str
     layout: Layout

@@ -1,8 +1,14 @@
-"""Fetch a job's images from the bucket, and pass each to the host as it arrives. No image is written to a file.
+"""Fetch a request's images from the bucket, in the worker. No image is written to a file.
 
-A job first learns the sizes of its images, and then takes all its bytes from the budget at once. No job therefore waits
-for room while it holds some. The budget also covers the host, which keeps the files until the job's prefill is over.
-A tenant's jobs first queue for that tenant's share of the budget and of the reads, so other tenants can pass them.
+`VllmEngine` calls this before it submits a job (an admitted request), and passes each image on to vLLM's process as it
+arrives. That process keeps the files in memory until the job's prefill is over, so a budget limits their total size:
+
+1. The job reads the sizes of its images.
+2. It takes all its bytes from the budget at once. Jobs that each held a part could block each other for ever.
+3. It reads and verifies the files.
+4. It returns the bytes after its prefill.
+
+Each tenant also has lower limits of its own. Its jobs queue for those first, so other tenants can pass them.
 """
 
 from __future__ import annotations
@@ -20,12 +26,13 @@ from segue_worker.byte_gate import ByteGate
 
 T = TypeVar("T")
 
-BUDGET_BYTES = 512 << 20
-"""For the image files of all jobs."""
-# A job with more than a tenant's share counts as the share. That is over half, so only one such job runs at a time.
+BUDGET_BYTES = 512 << 20  # For the image files of all jobs.
+# The fraction of the budget that one tenant may hold. A larger job is charged only this much, which is over half, so
+# only one such job runs at a time.
 _TENANT_SHARE = 0.75
 CONCURRENT_READS = 8  # The worker itself holds only this many files.
-_BUDGET_TIMEOUT_S = 120.0  # Room comes back only as the prefills of earlier jobs end.
+_BUDGET_TIMEOUT_S = 120.0  # Bytes return to the budget only as the prefills of earlier jobs end.
+# A read may take this long, plus the time for all bytes in the budget at this rate.
 _TIMEOUT_S = 10.0
 _MIN_BYTES_PER_S = 8 << 20
 
@@ -64,7 +71,12 @@ class ImageFetcher:
     async def fetch(
         self, salt: str, digests: Collection[str], deliver: Callable[[str, bytes], Awaitable[None]]
     ) -> AsyncIterator[None]:
-        """Pass each of a tenant's images to `deliver`, and count their bytes against the budget until the block ends.
+        """Pass each image to `deliver`, and count their bytes against the budget until the `async with` block ends.
+
+        Args:
+            salt: The tenant's salt.
+            digests: The images' hashes.
+            deliver: Receives an image's digest and its file.
 
         Raises:
             ImagesLostError: With all images that are missing or corrupt.
@@ -74,10 +86,12 @@ class ImageFetcher:
         keys = {digest: image_key(owner(salt), digest) for digest in digests}
 
         async def read_size(digest: str) -> int:
+            """Return 0 if the image is missing or too large to be valid."""
             stat = await self.store.stat(keys[digest])
             return stat.size if stat and stat.size <= MAX_IMAGE_BYTES else 0
 
         async def read_file(digest: str) -> bool:
+            """Return whether the image was intact, and has been delivered."""
             data = await self.store.read(keys[digest], length=sizes[digest]) if sizes[digest] else None
             if data is None or await asyncio.to_thread(image_digest, salt, data) != digest:
                 return False
@@ -95,8 +109,9 @@ class ImageFetcher:
                         await budget.acquire(counted_bytes)
                         held.callback(budget.release, counted_bytes)
             except TimeoutError:
-                message = f"the images of earlier prompts have left no room for {_BUDGET_TIMEOUT_S:g} s"
+                message = f"the images of earlier prompts have filled the memory budget for {_BUDGET_TIMEOUT_S:g} s"
                 raise TimeoutError(message) from None
+
             found = await self._read_each(tenant, digests, read_file)
             lost = [digest for digest in digests if not found[digest]]
             if lost:
@@ -107,12 +122,12 @@ class ImageFetcher:
         self, tenant: _TenantLimits, digests: Collection[str], read: Callable[[str], Awaitable[T]]
     ) -> dict[str, T]:
         """Run one job's reads in parallel. The first failure stops them, and is raised."""
-        own_turns = asyncio.Semaphore(CONCURRENT_READS)  # Other jobs must not queue behind all of this one's reads.
+        job_reads = asyncio.Semaphore(CONCURRENT_READS)  # Other jobs must not queue behind all of this job's reads.
 
-        async def read_in_turn(digest: str) -> T:
+        async def read_within_limits(digest: str) -> T:
             # The reads of other jobs may come first, so the timeout allows for all bytes in the budget.
             async with (
-                own_turns,
+                job_reads,
                 asyncio.timeout(_TIMEOUT_S + self._budget.used / _MIN_BYTES_PER_S),
                 tenant.reads,
                 self._reads,
@@ -121,7 +136,7 @@ class ImageFetcher:
 
         try:
             async with asyncio.TaskGroup() as group:
-                tasks = {digest: group.create_task(read_in_turn(digest)) for digest in digests}
+                tasks = {digest: group.create_task(read_within_limits(digest)) for digest in digests}
         except ExceptionGroup as errors:
             raise errors.exceptions[0] from None
         return {digest: task.result() for digest, task in tasks.items()}

@@ -1,4 +1,10 @@
-"""The state of one request between its reservation and its release."""
+"""The worker's state of one request on the vLLM engine, between its reservation and its release.
+
+`VllmEngine` creates and updates these jobs. The host is the child process that runs vLLM, and knows a job by its id.
+
+Some models have sliding windows or recurrent state beside full attention. Such a window is large, and helps only a
+request that continues exactly at its end, so a job stores windows only at a few positions (`stores_window_at`).
+"""
 
 from __future__ import annotations
 
@@ -8,6 +14,7 @@ from collections import Counter, defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
+from typing import NamedTuple
 
 from segue.continuation.chunking import Chunking
 from segue.continuation.tenancy import owner
@@ -20,15 +27,27 @@ from segue_worker.paging.admission import common_chunks
 class JobStage(Enum):
     """The stages of a job, in order. It may skip any of them, and is RESERVED again after its restore."""
 
-    RESERVED = auto()
-    RESTORING = auto()
-    FOLLOWING = auto()  # Submitted, but held back while another job restores its prefix.
-    FETCHING = auto()  # Submitted, but held back until the host has its images.
-    QUEUED = auto()
+    RESERVED = auto()  # Admitted, but not submitted yet.
+    RESTORING = auto()  # Its stored prefix is being loaded.
+    AWAITING_RESTORE = auto()  # Submitted, but deferred while another job restores the same prefix.
+    FETCHING = auto()  # Submitted, but deferred until the host has its images.
+    QUEUED = auto()  # In vLLM's waiting queue.
     PREFILLING = auto()
     DECODING = auto()
     RELEASING = auto()  # Waiting for the host to confirm that it has freed the job's blocks.
     ENDED = auto()
+
+
+class WindowPositions(NamedTuple):
+    """The two ends of chunks from which a later request is likely to continue a job's input.
+
+    Attributes:
+        shared_prefix: The last one in the prefix that earlier requests have too, such as a system prompt.
+        last_chunk: The last one in the input. It serves a resumed stream, and a next turn that rewrites the answer.
+    """
+
+    shared_prefix: int
+    last_chunk: int
 
 
 @dataclass(slots=True, eq=False)
@@ -36,29 +55,29 @@ class Job:
     """An admitted request.
 
     Attributes:
-        id: Its name in the host protocol.
+        id: Its name in the messages to and from the host.
         root_hash: The parent of its first chunk hash.
-        root_key: The parent of its first page key.
+        root_key: The parent of its first page key. A page key names a page in vLLM's prefix cache.
         page_size: Tokens per page.
         chunking: The lengths of the model's chunks and tails.
         shared_tokens: The prefix of the input that earlier requests have computed too, on any worker.
-        window_interval: Tokens between the windows that its answer leaves, or 0 without sparse layer groups.
+        window_interval: Tokens between the stored windows of its answer, or 0 without sparse layer groups.
         chunk_hashes: The hash of each full chunk of the input.
-        keys: The key of each full page of `tokens`. Only those that are not passed in are computed.
+        keys: The key of each full page of `tokens`. The caller may pass the first keys, which saves hashing.
         tokens: The input and the output so far.
         output_tokens: The new tokens that are reserved.
         computed: Tokens whose KV cache is on the device.
         start: Where prefill began, or is expected to begin after a restore or after an earlier job's prefill.
-        indexed_pages: Pages that the prefix index has seen.
-        saved_chunks: Its full chunks when its window was last announced early, because the cache was crowded.
+        indexed_pages: How many of its pages were added to the `PrefixTree`.
+        early_window_chunks: Its number of full chunks when it last stored a window early, to forestall an eviction.
         loaded: Indices of the restored pages, by layer group name.
         loading: The number of pages whose loads are under way, by layer group name.
-        known_to_host: Whether the host was sent anything for which it might hold blocks.
-        tokens_ahead: Tokens of earlier prompts in its prefill steps.
-        follow_timer: Ends the FOLLOWING stage.
-        image_task: Fetches its images, and then holds their room in the budget until its prefill is over.
+        known_to_host: Whether the host has been sent a command for this job, and so must release it.
+        tokens_ahead: Tokens of other prompts that came before its own in its prefill steps.
+        restore_wait_timer: Ends the AWAITING_RESTORE stage.
+        image_task: Fetches its images, and then counts them against the memory budget until its prefill is over.
         purged: Whether its tenant was purged after its admission, so that its pages must not be indexed.
-        result: Its last event, while that waits for the end of the RELEASING stage.
+        result: Its last event, which the engine emits at the end of the RELEASING stage.
     """
 
     id: int
@@ -79,12 +98,12 @@ class Job:
     computed: int = 0
     start: int = 0
     indexed_pages: int = 0
-    saved_chunks: int = 0
+    early_window_chunks: int = 0
     loaded: defaultdict[str, set[int]] = field(default_factory=lambda: defaultdict(set))
     loading: Counter[str] = field(default_factory=Counter)
     known_to_host: bool = False
     tokens_ahead: int = 0
-    follow_timer: asyncio.TimerHandle | None = None
+    restore_wait_timer: asyncio.TimerHandle | None = None
     image_task: asyncio.Task[None] | None = None
     purged: bool = False
     result: JobEnded | None = None
@@ -111,70 +130,73 @@ class Job:
         return self.stage not in (JobStage.RELEASING, JobStage.ENDED)
 
     def advance(self, stage: JobStage) -> None:
+        """Enter a stage, and cancel the timer and the task that it no longer needs."""
         self.stage = stage
-        if self.follow_timer:
-            self.follow_timer.cancel()
+        if self.restore_wait_timer:
+            self.restore_wait_timer.cancel()
         if self.image_task and stage.value > JobStage.PREFILLING.value:
             self.image_task.cancel()
 
     def append(self, tokens: tuple[int, ...]) -> None:
+        """Add output tokens, and compute the key of each full page that has none yet."""
         self.tokens.extend(tokens)
         if len(self.tokens) // self.page_size > len(self.keys):
             unkeyed = self.tokens[len(self.keys) * self.page_size :]
-            self.keys += protocol.page_keys(self.keys[-1] if self.keys else self.root_key, unkeyed, self.page_size)
+            parent = self.keys[-1] if self.keys else self.root_key
+            self.keys += protocol.page_keys(parent, unkeyed, self.page_size)
 
     def page_start(self, position: int) -> int:
         """Round a position down to a page boundary."""
         return position // self.page_size * self.page_size
 
-    def window_positions(self) -> tuple[int, int]:
-        """Return where a later request is likely to continue this input: at the end of its shared prefix, or its own.
-
-        The second serves a resumed stream, and a next turn whose history differs from the answer that was generated.
-        """
+    def window_positions(self) -> WindowPositions:
         size = self.chunking.chunk_tokens
-        last = len(self.request.tokens) - 1
-        return min(self.shared_tokens, last) // size * size, last // size * size
+        reusable = len(self.request.tokens) - 1
+        shared = min(self.shared_tokens, reusable)
+        return WindowPositions(shared_prefix=shared // size * size, last_chunk=reusable // size * size)
 
-    def leaves_window(self, end: int) -> bool:
-        """Return whether the windows at this end of a chunk are worth storing, even if the turn goes on."""
-        shared, last = self.window_positions()
-        return bool(self.window_interval) and (
-            end == shared or (end >= last and not (end - last) % self.window_interval)
-        )
+    def stores_window_at(self, end: int) -> bool:
+        """Return whether to store the windows at this end of a chunk, even though the job goes on."""
+        if not self.window_interval:
+            return False
+        positions = self.window_positions()
+        if end == positions.shared_prefix:
+            return True
+        # The input's last chunk, and then one position in every interval of the answer.
+        return end >= positions.last_chunk and (end - positions.last_chunk) % self.window_interval == 0
 
     def keys_between(self, start: int, end: int) -> list[bytes]:
         """Return the keys of the pages that end after position `start` and no later than `end`."""
         return self.keys[start // self.page_size : end // self.page_size]
 
     def tokens_shared_with(self, other: Job) -> int:
-        """Return the length of the prefix that this job can expect to reuse from the whole chunks of another's input.
-
-        With sparse layer groups, it ends where `other` starts or has yet to leave a window. The prefix index knows
-        whether the windows that `other` has passed are still cached.
-        """
+        """Return the length of the prefix that this job can expect to reuse from the full chunks of `other`."""
         if self.root_key != other.root_key:
             return 0
         chunks = common_chunks(self.chunk_hashes, other.chunk_hashes)
         common = min(chunks * self.chunking.chunk_tokens, self.reusable_tokens)
         if not self.window_interval:
             return common
-        first = max(other.start, other.computed)
-        return max((end for end in (other.start, *other.window_positions()) if first <= end <= common), default=0)
+
+        # The prefix must end where `other` keeps a window. Positions that it has passed are left to the `PrefixTree`,
+        # which knows whether their windows are still cached.
+        reached = max(other.start, other.computed)
+        window_ends = (other.start, *other.window_positions())
+        return max((end for end in window_ends if reached <= end <= common), default=0)
 
     def submit_command(self) -> protocol.Submit:
         request = self.request
         return protocol.Submit(
-            self.id,
-            self.root_key,
-            request.tokens,
-            request.output_start,
-            request.max_new_tokens,
-            request.sampling,
-            request.stop_token_ids,
-            request.choice_index,
-            self.shared_tokens,
-            tuple(self.keys),
-            self.output_tokens,
-            self.computed,
+            job=self.id,
+            root=self.root_key,
+            tokens=request.tokens,
+            output_start=request.output_start,
+            max_new_tokens=request.max_new_tokens,
+            sampling=request.sampling,
+            stop_token_ids=request.stop_token_ids,
+            choice_index=request.choice_index,
+            shared_tokens=self.shared_tokens,
+            keys=tuple(self.keys),
+            output_tokens=self.output_tokens,
+            pinned_tokens=self.computed,
         )

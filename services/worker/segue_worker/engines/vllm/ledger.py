@@ -1,97 +1,171 @@
-"""Count the blocks that admitted requests can occupy, so that vLLM never has to preempt one. This module does no I/O.
+"""Count the blocks that admitted requests (jobs) can occupy, so that vLLM never has to preempt one. It does no I/O.
 
-vLLM starts a request when its prompt fits, and preempts it if the output does not. The ledger therefore reserves each
-job's peak up to its last reserved token, by the rules of `host.needs`, and the host holds the job at that token. A
-*page* is one block size of tokens in one layer group, and takes one or more blocks of the pool that all groups share.
+vLLM starts a request when its prompt fits, and preempts it if the output does not. So `VllmEngine`, in the worker,
+reserves blocks here for a job's input and next output tokens, and vLLM runs the job only that far until the
+reservation grows. A page has the same tokens in all layers of a layer group, and takes one or more of vLLM's blocks.
 
-- A full-attention page that is known to be the prefix cache's copy is *shared*, and counts once however many jobs use
-  it. A page that a job has yet to compute or load counts for that job, even if another has the same tokens, because
-  vLLM can end up with both copies.
-- Windows and recurrent state move, so they are never shared. Those that are pinned for a waiting job count in
-  addition, since the job may start from later ones.
+Take a model with only full attention, pages of 16 tokens that take one block each, and a pool of 10 blocks:
 
-The engine calls `release` only when the host has confirmed that the job, its loads and its pins are gone.
+    >>> group = OpaqueGroup(window=None, page_tokens=16, page_bytes=1024)
+    >>> usage = BlockUsage((GroupUsage(group.name, count=1, block_size=16),))
+    >>> ledger = BlockLedger(Layout((group,)), usage, total_blocks=10)
 
-vLLM may evict a cached page just before its pin arrives. The ledger then counts too little until that job starts.
-The host covers this case by delaying any start or growth that does not fit.
+Two jobs begin with the cached pages A and B. Those count once, and every other page counts for its job:
+
+    job 1, 64 tokens   | A | B | 1 | 1 |
+    job 2, 80 tokens   | A | B | 2 | 2 | 2 |
+    the pool           | A | B | 1 | 1 | 2 | 2 | 2 |   |   |   |
+
+    >>> ledger.reserve(job=1, tokens=64, cached=[b"A", b"B"])
+    >>> ledger.reserve(job=2, tokens=80, cached=[b"A", b"B"])
+    >>> ledger.available
+    3
+
+The answer of job 1 grows by two pages, after which a third job does not fit:
+
+    the pool           | A | B | 1 | 1 | 2 | 2 | 2 | 1 | 1 |   |
+
+    >>> ledger.grow(job=1, tokens=96)
+    >>> ledger.reserve(job=3, tokens=32, cached=[])
+    Traceback (most recent call last):
+    segue_worker.engines.base.AdmissionError: the request needs 2 KV cache blocks, and 1 are available
+
+When job 1 ends, A and B stay reserved for job 2:
+
+    the pool           | A | B |   |   | 2 | 2 | 2 |   |   |   |
+
+    >>> ledger.release(job=1)
+    >>> ledger.available
+    5
+
+Two kinds of page count for each job, even if the jobs have the same tokens:
+
+- A page that the job has yet to compute or restore, because vLLM can end up with two copies of it.
+- Sliding windows and recurrent state, which move on with their job. `host.block_usage` has their sizes.
+
+vLLM may evict a cached page just before the worker's request to pin it arrives. The ledger then counts too little until
+that job starts. `host.internals.budget` covers this case, by delaying any start or growth that does not fit.
 """
 
 from __future__ import annotations
 
+import math
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
+from segue.continuation.layout import Layout, OpaqueGroup
 from segue.protocol.messages import DeclineReason, Pages
 from segue_worker.engines.base import AdmissionError
-from segue_worker.engines.vllm.host.needs import GroupNeeds
+from segue_worker.engines.vllm.host.block_usage import BlockUsage, GroupUsage
 from segue_worker.engines.vllm.host.protocol import Ready, stored_blocks
 
 
 @dataclass(frozen=True, slots=True)
-class _Extent:
-    """The positions [start, end) that a job has yet to compute.
+class _Progress:
+    """The state of a job that decides how many blocks it can still occupy.
 
-    `loaded` has the number of restored pages by layer group, or is None once the job has started and has no pins.
+    Attributes:
+        computed: Tokens whose KV cache is in place.
+        reserved: The length of its input and its reserved output, in tokens.
+        prefilling: Whether it has yet to finish its prefill.
+        started: Whether vLLM has started it. Until then, its cached and restored windows are pinned.
+        restored_pages: The number of pages that were restored for it, by layer group name.
     """
 
-    start: int
-    end: int
+    computed: int
+    reserved: int
     prefilling: bool = True
-    loaded: Mapping[str, int] | None = field(default_factory=dict)
+    started: bool = False
+    restored_pages: Mapping[str, int] = field(default_factory=dict)
 
 
 @dataclass(slots=True)
 class _Account:
-    extent: _Extent
-    own: int = 0  # Including the blocks of shared pages.
-    borrowed: int = 0
-    shared: list[bytes] = field(default_factory=list)
+    """One job's reservation.
+
+    Attributes:
+        own_blocks: The most blocks that it occupies, including those of `cached_keys` and excluding transient ones.
+        transient_blocks: The most blocks that it takes, only during a prefill step, from the headroom of all jobs.
+        cached_keys: Its full-attention pages that are in the prefix cache, where other jobs can use them too.
+    """
+
+    progress: _Progress
+    own_blocks: int = 0
+    transient_blocks: int = 0
+    cached_keys: list[bytes] = field(default_factory=list)
 
 
 class BlockLedger:
-    """Reservations of vLLM's blocks, by job id. A method that raises `AdmissionError` has changed nothing."""
+    """Reservations of vLLM's blocks, by job id. A method that raises `AdmissionError` has changed nothing.
 
-    def __init__(self, ready: Ready) -> None:
-        self._ready = ready
-        self._needs = ready.needs
-        self._windows = {group.name: group.window for group in ready.model.layout.groups if group.window}
-        stored = [group for group in ready.needs.groups if group.name]
-        self._full_blocks = self._blocks_per_page([group for group in stored if group.name not in self._windows])
-        self._page_blocks = self._full_blocks or self._blocks_per_page(stored)
-        layout = ready.model.layout
-        passed = {name: min(self._windows[name], layout.chunking.chunk_tokens) for name in layout.sparse_groups}
-        self._spared_blocks = sum(group.count * -(-passed.get(group.name, 0) // group.block_size) for group in stored)
+    Args:
+        layout: The model's layer groups.
+        usage: How many blocks a job takes in each of vLLM's KV cache groups.
+        total_blocks: The size of the one pool that all groups draw on.
+    """
+
+    def __init__(self, layout: Layout[OpaqueGroup], usage: BlockUsage, total_blocks: int) -> None:
+        self._usage = usage
+        self._total_blocks = total_blocks
+        self._page_size = layout.groups[0].page_tokens
+        self._windows = {group.name: group.window for group in layout.groups if group.window}  # In tokens.
+
+        stored = [group for group in usage.groups if group.name]
+        full_attention = [group for group in stored if group.name not in self._windows]
+        self._blocks_per_full_page = self._blocks_per_page(full_attention)
+        # A model that has only sliding windows reports its capacity in pages of those.
+        self._blocks_per_reported_page = self._blocks_per_full_page or self._blocks_per_page(stored)
+
+        # The window at the end of a job's last chunk lies up to one chunk behind the window that the job is using.
+        self._blocks_per_passed_window = 0
+        for group in stored:
+            if group.name in layout.sparse_groups:
+                tokens = min(self._windows[group.name], layout.chunking.chunk_tokens)
+                self._blocks_per_passed_window += group.count * math.ceil(tokens / group.block_size)
+
         self._accounts: dict[int, _Account] = {}
-        self._sharers: Counter[bytes] = Counter()
-        self._private_blocks = self._borrowed_blocks = 0
+        self._ref_counts: Counter[bytes] = Counter()  # How many jobs use each cached page, by its key.
+        self._private_blocks = 0  # The own blocks of all jobs, without those of cached pages.
+        self._transient_blocks = 0  # The sum over all jobs, which `BlockUsage.headroom` caps.
+
+    @classmethod
+    def for_host(cls, ready: Ready) -> BlockLedger:
+        """Return an empty ledger for the vLLM that has described itself with `ready`."""
+        return cls(ready.model.layout, ready.block_usage, ready.total_blocks)
 
     @property
     def available(self) -> int:
-        """Blocks that no reservation covers."""
-        shared = len(self._sharers) * self._full_blocks
-        return self._ready.total_blocks - self._private_blocks - shared - self._needs.headroom(self._borrowed_blocks)
+        """Blocks that no reservation covers. It is negative if jobs have lost the prefix that they were to share."""
+        cached_blocks = len(self._ref_counts) * self._blocks_per_full_page
+        headroom = self._usage.headroom(self._transient_blocks)
+        return self._total_blocks - self._private_blocks - cached_blocks - headroom
 
     @property
-    def crowds_out_windows(self) -> bool:
-        """Whether the available blocks may be too few for the windows that `host.retention` spares."""
-        return max(0, self.available) < len(self._accounts) * self._spared_blocks
+    def may_evict_windows(self) -> bool:
+        """Whether too few blocks are available for each job to keep the window at the end of its last chunk.
+
+        That window is stored when the job ends, but no reservation covers it. See `host.retention`.
+        """
+        return max(0, self.available) < len(self._accounts) * self._blocks_per_passed_window
 
     def max_sequence_tokens(self) -> int:
-        """Return the length of the longest sequence that always fits an empty ledger."""
-        size = self._ready.block_size
-        lookahead = self._needs.lookahead_tokens
+        """Return the length of the longest sequence that fits an empty ledger, whatever part of it is cached."""
 
-        def too_long(pages: int) -> bool:
-            end = pages * size
-            peaks = (
-                group.count * sum(group.peak(0, end, prefilling=True, pinned=self._pinned(group, _Extent(end, end))))
-                for group in self._needs.groups
-            )
-            return sum(peaks) > self._ready.total_blocks
+        def is_too_long(pages: int) -> bool:
+            # The worst case has a whole cached window pinned, and yet prefills from the first token.
+            end = pages * self._page_size
+            blocks = 0
+            for group in self._usage.groups:
+                pinned = self._pinned_blocks(group, _Progress(computed=end, reserved=end))
+                own, transient = group.peak(0, end, prefilling=True, pinned=pinned)
+                blocks += group.count * (own + transient)
+            return blocks > self._total_blocks
 
-        return max(0, bisect_left(range(1, self.pages(0).total + 1), True, key=too_long) * size - lookahead)
+        total_pages = self._total_blocks // self._blocks_per_reported_page
+        fitting_pages = bisect_left(range(1, total_pages + 1), True, key=is_too_long)
+        return max(0, fitting_pages * self._page_size - self._usage.lookahead_tokens)
 
     def reserve(self, job: int, tokens: int, cached: Sequence[bytes]) -> None:
         """Reserve a sequence of `tokens` tokens, whose first pages are cached under the keys `cached`.
@@ -99,111 +173,122 @@ class BlockLedger:
         Raises:
             AdmissionError: If it does not fit.
         """
-        account = _Account(_Extent(len(cached) * self._ready.block_size, tokens))
-        self._claim(account, account.extent, sum(map(self._sharers.__contains__, cached)) * self._full_blocks)
+        account = _Account(_Progress(computed=len(cached) * self._page_size, reserved=tokens))
+        pages_of_other_jobs = sum(map(self._ref_counts.__contains__, cached))
+        self._charge_if_fits(account, account.progress, pages_of_other_jobs * self._blocks_per_full_page)
         self._accounts[job] = account
-        self.share(job, cached)
+        self.mark_cached(job, cached)
 
     def grow(self, job: int, tokens: int) -> None:
         """Extend a job's sequence to `tokens` tokens, or raise `AdmissionError`."""
         account = self._accounts[job]
-        self._claim(account, replace(account.extent, end=tokens))
+        self._charge_if_fits(account, replace(account.progress, reserved=tokens))
 
     def load(self, job: int, pages: Mapping[str, int]) -> None:
-        """Cover a waiting job's restored pages, counted by layer group, or raise `AdmissionError`.
+        """Cover all restored pages of a waiting job, counted by layer group name, or raise `AdmissionError`.
 
-        One window is already reserved. A restore that is shortened also leaves those of its abandoned plans pinned.
+        This usually costs nothing, because one window is already reserved. But a restore that lacks a chunk falls
+        back to an earlier window, and the pages that it has loaded of the later window stay pinned too.
         """
         account = self._accounts[job]
-        self._claim(account, replace(account.extent, loaded=pages))
+        self._charge_if_fits(account, replace(account.progress, started=False, restored_pages=pages))
 
     def start(self, job: int, cached: list[bytes]) -> None:
-        """Record the cached pages from which a job has really started."""
-        if self._accounts[job].shared != cached:
-            self._unshare(self._accounts[job])
-            self.share(job, cached)
-        self.advance(job, len(cached) * self._ready.block_size, prefilling=True)
+        """Record the cached pages from which vLLM has started a job, which may differ from those in `reserve`."""
+        account = self._accounts[job]
+        if account.cached_keys != cached:
+            self._unmark_cached(account)
+            self.mark_cached(job, cached)
+        self.advance(job, len(cached) * self._page_size, prefilling=True)
 
     def advance(self, job: int, computed: int, *, prefilling: bool) -> None:
         """Record that a job has computed this many tokens, and has freed the windows and states before them."""
         account = self._accounts[job]
-        extent = _Extent(computed, account.extent.end, prefilling, None)
-        self._charge(account, extent, *self._peak(extent))
+        progress = _Progress(computed, account.progress.reserved, prefilling, started=True)
+        own, transient = self._peak(progress)
+        self._charge(account, progress, own, transient)
 
-    def share(self, job: int, keys: Collection[bytes]) -> None:
-        """Record that more of a job's pages are the prefix cache's copies."""
-        self._accounts[job].shared += keys
-        self._sharers.update(keys)
-        self._private_blocks -= len(keys) * self._full_blocks
+    def mark_cached(self, job: int, keys: Collection[bytes]) -> None:
+        """Record that later requests will find these pages of a job in the prefix cache, so that each counts once."""
+        self._accounts[job].cached_keys += keys
+        self._ref_counts.update(keys)
+        self._private_blocks -= len(keys) * self._blocks_per_full_page
 
     def release(self, job: int) -> None:
-        """End a reservation that no longer occupies any block."""
+        """End a reservation. Call this only when vLLM has freed the job's blocks, and its loads and pins are gone."""
         account = self._accounts.pop(job)
-        self._unshare(account)
-        self._charge(account, account.extent, 0, 0)
+        self._unmark_cached(account)
+        self._charge(account, account.progress, own=0, transient=0)
 
     def pages(self, cached_pages: int) -> Pages:
         """Express the pool in full-attention pages, which routers convert to tokens, given how many are cached."""
-        total = self._ready.total_blocks // self._page_blocks
-        available = max(0, self.available) // self._page_blocks
-        shared = min(len(self._sharers), total - available)
-        evictable = min(available, max(0, cached_pages - shared))
+        total = self._total_blocks // self._blocks_per_reported_page
+        available = max(0, self.available) // self._blocks_per_reported_page
+        cached_in_use = min(len(self._ref_counts), total - available)
+        evictable = min(available, max(0, cached_pages - cached_in_use))
         return Pages(
             total,
             free=available - evictable,
-            reserved=total - available - shared,
-            resident=shared + evictable,
+            reserved=total - available - cached_in_use,
+            resident=cached_in_use + evictable,
             evictable=evictable,
         )
 
-    def _claim(self, account: _Account, extent: _Extent, shared_blocks: int = 0) -> None:
-        """Charge an account for `extent` if that fits. Other jobs already pay for `shared_blocks` of it."""
-        own, borrowed = self._peak(extent)
-        headroom = self._needs.headroom(self._borrowed_blocks + borrowed - account.borrowed)
-        needed = own - account.own - shared_blocks + headroom - self._needs.headroom(self._borrowed_blocks)
-        if needed > (available := max(0, self.available)):
+    def _charge_if_fits(self, account: _Account, progress: _Progress, already_reserved: int = 0) -> None:
+        """Charge an account for `progress`, of whose blocks other jobs have `already_reserved` this many."""
+        own, transient = self._peak(progress)
+        old_headroom = self._usage.headroom(self._transient_blocks)
+        new_headroom = self._usage.headroom(self._transient_blocks + transient - account.transient_blocks)
+        needed = (own - account.own_blocks - already_reserved) + (new_headroom - old_headroom)
+
+        available = max(0, self.available)
+        if needed > available:
             raise AdmissionError(
                 DeclineReason.INSUFFICIENT_PAGES,
                 f"the request needs {needed} KV cache blocks, and {available} are available",
             )
-        self._charge(account, extent, own, borrowed)
+        self._charge(account, progress, own, transient)
 
-    def _charge(self, account: _Account, extent: _Extent, own: int, borrowed: int) -> None:
-        self._private_blocks += own - account.own
-        self._borrowed_blocks += borrowed - account.borrowed
-        account.extent = extent
-        account.own = own
-        account.borrowed = borrowed
+    def _charge(self, account: _Account, progress: _Progress, own: int, transient: int) -> None:
+        self._private_blocks += own - account.own_blocks
+        self._transient_blocks += transient - account.transient_blocks
+        account.progress = progress
+        account.own_blocks = own
+        account.transient_blocks = transient
 
-    def _unshare(self, account: _Account) -> None:
-        for key in account.shared:
-            count = self._sharers.pop(key)
+    def _unmark_cached(self, account: _Account) -> None:
+        for key in account.cached_keys:
+            count = self._ref_counts.pop(key)
             if count > 1:
-                self._sharers[key] = count - 1
-        self._private_blocks += len(account.shared) * self._full_blocks
-        account.shared.clear()
+                self._ref_counts[key] = count - 1
+        self._private_blocks += len(account.cached_keys) * self._blocks_per_full_page
+        account.cached_keys.clear()
 
-    def _peak(self, extent: _Extent) -> tuple[int, int]:
-        """Return a job's own and borrowed blocks in all cache groups."""
-        end = extent.end + self._needs.lookahead_tokens
-        all_own = 0
-        all_borrowed = 0
-        for group in self._needs.groups:
-            pinned = self._pinned(group, extent)
-            own, borrowed = group.peak(extent.start, end, prefilling=extent.prefilling, pinned=pinned)
-            all_own = all_own + group.count * own
-            all_borrowed = all_borrowed + group.count * borrowed
-        return all_own, all_borrowed
+    def _peak(self, progress: _Progress) -> tuple[int, int]:
+        """Return the most own blocks and the most transient blocks of a job, over all cache groups."""
+        end = progress.reserved + self._usage.lookahead_tokens
+        total_own = 0
+        total_transient = 0
+        for group in self._usage.groups:
+            pinned = self._pinned_blocks(group, progress)
+            own, transient = group.peak(progress.computed, end, prefilling=progress.prefilling, pinned=pinned)
+            total_own += group.count * own
+            total_transient += group.count * transient
+        return total_own, total_transient
 
-    def _pinned(self, group: GroupNeeds, extent: _Extent) -> int:
-        """Return the blocks of a waiting job's cached window, and those of restored windows beyond its reservation."""
+    def _pinned_blocks(self, group: GroupUsage, progress: _Progress) -> int:
+        """Return the window blocks that are pinned for a waiting job, in one cache group.
+
+        They count in addition to the window that the job will use, because it may start from a later position.
+        """
         window = self._windows.get(group.name)
-        size = self._ready.block_size
-        if window is None or extent.loaded is None:
+        if window is None or progress.started:
             return 0
-        per_page = stored_blocks(window, size, group.block_size)
-        surplus = extent.loaded.get(group.name, 0) * per_page - group.prefill_blocks
-        return -(-min(extent.start, window) // size) * per_page + max(0, surplus)
+        blocks_per_page = stored_blocks(window, self._page_size, group.block_size)
+        cached_pages = math.ceil(min(progress.computed, window) / self._page_size)
+        restored_blocks = progress.restored_pages.get(group.name, 0) * blocks_per_page
+        # The blocks that are reserved for the prefill cover one restored window.
+        return cached_pages * blocks_per_page + max(0, restored_blocks - group.prefill_blocks)
 
-    def _blocks_per_page(self, groups: Sequence[GroupNeeds]) -> int:
-        return sum(group.count * self._ready.block_size // group.block_size for group in groups)
+    def _blocks_per_page(self, groups: Sequence[GroupUsage]) -> int:
+        return sum(group.count * self._page_size // group.block_size for group in groups)

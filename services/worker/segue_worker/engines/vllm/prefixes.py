@@ -1,12 +1,20 @@
 """A mirror of vLLM's prefix cache, for admission, heartbeats and checkpoints. This module does no I/O.
 
-The host reports single pages by key, whereas routers and storage name whole prefixes by chunk hash. A tree of the pages
-that jobs have computed or restored connects the two. A prefix is *usable* if the full-attention groups have all of its
-pages and each sliding-window group has its last window. Recurrent state is a window of one page. Routers are told
-those usable prefixes that `segue_worker.paging.advertised` selects.
+`VllmEngine` keeps it in the worker. vLLM's process (the host) reports single pages as cached or evicted, by their keys.
+Routers and storage instead name whole prefixes, by chunk hash. A tree of the pages that jobs (admitted requests) have
+computed or restored connects the two. With two pages to a chunk, and two prompts that differ after the first chunk:
 
-Sparse layer groups are checkpointed only at the boundaries that `host.retention` lists. A window can span several
-chunks, so a boundary announces each of them again, unless an earlier boundary has announced its window.
+    page 0 ── page 1 ──┬── page 2 ── page 3     The last page of each chunk has the chunk's hash.
+              chunk A  │             chunk B
+                       └── page 2'              A page inside a chunk gets a hash if a tail ends with it.
+
+vLLM can reuse a prefix if the full-attention groups have all of its pages, and each sliding-window group has the pages
+of its last window. Recurrent state is a window of one page. The tree has two outputs:
+
+- It advertises reusable prefixes to the routers: those that end at a chunk, and a few that `paging.advertised` selects.
+- It announces ranges to the checkpointer, which then stores them. Each chunk is announced once for its full attention.
+  Windows are stored only at some boundaries (`Job.stores_window_at`), where the chunks that the window spans are
+  announced again, unless an earlier boundary has covered them.
 
 Evicting a full-attention page removes its whole subtree, so the tree is no larger than the cache. If a model has only
 sliding windows, a page stays until neither it nor a descendant is cached.
@@ -14,6 +22,7 @@ sliding windows, a page stays until neither it nor a descendant is cached.
 
 from __future__ import annotations
 
+import math
 from bisect import bisect_left
 from collections.abc import Container, Iterator, Sequence
 from dataclasses import dataclass, field
@@ -27,7 +36,9 @@ from segue_worker.engines.vllm.host.protocol import PageKeys
 from segue_worker.engines.vllm.job import Job
 from segue_worker.paging.advertised import AdvertisedPrefixes, page_boundaries
 
-_BACKFILL_ID = 0  # No job has this id. A failed range's own may mark it as restored, and so as impossible to capture.
+# The sequence id of the ranges that `backfill` announces. No job has it. With the id of the job, the checkpointer could
+# take them for ranges that the job has restored, which it does not capture.
+_BACKFILL_ID = 0
 
 
 @dataclass(slots=True, eq=False, repr=False)
@@ -35,12 +46,15 @@ class _Page:
     """One page of tokens, and the chunk or tail that ends with it.
 
     Attributes:
+        key: Its name in vLLM's prefix cache, from `protocol.page_keys`.
         tokens: Its packed token ids.
+        end: The position after its last token.
         previous_chunk: The hash of the preceding full chunk, or the root hash.
         ends_chunk: Whether a full chunk ends here.
         hash: The hash of that chunk or tail. A tail's is empty until it is advertised or announced.
-        chunk_keys: The keys of a full chunk's pages, which spare a later request from hashing them.
-        announced: Whether the chunk or tail was enqueued for checkpointing, or came from storage.
+        chunk_keys: The keys of a full chunk's pages, so that a later request need not compute them.
+        children: The pages that follow it, by key.
+        announced: Whether the chunk or tail was passed to the checkpointer, or came from storage.
     """
 
     key: bytes
@@ -57,8 +71,10 @@ class _Page:
     def chunk_pages(self) -> list[_Page]:
         """Return the pages of the chunk or tail that ends here, in order."""
         pages = [self]
-        while (parent := pages[-1].parent) and not parent.ends_chunk:
+        parent = self.parent
+        while parent and not parent.ends_chunk:
             pages.append(parent)
+            parent = parent.parent
         return pages[::-1]
 
     def chunk_tokens(self) -> TokenIds:
@@ -86,13 +102,17 @@ class PrefixTree:
         self._fingerprint = info.model.fingerprint
         self._page_size = info.page_size
         self._chunking = info.layout.chunking
-        self._spans = info.layout.sparse_groups
+
+        # The following are all by layer group name.
+        self._window_pages = {
+            group.name: math.ceil(group.window / info.page_size) if group.window else 0 for group in info.layout.groups
+        }
+        self._full_groups = [name for name, window in self._window_pages.items() if not window]
+        self._sparse_groups = info.layout.sparse_groups  # With the number of chunks that each window spans.
+        self._cached: dict[str, set[bytes]] = {name: set() for name in self._window_pages}  # As the host has reported.
         # The last page keys of the chunks whose windows were announced or restored, until they are evicted or dropped.
-        self._announced_windows: dict[str, set[bytes]] = {name: set() for name in self._spans}
-        # The window of each layer group in pages, or 0 for full attention.
-        self._windows = {group.name: -(-(group.window or 0) // info.page_size) for group in info.layout.groups}
-        self._cached: dict[str, set[bytes]] = {name: set() for name in self._windows}
-        self._full_groups = [name for name, window in self._windows.items() if not window]
+        self._announced_windows: dict[str, set[bytes]] = {name: set() for name in self._sparse_groups}
+
         self._by_key: dict[bytes, _Page] = {}
         self._by_hash: dict[str, _Page] = {}
         self._root_owners: dict[bytes, str] = {}  # By the key of each page without a parent.
@@ -111,9 +131,12 @@ class PrefixTree:
         return keys
 
     def cached_tokens(self, keys: Sequence[bytes]) -> int:
-        """Return the length of the longest usable prefix of the sequence with these page keys."""
-        counts = range(self._first_gap(keys, 0, len(keys)), 0, -1)
-        return next((count for count in counts if self._has_windows(keys, count)), 0) * self._page_size
+        """Return the length of the longest prefix that vLLM could reuse, of the sequence with these page keys."""
+        full_attention_pages = self._first_gap(keys, 0, len(keys))
+        for count in range(full_attention_pages, 0, -1):
+            if self._has_windows(keys, count):
+                return count * self._page_size
+        return 0
 
     def has_chunk(self, chunk_hash: str) -> bool:
         return chunk_hash in self._advertised
@@ -124,13 +147,14 @@ class PrefixTree:
     def _first_gap(self, keys: Sequence[bytes], first: int, stop: int) -> int:
         """Return the first page index in [first, stop) that a full-attention group lacks, or else `stop`."""
         for name in self._full_groups:
-            stop = first + len(list(takewhile(self._cached[name].__contains__, keys[first:stop])))
+            leading_cached = list(takewhile(self._cached[name].__contains__, keys[first:stop]))
+            stop = first + len(leading_cached)
         return stop
 
     def _has_windows(self, keys: Sequence[bytes], count: int) -> bool:
         """Return whether each sliding-window group has the last window of the first `count` pages."""
-        for name, window in self._windows.items():
-            if window and not all(map(self._cached[name].__contains__, keys[max(0, count - window) : count])):
+        for name, window in self._window_pages.items():
+            if window and not self._cached[name].issuperset(keys[max(0, count - window) : count]):
                 return False
         return True
 
@@ -149,27 +173,37 @@ class PrefixTree:
         return set.intersection(*new) if new else set()
 
     def extend(self, job: Job, *, restored: bool = False) -> list[CheckpointRange]:
-        """Index the pages that a job has gained, and return the full chunks among them that need a checkpoint."""
-        first = job.indexed_pages
+        """Add the pages that a job has gained, and return the full chunks among them that need a checkpoint.
+
+        If the pages were `restored`, they are already in storage, so none is returned.
+        """
         stop = job.computed // self._page_size
-        if first >= stop or job.purged:
+        if job.indexed_pages >= stop or job.purged:
             return []
-        known = bisect_left(job.keys, True, hi=stop, key=lambda key: key not in self._by_key)
-        first = min(first, known)
+
+        # An eviction may have removed pages that the job has added before, and the new pages need them as ancestors.
+        pages_in_tree = bisect_left(job.keys, True, hi=stop, key=lambda key: key not in self._by_key)
+        first = min(job.indexed_pages, pages_in_tree)
         stop = self._first_gap(job.keys, first, stop)
+
         ranges: list[CheckpointRange] = []
-        boundaries = page_boundaries(self._chunking, job.start, job.request.output_start)
-        for index in self._pages_to_visit(range(first, stop), known, boundaries):
+        advertised_ends = page_boundaries(self._chunking, job.start, job.request.output_start)
+        for index in self._pages_to_visit(range(first, stop), pages_in_tree, advertised_ends):
             page = self._by_key.get(job.keys[index]) or self._add(job, index)
             job.indexed_pages = index + 1
-            if (page.ends_chunk or page.end in boundaries) and self._has_windows(job.keys, index + 1):
+
+            is_worth_advertising = page.ends_chunk or page.end in advertised_ends
+            if is_worth_advertising and self._has_windows(job.keys, index + 1):
                 self._advertise(page)
+
             if restored:
-                page.announced |= page.ends_chunk or page.end == job.computed
-                if page.end == job.computed:
+                ends_restore = page.end == job.computed
+                if page.ends_chunk or ends_restore:
+                    page.announced = True
+                if ends_restore:
                     self._mark_windows(page, restored=True)
             elif page.ends_chunk:
-                ranges += self._announce_once(page, job, is_boundary=job.leaves_window(page.end))
+                ranges += self._announce_once(page, job, with_windows=job.stores_window_at(page.end))
         return ranges
 
     def purge(self, owner: str) -> None:
@@ -177,14 +211,19 @@ class PrefixTree:
         for key in [key for key, root_owner in self._root_owners.items() if root_owner == owner]:
             self._remove(self._by_key[key])
 
-    def _pages_to_visit(self, pages: range, known: int, boundaries: set[int]) -> list[int]:
-        """Omit from `pages` those of the first `known` that are not the last and end no chunk or boundary."""
+    def _pages_to_visit(self, pages: range, pages_in_tree: int, advertised_ends: set[int]) -> list[int]:
+        """Return the indices among `pages` for which `extend` has work, so that a long cache hit costs little.
+
+        These are the pages that are not in the tree, the last page, and any that ends a chunk or is to be advertised.
+        """
         size = self._page_size
-        per_chunk = self._chunking.chunk_tokens // self._page_size
-        stop = max(pages.start, min(known, pages.stop - 1))
-        chunk_ends = range(pages.start // per_chunk * per_chunk + per_chunk - 1, stop, per_chunk)
-        inside = (end // size - 1 for end in boundaries if pages.start < end // size <= stop)
-        return sorted([*chunk_ends, *inside, *range(stop, pages.stop)])
+        pages_per_chunk = self._chunking.chunk_tokens // size
+        visit_all_from = max(pages.start, min(pages_in_tree, pages.stop - 1))
+
+        first_chunk_end = (pages.start // pages_per_chunk + 1) * pages_per_chunk - 1
+        chunk_ends = range(first_chunk_end, visit_all_from, pages_per_chunk)
+        advertised = (end // size - 1 for end in advertised_ends if pages.start < end // size <= visit_all_from)
+        return sorted([*chunk_ends, *advertised, *range(visit_all_from, pages.stop)])
 
     def _add(self, job: Job, index: int) -> _Page:
         start = index * self._page_size
@@ -195,12 +234,12 @@ class PrefixTree:
             parent = self._by_key[job.keys[index - 1]]
             previous_chunk = parent.hash if parent.ends_chunk else parent.previous_chunk
         page = _Page(
-            job.keys[index],
-            parent,
-            job.tokens[start:end].tobytes(),
-            end,
-            previous_chunk,
-            end % self._chunking.chunk_tokens == 0,
+            key=job.keys[index],
+            parent=parent,
+            tokens=job.tokens[start:end].tobytes(),
+            end=end,
+            previous_chunk=previous_chunk,
+            ends_chunk=end % self._chunking.chunk_tokens == 0,
         )
         self._by_key[page.key] = page
         if parent:
@@ -218,23 +257,36 @@ class PrefixTree:
             self._by_hash[page.hash] = page
 
     def _evict(self, group: str, key: bytes) -> None:
-        self.evicted_pages += group not in self._spans  # Most of the others are discarded on purpose.
-        self._announced_windows.get(group, set()).discard(key)
+        """Handle the eviction of one layer group's page."""
+        if group in self._sparse_groups:
+            self._announced_windows[group].discard(key)
+        else:
+            self.evicted_pages += 1  # The host discards most pages of a sparse group on purpose, so they do not count.
+
         page = self._by_key.get(key)
-        window = self._windows[group]
         if page is None:
             return
+        window = self._window_pages[group]
         if not window:
             self._remove(page)
             return
-        # The next missing page has a window of its own to withdraw, which reaches further.
-        for dependent in page.subtree(self._cached[group], page.end + (window - 1) * self._page_size):
+
+        # No prefix whose window includes this page is reusable any more. The walk can stop at another evicted page,
+        # because that page's eviction withdraws the prefixes after it.
+        last_dependent_end = page.end + (window - 1) * self._page_size
+        for dependent in page.subtree(self._cached[group], last_dependent_end):
             self._withdraw(dependent)
-        while page and not page.children and not any(page.key in keys for keys in self._cached.values()):
+
+        # Prune the leaves that no layer group has cached.
+        while page and not page.children and not self._is_cached_in_any_group(page):
             self._remove(page)
             page = page.parent
 
+    def _is_cached_in_any_group(self, page: _Page) -> bool:
+        return any(page.key in keys for keys in self._cached.values())
+
     def _remove(self, top: _Page) -> None:
+        """Remove a page and all its descendants."""
         if top.parent:
             del top.parent.children[top.key]
         else:
@@ -252,31 +304,36 @@ class PrefixTree:
     def _withdraw(self, page: _Page) -> None:
         self._advertised.discard(page.hash)
 
-    # --- Checkpoints: see `KVConnector` ---
+    # --- Checkpoints ---
 
     def announce_end(self, job: Job) -> list[CheckpointRange]:
-        """Advertise where a job's turn ends, or may end, and return what has no checkpoint there: a tail or windows."""
-        step = self._chunking.tail_tokens // self._page_size
-        pages = job.indexed_pages // step * step
+        """Advertise the prefix that a job has reached, and return the tail or the windows that it still has to store.
+
+        Call this when the job has ended, or earlier if its windows could be evicted by then.
+        """
+        pages_per_tail_step = self._chunking.tail_tokens // self._page_size
+        pages = job.indexed_pages // pages_per_tail_step * pages_per_tail_step
         page = self._by_key.get(job.keys[pages - 1]) if pages else None
         if page is None:
             return []
         if self._has_windows(job.keys, pages):
             self._advertise(page)
-        return self._announce_once(page, job, is_boundary=True)
+        return self._announce_once(page, job, with_windows=True)
 
     def keys_of(self, token_range: CheckpointRange) -> list[bytes]:
-        """Return a range's page keys, or none if it was evicted. It follows only links that never change."""
+        """Return a range's page keys, or none if it was evicted. Any thread may call this: parents never change."""
         page = self._by_hash.get(token_range.hash)
         return [part.key for part in page.chunk_pages()] if page else []
 
     def settle(self, token_range: CheckpointRange, *, durable: bool) -> None:
+        """Record the result of a checkpoint. A window that was not stored may be announced again."""
         page = self._by_hash.get(token_range.hash)
         if page and token_range.with_window and not durable:
             for announced in self._announced_windows.values():
                 announced.discard(page.key)
 
     def backfill(self, failed: CheckpointRange, skip: Container[str]) -> list[CheckpointRange]:
+        """Announce `failed` and the chunks before it again, in order, except those whose hashes are in `skip`."""
         ranges = []
         page = self._by_hash.get(failed.hash)
         while page:
@@ -285,26 +342,36 @@ class PrefixTree:
             page = self._by_hash.get(page.previous_chunk)
         return ranges[::-1]
 
-    def _announce_once(self, page: _Page, job: Job, *, is_boundary: bool) -> list[CheckpointRange]:
-        is_usable = is_boundary and self._has_windows(job.keys, page.end // self._page_size)
-        pages = self._mark_windows(page) if is_usable else []
+    def _announce_once(self, page: _Page, job: Job, *, with_windows: bool) -> list[CheckpointRange]:
+        """Announce the chunk or tail that ends with `page`, and optionally its windows, unless that was done before."""
+        pages = []
+        if with_windows and self._has_windows(job.keys, page.end // self._page_size):
+            pages = self._mark_windows(page)
         if not page.announced and page not in pages:
             pages.append(page)
         return [self._announce(page, job.id, job.assignment, job.owner) for page in pages]
 
     def _mark_windows(self, boundary: _Page, *, restored: bool = False) -> list[_Page]:
-        """Record that the windows at a boundary are stored or announced, and return the chunks that gain one."""
-        gained: set[_Page] = set()
-        for name, span in self._spans.items():
+        """Record that the windows which end with the page `boundary` are announced, or were `restored`.
+
+        Returns:
+            The last page of each chunk that these windows span, in order, unless its part was announced before.
+        """
+        newly_marked: set[_Page] = set()
+        for name, window_chunks in self._sparse_groups.items():
+            announced = self._announced_windows[name]
+            first_chunk_start = boundary.end - window_chunks * self._chunking.chunk_tokens
+            # A checkpoint needs all of a chunk's pages that a window can include. A restore may have loaded only the
+            # last of them, but then the whole object is in storage.
+            needed_pages = 1 if restored else self._window_pages[name]
+
             page: _Page | None = boundary
-            while page and page.end > boundary.end - span * self._chunking.chunk_tokens:
-                # A restore loads only the part of an object that lies inside the window.
-                keys = page.chunk_keys[-1 if restored else -self._windows[name] :]
-                if page.key not in self._announced_windows[name] and self._cached[name].issuperset(keys):
-                    self._announced_windows[name].add(page.key)
-                    gained.add(page)
+            while page and page.end > first_chunk_start:
+                if page.key not in announced and self._cached[name].issuperset(page.chunk_keys[-needed_pages:]):
+                    announced.add(page.key)
+                    newly_marked.add(page)
                 page = self._by_hash.get(page.previous_chunk)
-        return sorted(gained, key=lambda page: page.end)
+        return sorted(newly_marked, key=lambda page: page.end)
 
     def _announce(self, page: _Page, sequence_id: int, assignment: AssignmentId, tenant: str) -> CheckpointRange:
         self._ensure_hash(page)

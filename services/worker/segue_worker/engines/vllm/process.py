@@ -1,4 +1,8 @@
-"""Start and stop the host, the child process that runs vLLM. Its logs go to the worker's standard error."""
+"""Start and stop the host, the child process that runs vLLM. This runs in the worker.
+
+`factory` starts the host and waits until it has loaded the model. `HostConnection` then uses `write` and `receive` for
+the messages of `host.protocol`. The host's logs go to the worker's standard error.
+"""
 
 from __future__ import annotations
 
@@ -46,7 +50,7 @@ class HostProcess:
         self._socket, host_socket = socket.socketpair()
         self._socket.setblocking(False)
         self._memory_file = portability.shared_memory_file("segue-ram-tier")
-        self._received = bytearray()
+        self._received = bytearray()  # Bytes from the socket that do not make a whole message yet.
         descriptors = host_socket.fileno(), self._memory_file.fileno()
         try:
             self._child = subprocess.Popen(
@@ -114,6 +118,7 @@ class HostProcess:
         return self.memory
 
     async def _ask(self, message: object, task: str, remedy: str) -> Any:
+        """Send a message during startup, and return its answer. `task` and `remedy` go into the error if none comes."""
         try:
             with suppress(ConnectionError):  # The host may have answered and exited already.
                 await self.write(protocol.encode(message))
@@ -127,9 +132,11 @@ class HostProcess:
         started = time.monotonic()
         answer = asyncio.create_task(self.receive())
         try:
-            while not (await asyncio.wait([answer], timeout=_PROGRESS_INTERVAL_S))[0]:
+            while True:
+                done, _ = await asyncio.wait([answer], timeout=_PROGRESS_INTERVAL_S)
+                if done:
+                    return answer.result()
                 log.info("vLLM is still starting", waiting_for=task, elapsed_s=round(time.monotonic() - started))
-            return answer.result()
         finally:
             answer.cancel()
             await asyncio.wait([answer])
@@ -141,7 +148,8 @@ class HostProcess:
     async def receive(self) -> Any:
         """Return the next message. Raises `EOFError` or `ConnectionError` if the host has gone."""
         await self._fill(protocol.HEADER.size)
-        end = protocol.HEADER.size + protocol.HEADER.unpack_from(self._received)[0]
+        (body_size,) = protocol.HEADER.unpack_from(self._received)
+        end = protocol.HEADER.size + body_size
         await self._fill(end)
         body = bytes(self._received[protocol.HEADER.size : end])
         del self._received[:end]
@@ -155,7 +163,7 @@ class HostProcess:
             self._received += data
 
     async def describe_exit(self) -> str:
-        """Say what happened to a host whose socket has closed, such as "exited with status 1"."""
+        """Describe what happened to a host whose socket has closed, such as "exited with status 1"."""
         status = await self._wait()
         if status is None:
             return "closed its connection"
@@ -166,13 +174,13 @@ class HostProcess:
         if self._memory_file.closed:
             return
         try:
-            self._socket.shutdown(socket.SHUT_WR)  # The host takes this as the order to clean up and exit.
+            self._socket.shutdown(socket.SHUT_WR)  # This makes the host's cleanup process kill the host and the ranks.
             if await self._wait() is None:
                 with suppress(ProcessLookupError):
                     os.killpg(self.pid, signal.SIGKILL)
                 await self._wait()
-            if not self._memory_file.closed:
-                # The guardian keeps the other end open until the last rank has exited.
+            if not self._memory_file.closed:  # Another call may have finished meanwhile.
+                # The cleanup process keeps the other end of the socket open until the last rank has exited.
                 hangup = select.poll()
                 hangup.register(self._socket, select.POLLHUP)
                 await asyncio.to_thread(hangup.poll, _EXIT_TIMEOUT_S * 1e3)
@@ -180,6 +188,7 @@ class HostProcess:
             self._close_files()
 
     async def _wait(self) -> int | None:
+        """Wait briefly for the host to exit. Return its status, or None if it is still running."""
         with suppress(subprocess.TimeoutExpired):
             return await asyncio.to_thread(self._child.wait, _EXIT_TIMEOUT_S)
         return None

@@ -1,7 +1,12 @@
-"""Make sense of a `vllm serve` command that was pasted into `vllm_args`.
+"""Translate a `vllm serve` command that an operator has pasted into the setting `vllm_args`.
 
-The ingress does the work of vLLM's HTTP server, so that server's flags become worker settings or are ignored. The
-engine's flags are left for the host, which parses them with vLLM's own parser.
+The worker calls this at startup. The ingress does the work of vLLM's HTTP server, so that server's flags become worker
+settings or are ignored. The engine's flags stay in `vllm_args`, for vLLM's own parser. For example:
+
+    vllm serve Qwen/Qwen3-8B       sets the worker's `model`
+    --tool-call-parser hermes      sets the worker's `tool_call_parser`
+    --port 8000                    is ignored, with a warning
+    --tensor-parallel-size 2       stays
 """
 
 from __future__ import annotations
@@ -59,28 +64,30 @@ def adopt_serve_command(settings: WorkerSettings) -> WorkerSettings:
     # A backslash that continues a line leaves the line break in a word, or a space if YAML has folded the lines.
     words = [word.strip() for word in shlex.split(settings.vllm_args) if not word.isspace()]
     command = list(takewhile(lambda word: not word.startswith("-"), words))
+
     given = {name: getattr(settings, name) for name in settings.model_fields_set}
     adopted = _model_of(command, settings)
-    written: dict[str, Sequence[str]] = {}
-    kept: list[str] = []
+    flag_of_setting: dict[str, Sequence[str]] = {}  # For error messages.
+    engine_flags: list[str] = []
     for flag in _split_flags(words[len(command) :]):
         changes = _translate(flag, settings)
         if changes is None:
-            kept += flag
+            engine_flags += flag
             continue
         for name, value in changes.items():
             if name == "aliases" or not given.get(name):
                 adopted[name] = value
-                written[name] = flag
-            elif str(given[name]) != value and name != "served_model_name":
+                flag_of_setting[name] = flag
+            elif str(given[name]) != value and name != "served_model_name":  # Another name has become an alias.
                 _warn(flag, f"the worker's setting {name} is {given[name]}")
-    adopted["vllm_args"] = shlex.join(kept)
+    adopted["vllm_args"] = shlex.join(engine_flags)
     try:
         return WorkerSettings(**given | adopted)
     except ValidationError as error:
         found = error.errors()[0]
         problem = found["msg"].removeprefix("Value error, ")
-        source = shlex.join(written.get("".join(map(str, found["loc"][:1])), command))
+        setting = str(found["loc"][0]) if found["loc"] else ""
+        source = shlex.join(flag_of_setting.get(setting, command))
         raise StartError(f"--vllm-args has {source}: {problem}", remedy="correct or remove it") from None
 
 
@@ -88,13 +95,14 @@ def _model_of(command: Sequence[str], settings: WorkerSettings) -> dict[str, Any
     """Return the setting for the model in a leading `vllm serve MODEL`."""
     variables = [word.partition("=")[0] for word in command if re.match(r"\w+=", word)]
     if variables:
-        # A value may be a secret.
+        # Quote only the names, because a value may be a secret.
         raise StartError(f"--vllm-args sets {', '.join(variables)}", remedy="use the worker's environment for that")
     named = [word for word in command if word not in ("vllm", "serve")]
     if len(named) == 1 and "model" not in settings.model_fields_set:
         return {"model": named[0]}
     # The settings may add a revision, or name a copy in a folder or a bucket.
-    if any(Path(name).name.lower() not in f"{settings.model} {settings.model_name}".lower() for name in named):
+    configured = f"{settings.model} {settings.model_name}".lower()
+    if any(Path(name).name.lower() not in configured for name in named):
         raise StartError(
             f"--vllm-args begins with {shlex.join(command)}, but the worker's model is {settings.model}",
             remedy="give only the flags, or set the model to the same one",
@@ -109,7 +117,7 @@ def _split_flags(words: Sequence[str]) -> Iterator[Sequence[str]]:
 
 
 def _translate(flag: Sequence[str], settings: WorkerSettings) -> dict[str, Any] | None:
-    """Return the worker settings that replace a flag, or None if it is for the host."""
+    """Return the worker settings that replace a flag, which may be empty, or None if the flag is for vLLM's engine."""
     name, equals, attached = flag[0].partition("=")
     name = name.replace("_", "-")
     values = [attached, *flag[1:]] if equals else flag[1:]
@@ -137,7 +145,7 @@ def _translate(flag: Sequence[str], settings: WorkerSettings) -> dict[str, Any] 
         case "--generation-config", "vllm":
             _warn(flag, "the ingress applies the sampling defaults in the model's generation_config.json")
             return {}
-        case ["--trust-remote-code"]:  # The host decides, because vLLM has other spellings of this flag.
+        case ["--trust-remote-code"]:  # The flag stays: only vLLM's parser knows all its spellings.
             _warn(flag, "Segue runs a model's code only from a local folder, and only if vLLM cannot do without it")
     return None
 

@@ -1,7 +1,12 @@
-"""Feed vLLM's steps and queue into the cost model that the native engine also uses. This module does no I/O."""
+"""Feed vLLM's steps and queue into the cost model that all engines use. This module does no I/O.
+
+`VllmEngine` calls it in the worker: after each step that vLLM reports, and whenever a router needs the queue time to
+predict a TTFT. A job is an admitted request.
+"""
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Mapping, Sequence
 
 from segue_worker.engines.costs import Backlog, StepCosts
@@ -9,30 +14,36 @@ from segue_worker.engines.paged.scheduler import steps_until_free_lane
 from segue_worker.engines.vllm.host import protocol
 from segue_worker.engines.vllm.job import Job, JobStage
 
-_BATCH_SIZE_BITS = 3
+_BATCH_SIZE_BITS = 3  # The significant bits that a batch size keeps when it is rounded.
 
 
 def record_step(costs: StepCosts, events: Sequence[protocol.Event], jobs: Mapping[int, Job]) -> None:
     """Learn from the step that an update reports, if any."""
     step = next((event for event in events if isinstance(event, protocol.Stepped)), None)
-    if step is None or not step.prefill_rows + step.decode_rows:
+    if step is None or step.prefill_tokens == step.decoding_jobs == 0:
         return
+
+    # Time that a job spends behind other prompts in the same step counts as queueing, not as its own prefill.
     prefills = [event for event in events if isinstance(event, protocol.Prefilled)]
     tokens_ahead = 0
     for prefill in prefills:
         jobs[prefill.job].tokens_ahead += tokens_ahead
-        tokens_ahead += prefill.rows
+        tokens_ahead += prefill.num_tokens
     costs.record(
         step.ms,
-        decodes=_round_batch_size(step.decode_rows),
-        prefill_tokens=step.prefill_rows,
+        decodes=_round_batch_size(step.decoding_jobs),
+        prefill_tokens=step.prefill_tokens,
         context=max((prefill.end for prefill in prefills), default=0),
         first_token=any(prefill.end >= len(jobs[prefill.job].request.tokens) for prefill in prefills),
     )
 
 
 def predict_queue_ms(costs: StepCosts, jobs: Collection[Job], lanes: int, step_elapsed_ms: float) -> float:
-    """Predict how long a new request would wait behind `jobs` before its prefill starts."""
+    """Predict how long a new request would wait behind `jobs` before its prefill starts.
+
+    It waits for their remaining prefills, and then for as many decode steps as it takes for a lane to become free.
+    `step_elapsed_ms` is the time for which the current step has already run.
+    """
     running = [job for job in jobs if job.stage in (JobStage.PREFILLING, JobStage.DECODING)]
     waiting = [job for job in jobs if job.active and job.stage not in (JobStage.PREFILLING, JobStage.DECODING)]
     prefilling = [range(job.computed, len(job.tokens)) for job in running if job.stage is JobStage.PREFILLING]
@@ -51,6 +62,10 @@ def predict_queue_ms(costs: StepCosts, jobs: Collection[Job], lanes: int, step_e
 
 
 def _round_batch_size(size: int) -> int:
-    """Round up to one of four sizes per doubling. Every heartbeat lists the sizes, and a GPU has up to 1,024."""
+    """Round up to one of four sizes per doubling. Every heartbeat lists the sizes, and a GPU has up to 1,024.
+
+    >>> [_round_batch_size(size) for size in (7, 9, 100)]
+    [7, 10, 112]
+    """
     unit = 1 << max(0, size.bit_length() - _BATCH_SIZE_BITS)
-    return -(-size // unit) * unit
+    return math.ceil(size / unit) * unit

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import mmap
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from unittest.mock import patch
 
 from segue.continuation.layout import Layout, OpaqueGroup
@@ -13,35 +15,51 @@ from segue.protocol.messages import NO_PROMPT_LOGPROBS
 from segue_worker.engines.base import EngineInfo, catalog_groups
 from segue_worker.engines.vllm.engine import VllmEngine
 from segue_worker.engines.vllm.host import protocol
-from segue_worker.engines.vllm.host.needs import BlockNeeds, GroupNeeds
+from segue_worker.engines.vllm.host.block_usage import BlockUsage, GroupUsage
 from segue_worker.engines.vllm.images import ImageFetcher
 from tests.services.worker.engines.driver import Driver
 from tests.support.polling import until
 
 PAGE = 32
 STEP_TOKENS = 128
+STEPS_IN_FLIGHT = 2
+WINDOW_CACHE_GROUPS = 2
 CONTEXT = 4_096
 
 
 def make_ready(
     windows: tuple[int | None, ...] = (None,), blocks: int = 100, page: int = PAGE, drafts: int = 0
 ) -> protocol.Ready:
-    """Describe a model with one layer group per window. As in Gemma, a sliding-window page takes several blocks."""
-    layout = Layout(tuple(OpaqueGroup(window, page, 16 * page) for window in windows))
+    """Describe a model with one layer group per window, and two steps in flight.
 
-    def needs(group: OpaqueGroup) -> GroupNeeds:
+    A page of full attention takes one block. As in Gemma, a page of a window or of recurrent state takes several,
+    here `WINDOW_CACHE_GROUPS`. The limits follow `BlockBudget._measure`.
+    """
+    layout = Layout(tuple(OpaqueGroup(window, page_tokens=page, page_bytes=16 * page) for window in windows))
+
+    def usage_of(group: OpaqueGroup) -> GroupUsage:
         if not group.window:
-            return GroupNeeds(group.name, 1, page)
+            return GroupUsage(group.name, count=1, block_size=page)
+        usage = GroupUsage(group.name, count=WINDOW_CACHE_GROUPS, block_size=page)
         if group.recurrent:
-            return GroupNeeds(group.name, 2, page, 2, 3, kept_tokens=1, scratch_blocks=drafts)
-        decode = -(-(group.window + 2 + drafts) // page) + 1
-        return GroupNeeds(group.name, 2, page, decode, decode + 1, group.window - 1, 2 * STEP_TOKENS // page)
+            return replace(
+                usage, decode_blocks=2, prefill_blocks=1 + STEPS_IN_FLIGHT, kept_tokens=1, scratch_blocks=drafts
+            )
+        decode_blocks = math.ceil((group.window + STEPS_IN_FLIGHT + drafts) / page) + 1
+        return replace(
+            usage,
+            decode_blocks=decode_blocks,
+            prefill_blocks=decode_blocks + 1,
+            kept_tokens=group.window - 1,
+            headroom_blocks=STEPS_IN_FLIGHT * STEP_TOKENS // page,
+        )
 
+    shard_bytes = {group.name: (group.page_bytes,) for group in layout.groups}
     return protocol.Ready(
-        protocol.ModelDescription(layout, {}, {}, None, {group.name: (group.page_bytes,) for group in layout.groups}),
+        protocol.ModelDescription(layout, cache_groups={}, architecture={}, variant=None, shard_bytes=shard_bytes),
         block_size=page,
         total_blocks=blocks,
-        needs=BlockNeeds(tuple(map(needs, layout.groups)), drafts),
+        block_usage=BlockUsage(tuple(map(usage_of, layout.groups)), lookahead_tokens=drafts),
         max_model_len=CONTEXT,
         vocab_size=512,
         max_num_seqs=4,
@@ -77,8 +95,12 @@ class ScriptedHost:
     async def report(self, *events: protocol.Event, cached=(), evicted=None, preemptions: int = 0) -> None:
         """Send an update, and wait until the engine has handled it."""
         pages = {group.name: cached for group in self.ready.model.layout.groups}
-        self._updates.put_nowait(protocol.Update(events, pages, evicted or {}, 0, preemptions, 0))
+        self._send_update(events, cached=pages, evicted=evicted or {}, preemptions=preemptions)
         await until(self._updates.empty)
+
+    def _send_update(self, events, *, cached, evicted, preemptions: int = 0) -> None:
+        update = protocol.Update(events, cached, evicted, free_blocks=0, preemptions=preemptions, prefilled_tokens=0)
+        self._updates.put_nowait(update)
 
     async def share_memory(self, size: int) -> memoryview:
         self.memory = memoryview(mmap.mmap(-1, size))
@@ -91,7 +113,7 @@ class ScriptedHost:
         await self.reading.wait()
         self.commands.append(protocol.decode(data[protocol.HEADER.size :]))
         if self.commands[-1] == protocol.Ping() and self.answers_pings:
-            self._updates.put_nowait(protocol.Update((protocol.Pong(),), {}, {}, 0, 0, 0))
+            self._send_update((protocol.Pong(),), cached={}, evicted={})
 
     async def receive(self) -> protocol.Update:
         update = await self._updates.get()

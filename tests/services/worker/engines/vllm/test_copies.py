@@ -155,7 +155,7 @@ async def test_a_copy_ends_only_when_the_ranks_are_gone(ending: str) -> None:
             if ending == "death":
                 host.die()
             await stopping.wait()
-            for _ in range(20):  # More turns of the event loop than an answer needs to reach the caller.
+            for _ in range(20):  # More iterations of the event loop than an answer needs to reach the caller.
                 await asyncio.sleep(0)
             ended_early = loading.done()
             stopped.set()

@@ -107,7 +107,7 @@ async def test_an_aborted_load_keeps_its_memory_and_blocks_until_the_host_is_don
         await asyncio.wait([loading])
         engine.release(run.assignment)
         assert engine.stats().largest_group.reserved == 10
-        await host.report(protocol.Released((await host.take(protocol.Release)).holder))
+        await host.report(protocol.Released((await host.take(protocol.Release)).job))
         assert_no_pages_in_use(engine)
 
 
@@ -146,7 +146,7 @@ async def test_a_job_waits_while_another_restores_its_prefix(ending: str) -> Non
         if ending != "timeout":
             assert not host.commands
         if ending == "finish_load":
-            engine.finish_load(leader.assignment, 0)  # The leader may now have to wait for its turn.
+            engine.finish_load(leader.assignment, 0)  # The leader may now have to wait in the worker's queue.
         elif ending == "release":
             engine.release(leader.assignment)
         assert len((await host.take(protocol.Submit)).tokens) == 310

@@ -121,14 +121,14 @@ async def prefill(host: ScriptedHost, submit: protocol.Submit, step_ms: float = 
 
 async def released(driver: Driver, host: ScriptedHost, run: Run) -> JobEnded:
     """Confirm the release of a job that the host knows, and return its last event."""
-    await host.report(protocol.Released((await host.take(protocol.Release)).holder))
+    await host.report(protocol.Released((await host.take(protocol.Release)).job))
     return (await driver.finish(run)).events[-1]
 
 
 async def restore(driver: Driver, host: ScriptedHost, run: Run, end: int) -> None:
     """Load a reservation's chunks, whatever their bytes, up to `end`."""
 
-    async def load(holder, pages, objects) -> None:
+    async def load(job, pages, objects) -> None:
         await host.report(cached=next(iter(pages.values())))
 
     with patch.object(driver.engine._copier, "load", load):
@@ -178,7 +178,7 @@ async def test_a_follower_pins_what_its_leader_has_restored_and_needs_no_bytes(w
         await restore(driver, host, leader, 256)
         submit = await host.take(protocol.Submit)
         pin = await host.take(protocol.Pin)
-        assert (submit.pinned_tokens, pin.holder, bucket.calls) == (256, submit.job, {})
+        assert (submit.pinned_tokens, pin.job, bucket.calls) == (256, submit.job, {})
         assert [len(keys) for keys in pin.pages.values()] == [8, 2][: len(windows)]
 
 
@@ -326,7 +326,7 @@ async def test_jobs_share_a_budget_until_their_prefill_is_over_and_a_larger_one_
             assert fetched == 10
 
 
-async def test_a_job_that_gets_no_room_in_the_budget_fails_as_retryable_and_lets_the_next_one_pass() -> None:
+async def test_a_job_that_never_fits_the_budget_fails_as_retryable_and_lets_the_next_one_pass() -> None:
     with patch.object(images, "BUDGET_BYTES", 4 * FILE_BYTES):
         async with with_bucket() as (driver, host, bucket):
             driver.submit(driver.reserve(bucket.upload(1, 2)))

@@ -12,12 +12,19 @@ from hypothesis import strategies as st
 from segue.continuation.layout import STATE_WINDOW
 from segue_worker.engines.base import AdmissionError
 from segue_worker.engines.vllm.ledger import BlockLedger
-from tests.services.worker.engines.vllm.scripted_host import PAGE, STEP_TOKENS, make_ready
+from tests.services.worker.engines.vllm.scripted_host import (
+    PAGE,
+    STEP_TOKENS,
+    STEPS_IN_FLIGHT,
+    WINDOW_CACHE_GROUPS,
+    make_ready,
+)
 
 WINDOWS = st.sampled_from([(None,), (None, 100), (64,), (None, 33, 200), (None, STATE_WINDOW)])
 
 
 def keys(document: int, pages: int) -> list[bytes]:
+    """Return the keys of a document's first pages. Requests for the same document share a prefix."""
     return [b"%d/%d" % (document, index) for index in range(pages)]
 
 
@@ -38,7 +45,7 @@ class Allocator:
     """Allocates as vLLM does, including second copies of a page, and keeps a ledger informed as the engine does."""
 
     def __init__(self, windows, blocks: int) -> None:
-        self.ledger = BlockLedger(make_ready(windows, blocks))
+        self.ledger = BlockLedger.for_host(make_ready(windows, blocks))
         self.requests: list[Request] = []
         self.in_flight: list[tuple[Request, int]] = []
         self._windows = windows
@@ -46,7 +53,7 @@ class Allocator:
 
     def used_blocks(self) -> int:
         full = {block for request in self.requests for block in request.blocks} if None in self._windows else ()
-        return len(full) + 2 * sum(len(request.window_pages) for request in self.requests)
+        return len(full) + WINDOW_CACHE_GROUPS * sum(len(request.window_pages) for request in self.requests)
 
     def admit(self, job: int, document: int, prompt: int, output: int) -> None:
         hit = self._lookup(document, prompt)
@@ -77,7 +84,7 @@ class Allocator:
         for key, block in zip(keys(request.document, end // PAGE), request.blocks, strict=False):
             if key not in self._cache and end > start:
                 self._cache[key] = block
-                self.ledger.share(request.id, [key] if end <= request.prompt else [])
+                self.ledger.mark_cached(request.id, [key] if end <= request.prompt else [])
 
     def finish_step(self) -> None:
         request, end = self.in_flight.pop(0)
@@ -121,9 +128,9 @@ def test_the_ledger_never_counts_fewer_blocks_than_are_used(windows, blocks: int
     for job in range(200):
         action = rng.random()
         if action < 0.2 or not pool.requests:
-            pool.admit(job, rng.randrange(2), rng.randint(1, 800), rng.randint(1, 8))
+            pool.admit(job, document=rng.randrange(2), prompt=rng.randint(1, 800), output=rng.randint(1, 8))
         elif action < 0.7:
-            if len(pool.in_flight) == 2:
+            if len(pool.in_flight) == STEPS_IN_FLIGHT:
                 pool.finish_step()
             pool.step(rng.choice(pool.requests))
         elif action < 0.85:
@@ -144,32 +151,34 @@ def test_the_ledger_never_counts_fewer_blocks_than_are_used(windows, blocks: int
 def test_the_longest_sequence_fits_whatever_part_is_cached(
     windows, blocks: int, cached_fraction: float, drafts: int
 ) -> None:
-    ledger = BlockLedger(make_ready(windows, blocks, drafts=drafts))
+    ledger = BlockLedger.for_host(make_ready(windows, blocks, drafts=drafts))
     tokens = ledger.max_sequence_tokens()
     ledger.reserve(1, tokens, keys(0, int(tokens * cached_fraction) // PAGE))
-    assert tokens > 0 and (windows != (None,) or ledger.available == 0)
+    assert tokens > 0
+    if windows == (None,):  # With windows, the limit allows for the worst case, which this sequence need not be.
+        assert ledger.available == 0
 
 
 def test_a_shared_prefix_counts_once_until_its_last_user_is_released() -> None:
-    ledger = BlockLedger(make_ready(blocks=100))
+    ledger = BlockLedger.for_host(make_ready(blocks=100))
     for job in range(10):
         ledger.reserve(job, 91 * PAGE, keys(0, 90))
     for job in range(9):
         ledger.release(job)
-    assert ledger.available == 9
+    assert ledger.available == 100 - 91
 
 
 def test_a_job_that_misses_its_prefix_is_charged_for_its_own_copy() -> None:
-    ledger = BlockLedger(make_ready(blocks=100))
+    ledger = BlockLedger.for_host(make_ready(blocks=100))
     for job in range(2):
         ledger.reserve(job, 60 * PAGE, keys(0, 59))
-    ledger.start(1, [])
+    ledger.start(1, cached=[])  # The two jobs now take 120 blocks.
     with pytest.raises(AdmissionError, match="0 are available"):
         ledger.reserve(2, 1, [])
 
 
 def test_growth_takes_only_the_further_pages_and_fails_without_them() -> None:
-    ledger = BlockLedger(make_ready(blocks=10))
+    ledger = BlockLedger.for_host(make_ready(blocks=10))
     ledger.reserve(1, 8 * PAGE + 1, [])
     with pytest.raises(AdmissionError, match="needs 2 KV cache blocks, and 1 are"):
         ledger.grow(1, 10 * PAGE + 1)
@@ -179,37 +188,48 @@ def test_growth_takes_only_the_further_pages_and_fails_without_them() -> None:
 
 
 def test_prefills_share_one_headroom_for_their_windows_until_the_last_has_ended() -> None:
-    ledger = BlockLedger(make_ready((512,), blocks=1_000))
+    ledger = BlockLedger.for_host(make_ready(windows=(512,), blocks=1_000))
+    decode_blocks = 512 // PAGE + 2  # The steps in flight reach into one more block, and the window can begin in one.
+    prefill_blocks = decode_blocks + 1
+    headroom = STEPS_IN_FLIGHT * STEP_TOKENS // PAGE
     for job in range(10):
-        ledger.reserve(job, 3_000, [])
-    assert ledger.available == 1_000 - 2 * (10 * 19 + 8)
+        ledger.reserve(job, tokens=3_000, cached=[])
+    assert ledger.available == 1_000 - WINDOW_CACHE_GROUPS * (10 * prefill_blocks + headroom)
+
     for job in range(10):
-        ledger.start(job, [])
-        ledger.advance(job, 2_900, prefilling=False)
-    assert ledger.available == 1_000 - 2 * 10 * 18
+        ledger.start(job, cached=[])
+        ledger.advance(job, computed=2_900, prefilling=False)
+    assert ledger.available == 1_000 - WINDOW_CACHE_GROUPS * 10 * decode_blocks
 
 
-def test_a_short_turn_after_a_long_prefix_needs_no_room_for_whole_prefill_steps() -> None:
-    ledger = BlockLedger(make_ready((512,), blocks=100))
-    ledger.reserve(1, 91 * PAGE, keys(0, 90))
-    assert ledger.available == 100 - 2 * (16 + 1)
+def test_a_short_turn_after_a_long_prefix_needs_no_blocks_for_whole_prefill_steps() -> None:
+    ledger = BlockLedger.for_host(make_ready(windows=(512,), blocks=100))
+    ledger.reserve(job=1, tokens=91 * PAGE, cached=keys(0, 90))
+    assert ledger.available == 100 - WINDOW_CACHE_GROUPS * (512 // PAGE + 1)  # The cached window and the new page.
 
 
 def test_recurrent_state_takes_a_few_blocks_whatever_the_length_and_more_with_draft_tokens() -> None:
-    for drafts, full_pages in ((0, 50), (3, 51)):
-        ledger = BlockLedger(make_ready((None, STATE_WINDOW), blocks=100, drafts=drafts))
-        ledger.reserve(1, 50 * PAGE, keys(0, 10))
-        assert ledger.available == 100 - full_pages - 2 * (1 + 3 + drafts)
-        ledger.advance(1, 40 * PAGE, prefilling=False)
-        assert ledger.available == 100 - full_pages - 2 * (2 + drafts)
+    for drafts, full_pages in ((0, 50), (3, 51)):  # Draft tokens reach into one more page.
+        ledger = BlockLedger.for_host(make_ready(windows=(None, STATE_WINDOW), blocks=100, drafts=drafts))
+        ledger.reserve(job=1, tokens=50 * PAGE, cached=keys(0, 10))
+        # The pinned state, the state after the last finished step, one for each step in flight, and one for each draft.
+        waiting_states = 1 + 1 + STEPS_IN_FLIGHT + drafts
+        assert ledger.available == 100 - full_pages - WINDOW_CACHE_GROUPS * waiting_states
+
+        ledger.advance(job=1, computed=40 * PAGE, prefilling=False)
+        decoding_states = 2 + drafts  # For the current page and the next.
+        assert ledger.available == 100 - full_pages - WINDOW_CACHE_GROUPS * decoding_states
 
 
 def test_a_second_state_is_reserved_only_until_a_job_has_entered_its_last_page() -> None:
-    ledger = BlockLedger(make_ready((None, STATE_WINDOW), blocks=100))
-    ledger.reserve(1, 10 * PAGE, [])
-    ledger.advance(1, 9 * PAGE + 5, prefilling=False)
-    assert ledger.available == 100 - 10 - 2
-    ledger.grow(1, 10 * PAGE + 8)
-    assert ledger.available == 100 - 11 - 2 * 2
-    ledger.advance(1, 10 * PAGE + 1, prefilling=False)
-    assert ledger.available == 100 - 11 - 2
+    def available_with(*, full_pages: int, states: int) -> int:
+        return 100 - full_pages - WINDOW_CACHE_GROUPS * states
+
+    ledger = BlockLedger.for_host(make_ready(windows=(None, STATE_WINDOW), blocks=100))
+    ledger.reserve(job=1, tokens=10 * PAGE, cached=[])
+    ledger.advance(job=1, computed=9 * PAGE + 5, prefilling=False)
+    assert ledger.available == available_with(full_pages=10, states=1)
+    ledger.grow(job=1, tokens=10 * PAGE + 8)
+    assert ledger.available == available_with(full_pages=11, states=2)
+    ledger.advance(job=1, computed=10 * PAGE + 1, prefilling=False)
+    assert ledger.available == available_with(full_pages=11, states=1)

@@ -26,7 +26,7 @@ def computed_job(tokens: list[int]) -> Job:
 
 @settings(max_examples=40, deadline=None)
 @given(st.sampled_from([(None,), (None, 100), (64,)]), st.randoms(use_true_random=True))
-def test_advertised_prefixes_are_usable_under_any_order_of_eviction(windows, rng) -> None:
+def test_advertised_prefixes_are_reusable_under_any_order_of_eviction(windows, rng) -> None:
     info = make_info(make_ready(windows))
     index = prefixes.PrefixTree(info)
     names = [group.name for group in info.layout.groups]
@@ -48,8 +48,8 @@ def test_advertised_prefixes_are_usable_under_any_order_of_eviction(windows, rng
         for end, digest in hashes.items():
             parts = info.layout.needed(end)
             needs[digest] = {(part.group, key) for part in parts for key in job.keys_between(part.start, end)}
-        usable = [end for end, digest in hashes.items() if needs[digest] <= cached]
-        assert index.cached_tokens(job.keys) == max(usable, default=0)
+        reusable = [end for end, digest in hashes.items() if needs[digest] <= cached]
+        assert index.cached_tokens(job.keys) == max(reusable, default=0)
 
         cached.update((name, key) for name in names for key in job.keys)
         index.apply(dict.fromkeys(names, job.keys), {})
@@ -79,8 +79,10 @@ def advertised_tails(index: prefixes.PrefixTree) -> set[int]:
 def test_few_positions_inside_chunks_are_advertised() -> None:
     job = computed_job([0] * 16_390)
     index, (name,) = indexed(job)
-    expected = {32, 64, 128, 16_352}
-    assert advertised_tails(index) == expected and len(index.changes_since(None).added) == 64 + len(expected)
+    expected = {32, 64, 128, 16_352}  # Doubling lengths within the first chunk, and one near the end of the prompt.
+    full_chunks = 16_390 // 256
+    assert advertised_tails(index) == expected
+    assert len(index.changes_since(None).added) == full_chunks + len(expected)
 
     job.append((1,) * 100)
     job.computed = len(job.tokens) - 1
@@ -88,10 +90,10 @@ def test_few_positions_inside_chunks_are_advertised() -> None:
     index.extend(job)
     assert advertised_tails(index) == expected
     index.announce_end(job)
-    assert advertised_tails(index) == {*expected, 16_480}
+    assert advertised_tails(index) == {*expected, 16_480}  # The last full page of the answer.
 
     branch = computed_job([0] * 5_000 + [2] * 130)
-    branch.start = 4_992
+    branch.start = 4_992  # The last page that it shares with the first job.
     index.apply({name: branch.keys}, {})
     index.extend(branch)
     index.apply({}, {name: job.keys[16_300 // PAGE :]})
@@ -115,9 +117,10 @@ def test_a_prefill_that_stops_in_the_middle_can_checkpoint_its_tail() -> None:
     assert index.keys_of(tail) == job.keys_between(2_048, job.computed)
 
 
-def test_evicting_a_run_of_window_pages_visits_each_dependent_page_once() -> None:
+def test_evicting_consecutive_window_pages_visits_each_dependent_page_once() -> None:
     job = computed_job([0] * 16_384)
     index, (name,) = indexed(job, (4_096,))
     with patch.object(index, "_withdraw") as withdraw:
         index.apply({}, {name: job.keys[:100]})
+    # The evicted pages, and the later pages whose windows include the last of them.
     assert withdraw.call_count == 100 + 4_096 // PAGE - 1

@@ -12,7 +12,7 @@ from segue.continuation.layout import STATE_WINDOW
 from segue.protocol.messages import FinishReason
 from segue_worker.engines.base import AdmissionError, CheckpointRange, RangeCompleted
 from segue_worker.engines.vllm.host import protocol
-from segue_worker.kv_transfer.checkpoint.checkpointer import _NO_SEQUENCE
+from segue_worker.kv_transfer.checkpoint.retries import NO_SEQUENCE
 from tests.services.worker.engines.driver import Driver, prompt
 from tests.services.worker.engines.vllm.scripted_host import ScriptedHost, make_ready, sampled, scripted
 from tests.services.worker.harness import stored_chain
@@ -99,9 +99,9 @@ async def test_a_state_whose_checkpoint_was_dropped_is_announced_by_the_next_req
 
 async def test_a_gap_that_a_restored_chunk_reveals_can_be_backfilled_from_the_device(hybrid: Hybrid) -> None:
     *_, last = await hybrid.turn(prompt(1_300))
-    ranges = hybrid.engine.backfill(replace(last, sequence_id=_NO_SEQUENCE), ())
+    ranges = hybrid.engine.backfill(replace(last, sequence_id=NO_SEQUENCE), ())
     assert (len(ranges), states(ranges)) == (3, [1_200])
-    assert _NO_SEQUENCE not in {token_range.sequence_id for token_range in ranges}  # Those are never captured.
+    assert NO_SEQUENCE not in {token_range.sequence_id for token_range in ranges}  # Those are never captured.
 
 
 async def test_only_boundaries_with_a_state_are_advertised_and_reused(hybrid: Hybrid) -> None:

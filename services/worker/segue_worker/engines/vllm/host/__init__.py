@@ -1,14 +1,24 @@
-"""The process that runs vLLM for a worker, under vLLM's own interpreter and without the worker's dependencies.
+"""The host: the child process that runs vLLM for a worker, under vLLM's interpreter and without the worker's packages.
 
-It runs vLLM's engine core directly. The worker does the job of vLLM's front end (`AsyncLLM`), which would add a process
-and hide the scheduler's steps. With tensor parallelism, vLLM starts one more process for each rank.
+It runs vLLM's engine core directly. The worker takes the place of vLLM's front end (`AsyncLLM`), which would add a
+process and hide the scheduler's steps. vLLM runs the model in one rank for each GPU. With tensor parallelism each rank
+is a process of its own, and otherwise the only rank may be part of the host.
 
-- `protocol`: the messages to and from the worker, which imports no other module here. Start with this one.
-- `process`: start-up, and the guardian that ends every vLLM process together with the worker.
-- `arguments` and `model`: the engine arguments and the models that Segue refuses.
-- `server`: the threads that run steps and commands.
-- `pages`: pins, copies and residency in vLLM's prefix cache.
-- `sampling` and `masks`: translation of requests and outputs, including resumed streams, and grammar masks.
-- `connector`, `rank` and `links`: each rank's copies between its KV cache and the shared memory.
-- `internals`: every use of vLLM's internals.
+    module        runs in          purpose
+    protocol      worker, host     The messages between the two. Start with this module.
+    process       host             `main`, and the cleanup process that ends all vLLM processes with the worker.
+    startup       host             Builds vLLM's config and loads the model.
+    arguments     host             The engine arguments that Segue sets or refuses.
+    server        host             The main loop, and the threads for commands and copies.
+    pages         host             Pins and copies in vLLM's prefix cache.
+    retention     worker, host     Which sliding windows and recurrent states stay cached.
+    block_usage   worker, host     How many blocks a job can occupy.
+    sampling      host             Translates requests and outputs.
+    masks         host             Grammar masks.
+    images        host             Decodes and preprocesses images.
+    model         host, ranks      Whether and how a model's KV cache can be stored.
+    connector     host, ranks      The KV connector, and the sockets between the host and the ranks.
+    rank          ranks            Finds the bytes of each block, and copies them.
+    device_copy   ranks            Moves bytes between the device and RAM.
+    internals     host, ranks      Every use of vLLM's internals.
 """

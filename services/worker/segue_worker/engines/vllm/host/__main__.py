@@ -1,6 +1,9 @@
-"""The host's entry point. It runs as a script, and `multiprocessing` imports it again in each rank's process.
+"""The entry point of the host, the process that runs vLLM. The worker starts it with `protocol.host_command`.
 
-The arguments are the descriptors of the socket and the shared memory, followed by the folders of Segue's packages.
+Segue is not installed in vLLM's environment, so this file runs as a script and makes Segue's packages importable.
+`multiprocessing` imports it again in each rank's process, which thus gets the packages too.
+
+The arguments are the descriptors of the socket and the shared memory, followed by the folders of those packages.
 """
 
 import importlib.util

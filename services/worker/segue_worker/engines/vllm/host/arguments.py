@@ -1,4 +1,8 @@
-"""Which of vLLM's engine arguments Segue sets or rules out. All others pass through unchanged."""
+"""The engine arguments of vLLM that Segue sets or refuses. All others pass through unchanged.
+
+The host, the worker's child process for vLLM, checks the operator's `--vllm-args` against these rules when it builds
+vLLM's config (see `startup`). Arguments are named by their `EngineArgs` fields.
+"""
 
 from __future__ import annotations
 
@@ -10,10 +14,10 @@ from segue_worker.engines.vllm.host.protocol import HostStartError
 
 REQUIRED: Mapping[str, Any] = {
     "enable_prefix_caching": True,
-    "prefix_cache_retention_interval": None,  # The host keeps windows sparse itself; see `retention`.
+    "prefix_cache_retention_interval": None,  # `retention` decides which sliding windows stay cached.
     "scheduling_policy": "priority",  # Resumed requests go first.
     "skip_tokenizer_init": True,  # vLLM sees only token ids, and a model's own tokenizer may be missing or be code.
-    "language_model_only": True,  # This and the previous one are lifted for a model that takes images.
+    "language_model_only": True,  # A model that takes images overrides this argument and the previous one.
 }
 
 # Arguments that must keep vLLM's default, by reason.
@@ -60,17 +64,17 @@ _SPECULATION_METHODS = ("ngram", "ngram_gpu", "mtp", "eagle", "eagle3", "draft_m
 _EXACT_VERIFICATIONS = ("standard", "block")  # The others accept tokens that the model would not have chosen.
 
 
-def check_arguments(given: Mapping[str, Any], required: Mapping[str, Any], written: Mapping[str, str]) -> None:
+def check_arguments(given: Mapping[str, Any], required: Mapping[str, Any], spellings: Mapping[str, str]) -> None:
     """Raise `HostStartError` for an argument that Segue cannot honour.
 
     Args:
         given: The operator's arguments that differ from vLLM's defaults, by `EngineArgs` field.
         required: The values that Segue sets.
-        written: The operator's spelling of the flags, by field.
+        spellings: The flags as the operator has written them, by field.
     """
 
     def refusal(name: str, reason: str) -> HostStartError:
-        flag = written.get(name, f"--{name.replace('_', '-')}")
+        flag = spellings.get(name, f"--{name.replace('_', '-')}")
         return HostStartError(f"remove {flag} from --vllm-args: {reason}")
 
     for reason, names in _REFUSED.items():

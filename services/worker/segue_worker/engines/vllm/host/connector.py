@@ -1,7 +1,16 @@
-"""The KV connector that vLLM loads in its scheduler and in each rank, and the host's connections to the ranks.
+"""The KV connector that vLLM loads in its scheduler and in each rank, and the sockets between the two.
 
-vLLM's own channel to a rank carries one message per step, which would limit a restore to one chunk for every two steps.
-Instead, each rank has copy threads and a socket of its own to the host, and the per-step hooks copy nothing.
+The host is the process with vLLM's scheduler, and a rank is vLLM's worker for one GPU. vLLM's own channel to a rank
+carries one message per step, which would limit a restore to one chunk for every two steps. So the connector's per-step
+hooks copy nothing. Instead each rank has copy threads (`_RankServer`), and a socket of its own to the host (`Ranks`):
+
+    the host sends    a rank answers
+                      its `ModelDescription`, as soon as vLLM has allocated its KV cache
+    the memfd         None, after its self-test
+    `MapMemory`       why it could not pin that memory, or an empty string
+    (number, `Copy`)  (number, an error or an empty string), for each copy
+
+The memfd is the worker's RAM tier. A rank that cannot store its KV cache sends `StartFailed` instead of an answer.
 """
 
 from __future__ import annotations
@@ -18,11 +27,11 @@ from typing import Any
 
 import numpy as np
 
+from segue_worker.engines.vllm.host.device_copy import Bytes, DeviceCopier, take_copiers
 from segue_worker.engines.vllm.host.internals import versions
 from segue_worker.engines.vllm.host.internals.cache import rank_cache
 from segue_worker.engines.vllm.host.internals.core import KVTransferConfig, PassiveConnector, get_kv_transfer_group
 from segue_worker.engines.vllm.host.internals.names import overrides
-from segue_worker.engines.vllm.host.links import Bytes, Link, take_links
 from segue_worker.engines.vllm.host.model import unstorable
 from segue_worker.engines.vllm.host.pages import Copy
 from segue_worker.engines.vllm.host.protocol import Channel, HostStartError, MapMemory, ModelDescription, StartFailed
@@ -37,6 +46,7 @@ class SegueConnector(PassiveConnector):
     """Serves copies in a rank. In the scheduler, it makes vLLM wait for their blocks instead of preempting."""
 
     has_pending_block_frees: Callable[[], bool]  # The host sets this on the scheduler's instance.
+    # Only a rank's instance has these.
     rank_cache: RankCache
     _fence: StepFence | None = None
 
@@ -82,28 +92,31 @@ class _RankServer:
         self._sending = threading.Lock()
 
     def start(self) -> None:
-        """Answer `Ranks.attach` and `Ranks.map_memory`, and then start a copy thread for each link."""
+        """Answer `Ranks.attach` and `Ranks.map_memory`, and then start a copy thread for each copier."""
         with self._closing_on_error():
             self._host.send(self._cache.description)
-            _, (memory_fd,), _, _ = socket.recv_fds(self._host.socket, 1, 1)
-            links = take_links()
-            links[0].bind_thread()
-            self._cache.self_test(links[0])
-            self._host.send(None)
-            self._host.receive()
-            memory = np.frombuffer(mmap.mmap(memory_fd, 0), np.uint8)
-            self._host.send(links[0].pin(memory))
-            for link in links:
-                threading.Thread(target=self._serve_copies, args=(link, memory), name="kv-copy", daemon=True).start()
 
-    def _serve_copies(self, link: Link, memory: Bytes) -> None:
+            _, (memory_fd,), _, _ = socket.recv_fds(self._host.socket, bufsize=1, maxfds=1)
+            copiers = take_copiers()
+            copiers[0].bind_thread()
+            self._cache.self_test(copiers[0])
+            self._host.send(None)
+
+            self._host.receive()  # `MapMemory`: the worker has given the memfd its size.
+            memory = np.frombuffer(mmap.mmap(memory_fd, 0), np.uint8)
+            self._host.send(copiers[0].pin(memory))
+
+            for copier in copiers:
+                threading.Thread(target=self._serve_copies, args=(copier, memory), name="kv-copy", daemon=True).start()
+
+    def _serve_copies(self, copier: DeviceCopier, memory: Bytes) -> None:
         with self._closing_on_error():
-            link.bind_thread()
+            copier.bind_thread()
             while True:
                 with self._receiving:
                     number, copy = self._host.receive()
                 try:
-                    self._cache.copy(link, memory, copy)
+                    self._cache.copy(copier, memory, copy)
                     error = ""
                 except Exception as cause:  # The worker fails the call, and stops if copies keep failing.
                     traceback.print_exc()
@@ -127,7 +140,8 @@ def transfer_config(directory: Path) -> Any:
     return KVTransferConfig(
         kv_connector=SegueConnector.__name__,
         kv_connector_module_path=__name__,
-        # For a consumer, vLLM frees no block that a step in flight uses, so a load may write to any free block.
+        # If the connector consumes KV cache, vLLM frees no block that a step in flight uses. So a load may write to
+        # any free block.
         kv_role="kv_both",
         kv_connector_extra_config={"socket": str(directory / _SOCKET)},
     )
@@ -140,9 +154,10 @@ class Ranks:
         self._listener = socket.create_server(str(directory / _SOCKET), family=socket.AF_UNIX)
         self._listener.settimeout(_CONNECT_TIMEOUT_S)
         self._channels: list[Channel] = []
-        self._started = itertools.count()
-        self._finished = itertools.count()
-        self._answers: dict[tuple[Channel, int], str] = {}  # A rank's threads can finish copies out of order.
+        self._started = itertools.count()  # The numbers for `start_copy`.
+        self._finished = itertools.count()  # The same numbers, for `wait_for_copy`.
+        # Errors or empty strings, by rank and copy number. A rank's threads can finish copies out of order.
+        self._answers: dict[tuple[Channel, int], str] = {}
 
     def attach(self, count: int, memory_fd: int) -> ModelDescription:
         """Pass the memfd to the `count` ranks, and run their self-tests. Raise `HostStartError` if one refuses."""
@@ -150,7 +165,7 @@ class Ranks:
             self._channels = [Channel(self._listener.accept()[0]) for _ in range(count)]
         descriptions: list[ModelDescription] = self._receive_from_all()
         description = descriptions[0]
-        if any(other.sections != description.sections for other in descriptions):
+        if any(other.shard_bytes != description.shard_bytes for other in descriptions):
             raise unstorable("blocks of different sizes on different ranks", "use another --tensor-parallel-size")
         for channel in self._channels:
             socket.send_fds(channel.socket, [b"\0"], [memory_fd])

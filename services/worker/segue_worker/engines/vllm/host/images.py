@@ -1,11 +1,14 @@
 """Decode and preprocess images on one thread, shortly before the steps that encode them.
 
+This runs in the host, the process with vLLM's scheduler. Before each step, `server` passes the `JobImages` of every job
+(request) to the `Preprocessor`, and the scheduler asks them how far each prefill may go.
+
 A preprocessed image takes 2 to 90 MB, however small its file is. So all jobs together hold only a few at a time, and a
 job's prefill waits before an image that is not ready. Each job's images are preprocessed in order, so a job that holds
 some can always use them up.
 
-While several tenants have images, each gets one at a time. They then alternate on the thread, and also in vLLM's steps,
-because a job that waits for its next image leaves the rest of a step to the others.
+While several tenants have images, each gets one at a time, round robin. They then also alternate in vLLM's steps,
+because a job that waits for its next image leaves the rest of a step to the other jobs.
 """
 
 from __future__ import annotations
@@ -22,7 +25,7 @@ from segue.images import Image, Run
 from segue_worker.engines.base import InvalidJobError
 from segue_worker.engines.vllm.host.protocol import Ended
 
-MAX_PREPROCESSED = 8
+MAX_PREPROCESSED = 8  # Images that all jobs together hold, preprocessed or queued for that.
 _MAX_FOR_SOLE_TENANT = 6  # The rest stays free for tenants that arrive later.
 _MAX_PER_JOB = 2  # A step encodes all images that are ready and fit, and every other job waits for that step.
 
@@ -38,9 +41,10 @@ def decode(file: bytes, image: Image) -> PIL.Image.Image:
         raise InvalidJobError(f"image {image.digest} cannot be decoded ({type(error).__name__})") from None
     if pixels.size != (image.width, image.height):
         raise InvalidJobError(
-            f"image {image.digest} does not have the {image.width} by {image.height} pixels of its run"
+            f"image {image.digest} does not have the {image.width} by {image.height} pixels that its token ids declare"
         )
-    if pixels.mode == "I;16":  # Pillow would clip the values to 8 bits.
+
+    if pixels.mode == "I;16":  # Pillow would clip the values to 8 bits. 257 scales 65,535 to 255.
         pixels = pixels.point(lambda value: value / 257).convert("L")
     result = PIL.Image.new("RGB", pixels.size, "white")  # It has no EXIF data, which a processor would apply again.
     pixels = pixels.convert("RGBA") if pixels.has_transparency_data else pixels
@@ -52,15 +56,15 @@ class JobImages:
     """The images of one job. Use it under the scheduler's lock.
 
     Attributes:
-        runs: Each image, with the positions from its first embedding to its last.
+        spans: Each image, with the positions from its first embedding to its last.
         files: By digest. They are dropped when the prefill has passed the last image.
         tenant: The root of the job's page keys, which all jobs of a tenant share.
         first: The index of the first image that is not completely in the KV cache.
         inputs: The encoder's inputs for the next images, starting at `first`.
     """
 
-    def __init__(self, runs: Sequence[Run], files: Mapping[str, bytes], position: int, tenant: bytes) -> None:
-        self.runs = runs
+    def __init__(self, spans: Sequence[Run], files: Mapping[str, bytes], position: int, tenant: bytes) -> None:
+        self.spans = spans
         self.files = files
         self.tenant = tenant
         self.first = 0
@@ -70,13 +74,16 @@ class JobImages:
     @property
     def remaining(self) -> int:
         """The number of images that are not completely in the KV cache."""
-        return len(self.runs) - self.first
+        return len(self.spans) - self.first
 
     def move_to(self, position: int) -> None:
-        """Note the number of computed tokens, which falls if a prefix is lost, and free what the job has passed."""
-        first = bisect.bisect_right(self.runs, position, key=lambda run: run.end)
-        for _ in self.inputs[: first - self.first if first >= self.first else None]:
-            self.inputs.pop(0).cancel()
+        """Record how many tokens the job has computed, and free the images that it has passed."""
+        first = bisect.bisect_right(self.spans, position, key=lambda span: span.end)
+        # A job that has lost its prefix moves back. None of its inputs is then for its next image.
+        obsolete = self.inputs[: first - self.first] if first >= self.first else self.inputs[:]
+        del self.inputs[: len(obsolete)]
+        for future in obsolete:
+            future.cancel()
         self.first = first
         if not self.remaining:
             self.files = {}
@@ -88,20 +95,24 @@ class JobImages:
 
     def waits_for(self) -> Run | None:
         """Return the first image that the job has yet to compute and whose input is not ready."""
-        ready = (future.done() and not future.exception() for future in self.inputs)
-        index = self.first + [*ready, False].index(False)
-        return self.runs[index] if index < len(self.runs) else None
+        index = self.first
+        for future in self.inputs:
+            if not future.done() or future.exception():
+                break
+            index += 1
+        return self.spans[index] if index < len(self.spans) else None
 
     def is_blocked(self) -> bool:
         """Return whether the job waits for its very next image."""
-        return self.remaining > 0 and self.waits_for() is self.runs[self.first]
+        return self.remaining > 0 and self.waits_for() is self.spans[self.first]
 
     def failure(self, job: int) -> Ended | None:
         """Return the job's last event, if it cannot get an image that it needs."""
-        if any(run.image.digest not in self.files for run in self.runs[self.first :]):
+        if any(span.image.digest not in self.files for span in self.spans[self.first :]):
             return Ended(job, error="a cached prefix with images was evicted before the request could use it; retry")
         for future in self.inputs:
-            if future.done() and (error := future.exception()):
+            error = future.exception() if future.done() else None
+            if error:
                 return Ended(job, error=str(error) or repr(error), invalid=isinstance(error, InvalidJobError))
         return None
 
@@ -112,35 +123,39 @@ class Preprocessor:
     def __init__(self, process: Callable[[PIL.Image.Image], Any]) -> None:
         self._process = process
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="images")  # A processor is not safe for more.
-        self._tenants: list[bytes] = []  # Those with images, starting with the one that has waited longest.
+        self._tenants: list[bytes] = []  # The tenants that have images, by how long they have waited, longest first.
 
     def start_next(self, jobs: Sequence[JobImages]) -> None:
-        """Start as many images as the limits allow. `jobs` has no failed job, and has the running ones first."""
+        """Start as many images as the limits allow. `jobs` has no failed job, and has the running jobs first."""
         jobs = [job for job in jobs if job.remaining]
         by_tenant: dict[bytes, list[JobImages]] = {}
         for job in jobs:
             by_tenant.setdefault(job.tenant, []).append(job)
+        # Tenants keep their places, and new tenants join at the end.
         known = [tenant for tenant in self._tenants if tenant in by_tenant]
         self._tenants = list(dict.fromkeys([*known, *by_tenant]))
-        if len(by_tenant) > 1:
-            in_turn = [_job_to_serve(by_tenant[tenant]) for tenant in self._tenants]
-            for job in jobs:
-                job.cancel_queued(keep=1 if job in in_turn else 0)
-            self._start_in_turn(jobs, in_turn, per_job=1, limit=MAX_PREPROCESSED)
-        else:
-            self._start_in_turn(jobs, jobs, per_job=_MAX_PER_JOB, limit=_MAX_FOR_SOLE_TENANT)
 
-    def _start_in_turn(
-        self, jobs: Sequence[JobImages], in_turn: Sequence[JobImages], *, per_job: int, limit: int
+        if len(by_tenant) > 1:
+            # Take back what a tenant has queued while it was alone, so that the other tenants need not wait for it.
+            chosen = [_job_to_serve(by_tenant[tenant]) for tenant in self._tenants]
+            for job in jobs:
+                job.cancel_queued(keep=1 if job in chosen else 0)
+            self._start_round_robin(jobs, chosen, per_job=1, limit=MAX_PREPROCESSED)
+        else:
+            self._start_round_robin(jobs, jobs, per_job=_MAX_PER_JOB, limit=_MAX_FOR_SOLE_TENANT)
+
+    def _start_round_robin(
+        self, jobs: Sequence[JobImages], chosen: Sequence[JobImages], *, per_job: int, limit: int
     ) -> None:
-        """Start images until each job of `in_turn` holds `per_job`, or all `jobs` together hold `limit`."""
+        """Start images until each `chosen` job holds `per_job`, or all `jobs` together hold `limit`."""
         held = sum(len(job.inputs) for job in jobs)
-        for turn in range(per_job):
-            for job in in_turn:
+        for nth in range(per_job):
+            for job in chosen:
+                needs_nth_image = len(job.inputs) == nth and nth < job.remaining
                 # The oldest job may exceed the limit, which could be taken up by jobs that wait for its blocks.
-                has_capacity = held < limit or (job is jobs[0] and not job.inputs)
-                if has_capacity and len(job.inputs) == turn < job.remaining:
-                    image = job.runs[job.first + turn].image
+                is_oldest_without_input = job is jobs[0] and not job.inputs
+                if needs_nth_image and (held < limit or is_oldest_without_input):
+                    image = job.spans[job.first + nth].image
                     job.inputs.append(self._thread.submit(self._preprocess, job.files[image.digest], image))
                     held += 1
                     self._tenants.remove(job.tenant)
@@ -153,7 +168,8 @@ class Preprocessor:
 def _job_to_serve(jobs: Sequence[JobImages]) -> JobImages:
     """Choose the one job of a tenant that may have an image on the thread.
 
-    The oldest job alternates with the shortest of the others, so that one image does not wait for a hundred.
+    The oldest job alternates with the shortest of the others, so that a job with one image need not wait for all the
+    images of a job with a hundred.
     """
     for job in jobs:
         if job.inputs and not job.inputs[0].done():

@@ -1,12 +1,19 @@
 """Feed a job's grammar masks to vLLM's scheduler without letting a slow grammar hold up the batch.
 
-vLLM asks for masks in the middle of a step, when it is too late to leave the job out. So a job joins a step only once
-its mask is ready. There are two exceptions: async scheduling plans a step before the previous token is known, and the
-masks that follow draft tokens are computed during the step. A job takes part in both until its masks have delayed the
-batch by `MAX_DELAY_S` in all. It then gets no draft tokens, and with async scheduling it runs in alternate steps.
+This runs in the host, the process with vLLM's scheduler. Each job (request) with a grammar has a `JobMasks`, and the
+hooks in `internals.requests` call it from the scheduler.
+
+vLLM asks for masks in the middle of a step, when it is too late to leave the job out. So a job normally joins a step
+only once another thread has computed its mask. Two kinds of mask cannot be ready by then, and can delay the batch:
+
+- With async scheduling, a step is planned before the previous token is known.
+- The masks that follow draft tokens depend on those tokens.
 
 Waking a thread costs more than most masks do, so the step computes these two kinds itself, one after another, for as
 long as they are cheap. llguidance's own batches would not tell which grammar was slow.
+
+Once a job's masks have delayed the batch by `MAX_DELAY_S` in all, the job counts as slow. It then gets no draft tokens,
+and with async scheduling it runs only in every other step.
 """
 
 from __future__ import annotations
@@ -23,19 +30,23 @@ from segue_worker.engines.base import InvalidJobError
 from segue_worker.engines.grammar import MASK_WAIT_S, NO_NEXT_TOKEN, Grammar, Mask, allows
 
 MAX_DELAY_S = 0.25
-_HANDOVER_S = 0.0001  # The CPU time that it costs to have another thread compute a mask.
+_THREAD_OVERHEAD_S = 0.0001  # The CPU time that it costs to have another thread compute a mask.
 
 
 def fill_bitmask(jobs: Iterable[tuple[JobMasks, Sequence[int], npt.NDArray[np.int32]]]) -> None:
     """Write a step's masks, given each job, its draft tokens and its rows of the bitmask."""
-    rest = deque(jobs)
-    credit_s = MASK_WAIT_S
-    while rest and credit_s > 0:
-        masks, drafts, rows = rest.popleft()
-        credit_s += _HANDOVER_S - masks.fill_rows(drafts, rows)
-    for masks, drafts, _ in rest:
-        masks.hand_over(drafts)
-    for masks, drafts, rows in rest:
+    # Compute masks on this thread, until that has taken `MASK_WAIT_S` longer than waking other threads would have.
+    remaining = deque(jobs)
+    allowance_s = MASK_WAIT_S
+    while remaining and allowance_s > 0:
+        masks, drafts, rows = remaining.popleft()
+        delay_s = masks.fill_rows(drafts, rows)
+        allowance_s += _THREAD_OVERHEAD_S - delay_s
+
+    # Compute the other masks in parallel.
+    for masks, drafts, _ in remaining:
+        masks.start_on_thread(drafts)
+    for masks, drafts, rows in remaining:
         masks.fill_rows(drafts, rows)
 
 
@@ -52,15 +63,17 @@ class JobMasks:
         self.error: BaseException | None = None
         self._grammar = grammar
         self._stop_token_ids = stop_token_ids
-        self._masks: list[Mask] = []  # Those of the step that is being sampled.
-        self._handed_over: Future[list[Mask]] | None = None
+        self._masks: list[Mask] = []  # For the step that is being sampled: one, and one more for each draft token.
+        self._on_thread: Future[list[Mask]] | None = None  # The result of `start_on_thread`.
         self._joins_early = False  # Whether the next step was allowed to include the job before its token is known.
-        self._unconsumed: Sequence[int] = ()
-        self._due_at = self._delay_s = self._counted_cpu_s = 0.0
+        self._unconsumed: Sequence[int] = ()  # Accepted tokens that the grammar has not advanced over yet.
+        self._due_at = 0.0  # Until this monotonic time, the scheduler waits for the mask instead of skipping the job.
+        self._delay_s = 0.0  # How long the job has delayed the batch, in all.
+        self._counted_cpu_s = 0.0  # The grammar's CPU time when the delay was last updated.
 
     @property
     def is_slow(self) -> bool:
-        """Whether the job has used up its right to delay the batch."""
+        """Whether the job has delayed the batch too much to be allowed any further delay."""
         return self._delay_s >= MAX_DELAY_S
 
     def compiled(self) -> Future[JobMasks]:
@@ -68,7 +81,8 @@ class JobMasks:
         result: Future[JobMasks] = Future()
 
         def finish(mask: Future[Mask]) -> None:
-            self.error, self._counted_cpu_s = mask.exception(), self._grammar.cpu_s
+            self.error = mask.exception()
+            self._counted_cpu_s = self._grammar.cpu_s  # Compiling has delayed no step.
             if self.error:
                 result.set_exception(self.error)
             else:
@@ -83,38 +97,42 @@ class JobMasks:
         if token_pending:
             return self._joins_early
         self._advance()
-        return bool(wait([self._grammar.mask], max(0.0, self._due_at - time.monotonic())).done)
+        timeout_s = max(0.0, self._due_at - time.monotonic())
+        return bool(wait([self._grammar.mask], timeout_s).done)
 
     def _advance(self) -> None:
+        """Pass the accepted tokens to the grammar, which starts computing the next mask on its thread."""
         if self._unconsumed:
             self._grammar.advance(*self._unconsumed)
             self._unconsumed = ()
             self._due_at = time.monotonic() + MASK_WAIT_S
 
-    def hand_over(self, drafts: Sequence[int]) -> None:
+    def start_on_thread(self, drafts: Sequence[int]) -> None:
         """Make another thread compute the masks for the next call of `fill_rows`."""
-        self._handed_over = self._grammar.executor.submit(self._grammar.masks_after, self._unconsumed, drafts)
+        self._on_thread = self._grammar.executor.submit(self._grammar.masks_after, self._unconsumed, drafts)
 
     def fill_rows(self, drafts: Sequence[int], rows: npt.NDArray[np.int32]) -> float:
         """Write a step's masks into `[at least 1 + drafts, ceil(vocab / 32)]` rows, and return the delay in seconds."""
         began = time.monotonic()
-        future = self._handed_over
+        future = self._on_thread
         try:
             self._masks = future.result() if future else self._grammar.masks_after(self._unconsumed, drafts)
         except Exception as error:
             self._masks = []
             self.error = error
         self._unconsumed = ()
-        self._handed_over = None
+        self._on_thread = None
+
         # A grammar is not slow merely because its thread had to wait for a core.
         cpu_s = self._grammar.cpu_s - self._counted_cpu_s
         self._counted_cpu_s = self._grammar.cpu_s
         delay_s = min(time.monotonic() - began, cpu_s)
         self._delay_s += max(0.0, delay_s - MASK_WAIT_S)
+
         for index, mask in enumerate(self._masks):
             rows[index] = np.frombuffer(mask, np.int32)
         # The other rows follow a forbidden draft, a stop token or a failure. vLLM must still be able to sample them.
-        rows[len(self._masks) :] = -1
+        rows[len(self._masks) :] = -1  # All bits are set.
         return delay_s
 
     def accept_tokens(self, _request_id: str, tokens: Sequence[int]) -> bool:

@@ -1,8 +1,13 @@
 """Decide whether a model's KV cache can be stored, and describe it for the stored format and the fingerprint.
 
-vLLM splits the layers into *cache groups* of equal size, so that all can draw on one pool of blocks. Five
-sliding-window layers and one full-attention layer make six cache groups, but only two of Segue's layer groups, which
-has one for each rule of retention: full attention, each window, and recurrent state.
+`internals.cache` extracts the facts below from vLLM. The host, the process with vLLM's scheduler, calls `check_model`
+before it loads the weights. Each rank, vLLM's worker for one GPU, calls `describe_model` once it has its KV cache.
+
+vLLM splits the layers into KV cache groups of equal size, so that all can draw on one pool of blocks. Segue joins the
+cache groups that have the same window into one layer group. For five sliding-window layers to each full-attention one:
+
+    vLLM's cache groups    | full | window | window | window | window | window |
+    Segue's layer groups   | full |                   window                   |
 """
 
 from __future__ import annotations
@@ -74,14 +79,14 @@ class LayerFacts:
     Attributes:
         backend: vLLM's name of its attention backend.
         format: Whatever else decides the meaning of its bytes, such as dtypes, shapes and strides within a block.
-        runs: The lengths of the runs of contiguous bytes that make up one block on one rank.
+        extent_sizes: The lengths of the extents (contiguous ranges of bytes) that make up one block on one rank.
         replicas: How many consecutive ranks hold the same bytes.
     """
 
     name: str
     backend: str
     format: Mapping[str, Any]
-    runs: tuple[int, ...]
+    extent_sizes: tuple[int, ...]
     replicas: int = 1
 
 
@@ -90,7 +95,7 @@ class CacheGroupFacts:
     """One of vLLM's cache groups.
 
     Attributes:
-        window: As in `OpaqueGroup`.
+        window: The attention window in tokens: None for full attention, and `STATE_WINDOW` for recurrent state.
         block_size: Tokens per block.
         layers: The layers to store. A group that vLLM does not prefix-cache has none.
     """
@@ -100,29 +105,36 @@ class CacheGroupFacts:
     layers: Sequence[LayerFacts]
 
 
-class Section(NamedTuple):
-    """A page's `runs` runs of `run_bytes` each. It is stored in `shards` versions, one for every `replicas` ranks."""
+class ExtentBatch(NamedTuple):
+    """The extents of a page that have the same length and replication, so that a rank can copy them in one call.
 
-    run_bytes: int
-    runs: int
+    Attributes:
+        extent_bytes: The length of each.
+        extents: How many there are on one rank.
+        replicas: How many consecutive ranks hold the same bytes.
+        shards: How many ranks hold different bytes. A stored page has one shard after another.
+    """
+
+    extent_bytes: int
+    extents: int
     replicas: int
     shards: int
 
     @property
     def shard_bytes(self) -> int:
-        return self.runs * self.run_bytes
+        return self.extents * self.extent_bytes
 
 
 class PageContents(NamedTuple):
-    """What a layer group's page consists of: a number of blocks from each cache group, stored as these sections."""
+    """The parts of a layer group's page: a number of blocks from each cache group, stored as `batches`."""
 
     blocks_per_page: Mapping[int, int]
-    sections: Sequence[Section]
+    batches: Sequence[ExtentBatch]
 
     @property
     def shard_bytes(self) -> tuple[int, ...]:
-        """The size of each shard of each section, in the order in which they are stored."""
-        return tuple(section.shard_bytes for section in self.sections for _ in range(section.shards))
+        """The size of each shard of each batch, in the order in which they are stored."""
+        return tuple(batch.shard_bytes for batch in self.batches for _ in range(batch.shards))
 
 
 def unstorable(feature: str, remedy: str = "choose another model") -> HostStartError:
@@ -160,27 +172,35 @@ def check_model(model: ModelFacts) -> None:
 
 
 def layer_groups(model: ModelFacts, groups: Sequence[CacheGroupFacts]) -> dict[OpaqueGroup, PageContents]:
-    """Join the cache groups that have the same window. Full attention comes first, and recurrent state last."""
+    """Join the cache groups that have the same window. Full attention comes first, and recurrent state last.
+
+    Raises:
+        HostStartError: If the model has no attention layers, or recurrent layers but no full attention.
+    """
     page_tokens = math.lcm(*(group.block_size for group in groups))
     windows = {group.window for group in groups if group.layers}
     if STATE_WINDOW in windows and None not in windows:
         raise unstorable("recurrent layers but no full attention")
     if not windows:
         raise unstorable("no attention layers")
+
     joined = {}
-    for window in sorted(windows, key=lambda window: -(window or math.inf)):
-        counts = {
+    for window in sorted(windows, key=lambda window: window or math.inf, reverse=True):
+        blocks_per_page = {
             index: stored_blocks(window, page_tokens, group.block_size)
             for index, group in enumerate(groups)
             if group.layers and group.window == window
         }
-        runs: Counter[tuple[int, int]] = Counter()
-        for index, count in counts.items():
-            runs.update((length, layer.replicas) for layer in groups[index].layers for length in layer.runs * count)
-        sections = [
-            Section(length, count, replicas, model.ranks // replicas) for (length, replicas), count in runs.items()
+        extent_counts: Counter[tuple[int, int]] = Counter()  # By length and replicas.
+        for index, blocks in blocks_per_page.items():
+            for layer in groups[index].layers:
+                for length in layer.extent_sizes:
+                    extent_counts[length, layer.replicas] += blocks
+        batches = [
+            ExtentBatch(extent_bytes=length, extents=count, replicas=replicas, shards=model.ranks // replicas)
+            for (length, replicas), count in extent_counts.items()
         ]
-        contents = PageContents(counts, sections)
+        contents = PageContents(blocks_per_page, batches)
         joined[OpaqueGroup(window, page_tokens, sum(contents.shard_bytes))] = contents
     return joined
 
@@ -192,14 +212,30 @@ def describe_model(model: ModelFacts, groups: Sequence[CacheGroupFacts]) -> Mode
         HostStartError: If the cache groups cannot be stored.
     """
     joined = layer_groups(model, groups)
+    cache_groups = _to_json([_fingerprint_fields(group) for group in groups], model.folder)
     return ModelDescription(
-        Layout(tuple(joined)),
-        {group.name: tuple(contents.blocks_per_page) for group, contents in joined.items()},
-        _architecture(model) | {"cache_groups": _to_json(groups, model.folder)},
-        _variant(model, [layer for group in groups for layer in group.layers]),
-        {group.name: contents.shard_bytes for group, contents in joined.items()},
-        str(model.draft.folder) if model.draft and model.draft.folder != model.folder else "",
+        layout=Layout(tuple(joined)),
+        cache_groups={group.name: tuple(contents.blocks_per_page) for group, contents in joined.items()},
+        architecture=_architecture(model) | {"cache_groups": cache_groups},
+        variant=_variant(model, [layer for group in groups for layer in group.layers]),
+        shard_bytes={group.name: contents.shard_bytes for group, contents in joined.items()},
+        draft_folder=str(model.draft.folder) if model.draft and model.draft.folder != model.folder else "",
     )
+
+
+def _fingerprint_fields(group: CacheGroupFacts) -> dict[str, Any]:
+    """Return a cache group as it is hashed. These keys are frozen, because a change would invalidate every cache."""
+    layers = [
+        {
+            "name": layer.name,
+            "backend": layer.backend,
+            "format": layer.format,
+            "runs": layer.extent_sizes,
+            "replicas": layer.replicas,
+        }
+        for layer in group.layers
+    ]
+    return {"window": group.window, "block_size": group.block_size, "layers": layers}
 
 
 def _rope_limits(model: ModelFacts) -> list[tuple[str, int]]:
@@ -217,12 +253,13 @@ def _architecture(model: ModelFacts) -> dict[str, JsonValue]:
     """Describe the computation. Any field may matter to a family that Segue does not know, so all are included."""
     patterns = ("*quant*config.json", "*.py") if model.remote_code else ("*quant*config.json",)
     files = [file for pattern in patterns for file in model.folder.glob(pattern)]
+    draft = model.draft
     return {
         "config": _to_json(model.config, model.folder),
         "options": _to_json(model.options, model.folder),
         "files": {file.name: hashlib.sha256(file.read_bytes()).hexdigest() for file in files},
         "in_transformers": model.in_transformers,
-        "draft": [draft.dtype, draft.quantization, _architecture(draft)] if (draft := model.draft) else None,
+        "draft": [draft.dtype, draft.quantization, _architecture(draft)] if draft else None,
         # vLLM chooses LongRoPE's factors by the context limit. Otherwise workers with different limits share KV cache.
         "extended_rope": [
             "auto" if model.auto_max_model_len else model.max_model_len > limit for _, limit in _rope_limits(model)
@@ -234,8 +271,13 @@ def _variant(model: ModelFacts, layers: Sequence[LayerFacts]) -> NumericVariant:
     """Return a variant such as `cuda.bfloat16.awq.vllm-0_36_0-v2-flash_attn-tp2.bfloat16.2`."""
     backends = sorted({layer.backend for layer in layers})
     engine = "-".join(("vllm", model.vllm_version, model.runner, *backends, f"tp{model.ranks}"))
-    quantization, engine = (re.sub(r"[^a-z0-9-]", "_", part.lower()) for part in (model.quantization or "none", engine))
-    return NumericVariant(model.device, model.dtype, quantization, engine, model.head_dtype, _REVISION)
+    quantization = _sanitize(model.quantization or "none")
+    return NumericVariant(model.device, model.dtype, quantization, _sanitize(engine), model.head_dtype, _REVISION)
+
+
+def _sanitize(text: str) -> str:
+    """Replace the characters that a part of a variant's name must not have."""
+    return re.sub(r"[^a-z0-9-]", "_", text.lower())
 
 
 def _to_json(value: object, folder: Path) -> JsonValue:
@@ -250,6 +292,9 @@ def _to_json(value: object, folder: Path) -> JsonValue:
         return [_to_json(item, folder) for item in value]
     if isinstance(value, enum.Enum):
         return value.name
-    if value is None or isinstance(value, int) or (isinstance(value, float) and math.isfinite(value)):
+    if value is None or isinstance(value, int):
         return value
+    if isinstance(value, float) and math.isfinite(value):
+        return value
+    # Anything else becomes text, without the folder's path and the addresses in a default `repr`.
     return re.sub(r" at 0x[0-9a-f]+", "", str(value).replace(str(folder), "."))

@@ -1,8 +1,16 @@
-"""vLLM's prefix cache seen as pages: pins, copies in progress, and the changes to report. It does no I/O.
+"""Pin, load and capture pages in vLLM's prefix cache, and track the changes to report. This module does no I/O.
 
-vLLM enters a block into its prefix cache when it schedules the step that will write it, or if that depends on draft
-tokens, when they have been accepted. Later steps may rely on such a block, so it can be pinned. Copies run beside the
-steps, so a block is captured or reported only once it is *written*.
+It runs in the host, the process with vLLM's scheduler, where `server` calls it under the scheduler's lock. The worker's
+commands name pages by key. A page takes one or more blocks in each of its layer group's KV cache groups, and this
+module translates between the two. A job is one of the worker's requests.
+
+vLLM enters a block into its prefix cache when it schedules the step that will fill it:
+
+    allocated ── its step is scheduled ──▶ cached, unfilled ── its step is done ──▶ cached, filled ──▶ evicted
+                                           can be pinned                            can also be captured and reported
+
+Later steps may rely on an unfilled block, but a copy runs beside the steps, and would read it too early. A block that
+depends on draft tokens is cached only when they have been accepted.
 """
 
 from __future__ import annotations
@@ -55,12 +63,18 @@ class BlockPool(Protocol):
         """Remove blocks from the prefix cache. Their users keep them."""
 
     def evict_unused(self, blocks: Iterable[int]) -> None:
-        """Remove those of the blocks that have no reference from the prefix cache."""
+        """Like `evict`, but skip the blocks that have a reference."""
 
 
 @dataclass(frozen=True, slots=True)
 class Copy:
-    """A copy for every rank to make. `blocks` has block ids in token order, by layer group and vLLM cache group."""
+    """A copy for every rank (vLLM's process for each GPU) to make.
+
+    Attributes:
+        to_device: True for a load, and False for a capture.
+        offsets: The byte at which each layer group's pages begin in the shared memory.
+        blocks: Block ids in token order, by layer group name and then by vLLM's cache group.
+    """
 
     to_device: bool
     offsets: Mapping[str, int]
@@ -69,64 +83,83 @@ class Copy:
 
 @dataclass(frozen=True, slots=True)
 class _PendingCopy:
+    """A copy that the ranks are making, with its layer groups and the blocks that are pinned for it."""
+
     command: Load | Capture
     groups: tuple[str, ...]
     blocks: Mapping[BlockName, int]
 
 
 class PageCache:
-    """Owns every block reference that is not vLLM's own. `spared` has the holder of each block to evict last."""
+    """Owns every block reference that is not vLLM's own.
+
+    Args:
+        pool: vLLM's blocks.
+        cache_groups: The indices of vLLM's cache groups, by layer group name.
+
+    Attributes:
+        evicted_last: The blocks that vLLM should evict after all others, each with the job that has asked for that.
+    """
 
     def __init__(self, pool: BlockPool, cache_groups: Mapping[str, tuple[int, ...]]) -> None:
-        self.spared: dict[int, int] = {}
-        self._windows: dict[int, list[int]] = {}  # The blocks that each holder has last asked to spare.
         self._pool = pool
         self._cache_groups = cache_groups
-        self._written: set[int] = set()
-        self._unwritten: dict[int, BlockName] = {}  # Cached blocks that `take_unwritten` has not returned yet.
+
+        self._pinned: defaultdict[int, list[int]] = defaultdict(list)  # Blocks, by job.
+        self._may_have_gaps: set[int] = set()  # Jobs whose pinned blocks may not add up to a cache hit.
+
         self._kept: set[int] = set()  # Cached blocks from which some request has started, or is likely to.
-        self._held: defaultdict[int, list[int]] = defaultdict(list)
-        self._doubtful: set[int] = set()  # Holders whose pins may not add up to a usable prefix.
+        self.evicted_last: dict[int, int] = {}
+        self._windows: dict[int, list[int]] = {}  # The blocks of each job's latest call to `evict_last`.
+
         self._waiting: deque[Load | Capture] = deque()
         self._copies: deque[_PendingCopy] = deque()
-        self._changed: dict[BlockName, None] = {}  # An ordered set.
+
+        self._filled: set[int] = set()
+        self._unfilled: dict[int, BlockName] = {}  # Cached blocks that `take_unfilled` has not returned yet.
+        self._changed: dict[BlockName, None] = {}  # An ordered set of the blocks to report.
 
     # --- Pins ---
 
     def pin(self, command: Pin) -> None:
+        """Pin the command's pages for its job, as far as they are still cached."""
         found = self._find(command.pages)
         blocks = [block for block in found if block is not None]
         if len(blocks) < len(found):
-            self._doubtful.add(command.holder)
+            self._may_have_gaps.add(command.job)
         self._kept.update(blocks)
-        self.hold(command.holder, blocks)
+        self.pin_blocks(command.job, blocks)
 
-    def hold(self, holder: int, blocks: Sequence[int]) -> None:
+    def pin_blocks(self, job: int, blocks: Sequence[int]) -> None:
         self._pool.pin(blocks)
-        self._held[holder] += blocks
+        self._pinned[job] += blocks
 
-    def release(self, holder: int) -> None:
-        self._doubtful.discard(holder)
-        self._pool.pin(window := self._stop_sparing(holder))  # Its checkpoint is yet to come, so it outlasts the rest.
-        self._pool.unpin(window + self._held.pop(holder, []))
+    def release(self, job: int) -> None:
+        """Unpin all of a job's blocks."""
+        self._may_have_gaps.discard(job)
+        # The job's last window has yet to be checkpointed. Pinning it and unpinning it at the front of the list moves
+        # it behind the job's other blocks in the order of eviction.
+        window = self._stop_evicting_last(job)
+        self._pool.pin(window)
+        self._pool.unpin(window + self._pinned.pop(job, []))
 
-    def release_unusable(self, holder: int, reusable: Callable[[], Container[int]]) -> None:
-        """Unpin those of a holder's blocks that its job must compute again, because they are not `reusable`.
+    def unpin_unreusable(self, job: int, find_reusable: Callable[[], Container[int]]) -> None:
+        """Unpin the blocks that a job must compute again, because they are not part of its cache hit.
 
         Such blocks exist only if a pin found a gap, or after a restore, which can fail before its window or state.
-        Other holders skip the lookup.
+        Other jobs skip the costly `find_reusable`, which returns the blocks of the cache hit.
         """
-        if holder not in self._doubtful:
+        if job not in self._may_have_gaps:
             return
-        needed = reusable()
-        held = self._held[holder]
-        self._pool.unpin([block for block in held if block not in needed])
-        self._held[holder] = [block for block in held if block in needed]
+        reusable = find_reusable()
+        pinned = self._pinned[job]
+        self._pool.unpin([block for block in pinned if block not in reusable])
+        self._pinned[job] = [block for block in pinned if block in reusable]
 
-    # --- Retention ---
+    # --- Sliding windows and recurrent state: `retention` decides which to keep ---
 
     def keep(self, pages: PageKeys) -> None:
-        """Protect those of the pages that are cached from `discard`, though not from eviction."""
+        """Protect these pages from `discard`, though not from eviction. Pages that are not cached are skipped."""
         self._kept.update(block for block in self._find(pages) if block is not None)
 
     def discard(self, pages: PageKeys) -> None:
@@ -136,32 +169,33 @@ class PageCache:
         self._pool.evict(blocks)
         self._pool.unpin(blocks)
 
-    def spare(self, holder: int, pages: PageKeys) -> None:
-        """Have a job's window evicted last, in place of its previous one, until the holder is released."""
-        self._stop_sparing(holder)
-        self._windows[holder] = [block for block in self._find(pages) if block is not None]
-        self.spared.update(dict.fromkeys(self._windows[holder], holder))
+    def evict_last(self, job: int, pages: PageKeys) -> None:
+        """Have a job's window evicted last, in place of its previous one, until the job is released."""
+        self._stop_evicting_last(job)
+        self._windows[job] = [block for block in self._find(pages) if block is not None]
+        self.evicted_last.update(dict.fromkeys(self._windows[job], job))
 
-    def _stop_sparing(self, holder: int) -> list[int]:
-        blocks = [block for block in self._windows.pop(holder, ()) if self.spared.get(block) == holder]
+    def _stop_evicting_last(self, job: int) -> list[int]:
+        """Undo a job's `evict_last`, and return its blocks, except any that another job has asked for since."""
+        blocks = [block for block in self._windows.pop(job, ()) if self.evicted_last.get(block) == job]
         for block in blocks:
-            del self.spared[block]
+            del self.evicted_last[block]
         return blocks
 
     # --- Jobs with NaN logits ---
 
-    def quarantine(self, holder: int, blocks: Sequence[int]) -> None:
-        """Pin a failed job's blocks, and remove from the prefix cache those that no sound step has written."""
-        self.hold(holder, blocks)
-        self._pool.evict(block for block in blocks if block not in self._written)
+    def pin_failed_job(self, job: int, blocks: Sequence[int]) -> None:
+        """Pin a failed job's blocks, and remove from the prefix cache any that no earlier step has filled."""
+        self.pin_blocks(job, blocks)
+        self._pool.evict(block for block in blocks if block not in self._filled)
 
-    def end_quarantine(self, holder: int) -> list[int]:
-        """Release a failed job's blocks after its last step. Evict and return those that have no other user.
+    def release_failed_job(self, job: int) -> list[int]:
+        """Release a failed job's blocks after its last step. Evict and return the blocks that have no other user.
 
         The NaN may have come from the job's cached prefix, in which case a retry must not find that prefix.
         """
-        blocks = dict.fromkeys(self._held[holder])
-        self.release(holder)
+        blocks = dict.fromkeys(self._pinned[job])
+        self.release(job)
         unused = [block for block in blocks if self._pool.count_unused([block])]
         self._pool.evict(unused)
         return unused
@@ -171,18 +205,19 @@ class PageCache:
     def queue_copy(self, command: Load | Capture) -> None:
         self._waiting.append(command)
 
-    def begin_copies(self, spare_blocks: Callable[[], int]) -> Iterator[Copy | Copied]:
+    def begin_copies(self, unreserved_blocks: Callable[[], int]) -> Iterator[Copy | Copied]:
         """Yield each waiting copy that can begin now, or its answer if it has nothing to copy.
 
-        Admission reserves no blocks for captures, so a copy that needs more than `spare_blocks()` waits for those that
-        are under way. Only a capture that runs alone may then take more, and only a load that runs alone can fail.
+        Admission reserves no blocks for captures, so copies may pin only the `unreserved_blocks()` that no running job
+        needs. A copy that needs more waits until the earlier copies have finished. If it then still needs more, a
+        capture goes ahead and briefly delays the jobs, and a load is answered with nothing copied.
         """
         while self._waiting and len(self._copies) < _MAX_STARTED_COPIES:
             command = self._waiting[0]
             if isinstance(command, Load):
-                begun = self._begin_load(command, spare_blocks())
+                begun = self._begin_load(command, unreserved_blocks())
             else:
-                begun = self._begin_capture(command, spare_blocks())
+                begun = self._begin_capture(command, unreserved_blocks())
             if begun is None:
                 return
             self._waiting.popleft()
@@ -193,39 +228,49 @@ class PageCache:
         copy = self._copies.popleft()
         if not error and isinstance(copy.command, Load):
             for name, block in copy.blocks.items():
-                if self._pool.find(name) is None:  # Otherwise share the block that another load or job has filled.
+                if self._pool.find(name) is None:  # Otherwise use the block that another load or job has filled.
                     self._pool.insert(name, block)
-                    self._written.add(block)
-                    del self._unwritten[block]
+                    self._filled.add(block)
+                    del self._unfilled[block]  # `insert` has called `on_cached`, as if a step were to fill it.
                 self._changed[name] = None
-            self._doubtful.add(copy.command.holder)
-            self.pin(Pin(copy.command.holder, copy.command.pages))
+            self._may_have_gaps.add(copy.command.job)
+            self.pin(Pin(copy.command.job, copy.command.pages))
+
         self._pool.unpin(list(copy.blocks.values()))
         return Copied(copy.command.id, () if error else copy.groups, error)
 
     def is_copying(self) -> bool:
         return bool(self._copies)
 
-    def is_loading(self, holder: int) -> bool:
+    def is_loading(self, job: int) -> bool:
         commands = (*self._waiting, *(copy.command for copy in self._copies))
-        return any(isinstance(command, Load) and command.holder == holder for command in commands)
+        return any(isinstance(command, Load) and command.job == job for command in commands)
 
-    def _begin_load(self, command: Load, spare_blocks: int) -> Copy | Copied | None:
+    def _begin_load(self, command: Load, unreserved_blocks: int) -> Copy | Copied | None:
+        """Return the copy to make, or the answer if it cannot be made, or None if it must wait."""
         names = self._names(command.pages)
-        if len(names) > spare_blocks:
+        if len(names) > unreserved_blocks:
             return None if self._copies else Copied(command.id, ())
         blocks = dict(zip(names, self._pool.allocate(len(names)), strict=True))
         return self._begin(_PendingCopy(command, tuple(command.pages), blocks))
 
-    def _begin_capture(self, command: Capture, spare_blocks: int) -> Copy | Copied | None:
-        found = {group: blocks for group, keys in command.pages.items() if (blocks := self._find_written(group, keys))}
-        if not found:
+    def _begin_capture(self, command: Capture, unreserved_blocks: int) -> Copy | Copied | None:
+        """Return the same as `_begin_load`."""
+        complete_groups = []
+        blocks: dict[BlockName, int] = {}
+        for group, keys in command.pages.items():
+            found = self._find_filled(group, keys)
+            if found:
+                complete_groups.append(group)
+                blocks |= found
+        if not complete_groups:
             return Copied(command.id, ())
-        blocks = {name: block for of_group in found.values() for name, block in of_group.items()}
-        if self._copies and self._pool.count_unused(blocks.values()) > max(0, spare_blocks):
+
+        # Pinning a block that a job is using takes nothing from the pool.
+        if self._copies and self._pool.count_unused(blocks.values()) > max(0, unreserved_blocks):
             return None
         self._pool.pin(list(blocks.values()))
-        return self._begin(_PendingCopy(command, tuple(found), blocks))
+        return self._begin(_PendingCopy(command, tuple(complete_groups), blocks))
 
     def _begin(self, copy: _PendingCopy) -> Copy:
         self._copies.append(copy)
@@ -239,22 +284,26 @@ class PageCache:
 
     def on_cached(self, block: int) -> None:
         """Record that a block has entered the prefix cache."""
-        if block not in self._written and (name := self._pool.name_of(block)) is not None:
-            self._unwritten[block] = name
+        if block in self._filled:
+            return
+        name = self._pool.name_of(block)
+        if name is not None:
+            self._unfilled[block] = name
 
-    def take_unwritten(self) -> dict[int, BlockName]:
-        """Return the blocks that vLLM has cached since the last call, for `on_written` once their step is done."""
-        blocks = self._unwritten
-        self._unwritten = {}
+    def take_unfilled(self) -> dict[int, BlockName]:
+        """Return the blocks that vLLM has cached since the last call, for `on_filled` once their step is done."""
+        blocks = self._unfilled
+        self._unfilled = {}
         return blocks
 
-    def on_written(self, blocks: Mapping[int, BlockName]) -> None:
+    def on_filled(self, blocks: Mapping[int, BlockName]) -> None:
         """Record that a finished step has filled these blocks."""
         for block, name in blocks.items():
             if self._pool.name_of(block) != name:
-                continue
-            self._written.add(block)
+                continue  # It was evicted meanwhile.
+            self._filled.add(block)
             self._changed[name] = None
+
             # vLLM reuses the oldest of equal blocks, but the worker expects later jobs to share the one that is in use.
             oldest = self._pool.find(name)
             if oldest is not None and oldest != block:
@@ -264,10 +313,10 @@ class PageCache:
 
     def on_evicting(self, block: int) -> None:
         """Record that vLLM is about to discard a block's contents."""
-        self._written.discard(block)
+        self._filled.discard(block)
         self._kept.discard(block)
-        if block in self.spared:  # The rest of that window is useless, so it goes before a part of any other.
-            self._stop_sparing(self.spared[block])
+        if block in self.evicted_last:  # The rest of that window is useless now, so evict it before other windows.
+            self._stop_evicting_last(self.evicted_last[block])
         name = self._pool.name_of(block)
         if name is not None:
             self._changed[name] = None
@@ -277,20 +326,22 @@ class PageCache:
         cached: dict[str, list[bytes]] = {}
         evicted: dict[str, list[bytes]] = {}
         for group, indices in self._cache_groups.items():
-            for key in dict.fromkeys(digest[:KEY_BYTES] for index, digest in self._changed if index in indices):
-                (cached if self._find_written(group, [key]) else evicted).setdefault(group, []).append(key)
+            changed_keys = dict.fromkeys(digest[:KEY_BYTES] for index, digest in self._changed if index in indices)
+            for key in changed_keys:
+                report = cached if self._find_filled(group, [key]) else evicted
+                report.setdefault(group, []).append(key)
         self._changed.clear()
         return cached, evicted
 
     def _find(self, pages: PageKeys) -> list[int | None]:
         return [block for group in pages for block in self._pool.find_pages(self._cache_groups[group], pages[group])]
 
-    def _find_written(self, group: str, keys: Sequence[bytes]) -> dict[BlockName, int]:
-        """Return all blocks of these pages, or none if any is missing."""
+    def _find_filled(self, group: str, keys: Sequence[bytes]) -> dict[BlockName, int]:
+        """Return all blocks of these pages, or none if any is missing or unfilled."""
         blocks = {}
         for name in self._names({group: keys}):
             block = self._pool.find(name)
-            if block is None or block not in self._written:
+            if block is None or block not in self._filled:
                 return {}
             blocks[name] = block
         return blocks

@@ -1,9 +1,14 @@
-"""The life of the host process: what must happen before vLLM is imported, and how all its processes end.
+"""The life of the host, the worker's child process for vLLM: what precedes the import of vLLM, and how everything ends.
 
-vLLM's ranks outlive a killed parent and ignore signals while they start, and a process that is stuck in a driver cannot
-watch anything itself. So the host first forks a small *guardian*. When the worker's socket closes or the host exits,
-the guardian kills the host's process group and removes its files. The host in turn exits on any failure, including the
-death of a rank or of the guardian. There is no graceful shutdown, because the host holds nothing durable.
+`__main__` calls `main`. vLLM's ranks, its processes for each GPU, outlive a killed parent and ignore signals while they
+start, and a process that is stuck in a driver cannot watch anything itself. So the host first forks a cleanup process:
+
+    worker
+    └── host              exits on any failure, including the death of a rank or of the cleanup process
+        ├── cleanup       kills the host's process group when the worker's socket closes or the host exits
+        └── ranks         are in the host's process group
+
+The cleanup process also removes their files. There is no graceful shutdown, because the host holds nothing durable.
 """
 
 from __future__ import annotations
@@ -43,7 +48,7 @@ _REQUIRED_ENVIRONMENT = {
     "GLOO_SOCKET_IFNAME": "lo",
     "NCCL_SOCKET_IFNAME": "lo",
     "VLLM_ENABLE_V1_MULTIPROCESSING": "0",  # The engine core runs in this process.
-    "VLLM_WORKER_MULTIPROC_METHOD": "spawn",  # A forked rank would inherit the pipe that the guardian watches.
+    "VLLM_WORKER_MULTIPROC_METHOD": "spawn",  # A forked rank would inherit the pipe of the cleanup process.
 }
 
 
@@ -51,13 +56,15 @@ def main(socket_fd: int, memory_fd: int) -> NoReturn:
     """Run the host until it fails or is killed."""
     os.set_inheritable(socket_fd, False)
     os.set_inheritable(memory_fd, False)
-    directory = start_guardian(socket_fd)
+    directory = start_cleanup_process(socket_fd)
     worker = Channel(socket.socket(fileno=socket_fd))
     try:
         start = worker.receive()
         check_version()
         _prepare_environment(directory)
-        from segue_worker.engines.vllm.host.server import Server, check_start
+        # These import vLLM, which reads the environment.
+        from segue_worker.engines.vllm.host.server import Server
+        from segue_worker.engines.vllm.host.startup import check_start
 
         if isinstance(start, Check):
             check_start(worker, start.start, directory)
@@ -94,7 +101,7 @@ def _prepare_environment(directory: Path) -> None:
     os.environ.setdefault("VLLM_USE_FLASHINFER_SAMPLER", "0")
     # On a CPU, vLLM would need a NUMA node for each rank, and bind all workers on a machine to the same cores.
     os.environ.setdefault("VLLM_CPU_OMP_THREADS_BIND", "nobind")
-    # Temporary files go where the guardian removes them, except for compiled kernels, which speed up the next start.
+    # Temporary files go into the folder that is removed, except for compiled kernels, which speed up the next start.
     os.environ.setdefault("TORCHINDUCTOR_CACHE_DIR", str(directory.with_name(f"torchinductor_{os.getuid()}")))
     tempfile.tempdir = str(directory)
     cubin_folder = os.environ.get("FLASHINFER_CUBIN_DIR")
@@ -120,30 +127,34 @@ def link_packaged_cubins(folder: Path) -> None:
                     (links / name).symlink_to(Path(parent, name))
 
 
-def start_guardian(socket_fd: int) -> Path:
-    """Fork the guardian and return a private directory that it will remove. Call this before starting any thread."""
-    host = os.getpid()
-    if os.getpgrp() != host:
-        os.setsid()
+def start_cleanup_process(socket_fd: int) -> Path:
+    """Fork the cleanup process, and return a private folder that it will remove. Call this before starting a thread."""
+    host_pid = os.getpid()
+    if os.getpgrp() != host_pid:
+        os.setsid()  # The host must lead its own process group, which then has the host's pid as its id.
     directory = Path(tempfile.mkdtemp(prefix="segue-vllm-"))
+    # Only the host keeps the first pipe open. The ranks inherit the second, and register their shared memory on it.
     host_alive, host_alive_writer = os.pipe()
     resources, resources_writer = os.pipe()
-    guardian = os.fork()
-    if guardian == 0:
-        os.setsid()
+
+    cleanup_pid = os.fork()
+    if cleanup_pid == 0:
+        os.setsid()  # Leave the group that this process is going to kill.
         os.close(host_alive_writer)
         os.close(resources_writer)
-        threading.Thread(target=_kill_on_hangup, args=(host, socket_fd, host_alive)).start()
-        _clean_up_after(host, resources, directory)
+        threading.Thread(target=_kill_on_hangup, args=(host_pid, socket_fd, host_alive)).start()
+        _clean_up_after(host_pid, resources, directory)
+
     os.close(host_alive)
     os.close(resources)
-    # Python's own tracker of shared memory would be killed with the group, so the guardian takes its place.
+    # Python's own tracker of shared memory would be killed with the group, so the cleanup process takes its place.
     resource_tracker._resource_tracker._fd = resources_writer  # type: ignore[attr-defined]
-    threading.Thread(target=_die_with, args=(guardian, directory), name="guardian", daemon=True).start()
+    threading.Thread(target=_die_with, args=(cleanup_pid, directory), name="cleanup-watch", daemon=True).start()
     return directory
 
 
 def _kill_on_hangup(group: int, *fds: int) -> None:
+    """In the cleanup process, kill a process group as soon as the other end of any of `fds` is closed."""
     poller = select.poll()
     for fd in fds:
         poller.register(fd, portability.POLL_PEER_CLOSED)
@@ -152,6 +163,7 @@ def _kill_on_hangup(group: int, *fds: int) -> None:
 
 
 def _clean_up_after(group: int, resources: int, directory: Path) -> NoReturn:
+    """In the cleanup process, wait until a process group has exited, and remove its shared memory and files."""
     warnings.simplefilter("ignore")  # The tracker calls everything that it removes a leak.
     try:
         resource_tracker.main(resources)  # This returns when the host and every rank have exited.
@@ -161,8 +173,9 @@ def _clean_up_after(group: int, resources: int, directory: Path) -> NoReturn:
         os._exit(0)
 
 
-def _die_with(guardian: int, directory: Path) -> None:
-    os.waitpid(guardian, 0)
+def _die_with(cleanup_pid: int, directory: Path) -> None:
+    """In the host, do the cleanup process's work if that process dies first."""
+    os.waitpid(cleanup_pid, 0)
     _remove_files(directory)
     _kill(os.getpid())
 

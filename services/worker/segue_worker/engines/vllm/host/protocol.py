@@ -1,35 +1,38 @@
-"""The messages between a worker and its vLLM host.
+"""The messages between a worker and its host, the child process that runs vLLM. Both processes import this module.
 
-The worker runs `host_command` in a new session and passes it one end of a socket pair and an empty memfd. It sends
-`Start` and receives `Ready` or `StartFailed`. After that it sends commands and receives `Update`s, both in order.
-If the weights have yet to be downloaded, it first sends `Check` and receives `Checked` or `StartFailed`.
-Closing the socket or killing the host ends every vLLM process, and the worker reads end of file when they are gone.
+The worker runs `host_command` in a new session, and passes it one end of a socket pair and an empty memfd. Startup is:
 
-The two sides meet in vLLM's prefix cache. A *page* is `block_size` tokens of one layer group and takes one or more of
-vLLM's *blocks*. Both sides name pages by `page_keys`, so neither block ids nor a tenant's salt cross the socket.
-A *holder* is a number, chosen by the worker, under which pages are pinned. A job's id is also its holder.
+    the worker sends   the host answers         purpose
+    Check              Checked or StartFailed   only if the weights have yet to be downloaded: fail early
+    Start              Ready or StartFailed     load the model
+    MapMemory          MemoryMapped             map the memfd, which the worker has sized as its RAM tier
 
-The memfd becomes the worker's RAM tier. The worker sizes it and sends `MapMemory`, at most once and before any other
-command, and receives `MemoryMapped`. A copy gives the offset of each layer group's pages in that memory, where they
-lie as in a stored object.
+After that the worker sends commands, and receives the answers as events inside `Update`s, both in order:
 
     command    answer                                    takes effect
     Pin        none                                      at once, also during a step
     Load       Copied                                    after earlier copies have begun, also during a step
     Capture    Copied                                    likewise
-    Release    Released                                  when the holder's job and loads have ended
+    Release    Released                                  when the job and its loads have ended
     ImageFile  none                                      with the job's Submit, unless its Release comes first
     Submit     Started, Prefilled..., Sampled..., Ended  before the next step
     Grow       none                                      before the next step
     Cancel     the job's Ended                           before the next step
     Ping       Pong                                      before the next step
 
+A job is an admitted request, under an id that the worker chooses. Pages can be pinned for it before it is submitted.
+A page is `Ready.block_size` tokens of one layer group, and takes one or more of vLLM's blocks. Both sides name pages by
+`page_keys`, so neither block ids nor a tenant's salt cross the socket. The copies are made by the ranks, vLLM's
+processes for each GPU, which all map the memfd.
+
+Closing the socket or killing the host ends every vLLM process, and the worker reads end of file when they are gone.
 Messages are pickled, which is safe because only a process and its own child can reach the socket.
 """
 
 from __future__ import annotations
 
 import hashlib
+import math
 import pickle
 import socket
 import struct
@@ -43,7 +46,7 @@ import segue_worker
 from segue.images import ImageRule
 from segue.protocol.messages import FinishReason, PromptLogprobs, Sampling, TokenLogprobs
 from segue.token_ids import TOKEN_BYTES, TokenIds
-from segue_worker.engines.vllm.host.needs import BlockNeeds
+from segue_worker.engines.vllm.host.block_usage import BlockUsage
 
 if TYPE_CHECKING:  # They need numpy, and the host must be able to report an interpreter that has no packages.
     from segue.continuation.fingerprint import NumericVariant
@@ -71,12 +74,21 @@ def page_keys(parent: bytes, tokens: Sequence[int], block_size: int) -> list[byt
 
 
 def stored_blocks(window: int | None, page_size: int, block_size: int) -> int:
-    """Return how many of a page's blocks in one cache group are stored, counting from its end.
+    """Return how many of a page's blocks in one of vLLM's KV cache groups are stored, counting from the page's end.
 
     A prefix is reused only at the end of a page, so vLLM caches no block that lies before the window there.
+
+    >>> stored_blocks(window=None, page_size=256, block_size=32)
+    8
+    >>> stored_blocks(window=64, page_size=256, block_size=32)
+    2
     """
     blocks = page_size // block_size
-    return blocks if window is None else min(blocks, max(1, -(-(window - 1) // block_size)))
+    if window is None:
+        return blocks
+    earlier_tokens = window - 1  # The window includes the token that is being computed.
+    window_blocks = max(1, math.ceil(earlier_tokens / block_size))
+    return min(blocks, window_blocks)
 
 
 # --- Start-up ---
@@ -96,8 +108,8 @@ class Start:
         model: The model's local directory.
         arguments: Engine arguments as `vllm serve` takes them. A later one overrides an earlier one.
         tokenizer: The path of a file that replaces the model's tokenizer.json, or an empty string.
-        pinned_bytes: About how much shared memory the ranks will pin. A GPU needs room for its page tables.
-        may_run_code: Whether `--trust-remote-code` counts, because the operator and not Segue has filled `model`.
+        pinned_bytes: About how much shared memory the ranks will pin. A GPU needs space for its page tables.
+        may_run_code: Whether to honour `--trust-remote-code`. That is false for a folder that Segue has downloaded.
     """
 
     model: str
@@ -123,14 +135,14 @@ class Checked:
 
 @dataclass(frozen=True, slots=True)
 class ModelDescription:
-    """What a rank knows about the loaded model.
+    """A rank's description of the loaded model and its KV cache.
 
     Attributes:
         layout: The layer groups as they are stored, with the bytes of all ranks.
         cache_groups: Indices of the vLLM KV cache groups that hold each layer group.
         architecture: The effective model config and related options, as JSON values, for the fingerprint.
         variant: How vLLM runs the model, also for the fingerprint.
-        sections: By layer group, the sizes of the consecutive parts of a page that ranks copy separately.
+        shard_bytes: By layer group, the sizes of the consecutive parts of a stored page. One rank captures each part.
         draft_folder: The folder of a separate draft model, whose weights the fingerprint must cover.
     """
 
@@ -138,7 +150,7 @@ class ModelDescription:
     cache_groups: Mapping[str, tuple[int, ...]]
     architecture: Mapping[str, Any]
     variant: NumericVariant
-    sections: Mapping[str, tuple[int, ...]]
+    shard_bytes: Mapping[str, tuple[int, ...]]
     draft_folder: str = ""
 
 
@@ -148,7 +160,8 @@ class Ready:
 
     Attributes:
         block_size: Tokens per page.
-        total_blocks: Usable blocks in the one pool that all layer groups share.
+        total_blocks: The blocks that jobs can get, in the one pool that all layer groups share.
+        block_usage: How many of these blocks a job takes.
         images: The rule for images, which was checked against the model's processor, or why the model is text-only.
         overrides: The engine arguments that change what the model computes, from `arguments.model_overrides`.
     """
@@ -156,7 +169,7 @@ class Ready:
     model: ModelDescription
     block_size: int
     total_blocks: int
-    needs: BlockNeeds
+    block_usage: BlockUsage
     max_model_len: int
     vocab_size: int
     max_num_seqs: int
@@ -193,18 +206,22 @@ class MemoryMapped:
 
 @dataclass(frozen=True, slots=True)
 class Pin:
-    """Keep pages from being evicted until the holder's `Release`. Pages that are already gone are skipped."""
+    """Keep pages from being evicted until the job's `Release`. Pages that are already gone are skipped."""
 
-    holder: int
+    job: int
     pages: PageKeys
 
 
 @dataclass(frozen=True, slots=True)
 class Load:
-    """Copy consecutive pages from the shared memory into the prefix cache and pin them. It loads all groups or none."""
+    """Copy consecutive pages from the shared memory into the prefix cache, and pin them for a job.
+
+    It loads all layer groups or none. `offsets` has the byte at which each group's pages begin in the shared memory,
+    where they lie as in a stored object.
+    """
 
     id: int
-    holder: int
+    job: int
     pages: PageKeys
     offsets: Mapping[str, int]
 
@@ -214,6 +231,7 @@ class Capture:
     """Copy consecutive pages into the shared memory, omitting any group that lacks one of them.
 
     The pages are pinned during the copy. They need no reservation: a job that needs their blocks waits for the copy.
+    `offsets` is as in `Load`.
     """
 
     id: int
@@ -230,7 +248,7 @@ class Submit:
 
     Attributes:
         root: The parent of the first page key: a one-way hash of the tenant's salt, `KEY_BYTES` long.
-        shared_tokens: The prefix that other workers have computed too. Prefill leaves windows at its end.
+        shared_tokens: The prefix that other workers have computed too. The windows at its end stay cached.
         keys: The keys of the input's first pages. The host computes only those that follow.
         output_tokens: The new tokens that are reserved, or None for all. After them, the job waits for a `Grow`.
         pinned_tokens: The prefix that the worker has pinned or restored. If vLLM cannot reuse it after all, and would
@@ -253,9 +271,9 @@ class Submit:
 
 @dataclass(frozen=True, slots=True)
 class ImageFile:
-    """Precedes a job's `Submit` for each image whose run ends after its `pinned_tokens`.
+    """One image of a job. It precedes the job's `Submit`, for each image that does not lie within `pinned_tokens`.
 
-    All files in one message could hold up other messages for seconds.
+    Each file has a message of its own, because all files in one message could hold up other messages for seconds.
     """
 
     job: int
@@ -280,9 +298,9 @@ class Cancel:
 
 @dataclass(frozen=True, slots=True)
 class Release:
-    """Unpin a holder's pages. They stay in the prefix cache until vLLM needs their blocks."""
+    """Unpin a job's pages. They stay in the prefix cache until vLLM needs their blocks."""
 
-    holder: int
+    job: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -312,20 +330,23 @@ class Started:
 
 @dataclass(frozen=True, slots=True)
 class Prefilled:
-    """A step has computed `rows` of the job's input, up to position `end`. The last one precedes its first tokens."""
+    """A step has computed `num_tokens` of a job's input, up to position `end`. The job's `Sampled` comes later."""
 
     job: int
     end: int
-    rows: int
+    num_tokens: int
 
 
 Output = tuple[int, tuple[int, ...], tuple[TokenLogprobs, ...], PromptLogprobs]
-"""A job and the other fields of `TokensGenerated`. Only a plain tuple is pickled without running Python code."""
+"""A job's id, its new tokens, their logprobs, and its prompt's logprobs.
+
+Every step has one for each job, and only a plain tuple is pickled without running Python code.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Sampled:
-    """One step's tokens, including stop tokens. The KV cache of all but each job's last token is now written."""
+    """One step's tokens, including stop tokens. The KV cache of all but each job's last token now exists."""
 
     outputs: Sequence[Output]
 
@@ -357,21 +378,18 @@ class Copied:
 
 @dataclass(frozen=True, slots=True)
 class Released:
-    """The holder no longer occupies any block."""
+    """The job no longer occupies any block."""
 
-    holder: int
+    job: int
 
 
 @dataclass(frozen=True, slots=True)
 class Stepped:
-    """The cost of one step. `ms` excludes the time for which it waited behind the previous step.
-
-    A decoding job counts as one row, whatever its number of draft tokens.
-    """
+    """The cost of one step. `ms` excludes the time for which it waited behind the previous step."""
 
     ms: float
-    prefill_rows: int
-    decode_rows: int
+    prefill_tokens: int
+    decoding_jobs: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -387,13 +405,13 @@ class Update:
     """Everything that one step or command caused. Apply `cached` and `evicted` before `events`.
 
     Attributes:
-        cached: Pages that are now written and in the prefix cache. Some may have been reported before.
+        cached: Pages that are now in the prefix cache, with complete KV cache. Some may have been reported before.
         evicted: Pages that are not in the prefix cache any more. Some may never have been reported as cached.
         free_blocks: Blocks that no job, pin or copy uses, whether or not they hold cached pages.
         preemptions: Requests that vLLM has preempted since it started. Admission should keep this at zero.
-        prefilled_rows: Input tokens that vLLM has computed since it started.
+        prefilled_tokens: Input tokens that vLLM has computed since it started.
         draft_tokens: Tokens that speculation has proposed since then.
-        accepted_tokens: Those of them that the model has confirmed.
+        accepted_tokens: Draft tokens that the model has confirmed.
     """
 
     events: tuple[Event, ...]
@@ -401,7 +419,7 @@ class Update:
     evicted: PageKeys
     free_blocks: int
     preemptions: int
-    prefilled_rows: int
+    prefilled_tokens: int
     draft_tokens: int = 0
     accepted_tokens: int = 0
 

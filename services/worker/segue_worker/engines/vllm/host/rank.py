@@ -1,11 +1,18 @@
 """Copy one rank's KV cache between vLLM's blocks and stored objects, as bytes that Segue never interprets.
 
-A block of a layer is whatever the layer's own tensors address for it. That is one or more *runs* of contiguous bytes:
-several if heads lie outside blocks, if padding separates kernel blocks, or if a recurrent layer has several states.
-Padding is in no run. It must not be stored, because cache groups overlay each other and leave their bytes in it.
+A rank is vLLM's worker for one GPU. This runs in its copy threads, which `connector` starts.
 
-A *section* has all of a layer group's runs of one length, whichever layers and cache groups they belong to, so that one
-call gathers them. Every PyTorch call has to win the GIL back from the thread that runs the steps.
+A layer's block is one or more extents, which are contiguous ranges of bytes. There are several if heads lie outside
+blocks, if padding separates kernel blocks, or if a recurrent layer has several states. For example:
+
+    a layer's memory   | head 0: block 0 | block 1 | block 2 | head 1: block 0 | block 1 | block 2 |
+    block 1                              | extent  |                           | extent  |
+
+Padding is in no extent. It must not be stored, because vLLM's cache groups overlay each other and leave bytes in it.
+
+Every PyTorch call has to win the GIL back from the thread that runs the steps. So one call copies a whole
+`ExtentBatch`: all of a layer group's extents that have the same length, whichever layers they belong to. For that, the
+whole cache is viewed as one tensor with a row at every address (`_AddressSpace`), from which the call selects rows.
 """
 
 from __future__ import annotations
@@ -20,12 +27,12 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from segue_worker.engines.vllm.host.links import Bytes, Index, Link
+from segue_worker.engines.vllm.host.device_copy import Bytes, DeviceCopier, Index
 from segue_worker.engines.vllm.host.model import (
     CacheGroupFacts,
+    ExtentBatch,
     LayerFacts,
     ModelFacts,
-    Section,
     describe_model,
     layer_groups,
     unstorable,
@@ -36,8 +43,8 @@ from segue_worker.engines.vllm.host.protocol import HostStartError
 Blocks = Mapping[int, Sequence[int]]
 """Block ids by cache group. Each list covers the same consecutive pages."""
 
-_WORDS = {8: torch.int64, 4: torch.int32, 2: torch.int16, 1: torch.int8}
-_NEIGHBOUR_BYTE = 0x5A
+_WORDS = {8: torch.int64, 4: torch.int32, 2: torch.int16, 1: torch.int8}  # By their size in bytes.
+_NEIGHBOUR_BYTE = 0x5A  # The self-test fills blocks with this, to detect stray writes.
 _FENCED_STEPS = 8  # More than vLLM has in flight.
 
 
@@ -55,17 +62,20 @@ def by_block(tensor: Tensor, blocks: int, block_stride: int) -> Tensor:
     if tensor.dim() < 2 or tensor.stride(0) == 0:
         raise ValueError(f"a tensor of shape {list(tensor.shape)} has no blocks")
     raw = tensor.unsqueeze(-1).view(torch.uint8)
-    step, rest = divmod(block_stride, raw.stride(0))
+    # From one block to the next there are `step` entries. The first `count` are this layer's, as the last block shows.
+    step, remainder = divmod(block_stride, raw.stride(0))
     count = len(raw) - (blocks - 1) * step
-    if rest or not 0 < count <= step:
+    if remainder or not 0 < count <= step:
         raise ValueError(f"a tensor of shape {list(tensor.shape)} is not {blocks} blocks, {block_stride} bytes apart")
     return raw.as_strided((blocks, count, *raw.shape[1:]), (block_stride, *raw.stride()))
 
 
-def runs_of(view: Tensor) -> list[tuple[int, int]]:
-    """Return the offset and length of each run in a block of a `by_block` view, in ascending order."""
+def extents_of(view: Tensor) -> list[tuple[int, int]]:
+    """Return the offset and length, in bytes, of each extent in a block of a `by_block` view, in ascending order."""
     offsets = [0]
     length = 1
+    # Go through a block's axes from the smallest stride up. They lengthen the extent until one leaves a gap. That axis
+    # and all later ones repeat the extents found so far.
     for stride, size in sorted(zip(view.stride()[1:], view.shape[1:], strict=True)):
         if stride == length and len(offsets) == 1:
             length *= size
@@ -74,8 +84,8 @@ def runs_of(view: Tensor) -> list[tuple[int, int]]:
     return [(offset, length) for offset in offsets]
 
 
-class _Run(NamedTuple):
-    """A run of each page, at `address + block id * stride`. `column` is its block's position among the page's."""
+class _Extent(NamedTuple):
+    """An extent that every page has, at `address + block id * stride`. Its block is number `column` of the page's."""
 
     column: int
     address: int
@@ -83,11 +93,12 @@ class _Run(NamedTuple):
 
 
 class RankCache:
-    """One rank's share of the KV cache. Its methods block, and threads with different links may call them at once.
+    """One rank's share of the KV cache. Its methods block, and threads may call them at once, each with its copier.
 
     Copies run during steps. The caller must not pass a block that a step in flight writes, or load one that it reads.
 
     Attributes:
+        description: The model and its stored layout, for the worker.
         fence: The thread that runs the model reports its steps to this.
     """
 
@@ -99,33 +110,33 @@ class RankCache:
         self._groups = groups
         self._views = views
         self._rank = rank
-        self._members = {group.name: members for group, members in layer_groups(model, groups).items()}
+        self._contents = {group.name: contents for group, contents in layer_groups(model, groups).items()}
         self._memory = _AddressSpace([view for of_layer in views.values() for view in of_layer])
         self.fence = StepFence(self._memory.device)
-        self._sections = {
-            name: [_SectionCopier(section, self._runs(name, section), self._memory) for section in members.sections]
-            for name, members in self._members.items()
+        self._batch_indexes = {
+            name: [_BatchIndex(batch, self._extents(name, batch), self._memory) for batch in contents.batches]
+            for name, contents in self._contents.items()
         }
 
-    def self_test(self, link: Link) -> None:
+    def self_test(self, copier: DeviceCopier) -> None:
         """Raise `HostStartError` unless pages survive a capture and a load. No block may be in use yet."""
-        for group in self._sections:
-            self._self_test(link, group)
+        for group in self._batch_indexes:
+            self._self_test(copier, group)
 
     @torch.inference_mode()
-    def copy(self, link: Link, memory: Bytes, copy: Copy) -> None:
-        """Copy this rank's share of pages in `memory`. Of ranks that hold the same bytes, only the first captures."""
+    def copy(self, copier: DeviceCopier, memory: Bytes, copy: Copy) -> None:
+        """Load or capture this rank's part of some pages. `memory` is the worker's whole RAM tier, as uint8."""
         self.fence.hold_current_stream()
         try:
             for group, blocks in copy.blocks.items():
                 ids = self._block_ids(group, blocks)
-                for copier, shard in self._shards(memory, copy.offsets[group], group, len(ids)).items():
+                for batch_index, shard in self._shards(memory, copy.offsets[group], group, len(ids)).items():
                     if copy.to_device:
-                        link.scatter(copier.rows, copier.index(ids), shard)
-                    elif self._rank % copier.section.replicas == 0:
-                        link.gather(copier.rows, copier.index(ids), shard)
+                        copier.scatter(batch_index.rows, batch_index.index(ids), shard)
+                    elif self._rank % batch_index.batch.replicas == 0:  # The first of the ranks with the same bytes.
+                        copier.gather(batch_index.rows, batch_index.index(ids), shard)
         finally:
-            link.wait()  # Also after an error, because the blocks and the memory are then reused.
+            copier.wait()  # Also after an error, because the blocks and the memory are then reused.
 
     @torch.inference_mode()
     def zero(self, blocks: Sequence[int]) -> None:
@@ -137,45 +148,49 @@ class RankCache:
         if ids.is_cuda:
             torch.cuda.current_stream().synchronize()
 
-    def _runs(self, group: str, section: Section) -> list[_Run]:
-        columns = [index for index, count in self._members[group].blocks_per_page.items() for _ in range(count)]
-        return [
-            _Run(column, view.data_ptr() + offset, view.stride(0))
-            for column, index in enumerate(columns)
-            for layer in self._groups[index].layers
-            if layer.replicas == section.replicas
-            for view in self._views[layer.name]
-            for offset, length in runs_of(view)
-            if length == section.run_bytes
-        ]
+    def _extents(self, group: str, batch: ExtentBatch) -> list[_Extent]:
+        """Return the extents of a page that belong to `batch`, in the order in which they are stored."""
+        counts = self._contents[group].blocks_per_page
+        cache_group_of_column = [index for index, count in counts.items() for _ in range(count)]
+        extents = []
+        for column, index in enumerate(cache_group_of_column):
+            layers = [layer for layer in self._groups[index].layers if layer.replicas == batch.replicas]
+            for view in (view for layer in layers for view in self._views[layer.name]):
+                for offset, length in extents_of(view):
+                    if length == batch.extent_bytes:
+                        extents.append(_Extent(column, view.data_ptr() + offset, view.stride(0)))
+        return extents
 
     def _block_ids(self, group: str, blocks: Blocks) -> Index:
         """Return the ids as `[pages, blocks per page]`."""
-        counts = self._members[group].blocks_per_page
+        counts = self._contents[group].blocks_per_page
         ids = np.hstack([np.array(blocks[index], np.int64).reshape(-1, count) for index, count in counts.items()])
         if ids.min() < 0 or ids.max() >= self._memory.blocks:  # On a GPU, it would address some other tensor.
             raise IndexError(f"blocks {blocks} are not all among the cache's {self._memory.blocks}")
         return ids
 
-    def _shards(self, memory: Bytes, offset: int, group: str, count: int) -> dict[_SectionCopier, Bytes]:
-        """Return this rank's shard of each section as `[count, bytes]`, for `count` stored pages at `offset`."""
-        end = offset + count * sum(self._members[group].shard_bytes)
+    def _shards(self, memory: Bytes, offset: int, group: str, count: int) -> dict[_BatchIndex, Bytes]:
+        """Return this rank's shard of each batch as `[count, bytes]`, for `count` stored pages at `offset`.
+
+        With two ranks, a stored page is:  | batch 0, rank 0 | batch 0, rank 1 | batch 1, rank 0 | batch 1, rank 1 |
+        """
+        end = offset + count * sum(self._contents[group].shard_bytes)
         if offset < 0 or end > len(memory):
             raise IndexError(f"bytes {offset} to {end} are not all among the shared memory's {len(memory)}")
         pages = memory[offset:end].reshape(count, -1)
         column = 0
         shards = {}
-        for copier in self._sections[group]:
-            size = copier.section.shard_bytes
-            shard = self._rank // copier.section.replicas
-            shards[copier] = pages[:, column + shard * size : column + (shard + 1) * size]
-            column += copier.section.shards * size
+        for batch_index in self._batch_indexes[group]:
+            size = batch_index.batch.shard_bytes
+            shard = self._rank // batch_index.batch.replicas
+            shards[batch_index] = pages[:, column + shard * size : column + (shard + 1) * size]
+            column += batch_index.batch.shards * size
         return shards
 
     @torch.inference_mode()
-    def _self_test(self, link: Link, group: str) -> None:
-        """Copy a page to other blocks by way of the host, and check the result through the layers' own tensors."""
-        counts = self._members[group].blocks_per_page
+    def _self_test(self, copier: DeviceCopier, group: str) -> None:
+        """Copy a page to other blocks by way of RAM, and check the result through the layers' own tensors."""
+        counts = self._contents[group].blocks_per_page
         needed = 2 * sum(counts.values()) + 1
         total = self._memory.blocks
         if needed > total:
@@ -183,13 +198,15 @@ class RankCache:
                 f"the KV cache has {total} blocks, and two pages need {needed}: give it more memory, "
                 "with --kv-cache-bytes or --gpu-memory-utilization"
             )
-        # The last blocks have the offsets that could overflow. Cache groups overlay each other, so each needs its own.
+
+        # Use the last blocks, whose offsets could overflow, for a source page, a block between, and a target page.
+        # Cache groups overlay each other, so each needs blocks of its own.
         tested = range(max(0, total - needed - 1), total)
         unused = iter(tested[::-1])
         source = {index: list(islice(unused, count)) for index, count in counts.items()}
         between = next(unused)
         target = {index: list(islice(unused, count)) for index, count in counts.items()}
-        everything = [view[tested.start :] for of_layer in self._views.values() for view in of_layer]
+        tested_memory = [view[tested.start :] for of_layer in self._views.values() for view in of_layer]
         views = [
             (index, layer, view)
             for index in counts
@@ -199,34 +216,41 @@ class RankCache:
         random = torch.Generator(self._memory.device)
 
         def pattern(position: int, view: Tensor, nth: int) -> Tensor:
+            """Return the random bytes for a page's `nth` block in `views[position]`, the same in every call."""
             random.manual_seed(position * total + nth)
             return torch.randint(256, view.shape[1:], generator=random, dtype=torch.uint8, device=view.device)
 
-        for view in everything:
+        # Fill the source page with patterns, and everything around it with a known byte.
+        for view in tested_memory:
             view.fill_(_NEIGHBOUR_BYTE)
         for position, (index, _, view) in enumerate(views):
             for nth, block in enumerate(source[index]):
                 view[block] = pattern(position, view, nth)
-        parts = {copier: np.zeros((1, copier.section.shard_bytes), np.uint8) for copier in self._sections[group]}
-        for transfer, blocks in ((link.gather, source), (link.scatter, target)):
-            for copier, part in parts.items():
-                transfer(copier.rows, copier.index(self._block_ids(group, blocks)), part)
-            link.wait()
+
+        # Capture the source page, and load it into the target page.
+        parts = {each: np.zeros((1, each.batch.shard_bytes), np.uint8) for each in self._batch_indexes[group]}
+        for transfer, blocks in ((copier.gather, source), (copier.scatter, target)):
+            for batch_index, part in parts.items():
+                transfer(batch_index.rows, batch_index.index(self._block_ids(group, blocks)), part)
+            copier.wait()
+
+        # Both pages must have the patterns. Once those are erased, no other byte may have changed.
         overlaps = any(_was_written(view[between]) for _, _, view in views)
         for position, (index, layer, view) in enumerate(views):
             for nth, block in (*enumerate(source[index]), *enumerate(target[index])):
                 if not torch.equal(view[block], pattern(position, view, nth)):
                     raise self_test_failed(f"a block of {_named(layer)} did not survive a capture and a load")
                 view[block] = _NEIGHBOUR_BYTE
-        if overlaps or any(map(_was_written, everything)):
+        if overlaps or any(map(_was_written, tested_memory)):
             raise self_test_failed(f"loading a page of {group} changed other blocks")
-        for view in everything:
+
+        for view in tested_memory:
             view.zero_()  # Some kernels multiply what they mask by zero, so random NaNs would reach the output.
-        link.wait()
+        copier.wait()
 
 
 def _was_written(view: Tensor) -> bool:
-    """A comparison would allocate a tensor of the view's size."""
+    """Return whether any byte differs from `_NEIGHBOUR_BYTE`. Comparing them would allocate a tensor of this size."""
     return bool(view.amin() != _NEIGHBOUR_BYTE or view.amax() != _NEIGHBOUR_BYTE)
 
 
@@ -242,7 +266,7 @@ def self_test_failed(problem: str) -> HostStartError:
     )
 
 
-# --- Addressing runs ---
+# --- Addressing extents ---
 
 
 class _AddressSpace:
@@ -255,11 +279,12 @@ class _AddressSpace:
         self.device = views[0].device
         self.blocks = len(views[0])
         self.start = min(view.data_ptr() for view in views)
-        runs = [
-            (view.data_ptr() + offset, length, view.stride(0)) for view in views for offset, length in runs_of(view)
+        extents = [
+            (view.data_ptr() + offset, length, view.stride(0)) for view in views for offset, length in extents_of(view)
         ]
-        self.word = math.gcd(max(_WORDS), *(number for run in runs for number in run))
-        size = max(address + (self.blocks - 1) * stride + length for address, length, stride in runs) - self.start
+        # Kernels copy wide words faster, but every address, length and stride must be a multiple of the word.
+        self.word = math.gcd(max(_WORDS), *(number for extent in extents for number in extent))
+        size = max(address + (self.blocks - 1) * stride + length for address, length, stride in extents) - self.start
         storage = torch._C._construct_storage_from_data_pointer(self.start, self.device, size)
         self._words = torch.empty(0, dtype=_WORDS[self.word], device=self.device).set_(storage)
 
@@ -268,18 +293,19 @@ class _AddressSpace:
         return self._words.unfold(0, length // self.word, 1)
 
 
-class _SectionCopier:
-    """Finds a section's runs among `rows`."""
+class _BatchIndex:
+    """Translates block ids into the `rows` of an `_AddressSpace` that are the extents of one batch."""
 
-    def __init__(self, section: Section, runs: Sequence[_Run], memory: _AddressSpace) -> None:
-        self.section = section
-        self.rows = memory.rows(section.run_bytes)
-        self._columns = np.array([run.column for run in runs])
-        self._starts = np.array([(run.address - memory.start) // memory.word for run in runs], np.int64)
-        self._strides = np.array([run.stride // memory.word for run in runs], np.int64)
+    def __init__(self, batch: ExtentBatch, extents: Sequence[_Extent], memory: _AddressSpace) -> None:
+        self.batch = batch
+        self.rows = memory.rows(batch.extent_bytes)
+        self._columns = np.array([extent.column for extent in extents])
+        # These two are in words.
+        self._starts = np.array([(extent.address - memory.start) // memory.word for extent in extents], np.int64)
+        self._strides = np.array([extent.stride // memory.word for extent in extents], np.int64)
 
     def index(self, ids: Index) -> Index:
-        """Return the row of each run as `[pages, runs]`, given block ids `[pages, blocks per page]`."""
+        """Return the row of each extent as `[pages, extents]`, given block ids `[pages, blocks per page]`."""
         return np.ascontiguousarray(self._starts + ids[:, self._columns] * self._strides)
 
 
@@ -296,7 +322,8 @@ class StepFence:
 
     def __init__(self, device: torch.device) -> None:
         self._enabled = device.type == "cuda"
-        self._forward: Any = None
+        self._forward: Any = None  # The CUDA event after the latest forward pass.
+        # For each recent step, the events after its forward pass and after its end.
         self._steps: deque[tuple[Any, Any]] = deque(maxlen=_FENCED_STEPS)
 
     def forward_queued(self) -> None:
@@ -312,6 +339,6 @@ class StepFence:
     def hold_current_stream(self) -> None:
         """Make the caller's stream wait for the latest step that may have been reported. This does not block."""
         for forward, end in reversed(self._steps.copy()):
-            if forward is None or forward.query():
+            if forward is None or forward.query():  # vLLM cannot have reported a step whose forward pass still runs.
                 torch.cuda.current_stream().wait_event(end)
                 return

@@ -1,4 +1,6 @@
-"""Translate jobs into vLLM's requests, and its outputs into events.
+"""Translate the worker's jobs (admitted requests) into vLLM's requests, and vLLM's outputs into events for the worker.
+
+This runs in the host, the process with vLLM's scheduler, where `server` calls it for each `Submit` and each step.
 
 Requests go straight to the engine core. That skips vLLM's front end, which would add the model's EOS tokens and
 sampling defaults a second time. It also skips most of vLLM's checks, and a bad value raises in the middle of a step and
@@ -22,7 +24,7 @@ from segue.protocol.messages import NO_PROMPT_LOGPROBS, GenerationRequest, Promp
 from segue_worker.engines.base import MIN_LOGPROB, InvalidJobError
 from segue_worker.engines.grammar import Grammar, load_grammar_tokenizer, validate_grammar
 from segue_worker.engines.validation import validate_prompt_logprobs, validate_sampling, validate_tokens
-from segue_worker.engines.vllm.host.internals.images import ImageProcessor
+from segue_worker.engines.vllm.host.internals.images import ExpandedPrompt, ImageProcessor
 from segue_worker.engines.vllm.host.internals.requests import (
     MAX_NUM_LOGIT_BIAS_TOKENS,
     MAX_NUM_STOP_TOKEN_IDS,
@@ -49,7 +51,14 @@ _MAX_BIAS = 1e6  # An infinite bias would turn masked logits into NaN.
 
 
 class Translator:
-    """Converts between the protocol and one started engine core."""
+    """Converts between the messages of `protocol` and one started engine core.
+
+    Args:
+        config: The `VllmConfig`.
+        core: vLLM's `EngineCore`.
+        tokenizer: A file that replaces the model's tokenizer.json, for grammars.
+        images: The model's processor for images, or None if it is text-only.
+    """
 
     def __init__(self, config: Any, core: Any, tokenizer: Path | None, images: ImageProcessor | None) -> None:
         model = config.model_config
@@ -70,31 +79,34 @@ class Translator:
         Raises:
             ValueError: If the job is invalid.
         """
-        room = self._max_context - len(submit.tokens)
+        context_left = self._max_context - len(submit.tokens)
         reserved = submit.max_new_tokens if submit.output_tokens is None else submit.output_tokens
-        if not 0 < reserved <= room:
+        if not 0 < reserved <= context_left:
             raise InvalidJobError(
                 f"the {reserved} reserved tokens of max_new_tokens={submit.max_new_tokens} must be positive and, with "
                 f"{len(submit.tokens)} prompt tokens, fit the context of {self._max_context}"
             )
-        tokens, features, images = (
-            self._images.expand(submit, files, self._max_embeddings) if self._images else (submit.tokens, [], None)
-        )
+
+        prompt = ExpandedPrompt(submit.tokens, features=[], images=None)
+        if self._images:
+            prompt = self._images.expand(submit, files, self._max_embeddings)
         request = GenerationRequest(
             request_id=str(submit.job),
             model="",
-            tokens=tokens,
+            tokens=prompt.tokens,
             output_start=submit.output_start,
-            max_new_tokens=min(submit.max_new_tokens, room),
+            max_new_tokens=min(submit.max_new_tokens, context_left),
             sampling=submit.sampling,
             stop_token_ids=tuple(token for token in submit.stop_token_ids if token < self._vocab),
             choice_index=submit.choice_index,
         )
         self._validate(request)
+
         job = JobRequest(request, _sampling_parameters(request, self._vocab), self._masks(request))
-        job.on_v1, job.reserved_tokens = self._speculates_on_v1, job.input_tokens + reserved
-        job.mm_features = features
-        job.images = images
+        job.speculates_on_v1 = self._speculates_on_v1
+        job.reserved_tokens = job.input_tokens + reserved
+        job.mm_features = prompt.features
+        job.images = prompt.images
         return job
 
     def output(self, submit: Submit, output: StepOutput) -> Output:
@@ -103,7 +115,8 @@ class Translator:
         logprobs: tuple[TokenLogprobs, ...] = ()
         prompt_logprobs = NO_PROMPT_LOGPROBS
         if submit.sampling.logprobs:
-            rows = zip(*(part.tolist() for part in _split(scores, submit.sampling.logprobs)), strict=True)
+            parts = _split(scores, submit.sampling.logprobs)
+            rows = zip(*(part.tolist() for part in parts), strict=True)
             logprobs = tuple(TokenLogprobs(chosen, tuple(ids), tuple(top)) for chosen, ids, top in rows)
         if prompt_scores is not None:
             parts = _split(prompt_scores, submit.sampling.prompt_logprobs)
@@ -127,16 +140,22 @@ class Translator:
         validate_prompt_logprobs(request)
         if sampling.grammar:
             validate_grammar(request, self._tokenizer)
-        if self._speculates_on_v1 and (sampling.logit_bias or (sampling.min_p and sampling.temperature)):
+
+        # The rest are limits of vLLM's samplers.
+        uses_min_p = sampling.min_p and sampling.temperature  # Greedy sampling ignores it.
+        if self._speculates_on_v1 and (sampling.logit_bias or uses_min_p):
             raise InvalidJobError(
                 "this worker speculates on vLLM's V1 model runner, which cannot apply min_p or logit_bias; "
                 "set min_p to 0 and leave logit_bias out"
             )
-        count = len(sampling.logit_bias)
-        if count > (limit := MAX_NUM_LOGIT_BIAS_TOKENS):
-            raise InvalidJobError(f"logit_bias has {count} entries; use at most {limit}")
-        if sampling.min_tokens and (count := len(request.stop_token_ids)) > (limit := MAX_NUM_STOP_TOKEN_IDS):
-            raise InvalidJobError(f"there are {count} stop tokens, including EOS; with min_tokens, use at most {limit}")
+        biases = len(sampling.logit_bias)
+        if biases > MAX_NUM_LOGIT_BIAS_TOKENS:
+            raise InvalidJobError(f"logit_bias has {biases} entries; use at most {MAX_NUM_LOGIT_BIAS_TOKENS}")
+        stops = len(request.stop_token_ids)
+        if sampling.min_tokens and stops > MAX_NUM_STOP_TOKEN_IDS:
+            raise InvalidJobError(
+                f"there are {stops} stop tokens, including EOS; with min_tokens, use at most {MAX_NUM_STOP_TOKEN_IDS}"
+            )
 
     def _masks(self, request: GenerationRequest) -> JobMasks | None:
         if not request.sampling.grammar or self._tokenizer is None:
@@ -155,6 +174,7 @@ def _sampling_parameters(request: GenerationRequest, vocab: int) -> dict[str, An
         "max_tokens": max_tokens,
         "min_tokens": min(sampling.min_tokens, max_tokens),  # An attempt may end before the minimum.
         "stop_token_ids": list(request.stop_token_ids),
+        # Segue's counts include the chosen token, so that 0 can mean none. vLLM counts only the alternatives.
         "logprobs": sampling.logprobs - 1 if sampling.logprobs else None,
         "prompt_logprobs": sampling.prompt_logprobs - 1 if request.scores_prompt else None,
     }
@@ -166,5 +186,5 @@ def _split(scores: Any, width: int) -> tuple[npt.NDArray[Any], ...]:
     `scores` starts with vLLM's arrays of ids and logprobs, which are as wide as the widest request in the batch.
     """
     ids, values = (np.asarray(array)[:, :width] for array in scores[:2])
-    values = np.fmax(values, MIN_LOGPROB)
+    values = np.fmax(values, MIN_LOGPROB)  # JSON has no infinity.
     return values[:, 0], ids[:, 1:], values[:, 1:]

@@ -1,10 +1,13 @@
-"""Starts vLLM, runs its steps and the worker's commands, and reports what they did.
+"""The main loop of the host, the worker's child process for vLLM. `process.main` builds and runs the `Server`.
 
-    thread     work
-    steps      adds, grows and cancels jobs, and runs vLLM's steps; it sleeps while no job can run
-    commands   reads the worker's socket, prepares jobs, pins pages and starts copies
-    copies     finishes each copy when every rank has answered, and starts those that waited for it
-    images     decodes and preprocesses the images that the next steps need
+It runs vLLM's steps, carries out the worker's commands, and reports the results as updates (see `protocol`). A job is
+one of the worker's requests. The ranks are vLLM's processes for each GPU, which also make the copies of KV cache.
+
+    thread     loop             work
+    steps      _run_steps       adds, grows and cancels jobs, and runs vLLM's steps; it sleeps while no job can run
+    commands   _read_commands   reads the worker's socket, prepares jobs, pins pages and starts copies
+    copies     _finish_copies   finishes each copy when every rank has answered, and starts the copies behind it
+    images     in `images`      decodes and preprocesses the images that the next steps need
 
 One lock guards vLLM's scheduler and everything here. It is not held while the model runs, so copies overlap steps.
 """
@@ -19,7 +22,6 @@ import time
 import traceback
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
-from copy import deepcopy
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -27,34 +29,39 @@ from typing import Any
 
 from segue_worker.engines.base import NAN_ERROR
 from segue_worker.engines.vllm.host import protocol
-from segue_worker.engines.vllm.host.arguments import REQUIRED, check_arguments, model_overrides
-from segue_worker.engines.vllm.host.connector import Ranks, transfer_config, zero_blocks
+from segue_worker.engines.vllm.host.arguments import model_overrides
+from segue_worker.engines.vllm.host.connector import Ranks, zero_blocks
 from segue_worker.engines.vllm.host.images import JobImages, Preprocessor
-from segue_worker.engines.vllm.host.internals.cache import check_windows, model_facts
-from segue_worker.engines.vllm.host.internals.config import (
-    create_config,
-    disconnect_hub,
-    parse_arguments,
-    prepare_process,
-)
-from segue_worker.engines.vllm.host.internals.core import Core, Rows, start_engine, watch_ranks
-from segue_worker.engines.vllm.host.internals.images import ImageProcessor, load_processor
-from segue_worker.engines.vllm.host.model import check_model
+from segue_worker.engines.vllm.host.internals.config import parse_arguments, prepare_process
+from segue_worker.engines.vllm.host.internals.core import Core, ScheduledRange, watch_ranks
 from segue_worker.engines.vllm.host.pages import BlockName, Copy, PageCache
 from segue_worker.engines.vllm.host.retention import WindowRetention
-from segue_worker.engines.vllm.host.sampling import ENGINE_ARGUMENTS, Translator
+from segue_worker.engines.vllm.host.sampling import Translator
+from segue_worker.engines.vllm.host.startup import configure_images, load_engine
 
-_BLOCKED_RETRY_S = 0.002  # The pause between steps while every job waits for its grammar or for blocks.
+_BLOCKED_RETRY_S = 0.002  # The delay between steps while every job waits for its grammar or for blocks.
 # With one rank, a copy must win the GIL from the steps thread many times. Python's default is 5 ms for each.
 _SWITCH_INTERVAL_S = 0.0005
 
 
 @dataclass(slots=True, eq=False)
 class _Job:
+    """A submitted job, until its `Ended` is sent.
+
+    Attributes:
+        submit: The worker's command.
+        request: vLLM's request, a `JobRequest`.
+        retention: Decides which of its windows stay cached. It is None until vLLM starts the job.
+        ended: Its last event, if the host has aborted it rather than vLLM finishing it.
+        had_nan: Whether a step has computed NaN logits for it.
+        prefilled: Whether its whole input is computed.
+        steps_in_flight: The scheduled steps that include it and are not done.
+    """
+
     submit: protocol.Submit
     request: Any
-    retention: WindowRetention | None = None  # Set when it starts.
-    ended: protocol.Ended | None = None  # Set if the host has ended it, and not vLLM.
+    retention: WindowRetention | None = None
+    ended: protocol.Ended | None = None
     had_nan: bool = False
     prefilled: bool = False
     steps_in_flight: int = 0
@@ -62,87 +69,38 @@ class _Job:
 
 @dataclass(slots=True)
 class _Step:
-    """A scheduled step, and the cached blocks that are written once it has run."""
+    """A step that is scheduled but not done.
 
-    rows: Sequence[Rows]
+    Attributes:
+        ranges: The positions that it computes for each job.
+        scheduled_at: In seconds, on the monotonic clock.
+        blocks: The blocks that vLLM has already entered into its prefix cache, and that this step will fill.
+    """
+
+    ranges: Sequence[ScheduledRange]
     scheduled_at: float
     blocks: Mapping[int, BlockName]
 
 
-def configure(start: protocol.Start, directory: Path, overrides: Mapping[str, Any] | None = None) -> Any:
-    """Return vLLM's config, which is text-only unless `overrides` changes these engine arguments.
-
-    Raises:
-        HostStartError: If the arguments or the model's config rule out a start.
-    """
-    given, written = parse_arguments(start.arguments)
-    may_run_code = given.pop("trust_remote_code", False) and start.may_run_code
-    required = {**REQUIRED, **ENGINE_ARGUMENTS, "model": start.model, "kv_transfer_config": transfer_config(directory)}
-    check_arguments(given, required, written)
-    required |= deepcopy(overrides or {})
-    try:
-        # Even with the flag, vLLM's own classes come first, so that a fingerprint does not depend on the source.
-        config = create_config(deepcopy(given) | required)
-    except Exception as error:
-        if "trust_remote_code" not in str(error):
-            raise
-        if not may_run_code:
-            raise protocol.HostStartError(
-                "vLLM needs the model's own Python code, and Segue runs no code that it downloads: put the model and "
-                "any draft model in local folders with all their code, and add --trust-remote-code to --vllm-args"
-            ) from None
-        disconnect_hub(directory / "empty-hub-cache")
-        try:
-            config = create_config(given | required | {"trust_remote_code": True})
-        except Exception as failure:
-            problem = "vLLM needs the model's own Python code, so it may read only local folders"
-            raise protocol.HostStartError(f"{problem}, and has failed: {failure}") from None
-    target = config.model_config.model
-    if target != start.model:  # The fingerprint would not cover its weights.
-        raise protocol.HostStartError(f"this is a draft model: serve {target}, and name it in --speculative-config")
-    check_windows(config)
-    check_model(model_facts(config))
-    return config
-
-
-def configure_images(start: protocol.Start, directory: Path) -> tuple[Any, ImageProcessor | str]:
-    """Return vLLM's config, and the model's processor or the reason why it is text-only. Raise as `configure` does."""
-    config = configure(start, directory)
-    if parse_arguments(start.arguments)[0].get("language_model_only"):
-        return config, "its worker has --language-model-only"
-    images = load_processor(config, partial(configure, start, directory))
-    return config if isinstance(images, str) else images.config, images
-
-
-def check_start(worker: protocol.Channel, start: protocol.Start, directory: Path) -> None:
-    """Answer `Check`, or raise as `configure` does."""
-    # vLLM remembers by path what it has found in the weights' headers, so the folder gets another name for now.
-    alias = directory / "model-without-weights"
-    alias.symlink_to(Path(start.model).absolute())
-    config = configure(replace(start, model=str(alias)), directory)
-    worker.send(protocol.Checked(config.device_config.device_type))
-
-
 class Server:
-    """Serves one worker. The constructor loads the model and sends `Ready`."""
+    """Serves one worker. The constructor loads the model and sends `Ready`.
+
+    Args:
+        worker: The socket to the worker.
+        start: The worker's first message.
+        memory_fd: The file that will become the worker's RAM tier.
+        directory: A private folder for the ranks' socket.
+    """
 
     def __init__(self, worker: protocol.Channel, start: protocol.Start, memory_fd: int, directory: Path) -> None:
         self._worker = worker
-        self._ranks = Ranks(directory)
-        config, images = configure_images(start, directory)
-        processor = None if isinstance(images, str) else images
-        prepare_process(config)
+        self._ranks = Ranks(directory)  # It must listen before the ranks start.
+        setup = configure_images(start, directory)
+        processor = setup.processor
+        prepare_process(setup.config)
         _start_thread(watch_ranks)
-        try:
-            engine = start_engine(config, start.pinned_bytes)
-        except Exception as error:
-            if not processor or isinstance(error, protocol.HostStartError):
-                raise
-            traceback.print_exc()
-            remedy = (
-                "if the vision encoder is the cause, as when memory is short, add --language-model-only to --vllm-args"
-            )
-            raise protocol.HostStartError(f"{type(error).__name__}: {error} ({remedy})") from None
+        engine = load_engine(setup, start)
+
         config = engine.vllm_config
         model = self._ranks.attach(config.parallel_config.world_size, memory_fd)
         if processor:
@@ -152,24 +110,34 @@ class Server:
         self._translator = Translator(config, engine, Path(start.tokenizer) if start.tokenizer else None, processor)
         self._layout = model.layout
         self._pages = PageCache(core.pool, model.cache_groups)
+
         self._lock = threading.Lock()
-        # The worker's admission bounds this queue.
+        # From the commands thread to the steps thread. The worker's admission bounds this queue.
         self._inbox: queue.SimpleQueue[_Job | protocol.Grow | protocol.Cancel | protocol.Ping] = queue.SimpleQueue()
         self._jobs: dict[int, _Job] = {}
         self._ending: list[_Job] = []  # Jobs that vLLM has finished, but that a step in flight may include.
-        self._releasing: list[int] = []
-        self._files: dict[int, dict[str, bytes]] = {}  # The images of jobs that have yet to be submitted.
-        self._steps: deque[_Step] = deque()
+        self._releasing: list[int] = []  # The ids of jobs whose `Release` is not answered yet.
+        self._files: dict[int, dict[str, bytes]] = {}  # The images of jobs that are not submitted yet, by digest.
+        self._steps: deque[_Step] = deque()  # Oldest first. With async scheduling, two can be in flight.
         self._last_step_end = 0.0
-        self._events: list[protocol.Event] = []
-        self._prefilled_rows = 0
-        core.observe_steps(self._lock, self._on_scheduled, self._pages.hold, self._on_nan, self._on_step_done)
+        self._events: list[protocol.Event] = []  # For the next update.
+        self._prefilled_tokens = 0
+
+        core.observe_steps(
+            self._lock,
+            on_scheduled=self._on_scheduled,
+            on_freeing=self._pages.pin_blocks,  # The worker counts on a job's blocks until its `Release`.
+            on_nan=self._on_nan,
+            on_done=self._on_step_done,
+        )
         core.pool.observe(self._pages.on_cached, self._pages.on_evicting)
-        core.pool.evict_last(self._pages.spared)
+        core.pool.evict_last(self._pages.evicted_last)
+        # vLLM then waits for the blocks that copies have pinned, instead of preempting a request.
         core.connector.has_pending_block_frees = self._pages.is_copying
-        rule = images if isinstance(images, str) else images.rule
-        given, _ = parse_arguments(start.arguments)
-        worker.send(replace(core.describe(), images=rule, overrides=model_overrides(given)))
+
+        images = processor.rule if processor else setup.text_only_reason
+        overrides = model_overrides(parse_arguments(start.arguments).values)
+        worker.send(replace(core.describe(), images=images, overrides=overrides))
 
     def run(self) -> None:
         """Serve until any thread fails, and then exit the process."""
@@ -177,11 +145,30 @@ class Server:
         _start_thread(self._read_commands)
         _run_or_exit(self._run_steps)  # The device was set up on this thread.
 
+    def _run_steps(self) -> None:
+        """The main loop. During `step`, vLLM's scheduler calls `_on_scheduled` and `_on_step_done`."""
+        while True:
+            # Apply the commands that have arrived, and wait for more while no job can run.
+            while not self._core.has_work() or not self._inbox.empty():
+                item = self._inbox.get()
+                with self._lock:
+                    self._apply_between_steps(item)
+                    self._report()
+
+            if self._preprocessor:
+                with self._lock:
+                    self._prepare_images(self._preprocessor)
+
+            has_computed = self._core.step()
+            if not has_computed and self._core.has_work():
+                time.sleep(_BLOCKED_RETRY_S)
+
     # --- The commands and copies threads ---
 
     def _read_commands(self) -> None:
         while True:
-            match command := self._worker.receive():
+            command = self._worker.receive()
+            match command:
                 case protocol.ImageFile():
                     self._files.setdefault(command.job, {})[command.digest] = command.data
                 case protocol.Submit():
@@ -192,7 +179,7 @@ class Server:
                     self._map_memory()
                 case _:
                     with self._lock:
-                        self._apply(command)
+                        self._apply_now(command)
                         self._report()
 
     def _map_memory(self) -> None:
@@ -201,6 +188,7 @@ class Server:
         self._worker.send(protocol.MemoryMapped(pin_error))
 
     def _submit(self, submit: protocol.Submit) -> None:
+        """Build vLLM's request outside the lock, because that is slow for a long prompt, and queue it for the steps."""
         try:
             job = _Job(submit, self._translator.request(submit, self._files.pop(submit.job, {})))
         except ValueError as error:
@@ -213,23 +201,23 @@ class Server:
             self._jobs[submit.job] = job
         self._inbox.put(job)
 
-    def _apply(self, command: protocol.Pin | protocol.Release | protocol.Load | protocol.Capture) -> None:
+    def _apply_now(self, command: protocol.Pin | protocol.Release | protocol.Load | protocol.Capture) -> None:
         match command:
             case protocol.Pin():
                 self._pages.pin(command)
             case protocol.Release():
-                self._files.pop(command.holder, None)
-                self._releasing.append(command.holder)
+                self._files.pop(command.job, None)
+                self._releasing.append(command.job)
             case protocol.Load() | protocol.Capture():
                 self._pages.queue_copy(command)
                 self._begin_copies()
 
     def _begin_copies(self) -> None:
-        for begun in self._pages.begin_copies(self._core.budget.spare_blocks):
-            if isinstance(begun, Copy):
-                self._ranks.start_copy(begun)
+        for outcome in self._pages.begin_copies(self._core.budget.unreserved_blocks):
+            if isinstance(outcome, Copy):
+                self._ranks.start_copy(outcome)
             else:
-                self._events.append(begun)
+                self._events.append(outcome)  # There is nothing to copy, and this is the answer.
 
     def _finish_copies(self) -> None:
         while True:
@@ -241,23 +229,10 @@ class Server:
 
     # --- The steps thread ---
 
-    def _run_steps(self) -> None:
-        while True:
-            while not (self._core.has_work() and self._inbox.empty()):
-                item = self._inbox.get()
-                with self._lock:
-                    self._between_steps(item)
-                    self._report()
-            if self._preprocessor:
-                with self._lock:
-                    self._prepare_images(self._preprocessor)
-            if not self._core.step() and self._core.has_work():
-                time.sleep(_BLOCKED_RETRY_S)
-
-    def _between_steps(self, item: _Job | protocol.Grow | protocol.Cancel | protocol.Ping) -> None:
+    def _apply_between_steps(self, item: _Job | protocol.Grow | protocol.Cancel | protocol.Ping) -> None:
         match item:
             case _Job():
-                self._pages.release_unusable(item.submit.job, partial(self._core.reusable_blocks, item.request))
+                self._pages.unpin_unreusable(item.submit.job, partial(self._core.reusable_blocks, item.request))
                 self._core.add(item.request, item.submit.shared_tokens)
             case protocol.Grow():
                 job = self._jobs.get(item.job)
@@ -271,7 +246,7 @@ class Server:
                 self._events.append(protocol.Pong())
 
     def _prepare_images(self, preprocessor: Preprocessor) -> None:
-        """Before a step, free the images whose tokens are computed, and start preprocessing those that come next.
+        """Before a step, free the images whose tokens are computed, and start preprocessing the next images.
 
         A job ends with an error if it needs an image whose file is missing or could not be preprocessed.
         """
@@ -279,15 +254,19 @@ class Server:
         waiting: list[JobImages] = []
         for job_id, job in self._jobs.items():
             images = job.request.images
-            if images and images.remaining and not job.request.is_finished():
-                computed = job.request.num_computed_tokens
-                if computed:
-                    images.move_to(computed)
-                ended = images.failure(job_id)
-                if ended:
-                    self._abort(ended)
-                else:
-                    (running if computed else waiting).append(images)
+            if not images or not images.remaining or job.request.is_finished():
+                continue
+            computed = job.request.num_computed_tokens
+            if computed:
+                images.move_to(computed)
+
+            ended = images.failure(job_id)
+            if ended:
+                self._abort(ended)
+            elif computed:
+                running.append(images)
+            else:
+                waiting.append(images)
         preprocessor.start_next(running + waiting)
         self._report()
 
@@ -302,29 +281,35 @@ class Server:
         if not job.had_nan:
             job.had_nan = True
             self._abort(protocol.Ended(job_id, error=NAN_ERROR))
-            # Block 0 is vLLM's placeholder for a gap in a table.
-            self._pages.quarantine(job_id, [block for table in job.request.block_tables for block in table if block])
+            # Block 0 is vLLM's null block, which fills the gaps in a block table.
+            blocks = [block for table in job.request.block_tables for block in table if block]
+            self._pages.pin_failed_job(job_id, blocks)
 
-    def _on_scheduled(self, rows: Sequence[Rows]) -> None:
-        self._steps.append(_Step(rows, time.monotonic(), self._pages.take_unwritten()))
-        for job_id, start, _ in rows:
+    def _on_scheduled(self, ranges: Sequence[ScheduledRange]) -> None:
+        self._steps.append(_Step(ranges, time.monotonic(), self._pages.take_unfilled()))
+        for job_id, start, _ in ranges:
             job = self._jobs[job_id]
             job.steps_in_flight += 1
             if job.retention is None:
-                shared = self._core.shared_tokens(job.request)
-                job.retention = WindowRetention(self._layout, start, shared, len(job.submit.tokens))
-                self._pages.keep(self._core.pool.keys_of(job.request, job.retention.first_pages()))
-                self._events.append(protocol.Started(job_id, start, shared))
-                self._pages.release(job_id)  # vLLM holds the job's blocks until it ends.
+                self._on_started(job, cached_tokens=start)
         self._report()
+
+    def _on_started(self, job: _Job, cached_tokens: int) -> None:
+        job_id = job.submit.job
+        shared = self._core.shared_tokens(job.request)
+        job.retention = WindowRetention(self._layout, cached_tokens, shared, len(job.submit.tokens))
+        self._pages.keep(self._core.pool.keys_of(job.request, job.retention.first_pages()))
+        self._events.append(protocol.Started(job_id, cached_tokens, shared))
+        self._pages.release(job_id)  # The pins are no longer needed, because vLLM holds the job's blocks until it ends.
 
     def _on_step_done(self, sampled: Mapping[int, Any], finished: Sequence[int]) -> None:
         step = self._steps.popleft()
-        # What vLLM has cached while it handled this step's output is already computed.
-        self._pages.on_written({**step.blocks, **self._pages.take_unwritten()})
-        if step.rows:
-            self._count_rows(step)
+        # vLLM caches some blocks only while it handles a step's output, and those are filled too.
+        self._pages.on_filled({**step.blocks, **self._pages.take_unfilled()})
+        if step.ranges:
+            self._report_step(step)
             self._retain_windows(step)
+
         outputs = [self._translator.output(self._jobs[job].submit, output) for job, output in sampled.items()]
         if outputs:
             self._events.append(protocol.Sampled(outputs))
@@ -332,71 +317,94 @@ class Server:
         self._report()
 
     def _retain_windows(self, step: _Step) -> None:
-        for job_id, _, end in step.rows:
-            request = self._jobs[job_id].request
-            retention = self._jobs[job_id].retention
-            # The rows may include rejected draft tokens.
-            if retention and (sorted_pages := retention.advance(min(end, request.num_tokens - 1))):
-                keep, discard, spare = (self._core.pool.keys_of(request, pages) for pages in sorted_pages)
-                if spare:
-                    self._pages.spare(job_id, spare)
-                self._pages.keep(keep)
-                self._pages.discard(discard)
+        """Keep or discard the pages of sliding windows and recurrent state that a step has completed."""
+        keys_of = self._core.pool.keys_of
+        for job_id, _, end in step.ranges:
+            job = self._jobs[job_id]
+            computed = min(end, job.request.num_tokens - 1)  # The step's range may include rejected draft tokens.
+            decision = job.retention.advance(computed) if job.retention else None
+            if decision is None:
+                continue
+            if decision.evict_last:
+                self._pages.evict_last(job_id, keys_of(job.request, decision.evict_last))
+            self._pages.keep(keys_of(job.request, decision.keep))
+            self._pages.discard(keys_of(job.request, decision.discard))
 
-    def _count_rows(self, step: _Step) -> None:
-        prefill_rows = decode_rows = 0
-        for job_id, start, end in step.rows:
+    def _report_step(self, step: _Step) -> None:
+        """Add the events for a finished step: each job's progress in its prefill, and the step's size and duration."""
+        prefill_tokens = decoding_jobs = 0
+        for job_id, start, end in step.ranges:
             job = self._jobs[job_id]
             job.steps_in_flight -= 1
             if job.had_nan:
                 continue
             if job.prefilled:
-                decode_rows += 1
+                decoding_jobs += 1
             else:
                 input_end = min(end, len(job.submit.tokens))  # vLLM may pad the last step with draft tokens.
-                prefill_rows += input_end - start
+                prefill_tokens += input_end - start
                 job.prefilled = input_end == len(job.submit.tokens)
                 self._events.append(protocol.Prefilled(job_id, input_end, input_end - start))
-        self._prefilled_rows += prefill_rows
+        self._prefilled_tokens += prefill_tokens
+
+        # With async scheduling, a step is scheduled while the previous step still runs.
         began = max(step.scheduled_at, self._last_step_end)
         self._last_step_end = time.monotonic()
-        self._events.append(protocol.Stepped((self._last_step_end - began) * 1e3, prefill_rows, decode_rows))
+        self._events.append(protocol.Stepped((self._last_step_end - began) * 1e3, prefill_tokens, decoding_jobs))
 
     # --- Reporting, on any thread ---
 
     def _report(self) -> None:
-        """Send the events so far, with the jobs and holders that are now done. The lock keeps updates in order."""
+        """Send the events so far, after adding those of jobs that have ended. The lock keeps updates in order."""
         self._end_jobs()
-        self._release_holders()
+        self._release_jobs()
         if not self._events:
             return
         events = tuple(self._events)
         self._events = []
         cached, evicted = self._pages.take_changes()
         scheduler = self._core.scheduler
-        counts = scheduler.preemptions, self._prefilled_rows, scheduler.draft_tokens, scheduler.accepted_tokens
-        self._worker.send(protocol.Update(events, cached, evicted, self._core.pool.free_blocks, *counts))
+        update = protocol.Update(
+            events,
+            cached,
+            evicted,
+            free_blocks=self._core.pool.free_blocks,
+            preemptions=scheduler.preemptions,
+            prefilled_tokens=self._prefilled_tokens,
+            draft_tokens=scheduler.draft_tokens,
+            accepted_tokens=scheduler.accepted_tokens,
+        )
+        self._worker.send(update)
 
     def _end_jobs(self) -> None:
+        """Add `Ended` for each finished job that no step in flight includes."""
         for job in [job for job in self._ending if not job.steps_in_flight]:
             self._ending.remove(job)
             del self._jobs[job.submit.job]
             if job.request.images:
-                job.request.images.move_to(len(job.submit.tokens))
+                job.request.images.move_to(len(job.submit.tokens))  # This frees the remaining images.
             if job.retention:
                 self._pages.keep(self._core.pool.keys_of(job.request, job.retention.last_pages()))
-            if job.had_nan and (blocks := self._pages.end_quarantine(job.submit.job)):
-                # Some kernels multiply unused slots by zero, so the NaN would spread to the blocks' next users.
-                # Only the steps thread gets here, because it reports as soon as a job's last step is done.
-                self._core.engine.collective_rpc(zero_blocks, args=(blocks,))
+            if job.had_nan:
+                self._zero_blocks_of(job)
             self._events.append(job.ended or self._translator.ended(job.submit, job.request))
 
-    def _release_holders(self) -> None:
-        for holder in list(self._releasing):
-            if holder not in self._jobs and not self._pages.is_loading(holder):
-                self._releasing.remove(holder)
-                self._pages.release(holder)
-                self._events.append(protocol.Released(holder))
+    def _zero_blocks_of(self, job: _Job) -> None:
+        """Wipe a failed job's blocks. Some kernels multiply unused slots by zero, so a NaN would reach the next user.
+
+        Only the steps thread may call the ranks. It is the caller, because it reports right after a job's last step.
+        """
+        blocks = self._pages.release_failed_job(job.submit.job)
+        if blocks:
+            self._core.engine.collective_rpc(zero_blocks, args=(blocks,))
+
+    def _release_jobs(self) -> None:
+        """Answer the `Release` of each job that neither runs nor has a load pending."""
+        for job_id in list(self._releasing):
+            if job_id not in self._jobs and not self._pages.is_loading(job_id):
+                self._releasing.remove(job_id)
+                self._pages.release(job_id)
+                self._events.append(protocol.Released(job_id))
 
 
 def _start_thread(loop: Callable[[], None]) -> None:
@@ -411,4 +419,4 @@ def _run_or_exit(loop: Callable[[], None]) -> None:
     except Exception:
         traceback.print_exc()
     finally:
-        os._exit(1)  # The guardian ends the ranks.
+        os._exit(1)  # The cleanup process (see `process`) then kills the ranks.

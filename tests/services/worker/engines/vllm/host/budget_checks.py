@@ -61,11 +61,14 @@ class BudgetTest(unittest.TestCase):
         steps.run(110)
         assert growing.is_finished()
 
-    def test_a_request_that_is_held_after_its_prefill_keeps_only_its_window(self) -> None:
+    def test_a_request_at_its_reservation_limit_after_its_prefill_keeps_only_its_window(self) -> None:
         steps = Steps(blocks=100, window=512)
         steps.add(1_024, reserved=1, answer=9)
         steps.run(8)
-        assert (steps.core.pool.free_blocks, steps.scheduler.has_requests()) == (100 - 32 - 16, False)
+        full_attention_blocks = 1_024 // 32
+        window_blocks = 512 // 32
+        assert steps.core.pool.free_blocks == 100 - full_attention_blocks - window_blocks
+        assert steps.scheduler.has_requests() is False
 
     def test_a_request_that_ends_lists_the_blocks_that_only_its_drafter_has_written(self) -> None:
         """After NaN logits, the host zeroes the blocks in these tables."""
@@ -77,7 +80,7 @@ class BudgetTest(unittest.TestCase):
         steps.core.abort(int(request.request_id))
         assert [len(table) for table in request.block_tables] == [2]
 
-    def test_spared_blocks_are_reused_only_when_no_other_is_free(self) -> None:
+    def test_blocks_to_evict_last_are_reused_only_when_no_other_is_free(self) -> None:
         pool = Steps(blocks=6).core.pool
         pool.evict_last({1, 2, 4})
         assert (pool.allocate(0), pool.allocate(2), pool.free_blocks) == ([], [3, 5], 4)
@@ -96,10 +99,10 @@ class BudgetTest(unittest.TestCase):
                     break
                 for request in steps.scheduler.running:
                     assert request.num_tokens + request.num_output_placeholders <= request.reserved_tokens
-                held = [request for request in steps.scheduler.running if request.is_held]
-                if len(held) == len(steps.scheduler.running) > 1 and steps.core.budget.spare_blocks() < 2:
-                    steps.core.abort(int(held.pop().request_id))  # The worker would pause it.
-                elif held and steps.core.budget.spare_blocks() >= 2:
+                held = [request for request in steps.scheduler.running if request.at_reservation_limit]
+                if len(held) == len(steps.scheduler.running) > 1 and steps.core.budget.unreserved_blocks() < 2:
+                    steps.core.abort(int(held.pop().request_id))  # The worker would preempt it.
+                elif held and steps.core.budget.unreserved_blocks() >= 2:
                     steps.grow(request := rng.choice(held), request.reserved_tokens + rng.randint(1, 32))
                 steps.run()
                 least_free = min(least_free, steps.core.pool.free_blocks)

@@ -20,10 +20,10 @@ from vllm.v1.kv_cache_layout import KVCacheLayout
 from vllm.v1.worker.utils import AttentionGroup, add_kv_sharing_layers_to_kv_cache_groups, allocate_kv_cache
 
 from segue_worker.engines.vllm.host.arguments import REQUIRED
+from segue_worker.engines.vllm.host.device_copy import CpuCopier
 from segue_worker.engines.vllm.host.internals.cache import read_cache
 from segue_worker.engines.vllm.host.internals.config import create_config
 from segue_worker.engines.vllm.host.internals.versions import VERSION
-from segue_worker.engines.vllm.host.links import DirectLink
 from segue_worker.engines.vllm.host.model import layer_groups
 from segue_worker.engines.vllm.host.pages import Copy
 from segue_worker.engines.vllm.host.protocol import HostStartError
@@ -118,7 +118,7 @@ class Cache:
         self.groups, self.views = read_cache(self.config, self.registered, self.modules, ranks, draft_tokens)
         self.model = replace(MODEL, ranks=ranks)
         cache = RankCache(self.model, self.groups, self.views, 0)
-        cache.self_test(DirectLink())
+        cache.self_test(CpuCopier())
         return cache
 
 
@@ -138,7 +138,7 @@ class CacheTest(unittest.TestCase):
                 for view in (view for layer in cache.groups[index].layers for view in cache.views[layer.name]):
                     view[blocks[index]] = 7
             stored = np.zeros(sum(contents.shard_bytes), np.uint8)
-            rank.copy(DirectLink(), stored, Copy(False, {name: 0}, {name: blocks}))
+            rank.copy(CpuCopier(), stored, Copy(False, {name: 0}, {name: blocks}))
             assert set(np.unique(stored)) <= {0, 7} and stored.sum() == 7 * int((cache.memory == 7).sum())
 
     def test_plain_quantized_and_unequal_keys_and_values_in_every_layout(self) -> None:

@@ -70,7 +70,7 @@ class Host:
         return self.wait(answer, len(self.events(answer)) + 1)
 
     def children(self) -> list[int]:
-        """Return the guardian, followed by the ranks."""
+        """Return the cleanup process, followed by the ranks."""
         return [int(pid) for pid in Path(f"/proc/{self.pid}/task/{self.pid}/children").read_text().split()]
 
 

@@ -15,14 +15,17 @@ from segue.images import FAMILIES, MAX_SIDE, Image
 from segue.token_ids import TokenIds
 from segue_worker.engines.vllm.host.internals.versions import VERSION
 from segue_worker.engines.vllm.host.protocol import VLLM_CPU_VERSION, Start, Submit
-from segue_worker.engines.vllm.host.server import configure_images
+from segue_worker.engines.vllm.host.startup import configure_images
 
 MODELS = Path(os.environ["VISION_MODELS"])
 
 
 def load(model: str | Path, *arguments: str):
+    """Return a model's processor, or the reason why it is text-only."""
     with tempfile.TemporaryDirectory() as folder:
-        config, images = configure_images(Start(str(MODELS / model), ("--enforce-eager", *arguments)), Path(folder))
+        setup = configure_images(Start(str(MODELS / model), ("--enforce-eager", *arguments)), Path(folder))
+    config = setup.config
+    images = setup.processor or setup.text_only_reason
     options = config.model_config.multimodal_config
     assert options.language_model_only == isinstance(images, str) != config.model_config.supports_multimodal_inputs
     assert not (

@@ -41,7 +41,7 @@ def describe(config: dict, *arguments: str, **fields):
         model = model_facts(create_config(given | fields | {"model": folder}))
         check_model(model)
         return describe_model(
-            model, [CacheGroupFacts(None, 32, [LayerFacts(name="a", backend="", format={}, runs=(8,))])]
+            model, [CacheGroupFacts(None, 32, [LayerFacts(name="a", backend="", format={}, extent_sizes=(8,))])]
         )
 
 
@@ -57,7 +57,7 @@ def core_without_a_model(blocks: int, window: int | None = None) -> Core:
     groups = [specs.KVCacheGroupSpec([str(size)], spec) for size, spec in layers.items()]
     cache = specs.KVCacheConfig(blocks + 1, [], groups)
     scheduler = AsyncHostScheduler(config, cache, StructuredOutputManager(config), block_size=32, hash_block_size=32)
-    facts = [LayerFacts(name="a", backend="", format={}, runs=(8,))]
+    facts = [LayerFacts(name="a", backend="", format={}, extent_sizes=(8,))]
     model = describe_model(model_facts(config), [CacheGroupFacts(size, 32, facts) for size in layers])
     core = Core(Mock(scheduler=scheduler, add_request=scheduler.add_request, batch_queue_size=2), model)
     core.observe_steps(threading.Lock(), Mock(), Mock(), Mock(), Mock())
@@ -141,11 +141,11 @@ class InternalsTest(unittest.TestCase):
             core.add(request)
         with patch.object(core.budget, "_blocks_to_finish", wraps=core.budget._blocks_to_finish) as count:
             step = scheduler.schedule()
-        assert (len(scheduler.running), core.budget.spare_blocks()) == (50, 0) and count.call_count <= 2 * 60
+        assert (len(scheduler.running), core.budget.unreserved_blocks()) == (50, 0) and count.call_count <= 2 * 60
         while ids := list(step.num_scheduled_tokens):
             rows = {name: row for row, name in enumerate(ids)}
             scheduler.update_from_output(step, ModelRunnerOutput(ids, rows, [[7] for _ in ids]))
-            assert core.budget.spare_blocks() == 100 - 2 * len(scheduler.running)
+            assert core.budget.unreserved_blocks() == 100 - 2 * len(scheduler.running)
             step = scheduler.schedule()
         assert (scheduler.requests, scheduler.preemptions) == ({}, 0)
 

@@ -10,7 +10,7 @@ from unittest import mock
 from huggingface_hub import constants as hub
 from vllm.v1.core.sched.scheduler import Scheduler
 
-from segue_worker.engines.vllm.host import server  # Importing it checks every name that the host imports.
+from segue_worker.engines.vllm.host import server, startup  # noqa: F401 - `server` imports all that the host uses
 from segue_worker.engines.vllm.host.arguments import REQUIRED
 from segue_worker.engines.vllm.host.connector import transfer_config
 from segue_worker.engines.vllm.host.internals.config import check_assigned_names, create_config
@@ -58,7 +58,7 @@ def check(config: dict, *arguments: str, may_run_code: bool = False):
             mock.patch("vllm.transformers_utils.repo_utils.time"),  # vLLM waits 2 s before it repeats a failure.
         ):
             start = Start(str(folder / "model"), ("--enforce-eager", *arguments), may_run_code=may_run_code)
-            return server.configure(start, folder)
+            return startup.configure(start, folder)
 
 
 class StartupTest(unittest.TestCase):

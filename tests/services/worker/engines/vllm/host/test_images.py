@@ -26,8 +26,9 @@ def saved(pixels: PIL.Image.Image, file_format: str = "PNG", **options: Any) -> 
 
 
 def job(count: int, position: int = 0, file: bytes = FILE, tenant: bytes = b"") -> JobImages:
-    runs = [Run(10 * n + 1, 10 * n + 9, IMAGE) for n in range(count)]
-    return JobImages(runs, {IMAGE.digest: file}, position, tenant)
+    """Return a job with `count` images, one in every ten positions, that has computed `position` tokens."""
+    spans = [Run(10 * n + 1, 10 * n + 9, IMAGE) for n in range(count)]
+    return JobImages(spans, {IMAGE.digest: file}, position, tenant)
 
 
 @pytest.mark.parametrize("orientation", range(10))
@@ -102,7 +103,7 @@ def test_beside_another_tenant_one_image_does_not_wait_for_its_own_tenants_hundr
     assert many.inputs
 
 
-def test_a_tenant_whose_jobs_cannot_run_leaves_room_for_another() -> None:
+def test_a_tenant_whose_jobs_cannot_run_leaves_capacity_for_another() -> None:
     preprocessor = Preprocessor(lambda pixels: pixels)
     waiting = [job(12) for _ in range(12)]
     preprocessor.start_next(waiting)
@@ -112,7 +113,7 @@ def test_a_tenant_whose_jobs_cannot_run_leaves_room_for_another() -> None:
     assert later.inputs
 
 
-def test_more_tenants_than_there_is_room_for_all_get_their_turn() -> None:
+def test_more_tenants_than_the_limit_on_images_all_make_progress() -> None:
     preprocessor = Preprocessor(lambda pixels: pixels)
     jobs = [job(100, tenant=bytes([number])) for number in range(2 * MAX_PREPROCESSED)]
     for _ in range(3):

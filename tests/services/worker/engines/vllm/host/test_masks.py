@@ -163,7 +163,7 @@ def test_a_failed_grammar_lets_the_step_finish_and_rejects_its_token() -> None:
         ((10, 11, 13, EOS), [{10}, {11, 12}, {13}, {EOS, 10}, ANY]),
     ],
 )
-def test_drafts_are_masked_in_turn_and_not_consumed(compile_masks, drafts: tuple[int, ...], expected: list) -> None:
+def test_drafts_are_masked_in_order_and_not_consumed(compile_masks, drafts: tuple[int, ...], expected: list) -> None:
     job = compile_masks("start: (<[10]> <[11-12]> <[13]>)+")
     assert allowed_tokens(job, drafts) == expected
     assert job.accept_tokens("1", [10, 11]) and allowed_tokens(job) == [{13}]

@@ -18,7 +18,7 @@ LONG_ROPE = [{"rope_type": "longrope", "original_max_position_embeddings": 4096}
 
 
 def group(window=None, block_size=16, names=("a",), **changes) -> CacheGroupFacts:
-    facts = {"backend": "FLASH_ATTN", "format": {"dtype": "bfloat16"}, "runs": (1024,)} | changes
+    facts = {"backend": "FLASH_ATTN", "format": {"dtype": "bfloat16"}, "extent_sizes": (1024,)} | changes
     return CacheGroupFacts(window, block_size, [LayerFacts(name=name, **facts) for name in names])
 
 
@@ -70,8 +70,8 @@ def test_a_page_spans_the_blocks_of_all_groups_including_those_that_are_not_stor
 
 
 def test_a_replicated_latent_is_stored_once_and_a_sharded_state_for_each_rank() -> None:
-    groups = [group(STATE_WINDOW, 784, runs=(24, 1000))] * 3 + [group(None, 784, replicas=8)]
-    assert describe_model(replace(MODEL, ranks=8), groups).sections == {
+    groups = [group(STATE_WINDOW, 784, extent_sizes=(24, 1000))] * 3 + [group(None, 784, replicas=8)]
+    assert describe_model(replace(MODEL, ranks=8), groups).shard_bytes == {
         "full-raw-p784-b1024": (1024,),
         "state-raw-p784-b24576": (72,) * 8 + (3000,) * 8,
     }
@@ -100,7 +100,7 @@ def test_whatever_changes_the_kv_cache_changes_the_fingerprint(folder: Path, tmp
         fingerprint(folder, group(backend="FLASHINFER")),
         fingerprint(folder, group(format={"dtype": "float16"})),
         fingerprint(folder, group(block_size=32)),
-        fingerprint(folder, group(runs=(512, 512))),
+        fingerprint(folder, group(extent_sizes=(512, 512))),
         fingerprint(folder, group(names="ab")),
         fingerprint(folder, group(names="ba")),
         fingerprint(folder, group(names="a"), group(names="b")),

@@ -104,7 +104,7 @@ def submit(host: Host, tokens: tuple[int, ...], count: int, grammar: str = "") -
 
 
 def finish(host: Host, job: int) -> protocol.Ended:
-    host.wait(protocol.Released, holder=job)
+    host.wait(protocol.Released, job=job)
     return host.wait(protocol.Ended, job=job)
 
 
@@ -144,6 +144,6 @@ def test_nan_in_decode_fails_only_its_job_and_spares_a_shared_prefix(host: Host)
     host.send(protocol.Cancel(healthy))
     assert finish(host, healthy) == protocol.Ended(healthy, cancelled=True)
     assert host.updates[-1].accepted_tokens or host.ready.model.layout.sparse_groups
-    assert any(step.decode_rows == 2 for step in host.events(protocol.Stepped))
+    assert any(step.decoding_jobs == 2 for step in host.events(protocol.Stepped))
     (key,) = protocol.page_keys(ROOT, shared, host.ready.block_size)
     assert {(group, key) for group in host.ready.model.cache_groups} <= host.resident

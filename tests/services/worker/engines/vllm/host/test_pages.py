@@ -16,7 +16,7 @@ class Pool:
         self.references: Counter[int] = Counter()
         self.cached: dict[BlockName, int] = {}
 
-    def spare_blocks(self) -> int:
+    def unreserved_blocks(self) -> int:
         return self.size - len(+self.references)
 
     def names(self, cache_group: int, key: bytes) -> list[BlockName]:
@@ -53,17 +53,17 @@ class Pool:
 
 
 def load(page: int) -> Load:
-    return Load(page, 1, {"full": [bytes([page])]}, {})
+    return Load(id=page, job=1, pages={"full": [bytes([page])]}, offsets={})
 
 
 def capture(page: int) -> Capture:
-    return Capture(page, {"full": [bytes([page])]}, {})
+    return Capture(id=page, pages={"full": [bytes([page])]}, offsets={})
 
 
 def begin(cache: PageCache, pool: Pool, *commands: Load | Capture) -> list[type]:
     for command in commands:
         cache.queue_copy(command)
-    return [type(begun) for begun in cache.begin_copies(pool.spare_blocks)]
+    return [type(begun) for begun in cache.begin_copies(pool.unreserved_blocks)]
 
 
 def with_loaded_pages(count: int) -> tuple[PageCache, Pool]:
@@ -80,7 +80,7 @@ def test_a_load_waits_for_the_blocks_that_captures_have_pinned() -> None:
     cache.release(1)
     pool.size = 2
     assert begin(cache, pool, capture(0), capture(1), load(2), load(3), load(4)) == [Copy, Copy]
-    for expected in ([Copy], [Copy], [], [Copied]):  # The last load finds no room even when it is alone.
+    for expected in ([Copy], [Copy], [], [Copied]):  # The last load finds no block even when it is alone.
         assert cache.is_loading(1)
         cache.finish_copy()
         assert begin(cache, pool) == expected
@@ -102,18 +102,18 @@ def test_pins_are_compared_with_the_reusable_prefix_only_after_a_restore_or_a_ga
     cache, pool = with_loaded_pages(3)
     cache.pin(Pin(2, {"full": [b"\0", b"\1", b"\2"]}))
     cache.pin(Pin(3, {"full": [b"\0", b"evicted", b"\2"]}))
-    cache.release_unusable(2, Mock(side_effect=AssertionError("a whole prefix was looked up again")))
+    cache.unpin_unreusable(2, Mock(side_effect=AssertionError("a whole prefix was looked up again")))
     cache.release(2)
-    for holder in (1, 3):
-        cache.release_unusable(holder, lambda: {0})
+    for job in (1, 3):
+        cache.unpin_unreusable(job, lambda: {0})
     assert +pool.references == {0: 2}
 
 
 def test_a_failed_load_caches_and_holds_nothing() -> None:
     cache, pool = with_loaded_pages(0)
-    assert begin(cache, pool, *map(load, range(20))) == [Copy] * 16
+    assert begin(cache, pool, *map(load, range(20))) == [Copy] * 16  # No more copies are started at a time.
     assert [cache.finish_copy("Xid 79") for _ in range(16)] == [Copied(page, (), "Xid 79") for page in range(16)]
-    assert not pool.cached and pool.spare_blocks() == 100
+    assert not pool.cached and pool.unreserved_blocks() == 100
 
 
 def test_a_job_cannot_discard_a_page_that_another_has_pinned_or_kept() -> None:
@@ -126,16 +126,16 @@ def test_a_job_cannot_discard_a_page_that_another_has_pinned_or_kept() -> None:
     assert list(pool.cached) == [(0, b"pinned"), (0, b"kept")] and not +pool.references
 
 
-def test_a_job_spares_one_window_until_that_loses_a_block_or_the_job_is_released() -> None:
+def test_a_jobs_latest_window_is_evicted_last_until_it_loses_a_block_or_the_job_is_released() -> None:
     cache = PageCache(pool := Pool(100), {"window": (0,)})
     pool.cached = {(0, bytes([block])): block for block in range(6)}
-    for holder, blocks in ((1, (0, 1)), (1, (1, 2, 9)), (2, (3, 4))):
-        cache.spare(holder, {"window": [bytes([block]) for block in blocks]})
-    assert cache.spared == {1: 1, 2: 1, 3: 2, 4: 2} and not +pool.references
+    for job, blocks in ((1, (0, 1)), (1, (1, 2, 9)), (2, (3, 4))):
+        cache.evict_last(job, {"window": [bytes([block]) for block in blocks]})
+    assert cache.evicted_last == {1: 1, 2: 1, 3: 2, 4: 2} and not +pool.references  # Jobs by block. 9 is not cached.
     cache.on_evicting(3)
-    assert cache.spared == {1: 1, 2: 1}
-    cache.hold(1, [5])
+    assert cache.evicted_last == {1: 1, 2: 1}
+    cache.pin_blocks(1, [5])
     pool.unpin = Mock(wraps=pool.unpin)
     cache.release(1)
     pool.unpin.assert_called_once_with([1, 2, 5])  # The last block is evicted first.
-    assert not cache.spared and not +pool.references
+    assert not cache.evicted_last and not +pool.references

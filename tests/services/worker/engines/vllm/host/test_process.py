@@ -87,13 +87,13 @@ def test_a_death_during_start_up_leaves_nothing(tmp_path: Path, victim: str) -> 
     with running_host(sys.executable, install_vllm(tmp_path, f"{VLLM_VERSION}+cpu")) as host:
         host.send(None)
         wait_until((tmp_path / "memory").exists)
-        guardian, rank = host.children()
+        cleanup_process, rank = host.children()
         (directory,) = tmp_path.glob("segue-vllm-*")
         if victim == "worker":
             host.channel.socket.shutdown(socket.SHUT_RDWR)
         else:
             os.kill(host.pid if victim == "host" else -host.pid, signal.SIGKILL)
-        wait_until(lambda: not any(map(is_running, (host.pid, guardian, rank))))
+        wait_until(lambda: not any(map(is_running, (host.pid, cleanup_process, rank))))
     assert not (tmp_path / "memory").exists()
     assert not directory.exists()
 

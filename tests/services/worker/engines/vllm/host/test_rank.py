@@ -11,12 +11,12 @@ import torch
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
-from segue_worker.engines.vllm.host import links, rank
-from segue_worker.engines.vllm.host.links import CudaLink, DirectLink
+from segue_worker.engines.vllm.host import device_copy, rank
+from segue_worker.engines.vllm.host.device_copy import CpuCopier, CudaCopier
 from segue_worker.engines.vllm.host.model import CacheGroupFacts, LayerFacts
 from segue_worker.engines.vllm.host.pages import Copy
 from segue_worker.engines.vllm.host.protocol import HostStartError
-from segue_worker.engines.vllm.host.rank import RankCache, StepFence, by_block, runs_of
+from segue_worker.engines.vllm.host.rank import RankCache, StepFence, by_block, extents_of
 from tests.services.worker.engines.vllm.host.facts import MODEL
 
 BLOCKS = 14
@@ -49,8 +49,10 @@ def allocate(order: str = "LBNHC", kernel_block: int = BLOCK, layers: int = 3, c
 def rank_cache(layers: list[Layer], index=0, ranks=1, windows=(64, 64, None), sizes=(BLOCK,) * 3) -> RankCache:
     groups = [CacheGroupFacts(window, size, []) for window, size in zip(windows, sizes, strict=True)]
     for name, layer in enumerate(layers):
-        runs = tuple(length for view in layer.views for _, length in runs_of(view))
-        facts = LayerFacts(name=str(name), backend="FLASH_ATTN", format={}, runs=runs, replicas=layer.replicas)
+        extents = tuple(length for view in layer.views for _, length in extents_of(view))
+        facts = LayerFacts(
+            name=str(name), backend="FLASH_ATTN", format={}, extent_sizes=extents, replicas=layer.replicas
+        )
         groups[layer.cache_group].layers.append(facts)
     views = {str(name): layer.views for name, layer in enumerate(layers)}
     return RankCache(replace(MODEL, ranks=ranks), groups, views, index)
@@ -74,14 +76,14 @@ def copy_of(cache: RankCache, blocks, *, to_device: bool, offset: int = OFFSET) 
     return Copy(to_device, offsets, dict.fromkeys(offsets, blocks))
 
 
-def round_trip(ranks: list[list[Layer]], written=WRITTEN, loaded=LOADED, link=None, host=None, **shape) -> RankCache:
+def round_trip(ranks: list[list[Layer]], written=WRITTEN, loaded=LOADED, copier=None, host=None, **shape) -> RankCache:
     """Capture blocks and load them elsewhere. Check that each distinct byte, and no other, was stored exactly once."""
     caches = [rank_cache(layers, index, len(ranks), **shape) for index, layers in enumerate(ranks)]
-    link = link or DirectLink()
+    copier = copier or CpuCopier()
     host = host_memory() if host is None else host
     distinct = []
     for index, (cache, layers) in enumerate(zip(caches, ranks, strict=True)):
-        cache.self_test(link)
+        cache.self_test(copier)
         for memory in memory_of(layers):
             memory.fill_(STALE)
         for position, layer in enumerate(layers):
@@ -90,10 +92,10 @@ def round_trip(ranks: list[list[Layer]], written=WRITTEN, loaded=LOADED, link=No
             for view in layer.views:
                 view[blocks] = torch.randint(1, STALE, view[blocks].shape, generator=random, dtype=torch.uint8)
                 distinct += [] if index % layer.replicas else [view[blocks].flatten()]
-    link.pin(host)
+    copier.pin(host)
     for blocks, to_device in ((written, False), (loaded, True)):
         for cache in caches:
-            cache.copy(link, host, copy_of(cache, blocks, to_device=to_device))
+            cache.copy(copier, host, copy_of(cache, blocks, to_device=to_device))
 
     assert not host[:OFFSET].any()
     assert np.array_equal(np.sort(host[host > 0]), np.sort(torch.cat(distinct).numpy()))
@@ -164,14 +166,14 @@ def test_offsets_beyond_32_bits() -> None:
     stride = 3 << 30  # The operating system maps only the pages that are touched.
     memory = torch.frombuffer(mmap.mmap(-1, BLOCKS * stride, mmap.MAP_PRIVATE | 0x4000), dtype=torch.uint8)  # NORESERVE
     cache = rank_cache([Layer(2, [packed(0, 64, memory.view(BLOCKS, stride))])])
-    cache.self_test(DirectLink())
+    cache.self_test(CpuCopier())
 
 
 @pytest.mark.parametrize("offset", [-4, (1 << 18) - 4])
 def test_a_copy_outside_the_shared_memory_is_refused(offset: int) -> None:
     cache = rank_cache(allocate())
     with pytest.raises(IndexError, match="not all among the shared memory's 262144"):
-        cache.copy(DirectLink(), host_memory(), copy_of(cache, WRITTEN, to_device=False, offset=offset))
+        cache.copy(CpuCopier(), host_memory(), copy_of(cache, WRITTEN, to_device=False, offset=offset))
 
 
 def test_a_stored_page_has_its_sections_in_order_and_each_section_its_shards() -> None:
@@ -181,7 +183,7 @@ def test_a_stored_page_has_its_sections_in_order_and_each_section_its_shards() -
         for block in WRITTEN[2]:
             memory[block] = 100 * index + 10 * block + torch.arange(64) // 8
         cache = rank_cache([Layer(2, [packed(at, size, memory)]) for at, size in ((0, 2), (8, 1), (16, 2))], index, 2)
-        cache.copy(DirectLink(), host, copy_of(cache, WRITTEN, to_device=False))
+        cache.copy(CpuCopier(), host, copy_of(cache, WRITTEN, to_device=False))
     assert host[OFFSET:][:20].reshape(2, 10).tolist() == [
         [30, 30, 32, 32, 130, 130, 132, 132, 31, 131],
         [40, 40, 42, 42, 140, 140, 142, 142, 41, 141],
@@ -189,18 +191,21 @@ def test_a_stored_page_has_its_sections_in_order_and_each_section_its_shards() -
 
 
 @pytest.mark.parametrize(
-    ("wrong_runs", "problem"),
+    ("wrong_extents", "problem"),
     [
-        (lambda runs: runs[:1], r"a block of \d \(FLASH_ATTN\) did not survive"),
-        (lambda runs: [(offset, length - 8) for offset, length in runs], "did not survive"),
-        (lambda runs: [(offset, length + 8) for offset, length in runs[:1]] + runs[1:], "changed other blocks"),
+        (lambda extents: extents[:1], r"a block of \d \(FLASH_ATTN\) did not survive"),
+        (lambda extents: [(offset, length - 8) for offset, length in extents], "did not survive"),
+        (
+            lambda extents: [(offset, length + 8) for offset, length in extents[:1]] + extents[1:],
+            "changed other blocks",
+        ),
     ],
     ids=["a head is missing", "too short", "too long"],
 )
-def test_the_self_test_finds_wrong_byte_ranges(monkeypatch, wrong_runs, problem: str) -> None:
-    correct = runs_of
-    monkeypatch.setattr(rank, "runs_of", lambda view: wrong_runs(correct(view)))
-    monkeypatch.setitem(globals(), "runs_of", rank.runs_of)
+def test_the_self_test_finds_wrong_byte_ranges(monkeypatch, wrong_extents, problem: str) -> None:
+    correct = extents_of
+    monkeypatch.setattr(rank, "extents_of", lambda view: wrong_extents(correct(view)))
+    monkeypatch.setitem(globals(), "extents_of", rank.extents_of)
     with pytest.raises(HostStartError, match=f"self-test.*{problem}"):
         round_trip([allocate("LHBNC")])
 
@@ -215,7 +220,7 @@ def test_the_self_test_finds_blocks_that_overlap() -> None:
 
 def test_the_self_test_leaves_zeros() -> None:
     layers = allocate()
-    rank_cache(layers).self_test(DirectLink())
+    rank_cache(layers).self_test(CpuCopier())
     assert not any(memory.any() for memory in memory_of(layers))
 
 
@@ -268,16 +273,16 @@ class CudaRuntime:
 
 @pytest.fixture
 def cuda(monkeypatch) -> CudaRuntime:
-    """Replaces CUDA, so that the rest of `CudaLink` can run on the CPU."""
+    """Replaces CUDA, so that the rest of `CudaCopier` can run on the CPU."""
     runtime = CudaRuntime()
     monkeypatch.setattr(torch.cuda, "Stream", Mock(return_value=runtime.stream))
-    monkeypatch.setattr(links, "_runtime", lambda: runtime)
-    monkeypatch.setattr(links, "_PINNED_PIECE_BYTES", 1 << 60)
+    monkeypatch.setattr(device_copy, "_runtime", lambda: runtime)
+    monkeypatch.setattr(device_copy, "_PINNED_PIECE_BYTES", 1 << 60)
     return runtime
 
 
-def cuda_link(buffer_bytes: int = 1 << 20) -> CudaLink:
-    return CudaLink(torch.device("cpu"), buffer_bytes)
+def cuda_copier(buffer_bytes: int = 1 << 20) -> CudaCopier:
+    return CudaCopier(torch.device("cpu"), buffer_bytes)
 
 
 @pytest.mark.matrix
@@ -297,11 +302,11 @@ def test_the_cuda_path_stores_the_same_bytes(
     cuda: CudaRuntime, monkeypatch, ranks: int, buffer_bytes: int, limits: dict
 ) -> None:
     for name, value in limits.items():
-        monkeypatch.setattr(links, name, value)
+        monkeypatch.setattr(device_copy, name, value)
     direct = host_memory()
     host = host_memory()
     round_trip([allocate() for _ in range(ranks)], host=direct)
-    round_trip([allocate() for _ in range(ranks)], link=cuda_link(buffer_bytes), host=host)
+    round_trip([allocate() for _ in range(ranks)], copier=cuda_copier(buffer_bytes), host=host)
     assert np.array_equal(host, direct) and sum(map(len, cuda.pinned)) == len(host)
 
 
@@ -309,57 +314,57 @@ def test_the_cuda_path_stores_the_same_bytes(
 def test_a_rank_needs_one_dma_for_each_object(cuda: CudaRuntime, ranks: int, shapes: list) -> None:
     cache = rank_cache(allocate(), ranks - 1, ranks)
     for to_device in (False, True):
-        cache.copy(cuda_link(), host_memory(), copy_of(cache, WRITTEN, to_device=to_device))
+        cache.copy(cuda_copier(), host_memory(), copy_of(cache, WRITTEN, to_device=to_device))
     assert cuda.shapes == shapes * 2
 
 
 def test_after_a_refusal_no_memory_stays_pinned_and_copies_still_work(cuda: CudaRuntime, monkeypatch) -> None:
-    monkeypatch.setattr(links, "_PINNED_PIECE_BYTES", 1 << 16)
+    monkeypatch.setattr(device_copy, "_PINNED_PIECE_BYTES", 1 << 16)
     cuda.max_pinned_bytes = 1 << 17
-    assert cuda_link().pin(host_memory()) == "CUDA refused after 0 MiB (error 2, out of memory)"
+    assert cuda_copier().pin(host_memory()) == "CUDA refused after 0 MiB (error 2, out of memory)"
     assert not cuda.pinned and not cuda.last_error
     direct = host_memory()
     unpinned = host_memory()
     round_trip([allocate()], host=direct)
-    round_trip([allocate()], link=cuda_link(3500), host=unpinned)
+    round_trip([allocate()], copier=cuda_copier(3500), host=unpinned)
     assert np.array_equal(unpinned, direct) and not cuda.pinned
 
 
 def test_a_block_that_exceeds_the_buffer_is_explained(cuda: CudaRuntime) -> None:
     with pytest.raises(HostStartError, match="block of 1024 bytes exceeds the copy buffer"):
-        rank_cache(allocate()).self_test(cuda_link(1000))
+        rank_cache(allocate()).self_test(cuda_copier(1000))
 
 
 @pytest.mark.parametrize(("device_gib", "buffer_mib"), [(8, 16), (24, 24), (48, 48), (80, 64), (140, 64)])
 def test_a_small_gpu_gives_less_memory_to_copies(
     cuda: CudaRuntime, monkeypatch, device_gib: int, buffer_mib: int
 ) -> None:
-    monkeypatch.setattr(links, "_reserved_links", [])
-    monkeypatch.setattr(links, "_spare_room", [])
+    monkeypatch.setattr(device_copy, "_reserved_copiers", [])
+    monkeypatch.setattr(device_copy, "_placeholder", [])
     monkeypatch.setattr(torch, "empty", allocate := Mock())
     monkeypatch.setattr(torch.cuda, "get_device_properties", lambda _: Mock(total_memory=device_gib << 30))
-    links.reserve_links(torch.device("cuda"), 1 << 30)
+    device_copy.reserve_copiers(torch.device("cuda"), 1 << 30)
     sizes = [made.args[0] for made in allocate.call_args_list if made.kwargs["dtype"] == torch.uint8]
-    assert sizes == [buffer_mib << 20] * (links.COPY_THREADS + 1)
+    assert sizes == [buffer_mib << 20] * (device_copy.COPY_THREADS + 1)
 
 
 def test_links_must_be_reserved_before_the_cache_is_sized(monkeypatch) -> None:
-    monkeypatch.setattr(links, "_reserved_links", [])
-    with pytest.raises(HostStartError, match="sized its KV cache without room"):
-        links.take_links()
-    links.reserve_links(torch.device("cpu"), 0)
-    assert len(links.take_links()) == links.COPY_THREADS
+    monkeypatch.setattr(device_copy, "_reserved_copiers", [])
+    with pytest.raises(HostStartError, match="sized its KV cache without space"):
+        device_copy.take_copiers()
+    device_copy.reserve_copiers(torch.device("cpu"), 0)
+    assert len(device_copy.take_copiers()) == device_copy.COPY_THREADS
 
 
-def test_a_gpu_keeps_room_for_page_tables_until_the_memory_is_pinned(cuda: CudaRuntime, monkeypatch) -> None:
+def test_a_gpu_keeps_space_for_page_tables_until_the_memory_is_pinned(cuda: CudaRuntime, monkeypatch) -> None:
     calls = Mock()
-    monkeypatch.setattr(links, "_reserved_links", [])
+    monkeypatch.setattr(device_copy, "_reserved_copiers", [])
     monkeypatch.setattr(torch, "empty", calls.allocate)
     monkeypatch.setattr(torch.cuda, "get_device_properties", lambda _: Mock(total_memory=80 << 30))
-    monkeypatch.setattr(torch.cuda, "empty_cache", lambda: calls.free(len(links._spare_room), len(cuda.pinned)))
-    links.reserve_links(torch.device("cuda"), 512 << 30)
+    monkeypatch.setattr(torch.cuda, "empty_cache", lambda: calls.free(len(device_copy._placeholder), len(cuda.pinned)))
+    device_copy.reserve_copiers(torch.device("cuda"), 512 << 30)
     assert calls.allocate.call_args.args == (1 << 30,)
-    links.take_links()[0].pin(host_memory())
+    device_copy.take_copiers()[0].pin(host_memory())
     calls.free.assert_called_once_with(0, 0)
 
 
@@ -374,10 +379,10 @@ class CountCalls(TorchFunctionMode):
 
 def test_a_cuda_copy_makes_few_torch_calls_and_none_that_allocates(cuda: CudaRuntime) -> None:
     cache = rank_cache([replace(layer, views=[layer.views[0].clone()]) for layer in allocate(layers=30)[-30:]])
-    link = cuda_link()
+    copier = cuda_copier()
     for to_device, kernel in ((False, "index_select"), (True, "index_copy_")):
         with CountCalls() as calls:
-            cache.copy(link, host_memory(), copy_of(cache, WRITTEN, to_device=to_device))
+            cache.copy(copier, host_memory(), copy_of(cache, WRITTEN, to_device=to_device))
         views = ("__getitem__", "__len__", "view", "data_ptr")
         assert [name for name in calls.names if name not in views] == ["copy_", kernel] and len(calls.names) <= 12
 
@@ -386,7 +391,7 @@ def test_a_failed_cuda_copy_raises_but_still_waits_for_its_stream(cuda: CudaRunt
     cache = rank_cache(allocate())
     cuda.error = 2
     with pytest.raises(RuntimeError, match="cannot copy 1 x 6144 bytes: error 2, out of memory"):
-        cache.copy(cuda_link(), host_memory(), copy_of(cache, WRITTEN, to_device=False))
+        cache.copy(cuda_copier(), host_memory(), copy_of(cache, WRITTEN, to_device=False))
     cuda.stream.synchronize.assert_called_once()
 
 
@@ -405,5 +410,5 @@ def test_copies_wait_for_the_drafter_of_a_reported_step_but_not_for_a_later_step
         fence.step_queued()
     fence.forward_queued()
     for to_device in (False, True):
-        cache.copy(DirectLink(), host_memory(), copy_of(cache, WRITTEN, to_device=to_device))
+        cache.copy(CpuCopier(), host_memory(), copy_of(cache, WRITTEN, to_device=to_device))
     assert stream.wait_event.call_args_list == ([] if awaited is None else [call(ends[awaited])] * 2)

@@ -26,7 +26,7 @@ ARGUMENTS = (
     "--num-gpu-blocks-override 121 --kv-cache-memory-bytes 100M --gpu-memory-utilization 0.1"
 )
 ENVIRONMENT = {"OMP_NUM_THREADS": "1", "VLLM_CPU_OMP_THREADS_BIND": "nobind"}
-PLACE_BYTES = 4 << 20  # Room for one stored object.
+PLACE_BYTES = 4 << 20  # Space for one stored object.
 # On a CPU the memory is never filled, so the objects can lie beyond the reach of 32 bits.
 FIRST_OFFSET = (0 if DEVICE == "cuda" else 100 << 30) + 4
 # A vLLM plugin. The CPU platform turns async scheduling off only because it gains nothing from it.
@@ -113,7 +113,7 @@ def submit(host: Host, tokens: tuple[int, ...], new_tokens: int, root: bytes = R
 
 
 def answer(host: Host, job: int) -> tuple[int, ...]:
-    host.wait(protocol.Released, holder=job)
+    host.wait(protocol.Released, job=job)
     assert [ended.error for ended in host.events(protocol.Ended, job=job)] == [""]
     return tuple(token for output in host.events(Output, job=job) for token in output.tokens)
 
@@ -132,9 +132,9 @@ def test_chunks_captured_at_the_first_chance_restore_the_same_answer(host: Host)
         assert len(host.ask(load(host, tokens, chunk), protocol.Copied).groups) == 2
     clear_cache(host)  # The loaded pages are pinned.
     host.ask(protocol.Release(0), protocol.Released)
-    before = host.updates[-1].prefilled_rows
+    before = host.updates[-1].prefilled_tokens
     assert answer(host, submit(host, tokens, 12)) == expected
-    assert host.updates[-1].prefilled_rows - before == 6
+    assert host.updates[-1].prefilled_tokens - before == 6
 
 
 def test_any_number_of_copies_begin_and_end_during_one_step(host: Host) -> None:
@@ -151,7 +151,7 @@ def test_any_number_of_copies_begin_and_end_during_one_step(host: Host) -> None:
     host.hold_steps.unlink()
     answer(host, job)
     host.ask(protocol.Release(0), protocol.Released)
-    # The cache has room for only a few of these loads at once. The others have waited.
+    # The cache has capacity for only a few of these loads at once. The others have waited.
     assert [len(copied.groups) for copied in host.events(protocol.Copied)] == [2] * 128
 
 
@@ -207,7 +207,7 @@ def test_a_cancelled_job_ends_with_the_step_that_was_in_flight(host: Host) -> No
     job = submit(host, prompt(20), 2000)
     host.wait(Output, job=job)
     host.send(protocol.Cancel(job))
-    host.wait(protocol.Released, holder=job)
+    host.wait(protocol.Released, job=job)
     stepped, ended, _ = host.updates[-1].events
     assert isinstance(stepped, protocol.Stepped)
     assert ended == protocol.Ended(job, cancelled=True)
@@ -217,7 +217,7 @@ def test_a_cancelled_job_ends_with_the_step_that_was_in_flight(host: Host) -> No
 def test_jobs_that_would_outgrow_the_cache_wait_instead_of_being_preempted(host: Host) -> None:
     jobs = [submit(host, prompt(length), 40) for length in range(28, 60)]
     assert [len(answer(host, job)) for job in jobs] == [40] * len(jobs)
-    assert 1 < max(step.decode_rows for step in host.events(protocol.Stepped)) < len(jobs)
+    assert 1 < max(step.decoding_jobs for step in host.events(protocol.Stepped)) < len(jobs)
 
 
 def test_loads_share_equal_pages_and_fail_when_the_cache_is_full(host: Host) -> None:
@@ -256,8 +256,8 @@ def test_a_release_waits_for_the_load(host: Host) -> None:
     host.send(protocol.Release(0))
     first = host.ask(protocol.Release(-1), protocol.Released)
     os.kill(rank, signal.SIGCONT)
-    assert (first.holder, host.updates[-1].free_blocks) == (-1, 120 - 12)
-    host.wait(protocol.Released, holder=0)
+    assert (first.job, host.updates[-1].free_blocks) == (-1, 120 - 12)
+    host.wait(protocol.Released, job=0)
 
 
 def test_a_host_sleeps_while_it_is_idle_or_its_jobs_wait_for_growth(host: Host) -> None:
@@ -282,7 +282,7 @@ def test_a_host_sleeps_while_it_is_idle_or_its_jobs_wait_for_growth(host: Host) 
 
 
 @pytest.mark.skipif(DEVICE == "cuda", reason="a GPU pins all of it")
-def test_the_shared_memory_takes_up_room_only_where_it_was_used(host: Host) -> None:
+def test_the_shared_memory_takes_up_space_only_where_it_was_used(host: Host) -> None:
     assert os.fstat(host.memory_fd).st_blocks * 512 <= 8 * PLACE_BYTES
 
 

@@ -29,7 +29,7 @@ from tests.support.vision_models import VISION_FAMILIES, picture, write_vision_m
 
 pytestmark = [pytest.mark.vllm, pytest.mark.slow]
 
-STEP = 384  # It has room for one of Gemma's images, but not for a video.
+STEP = 384  # One of Gemma's images fits into a step, but a video does not.
 ARGUMENTS = (
     f"--dtype float32 --enforce-eager --block-size 32 --max-model-len 4096 --max-num-batched-tokens {STEP} "
     "--max-num-seqs 4 --kv-cache-memory-bytes 64M --gpu-memory-utilization 0.1"
@@ -139,7 +139,9 @@ def test_logprobs_are_those_of_transformers_cold_and_after_a_restore_inside_an_i
     *_, last = find_runs(job.tokens)
     cut = last.end // layout.chunking.chunk_tokens * layout.chunking.chunk_tokens
     assert last.start + 10 < cut < last.end - 10
-    (cancelled := model.job(files, job=next(numbers))).send(host)  # Its images must not go on taking up the room.
+    (cancelled := model.job(files, job=next(numbers))).send(
+        host
+    )  # Its images must not go on counting against the limit.
     host.send(protocol.Cancel(cancelled.job))
     cold, beside = run_together(host, replace(job, shared_tokens=cut), model.job(files))
     assert cold.logprobs == pytest.approx(model.logprobs_in_transformers(files, cold.tokens), abs=1e-3)

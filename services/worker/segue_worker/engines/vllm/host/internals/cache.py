@@ -1,4 +1,9 @@
-"""What vLLM's config and tensors say about the model and one rank's KV cache."""
+"""Read the facts about a model and its KV cache from vLLM's config and tensors, for `host.model` and `host.rank`.
+
+The host, the process with vLLM's scheduler, calls `model_facts` and `check_windows` before it loads the weights. Each
+rank, vLLM's worker for one GPU, calls `rank_cache` when vLLM registers its KV cache with the connector. The facts go
+into the fingerprint, so even their keys must not change.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +12,7 @@ import platform
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -20,8 +25,9 @@ from vllm.v1.kv_cache_interface import MambaSpec
 from segue.continuation.layout import STATE_WINDOW
 from segue_worker.engines.vllm.host.internals import versions
 from segue_worker.engines.vllm.host.model import CacheGroupFacts, LayerFacts, ModelFacts, check_model, unstorable
-from segue_worker.engines.vllm.host.rank import RankCache, by_block, runs_of, self_test_failed
+from segue_worker.engines.vllm.host.rank import RankCache, by_block, extents_of, self_test_failed
 
+# Features that cannot be stored, each with its remedy.
 _CHUNKED_WINDOW = ("chunked local attention", "add --disable-hybrid-kv-cache-manager to --vllm-args")
 _REPLAYED_WINDOW = ("a window that vLLM replays after a hit", "add --no-swa-bounded-replay to --vllm-args")
 
@@ -36,6 +42,7 @@ def model_facts(config: Any) -> ModelFacts:
     draft = speculation and speculation.draft_model_config
     if draft is None or draft is config.model_config:  # Drafting from n-grams leaves attention's blocks as they are.
         return facts
+
     loading = speculation.draft_load_config or config.load_config
     folder = draft.model
     if not Path(folder).is_dir():
@@ -49,15 +56,14 @@ def model_facts(config: Any) -> ModelFacts:
 
 def _facts_of(config: Any, model: Any, loading: Any, folder: Path) -> ModelFacts:
     text_config = model.hf_text_config
-    features = {
+    is_bidirectional = config.attention_config.use_non_causal or not getattr(text_config, "is_causal", True)
+    dual_chunk_attention = getattr(text_config, "dual_chunk_attention_config", None)
+    unstorable_features = {
         "recurrent layers but no full attention": model.is_attention_free,
         "an encoder and cross-attention": model.is_encoder_decoder,
         "diffusion decoding": model.is_diffusion,
-        "bidirectional attention": config.attention_config.use_non_causal
-        or not getattr(text_config, "is_causal", True),
-        "dual chunk attention, which depends on the sequence length": getattr(
-            text_config, "dual_chunk_attention_config", None
-        ),
+        "bidirectional attention": is_bidirectional,
+        "dual chunk attention, which depends on the sequence length": dual_chunk_attention,
         f"a {model.runner_type} runner, which generates no text": model.runner_type != "generate",
     }
     options = ("architecture", "disable_sliding_window", "model_class_overrides", "quantization_config")
@@ -66,7 +72,7 @@ def _facts_of(config: Any, model: Any, loading: Any, folder: Path) -> ModelFacts
         folder=folder,
         config=model.hf_config.to_dict(),
         options={name: getattr(model, name) for name in options} | engine_options,
-        unstorable=[name for name, present in features.items() if present],
+        unstorable=[name for name, present in unstorable_features.items() if present],
         ropes=list(iter_rope_parameters(text_config)),
         trained_positions=getattr(text_config, "max_position_embeddings", 0),
         max_model_len=model.max_model_len,
@@ -99,14 +105,21 @@ def rank_cache(config: Any, cache_config: Any, caches: Mapping[str, Any]) -> Ran
     model = model_facts(config)
     check_model(model)  # Building the model can change the configuration.
     modules = config.compilation_config.static_forward_context
-    groups, views = read_cache(cache_config, caches, modules, model.ranks, config.num_speculative_tokens)
-    return RankCache(model, groups, views, get_tensor_model_parallel_rank())
+    contents = read_cache(cache_config, caches, modules, model.ranks, config.num_speculative_tokens)
+    return RankCache(model, contents.groups, contents.views, get_tensor_model_parallel_rank())
+
+
+class CacheContents(NamedTuple):
+    """A rank's cache groups, and the `by_block` views of each layer to store, by layer name."""
+
+    groups: list[CacheGroupFacts]
+    views: dict[str, list[Tensor]]
 
 
 def read_cache(
     cache_config: Any, caches: Mapping[str, Any], modules: Mapping[str, Any], ranks: int, draft_tokens: int
-) -> tuple[list[CacheGroupFacts], dict[str, list[Tensor]]]:
-    """Return the cache groups, and the `by_block` views of each layer to store.
+) -> CacheContents:
+    """Describe a rank's KV cache, and view its tensors by block.
 
     Args:
         cache_config: vLLM's `KVCacheConfig`.
@@ -119,14 +132,14 @@ def read_cache(
         HostStartError: If a cache group or a layer cannot be stored.
     """
     # This leaves out layers that read another layer's KV cache.
-    owners = {name for tensor in cache_config.kv_cache_tensors for name in tensor.layers}
+    layers_with_cache = {name for tensor in cache_config.kv_cache_tensors for name in tensor.layers}
     groups = []
     views = {}
     for group in map(versions.cache_group, cache_config.kv_cache_groups):
         window = _window(group)
         layers = []
         for name, spec in group.specs.items():
-            if name in owners and group.prefix_cacheable:
+            if name in layers_with_cache and group.prefix_cacheable:
                 if name not in modules:
                     raise unstorable(f"state outside its layers ({name})")
                 views[name] = _views(name, modules[name], spec, caches[name], cache_config.num_blocks)
@@ -134,16 +147,19 @@ def read_cache(
                     views[name][0] = _without_drafts(views[name][0], modules[name], draft_tokens)
                 layers.append(_layer_facts(name, modules[name], spec, views[name], ranks))
         groups.append(CacheGroupFacts(window, group.block_size, layers))
-    return groups, views
+    return CacheContents(groups, views)
 
 
 def _window(group: versions.CacheGroup) -> int | None:
-    """Return a cache group's window. Only these managers have rules that admission knows; their subclasses differ."""
+    """Return a cache group's window in tokens, or None for full attention.
+
+    The manager is matched by its exact name. Admission knows the rules of only these, and their subclasses differ.
+    """
     match group.manager.removesuffix("Manager"):
         case "FullAttention" | "CircularBuffer":
             return None  # The layers may have a window, but vLLM then keeps all blocks and needs them for a cache hit.
         case "SlidingWindow" if group.prefix_cacheable and group.sliding_window:
-            return max(group.sliding_window, STATE_WINDOW + 1)
+            return max(group.sliding_window, STATE_WINDOW + 1)  # It must not be mistaken for recurrent state.
         case "SlidingWindow":
             raise unstorable(*_REPLAYED_WINDOW)
         case "Mamba":  # With prefix caching, vLLM always aligns states with blocks.
@@ -166,6 +182,7 @@ def _views(name: str, module: Any, spec: Any, registered: Tensor, blocks: int) -
         views = [by_block(tensor, blocks, block_stride) for tensor in tensors]
     except ValueError as error:
         raise self_test_failed(f"in {name}, {error}") from error
+
     if isinstance(spec, MambaSpec):
         sizes = [math.prod(shape) * dtype.itemsize for shape, dtype in zip(spec.shapes, spec.dtypes, strict=True)]
     else:
@@ -183,20 +200,28 @@ def _without_drafts(state: Tensor, module: Any, draft_tokens: int) -> Tensor:
 
     A cached state is in the first rows. vLLM need not have written the others, which then hold another request's bytes.
     """
-    widths = {weight.shape[-1] for name, weight in module.named_parameters() if name == "conv1d.weight"}
+    kernel_widths = {weight.shape[-1] for name, weight in module.named_parameters() if name == "conv1d.weight"}
     rows = state.shape[2] - draft_tokens
-    return state[:, :, :rows] if widths == {rows + 1} else state
+    # A convolution remembers one input fewer than its width. Any other shape is not understood, and is stored whole.
+    return state[:, :, :rows] if kernel_widths == {rows + 1} else state
 
 
 def _layer_facts(name: str, module: Any, spec: Any, views: Sequence[Tensor], ranks: int) -> LayerFacts:
     # A model's config does not tell for certain which layers replicate their KV heads, so only a declaration counts.
-    shards = (1 if spec.tp_replicated else ranks) if isinstance(spec, MambaSpec) else spec.max_tp_shards or ranks
+    if not isinstance(spec, MambaSpec):
+        shards = spec.max_tp_shards or ranks
+    elif spec.tp_replicated:
+        shards = 1
+    else:
+        shards = ranks
+
+    hardware = _hardware(spec, views[0].device)
     return LayerFacts(
         name=name,
         backend=module.get_attn_backend().get_name(),
-        format={"spec": spec, "axes": [_axes(view) for view in views], "processor": _processor(spec, views[0].device)},
-        runs=tuple(length for view in views for _, length in runs_of(view)),
-        replicas=1 if ranks % shards else ranks // shards,
+        format={"spec": spec, "axes": [_axes(view) for view in views], "processor": hardware},
+        extent_sizes=tuple(length for view in views for _, length in extents_of(view)),
+        replicas=ranks // shards if ranks % shards == 0 else 1,
     )
 
 
@@ -206,7 +231,7 @@ def _axes(view: Tensor) -> list[tuple[int, int]]:
     return [(axis, view.shape[axis]) for axis in order if view.shape[axis] > 1]
 
 
-def _processor(spec: Any, device: torch.device) -> object:
+def _hardware(spec: Any, device: torch.device) -> object:
     """Describe the hardware where a backend may choose its packing by it: on any CPU, and for quantized values."""
     if device.type == "cpu":
         return platform.machine(), torch.backends.cpu.get_cpu_capability(), torch.cpu._is_amx_tile_supported()

@@ -1,4 +1,7 @@
-"""Parse vLLM's engine arguments, and set up the process as `vllm serve` does."""
+"""Parse vLLM's engine arguments, and set up the process as `vllm serve` does.
+
+The host, the worker's child process for vLLM, calls these functions before it loads the model (see `host.startup`).
+"""
 
 from __future__ import annotations
 
@@ -7,7 +10,7 @@ import os
 import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import Any, NamedTuple, NoReturn
 
 from huggingface_hub import constants as hub
 from pydantic import ValidationError
@@ -30,29 +33,37 @@ from segue_worker.engines.vllm.host.internals.speculation import configure_specu
 from segue_worker.engines.vllm.host.protocol import HostStartError
 
 
-def parse_arguments(arguments: Sequence[str]) -> tuple[dict[str, Any], dict[str, str]]:
-    """Parse engine arguments as `vllm serve` does.
+class ParsedArguments(NamedTuple):
+    """The values that differ from the defaults, and the operator's spelling of each flag, by `EngineArgs` field."""
 
-    Returns:
-        The values that differ from the defaults, and the flags as they were written, both by `EngineArgs` field.
-    """
+    values: dict[str, Any]
+    spellings: dict[str, str]
+
+
+def parse_arguments(arguments: Sequence[str]) -> ParsedArguments:
+    """Parse engine arguments as `vllm serve` does, or raise `HostStartError`."""
+    # vLLM accepts a flag as --a-b, --a_b, --a-b=value or --a-b.key=value. Errors quote the operator's own spelling.
+    as_written = (re.split("[=.]", word)[0] for word in arguments if word.startswith("-"))
+    flags = {flag.replace("_", "-"): flag for flag in as_written}
 
     def refuse(message: str) -> NoReturn:
-        if message.startswith("unrecognized arguments"):  # A value may be a secret, as that of --api-key is.
+        if message.startswith("unrecognized arguments"):
+            # Quote only the flags, because a value may be a secret, as that of --api-key is.
             unknown = (word.partition("=")[0] for word in message.split() if word.startswith("--"))
-            message = f"vLLM's engine has no {', '.join(flags.get(flag, flag) for flag in unknown) or 'such argument'}"
+            names = ", ".join(flags.get(flag, flag) for flag in unknown)
+            message = f"vLLM's engine has no {names or 'such argument'}"
             message += " (the ingress has its own settings in place of those of vLLM's HTTP server)"
         raise HostStartError(f"--vllm-args: {message}")
 
-    as_written = (re.split("[=.]", word)[0] for word in arguments if word.startswith("-"))
-    flags = {flag.replace("_", "-"): flag for flag in as_written}
     parser = AsyncEngineArgs.add_cli_args(FlexibleArgumentParser(add_help=False))
     parser.error = refuse
     defaults = vars(parser.parse_args([]))
     parsed = vars(parser.parse_args(list(arguments)))
-    given = {name: value for name, value in parsed.items() if name not in defaults or value != defaults[name]}
+
+    values = {name: value for name, value in parsed.items() if name not in defaults or value != defaults[name]}
     options = parser._option_string_actions
-    return given, {options[flag].dest: written for flag, written in flags.items() if flag in options}
+    spellings = {options[flag].dest: written for flag, written in flags.items() if flag in options}
+    return ParsedArguments(values, spellings)
 
 
 def create_config(arguments: Mapping[str, Any]) -> Any:
@@ -62,14 +73,19 @@ def create_config(arguments: Mapping[str, Any]) -> Any:
         arguments = {"dtype": "float32", "kv_cache_memory_bytes": 1 << 30, **arguments}
     engine_args = AsyncEngineArgs.from_cli_args(argparse.Namespace(**arguments))
     # vLLM ignores a name that it does not know, and a refusal would miss an argument that has been renamed.
-    require(engine_args, *{*arguments, *REFUSED_NAMES} - versions.ABSENT_ARGUMENTS)
-    # With a KV connector, vLLM would expect embeddings of every modality, and reserve room for those of a video.
+    expected_names = {*arguments, *REFUSED_NAMES} - versions.ABSENT_ARGUMENTS
+    require(engine_args, *expected_names)
+    # With a KV connector, vLLM would expect embeddings of every modality, and reserve memory for those of a video.
     patch(VllmConfig, "_resolve_mm_embedding_inputs", lambda _: None)
+
     try:
         config = engine_args.create_engine_config(UsageContext.OPENAI_API_SERVER)
     except ValidationError as error:
-        problems = ((*map(str, found["loc"]), found["msg"].removeprefix("Value error, ")) for found in error.errors())
-        raise HostStartError("; ".join(map(": ".join, problems))) from None
+        problems = []
+        for found in error.errors():
+            message = found["msg"].removeprefix("Value error, ")
+            problems.append(": ".join([*map(str, found["loc"]), message]))
+        raise HostStartError("; ".join(problems)) from None
     configure_speculation(config)
     return config
 

@@ -1,4 +1,18 @@
-"""vLLM's engine core, and the scheduler and KV connector that it loads from here."""
+"""vLLM's engine core, and the scheduler and the KV connector that Segue has it load.
+
+This runs in the host, the worker's child process for vLLM, where `host.server` drives the `Core`. Only the connector
+and `_reserve_copiers` also run in the ranks, vLLM's workers for each GPU. A job is one of the worker's requests.
+
+One step goes through these calls:
+
+    Core.step
+      HostScheduler.schedule             grows reservations, lets vLLM schedule, and calls `on_scheduled`
+      (the ranks run the model)          the only part that does not hold the lock
+      HostScheduler.update_from_output   calls `on_nan`, lets vLLM handle the output, and calls `on_done`
+
+With async scheduling, the output is that of the previous step. Most methods of the connector and the scheduler override
+vLLM's, which `overrides` verifies.
+"""
 
 from __future__ import annotations
 
@@ -17,6 +31,7 @@ from vllm.v1.engine.core import EngineCore
 from vllm.v1.executor import Executor
 from vllm.v1.request import RequestStatus
 
+from segue_worker.engines.vllm.host.device_copy import reserve_copiers
 from segue_worker.engines.vllm.host.internals.budget import BlockBudget
 from segue_worker.engines.vllm.host.internals.names import overrides, require
 from segue_worker.engines.vllm.host.internals.pool import VllmBlockPool
@@ -26,7 +41,6 @@ from segue_worker.engines.vllm.host.internals.versions import (
     save_states_only_after_steps,
     send_encoder_input,
 )
-from segue_worker.engines.vllm.host.links import reserve_links
 from segue_worker.engines.vllm.host.protocol import (
     HostStartError,
     ModelDescription,
@@ -40,7 +54,7 @@ class PassiveConnector(KVConnectorBase_V1, SupportsHMA):  # type: ignore[misc]
 
     # Only the scheduler's instance has these.
     cache_manager: Any
-    on_finished: Callable[[int, Sequence[Sequence[int]]], None]
+    on_finished: Callable[[int, Sequence[Sequence[int]]], None]  # Receives a job, and its block ids by cache group.
 
     def _ignore(self, *args: Any, **kwargs: Any) -> None:
         pass
@@ -48,7 +62,7 @@ class PassiveConnector(KVConnectorBase_V1, SupportsHMA):  # type: ignore[misc]
     start_load_kv = wait_for_layer_load = save_kv_layer = wait_for_save = update_state_after_alloc = _ignore
 
     def get_num_new_matched_tokens(self, request: Any, num_computed_tokens: int) -> tuple[int, bool]:
-        return 0, False
+        return 0, False  # No external hit, and no asynchronous load. Restored pages are ordinary cache hits.
 
     def build_connector_meta(self, scheduler_output: Any) -> Any:
         return KVConnectorMetadata()
@@ -60,7 +74,7 @@ class PassiveConnector(KVConnectorBase_V1, SupportsHMA):  # type: ignore[misc]
         # `block_ids` lacks the blocks after the last computed token, which a drafter may have written.
         request.block_tables = self.cache_manager.get_block_ids(request.request_id)
         self.on_finished(int(request.request_id), block_ids)
-        return False, None
+        return False, None  # vLLM may free the blocks now, and there are no transfer parameters.
 
 
 def watch_ranks() -> NoReturn:
@@ -71,37 +85,42 @@ def watch_ranks() -> NoReturn:
     raise ChildProcessError("a vLLM rank has exited")
 
 
-Rows = tuple[int, int, int]
-"""A job, and the token positions [start, end) that a step computes for it."""
+ScheduledRange = tuple[int, int, int]
+"""A job's id, and the token positions [start, end) that a step computes for it. A plain tuple is fastest to build."""
 
 
 class _StepObserver(NamedTuple):
+    """The arguments of `Core.observe_steps`."""
+
     lock: threading.Lock
-    on_scheduled: Callable[[Sequence[Rows]], None]
+    on_scheduled: Callable[[Sequence[ScheduledRange]], None]
     on_nan: Callable[[int], None]
     on_done: Callable[[Mapping[int, StepOutput], Sequence[int]], None]
 
 
-@overrides(adds=("preemptions", "draft_tokens", "accepted_tokens", "_rows"))
+@overrides(adds=("preemptions", "draft_tokens", "accepted_tokens", "_scheduled_range"))
 class HostScheduler(Scheduler):  # type: ignore[misc]
     """vLLM's scheduler, which also keeps to the block budget and reports each step. `Core` sets it up."""
 
     core: Core
     observer: _StepObserver
-    preemptions = draft_tokens = accepted_tokens = 0
+    preemptions = draft_tokens = accepted_tokens = 0  # Totals since startup.
 
     def schedule(self, *args: Any) -> Any:
         with self.observer.lock:
             self.core.budget.invalidate()
             self.core.budget.grant_growth()
             step = super().schedule(*args)
+
+            # A request is added without pixels. Attach each image only to the step that encodes it.
             for request_id, indices in step.scheduled_encoder_inputs.items():
                 request = self.requests[request_id]
                 for index in indices:
-                    send_encoder_input(
-                        step, request, index, request.images.inputs[index - request.images.first].result()
-                    )
-            self.observer.on_scheduled([self._rows(*scheduled) for scheduled in step.num_scheduled_tokens.items()])
+                    preprocessed = request.images.inputs[index - request.images.first].result()
+                    send_encoder_input(step, request, index, preprocessed)
+
+            scheduled = step.num_scheduled_tokens.items()
+            self.observer.on_scheduled([self._scheduled_range(request_id, count) for request_id, count in scheduled])
             return step
 
     def update_from_output(self, step: Any, result: Any) -> Any:
@@ -112,21 +131,28 @@ class HostScheduler(Scheduler):  # type: ignore[misc]
                     self.observer.on_nan(int(request_id))
             free_encoder_inputs(step, self.requests)
             by_client = super().update_from_output(step, result)
-            outputs = [output for batch in by_client.values() for output in batch.outputs]
-            sampled = {job: output for batch in by_client.values() for job, output in read_outputs(batch).items()}
-            self.observer.on_done(sampled, [int(output.request_id) for output in outputs if output.finished])
+
+            sampled: dict[int, StepOutput] = {}
+            finished: list[int] = []
+            for batch in by_client.values():
+                sampled |= read_outputs(batch)
+                finished += [int(output.request_id) for output in batch.outputs if output.finished]
+            self.observer.on_done(sampled, finished)
             self.core.budget.free_skipped(step.num_scheduled_tokens)
             return by_client
 
     def has_requests(self) -> Any:
-        # Otherwise the engine core would go on scheduling empty steps.
-        return self.has_finished_requests() if self.core.budget.all_held() else super().has_requests()
+        # Hide the requests that wait to grow, or the engine core would go on scheduling empty steps.
+        if self.core.budget.all_at_reservation_limit():
+            return self.has_finished_requests()
+        return super().has_requests()
 
     def make_spec_decoding_stats(self, _: Any, *, num_draft_tokens: int, num_accepted_tokens: int, **__: Any) -> None:
         self.draft_tokens += num_draft_tokens
         self.accepted_tokens += num_accepted_tokens
 
     def _handle_blocked_waiting_request(self, request: Any) -> bool:
+        """Return whether a waiting request may start in this step."""
         if request.images and request.images.is_blocked():
             return False
         # A connector can also delay a request, but vLLM ignores that if the request asks for prompt logprobs.
@@ -134,11 +160,15 @@ class HostScheduler(Scheduler):  # type: ignore[misc]
 
     def _try_schedule_encoder_inputs(self, request: Any, start: int, count: int, *args: Any, **kwargs: Any) -> Any:
         # vLLM calls this whenever it schedules a request with images, and would fail on an image without pixels.
+        # So the step's `count` tokens must end before the first image that is not preprocessed yet.
         request.images.move_to(start)
         if request.images.is_blocked():
             count = 0
-        elif missing := request.images.waits_for():
-            count = max(0, min(count, missing.start - self.num_prefill_lookahead - start))
+        else:
+            missing = request.images.waits_for()
+            if missing:
+                tokens_before_image = missing.start - self.num_prefill_lookahead - start
+                count = max(0, min(count, tokens_before_image))
         return super()._try_schedule_encoder_inputs(request, start, count, *args, **kwargs)
 
     def _preempt_request(self, *args: Any, **kwargs: Any) -> None:
@@ -150,8 +180,8 @@ class HostScheduler(Scheduler):  # type: ignore[misc]
         count = self.core.stop_at_states(request, request.num_computed_tokens + cached, count)
         return super()._mamba_block_aligned_split(request, count, cached, external)
 
-    def _rows(self, request_id: str, count: int) -> Rows:
-        end = self.requests[request_id].num_computed_tokens
+    def _scheduled_range(self, request_id: str, count: int) -> ScheduledRange:
+        end = self.requests[request_id].num_computed_tokens  # vLLM has already added this step's tokens.
         return int(request_id), end - count, end
 
 
@@ -160,7 +190,7 @@ class AsyncHostScheduler(HostScheduler, AsyncScheduler):  # type: ignore[misc]
 
 
 def start_engine(config: Any, pinned_bytes: int) -> Any:
-    """Load the model, and return vLLM's `EngineCore`. `pinned_bytes` is that of `Start`."""
+    """Load the model, and return vLLM's `EngineCore`. The ranks will later pin about `pinned_bytes` of RAM."""
     scheduling = config.scheduler_config
     if scheduling.scheduler_cls is not None:
         raise HostStartError(f"this model needs vLLM's scheduler {scheduling.scheduler_cls}: use --engine remote")
@@ -170,8 +200,8 @@ def start_engine(config: Any, pinned_bytes: int) -> Any:
     @overrides()
     class ReservingExecutor(Executor.get_class(config)):  # type: ignore[misc]
         def determine_available_memory(self) -> Any:
-            # vLLM leaves to its cache what is still free after a profiling run, with either model runner.
-            self.collective_rpc(_reserve_links, args=(pinned_bytes,))
+            # vLLM gives its cache all memory that is free after a profiling run, so allocate the copy buffers first.
+            self.collective_rpc(_reserve_copiers, args=(pinned_bytes,))
             return super().determine_available_memory()
 
     engine = EngineCore(config, ReservingExecutor, False)  # The versions name `log_stats` differently.
@@ -180,12 +210,19 @@ def start_engine(config: Any, pinned_bytes: int) -> Any:
     return engine
 
 
-def _reserve_links(rank: Any, pinned_bytes: int) -> None:
-    reserve_links(rank.device, pinned_bytes)
+def _reserve_copiers(rank: Any, pinned_bytes: int) -> None:
+    reserve_copiers(rank.device, pinned_bytes)
 
 
 class Core:
-    """vLLM's engine core, run in this process. A request's id is its job's id in decimal."""
+    """vLLM's engine core, run in this process. A request's id is its job's id in decimal.
+
+    Attributes:
+        engine: vLLM's `EngineCore`.
+        page_size: Tokens per page, which is the scheduler's block size. A cache group's own blocks can be smaller.
+        pool: vLLM's blocks and prefix cache.
+        budget: Decides when a request may start or grow.
+    """
 
     def __init__(self, engine: Any, model: ModelDescription) -> None:
         self.engine = engine
@@ -194,11 +231,13 @@ class Core:
         self.scheduler.core = self
         self.connector: PassiveConnector = self.scheduler.connector
         self.page_size: int = self.scheduler.block_size
+
         sizes = self.connector.cache_manager.coordinator.group_block_sizes
         full = (index for group in model.layout.groups if not group.window for index in model.cache_groups[group.name])
         self._full_blocks_per_page = {index: self.page_size // sizes[index] for index in full}  # By cache group.
         self.pool = VllmBlockPool(self.connector.cache_manager, self.page_size, model)
         self.budget = BlockBudget(engine, model)
+
         save_states_only_after_steps(self.scheduler)
         require(self.scheduler, "num_prefill_lookahead")
         if self.scheduler.mamba_partial_cache_hit:
@@ -211,7 +250,7 @@ class Core:
             model=self._model,
             block_size=self.page_size,
             total_blocks=self.pool.free_blocks,
-            needs=self.budget.needs,
+            block_usage=self.budget.block_usage,
             max_model_len=self.scheduler.max_model_len,
             vocab_size=self.engine.vllm_config.model_config.get_vocab_size(),
             max_num_seqs=self.scheduler.max_num_active_reqs,
@@ -221,13 +260,14 @@ class Core:
     def observe_steps(
         self,
         lock: threading.Lock,
-        on_scheduled: Callable[[Sequence[Rows]], None],
+        on_scheduled: Callable[[Sequence[ScheduledRange]], None],
         on_freeing: Callable[[int, Sequence[int]], None],
         on_nan: Callable[[int], None],
         on_done: Callable[[Mapping[int, StepOutput], Sequence[int]], None],
     ) -> None:
         """Make the scheduler work under `lock` and report each step. The next may be scheduled before one is done.
 
+        `on_scheduled` receives the positions that a new step will compute.
         `on_freeing` receives a finished or aborted job and its full-attention blocks, just before vLLM frees them.
         `on_nan` receives a job that had NaN logits, even in mid-prefill, before vLLM handles that step's output.
         `on_done` receives the output of each job that has new tokens, and the jobs that have finished.
@@ -236,7 +276,7 @@ class Core:
         self.connector.on_finished = lambda job, tables: on_freeing(job, self._full_attention_blocks(tables))
 
     def add(self, request: Any, shared_tokens: int = 0) -> None:
-        """Queue a request. `shared_tokens` is that of `Submit`."""
+        """Queue a request. Other workers have computed its first `shared_tokens` too."""
         request.shared_tokens = shared_tokens
         self.engine.add_request(request)
 
@@ -249,7 +289,7 @@ class Core:
         return bool(self.scheduler.has_requests() or self.engine.batch_queue)
 
     def step(self) -> bool:
-        """Schedule a step and wait for it, or with async scheduling for the one before. Return whether it had rows."""
+        """Schedule a step and wait for it, or with async scheduling for the one before. Return whether it had work."""
         _, executed = self.engine.step_fn()
         self.engine.post_step(executed)
         return bool(executed)
@@ -273,14 +313,18 @@ class Core:
         Only the end of a step leaves a state. The stop at the last page also keeps vLLM from saving that state in
         mid-step, which would take another block.
         """
-        chunk = self._model.layout.chunking.chunk_tokens
-        page = self.page_size
         # A drafter that reads ahead cannot stop any closer to the end of the input.
         last = request.num_tokens - max(1, self.scheduler.num_prefill_lookahead)
-        if start < last:
-            shared = min(self.shared_tokens(request), last)
-            stops = (shared // chunk * chunk, last // chunk * chunk, last // page * page)
-            count = min([count, *(stop - start for stop in stops if stop > start)])
+        if start >= last:
+            return count
+
+        chunk = self._model.layout.chunking.chunk_tokens
+        shared_prefix_end = min(self.shared_tokens(request), last) // chunk * chunk
+        last_chunk_end = last // chunk * chunk
+        last_page_end = last // self.page_size * self.page_size
+        for stop in (shared_prefix_end, last_chunk_end, last_page_end):
+            if stop > start:
+                count = min(count, stop - start)
         return count
 
     def _full_attention_blocks(self, tables: Sequence[Sequence[int]]) -> list[int]:

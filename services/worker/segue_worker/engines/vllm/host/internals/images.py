@@ -1,11 +1,20 @@
-"""vLLM's multimodal processor, and the features with which a request tells vLLM about its images."""
+"""vLLM's multimodal processor, and the features with which a request tells vLLM about its images.
+
+This runs in the host, the worker's child process for vLLM. A prompt arrives with a span of special token ids for each
+image, which spell its digest and size (see `segue.images`). The ingress has computed the span's length with an
+`ImageRule`, which predicts the processor's tokens from an image's size alone. The host makes three calls:
+
+    load_processor           at startup           checks the rule against the model's real processor
+    ImageProcessor.expand    for each request     puts the model's own tokens in place of the spans, reading no image
+    ImageProcessor.process   before a step        turns one image's pixels into the vision encoder's input
+"""
 
 from __future__ import annotations
 
 import json
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import PIL.Image
@@ -30,8 +39,10 @@ from segue_worker.engines.vllm.host.internals import versions
 from segue_worker.engines.vllm.host.protocol import Submit
 
 MAX_PROCESSED_PIXELS = 1 << 21  # It admits 1920 by 1080 pixels.
-_CHECKED_SIZES = ((1500, 1500), (40, 30), (90, 1300))
+_CHECKED_SIZES = ((1500, 1500), (40, 30), (90, 1300))  # A large, a tiny and a narrow image, to test the rule.
 _GRID = "image_grid_thw"
+_MAX_REASON_CHARS = 300
+# The engine arguments that turn images on.
 _ARGUMENTS: Mapping[str, Any] = {
     "language_model_only": False,
     "skip_tokenizer_init": False,
@@ -43,28 +54,51 @@ _ARGUMENTS: Mapping[str, Any] = {
 }
 
 
-def load_processor(text_only: Any, configure: Callable[[Mapping[str, Any]], Any]) -> ImageProcessor | str:
-    """Return the processor of a model that can take images, or else the reason why it cannot.
+class TextOnlyError(Exception):
+    """The model cannot take images, but can still serve text. The message is the reason, which clients can see."""
+
+
+class ExpandedPrompt(NamedTuple):
+    """A request's tokens with the model's own for each image, vLLM's features without pixels, and the images."""
+
+    tokens: TokenIds
+    features: list[Any]
+    images: JobImages | None
+
+
+def load_processor(text_only: Any, configure: Callable[[Mapping[str, Any]], Any]) -> ImageProcessor:
+    """Return the processor of a model that can take images.
 
     Args:
         text_only: The model's `VllmConfig` without images.
         configure: Returns that config with further engine arguments.
+
+    Raises:
+        TextOnlyError: If the model cannot take images, for any reason.
     """
     model = text_only.model_config
     kind = model.hf_config.model_type
     if not model.is_multimodal_model:
-        return "it has no vision encoder"
+        raise TextOnlyError("it has no vision encoder")
     family = next((name for name, family in FAMILIES.items() if kind.startswith(family.model_types)), None)
     if family is None:
-        return f"Segue has no rule for the images of {kind} models"
+        raise TextOnlyError(f"Segue has no rule for the images of {kind} models")
     if getattr(model.multimodal_config.limit_per_prompt.get("image"), "count", None) == 0:
-        return "its worker has an image limit of 0 in --limit-mm-per-prompt"
+        raise TextOnlyError("its worker has an image limit of 0 in --limit-mm-per-prompt")
+
     try:
-        if not any("vis" in name for file in Path(model.model).glob("*.safetensors") for name in _tensor_names(file)):
-            return "its weights lack the vision encoder"
-        return ImageProcessor(configure(_ARGUMENTS), family)
-    except Exception as error:  # Files or packages may be missing, and the model can still serve text.
-        return f"its images cannot be processed: {' '.join(str(error).replace(model.model, '.').split())[:300]}"
+        if _has_vision_weights(Path(model.model)):
+            return ImageProcessor(configure(_ARGUMENTS), family)
+    except Exception as error:  # Files or packages may be missing.
+        without_path = str(error).replace(model.model, ".")
+        one_line = " ".join(without_path.split())
+        raise TextOnlyError(f"its images cannot be processed: {one_line[:_MAX_REASON_CHARS]}") from error
+    raise TextOnlyError("its weights lack the vision encoder")
+
+
+def _has_vision_weights(folder: Path) -> bool:
+    """Return whether any tensor's name has "vision" or "visual"."""
+    return any("vis" in name for file in folder.glob("*.safetensors") for name in _tensor_names(file))
 
 
 def _tensor_names(file: Path) -> list[str]:
@@ -77,6 +111,7 @@ class ImageProcessor:
 
     Attributes:
         config: The `VllmConfig` with which the engine must start.
+        rule: Predicts an image's tokens. The worker publishes it for the ingresses.
         settings: Everything that decides an image's embeddings besides the model, for the fingerprint.
     """
 
@@ -86,26 +121,33 @@ class ImageProcessor:
         versions.check_images(config)
         self._processor = MULTIMODAL_REGISTRY.create_processor(model)
         info = self._processor.info
+
+        # The effective settings are the model's own, overridden by the operator's --mm-processor-kwargs.
         options = model.multimodal_config
         given = options.mm_processor_kwargs or {}
         given = {**given, **given.get("images_kwargs", {})}
         processor = info.get_hf_processor()
         settings = processor.image_processor.to_dict() | {"image_seq_len": getattr(processor, "image_seq_len", None)}
         settings |= given | {"size": {**(settings.get("size") or {}), **given.get("size", {})}}
+
+        # Scale large images down, unless the operator has chosen a size.
         limits = FAMILIES[family].settings(settings)
-        if limits.get("max_pixels", 0) > MAX_PROCESSED_PIXELS and not given.keys() & {"max_pixels", "size"}:
+        is_size_given = "max_pixels" in given or "size" in given
+        if limits.get("max_pixels", 0) > MAX_PROCESSED_PIXELS and not is_size_given:
             limits["max_pixels"] = MAX_PROCESSED_PIXELS
             size = {"shortest_edge": limits["min_pixels"], "longest_edge": MAX_PROCESSED_PIXELS}
             options.mm_processor_kwargs = {**(options.mm_processor_kwargs or {}), "size": size}
         self.rule = ImageRule(family, limits, FAMILIES[family].marker)
         backend = processor.image_processor.backend, options.mm_device_do_normalize, options.mm_encoder_attn_dtype
         self.settings = json.loads(json.dumps([settings, limits, backend], default=str))
+
+        # Look up all ids now, because later only the thread that preprocesses may use the tokenizer.
         tokenizer = info.get_tokenizer()
         self._placeholder = processor.image_token_id
         self._marker = tokenizer.encode(self.rule.marker, add_special_tokens=False)
-        # Only the thread that preprocesses may use the tokenizer later.
         self._ids = {text: tokenizer.encode(text, add_special_tokens=False)[0] for text in ("\n", "\n\n")}
         self._ids |= tokenizer.get_added_vocab()
+
         for sides in _CHECKED_SIZES:
             self.process(PIL.Image.new("RGB", sides))
         self._check_steps()
@@ -114,45 +156,58 @@ class ImageProcessor:
         """Return the encoder's input for an image. Raise `InvalidJobError` if the rule has mispredicted its tokens."""
         inputs = ProcessorInputs(self._marker, self._processor.info.parse_mm_data({"image": [pixels]}))
         result = self._processor.apply(inputs, TimingContext(enabled=False))
-        (item,), (ids, grid) = result["mm_kwargs"]["image"], self._predict(*pixels.size)
-        if result["prompt_token_ids"] != ids.tolist() or any(not grid[k].data.equal(item[k].data) for k in grid):
+        (item,) = result["mm_kwargs"]["image"]
+
+        ids, grid = self._predict(*pixels.size)
+        has_predicted_tokens = result["prompt_token_ids"] == ids.tolist()
+        if not has_predicted_tokens or not all(grid[key].data.equal(item[key].data) for key in grid):
             raise InvalidJobError(f"the processor and Segue's rule disagree on an image of {pixels.size} pixels")
         return item
 
-    def expand(
-        self, submit: Submit, files: Mapping[str, bytes], max_embeddings: int
-    ) -> tuple[TokenIds, list[Any], JobImages | None]:
-        """Return a job's tokens with the model's own in place of the runs, vLLM's features, and the job's images.
+    def expand(self, submit: Submit, files: Mapping[str, bytes], max_embeddings: int) -> ExpandedPrompt:
+        """Put the model's own tokens in place of each image's special ids. No image is read.
 
-        No image is read, and the features have no pixels. Raises `ValueError` if a run is invalid.
+        Args:
+            submit: The request.
+            files: Its images, by digest.
+            max_embeddings: The most embeddings that vLLM's encoder can compute for one image.
+
+        Raises:
+            ValueError: If the images are too many or too large, or their ids do not match their sizes.
         """
-        runs = find_runs(tokens := TokenIds(submit.tokens))
-        if not runs:
-            return tokens, [], None
-        if len(runs) > MAX_IMAGES or runs[-1].end > submit.output_start:
-            raise InvalidJobError(f"a request may have {MAX_IMAGES} images, all in its prompt; it has {len(runs)}")
+        tokens = TokenIds(submit.tokens)
+        spans = find_runs(tokens)
+        if not spans:
+            return ExpandedPrompt(tokens, features=[], images=None)
+        if len(spans) > MAX_IMAGES or spans[-1].end > submit.output_start:
+            raise InvalidJobError(f"a request may have {MAX_IMAGES} images, all in its prompt; it has {len(spans)}")
+
         expanded = np.frombuffer(tokens.data, np.uint32).copy()
         features = []
-        spans = []
-        for start, end, image in runs:
+        embedding_spans = []
+        for start, end, image in spans:
             check_size(image.width, image.height)
             ids, grid = self._predict(image.width, image.height)
-            embedded = np.flatnonzero(ids == self._placeholder)
+            embedded = np.flatnonzero(ids == self._placeholder)  # The other ids are text, such as separators.
             name = f"an image of {image.width} by {image.height} pixels"
             if len(ids) != end - start:
                 raise InvalidJobError(f"{name} takes {len(ids)} tokens, but its run has {end - start}")
             if len(embedded) > max_embeddings:  # vLLM would never schedule it.
                 raise InvalidJobError(f"{name} exceeds the encoder's {max_embeddings} tokens; send a smaller one")
             expanded[start:end] = ids
+
+            # vLLM wants the range from the first embedding to the last, and a mask if there is text in between.
             first = int(embedded[0])
-            last = int(embedded[-1]) + 1
-            mask = None if len(embedded) == last - first else torch.from_numpy(ids[first:last] == self._placeholder)
-            # With the root in their names, the encoder's cached outputs follow tenants and purges.
-            place = PlaceholderRange(start + first, last - first, mask)
-            features.append(MultiModalFeatureSpec(grid, "image", submit.root.hex() + image.digest, place))
-            spans.append(Run(start + first, start + last, image))
-        images = JobImages(spans, files, submit.pinned_tokens, tenant=submit.root)
-        return TokenIds.from_bytes(expanded.tobytes()), features, images
+            stop = int(embedded[-1]) + 1
+            mask = None if len(embedded) == stop - first else torch.from_numpy(ids[first:stop] == self._placeholder)
+            place = PlaceholderRange(start + first, stop - first, mask)
+            # The root differs between tenants and after a purge, which keeps their entries in the encoder cache apart.
+            identifier = submit.root.hex() + image.digest
+            features.append(MultiModalFeatureSpec(grid, "image", identifier, place))
+            embedding_spans.append(Run(start + first, start + stop, image))
+
+        images = JobImages(embedding_spans, files, submit.pinned_tokens, tenant=submit.root)
+        return ExpandedPrompt(TokenIds.from_bytes(expanded.tobytes()), features, images)
 
     def _predict(self, width: int, height: int) -> tuple[Any, Any]:
         """Return an image's token ids, and the part of the encoder's input from which M-RoPE takes its positions."""
@@ -178,6 +233,7 @@ class ImageProcessor:
             raise ValueError("the draft model reads ahead from one image into the next, so use one draft token")
         if envs.VLLM_BATCH_INVARIANT and model.is_hybrid:
             raise ValueError("a step must be able to end between two images, so unset VLLM_BATCH_INVARIANT")
+
         if model.is_mm_prefix_lm:
             # An image's tokens attend to each other, so the KV cache is wrong if a step has only the first of them.
             steps.disable_chunked_mm_input = True

@@ -1,6 +1,7 @@
 """Checks that make a name which vLLM has dropped an error at start-up.
 
 Python would accept an assignment to such a name or an override of it, and vLLM would then run without Segue's change.
+So every module that patches or subclasses vLLM does it through these helpers, in whichever of vLLM's processes it runs.
 """
 
 from __future__ import annotations
@@ -38,11 +39,9 @@ def overrides(*, adds: tuple[str, ...] = ()) -> Callable[[_Class], _Class]:
 
     def check(cls: _Class) -> _Class:
         for name in vars(cls):
-            if (
-                not name.startswith("__")
-                and name not in adds
-                and not any(hasattr(base, name) for base in cls.__bases__)
-            ):
+            if name.startswith("__") or name in adds:
+                continue
+            if not any(hasattr(base, name) for base in cls.__bases__):
                 raise _missing(cls.__bases__[0].__name__, name)
         return cls
 

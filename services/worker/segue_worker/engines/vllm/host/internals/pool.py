@@ -1,4 +1,15 @@
-"""vLLM's block pool and prefix cache, with Segue's page keys in place of vLLM's block hashes."""
+"""vLLM's block pool and prefix cache, with Segue's page keys in place of vLLM's block hashes.
+
+This runs in the host, the process with vLLM's scheduler, where `host.pages` calls it under the scheduler's lock. The
+worker names each page by a key, which is a hash of the whole prefix (`protocol.page_keys`). vLLM hashes blocks, and a
+cache group's blocks can be smaller than a page. So a block's hash is its page's key, followed by the offset of the
+block's last token in the page. For a page of 64 tokens with the key K:
+
+    blocks of 64 tokens   |              K + 63               |
+    blocks of 16 tokens   | K + 15 | K + 31 | K + 47 | K + 63 |
+
+A block's name is its cache group and this hash.
+"""
 
 from __future__ import annotations
 
@@ -15,11 +26,7 @@ _OFFSET_BYTES = 4
 
 
 class VllmBlockPool:
-    """Implements `pages.BlockPool`.
-
-    Cache groups may have blocks smaller than a page. A block's hash is therefore its page's key followed by the
-    offset of the block's last token in the page.
-    """
+    """Implements `pages.BlockPool`, which documents the methods from `names` on. `size` counts all blocks."""
 
     def __init__(self, cache_manager: Any, page_size: int, model: ModelDescription) -> None:
         self._pool = cache_manager.block_pool
@@ -29,6 +36,7 @@ class VllmBlockPool:
         require(self._pool.cached_block_hash_to_block, "get_one_block")
         self._page_size = page_size
         self._block_sizes: Sequence[int] = cache_manager.coordinator.group_block_sizes
+        # By cache group, the offsets of a page's stored blocks. A short window needs only the last ones.
         self._stored_offsets: dict[int, list[bytes]] = {}
         for group in model.layout.groups:
             for index in model.cache_groups[group.name]:
@@ -52,19 +60,20 @@ class VllmBlockPool:
             tokens: The ids to hash in place of the request's first ones. They tell images apart, whereas the request
                 has the same placeholder for every image.
         """
-        unit = self._pool.hash_block_size
-        named = TokenIds(tokens)
+        tokens_per_hash = self._pool.hash_block_size
+        input_ids = TokenIds(tokens)
 
         def new_hashes(request: Any) -> list[bytes]:
+            """Return the hashes for the pages that a request has completed. vLLM calls this after every token."""
             known = request.block_hashes
-            if request.num_tokens - len(known) * unit < self._page_size:  # vLLM asks after every token.
+            start = len(known) * tokens_per_hash
+            if request.num_tokens - start < self._page_size:
                 return []
             parent = known[-1][:KEY_BYTES] if known else root
-            start = len(known) * unit
-            keys = page_keys(parent, named[start:] + request.all_token_ids[max(start, len(named)) :], self._page_size)
-            return self._hashes(keys, unit)
+            unhashed = input_ids[start:] + request.all_token_ids[max(start, len(input_ids)) :]
+            return self._hashes(page_keys(parent, unhashed, self._page_size), tokens_per_hash)
 
-        request.block_hashes[:] = self._hashes(first_keys, unit)
+        request.block_hashes[:] = self._hashes(first_keys, tokens_per_hash)
         patch(request, "_block_hasher", new_hashes)
         request.update_block_hashes()
 
@@ -93,20 +102,24 @@ class VllmBlockPool:
         self._pool._insert_block_hash = observed_insert
         self._pool._remove_cached_block_hashes = observed_remove
 
-    def evict_last(self, spared: Container[int]) -> None:
-        """Make vLLM reuse a free block that is in `spared` at that moment only if it has no other."""
+    def evict_last(self, protected: Container[int]) -> None:
+        """Make vLLM reuse a free block that is in `protected` only if it has no other. The container may change."""
         queue = self._pool.free_block_queue
         require(queue, "popleft_n", "append_n", "num_free_blocks")
         pop = queue.popleft_n
 
         def pop_others_first(count: int) -> list[Any]:
             taken: list[Any] = []
-            passed: list[Any] = []
+            skipped: list[Any] = []
             while (missing := count - len(taken)) and queue.num_free_blocks:
                 for block in pop(min(missing, queue.num_free_blocks)):
-                    (passed if block.block_id in spared else taken).append(block)
-            queue.append_n(passed[missing:])
-            return taken + passed[:missing]
+                    if block.block_id in protected:
+                        skipped.append(block)
+                    else:
+                        taken.append(block)
+            # Protected blocks make up for any that are still missing. The rest go to the end of the queue.
+            queue.append_n(skipped[missing:])
+            return taken + skipped[:missing]
 
         queue.popleft_n = pop_others_first
 

@@ -1,4 +1,8 @@
-"""vLLM's requests, outputs and samplers."""
+"""Adapt vLLM's requests, outputs and samplers to resumed streams, growing reservations and Segue's grammars.
+
+`host.sampling` calls this in the host, the process with vLLM's scheduler. A job is one of the worker's requests. The
+functions that take a `worker` run in each rank (vLLM's worker for one GPU) instead, and patch its model runner once.
+"""
 
 from __future__ import annotations
 
@@ -39,23 +43,26 @@ class JobRequest(Request):  # type: ignore[misc]
 
     block_tables: Sequence[Sequence[int]] = ()  # The block ids of each cache group, once it has finished.
     images: JobImages | None = None
-    on_v1 = False  # Whether it runs on an engine that `speculates_on_v1`.
+    speculates_on_v1 = False  # The result of the function `speculates_on_v1` for its engine.
 
     def __init__(self, request: GenerationRequest, parameters: Mapping[str, Any], masks: JobMasks | None) -> None:
         prompt = request.tokens[: request.output_start].tolist()
         output = list(request.tokens[request.output_start :])
+        # vLLM asks for masks only if a request has structured output. Its own backend never sees this grammar.
         structured = StructuredOutputsParams(grammar="never compiled") if masks else None
         try:
             params = SamplingParams(**parameters, structured_outputs=structured, extra_args={"earlier_output": output})
         except VLLMValidationError as error:
             raise ValueError(str(error)) from None
-        # Every request here has had its fair turn and has a lane. A stream goes on decoding in it instead of waiting
-        # for the queued prompts. A client's priority would overtake other tenants, so it is not used.
+
+        # The worker has already ordered the requests fairly. A client's priority is not used, as it would overtake
+        # other tenants. Only a resumed stream goes first, so that it need not wait for the queued prompts.
         priority = 0 if request.resumed else 1
         super().__init__(request.request_id, prompt, params, None, priority=priority, reasoning_ended=True)
         self.append_output_token_ids(output)
         self.input_tokens = len(request.tokens)
-        self.reserved_tokens = self._final_tokens = len(prompt) + self.max_tokens
+        self._final_tokens = len(prompt) + self.max_tokens
+        self.reserved_tokens = self._final_tokens
         self.prefill_stats = None  # With these, the scheduler asserts that no output token is cached.
         self.masks = masks
         if masks:
@@ -67,12 +74,12 @@ class JobRequest(Request):  # type: ignore[misc]
         return _FINISH_REASONS.get(self.status)
 
     @property
-    def is_held(self) -> bool:
+    def at_reservation_limit(self) -> bool:
         """Whether the request has generated all its reserved tokens."""
         return bool(self.num_tokens >= self.reserved_tokens)
 
     @property
-    def _room(self) -> float:
+    def _reserved_tokens_left(self) -> float:
         """The tokens that the next step may add, whatever the step in flight adds. vLLM itself enforces the end."""
         if self.reserved_tokens >= self._final_tokens:
             return math.inf
@@ -80,8 +87,8 @@ class JobRequest(Request):  # type: ignore[misc]
 
     @property
     def next_decode_eligible_step(self) -> float:
-        """The scheduler skips a running request until this step."""
-        if self._room < 1:
+        """vLLM skips a running request until this step. Infinity makes it wait for growth or for its grammar mask."""
+        if self._reserved_tokens_left < 1:
             return math.inf
         ready = self.masks is None or self.masks.can_join_step(token_pending=self.num_output_placeholders > 0)
         return 0 if ready else math.inf
@@ -95,10 +102,15 @@ class JobRequest(Request):  # type: ignore[misc]
         """The draft tokens for the next step, each of which needs a mask."""
         if not self._drafts or (self.masks and self.masks.is_slow):
             return []
-        room = self._room
-        if self.on_v1 and (missing := self.sampling_params.min_tokens - self.num_output_tokens) > 0:
-            room = min(room, missing)  # After more drafts, V1 would forbid a stop token that is due.
-        return self._drafts if len(self._drafts) < room else self._drafts[: max(0, int(room) - 1)]
+        max_tokens = self._reserved_tokens_left
+        if self.speculates_on_v1:
+            until_min_tokens = self.sampling_params.min_tokens - self.num_output_tokens
+            if until_min_tokens > 0:  # After more drafts, V1 would forbid a stop token that is due.
+                max_tokens = min(max_tokens, until_min_tokens)
+        # A step adds one token more than it has drafts.
+        if len(self._drafts) < max_tokens:
+            return self._drafts
+        return self._drafts[: max(0, int(max_tokens) - 1)]
 
     @spec_token_ids.setter
     def spec_token_ids(self, drafts: list[int]) -> None:
@@ -149,6 +161,7 @@ class _BitmaskBuilder:
     def __init__(self, config: Any) -> None:
         self._max_drafts: int = config.num_speculative_tokens
         rows = config.scheduler_config.max_num_seqs * (1 + self._max_drafts)
+        # One bit for each token id.
         self._bitmask = np.zeros((rows, math.ceil(config.model_config.get_vocab_size() / 32)), np.int32)
 
     def __call__(self, requests: Mapping[str, Any], ids: Sequence[str], drafts: Mapping[str, Sequence[int]]) -> Any:
@@ -157,14 +170,20 @@ class _BitmaskBuilder:
         for request_id in ids:
             tokens = drafts.get(request_id, ())
             start = end
-            end = end + mask_rows(len(tokens), self._max_drafts)
+            end += mask_rows(len(tokens), self._max_drafts)
             jobs.append((requests[request_id].masks, tokens, self._bitmask[start:end]))
         fill_bitmask(jobs)
         return self._bitmask[:end]
 
 
 def _sum_rows(counts: torch.Tensor, first_rows: torch.Tensor, sampled: torch.Tensor) -> torch.Tensor:
-    """Add up each request's rows, without those of rejected draft tokens. An unfinished prefill has one row."""
+    """Add up each request's rows, without the rows of rejected draft tokens. An unfinished prefill has one row.
+
+    Args:
+        counts: `[rows]`, the NaNs in each row of logits.
+        first_rows: `[requests]`, the index of each request's first row.
+        sampled: `[requests]`, the number of tokens that each request has gained.
+    """
     totals = torch.nn.functional.pad(counts.cumsum(0), (1, 0))
     return totals[first_rows + sampled.clamp(min=1)] - totals[first_rows]
 
@@ -195,7 +214,7 @@ def _count_nans_by_request_on_v1(worker: Any) -> None:
         if drafts is not None:
             first_rows = torch.nn.functional.pad(drafts.cu_num_sampled_tokens[:-1], (1, 0))
             counts = _sum_rows(counts, first_rows, (output.sampled_token_ids >= 0).sum(1))
-        gpu_model_runner.count_nans_per_row = lambda _: counts
+        gpu_model_runner.count_nans_per_row = lambda _: counts  # The runner calls this next.
         return output
 
     patch(worker.model_runner, "_sample", sample_and_count)
@@ -215,10 +234,12 @@ def _make_v1_resumable(worker: Any) -> None:
     sample = runner._sample
 
     def resumed_state(**fields: Any) -> Any:
+        """Give a new request the output of its earlier attempts, and no generator of its own."""
         output = list(fields["sampling_params"].extra_args["earlier_output"])
         return request_state(**fields | {"output_token_ids": output, "generator": None})
 
     def sample_by_position(logits: Any, drafts: Any) -> Any:
+        """Seed each request's draw with its position, so that a resumed stream draws the same."""
         generators = {
             row: torch.Generator(logits.device).manual_seed(state.sampling_params.seed + state.num_tokens)
             for row, state in enumerate(map(runner.requests.__getitem__, runner.input_batch.req_ids))
@@ -229,6 +250,7 @@ def _make_v1_resumable(worker: Any) -> None:
         return sample(logits, drafts if drafts is not None and drafts.max_spec_len else None)
 
     def for_each_draft(values: Any, ends: Any, count: int, replace_from: int = 0, replace_to: int = 0) -> Any:
+        """Repeat each request's value for each of its draft tokens, whose cumulative counts are `ends`."""
         drafts = ends.diff(prepend=ends.new_zeros(1))
         return values.masked_fill(values == replace_from, replace_to).repeat_interleave(drafts, output_size=count)
 

@@ -1,4 +1,7 @@
-"""Speculative decoding: the configurations that Segue supports."""
+"""Check and adapt vLLM's config for speculative decoding.
+
+`config.create_config` calls this in the host, the worker's child process for vLLM, before the model is loaded.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,7 @@ def configure_speculation(config: Any) -> None:
     if speculation is None:
         return
     check_speculation(speculation.method, speculation.rejection_sample_method)
-    # That runner keeps drafts only for the previous batch, and a job sits out steps while it waits for its grammar.
+    # The V1 runner keeps drafts only for the previous batch, but a request skips steps while it waits for its grammar.
     if uses_v1_runner(config) and config.scheduler_config.async_scheduling:
         raise HostStartError("to speculate on vLLM's V1 model runner, add --no-async-scheduling to --vllm-args")
     reuse_whole_pages_with_drafter(config)

@@ -1,4 +1,8 @@
-"""The differences between the supported versions of vLLM. No other module asks which version runs."""
+"""The differences between the supported versions of vLLM, 0.32 and 0.36. No other module asks which version runs.
+
+The rest of `internals` calls these functions, both in the process with vLLM's scheduler (the host) and in vLLM's
+workers for each GPU (the ranks). `config` is always a `VllmConfig`, and `step` a `SchedulerOutput`.
+"""
 
 from __future__ import annotations
 
@@ -36,10 +40,16 @@ def send_encoder_input(step: Any, request: Any, index: int, item: Any) -> None:
 
 def free_encoder_inputs(step: Any, requests: Mapping[str, Any]) -> None:
     """Drop the pixels that a finished step has encoded. 0.36 does that itself."""
-    for request_id, indices in step.scheduled_encoder_inputs.items() if _IS_0_32 else ():
-        for index in indices if request_id in requests else ():
+    if not _IS_0_32:
+        return
+    for request_id, indices in step.scheduled_encoder_inputs.items():
+        if request_id not in requests:
+            continue
+        for index in indices:
             feature = requests[request_id].mm_features[index]
-            feature.data = type(feature.data)({k: part for k, part in feature.data.items() if part.field.keep_on_cpu})
+            # M-RoPE still needs the image's grid, which is the part that stays on the CPU.
+            kept = {key: part for key, part in feature.data.items() if part.field.keep_on_cpu}
+            feature.data = type(feature.data)(kept)
 
 
 def uses_v1_runner(config: Any) -> bool:
@@ -64,6 +74,7 @@ def cache_group(group: Any) -> CacheGroup:
         parameters = group.manager_config.params
         window = parameters.sliding_window if manager == "SlidingWindowManager" else None
         return CacheGroup(manager, group.block_size, window, group.prefix_cacheable, group.kv_cache_specs)
+
     from vllm.v1.kv_cache_interface import UniformTypeKVCacheSpecs
     from vllm.v1.kv_cache_spec_registry import KVCacheSpecRegistry
 

@@ -1,8 +1,14 @@
-"""Move rows of a KV cache tensor between the device and host memory. Each copy thread of a rank has its own *link*.
+"""Move bytes of KV cache between the device and RAM. This runs in each rank, vLLM's worker for one GPU.
 
-A rank's share of a stored object is a range of columns in every page. On a GPU, one kernel gathers those rows into a
-buffer, and one two-dimensional DMA moves the buffer to its place in the object. A load does the reverse. A copy
-allocates nothing on the device, where vLLM has given nearly all memory to its cache.
+Each copy thread of a rank has its own `DeviceCopier`, which `rank.RankCache` calls. That class presents the KV cache as
+a tensor of rows. Each row is an extent, which is a contiguous range of bytes, and a page consists of many extents all
+over the cache. In RAM, a rank's part of a stored object is a range of columns in every page. A capture on a GPU is:
+
+    KV cache                                device buffer              stored object in RAM
+    | a | . | c | b | . | d |  ─ kernel ─▶  | a b c d |  ─ 2-D DMA ─▶  page 0: | other ranks | a b | other ranks |
+                                                                       page 1: | other ranks | c d | other ranks |
+
+A load does the reverse. A copy allocates nothing on the device, where vLLM has given nearly all memory to its cache.
 """
 
 from __future__ import annotations
@@ -29,60 +35,62 @@ COPY_THREADS = 2  # One thread's DMA overlaps with the other's kernel and Python
 _DEVICE_BYTES_PER_BUFFER_BYTE = 1024
 _MIN_BUFFER_BYTES = 16 << 20  # A buffer must hold one layer's block, and a recurrent state has several MiB.
 _MAX_BUFFER_BYTES = 64 << 20
-_BUFFER_ROWS = 1 << 16
+_BUFFER_ROWS = 1 << 16  # The most extents that one kernel gathers.
 _BYTES_PER_PAGE_TABLE_BYTE = 512  # A GPU maps each 4 KiB of pinned memory with an entry of 8 bytes.
 _PINNED_PIECE_BYTES = 1 << 30  # Some drivers refuse much larger registrations.
 _PAGE_FAULT_THREADS = 8
-_TO_DEVICE, _TO_HOST = 1, 2  # Values of `cudaMemcpyKind`.
+_TO_DEVICE = 1  # cudaMemcpyHostToDevice
+_TO_HOST = 2  # cudaMemcpyDeviceToHost
 
 
-class Link(Protocol):
-    """Copies between `rows[index]` and `host`, where `index` is `[pages, runs]` and `host` is `[pages, bytes]`.
+class DeviceCopier(Protocol):
+    """Copies between `rows[index]` on the device and `ram`.
 
-    Each page of `host` is contiguous, and may have any alignment.
+    `rows` is `[any, words per extent]`, `index` is int64 `[pages, extents]`, and `ram` is uint8 `[pages, bytes]`. Each
+    page of `ram` is contiguous, and may have any alignment.
     """
 
     def bind_thread(self) -> None:
-        """Prepare the calling thread for this link's copies. The other methods must be called from that thread."""
+        """Prepare the calling thread for this copier's copies. The other methods must be called from that thread."""
 
     def pin(self, memory: Bytes) -> str:
-        """Pin page-aligned host memory for all links of this device. Return why that was refused, or an empty string.
+        """Pin page-aligned RAM for all copiers of this device. Return why that was refused, or an empty string.
 
         Copies of unpinned memory are slower, but have the same results and the same order.
         """
 
-    def gather(self, rows: Tensor, index: Index, host: Bytes) -> None:
-        """Start a copy to the host."""
+    def gather(self, rows: Tensor, index: Index, ram: Bytes) -> None:
+        """Start a copy to RAM."""
 
-    def scatter(self, rows: Tensor, index: Index, host: Bytes) -> None:
+    def scatter(self, rows: Tensor, index: Index, ram: Bytes) -> None:
         """Start a copy to the device."""
 
     def wait(self) -> None:
-        """Return when every copy that this link has started is over."""
+        """Return when every copy that this copier has started is over."""
 
 
-# A connector is created only after the cache has been sized, so it finds these here.
-_reserved_links: list[Link] = []
-_spare_room: list[Tensor] = []  # For the self-test, and then for the page tables of the pinned memory.
+# These are allocated before vLLM sizes its cache, when the KV connector that will own them does not exist yet.
+_reserved_copiers: list[DeviceCopier] = []
+_placeholder: list[Tensor] = []  # Keeps device memory for the self-test and for the page tables of the pinned RAM.
 
 
-def reserve_links(device: torch.device, pinned_bytes: int) -> None:
+def reserve_copiers(device: torch.device, pinned_bytes: int) -> None:
     """Allocate all the device memory that copies need. Call this before vLLM measures what is left for its cache.
 
     `pinned_bytes` is the size of the host memory that will be pinned after that.
     """
     if device.type == "cuda":
         buffer_bytes = _choose_buffer_bytes(torch.cuda.get_device_properties(device).total_memory)
-        _reserved_links[:] = [CudaLink(device, buffer_bytes) for _ in range(COPY_THREADS)]
-        # The self-test needs room for two blocks of one layer, which is less than a buffer.
+        _reserved_copiers[:] = [CudaCopier(device, buffer_bytes) for _ in range(COPY_THREADS)]
+        # The self-test needs space for two blocks of one layer, which is less than a buffer.
         size = max(buffer_bytes, pinned_bytes // _BYTES_PER_PAGE_TABLE_BYTE)
-        _spare_room[:] = [torch.empty(size, dtype=torch.uint8, device=device)]
+        _placeholder[:] = [torch.empty(size, dtype=torch.uint8, device=device)]
     else:
-        _reserved_links[:] = [DirectLink() for _ in range(COPY_THREADS)]
+        _reserved_copiers[:] = [CpuCopier() for _ in range(COPY_THREADS)]
 
 
 def _choose_buffer_bytes(device_bytes: int) -> int:
-    """Return the size of each link's buffer. Larger copies pass through it in pieces.
+    """Return the size of each copier's buffer. Larger copies pass through it in pieces.
 
     Each piece costs a few calls that compete with the steps for the GIL, which favours a large buffer. But on a small
     GPU the weights can leave only a few GiB, and the buffers come out of the KV cache.
@@ -91,19 +99,19 @@ def _choose_buffer_bytes(device_bytes: int) -> int:
     return min(max(share, _MIN_BUFFER_BYTES), _MAX_BUFFER_BYTES)
 
 
-def take_links() -> list[Link]:
-    """Return the reserved links, and free the memory that was kept for the self-test and the page tables.
+def take_copiers() -> list[DeviceCopier]:
+    """Return the reserved copiers, and free the memory that was kept for the self-test and the page tables.
 
     Raises:
-        HostStartError: If `reserve_links` was not called in this process.
+        HostStartError: If `reserve_copiers` was not called in this process.
     """
-    if not _reserved_links:
-        raise HostStartError("vLLM sized its KV cache without room for Segue's copies: install an unmodified vLLM")
-    _spare_room.clear()
-    return _reserved_links
+    if not _reserved_copiers:
+        raise HostStartError("vLLM sized its KV cache without space for Segue's copies: install an unmodified vLLM")
+    _placeholder.clear()
+    return _reserved_copiers
 
 
-class DirectLink:
+class CpuCopier:
     """Copies in one pass, because a CPU's KV cache is in host memory."""
 
     def bind_thread(self) -> None:
@@ -112,23 +120,25 @@ class DirectLink:
         torch._C.set_num_threads(1)
 
     def pin(self, memory: Bytes) -> str:
-        """Do nothing, so that the memory takes up room only as it fills."""
+        """Do nothing, so that the memory takes up space only as it fills."""
         return ""
 
-    def gather(self, rows: Tensor, index: Index, host: Bytes) -> None:
+    def gather(self, rows: Tensor, index: Index, ram: Bytes) -> None:
         rows = rows.view(torch.uint8)
-        for ids, target in [(index.ravel(), host)] if host.flags.c_contiguous else zip(index, host, strict=True):
+        # `index_select` needs a contiguous output. With several ranks, only each page of `ram` is.
+        parts = [(index.ravel(), ram)] if ram.flags.c_contiguous else zip(index, ram, strict=True)
+        for ids, target in parts:
             torch.index_select(rows, 0, torch.from_numpy(ids), out=torch.from_numpy(target.reshape(len(ids), -1)))
 
-    def scatter(self, rows: Tensor, index: Index, host: Bytes) -> None:
+    def scatter(self, rows: Tensor, index: Index, ram: Bytes) -> None:
         # Unlike `index_copy_`, numpy moves each row with one memcpy.
-        rows.view(torch.uint8).numpy()[index] = host.reshape(*index.shape, -1)
+        rows.view(torch.uint8).numpy()[index] = ram.reshape(*index.shape, -1)
 
     def wait(self) -> None:
         pass
 
 
-class CudaLink:
+class CudaCopier:
     """Copies through a buffer on the device, on a stream of its own. The stream orders the buffer's uses."""
 
     def __init__(self, device: torch.device, buffer_bytes: int) -> None:
@@ -161,38 +171,45 @@ class CudaLink:
             executor.shutdown(cancel_futures=True)
         return ""
 
-    def gather(self, rows: Tensor, index: Index, host: Bytes) -> None:
-        for ids, buffer, piece in self._pieces(rows, index, host):
+    def gather(self, rows: Tensor, index: Index, ram: Bytes) -> None:
+        for ids, buffer, piece in self._pieces(rows, index, ram):
             torch.index_select(rows, 0, ids, out=buffer)
             self._transfer(piece, _TO_HOST)
 
-    def scatter(self, rows: Tensor, index: Index, host: Bytes) -> None:
-        for ids, buffer, piece in self._pieces(rows, index, host):
+    def scatter(self, rows: Tensor, index: Index, ram: Bytes) -> None:
+        for ids, buffer, piece in self._pieces(rows, index, ram):
             self._transfer(piece, _TO_DEVICE)
             rows.index_copy_(0, ids, buffer)
 
     def wait(self) -> None:
         self._stream.synchronize()
 
-    def _pieces(self, rows: Tensor, index: Index, host: Bytes) -> Iterator[tuple[Tensor, Tensor, Bytes]]:
-        """Yield as many whole pages at a time as the buffer holds, or else parts of one page."""
-        (pages, runs), run_bytes = index.shape, host.shape[1] // index.shape[1]
-        capacity = min(len(self._buffer) // run_bytes, len(self._index))
-        if not capacity:  # The self-test finds this.
-            raise HostStartError(f"a layer's block of {run_bytes} bytes exceeds the copy buffer: lower --page-size")
-        page_step = max(1, capacity // runs)
-        run_step = min(runs, capacity)
-        for page, run in itertools.product(range(0, pages, page_step), range(0, runs, run_step)):
-            ids = torch.from_numpy(index[page : page + page_step, run : run + run_step].ravel())
-            piece = host[page : page + page_step, run * run_bytes : (run + run_step) * run_bytes]
+    def _pieces(self, rows: Tensor, index: Index, ram: Bytes) -> Iterator[tuple[Tensor, Tensor, Bytes]]:
+        """Split a copy into pieces of as many whole pages as the buffer holds, or else into parts of one page.
+
+        Yields:
+            For each piece, its row indices on the device, its part of the buffer, and its part of `ram`.
+        """
+        pages, extents = index.shape
+        extent_bytes = ram.shape[1] // extents
+        capacity = min(len(self._buffer) // extent_bytes, len(self._index))  # In extents.
+        if not capacity:  # The self-test finds this at startup.
+            raise HostStartError(f"a layer's block of {extent_bytes} bytes exceeds the copy buffer: lower --page-size")
+
+        page_step = max(1, capacity // extents)
+        extent_step = min(extents, capacity)
+        for page, extent in itertools.product(range(0, pages, page_step), range(0, extents, extent_step)):
+            ids = torch.from_numpy(index[page : page + page_step, extent : extent + extent_step].ravel())
+            piece = ram[page : page + page_step, extent * extent_bytes : (extent + extent_step) * extent_bytes]
             buffer = self._buffer[: piece.nbytes].view(rows.dtype).view(len(ids), -1)
             yield self._index[: len(ids)].copy_(ids, non_blocking=True), buffer, piece
 
-    def _transfer(self, host: Bytes, kind: int) -> None:
-        """Queue the DMA between `host` and the start of the buffer. PyTorch would copy a strided `host` first."""
+    def _transfer(self, ram: Bytes, kind: int) -> None:
+        """Queue the DMA between `ram` and the start of the buffer. PyTorch would copy a strided `ram` first."""
         address = self._buffer.data_ptr()
-        for part in _rectangles(host):
+        for part in _rectangles(ram):
             height, width = part.shape
+            # Each side is an address and a pitch, which is the distance between two rows in bytes.
             on_host = (part.ctypes.data, part.strides[0] if height > 1 else width)
             on_device = (address, width)
             target, source = (on_device, on_host) if kind == _TO_DEVICE else (on_host, on_device)
@@ -203,23 +220,24 @@ class CudaLink:
 
 
 def _pinned_pieces(memory: Bytes) -> list[Bytes]:
-    """Cut contiguous memory at each address that is a multiple of the size of a pinned piece."""
+    """Cut contiguous memory into the pieces that are pinned separately, at multiples of `_PINNED_PIECE_BYTES`."""
     first = _PINNED_PIECE_BYTES - memory.ctypes.data % _PINNED_PIECE_BYTES
     return np.split(memory, range(first, len(memory), _PINNED_PIECE_BYTES))
 
 
-def _rectangles(host: Bytes) -> list[Bytes]:
+def _rectangles(ram: Bytes) -> list[Bytes]:
     """Cut `[pages, bytes]` into parts for one DMA each, which must not span two pinned pieces."""
-    if host.flags.c_contiguous:
-        host = host.reshape(1, -1)
-    first = host.ctypes.data
-    last = first + (len(host) - 1) * host.strides[0] + host.shape[1] - 1
+    if ram.flags.c_contiguous:
+        ram = ram.reshape(1, -1)
+    first = ram.ctypes.data
+    last = first + (len(ram) - 1) * ram.strides[0] + ram.shape[1] - 1
     if first // _PINNED_PIECE_BYTES == last // _PINNED_PIECE_BYTES:
-        return [host]
-    return [piece[np.newaxis] for page in host for piece in _pinned_pieces(page)]
+        return [ram]
+    return [piece[np.newaxis] for page in ram for piece in _pinned_pieces(page)]
 
 
 def _fault_in(piece: Bytes) -> Bytes:
+    """Read one byte of every memory page, so that the kernel allocates it."""
     piece[:: mmap.PAGESIZE].max()
     return piece
 

@@ -1,0 +1,108 @@
+"""Build vLLM's config from the worker's `Start` message, and load the model.
+
+This runs in the host, the worker's child process for vLLM. `process.main` calls `check_start` if the weights have yet
+to be downloaded, and `server.Server` calls `configure_images` and `load_engine`. Each function raises `HostStartError`,
+with a message for the operator, if the arguments or the model rule out a start.
+
+`directory` is always the host's private folder for sockets and temporary files.
+"""
+
+from __future__ import annotations
+
+import traceback
+from collections.abc import Mapping
+from copy import deepcopy
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from segue_worker.engines.vllm.host.arguments import REQUIRED, check_arguments
+from segue_worker.engines.vllm.host.connector import transfer_config
+from segue_worker.engines.vllm.host.internals.cache import check_windows, model_facts
+from segue_worker.engines.vllm.host.internals.config import create_config, disconnect_hub, parse_arguments
+from segue_worker.engines.vllm.host.internals.core import start_engine
+from segue_worker.engines.vllm.host.internals.images import ImageProcessor, TextOnlyError, load_processor
+from segue_worker.engines.vllm.host.model import check_model
+from segue_worker.engines.vllm.host.protocol import Channel, Checked, HostStartError, Start
+from segue_worker.engines.vllm.host.sampling import ENGINE_ARGUMENTS
+
+
+class EngineSetup(NamedTuple):
+    """The `VllmConfig` to start with, and either the model's processor for images or the reason why it has none."""
+
+    config: Any
+    processor: ImageProcessor | None = None
+    text_only_reason: str = ""
+
+
+def check_start(worker: Channel, start: Start, directory: Path) -> None:
+    """Answer the worker's `Check`, for a model whose folder has no weights yet."""
+    # vLLM remembers by path what it has found in the weights' headers, so the folder gets another name for now.
+    alias = directory / "model-without-weights"
+    alias.symlink_to(Path(start.model).absolute())
+    config = configure(replace(start, model=str(alias)), directory)
+    worker.send(Checked(config.device_config.device_type))
+
+
+def configure(start: Start, directory: Path, overrides: Mapping[str, Any] | None = None) -> Any:
+    """Return the `VllmConfig`. It is text-only, unless `overrides` replaces the engine arguments that make it so."""
+    given, spellings = parse_arguments(start.arguments)
+    may_run_code = given.pop("trust_remote_code", False) and start.may_run_code
+    required = {**REQUIRED, **ENGINE_ARGUMENTS, "model": start.model, "kv_transfer_config": transfer_config(directory)}
+    check_arguments(given, required, spellings)
+    required |= deepcopy(overrides or {})
+
+    try:
+        # Try vLLM's own classes first even with --trust-remote-code, so that the flag does not change a fingerprint.
+        config = create_config(deepcopy(given) | required)
+    except Exception as error:
+        if "trust_remote_code" not in str(error):
+            raise
+        if not may_run_code:
+            raise HostStartError(
+                "vLLM needs the model's own Python code, and Segue runs no code that it downloads: put the model and "
+                "any draft model in local folders with all their code, and add --trust-remote-code to --vllm-args"
+            ) from None
+        config = _configure_with_local_code(given | required, directory)
+
+    # vLLM replaces a draft model's folder by its target model, whose weights the fingerprint would not cover.
+    target = config.model_config.model
+    if target != start.model:
+        raise HostStartError(f"this is a draft model: serve {target}, and name it in --speculative-config")
+    check_windows(config)
+    check_model(model_facts(config))
+    return config
+
+
+def _configure_with_local_code(arguments: dict[str, Any], directory: Path) -> Any:
+    disconnect_hub(directory / "empty-hub-cache")
+    try:
+        return create_config(arguments | {"trust_remote_code": True})
+    except Exception as failure:
+        problem = "vLLM needs the model's own Python code, so it may read only local folders"
+        raise HostStartError(f"{problem}, and has failed: {failure}") from None
+
+
+def configure_images(start: Start, directory: Path) -> EngineSetup:
+    """Configure vLLM to take images if the model and the arguments allow that, and otherwise as text-only."""
+    text_only = configure(start, directory)
+    if parse_arguments(start.arguments).values.get("language_model_only"):
+        return EngineSetup(text_only, text_only_reason="its worker has --language-model-only")
+    try:
+        processor = load_processor(text_only, partial(configure, start, directory))
+    except TextOnlyError as reason:
+        return EngineSetup(text_only, text_only_reason=str(reason))
+    return EngineSetup(processor.config, processor)
+
+
+def load_engine(setup: EngineSetup, start: Start) -> Any:
+    """Load the model, and return vLLM's `EngineCore`. An error that images may have caused says how to disable them."""
+    try:
+        return start_engine(setup.config, start.pinned_bytes)
+    except Exception as error:
+        if not setup.processor or isinstance(error, HostStartError):
+            raise
+        traceback.print_exc()
+        remedy = "if the vision encoder is the cause, as when memory is short, add --language-model-only to --vllm-args"
+        raise HostStartError(f"{type(error).__name__}: {error} ({remedy})") from None
