@@ -121,7 +121,7 @@ async def test_worker_without_a_lease_serves_and_applies_a_missed_purge_when_it_
                 assert all(token == next(expected) for token in delivery.tokens.tokens)
                 if delivery.tokens.index >= sent:
                     break
-            assert state.attempt_number == 1
+            assert state.attempts.last_number == 1
 
         assert not await cached_tokens()
         await until(lambda: stream_request.request.request_id in router.machine._requests)

@@ -266,7 +266,9 @@ class RouterNode(SimulatedProcess):
     def _apply(self, effect: RouterEffect) -> None:
         match effect:
             case Deliver():
-                self.env.network.link(self.name, "ingress").send(self._submitters[effect.submission_id], effect.delivery)
+                self.env.network.link(self.name, "ingress").send(
+                    self._submitters[effect.submission_id], effect.delivery
+                )
             case LoadAssumed() | OfferAccepted() | LoadReleased() | AttemptJudged() | AttemptMeasured():
                 if isinstance(effect, OfferAccepted):
                     self.env.accepted_at_ms[effect.assignment.request_id] = self.env.queue.now

@@ -320,12 +320,12 @@ def all_waiting(_shares: TenantShares, tenant: Any, **_: bool) -> list[Any]:
 @pytest.mark.parametrize(
     ("owner", "attribute", "defect", "detail"),
     [
-        (Quarantine, "name", lambda *_: None, "as no suspect"),
-        (Quarantine, "name", Quarantine.refuse, "neither two names nor five losses"),
+        (Quarantine, "record_crash", lambda *_: None, "as no suspect"),
+        (Quarantine, "record_crash", Quarantine.refuse, "neither two names nor five losses"),
         (Quarantine, "refuse", lambda *_: None, "must be refused"),
         (Quarantine, "clear_suspect", lambda *_: None, "as a suspect"),
         (quarantine, "MAX_LOST_WORKERS", 2, "neither two names nor five losses"),
-        (RouterMachine, "_stop_copy", lambda *_: None, "runs on after"),
+        (RouterMachine, "_stop_same_prompt", lambda *_: None, "runs on after"),
         (TenantShares, "_waiting", all_waiting, "at once"),
         (WorkerMachine, "offers_in_first_step", lambda _: [], "instead of naming"),
     ],

@@ -1,12 +1,24 @@
-"""The router's state machine, which takes a request from submission to its final delivery.
+"""The router's state machine, which takes a request from its submission to its final delivery.
 
-`machine` has the theory, the transition table and `RouterMachine`. `events` are its inputs, `effects` its outputs, and
-`state` its record of each request. `config` are its parameters and `fences` its guards. `output` is the data plane,
-which relays an attempt's later tokens.
+Start with `machine`, which has the theory, the transition table and `RouterMachine`.
 
-The machine uses `fair_queue` for all requests that wait, `offer_windows` to limit unanswered offers, `backlog` to shed
-overload, `handovers` to move streams off workers that are leaving, and `quarantine` to retry or refuse prompts that
-may crash workers. Workers are ranked in `segue_router.routing`.
+    events, effects   The machine's inputs and outputs.
+    state             The machine's record of each request.
+    config, fences    Its parameters, and its reasons to ignore an event.
+    output            The data plane, which relays an attempt's later tokens past the machine.
 
-Nothing here does I/O or reads a clock, so the router and the simulator (tests/simulator) run the same code.
+The machine leaves each of these policies to a module of its own:
+
+    validation        Which submissions are malformed.
+    retries           How a request goes on after an attempt has ended early.
+    fair_queue        The order in which waiting requests are served.
+    wake_rounds       How many waiting requests are planned again when capacity is freed.
+    starvation        Which waiting requests get capacity reserved for them.
+    offer_windows     How many unanswered offers a worker may have.
+    backlog           Which new requests are shed under overload.
+    handovers         When a stream moves off a worker that is leaving.
+    quarantine        Which prompts may crash workers.
+
+Workers are ranked in `segue_router.routing`. Nothing here does I/O or reads a clock, so the router and the simulator
+(tests/simulator) run the same code.
 """

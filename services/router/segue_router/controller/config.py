@@ -1,4 +1,4 @@
-"""Parameters of the router machine. The router fills some of them from its settings."""
+"""Parameters of the router's state machine. `RouterSettings.router_config` fills some of them from the settings."""
 
 from __future__ import annotations
 
@@ -7,21 +7,23 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class RouterConfig:
-    """Parameters of the router state machine.
+    """Parameters of the router's state machine.
 
     Attributes:
         offer_timeout_ms: Time after which an unanswered offer is cancelled and the next candidate is tried.
         default_deadline_ms: The longest wait for a token, if a request does not set it.
-        max_inflight_offers: Unanswered offers allowed per worker process. Further requests for it are queued.
+        max_inflight_offers: Unanswered offers allowed per worker process. Further requests for that worker are queued.
         max_attempts: Failed attempts after which a request fails. Declines for load and offer timeouts do not count.
         max_queue_size: A new request is refused if this many would be ahead of it in the queue.
         max_queue_wait_ms: A new request is shed if it is predicted to wait longer than this.
-        starved_ms: How long a request is its tenant's oldest blocked one before a worker is asked to save room for it.
-        coverage_check_ms: How often a stream without a worker is planned again, as its limit depends on other workers.
-        wake_passes: Queued requests that may try one freed slot before the wake-up is dropped.
+        starved_ms: A tenant's oldest queued request is starved once it has been the oldest for this long. A worker is
+            then asked to reserve capacity for it.
+        coverage_check_ms: How often a stream without a worker is planned again. The time that it may wait depends on
+            the other workers, and so can change.
+        max_wakeups_per_slot: Queued requests that may try, one after another, to use the capacity for one request.
         retry_after_ms: Retry hint for a request that is refused because of overload or a lack of workers.
-        tenant_weights: Fair-queue weight by tenant. Unlisted tenants have weight 1.
-        ranked_recorded: Maximum number of a plan's candidates that are tried and recorded.
+        tenant_weights: Pairs of a tenant and its tenant weight. Unlisted tenants have 1.
+        max_candidates: Maximum number of a plan's candidates that are tried and recorded.
     """
 
     offer_timeout_ms: float = 500.0
@@ -32,10 +34,10 @@ class RouterConfig:
     max_queue_wait_ms: float = 15_000.0
     starved_ms: float = 2_000.0
     coverage_check_ms: float = 5_000.0
-    wake_passes: int = 16
+    max_wakeups_per_slot: int = 16
     retry_after_ms: int = 1_000
     tenant_weights: tuple[tuple[str, float], ...] = ()
-    ranked_recorded: int = 64
+    max_candidates: int = 64
 
 
 ROUTER_CONFIG = RouterConfig()

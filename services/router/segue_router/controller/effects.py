@@ -36,7 +36,12 @@ class TimerKind(Enum):
 
 @dataclass(frozen=True, slots=True)
 class TimerId:
-    """Identifies a timer. `number` is the attempt (OFFER), the plan id (WAIT) or else the submission_id."""
+    """Identifies a timer.
+
+    Attributes:
+        number: Lets the machine ignore a timer that fires too late. It is the attempt number for OFFER, the plan id
+            for WAIT, and the submission id for DEADLINE and STARVED.
+    """
 
     kind: TimerKind
     request_id: str
@@ -106,9 +111,9 @@ class Decision:
     pruned: tuple[Pruned, ...]
     attempts: tuple[AttemptRecord, ...]
     avoid: tuple[str, ...] = ()  # Workers ranked last because they recently failed this request.
-    revision: int = 0  # Catalog revision of the chunk lookup, or 0 if cached facts were used.
+    revision: int = 0  # Catalog revision of the chunk lookup, or 0 if only cached entries were used.
     tiebreak: TieBreak = DEFAULT_TIEBREAK
-    prefetch: bool = False
+    prefetch: bool = False  # Whether the request is the prefetch of a handover.
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,12 +123,13 @@ class PlanRequested:
     Attributes:
         request: The request as the next attempt would run it, including the tokens already delivered.
         fingerprint: The variant that generated the stream's latest token. It is preferred, and only variants with the
-            same weights may continue. Empty allows any variant of the model.
+            same weights hash may continue. Empty allows any variant of the model.
         avoid: Workers to rank last because they recently failed this request.
         query_catalog: Whether to query the catalog for unknown chunks. False if an earlier plan already did.
-        skip_fast_path: Do not reduce the plan to GPU hits, because all candidates of a fast-path plan have failed.
+        skip_fast_path: Rank all workers. The last plan took the fast path, which ranks only those that have the prefix
+            on their device, and all of them have failed.
         waited_for: Why the request was last queued.
-        reserve_if_declined: The request is starved, so the plan should name a worker that saves room for it.
+        reserve_if_declined: The request is starved, so the plan should name a worker that reserves capacity for it.
         suspect: Set if the prompt may have crashed a worker.
     """
 
@@ -194,7 +200,7 @@ class Deliver:
 
 @dataclass(frozen=True, slots=True)
 class RecordDecision:
-    """Append a decision to the decision log."""
+    """Log a decision, count it in the metrics and store its decision record."""
 
     decision: Decision
 

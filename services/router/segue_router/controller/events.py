@@ -15,7 +15,10 @@ from segue_router.routing.plan import Plan
 
 @dataclass(frozen=True, slots=True)
 class Submitted:
-    """A request arrived. `submission_id` is the interpreter's id for this submission and is echoed in each `Deliver`."""
+    """A request arrived.
+
+    Request ids can repeat, so the interpreter numbers the submissions. Each `Deliver` echoes this `submission_id`.
+    """
 
     submission: Submission
     submission_id: int = 0
@@ -73,7 +76,7 @@ class OfferTimedOut:
 
 @dataclass(frozen=True, slots=True)
 class WaitExpired:
-    """The time is up for which a request was queued after plan `plan_id`."""
+    """A queued request has waited as long as it should. `plan_id` is that of the plan after which it was queued."""
 
     request_id: str
     plan_id: int
@@ -81,7 +84,7 @@ class WaitExpired:
 
 @dataclass(frozen=True, slots=True)
 class RequestStarved:
-    """The submission `submission_id` has been its tenant's oldest blocked request for too long. This event repeats."""
+    """A request has been its tenant's oldest queued one for too long. This event repeats; see `starvation`."""
 
     request_id: str
     submission_id: int
@@ -89,7 +92,7 @@ class RequestStarved:
 
 @dataclass(frozen=True, slots=True)
 class DeadlineReached:
-    """The deadline timer of the submission identified by `submission_id` fired. Tokens may have renewed the deadline."""
+    """A request's deadline timer fired. The deadline has passed only if no token has arrived since it was set."""
 
     request_id: str
     submission_id: int
@@ -97,7 +100,7 @@ class DeadlineReached:
 
 @dataclass(frozen=True, slots=True)
 class RequestCancelled:
-    """The client cancelled or disconnected. An `submission_id` of None, from the Cancel RPC, matches any submission."""
+    """The client cancelled or disconnected. The Cancel RPC gives no `submission_id`, and matches any submission."""
 
     request_id: str
     submission_id: int | None = None
@@ -105,14 +108,18 @@ class RequestCancelled:
 
 @dataclass(frozen=True, slots=True)
 class CapacityFreed:
-    """A worker may have room for `slots` more assignments. This is sent for every heartbeat while requests wait."""
+    """A worker may have capacity for `slots` more requests. This is sent for every heartbeat while requests wait."""
 
     slots: int = 1
 
 
 @dataclass(frozen=True, slots=True)
 class CoverageChanged:
-    """A model has gained its first ready worker or lost its last one, or the rules for such a model have changed."""
+    """Queued requests must be planned again, because the workers that could run them have changed.
+
+    A model has gained its first ready worker or lost its last one, its variants have changed, or an operator has
+    changed the tunnel pool. A request that lacked a worker may now lack only capacity, or the reverse.
+    """
 
 
 RouterEvent = (

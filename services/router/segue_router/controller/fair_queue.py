@@ -1,18 +1,34 @@
-"""The router's only queue: it is bounded and weighted fair, and each entry has a reason to wait.
+"""The router's only queue, in which a request waits until a worker can take it. `RouterMachine` owns it.
 
-Entries are dequeued by their *blocker*, which is their `WaitReason` or, for an offer slot, the worker process.
+Each tenant has a subqueue for each model, and the subqueues are served by start-time fair queueing (Goyal et al.,
+1996). Serving a request advances its subqueue's virtual time by cost / tenant weight, and the subqueue with the lowest
+virtual time goes next. Here tenant "a" has twice the tenant weight of "b", and so is served twice as often:
 
-It uses start-time fair queueing. A *flow* is one tenant's requests for one model. Each flow has a virtual time that
-advances by cost / weight when one of its requests is served, and the flow with the lowest virtual time goes next. A
-returning flow starts at the current virtual time, so idling earns no credit. Within a flow, interrupted streams go
-first unless they are background work, and the others are ordered by priority and then by arrival.
+>>> queue = FairQueue(max_size=100, tenant_weights={"a": 2.0})
+>>> for arrival, name in enumerate(["a1", "a2", "a3", "a4", "b1", "b2"]):
+...     _ = queue.add(Waiter(request_id=name, model="m", tenant=name[0], arrival=arrival, cost=100))
+>>> served = []
+>>> while waiter := queue.checkout(WaitReason.CAPACITY):
+...     queue.commit(waiter)
+...     served.append(waiter.request_id)
+>>> served
+['a1', 'b1', 'a2', 'a3', 'b2', 'a4']
+
+After each step, the virtual times are:
+
+    served               a1    b1    a2    a3    b2    a4
+    virtual time of a    50    50   100   150   150   200
+    virtual time of b     0   100   100   100   200   200
+
+A subqueue that was empty starts at the current virtual time, so a tenant earns no credit by idling.
 
 Dequeuing has two steps, because under overload most dequeued requests still find no worker. `checkout` removes a
-request tentatively. `commit` then charges its flow, or `restore` puts it back without changing any flow's share.
+request tentatively, and the machine plans it. `commit` then charges its tenant, or `put_back` undoes the checkout.
 
-The size limit applies to the requests that would be ahead of a new one if the flows took turns. One flow can therefore
-fill the queue without keeping others out, and the total stays below `max_size` times (1 + ln `max_size`).
-A flow's background work does not keep out its others, which can double that.
+The size limit counts only the requests that would be ahead of a new request if the subqueues were served round robin.
+One tenant can therefore fill the queue without keeping others out, and the total stays below
+`max_size * (1 + ln max_size)`. A tenant's background work does not keep out its interactive requests, which can double
+that total.
 """
 
 from __future__ import annotations
@@ -21,46 +37,61 @@ from bisect import bisect, insort
 from collections import Counter
 from collections.abc import Collection
 from dataclasses import dataclass, field
-from enum import StrEnum
+from enum import IntEnum, StrEnum
 
 from cachetools import LRUCache
 
 from segue.protocol.messages import Process
 
-_MAX_IDLE_FLOWS = 4_096
+_MAX_IDLE_SUBQUEUES = 4_096
 
 
 class WaitReason(StrEnum):
-    """Why a request is queued, and what wakes it."""
+    """Why a request is queued, and which event wakes it."""
 
-    CAPACITY = "capacity"  # No worker has room. A heartbeat or the end of another request wakes it.
-    OFFER_SLOT = "offer-slot"  # Its best worker has too many unanswered offers. The next answer wakes it.
-    NO_WORKER = "no-worker"  # No ready worker suits it. A change of coverage or a timer wakes it.
-    SUSPECT = "suspect"  # It may have crashed a worker, and no other can be spared. A timer wakes it.
-    PREFETCH = "prefetch"  # Its cancelled prefetch still holds pages. The end of the prefetch or a timer wakes it.
+    CAPACITY = "capacity"
+    """No worker has capacity for the request. A heartbeat or the end of another request wakes it."""
+    OFFER_SLOT = "offer-slot"
+    """Its best worker has too many unanswered offers. That worker's next answer wakes it."""
+    NO_WORKER = "no-worker"
+    """No ready worker can run it. A change in the ready workers or a timer wakes it."""
+    SUSPECT = "suspect"
+    """Its prompt may have crashed a worker, and no other worker can be put at risk. A timer wakes it."""
+    PREFETCH = "prefetch"
+    """The cancelled prefetch of its handover still holds pages. The end of the prefetch or a timer wakes it."""
 
 
-Blocker = WaitReason | Process
-FlowKey = tuple[str, str]  # Model and tenant.
+class Precedence(IntEnum):
+    """The first criterion of the order within a subqueue. The lower value goes first."""
+
+    INTERRUPTED_STREAM = 0  # An interactive stream that was preempted, or has lost its worker or router.
+    NORMAL = 1
 
 
-@dataclass(frozen=True, slots=True, order=True)
+WaitCondition = WaitReason | Process
+"""The key by which requests are dequeued: their `WaitReason` or, for an offer slot, the worker process."""
+
+SubqueueKey = tuple[str, str]
+"""A model and a tenant."""
+
+
+@dataclass(frozen=True, slots=True, order=True, kw_only=True)
 class Waiter:
-    """A queue entry, which sorts in the order of its flow.
+    """A request's entry in the queue. The entries of a subqueue sort by their first four fields.
 
     Attributes:
-        uninterrupted: False for a stream that was preempted or lost its worker and is not background work.
-        key: The request id.
+        priority: The request's priority. Lower values go first, and values above 0 are background work.
+        arrival: A sequence number that grows with each request.
         cost: Input plus predicted output tokens, so that tenants share work rather than request counts.
         admitted: Whether the request was admitted before, which exempts it from the size limit.
-        process: For an offer slot, the worker process.
-        prefetch: Whether it is a prefetch, which never becomes starved.
+        process: The worker process for whose offer slot the request waits, if that is its `reason`.
+        prefetch: Whether the request is the prefetch of a handover, which never counts as starved.
     """
 
-    uninterrupted: bool
-    priority: int
+    precedence: Precedence = Precedence.NORMAL
+    priority: int = 0
     arrival: int
-    key: str
+    request_id: str
     model: str = field(compare=False)
     tenant: str = field(compare=False)
     cost: float = field(compare=False)
@@ -70,142 +101,177 @@ class Waiter:
     prefetch: bool = field(compare=False, default=False)
 
     @property
-    def flow(self) -> FlowKey:
+    def subqueue(self) -> SubqueueKey:
         return self.model, self.tenant
 
     @property
-    def blocker(self) -> Blocker:
+    def condition(self) -> WaitCondition:
         return self.process or self.reason
 
 
 @dataclass(slots=True)
-class _Flow:
-    weight: float
+class _Subqueue:
+    """One tenant's waiting requests for one model."""
+
+    tenant_weight: float
     virtual_time: float
-    waiters: dict[Blocker, list[Waiter]] = field(default_factory=dict)  # No list is empty.
+    waiters: dict[WaitCondition, list[Waiter]] = field(default_factory=dict)  # Each list is sorted and not empty.
     checked_out: dict[str, Waiter] = field(default_factory=dict)  # By request id.
 
     @property
     def size(self) -> int:
         return sum(map(len, self.waiters.values()))
 
+    @property
+    def expected_virtual_time(self) -> float:
+        """The virtual time after all checked-out requests are committed."""
+        pending_cost = sum(waiter.cost for waiter in self.checked_out.values())
+        return self.virtual_time + pending_cost / self.tenant_weight
+
 
 class FairQueue:
-    """Orders waiting requests fairly across tenants. A tenant that is missing from `weights` has weight 1."""
+    """Orders waiting requests fairly across tenants. A tenant that is missing from `tenant_weights` has 1.
 
-    def __init__(self, max_size: int, weights: dict[str, float] | None = None) -> None:
+    Attributes:
+        counts: The number of queued requests for each condition that has any. Checked-out requests do not count.
+    """
+
+    def __init__(self, max_size: int, tenant_weights: dict[str, float] | None = None) -> None:
+        self.counts: Counter[WaitCondition] = Counter()
         self._max_size = max_size
-        self._weights = weights or {}
-        self._flows: dict[FlowKey, _Flow] = {}
-        self._by_key: dict[str, Waiter] = {}
-        self.counts: Counter[Blocker] = Counter()  # Has only the blockers of queued requests.
-        self._virtual_time = 0.0  # The virtual time of the flow that was served last.
-        # An idle flow keeps its virtual time, so that a tenant cannot erase its usage by emptying its queue.
-        self._idle: LRUCache[FlowKey, float] = LRUCache(_MAX_IDLE_FLOWS)
+        self._tenant_weights = tenant_weights or {}
+        self._subqueues: dict[SubqueueKey, _Subqueue] = {}
+        self._by_request_id: dict[str, Waiter] = {}
+        self._virtual_time = 0.0  # That of the subqueue that was served last.
+        # An empty subqueue keeps its virtual time, so that a tenant cannot erase its usage by emptying it.
+        self._idle_virtual_times: LRUCache[SubqueueKey, float] = LRUCache(_MAX_IDLE_SUBQUEUES)
 
     def __len__(self) -> int:
-        return len(self._by_key)
+        return len(self._by_request_id)
 
-    def get(self, key: str) -> Waiter | None:
+    def get(self, request_id: str) -> Waiter | None:
         """Return a request's entry, or None if it is not queued."""
-        return self._by_key.get(key)
+        return self._by_request_id.get(request_id)
 
-    def lacks_capacity(self, model: str) -> bool:
+    def any_waits_for_capacity(self, model: str) -> bool:
         """Return whether any request for the model waits for capacity."""
-        return any(key[0] == model and WaitReason.CAPACITY in flow.waiters for key, flow in self._flows.items())
+        return any(
+            queued_model == model and WaitReason.CAPACITY in subqueue.waiters
+            for (queued_model, _), subqueue in self._subqueues.items()
+        )
 
-    def oldest(self, key: FlowKey) -> Waiter | None:
-        """Return a flow's oldest request of the lowest `priority` value that lacks capacity, even if it is checked out."""
-        flow = self._flows.get(key)
-        if flow is None:
+    def oldest(self, key: SubqueueKey) -> Waiter | None:
+        """Return the oldest of a subqueue's most urgent requests that wait for capacity, even if it is checked out."""
+        subqueue = self._subqueues.get(key)
+        if subqueue is None:
             return None
-        waiters = (*flow.waiters.get(WaitReason.CAPACITY, ()), *flow.checked_out.values())
-        blocked = (waiter for waiter in waiters if waiter.reason is WaitReason.CAPACITY and not waiter.prefetch)
-        return min(blocked, key=lambda waiter: (waiter.priority, waiter.arrival), default=None)
+        waiters = (*subqueue.waiters.get(WaitReason.CAPACITY, ()), *subqueue.checked_out.values())
+        eligible = (waiter for waiter in waiters if waiter.reason is WaitReason.CAPACITY and not waiter.prefetch)
+        return min(eligible, key=lambda waiter: (waiter.priority, waiter.arrival), default=None)
 
     def add(self, waiter: Waiter) -> bool:
         """Queue a request, or return False if `max_size` requests would be ahead of it."""
-        lists = self._flows[waiter.flow].waiters.values() if waiter.flow in self._flows else ()
-        # Only two classes are told apart, because ever higher priorities would otherwise never meet the limit.
-        own = sum(bisect(waiters, _is_background(waiter), key=_is_background) for waiters in lists)
-        ahead = own + sum(min(flow.size, own + 1) for key, flow in self._flows.items() if key != waiter.flow)
-        if ahead >= self._max_size and not waiter.admitted:
+        if not waiter.admitted and self._count_ahead(waiter) >= self._max_size:
             return False
         self._insert(waiter)
         return True
 
-    def restore(self, waiter: Waiter) -> None:
-        """Put a checked-out request back, possibly with another reason, ignoring the size limit."""
-        self._insert(waiter)
-        del self._flows[waiter.flow].checked_out[waiter.key]
+    def checkout(self, condition: WaitCondition, skip: Collection[str] = ()) -> Waiter | None:
+        """Tentatively remove the next request that waits for `condition`. `commit` or `put_back` must follow.
+
+        Args:
+            skip: The ids of requests that have just been tried and found no worker. The subqueue with the fewest of
+                them at its head goes first, whatever its virtual time. Otherwise one tenant's requests that fit nowhere
+                could use up all the tries.
+
+        Returns:
+            The request's entry, or None if no other request waits for `condition`.
+        """
+        best_rank: tuple[int, float, SubqueueKey] | None = None
+        chosen: Waiter | None = None
+        for key, subqueue in self._subqueues.items():
+            waiters = subqueue.waiters.get(condition, ())
+            position = next((index for index, waiter in enumerate(waiters) if waiter.request_id not in skip), None)
+            if position is None:
+                continue
+            rank = (position, subqueue.expected_virtual_time, key)
+            if best_rank is None or rank < best_rank:
+                best_rank = rank
+                chosen = waiters[position]
+        return None if chosen is None else self.checkout_request(chosen.request_id)
+
+    def checkout_request(self, request_id: str) -> Waiter:
+        """Check out a particular queued request, whatever its position."""
+        waiter = self._by_request_id[request_id]
+        self._subqueues[waiter.subqueue].checked_out[request_id] = waiter
+        self._remove(waiter)
+        return waiter
 
     def commit(self, waiter: Waiter) -> None:
-        """Make a checkout final and charge the request's cost to its flow."""
-        flow = self._flows[waiter.flow]
-        self._virtual_time = max(self._virtual_time, flow.virtual_time)
-        flow.virtual_time += flow.checked_out.pop(waiter.key).cost / flow.weight
-        self._remove_flow_if_idle(waiter.flow)
+        """Make a checkout final, and charge the request's cost to its subqueue."""
+        subqueue = self._subqueues[waiter.subqueue]
+        cost = subqueue.checked_out.pop(waiter.request_id).cost
+        self._virtual_time = max(self._virtual_time, subqueue.virtual_time)
+        subqueue.virtual_time += cost / subqueue.tenant_weight
+        self._remove_subqueue_if_idle(waiter.subqueue)
 
-    def checkout(self, blocker: Blocker, skip: Collection[str] = ()) -> Waiter | None:
-        """Tentatively remove the blocker's next request that is not in `skip`. `commit` or `restore` must follow.
+    def put_back(self, waiter: Waiter) -> None:
+        """Undo a checkout. The request may now wait for another reason, and the size limit does not apply."""
+        self._insert(waiter)
+        del self._subqueues[waiter.subqueue].checked_out[waiter.request_id]
 
-        The requests in `skip` found no worker. A flow with fewer of them goes first whatever its virtual time, so that
-        one flow's blocked requests cannot use up the tries of the others.
-        """
-        best: tuple[int, float, FlowKey] | None = None
-        chosen: Waiter | None = None
-        for key, flow in self._flows.items():
-            waiters = flow.waiters.get(blocker, ())
-            skipped = next((index for index, waiter in enumerate(waiters) if waiter.key not in skip), None)
-            if skipped is None:
-                continue
-            pending = sum(waiter.cost for waiter in flow.checked_out.values())
-            rank = (skipped, flow.virtual_time + pending / flow.weight, key)
-            if best is None or rank < best:
-                best = rank
-                chosen = waiters[skipped]
-        return None if chosen is None else self.checkout_key(chosen.key)
-
-    def checkout_key(self, key: str) -> Waiter:
-        """Check out a particular queued request, whatever its position."""
-        chosen = self._by_key[key]
-        self._flows[chosen.flow].checked_out[chosen.key] = chosen
-        self._remove(chosen)
-        return chosen
-
-    def discard(self, key: str) -> None:
-        """Remove a cancelled or expired request, if it is queued, without charging its flow."""
-        waiter = self._by_key.get(key)
+    def discard(self, request_id: str) -> None:
+        """Remove a cancelled or expired request, if it is queued, without charging its subqueue."""
+        waiter = self._by_request_id.get(request_id)
         if waiter is not None:
             self._remove(waiter)
 
+    def _count_ahead(self, waiter: Waiter) -> int:
+        """Return how many requests would be served before a new one, if the subqueues were served round robin."""
+        ahead_in_own = 0
+        own = self._subqueues.get(waiter.subqueue)
+        if own is not None:
+            # Only background work is told apart. If every priority were, ever more urgent requests would never meet
+            # the limit.
+            for waiters in own.waiters.values():
+                ahead_in_own += bisect(waiters, _is_background(waiter), key=_is_background)
+
+        others = (subqueue for subqueue in self._subqueues.values() if subqueue is not own)
+        return ahead_in_own + sum(min(subqueue.size, ahead_in_own + 1) for subqueue in others)
+
     def _insert(self, waiter: Waiter) -> None:
-        self._by_key[waiter.key] = waiter
-        flow = self._flows.get(waiter.flow)
-        if flow is None:
-            virtual_time = max(self._idle.pop(waiter.flow, 0.0), self._virtual_time)
-            flow = self._flows[waiter.flow] = _Flow(self._weights.get(waiter.tenant, 1.0), virtual_time)
-        insort(flow.waiters.setdefault(waiter.blocker, []), waiter)
-        self.counts[waiter.blocker] += 1
+        subqueue = self._subqueues.get(waiter.subqueue)
+        if subqueue is None:
+            virtual_time = max(self._idle_virtual_times.pop(waiter.subqueue, 0.0), self._virtual_time)
+            subqueue = _Subqueue(self._tenant_weights.get(waiter.tenant, 1.0), virtual_time)
+            self._subqueues[waiter.subqueue] = subqueue
+
+        insort(subqueue.waiters.setdefault(waiter.condition, []), waiter)
+        self._by_request_id[waiter.request_id] = waiter
+        self.counts[waiter.condition] += 1
 
     def _remove(self, waiter: Waiter) -> None:
-        del self._by_key[waiter.key]
-        waiters = self._flows[waiter.flow].waiters
-        blocker = waiter.blocker
-        waiters[blocker].remove(waiter)
-        if not waiters[blocker]:
-            del waiters[blocker]
-        self.counts[blocker] -= 1
-        if not self.counts[blocker]:
-            del self.counts[blocker]
-        self._remove_flow_if_idle(waiter.flow)
+        del self._by_request_id[waiter.request_id]
+        condition = waiter.condition
 
-    def _remove_flow_if_idle(self, key: FlowKey) -> None:
-        flow = self._flows[key]
-        if not (flow.waiters or flow.checked_out):
-            self._idle[key] = self._flows.pop(key).virtual_time
+        waiters = self._subqueues[waiter.subqueue].waiters
+        waiters[condition].remove(waiter)
+        if not waiters[condition]:
+            del waiters[condition]
+
+        self.counts[condition] -= 1
+        if not self.counts[condition]:
+            del self.counts[condition]
+
+        self._remove_subqueue_if_idle(waiter.subqueue)
+
+    def _remove_subqueue_if_idle(self, key: SubqueueKey) -> None:
+        subqueue = self._subqueues[key]
+        if not subqueue.waiters and not subqueue.checked_out:
+            self._idle_virtual_times[key] = subqueue.virtual_time
+            del self._subqueues[key]
 
 
 def _is_background(waiter: Waiter) -> bool:
-    """Return whether an entry sorts after all those of its flow that have the default priority."""
-    return waiter.uninterrupted and waiter.priority > 0
+    """Return whether an entry is background work, which sorts after all other entries of its subqueue."""
+    return waiter.precedence is Precedence.NORMAL and waiter.priority > 0

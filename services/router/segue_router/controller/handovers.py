@@ -1,26 +1,30 @@
 """Move a stream off a worker that is leaving, while that worker goes on streaming. This module does no I/O.
 
-A worker is *leaving* while it drains or is unresponsive. Each of its streams then gets a *handover*:
+A worker is *leaving* while it drains or is unresponsive. Each of its streams then gets a *handover*, in which the
+router first brings the stream's KV cache onto another worker, the *successor*. It does so with a prefetch: a request of
+the router's own, for one token after the stream's tokens so far. A prefetch is planned, queued and offered like any
+other request, so it works on every engine. Its token is discarded. For a stream of 1,000 tokens:
 
-    leaving worker   tokens ...........................................| cancelled
-    successor        | prefetch: restore or prefill all  | prefetch |    | tokens ......
-                                                                       ^ switch
+    leaving worker             router                        successor
+        |--- tokens ------------>|--- prefetch of 1,000 tokens -->|  restores or prefills 1,000 tokens
+        |--- 40 more tokens ---->|<------------------ completed --|  is 40 tokens behind
+        |                        |--- prefetch of 1,040 tokens -->|  prefills 40 tokens
+        |--- 3 more tokens ----->|<------------------ completed --|  is 3 tokens behind, and so has caught up
+        |<-------------- cancel -|--- the stream, 1,043 tokens -->|  prefills 3 tokens
+                                 |<--------------------- tokens --|
 
-A *prefetch* is a request of the router's own, for one token after the stream's tokens so far. It is planned, queued and
-offered like any other request, so it works on every engine, and its token is discarded. Further prefetches on the same
-*successor* add the tokens that were generated meanwhile. Llumnix catches up in such rounds too (Sun et al., 2024).
+Llumnix catches up in such steps too (Sun et al., 2024). The last step is the switch. The router plans a third prefetch,
+and if that plan shows that the successor could start at once, it uses the plan for the stream itself. Should the
+successor decline after all, the stream is offered to the draining worker again.
 
-Once the successor has caught up, the plan for the next prefetch is used for the stream itself, provided that the
-successor could start it at once. The draining worker is that plan's last candidate, in case the room has just gone.
+If something else happens before the switch:
 
-If something else happens first:
-
-    the prefetch is declined or fails   The stream runs on, and its handover begins again a little later.
-    the prefetch finds no room          It waits in the fair queue for a while, and then makes way for the next stream.
-    the worker responds again          The prefetch is cancelled.
-    the request is cancelled or fails  The prefetch is cancelled.
-    the answer is complete             A long conversation's accepted prefetch finishes, for the next turn.
-    the stream is interrupted          The prefetch is cancelled, and the stream resumes with what has been loaded.
+    The prefetch is declined or fails.   The stream runs on, and its handover begins again a little later.
+    The prefetch finds no capacity.      It waits in the fair queue for a while, and then yields to another stream's.
+    The worker responds again.           The prefetch is cancelled.
+    The request is cancelled or fails.   The prefetch is cancelled.
+    The answer is complete.              A long conversation's accepted prefetch finishes, for the next turn.
+    The stream is interrupted.           The prefetch is cancelled, and the stream resumes with the KV cache it loaded.
 
 This module chooses the streams and judges their progress. `RouterMachine` runs the prefetches and makes the switch.
 """
@@ -32,6 +36,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 
 from segue.protocol.messages import (
+    LONG_CONVERSATION_TOKENS,
     Candidate,
     GenerationRequest,
     Process,
@@ -44,25 +49,27 @@ from segue_router.routing.fleet import LeavingWorkers
 from segue_router.routing.plan import Plan
 
 MAX_HANDOVERS_PER_WORKER = 4
-"""Handovers that one router runs at a time for one leaving worker, and in all for each worker that stays.
+"""A router runs at most this many handovers for each leaving worker, and in total this many for each staying worker.
 
-A router that has lost its own network sees no worker stay, and so starts none. Each successor also limits its prefetches.
+A router that has lost its own network sees no staying worker, and so starts none. Each successor has a limit too.
 """
 RETRY_MS = 1_000.0
 """The time after the end of a handover before it is tried again."""
 MAX_WAIT_MS = 2_000.0
-"""A prefetch that has found no room for this long makes way for another stream's, which may need less."""
+"""A prefetch that has found no capacity for this long yields to the prefetch of another stream, which may need less."""
 CAUGHT_UP_TOKENS = 8
 """A successor has caught up if the stream advanced by at most this many tokens during the last prefetch."""
-CATCH_UP_ROUNDS = 3
+CATCH_UP_PREFETCHES = 3
 """After this many prefetches a successor counts as caught up anyway, because more would bring it no closer."""
-MAX_ROUNDS = 8
-"""After this many prefetches a handover fails, so that a busy successor does not hold up the other streams' handovers."""
-MAX_LOST_SUCCESSORS = 2
-"""A stream stays where it is after this many of its prefetches broke off, because they may be crashing their workers."""
+MAX_PREFETCHES = 8
+"""After this many prefetches a handover fails, so that a busy successor does not hold up other streams' handovers."""
+MAX_BROKEN_PREFETCHES = 2
+"""A stream stays where it is after this many of its prefetches broke off, because they may be crashing workers."""
 
+# A successor can start a stream "at once" if its predicted queue time is within either of these limits.
 _MAX_QUEUE_STEPS = 2
 _MAX_QUEUE_MS = 100.0
+
 _PREFETCH_SUFFIX = ".prefetch-"
 
 
@@ -86,7 +93,7 @@ class Handovers:
     def __init__(self) -> None:
         self.leaving = LeavingWorkers()
         self._running: dict[Handover, None] = {}  # An ordered set.
-        self._backoff_until_ms: dict[Process, float] = {}
+        self._backoff_until_ms: dict[Process, float] = {}  # By leaving worker, after one of its handovers has failed.
 
     def __len__(self) -> int:
         return len(self._running)
@@ -105,8 +112,8 @@ class Handovers:
             handover for handover in self._running if handover.source.process in recovered and handover.is_streaming
         ]
 
-    def blocked(self, now_ms: float) -> list[Handover]:
-        """Return the handovers whose prefetches have waited too long in the router's queue."""
+    def queued_too_long(self, now_ms: float) -> list[Handover]:
+        """Return the handovers whose prefetches have waited for `MAX_WAIT_MS` in the router's queue."""
         return [
             handover
             for handover in self._running
@@ -114,72 +121,95 @@ class Handovers:
         ]
 
     def begin_next(self, process: Process, streams: Iterable[RequestState], now_ms: float) -> Handover | None:
-        """Begin the handover of one of a leaving worker's `streams`, or return None if none may begin now.
-
-        Background work goes last. Tenants take turns, and so do streams whose handovers keep failing. Otherwise the
-        shortest stream goes first, which moves the most streams before the drain's deadline.
-        """
+        """Begin the handover of one of a leaving worker's `streams`, or return None if none may begin now."""
         if len(self._running) >= MAX_HANDOVERS_PER_WORKER * self.leaving.staying_workers:
             return None
         running = [handover for handover in self._running if handover.source.process == process]
         if len(running) >= MAX_HANDOVERS_PER_WORKER or now_ms < self._backoff_until_ms.get(process, 0.0):
             return None
+
         running_by_tenant = Counter(handover.stream.request.tenant for handover in running)
 
         def order(stream: RequestState) -> tuple[bool, int, float, int]:
-            request = stream.request
-            return request.is_background, running_by_tenant[request.tenant], stream.next_handover_ms, stream.length
+            return (
+                stream.request.is_background,  # Background work goes last.
+                running_by_tenant[stream.request.tenant],  # Tenants go round robin.
+                stream.moves.retry_at_ms,  # A stream whose handover has failed goes behind the others.
+                stream.length,  # Shortest first moves the most streams before the drain's deadline.
+            )
 
-        stream = min(
-            (stream for stream in streams if self._may_begin(stream, process, now_ms)), key=order, default=None
-        )
+        eligible = (stream for stream in streams if self._may_begin(stream, process, now_ms))
+        stream = min(eligible, key=order, default=None)
         if stream is None:
             return None
-        assert stream.active is not None
-        stream.handover = Handover(stream, source=stream.active)
+
+        assert stream.attempts.active is not None
+        stream.handover = Handover(stream, source=stream.attempts.active)
         self._running[stream.handover] = None
         return stream.handover
 
     def end(self, handover: Handover, now_ms: float, *, failed: bool = False) -> None:
-        """Forget a handover. If it has `failed`, the next one from its worker would probably fail too, and so waits."""
+        """Forget a handover, and delay the next try."""
         del self._running[handover]
-        handover.stream.handover = None
-        # After a failure the stream only goes to the back, because the backoff below delays it as long as necessary.
-        handover.stream.next_handover_ms = now_ms if failed else now_ms + RETRY_MS
-        if failed and handover.source.process in self.leaving:
+        stream = handover.stream
+        stream.handover = None
+        if not failed:
+            stream.moves.retry_at_ms = now_ms + RETRY_MS
+            return
+
+        # Any other stream of this worker would probably fail too, so the backoff applies to the whole worker. The
+        # stream itself only goes to the back of the order.
+        stream.moves.retry_at_ms = now_ms
+        if handover.source.process in self.leaving:
             self._backoff_until_ms[handover.source.process] = now_ms + RETRY_MS
 
-    def end_backoff(self, process: Process) -> None:
-        """Let a leaving worker's next handover begin at once, because a switch has just made room for a prefetch."""
-        self._backoff_until_ms.pop(process, None)
+    def record_switch(self, handover: Handover, successor: str) -> None:
+        """Record that a stream is switching to the worker `successor`."""
+        # The successor can now take another prefetch, so the leaving worker's next handover need not wait.
+        self._backoff_until_ms.pop(handover.source.process, None)
+
+        moves = handover.stream.moves
+        moves.prepared_worker = successor
+        moves.has_switched = True
+        if handover.source.process in self.leaving.unresponsive:
+            moves.left_unresponsive_worker = True
 
     def switch_candidates(self, handover: Handover, plan: Plan) -> tuple[RankedCandidate, ...]:
-        """Return the candidates with which the stream should switch now, or none if another prefetch is needed."""
-        options = [option for option in plan.ranked if option.candidate.process == handover.successor]
-        if not options or not handover.is_caught_up or handover.successor in self.leaving:
+        """Judge the plan of a handover's next prefetch.
+
+        Returns:
+            The candidates with which the stream should switch now, or none if that prefetch should run.
+        """
+        on_successor = [option for option in plan.ranked if option.candidate.process == handover.successor]
+        if not on_successor or not handover.is_caught_up or handover.successor in self.leaving:
             return ()
-        if handover.prefetch.plans > 1:  # It has waited for room, so the successor may have evicted what it had loaded.
-            return ()
+        if handover.prefetch.plans_requested > 1:
+            return ()  # The prefetch has waited for capacity, so the successor may have evicted the KV cache.
+
         # A prefetch's plan ranks by the cost to other requests, but now a client is waiting.
-        best = min(options, key=lambda option: option.candidate.ttft_ms)
+        best = min(on_successor, key=lambda option: option.candidate.ttft_ms)
         source = handover.source.candidate
         if source.process in self.leaving.unresponsive:
             return (best,)  # The stream is stalled already, so no queue is too long.
-        if best.candidate.queue_ms > max(_MAX_QUEUE_MS, _MAX_QUEUE_STEPS * best.candidate.first_token_ms):
+
+        max_queue_ms = max(_MAX_QUEUE_MS, _MAX_QUEUE_STEPS * best.candidate.first_token_ms)
+        if best.candidate.queue_ms > max_queue_ms:
             return ()
-        fallback = Candidate(source.worker, source.epoch, source.fingerprint, Tier.NONE)
-        return best, RankedCandidate(fallback)
+        draining_fallback = Candidate(source.worker, source.epoch, source.fingerprint, Tier.NONE)
+        return best, RankedCandidate(draining_fallback)
 
     def _may_begin(self, stream: RequestState, process: Process, now_ms: float) -> bool:
-        # Before its first token, a request is better off finishing its prefill than starting a second one.
-        if stream.phase is not Phase.STREAMING or stream.handover is not None:
+        if stream.handover is not None or stream.prefetch_for is not None:
             return False
-        if stream.lost_successors >= MAX_LOST_SUCCESSORS:
+        # Before its first token, a request is better off finishing its prefill than starting a second one.
+        if stream.phase is not Phase.STREAMING:
+            return False
+        if stream.moves.broken_prefetches >= MAX_BROKEN_PREFETCHES:
             return False
         # A prompt that freezes workers would otherwise leave each of them before the loss is counted against it.
-        if stream.left_unresponsive_worker and process in self.leaving.unresponsive:
+        if stream.moves.left_unresponsive_worker and process in self.leaving.unresponsive:
             return False
-        return stream.finished_early() is None and now_ms >= stream.next_handover_ms
+        return stream.finish_reason() is None and now_ms >= stream.moves.retry_at_ms
 
 
 def prefetch_request(handover: Handover, request_id: str, now_ms: float) -> GenerationRequest:
@@ -193,16 +223,39 @@ def prefetch_request(handover: Handover, request_id: str, now_ms: float) -> Gene
         sampling=Sampling(),
         stop_token_ids=(),
         deadline_ms=handover.stream.request.deadline_ms,
-        preferred_worker=handover.successor[0] if handover.successor else "",
+        preferred_worker=_successor_worker(handover),
         interrupted=True,
         prefetch=True,
     )
 
 
-def record_round(handover: Handover, prefetch: RequestState) -> None:
-    """Record that a prefetch has completed."""
-    assert prefetch.last is not None
-    handover.successor = prefetch.last.process
-    handover.rounds += 1
+def record_completed_prefetch(handover: Handover) -> None:
+    """Record that the handover's current prefetch has completed, and judge whether the successor has caught up."""
+    prefetch = handover.prefetch
+    assert prefetch.attempts.last is not None
+    handover.successor = prefetch.attempts.last.process
+    handover.completed_prefetches += 1
+
     tokens_behind = handover.stream.length - len(prefetch.request.tokens)
-    handover.is_caught_up = tokens_behind <= CAUGHT_UP_TOKENS or handover.rounds >= CATCH_UP_ROUNDS
+    handover.is_caught_up = tokens_behind <= CAUGHT_UP_TOKENS or handover.completed_prefetches >= CATCH_UP_PREFETCHES
+
+
+def prepared_worker(handover: Handover) -> str:
+    """Return the worker onto which a handover has loaded KV cache or is loading it, or an empty string."""
+    prefetch = handover.prefetch
+    if prefetch.phase in (Phase.ACCEPTED, Phase.STREAMING):
+        assert prefetch.attempts.active is not None
+        return prefetch.attempts.active.candidate.worker
+    return _successor_worker(handover)
+
+
+def prepares_next_turn(handover: Handover) -> bool:
+    """Return whether a prefetch is worth finishing for the conversation's next turn, once the answer is complete."""
+    return handover.prefetch.phase is Phase.ACCEPTED and handover.stream.length >= LONG_CONVERSATION_TOKENS
+
+
+def _successor_worker(handover: Handover) -> str:
+    if handover.successor is None:
+        return ""
+    worker, _epoch = handover.successor
+    return worker

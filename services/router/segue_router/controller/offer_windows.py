@@ -1,9 +1,9 @@
-"""Flow control for offers: limits the unanswered offers per worker process.
+"""Flow control for offers: limit the unanswered offers per worker process. `RouterMachine` checks it before each.
 
 A worker answers offers one at a time, so an unlimited burst would time out and be offered again, wasting work on both
-sides. When a worker's window is full, further requests for it wait in the fair queue. When a slot opens, it is
-reserved for the next of them. That request is planned again, because another worker may have become the better
-choice in the meantime.
+sides. Each worker therefore has a window of a few slots, and an unanswered offer occupies one. When the window is full,
+further requests for that worker wait in the fair queue. When a slot opens, it is reserved for the next of them. That
+request is planned again, because another worker may have become the better choice in the meantime.
 """
 
 from __future__ import annotations
@@ -21,14 +21,15 @@ class OfferWindows:
         self._max_inflight = max_inflight
         self._queue = queue
         self._unanswered: Counter[Process] = Counter()
-        self._reserved_for: dict[str, Process] = {}  # Slots reserved for requests that are being planned again.
-        self._reserved_count: Counter[Process] = Counter()
+        self._reserved_for: dict[str, Process] = {}  # By the id of a request that is being planned again.
+        self._reserved_count: Counter[Process] = Counter()  # The number of entries in `_reserved_for`.
 
     def can_offer(self, request_id: str, process: Process) -> bool:
         """Return whether a slot is reserved for the request, or is free with no other request waiting."""
         if self._reserved_for.get(request_id) == process:
             return True
-        return process not in self._queue.counts and self._used(process) < self._max_inflight
+        others_are_waiting = process in self._queue.counts
+        return not others_are_waiting and self._has_free_slot(process)
 
     def sent(self, process: Process) -> None:
         """Occupy a slot for an offer that was just sent."""
@@ -42,12 +43,12 @@ class OfferWindows:
 
     def wake_next(self) -> Waiter | None:
         """Check out a request whose worker has a free slot, and reserve that slot. Return None if there is none."""
-        for process in self._queue.counts:
-            if isinstance(process, tuple) and self._used(process) < self._max_inflight:
-                waiter = self._queue.checkout(process)
+        for condition in self._queue.counts:
+            if isinstance(condition, tuple) and self._has_free_slot(condition):  # A tuple is a `Process`.
+                waiter = self._queue.checkout(condition)
                 assert waiter is not None
-                self._reserved_for[waiter.key] = process
-                self._reserved_count[process] += 1
+                self._reserved_for[waiter.request_id] = condition
+                self._reserved_count[condition] += 1
                 return waiter
         return None
 
@@ -59,5 +60,5 @@ class OfferWindows:
             if not self._reserved_count[process]:
                 del self._reserved_count[process]
 
-    def _used(self, process: Process) -> int:
-        return self._unanswered[process] + self._reserved_count[process]
+    def _has_free_slot(self, process: Process) -> bool:
+        return self._unanswered[process] + self._reserved_count[process] < self._max_inflight

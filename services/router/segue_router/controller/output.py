@@ -1,9 +1,11 @@
 """The router's data plane: the tokens that a request has delivered, and the fence that every further token passes.
 
-`RouterMachine` binds an attempt to the request's `Output` at the attempt's `Delta`, and unbinds it when it ends the
-attempt. In between, the interpreter calls `relay` for each `TokenRun` and forwards the accepted ones, without an event.
-Both run on one thread and neither waits. An attempt that has ended therefore adds no token, and a resume starts from
-exactly the tokens that were forwarded.
+A worker sends an attempt's first tokens as a `Delta`, which is an event for `RouterMachine`. The machine then binds the
+attempt to the request's `Output`, until it ends the attempt. Later tokens arrive as `TokenRun` messages, which are too
+many to be events. The interpreter calls `Output.relay` for each run, and forwards the accepted runs to the client.
+
+The machine and the interpreter run on one thread and neither waits. An attempt that has ended therefore adds no token,
+and a resume starts from exactly the tokens that were forwarded.
 """
 
 from __future__ import annotations
@@ -17,7 +19,7 @@ from segue.protocol.fences import Fence
 from segue_router.controller.fences import RouterFence
 
 UNBOUND = 0
-"""No attempt has this number."""
+"""The value of `Output.bound_attempt` while no attempt is streaming. Attempts are numbered from 1."""
 
 
 class Tokens(Protocol):
@@ -38,11 +40,11 @@ class Output:
     """The output of one submission, across its attempts."""
 
     fence: Fence
-    submission_id: int  # The interpreter's id of the submission.
-    start: int  # The number of tokens that earlier submissions delivered.
-    max_new_tokens: int
+    submission_id: int  # See `events.Submitted`.
+    start: int  # The number of output tokens that earlier submissions of the request delivered.
+    max_new_tokens: int  # The limit for `tokens`.
     tokens: array[int] = field(default_factory=lambda: array("I"))  # Delivered by this router, at 4 bytes each.
-    bound_attempt: int = UNBOUND  # Set only by the machine.
+    bound_attempt: int = UNBOUND  # The number of the attempt whose runs are accepted. Only the machine sets it.
 
     @property
     def next_index(self) -> int:
@@ -56,7 +58,9 @@ class Output:
 
     def relay(self, attempt: int, run: Tokens) -> bool:
         """Append a run from the route of `attempt`. If this returns True, the caller must forward the run at once."""
-        if self.fence.stops(RouterFence.STALE_ATTEMPT, attempt != self.bound_attempt, run) or self.rejects(run, run):
+        if self.fence.stops(RouterFence.STALE_ATTEMPT, attempt != self.bound_attempt, run):
+            return False
+        if self.rejects(run, event=run):
             return False
         self.tokens.extend(run.tokens[:])  # A protobuf field is sliced faster than it is iterated.
         return True
@@ -64,7 +68,7 @@ class Output:
     def rejects(self, new: Tokens, event: object) -> bool:
         """Return whether `new` is anything but exactly the next tokens, and count `event` as fenced if so."""
         count = len(new.tokens)
-        overlap = self.next_index - new.index
+        overlap = self.next_index - new.index  # Positive if the client has some of them, and negative after a gap.
         stops = self.fence.stops
         return (
             stops(RouterFence.MALFORMED_DELTA, count == 0 or len(new.logprobs) not in (0, count), event)

@@ -2,6 +2,7 @@
 
 A worker outlives its engine. Its `CrashReport` tells every router which prompts were in prefill or their first step,
 so all routers apply the same rules without talking to each other. A loss without a report names no prompt.
+`RouterMachine` records the reports here, and checks a request's prompt before each plan.
 
                named in a report               named again
     ordinary ----------------------> suspect ---------------> quarantined
@@ -12,9 +13,10 @@ so all routers apply the same rules without talking to each other. A loss withou
 - An ordinary request resumes at once.
 - A *suspect* goes to the newest worker, which runs one suspect at a time until its first token. It waits, for at most
   half its deadline, while that would risk the only worker that survived the crash (see `routing.suspects`).
-- A *quarantined* prompt is refused.
+- A quarantined prompt is refused.
 
-No report names a prompt that crashes a later decode step or gets the whole worker killed. `LostWorkers` covers those.
+No report names a prompt that crashes a later decode step or gets the whole worker killed. For such prompts,
+`CrashHistory` counts the workers that each request has lost, and `MAX_LOST_WORKERS` of them quarantine its prompt.
 """
 
 from __future__ import annotations
@@ -30,6 +32,8 @@ from segue.protocol.messages import CRASH_RESET_TOKENS, GenerationRequest, Proce
 QUARANTINE_MS = 600_000.0
 """How long a prompt stays a suspect, and how long it stays quarantined."""
 MAX_LOST_WORKERS = 5
+SUSPECT_RECHECK_MS = 1_000.0
+"""How often a waiting suspect is planned again, to look for a restarted worker."""
 _MAX_PROMPTS = 16_384
 
 
@@ -48,30 +52,50 @@ def prompt_key(request: GenerationRequest) -> int:
 
 
 @dataclass(slots=True)
-class LostWorkers:
-    """The processes that one request has lost, with fewer than `CRASH_RESET_TOKENS` between each and the next."""
+class CrashHistory:
+    """The worker crashes that one request may have caused.
 
-    processes: set[Process] = field(default_factory=set)
-    last_index: int = 0  # The output tokens that had been delivered at the latest loss.
+    Attributes:
+        broke_off_on: The process on which an attempt has failed or lost its route since the last token. If that process
+            is lost, the loss counts against the request.
+        lost_processes: The losses that count. They are forgotten once the request has generated `CRASH_RESET_TOKENS`
+            without another loss, because a long answer can lose workers by chance.
+        delivered_at_last_loss: The number of output tokens at the latest loss.
+        suspect_wait_end_ms: If the prompt is a suspect, when the request stops waiting for a worker that can be spared.
+    """
 
-    def add(self, process: Process, delivered: int) -> bool:
-        """Record a loss after `delivered` output tokens, and return whether the prompt must be quarantined."""
-        if delivered - self.last_index >= CRASH_RESET_TOKENS:
-            self.processes.clear()
-        self.processes.add(process)
-        self.last_index = delivered
-        return len(self.processes) >= MAX_LOST_WORKERS
+    broke_off_on: Process | None = None
+    lost_processes: set[Process] = field(default_factory=set)
+    delivered_at_last_loss: int = 0
+    suspect_wait_end_ms: float | None = None
+
+    @property
+    def has_lost_too_many(self) -> bool:
+        """Whether the request's prompt must be quarantined."""
+        return len(self.lost_processes) >= MAX_LOST_WORKERS
+
+    def record_loss(self, process: Process, delivered: int) -> None:
+        """Record that the request has lost a worker process after `delivered` output tokens."""
+        if delivered - self.delivered_at_last_loss >= CRASH_RESET_TOKENS:
+            self.lost_processes.clear()
+        self.lost_processes.add(process)
+        self.delivered_at_last_loss = delivered
+
+    def reset_after_progress(self) -> None:
+        """Record that a new attempt has delivered tokens. The losses still count."""
+        self.broke_off_on = None
+        self.suspect_wait_end_ms = None
 
 
 class Quarantine:
     """The suspects and the quarantined prompts, by `prompt_key`. Times are milliseconds on the caller's clock."""
 
     def __init__(self) -> None:
-        self._named_at_ms: LRUCache[int, float] = LRUCache(_MAX_PROMPTS)
+        self._named_at_ms: LRUCache[int, float] = LRUCache(_MAX_PROMPTS)  # When a crash report named each suspect.
         self._refused_until_ms: LRUCache[int, float] = LRUCache(_MAX_PROMPTS)
 
     def suspect_since_ms(self, prompt: int, now_ms: float) -> float | None:
-        """Return the time of the crash that made the prompt a suspect, or None if it is none."""
+        """Return the time of the crash that made the prompt a suspect, or None if it is not a suspect."""
         named_at_ms = self._named_at_ms.get(prompt, -math.inf)
         return named_at_ms if now_ms < named_at_ms + QUARANTINE_MS else None
 
@@ -83,8 +107,8 @@ class Quarantine:
         """Return whether the prompt is neither a suspect nor quarantined."""
         return self.suspect_since_ms(prompt, now_ms) is None and not self.remaining_ms(prompt, now_ms)
 
-    def name(self, prompt: int, now_ms: float) -> None:
-        """Record that a crash report has named the prompt."""
+    def record_crash(self, prompt: int, now_ms: float) -> None:
+        """Record that a crash report has named the prompt. The first report makes it a suspect."""
         if self.is_ordinary(prompt, now_ms):
             self._named_at_ms[prompt] = now_ms
         else:

@@ -1,8 +1,24 @@
-"""The mutable state that `RouterMachine` keeps for each request, and the reports derived from it."""
+"""The state that `RouterMachine` keeps for each request, and the reports that are derived from it.
+
+`RequestState`, at the end of this file, has the request as it was submitted, its phase, and one part for each concern:
+
+    output      Output           The tokens that the client has received.
+    deadline    Deadline         When the next token is due.
+    plan        CurrentPlan      The ranked candidates, and which of them are still to be tried.
+    attempts    Attempts         The attempt that is running, and the earlier ones that the client's usage reports.
+    failures    Failures         The retry count, and the workers to avoid.
+    wait        QueueWait        The request's place in the fair queue, and its wait for a worker.
+    crashes     CrashHistory     The lost workers that the request may have crashed.
+    moves       HandoverHistory  The results of its past handovers.
+
+Times are milliseconds on the router's monotonic clock. A token index counts output tokens only, from 0, including any
+that another router delivered.
+"""
 
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 
@@ -10,19 +26,24 @@ from segue.protocol.messages import (
     AssignmentId,
     AttemptReport,
     Candidate,
+    DeclineReason,
+    Delta,
     FinishReason,
     GenerationRequest,
     Process,
     RankedCandidate,
+    Result,
     Served,
     Tier,
     Timings,
     Usage,
 )
-from segue_router.controller.effects import AttemptRecord, Decision
-from segue_router.controller.fair_queue import FlowKey, Waiter
+from segue_router.controller.effects import AttemptRecord, Decision, Outcome, TimerId, TimerKind
+from segue_router.controller.fair_queue import Precedence, SubqueueKey, Waiter, WaitReason
 from segue_router.controller.output import Output
-from segue_router.controller.quarantine import LostWorkers
+from segue_router.controller.quarantine import CrashHistory
+from segue_router.controller.retries import Failures, NextOffer, RetryRule
+from segue_router.routing.feedback import AttemptMeasured
 from segue_router.routing.plan import Obstacle, Plan
 
 NO_USAGE = Usage()
@@ -31,7 +52,7 @@ NO_PLAN = Plan()
 
 
 class Phase(StrEnum):
-    """The state of a request. `machine.TABLE` lists the transitions."""
+    """Where a request is in its life. The `machine` module explains the phases, and its `TABLE` has the transitions."""
 
     PLANNING = "planning"
     WAITING = "waiting"
@@ -42,17 +63,38 @@ class Phase(StrEnum):
 
 
 @dataclass(slots=True)
+class Deadline:
+    """The time by which a request needs its next token.
+
+    Most tokens bypass the machine, and so cannot renew the deadline as they arrive. Instead, the machine compares the
+    request's token count with `token_index` whenever the deadline's timer fires.
+    """
+
+    timeout_ms: float  # The longest wait for any one token.
+    at_ms: float
+    token_index: int  # The token that is due at `at_ms`.
+    is_timer_early: bool = False  # Whether the timer is set to check for progress before `at_ms`.
+
+    def renew(self, now_ms: float, token_index: int, check_after_ms: float) -> float:
+        """Begin the wait for another token, and return the timer's delay, which is at most `check_after_ms`."""
+        self.at_ms = now_ms + self.timeout_ms
+        self.token_index = token_index
+        self.is_timer_early = check_after_ms < self.timeout_ms
+        return min(self.timeout_ms, check_after_ms)
+
+
+@dataclass(slots=True)
 class Attempt:
     """One offer of a request to a worker, and the progress made on it."""
 
     assignment: AssignmentId
-    choice: int  # Index into the plan's ranked candidates.
+    choice: int  # The index of `candidate` in `CurrentPlan.ranked`.
     candidate: Candidate
     offered_ms: float
     resumed_at: int  # The index of its first token.
-    first_delta_ms: float | None = None  # Time from the offer to the first token.
-    credited: bool = False  # Whether it has been counted as a success.
-    usage: Usage = NO_USAGE
+    ttft_ms: float | None = None  # From the offer to the first token, once that has arrived.
+    success_reported: bool = False  # Whether routing has been told that the worker ran it well.
+    usage: Usage = NO_USAGE  # The latest that the worker has reported, like `timings`.
     timings: Timings = NO_TIMINGS
 
     @property
@@ -60,8 +102,18 @@ class Attempt:
         """The worker process that got the offer."""
         return self.candidate.process
 
-    def report(self, ttft_ms: float) -> AttemptReport:
-        """Describe the attempt, given the delay of its first tokens."""
+    @property
+    def offer_timer(self) -> TimerId:
+        return TimerId(TimerKind.OFFER, self.assignment.request_id, self.assignment.attempt)
+
+    def store_result(self, result: Result) -> None:
+        """Keep the worker's final usage and timings."""
+        self.usage = result.usage
+        self.timings = result.timings
+
+    def report(self) -> AttemptReport:
+        """Describe the attempt for the ingress, once its first tokens have arrived."""
+        assert self.ttft_ms is not None
         return AttemptReport(
             attempt=self.assignment.attempt,
             worker=self.candidate.worker,
@@ -71,106 +123,214 @@ class Attempt:
             usage=self.usage,
             timings=self.timings,
             predicted_ttft_ms=self.candidate.ttft_ms,
-            ttft_ms=ttft_ms,
+            ttft_ms=self.ttft_ms,
         )
+
+    def record(self, outcome: Outcome, decline: DeclineReason, detail: str) -> AttemptRecord:
+        """Describe the attempt for the decision record, once it has ended."""
+        return AttemptRecord(
+            attempt=self.assignment.attempt,
+            choice=self.choice,
+            outcome=outcome,
+            decline=decline,
+            detail=detail,
+            predicted_ttft_ms=self.candidate.ttft_ms,
+            measured_ttft_ms=self.ttft_ms,
+            usage=self.usage,
+            timings=self.timings,
+        )
+
+    def measurement(self) -> AttemptMeasured:
+        """Build the sample with which routing calibrates its predictions, once the result is stored."""
+        # The router measures a longer TTFT than the worker. The difference is the network's round trip.
+        round_trip_ms = 0.0 if self.ttft_ms is None else max(0.0, self.ttft_ms - self.timings.ttft_ms)
+        timings = replace(self.timings, first_token_ms=self.timings.first_token_ms + round_trip_ms)
+
+        # A worker can reuse more than it advertises, which must not make its prefill look faster.
+        computed_tokens = self.usage.computed_tokens or self.candidate.compute_tokens
+        return AttemptMeasured(self.assignment, replace(self.candidate, compute_tokens=computed_tokens), timings)
 
 
 def _tier_used(planned: Tier, usage: Usage) -> Tier:
-    """The farthest tier that supplied cached tokens. A planned restore may fail, fall back or be unnecessary."""
+    """Return the farthest tier that supplied cached tokens. A planned restore may fail, fall back or be unnecessary."""
     if not usage.cached_tokens:
         return Tier.NONE
     on_device = Tier.INFLIGHT if planned is Tier.INFLIGHT else Tier.GPU
     return max((part.tier for part in usage.restored_by_tier if part.tokens), default=on_device)
 
 
+@dataclass(slots=True)
+class Attempts:
+    """A request's attempts. At most one is active at a time."""
+
+    last_number: int = 0  # Numbering continues from that of the request's previous router, if it had one.
+    fingerprint: str = ""  # The variant that generated the latest token. It is empty before the first.
+    active: Attempt | None = None  # Set exactly in the phases OFFERED, ACCEPTED and STREAMING.
+    last: Attempt | None = None  # The most recent attempt, even if it has ended.
+    first_streamed: Attempt | None = None  # The first attempt that delivered tokens.
+    first_usage: Usage | None = None  # The cache hits that the client is told, which are those of `first_streamed`.
+    workers: tuple[str, ...] = ()  # The workers that have delivered tokens, in order.
+    preempted: bool = False  # Whether a worker has preempted the request since its last token.
+
+    def record_first_tokens(self, attempt: Attempt, delta: Delta, now_ms: float) -> None:
+        """Record that the active attempt has begun to stream."""
+        attempt.ttft_ms = now_ms - attempt.offered_ms
+        attempt.usage = delta.usage
+        attempt.timings = delta.timings
+
+        self.fingerprint = attempt.candidate.fingerprint
+        self.preempted = False
+        if self.first_usage is None:
+            self.first_streamed = attempt
+            self.first_usage = delta.usage
+        if not self.workers or self.workers[-1] != attempt.candidate.worker:
+            self.workers += (attempt.candidate.worker,)
+
+    def record_completion(self, attempt: Attempt, result: Result) -> None:
+        """Record that the active attempt has completed the answer."""
+        # The remote engine learns its cache hits only at the end.
+        has_late_hits = attempt is self.first_streamed and result.usage.cached_tokens > attempt.usage.cached_tokens
+        if self.first_usage is None or has_late_hits:
+            self.first_usage = result.usage
+        attempt.store_result(result)
+
+    def served(self) -> Served:
+        """Summarize the workers and the cache tier that have served the request so far."""
+        if self.last is None:
+            return Served()
+        first = self.first_streamed or self.last
+        planned_tier = first.candidate.tier
+        return Served(
+            worker=self.last.candidate.worker,
+            workers=self.workers,
+            epoch=self.last.candidate.epoch,
+            attempts=self.last_number,
+            tier=planned_tier if self.first_usage is None else _tier_used(planned_tier, self.first_usage),
+            timings=first.timings,
+            predicted_ttft_ms=first.candidate.ttft_ms,
+        )
+
+
+@dataclass(slots=True)
+class CurrentPlan:
+    """A request's latest plan that had candidates, and the attempts made from it. The next such plan replaces it."""
+
+    source: Plan = NO_PLAN  # As the planner returned it.
+    ranked: tuple[RankedCandidate, ...] = ()  # The candidates that may be tried, best first.
+    remaining: list[int] = field(default_factory=list)  # The indices in `ranked` that are still to be tried.
+    records: list[AttemptRecord] = field(default_factory=list)  # Ended attempts that are in no decision record yet.
+    out_of_capacity: bool = True  # Whether every attempt so far has failed for lack of capacity.
+
+    # The request's state when the plan was adopted, for the decision record.
+    adopted_ms: float = 0.0
+    resumed_at: int = 0
+    avoid: tuple[str, ...] = ()
+
+    def keep_candidates(self, should_keep: Callable[[Candidate], bool]) -> None:
+        """Drop the remaining candidates for which `should_keep` returns False."""
+        self.remaining = [index for index in self.remaining if should_keep(self.ranked[index].candidate)]
+
+    def advance(self, ended: Attempt, rule: RetryRule) -> None:
+        """Update the remaining candidates after an attempt that has ended under `rule`."""
+        if not rule.out_of_capacity:
+            self.out_of_capacity = False
+        match rule.next_offer:
+            case NextOffer.SAME_CANDIDATE:
+                self.remaining.insert(0, ended.choice)
+            case NextOffer.NEXT_CANDIDATE:
+                pass  # The ended attempt's candidate was removed when it got the offer.
+            case NextOffer.OTHER_WORKER:
+                self.keep_candidates(lambda candidate: candidate.worker != ended.candidate.worker)
+            case NextOffer.NEW_PLAN:
+                self.remaining = []
+
+
+@dataclass(slots=True)
+class QueueWait:
+    """A request's place in the fair queue, and the state of its current wait."""
+
+    arrival: int  # A sequence number, which orders the requests of a tenant.
+    admitted: bool  # Whether a worker has accepted it, or another choice or slice of it. It is then never shed.
+    checked_out: Waiter | None = None  # Its entry, from its wakeup until it is accepted or returns to the queue.
+    timer: TimerId | None = None  # Set while a timer limits the wait.
+    obstacle: Obstacle | None = None  # Why its latest plan had no candidate.
+    no_worker_since_ms: float | None = None  # Set while no ready worker can run it.
+
+
 @dataclass(slots=True, eq=False)
 class Handover:
-    """The progress of moving one stream off a worker that is leaving."""
+    """The progress of moving one stream off a worker that is leaving. See `handovers`."""
 
     stream: RequestState
-    source: Attempt  # The stream's attempt on that worker.
-    prefetch: RequestState = field(init=False, repr=False)  # The current one.
-    rounds: int = 0  # The number of completed prefetches.
-    successor: Process | None = None  # Where the latest of them ran.
-    is_caught_up: bool = False
+    source: Attempt  # The stream's attempt on the leaving worker.
+    prefetch: RequestState = field(init=False, repr=False)  # The current prefetch.
+    completed_prefetches: int = 0
+    successor: Process | None = None  # Where the latest completed prefetch ran.
+    is_caught_up: bool = False  # Whether the successor has the KV cache of nearly all the stream's tokens.
 
     @property
     def is_streaming(self) -> bool:
         """Whether the stream is still running on the worker that is leaving."""
-        return self.stream.active is self.source
+        return self.stream.attempts.active is self.source
+
+
+@dataclass(slots=True)
+class HandoverHistory:
+    """The results of a stream's past handovers."""
+
+    retry_at_ms: float = 0.0  # The earliest time for its next handover.
+    prepared_worker: str = ""  # The successor that has its KV cache. Plans prefer it until the stream's next token.
+    broken_prefetches: int = 0  # Prefetches that broke off, and so may have crashed their workers.
+    has_switched: bool = False  # Whether any handover has succeeded.
+    left_unresponsive_worker: bool = False  # Whether one of those moved it off an unresponsive worker.
 
 
 @dataclass(slots=True)
 class RequestState:
-    """The state of a request between its submission and its final delivery."""
+    """A request between its submission and its final delivery. The module's docstring lists its parts."""
 
-    request: GenerationRequest  # As submitted; see `attempt_request`.
-    output: Output
-    arrival: int  # Sequence number for queue ordering.
+    request: GenerationRequest  # As submitted. `attempt_request` adds the output since then.
     submitted_ms: float
-    deadline_at_ms: float  # For the next token after `renewed_at_index`.
     prompt_key: int  # See `quarantine.prompt_key`. A prefetch has that of its stream.
-    fingerprint: str = ""  # The model variant that generated the latest token. Empty before the first.
-    has_alternative: bool = False  # Whether the ingress can try another router.
-    admitted: bool = False  # A worker accepted it or another part of the client's request, so it is never shed.
+    output: Output
+    deadline: Deadline
+    attempts: Attempts
+    wait: QueueWait
+    has_other_router: bool = False  # Whether the ingress can try another router if this one refuses the request.
+
     phase: Phase = Phase.PLANNING
-    attempt_number: int = 0
-    failed_attempts: int = 0  # Since the last attempt that produced tokens; excludes capacity declines.
-    offer_timeout_factor: int = 1  # Doubles with each offer that times out.
-    avoid: tuple[str, ...] = ()  # Workers that recently failed this request.
-    active: Attempt | None = None
-    last: Attempt | None = None  # The most recent attempt, even if it has ended.
-    last_failure: str = ""
-    preempted: bool = False  # Whether a worker has preempted it since its last token.
-    renewed_at_index: int = 0  # Output tokens delivered when the deadline was set.
-    deadline_is_next: bool = True  # Whether the deadline timer is set for the deadline, rather than for a check.
-    # The current plan.
-    plans: int = 0  # The number of plans that were requested.
-    plan_id: int = 0
-    plan: Plan = NO_PLAN
-    planned_ms: float = 0.0
-    planned_at_index: int = 0  # Output tokens delivered when the plan was made.
-    planned_avoid: tuple[str, ...] = ()
-    ranked: tuple[RankedCandidate, ...] = ()
-    remaining: list[int] = field(default_factory=list)  # Indices into `ranked` that are still to be tried.
-    records: list[AttemptRecord] = field(default_factory=list)
-    out_of_capacity: bool = False  # Whether every attempt of this plan failed for lack of capacity.
-    # Waiting in the queue.
-    obstacle: Obstacle | None = None
-    waiter: Waiter | None = None  # Set while the request is checked out of the fair queue.
-    wakes_left: int = 0  # How many more queued requests may try the slot if this one cannot use it.
-    has_wait_timer: bool = False
-    no_worker_since_ms: float | None = None
-    oldest_since_ms: float | None = None  # Set while it is the oldest blocked request of its tenant and model.
-    reserve_if_declined: bool = False  # Whether its next plan should ask a worker to save room.
-    # Crashes; see `quarantine`.
-    interrupted_on: Process | None = None  # Where an attempt last broke off, until the next token.
-    lost_workers: LostWorkers = field(default_factory=LostWorkers)
-    suspect_wait_end_ms: float | None = None  # When it stops waiting for a worker that can be spared.
-    # Leaving a worker; see `handovers`.
-    handover: Handover | None = field(default=None, repr=False, compare=False)  # Set in a stream and in its prefetch.
-    next_handover_ms: float = 0.0
-    successor: str = ""  # The worker that a prefetch has prepared, until the stream's next token.
-    lost_successors: int = 0  # Prefetches that broke off, and so may have crashed their workers.
-    was_handed_over: bool = False
-    left_unresponsive_worker: bool = False
-    # Reported to the client.
-    first_usage: Usage | None = None  # Usage of the first attempt that delivered tokens.
-    workers: tuple[str, ...] = ()
-    first: Attempt | None = None  # The first attempt that delivered tokens.
+    plan_id: int = 0  # Identifies the latest plan that was requested.
+    plans_requested: int = 0
+    plan: CurrentPlan = field(default_factory=CurrentPlan)
+    failures: Failures = field(default_factory=Failures)
+    crashes: CrashHistory = field(default_factory=CrashHistory)
+    moves: HandoverHistory = field(default_factory=HandoverHistory)
+
+    # A client's stream has `handover` while it is being moved. A prefetch always has `prefetch_for` instead.
+    handover: Handover | None = field(default=None, repr=False, compare=False)
+    prefetch_for: Handover | None = field(default=None, repr=False, compare=False)
 
     @property
-    def interrupted(self) -> bool:
-        """Whether the stream was preempted or lost its worker or router. The end of a slice is no interruption."""
-        return self.request.interrupted or bool(self.output.tokens)
+    def request_id(self) -> str:
+        return self.request.request_id
 
     @property
-    def flow(self) -> FlowKey:
+    def submission_id(self) -> int:
+        """The interpreter's number for this submission. Unlike the request id, it is never reused."""
+        return self.output.submission_id
+
+    @property
+    def subqueue(self) -> SubqueueKey:
+        """The part of the fair queue in which the request waits."""
         return self.request.model, self.request.tenant
 
     @property
+    def deadline_timer(self) -> TimerId:
+        return TimerId(TimerKind.DEADLINE, self.request_id, self.submission_id)
+
+    @property
     def delivered(self) -> int:
-        """The number of output tokens the client has, which is also the index of the next token."""
+        """The number of output tokens that the client has, which is also the index of the next token."""
         return self.output.next_index
 
     @property
@@ -179,76 +339,124 @@ class RequestState:
         return len(self.request.tokens) + len(self.output.tokens)
 
     @property
-    def submission_id(self) -> int:
-        """The interpreter's id of the submission."""
-        return self.output.submission_id
+    def interrupted(self) -> bool:
+        """Whether a new attempt would resume a stream that was preempted, or has lost its worker or router.
 
-    def finished_early(self) -> FinishReason | None:
-        """Return the finish reason if all tokens were delivered and only the worker's result was lost."""
-        if self.delivered and (self.output.tokens or self.request.tokens)[-1] in self.request.stop_token_ids:
-            return FinishReason.STOP
+        The next slice of an answer has earlier output too, but does not count as interrupted.
+        """
+        return self.request.interrupted or bool(self.output.tokens)
+
+    def finish_reason(self) -> FinishReason | None:
+        """Return why the answer is complete if all its tokens are delivered, even without the worker's result."""
+        if self.delivered:
+            last_token = (self.output.tokens or self.request.tokens)[-1]
+            if last_token in self.request.stop_token_ids:
+                return FinishReason.STOP
         return FinishReason.LENGTH if self.output.budget <= 0 else None
 
+    def adopt_plan(self, plan: Plan, max_candidates: int, now_ms: float) -> None:
+        """Offer the request to this plan's candidates from now on."""
+        ranked = plan.ranked[:max_candidates]
+        self.plan = CurrentPlan(
+            source=plan,
+            ranked=ranked,
+            remaining=list(range(len(ranked))),
+            adopted_ms=now_ms,
+            resumed_at=self.delivered,
+            avoid=self.failures.avoid,
+        )
+        self.wait.obstacle = None
+        self.wait.no_worker_since_ms = None
+
+    def begin_attempt(self, now_ms: float) -> Attempt:
+        """Make an attempt on the plan's best remaining candidate the active attempt, and return it."""
+        choice = self.plan.remaining.pop(0)
+        self.attempts.last_number += 1
+        attempt = Attempt(
+            assignment=AssignmentId(self.request_id, self.attempts.last_number),
+            choice=choice,
+            candidate=self.plan.ranked[choice].candidate,
+            offered_ms=now_ms,
+            resumed_at=self.delivered,
+        )
+        self.attempts.active = attempt
+        self.attempts.last = attempt
+        return attempt
+
+    def prepare_retry(self, ended: Attempt, rule: RetryRule, detail: str) -> None:
+        """Apply `rule` after an attempt has ended without completing the answer."""
+        if self.delivered > ended.resumed_at:
+            # The input has grown since the plan was made.
+            rule = replace(rule, next_offer=NextOffer.NEW_PLAN, out_of_capacity=False)
+        self.plan.advance(ended, rule)
+        self.failures.record(rule, ended.candidate.worker, detail)
+        if rule.double_attempt_number:
+            self.attempts.last_number = 2 * self.attempts.last_number - 1  # `begin_attempt` adds 1.
+
     def attempt_request(self, now_ms: float) -> GenerationRequest:
-        """Build the request for a new attempt: delivered tokens are appended, and the budget is reduced."""
+        """Build the request for a new attempt: delivered tokens are appended, and `max_new_tokens` is reduced."""
         return replace(
             self.request,
             tokens=self.request.tokens + self.output.tokens,
             max_new_tokens=self.output.budget,
-            deadline_ms=max(1, math.ceil(self.deadline_at_ms - now_ms)),
+            deadline_ms=max(1, math.ceil(self.deadline.at_ms - now_ms)),
             age_ms=self.request.age_ms + math.ceil(now_ms - self.submitted_ms),
             interrupted=self.interrupted,
-            preferred_worker=self.successor or self.request.preferred_worker,
+            preferred_worker=self.moves.prepared_worker or self.request.preferred_worker,
+        )
+
+    def queue_entry(self, reason: WaitReason, process: Process | None) -> Waiter:
+        """Build the request's entry for the fair queue. A tenant is not charged for the router's own prefetches."""
+        request = self.request
+        goes_first = self.interrupted and not request.is_background
+        return Waiter(
+            precedence=Precedence.INTERRUPTED_STREAM if goes_first else Precedence.NORMAL,
+            priority=request.priority,
+            arrival=self.wait.arrival,
+            request_id=request.request_id,
+            model=request.model,
+            tenant=request.tenant,
+            cost=0.0 if request.prefetch else float(len(request.tokens) + request.predicted_tokens()),
+            admitted=self.wait.admitted,
+            reason=reason,
+            process=process,
+            prefetch=request.prefetch,
         )
 
     def usage(self) -> Usage:
         """Return the client's usage. Cache hits are those of the first attempt that delivered tokens."""
-        prompt = self.request.output_start
-        first = self.first_usage
+        prompt_tokens = self.request.output_start
+        first = self.attempts.first_usage
         if first is None:
-            return Usage(prompt_tokens=prompt, generated_tokens=self.delivered)
-        cached = min(first.cached_tokens, prompt)
+            return Usage(prompt_tokens=prompt_tokens, generated_tokens=self.delivered)
+
+        # The input of a resubmitted stream includes earlier output, which the client does not count as prompt.
+        cached_tokens = min(first.cached_tokens, prompt_tokens)
         return Usage(
-            prompt_tokens=prompt,
-            cached_tokens=cached,
-            restored_tokens=min(first.restored_tokens, cached),
-            computed_tokens=prompt - cached,
+            prompt_tokens=prompt_tokens,
+            cached_tokens=cached_tokens,
+            restored_tokens=min(first.restored_tokens, cached_tokens),
+            computed_tokens=prompt_tokens - cached_tokens,
             generated_tokens=self.delivered,
             restored_by_tier=first.restored_by_tier,
         )
 
-    def served(self) -> Served:
-        """Summarize the workers and the cache tier that have served the request so far."""
-        attempt = self.last
-        if attempt is None:
-            return Served()
-        first = self.first or attempt
-        planned = first.candidate.tier
-        return Served(
-            worker=attempt.candidate.worker,
-            workers=self.workers,
-            epoch=attempt.candidate.epoch,
-            attempts=self.attempt_number,
-            tier=planned if self.first_usage is None else _tier_used(planned, self.first_usage),
-            timings=first.timings,
-            predicted_ttft_ms=first.candidate.ttft_ms,
-        )
-
     def decision(self) -> Decision:
         """Build the decision record of the current plan."""
+        plan = self.plan
         return Decision(
-            request_id=self.request.request_id,
+            request_id=self.request_id,
             plan_id=self.plan_id,
             tenant=self.request.tenant,
             model=self.request.model,
             prompt_tokens=self.request.output_start,
-            resumed_at=self.planned_at_index,
-            decided_ms=self.planned_ms,
-            ranked=self.ranked,
-            pruned=self.plan.pruned,
-            attempts=tuple(self.records),
-            avoid=self.planned_avoid,
-            revision=self.plan.revision,
-            tiebreak=self.plan.tiebreak,
+            resumed_at=plan.resumed_at,
+            decided_ms=plan.adopted_ms,
+            ranked=plan.ranked,
+            pruned=plan.source.pruned,
+            attempts=tuple(plan.records),
+            avoid=plan.avoid,
+            revision=plan.source.revision,
+            tiebreak=plan.source.tiebreak,
             prefetch=self.request.prefetch,
         )

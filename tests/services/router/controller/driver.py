@@ -18,6 +18,7 @@ from segue.protocol.messages import (
     ResultStatus,
     Submission,
     Tier,
+    TierTokens,
     Timings,
     TokenRun,
     TokensDelivery,
@@ -30,6 +31,9 @@ from segue_router.routing.discovery import Loss, WorkerUnavailable
 from segue_router.routing.plan import Demand, Obstacle, ObstacleKind, Plan
 
 E = TypeVar("E")
+
+PREDICTED_TTFT_MS = 10.0
+"""The prediction of every candidate from `candidate_on`."""
 
 
 class Driver:
@@ -51,7 +55,9 @@ class Driver:
     def all(self, kind: type[E]) -> list[E]:
         return [effect for effect in self.log if isinstance(effect, kind)]
 
-    def submit(self, value: GenerationRequest, submission_id: int = 1, delivered: int = 0, fingerprint: str = "") -> None:
+    def submit(
+        self, value: GenerationRequest, submission_id: int = 1, delivered: int = 0, fingerprint: str = ""
+    ) -> None:
         self.feed(events.Submitted(Submission(value, delivered, fingerprint), submission_id))
 
     def plan(
@@ -87,11 +93,16 @@ class Driver:
     def worker_of(self, offer: Offer) -> str:
         return offer.candidate.worker
 
-    def reply(self, accepted: bool = True, reason: DeclineReason = DeclineReason.UNSPECIFIED) -> None:
+    def reply(self) -> None:
+        """Accept the latest offer."""
         offer = self.offer
-        self.feed(
-            events.ReplyReceived(offer.candidate.worker, OfferReply(offer.assignment, offer.epoch, accepted, reason))
-        )
+        self.feed(events.ReplyReceived(offer.candidate.worker, OfferReply(offer.assignment, offer.epoch, True)))
+
+    def decline(self, reason: DeclineReason) -> None:
+        """Decline the latest offer."""
+        offer = self.offer
+        reply = OfferReply(offer.assignment, offer.epoch, accepted=False, reason=reason)
+        self.feed(events.ReplyReceived(offer.candidate.worker, reply))
 
     def delta(
         self, *tokens: int, index: int | None = None, usage: Usage | None = None, timings: Timings | None = None
@@ -103,13 +114,13 @@ class Driver:
             output.relay(offer.assignment.attempt, TokenRun(output.next_index if index is None else index, tokens))
             return
         start = len(offer.request.tokens) - offer.request.output_start if index is None else index
-        reported = usage or Usage(offer.request.output_start, 0, 0, offer.request.output_start, len(tokens))
+        reported = usage or usage_of(prompt=offer.request.output_start, generated=len(tokens))
         value = Delta(offer.assignment, offer.epoch, start, tokens, (), reported, timings or Timings())
         self.feed(events.DeltaReceived(offer.candidate.worker, value))
 
     def result(self, generated: int, reason: FinishReason = FinishReason.LENGTH, **kwargs: object) -> None:
         offer = self.offer
-        usage = Usage(offer.request.output_start, 0, 0, offer.request.output_start, generated)
+        usage = usage_of(prompt=offer.request.output_start, generated=generated)
         value = Result(offer.assignment, offer.epoch, ResultStatus.COMPLETED, reason, usage=usage, **kwargs)  # type: ignore[arg-type]
         self.feed(events.ResultReceived(offer.candidate.worker, value))
 
@@ -131,4 +142,18 @@ class Driver:
 def candidate_on(
     worker: str, tier: Tier = Tier.NONE, cached: int = 0, epoch: int = 1, fingerprint: str = "f"
 ) -> Candidate:
-    return Candidate(worker, epoch, fingerprint, tier, cached, ttft_ms=10.0)
+    return Candidate(worker, epoch, fingerprint, tier, cached, ttft_ms=PREDICTED_TTFT_MS)
+
+
+def usage_of(
+    *, prompt: int, generated: int, cached: int = 0, restored: tuple[TierTokens, ...] = (), computed: int | None = None
+) -> Usage:
+    """Build a usage report. By default, all of the prompt that was not cached is computed."""
+    return Usage(
+        prompt_tokens=prompt,
+        cached_tokens=cached,
+        restored_tokens=sum(part.tokens for part in restored),
+        computed_tokens=prompt - cached if computed is None else computed,
+        generated_tokens=generated,
+        restored_by_tier=restored,
+    )

@@ -9,9 +9,8 @@ import pytest
 
 from segue.protocol.messages import ErrorDelivery, StatusCode, Submission
 from segue_router.controller import effects, events
-from segue_router.controller.backlog import Backlog
+from segue_router.controller.backlog import MIN_REQUESTS_AHEAD, Backlog
 from segue_router.controller.config import RouterConfig
-from segue_router.controller.machine import MIN_REQUESTS_AHEAD
 from segue_router.controller.state import Phase
 from segue_router.routing.plan import Demand, ObstacleKind
 from tests.libs.protocol.builders import request
@@ -19,10 +18,12 @@ from tests.services.router.controller.driver import Driver, candidate_on
 
 QUARTER_SECOND = Demand(prefill_ms=50.0, decode_ms=200.0)
 CONFIG = RouterConfig(max_queue_wait_ms=10_000.0)
+FITTING = 41
+"""The requests that are not shed. The last waits for 40 others of a quarter second each, which is just the limit."""
 
 
 def arrive(driver: Driver, demand: Demand | None = QUARTER_SECOND, admitted: bool = False, **fields: Any) -> bool:
-    """Submit a request that finds no room, and return whether it stays."""
+    """Submit a request that finds no capacity, and return whether it stays."""
     name = f"r{len(driver.log)}"
     driver.feed(events.Submitted(Submission(request(name, **fields), admitted=admitted), len(driver.log)))
     driver.plan(obstacle=ObstacleKind.NO_CAPACITY if demand else ObstacleKind.NO_WORKER, demand=demand)
@@ -31,15 +32,15 @@ def arrive(driver: Driver, demand: Demand | None = QUARTER_SECOND, admitted: boo
 
 def test_the_excess_is_refused_at_once_with_the_predicted_wait() -> None:
     driver = Driver(CONFIG)
-    assert [arrive(driver) for _ in range(43)] == [True] * 41 + [False] * 2
+    assert [arrive(driver) for _ in range(FITTING + 2)] == [True] * FITTING + [False] * 2
     refusal = driver.last(effects.Deliver).delivery
     assert isinstance(refusal, ErrorDelivery)
-    assert (refusal.code, refusal.retry_after_ms) == (StatusCode.RESOURCE_EXHAUSTED, 10_250)
+    assert (refusal.code, refusal.retry_after_ms) == (StatusCode.RESOURCE_EXHAUSTED, FITTING * 250)
 
 
 def test_requests_in_the_queues_of_workers_count_until_their_first_token() -> None:
     driver = Driver(CONFIG)
-    for number in range(41):
+    for number in range(FITTING):
         driver.submit(request(f"accepted{number}"), submission_id=number)
         driver.plan(candidate_on("w"), demand=QUARTER_SECOND)
         driver.reply()
@@ -52,13 +53,14 @@ def test_the_heaviest_tenant_is_refused_first() -> None:
     driver = Driver(CONFIG)
     while arrive(driver, tenant="heavy"):
         pass
+    # The 21st would wait for 20 of its own tenant and 20 + 1 of the heavy one, which is above the limit.
     assert [arrive(driver, tenant="light") for _ in range(21)] == [True] * 20 + [False]
     assert not arrive(driver, tenant="heavy") and arrive(driver, tenant="third")
 
 
 def test_many_light_tenants_are_shed_too() -> None:
     driver = Driver(CONFIG)
-    assert sum(arrive(driver, tenant=f"t{number}") for number in range(60)) == 41
+    assert sum(arrive(driver, tenant=f"t{number}") for number in range(60)) == FITTING
 
 
 def test_a_high_priority_is_not_shed_for_its_own_tenants_backlog() -> None:
@@ -108,7 +110,12 @@ def filled(count: int, weights: dict[str, float] | None = None, **fields: Any) -
 
 @pytest.mark.parametrize(
     ("capacity", "wait_ms"),
-    [({}, 25_000), ({"workers": 10.0}, 2_500), ({"free_lanes": 50.0}, 15_000), ({"free_lanes": 256.0}, 5_000)],
+    [
+        ({}, 100 * (50 + 200)),
+        ({"workers": 10.0}, 100 * (50 + 200) / 10),
+        ({"free_lanes": 50.0}, 100 * 50 + 50 * 200),  # Only the 50 requests without a lane decode first.
+        ({"free_lanes": 256.0}, 100 * 50),
+    ],
 )
 def test_the_wait_shrinks_with_workers_and_free_lanes(capacity: dict[str, float], wait_ms: float) -> None:
     assert filled(100).wait(request("new"), 100, replace(QUARTER_SECOND, **capacity)).ms == pytest.approx(wait_ms)
@@ -116,12 +123,13 @@ def test_the_wait_shrinks_with_workers_and_free_lanes(capacity: dict[str, float]
 
 def test_answers_that_stop_early_shorten_the_prediction() -> None:
     backlog = filled(100)
-    backlog.learn(request("ended", budget=1_000), generated_tokens=100)
-    assert backlog.wait(request("new"), 100, QUARTER_SECOND).ms == pytest.approx(100 * (50 + 20))
+    backlog.record_output(request("ended", budget=1_000), generated_tokens=100)
+    assert backlog.wait(request("new"), 100, QUARTER_SECOND).ms == pytest.approx(100 * (50 + 200 / 10))
 
 
-def test_a_larger_weight_has_fewer_requests_ahead() -> None:
+def test_a_larger_tenant_weight_has_fewer_requests_ahead() -> None:
     backlog = filled(100, {"gold": 4.0}, tenant="other")
     for number in range(20):
         backlog.put(request(f"gold{number}", tenant="gold"), 100 + number, QUARTER_SECOND)
+    # Ahead are its own tenant's 20, a quarter as many of the other tenant's, and one more.
     assert backlog.wait(request("new", tenant="gold"), 200, QUARTER_SECOND).requests_ahead == pytest.approx(20 + 5 + 1)

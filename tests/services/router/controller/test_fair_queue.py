@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from segue_router.controller.fair_queue import FairQueue, Waiter, WaitReason
+from segue_router.controller.fair_queue import FairQueue, Precedence, Waiter, WaitReason
 
 
 def waiter(
@@ -23,7 +23,16 @@ def waiter(
     model: str = "m",
     interrupted: bool = False,
 ) -> Waiter:
-    return Waiter(not interrupted, priority, arrival, key, model, tenant, cost, admitted=interrupted)
+    return Waiter(
+        precedence=Precedence.INTERRUPTED_STREAM if interrupted else Precedence.NORMAL,
+        priority=priority,
+        arrival=arrival,
+        request_id=key,
+        model=model,
+        tenant=tenant,
+        cost=cost,
+        admitted=interrupted,
+    )
 
 
 def take(queue: FairQueue) -> Waiter | None:
@@ -36,7 +45,7 @@ def take(queue: FairQueue) -> Waiter | None:
 def drain(queue: FairQueue) -> list[str]:
     taken = []
     while (entry := take(queue)) is not None:
-        taken.append(entry.key)
+        taken.append(entry.request_id)
     return taken
 
 
@@ -51,6 +60,7 @@ def test_background_work_does_not_keep_out_the_others() -> None:
     queue = FairQueue(2)
     priorities = [2, 2, 1, 0, -1, -2]
     added = [queue.add(waiter(str(number), priority=priority)) for number, priority in enumerate(priorities)]
+    # Two background requests fill the queue for the third, but two interactive ones still fit.
     assert added == [True, True, False, True, True, False]
 
 
@@ -75,8 +85,8 @@ def test_flooding_tenant_does_not_delay_another() -> None:
         queue.add(waiter(f"f{number}", "flood", number))
     for _ in range(100):
         take(queue)
-    queue.add(waiter("late", "quiet", 10_000))
-    assert "late" in {take(queue).key for _ in range(2)}  # type: ignore[union-attr]
+    queue.add(waiter("late", "quiet", arrival=10_000))
+    assert "late" in {take(queue).request_id for _ in range(2)}  # type: ignore[union-attr]
 
 
 def test_idle_tenant_earns_no_credit() -> None:
@@ -104,14 +114,14 @@ def test_an_idle_tenant_keeps_its_debt_until_thousands_of_others_have_been_serve
 
 
 @given(st.lists(st.tuples(st.sampled_from("xyz"), st.integers(1, 50), st.integers(0, 9), st.booleans()), max_size=30))
-def test_restored_checkouts_do_not_change_the_order(steps: list[tuple[str, int, int, bool]]) -> None:
+def test_checkouts_that_are_put_back_do_not_change_the_order(steps: list[tuple[str, int, int, bool]]) -> None:
     reference, retried = (FairQueue(99, {"x": 3.0}) for _ in range(2))
     for number, (tenant, cost, tries, served) in enumerate(steps):
         for queue in (reference, retried):
             queue.add(waiter(str(number), tenant, number, cost=cost))
         for entry in [retried.checkout(WaitReason.CAPACITY) for _ in range(tries)]:
             if entry is not None:
-                retried.restore(entry)
+                retried.put_back(entry)
         if served:
             assert take(retried) == take(reference)
     assert drain(retried) == drain(reference)
@@ -134,10 +144,10 @@ def test_the_size_is_bounded_however_many_tenants_there_are() -> None:
 
 def test_interrupted_streams_and_priority_overtake_only_their_own_tenant() -> None:
     queue = FairQueue(10)
-    queue.add(waiter("new", "x", 0, priority=-9))
-    queue.add(waiter("other", "y", 1))
-    queue.add(waiter("stream1", "x", 2, interrupted=True))
-    queue.add(waiter("stream2", "x", 3, interrupted=True))
+    queue.add(waiter("new", "x", arrival=0, priority=-9))
+    queue.add(waiter("other", "y", arrival=1))
+    queue.add(waiter("stream1", "x", arrival=2, interrupted=True))
+    queue.add(waiter("stream2", "x", arrival=3, interrupted=True))
     assert drain(queue) == ["stream1", "other", "stream2", "new"]
 
 
@@ -150,45 +160,47 @@ def test_blocked_requests_do_not_use_up_the_tries_of_another_tenant_or_model(oth
         queue.add(waiter(f"blocked{number}", arrival=number))
     queue.add(waiter("next", **other))
     first = queue.checkout(WaitReason.CAPACITY)
-    assert first is not None and first.key == "blocked0"
-    queue.restore(first)
-    second = queue.checkout(WaitReason.CAPACITY, {first.key})
-    assert second is not None and second.key == "next"
+    assert first is not None and first.request_id == "blocked0"
+    queue.put_back(first)
+    second = queue.checkout(WaitReason.CAPACITY, {first.request_id})
+    assert second is not None and second.request_id == "next"
 
 
 @given(
     st.lists(
-        st.tuples(st.sampled_from(["add", "take", "restore", "discard"]), st.sampled_from("xyz"), st.integers(0, 3)),
+        st.tuples(st.sampled_from(["add", "take", "put back", "discard"]), st.sampled_from("xyz"), st.integers(0, 3)),
         max_size=60,
     )
 )
 def test_random_operations_match_a_reference_model(steps: list[tuple[str, str, int]]) -> None:
-    queue = FairQueue(8)
+    max_size = 8
+    queue = FairQueue(max_size)
     queued: dict[str, Waiter] = {}
     checked_out: list[Waiter] = []
     for number, (action, tenant, priority) in enumerate(steps):
         if action == "add":
             entry = waiter(str(number), tenant, number, -priority, interrupted=priority == 3)
             lengths = Counter(other.tenant for other in queued.values())
-            refused = not entry.admitted and sum(min(length, lengths[tenant] + 1) for length in lengths.values()) >= 8
+            ahead = sum(min(length, lengths[tenant] + 1) for length in lengths.values())  # In round robin.
+            refused = not entry.admitted and ahead >= max_size
             assert queue.add(entry) != refused
             if not refused:
-                queued[entry.key] = entry
+                queued[entry.request_id] = entry
         elif action == "take":
             skip = {min(queued)} if queued and priority == 0 else set()
             taken = queue.checkout(WaitReason.CAPACITY, skip)
             assert (taken is None) == (not set(queued) - skip)
             if taken is not None:
-                assert taken.key not in skip
+                assert taken.request_id not in skip
                 same_tenant = [
-                    other for other in queued.values() if other.tenant == taken.tenant and other.key not in skip
+                    other for other in queued.values() if other.tenant == taken.tenant and other.request_id not in skip
                 ]
                 assert taken == min(same_tenant)
-                checked_out.append(queued.pop(taken.key))
-        elif action == "restore" and checked_out:
-            restored = checked_out.pop()
-            queue.restore(restored)
-            queued[restored.key] = restored
+                checked_out.append(queued.pop(taken.request_id))
+        elif action == "put back" and checked_out:
+            returned = checked_out.pop()
+            queue.put_back(returned)
+            queued[returned.request_id] = returned
         elif action == "discard" and queued:
             key = max(queued)
             queue.discard(key)

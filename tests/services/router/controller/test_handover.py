@@ -1,4 +1,4 @@
-"""The router machine warms a stream's successor, and switches the stream only when that worker is ready."""
+"""The router machine prefetches a stream's KV cache onto its successor, and switches only when that is ready."""
 
 from __future__ import annotations
 
@@ -28,11 +28,11 @@ from segue_router.controller import effects, events
 from segue_router.controller.config import RouterConfig
 from segue_router.controller.fair_queue import WaitReason
 from segue_router.controller.handovers import (
-    CATCH_UP_ROUNDS,
+    CATCH_UP_PREFETCHES,
     CAUGHT_UP_TOKENS,
+    MAX_BROKEN_PREFETCHES,
     MAX_HANDOVERS_PER_WORKER,
-    MAX_LOST_SUCCESSORS,
-    MAX_ROUNDS,
+    MAX_PREFETCHES,
     MAX_WAIT_MS,
     RETRY_MS,
     stream_id,
@@ -47,8 +47,8 @@ from tests.services.router.controller.driver import Driver, candidate_on
 OLD = ("old", 1)
 DRAINING = LeavingWorkers(draining=(OLD,), staying_workers=1)
 UNRESPONSIVE = LeavingWorkers(unresponsive=(OLD,), staying_workers=1)
-WARM = candidate_on("new", Tier.GPU, cached=3)
-BUSY = replace(WARM, queue_ms=5_000.0)
+READY = candidate_on("new", Tier.GPU, cached=3)
+BUSY = replace(READY, queue_ms=5_000.0)
 
 
 class Streams(Driver):
@@ -94,7 +94,7 @@ class Streams(Driver):
     def cancelled(self) -> list[AssignmentId]:
         return [effect.cancel.assignment for effect in self.all(effects.SendCancel)]
 
-    def warmed(self) -> list[str]:
+    def prefetched(self) -> list[str]:
         """Return the stream of each prefetch that has been planned."""
         return [stream_id(each.request_id) for each in self.all(effects.PlanRequested) if each.request.prefetch]
 
@@ -114,15 +114,15 @@ def test_a_stream_runs_on_until_its_successor_has_caught_up() -> None:
     driver.complete_prefetch()
 
     second = driver.accept_prefetch().request
-    assert (len(second.tokens), second.preferred_worker) == (104, "new")
+    assert (len(second.tokens), second.preferred_worker) == (3 + 1 + 100, "new")  # Prompt, first token and run.
     assert driver.advance(CAUGHT_UP_TOKENS)
     driver.complete_prefetch()
     assert not driver.cancelled()
 
-    driver.plan(WARM)
+    driver.plan(READY)
     switched = driver.offer
-    assert (switched.assignment, switched.candidate) == (AssignmentId("r", 2), WARM)
-    assert (len(switched.request.tokens), switched.request.output_start) == (112, 3)
+    assert (switched.assignment, switched.candidate) == (AssignmentId("r", 2), READY)
+    assert (len(switched.request.tokens), switched.request.output_start) == (104 + CAUGHT_UP_TOKENS, 3)
     assert switched.request.sampling == sampling
     assert driver.cancelled() == [AssignmentId("r", 1)]
     assert not driver.advance()
@@ -131,7 +131,7 @@ def test_a_stream_runs_on_until_its_successor_has_caught_up() -> None:
     driver.result(1)
     final = driver.terminal
     assert isinstance(final, CompletedDelivery)
-    assert (final.usage.prompt_tokens, final.usage.generated_tokens) == (3, 110)
+    assert (final.usage.prompt_tokens, final.usage.generated_tokens) == (3, 1 + 100 + CAUGHT_UP_TOKENS + 1)
     assert (final.served.workers, final.served.attempts) == (("old", "new"), 2)
     assert {effect.submission_id for effect in driver.all(effects.Deliver)} == {1}
     decisions = [effect.decision for effect in driver.all(effects.RecordDecision) if not effect.decision.prefetch]
@@ -142,15 +142,15 @@ def test_a_stream_runs_on_until_its_successor_has_caught_up() -> None:
 
 def test_a_successor_that_comes_no_closer_takes_over_all_the_same() -> None:
     driver = leaving()
-    for _ in range(CATCH_UP_ROUNDS):
+    for _ in range(CATCH_UP_PREFETCHES):
         driver.prefetch(behind=CAUGHT_UP_TOKENS + 1)
-    driver.plan(WARM)
+    driver.plan(READY)
     assert driver.offer.assignment == AssignmentId("r", 2)
 
 
 def test_a_stream_does_not_switch_into_a_queue() -> None:
     driver = leaving()
-    for _ in range(MAX_ROUNDS):
+    for _ in range(MAX_PREFETCHES):
         driver.plan(BUSY)
         driver.complete_prefetch()
     assert driver.advance() and not driver.cancelled()
@@ -163,7 +163,7 @@ def test_a_stream_whose_successor_fails_stays_and_tries_again_later(fault: str) 
     match fault:
         case "declined":
             driver.plan(candidate_on("new"))
-            driver.reply(False, DeclineReason.QUEUE_FULL)
+            driver.decline(DeclineReason.QUEUE_FULL)
         case "failed":
             driver.end(driver.accept_prefetch(), ResultStatus.FAILED)
         case "lost":
@@ -178,15 +178,15 @@ def test_a_stream_whose_successor_fails_stays_and_tries_again_later(fault: str) 
             driver.plan(obstacle=ObstacleKind(fault))
     driver.feed(DRAINING)
     assert driver.advance()
-    assert (len(driver.machine), driver.machine.uncovered, driver.warmed()) == (1, 0, ["r"])
+    assert (len(driver.machine), driver.machine.uncovered, driver.prefetched()) == (1, 0, ["r"])
     driver.now += RETRY_MS
     driver.feed(DRAINING)
-    assert driver.warmed() == ["r", "r"]
+    assert driver.prefetched() == ["r", "r"]
 
 
 def test_a_prefetch_that_crashes_its_workers_is_given_up() -> None:
     driver = leaving()
-    for number in range(MAX_LOST_SUCCESSORS):
+    for number in range(MAX_BROKEN_PREFETCHES):
         driver.plan(candidate_on(f"new{number}"), candidate_on("spared"))
         driver.reply()
         assert driver.advance(300)
@@ -204,18 +204,18 @@ def test_a_prefetch_that_a_crash_report_names_is_not_repeated_and_its_stream_run
     driver.feed(WorkerUnavailable("new", 1, Loss.ENGINE, named_prompts=(prefetch.prompt_key,)))
     driver.now += 10 * RETRY_MS
     driver.feed(DRAINING)
-    assert driver.warmed() == ["r"] and driver.machine.handovers == 0 and driver.advance()
+    assert driver.prefetched() == ["r"] and driver.machine.handovers == 0 and driver.advance()
 
 
 @pytest.mark.parametrize("fault", ["declined", "drained"])
-def test_a_stream_returns_if_the_room_goes_at_the_last_moment(fault: str) -> None:
+def test_a_stream_returns_if_its_successor_fails_at_the_last_moment(fault: str) -> None:
     driver = Streams()
     driver.machine.config = RouterConfig()
     driver.begin().feed(DRAINING)
     driver.prefetch()
-    driver.plan(WARM)
+    driver.plan(READY)
     if fault == "declined":
-        driver.reply(False, DeclineReason.INSUFFICIENT_PAGES)
+        driver.decline(DeclineReason.INSUFFICIENT_PAGES)
     else:
         driver.reply()
         driver.lose(Loss.RETIRED)
@@ -224,7 +224,7 @@ def test_a_stream_returns_if_the_room_goes_at_the_last_moment(fault: str) -> Non
     assert driver.machine.handovers == 0
 
 
-def test_a_prefetch_waits_for_room_but_never_has_any_saved() -> None:
+def test_a_prefetch_waits_for_capacity_but_never_counts_as_starved() -> None:
     driver = leaving()
     driver.plan(obstacle=ObstacleKind.NO_CAPACITY)
     assert (driver.machine.waiting, driver.machine.phases()[Phase.WAITING]) == (1, 0)
@@ -252,17 +252,17 @@ def test_prefetches_that_fit_nowhere_make_way_for_a_shorter_stream() -> None:
     driver.submit(GenerationRequest("short", "m", (1,), 1, 10, interrupted=True), submission_id=9)
     driver.plan(candidate_on("old"))
     driver.delta(7)
-    assert "short" not in driver.warmed()
+    assert "short" not in driver.prefetched()
     driver.now += MAX_WAIT_MS
     driver.feed(DRAINING)
-    assert driver.warmed()[-1] == "short"
+    assert driver.prefetched()[-1] == "short"
 
 
-def test_a_router_that_hears_from_no_worker_begins_no_handover() -> None:
-    assert not leaving(replace(UNRESPONSIVE, staying_workers=0)).warmed()
+def test_a_router_without_a_staying_worker_begins_no_handover() -> None:
+    assert not leaving(replace(UNRESPONSIVE, staying_workers=0)).prefetched()
 
 
-def test_many_workers_that_fall_silent_together_begin_their_handovers_a_few_at_a_time() -> None:
+def test_many_workers_that_become_unresponsive_together_begin_their_handovers_a_few_at_a_time() -> None:
     driver = Driver()
     processes = tuple((f"w{number}", 1) for number in range(3 * MAX_HANDOVERS_PER_EVENT))
     for submission_id, (worker, _) in enumerate(processes):
@@ -284,15 +284,15 @@ def test_a_prefetch_does_not_overtake_another_tenants_waiting_request() -> None:
     assert driver.last(effects.PlanRequested).request_id == "waiting"
 
 
-def test_few_streams_move_at_a_time_with_tenants_in_turn_and_short_ones_first() -> None:
+def test_few_streams_move_at_a_time_with_tenants_in_round_robin_and_short_ones_first() -> None:
     driver = Streams().begin("background", prompt=1, priority=1).begin("other", prompt=900, tenant="b")
     for prompt in (50, 40, 30, 20, 10):
         driver.begin(f"r{prompt}", prompt)
     driver.feed(DRAINING)
-    assert driver.warmed() == ["r10", "other", "r20", "r30"]
+    assert driver.prefetched() == ["r10", "other", "r20", "r30"]
     assert driver.machine.handovers == MAX_HANDOVERS_PER_WORKER
     driver.feed(events.RequestCancelled("r10"))
-    assert driver.warmed()[4:] == ["r40"]
+    assert driver.prefetched()[4:] == ["r40"]
 
 
 @pytest.mark.parametrize("non_preemptible", [False, True])
@@ -302,9 +302,9 @@ def test_a_request_moves_only_from_its_first_token(non_preemptible: bool) -> Non
     driver.plan(candidate_on("old"))
     driver.reply()
     driver.feed(DRAINING)
-    assert not driver.warmed()
+    assert not driver.prefetched()
     driver.delta(7)
-    assert driver.warmed() == ["r"]
+    assert driver.prefetched() == ["r"]
 
 
 def test_a_cancelled_request_takes_its_prefetch_along() -> None:
@@ -322,7 +322,7 @@ def test_only_a_long_conversations_prefetch_outlasts_its_answer(prompt: int) -> 
     driver.end(driver.sent["r"].offer, ResultStatus.COMPLETED)
     assert (prefetch.assignment in driver.cancelled()) == (prompt == 3)
     driver.complete_prefetch()
-    assert (len(driver.machine), driver.machine.handovers, driver.warmed()) == (0, 0, ["r"])
+    assert (len(driver.machine), driver.machine.handovers, driver.prefetched()) == (0, 0, ["r"])
 
 
 @pytest.mark.parametrize("end", ["stopped", "completed", "no-answer"])

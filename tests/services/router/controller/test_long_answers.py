@@ -1,4 +1,4 @@
-"""The router continues a long answer across preempts and slices, for as long as its tokens flow."""
+"""The router continues a long answer across preemptions and slices, for as long as its tokens flow."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from segue_router.routing.plan import ObstacleKind
 from tests.libs.protocol.builders import request
 from tests.services.router.controller.driver import Driver, candidate_on
 
-LATER = Submission(replace(request("r"), output_start=3), 2, "f", last_attempt=9)
+LATER = Submission(replace(request("r"), output_start=3), delivered=2, fingerprint="f", last_attempt=9)
 
 
 def test_a_later_slice_queues_behind_waiting_requests_but_is_never_refused() -> None:
@@ -41,7 +41,7 @@ def test_a_later_slice_queues_behind_waiting_requests_but_is_never_refused() -> 
         driver.feed(events.CapacityFreed())
         driver.plan(candidate_on("w"), request_id="r")
         assert driver.offer.assignment.attempt == attempt and not driver.offer.request.interrupted
-        driver.reply(False, DeclineReason.INSUFFICIENT_PAGES)
+        driver.decline(DeclineReason.INSUFFICIENT_PAGES)
     assert not driver.all(effects.Deliver)
 
 
@@ -57,14 +57,14 @@ def test_a_queue_for_another_model_does_not_delay_a_later_slice() -> None:
 def test_a_preempted_answer_continues_however_often_it_is_preempted() -> None:
     driver = Driver(RouterConfig(max_attempts=2, tenant_weights=(("default", 3.0),)))
     driver.submit(request("r", budget=20))
-    for preempt in range(20):
+    for step in range(20):  # It is preempted ten times before its first token, and then after each token.
         driver.plan(candidate_on("w"), candidate_on("v"))
         offer = driver.offer
-        assert offer.tenant_weight == 3.0 and offer.request.interrupted == (preempt > 10)
-        assert offer.request.tokens[5:] == tuple(range(10, preempt))
+        assert offer.tenant_weight == 3.0 and offer.request.interrupted == (step > 10)
+        assert offer.request.tokens[5:] == tuple(range(10, step))
         driver.reply()
-        if preempt >= 10:
-            driver.delta(preempt)
+        if step >= 10:
+            driver.delta(step)
         driver.feed(events.ResultReceived("w", Result(offer.assignment, offer.epoch, ResultStatus.PREEMPTED)))
         assert driver.machine.phase("r") is Phase.PLANNING and not driver.last(effects.PlanRequested).avoid
 
@@ -129,7 +129,7 @@ def test_the_deadline_bounds_the_wait_for_the_next_token(preempted: bool) -> Non
     assert driver.terminal.code is StatusCode.DEADLINE_EXCEEDED and driver.now == last_token_ms + 25_000
 
 
-def test_a_whole_turn_counts_in_favour_of_its_worker_once() -> None:
+def test_a_whole_quantum_counts_in_favour_of_its_worker_once() -> None:
     driver = streaming()
     for count, judgements in [(QUANTUM_TOKENS - 2, 0), (1, 1), (QUANTUM_TOKENS, 1)]:
         relay(driver, count)
@@ -137,7 +137,7 @@ def test_a_whole_turn_counts_in_favour_of_its_worker_once() -> None:
         assert len(driver.all(AttemptJudged)) == judgements
 
 
-def test_an_answer_that_has_had_its_turn_lets_a_waiting_request_become_starved() -> None:
+def test_an_answer_that_was_preempted_after_a_token_lets_a_waiting_request_become_starved() -> None:
     driver = streaming()
     driver.submit(request("waiting"), submission_id=2)
     driver.plan(obstacle=ObstacleKind.NO_CAPACITY, request_id="waiting")

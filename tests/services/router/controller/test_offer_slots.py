@@ -78,7 +78,7 @@ def test_every_end_of_an_offer_frees_its_slot(cause: str) -> None:
 
 
 @pytest.mark.parametrize("cause", ["cancelled", "deadline"])
-def test_request_that_ends_while_held_passes_its_turn_on(cause: str) -> None:
+def test_request_that_ends_while_held_passes_its_slot_on(cause: str) -> None:
     driver = Driver(RouterConfig(max_inflight_offers=1))
     submit_all(driver, "r1", "r2", "r3")
     for name in ("r1", "r2", "r3"):

@@ -15,7 +15,15 @@ B = ("b", 1)
 
 
 def waiter(key: str, arrival: int, tenant: str = "t", process: Process = A) -> Waiter:
-    return Waiter(True, 0, arrival, key, "m", tenant, 1.0, reason=WaitReason.OFFER_SLOT, process=process)
+    return Waiter(
+        request_id=key,
+        arrival=arrival,
+        model="m",
+        tenant=tenant,
+        cost=1.0,
+        reason=WaitReason.OFFER_SLOT,
+        process=process,
+    )
 
 
 def wake_next(windows: OfferWindows, queue: FairQueue) -> str | None:
@@ -23,14 +31,15 @@ def wake_next(windows: OfferWindows, queue: FairQueue) -> str | None:
     if woken is None:
         return None
     queue.commit(woken)
-    return woken.key
+    return woken.request_id
 
 
 @pytest.mark.parametrize("seed", range(30))
 def test_limit_holds_and_every_held_request_eventually_proceeds(seed: int) -> None:
     rng = random.Random(seed)
     limit = rng.randint(1, 3)
-    windows = OfferWindows(limit, queue := FairQueue(1_000))
+    queue = FairQueue(max_size=1_000)
+    windows = OfferWindows(limit, queue)
     sent: dict[str, Process] = {}
     woken: list[str] = []
     done: set[str] = set()
@@ -57,7 +66,8 @@ def test_limit_holds_and_every_held_request_eventually_proceeds(seed: int) -> No
             elif action == "plan" and woken:
                 place(woken.pop(0))
             elif action == "end" and woken:
-                windows.release_slot(key := woken.pop())
+                key = woken.pop()
+                windows.release_slot(key)
                 done.add(key)
         while (key := wake_next(windows, queue)) is not None:
             woken.append(key)
@@ -77,7 +87,8 @@ def test_limit_holds_and_every_held_request_eventually_proceeds(seed: int) -> No
 
 
 def test_busy_tenant_does_not_starve_another() -> None:
-    windows = OfferWindows(1, queue := FairQueue(100))
+    queue = FairQueue(max_size=100)
+    windows = OfferWindows(max_inflight=1, queue=queue)
     windows.sent(A)
     for number in range(20):
         queue.add(waiter(f"many{number}", number, "greedy"))
@@ -91,7 +102,8 @@ def test_busy_tenant_does_not_starve_another() -> None:
 
 
 def test_new_request_does_not_overtake_and_overflow_is_refused() -> None:
-    windows = OfferWindows(1, queue := FairQueue(2))
+    queue = FairQueue(max_size=2)
+    windows = OfferWindows(max_inflight=1, queue=queue)
     windows.sent(A)
     assert queue.add(waiter("x", 1)) and queue.add(waiter("y", 2))
     assert not queue.add(waiter("z", 3))

@@ -82,7 +82,7 @@ def test_a_request_that_is_not_named_resumes_at_once(loss: Loss) -> None:
     assert status_of(driver) == "ordinary"
 
 
-def test_a_second_name_quarantines_only_that_prompt_of_that_tenant_for_ten_minutes() -> None:
+def test_a_second_crash_report_quarantines_only_that_prompt_of_that_tenant_for_ten_minutes() -> None:
     driver = started()
     for worker in ("a", "b"):
         run(driver, worker)
@@ -107,7 +107,7 @@ def test_a_router_that_never_had_the_prompt_follows_the_reports() -> None:
 
 
 @pytest.mark.parametrize("cause", ["first token", "time"])
-def test_a_name_lapses(cause: str) -> None:
+def test_a_suspect_becomes_ordinary_again(cause: str) -> None:
     driver = started()
     run(driver, "a")
     report_crash(driver, "a")

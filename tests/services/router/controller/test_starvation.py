@@ -1,4 +1,4 @@
-"""Which queued request becomes starved, and how the router machine asks for room to be saved for it."""
+"""Which queued request becomes starved, and how the router machine asks a worker to reserve capacity for it."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def test_a_request_without_a_worker_gives_up_the_clock() -> None:
     assert timed(driver) == {"second"}
 
 
-def test_only_the_chosen_worker_is_asked_to_save_room_and_only_once_per_timer() -> None:
+def test_only_the_chosen_worker_is_asked_for_a_reservation_and_only_once_per_timer() -> None:
     driver = Driver()
     block(driver, "r")
     driver.now = 2_000.0
@@ -54,7 +54,7 @@ def test_only_the_chosen_worker_is_asked_to_save_room_and_only_once_per_timer() 
     ranked = tuple(RankedCandidate(candidate_on(worker)) for worker in "ab")
     driver.feed(events.Planned("r", asked.plan_id, Plan(ranked, reserve_on="b")))
     for _ in ranked:
-        driver.reply(False, DeclineReason.INSUFFICIENT_PAGES)
+        driver.decline(DeclineReason.INSUFFICIENT_PAGES)
     offers = [
         (sent.worker, sent.offer.starved_ms, sent.offer.reserve_if_declined) for sent in driver.all(effects.SendOffer)
     ]

@@ -1,27 +1,28 @@
-"""What waking queued requests may cost when the queue is long and the workers are many."""
+"""The cost of waking queued requests is bounded when the queue is long and the workers are many."""
 
 from __future__ import annotations
 
 from segue.protocol.messages import RankedCandidate
 from segue_router.controller import effects, events
-from segue_router.controller.machine import MAX_MISSES, MISS_WINDOW_MS
 from segue_router.controller.state import Phase
+from segue_router.controller.wake_rounds import BUDGET_WINDOW_MS, MAX_FAILED_WAKEUPS
 from segue_router.routing.plan import Obstacle, ObstacleKind, Plan
 from tests.libs.protocol.builders import request
 from tests.services.router.controller.driver import Driver, candidate_on
 
+HEARTBEATS = 200
 FULL = Plan(obstacle=Obstacle(ObstacleKind.NO_CAPACITY, "full"))
-ROOM = Plan((RankedCandidate(candidate_on("w")),))
+FITS = Plan((RankedCandidate(candidate_on("w")),))
 
 
 def planned(driver: Driver, event: events.RouterEvent, fitting: str = "") -> list[str]:
-    """Feed an event and answer the plans that follow, with room only for `fitting`. Return their request ids."""
+    """Feed an event and answer the plans that follow, with capacity only for `fitting`. Return their request ids."""
     emitted = list(driver.feed(event))
     names = []
     for effect in emitted:
         if isinstance(effect, effects.PlanRequested):
             names.append(effect.request_id)
-            plan = ROOM if effect.request_id == fitting else FULL
+            plan = FITS if effect.request_id == fitting else FULL
             emitted += driver.feed(events.Planned(effect.request_id, effect.plan_id, plan))
     return names
 
@@ -32,28 +33,28 @@ def after_many_heartbeats(queued: int) -> tuple[Driver, int]:
     for number in range(queued):
         driver.submit(request(f"q{number}"))
         driver.plan(obstacle=ObstacleKind.NO_CAPACITY)
-    return driver, sum(len(planned(driver, events.CapacityFreed(40))) for _ in range(200))
+    return driver, sum(len(planned(driver, events.CapacityFreed(slots=40))) for _ in range(HEARTBEATS))
 
 
 def test_heartbeats_of_full_workers_cost_a_bounded_number_of_plans() -> None:
-    driver, plans = after_many_heartbeats(300)
-    assert plans <= MAX_MISSES + 200
-    assert planned(driver, events.CapacityFreed(40)) == ["q0"]
-    driver.now += MISS_WINDOW_MS
-    assert "q100" in planned(driver, events.CapacityFreed(40))
+    driver, plans = after_many_heartbeats(queued=300)
+    assert plans <= MAX_FAILED_WAKEUPS + HEARTBEATS  # Beyond the budget, each heartbeat wakes one request.
+    assert planned(driver, events.CapacityFreed(slots=40)) == ["q0"]
+    driver.now += BUDGET_WINDOW_MS
+    assert "q100" in planned(driver, events.CapacityFreed(slots=40))
 
 
-def test_room_is_filled_in_order_while_plans_are_rationed() -> None:
-    driver, _ = after_many_heartbeats(300)
-    assert planned(driver, events.CapacityFreed(40), fitting="q0") == ["q0"]
+def test_capacity_is_filled_in_order_after_the_budget_is_spent() -> None:
+    driver, _ = after_many_heartbeats(queued=300)
+    assert planned(driver, events.CapacityFreed(slots=40), fitting="q0") == ["q0"]
     driver.reply()
     assert driver.machine.phase("q1") is Phase.PLANNING
 
 
-def test_a_new_request_passes_a_few_blocked_ones_while_plans_are_rationed() -> None:
-    driver, _ = after_many_heartbeats(3)
-    assert planned(driver, events.CapacityFreed(40)) == ["q0"]
+def test_a_new_request_passes_a_few_blocked_ones_after_the_budget_is_spent() -> None:
+    driver, _ = after_many_heartbeats(queued=3)
+    assert planned(driver, events.CapacityFreed(slots=40)) == ["q0"]
     driver.submit(request("new"))
-    first_plan = events.Planned("new", driver.last(effects.PlanRequested).plan_id, ROOM)
+    first_plan = events.Planned("new", driver.last(effects.PlanRequested).plan_id, FITS)
     assert planned(driver, first_plan, fitting="new") == ["q0", "q1", "q2", "new"]
     assert driver.machine.phase("new") is Phase.OFFERED

@@ -13,7 +13,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 DEFAULT_MUTANTS = {
     *(name for name in MUTANTS if "transition/" not in name and "illegal/" not in name),
     "router transition/accepted, delta",
-    "router transition/accepted, copy-crashed",
+    "router transition/accepted, same-prompt-crashed",
     "router transition/streaming, handed-over",
     "router illegal/streaming, delta",
     "router illegal/accepted, plan-ranked",

@@ -21,7 +21,8 @@ def test_first_seeds_leave_no_state_in_the_fair_queue() -> None:
         assert world.run() is None, schedule.name
         assert all(call.outcome for call in world.cluster.ingress.calls.values())
         for machine in (router.machine for router in world.cluster.routers.values()):
-            assert not (machine._queue._flows or len(machine._backlog) or machine._oldest or machine._woken_this_round)
+            assert not (machine._queue._subqueues or len(machine._backlog) or len(machine._starvation))
+            assert not (machine._wake_rounds._tried_this_round or machine._wake_rounds._further_wakeups)
             assert not (machine._windows._unanswered or machine._windows._reserved_for)
 
 

@@ -1,0 +1,127 @@
+"""How a request goes on after an attempt has ended without completing the answer.
+
+`RouterMachine` chooses a `RetryRule` for each such end. The rule says which candidate of the request's plan gets the
+next offer, and whether the attempt counts towards `RouterConfig.max_attempts`. Overload never counts, because the
+request should then wait rather than fail.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from enum import Enum, auto
+
+from segue.protocol.messages import DeclineReason
+
+_MAX_OFFER_TIMEOUT_FACTOR = 8
+_MAX_DOUBLED_ATTEMPT = 1 << 16  # A worker that calls every attempt a duplicate must not keep a request forever.
+
+
+class NextOffer(Enum):
+    """Where a request is offered next. If its plan has no such candidate left, it is queued or planned again."""
+
+    SAME_CANDIDATE = auto()
+    NEXT_CANDIDATE = auto()  # It may be on the same worker, with a prefix from another tier.
+    OTHER_WORKER = auto()
+    NEW_PLAN = auto()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RetryRule:
+    """The consequences of one way in which an attempt can end.
+
+    Attributes:
+        next_offer: An attempt that has delivered tokens always needs a new plan, whatever this says.
+        counts_as_failure: Whether the attempt counts towards `max_attempts`.
+        avoid_worker: Whether later plans rank the worker last, until the request's next token.
+        out_of_capacity: Whether the cause was overload. If that holds for all attempts of a plan, the request queues.
+        double_attempt_number: Whether the next attempt gets twice the number of this one.
+    """
+
+    next_offer: NextOffer
+    counts_as_failure: bool
+    avoid_worker: bool = False
+    out_of_capacity: bool = False
+    double_attempt_number: bool = False
+
+
+WORKER_FAILED = RetryRule(next_offer=NextOffer.OTHER_WORKER, counts_as_failure=True, avoid_worker=True)
+WORKER_FULL = replace(WORKER_FAILED, counts_as_failure=False, out_of_capacity=True)
+PROMPT_MAY_CRASH = replace(WORKER_FAILED, next_offer=NextOffer.NEW_PLAN)
+"""The worker is lost, and the prompt may be the cause. A new plan applies the rules of `quarantine`."""
+ROUTE_BROKE = RetryRule(next_offer=NextOffer.OTHER_WORKER, counts_as_failure=True)
+"""The route of an accepted attempt has closed. The worker has the KV cache, so a new plan should not avoid it."""
+TOKENS_MISSING = RetryRule(next_offer=NextOffer.NEXT_CANDIDATE, counts_as_failure=True)
+"""The worker has completed the answer, but some of its tokens never arrived."""
+PREEMPTED = RetryRule(next_offer=NextOffer.NEW_PLAN, counts_as_failure=False)
+"""The old plan is as old as the attempt, and so is out of date even if no token was delivered."""
+
+
+def rule_for_decline(reason: DeclineReason, *, attempt: int, is_worker_avoided: bool, is_repeat: bool) -> RetryRule:
+    """Return the rule for a declined offer.
+
+    Args:
+        reason: From the worker's reply.
+        attempt: The number of the declined attempt.
+        is_worker_avoided: Whether this worker has already declined or failed the request since its last token.
+        is_repeat: Whether an earlier offer of the same plan was declined for the same reason.
+    """
+    match reason:
+        case DeclineReason.INSUFFICIENT_PAGES | DeclineReason.QUEUE_FULL | DeclineReason.DRAINING:
+            return WORKER_FULL
+
+        case DeclineReason.QUEUE_LONGER:
+            # The reply corrects the router's estimate of the worker's queue. If a later plan underestimates that queue
+            # again, it is growing fast, and the worker counts as full.
+            return replace(WORKER_FULL, out_of_capacity=is_worker_avoided)
+
+        case DeclineReason.PREFIX_GONE:
+            # The worker has evicted the prefix, but its candidates for other tiers are still valid. Several candidates
+            # of one plan can build on the same evicted prefix, which counts as one failure.
+            return RetryRule(next_offer=NextOffer.NEXT_CANDIDATE, counts_as_failure=not is_repeat)
+
+        case DeclineReason.DUPLICATE:
+            # An earlier submission of the request has used this attempt number on the worker, and after a long wait
+            # many higher ones too. Doubling the number passes them in a few offers.
+            may_double = attempt < _MAX_DOUBLED_ATTEMPT
+            return RetryRule(
+                next_offer=NextOffer.SAME_CANDIDATE, counts_as_failure=not may_double, double_attempt_number=may_double
+            )
+
+        case DeclineReason.UNKNOWN_FIELD:
+            # In a rollout, any number of workers may be too old for the request. Only a worker's second decline counts.
+            return replace(WORKER_FAILED, counts_as_failure=is_worker_avoided)
+
+        case _:
+            return WORKER_FAILED
+
+
+@dataclass(slots=True)
+class Failures:
+    """The effects that a request's unsuccessful attempts have on its next ones."""
+
+    count: int = 0  # Attempts that have counted as failures since the last token.
+    last_detail: str = ""  # Describes the latest of them, for the client's error message.
+    avoid: tuple[str, ...] = ()  # The workers that plans rank last, until the next token.
+    offer_timeout_factor: int = 1  # Multiplies `RouterConfig.offer_timeout_ms`.
+
+    def record(self, rule: RetryRule, worker: str, detail: str) -> None:
+        """Record an attempt on `worker` that has ended under `rule`."""
+        if rule.counts_as_failure:
+            self.count += 1
+            self.last_detail = detail
+        if rule.avoid_worker:
+            self.avoid_worker(worker)
+
+    def avoid_worker(self, worker: str) -> None:
+        """Rank a worker last in later plans."""
+        if worker not in self.avoid:
+            self.avoid += (worker,)
+
+    def double_offer_timeout(self) -> None:
+        """Back off after a timeout. Otherwise a worker that is slower than it would only ever see cancelled offers."""
+        self.offer_timeout_factor = min(2 * self.offer_timeout_factor, _MAX_OFFER_TIMEOUT_FACTOR)
+
+    def reset_after_progress(self) -> None:
+        """Forget the failures, because an attempt has delivered tokens."""
+        self.count = 0
+        self.avoid = ()

@@ -1,0 +1,102 @@
+"""Find the queued requests that are starved, so that a worker can reserve capacity for them.
+
+When a queued request does not fit, the requests behind it may use the free capacity (see `wake_rounds`). Small requests
+could thus overtake a large one forever. To prevent that, `RouterMachine` keeps a clock for the oldest request that
+waits for capacity in each subqueue of the fair queue, which is one tenant's requests for one model:
+
+    0 s   The request becomes the oldest, and its clock starts.
+    2 s   After `starved_ms` it is starved, and is planned again. The plan names one worker that reserves capacity for
+          the request if it has to decline the offer (see `segue_worker.controller.starvation`).
+    3 s   The request is offered again every second, which renews the reservation.
+
+The clock stops when the request is accepted, ends or waits for another reason, or when a more urgent request queues.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from segue_router.controller.effects import CancelTimer, SetTimer, TimerId, TimerKind
+from segue_router.controller.fair_queue import FairQueue, SubqueueKey, WaitReason
+from segue_router.controller.state import RequestState
+
+_RENEWAL_INTERVAL_MS = 1_000.0  # Each offer carries the whole prompt. A reservation lasts three times this long.
+
+
+@dataclass(slots=True)
+class StarvationClock:
+    """Measures for how long a request has been the oldest of its subqueue."""
+
+    state: RequestState
+    started_ms: float
+    needs_reservation: bool = False  # Set each time that the timer fires, and cleared by the offer that asks for one.
+
+    @property
+    def timer(self) -> TimerId:
+        """The timer that fires `RequestStarved`."""
+        return TimerId(TimerKind.STARVED, self.state.request_id, self.state.submission_id)
+
+    def ask_for_reservation(self) -> SetTimer:
+        """Make the request's next plan ask for a reservation, and return the timer after which that is repeated."""
+        self.needs_reservation = True
+        return SetTimer(self.timer, _RENEWAL_INTERVAL_MS)
+
+
+class StarvationClocks:
+    """The clocks of all subqueues. A method that starts or stops a clock returns the effects for its timer.
+
+    Args:
+        queue: The machine's queue.
+        requests: The machine's requests by id.
+        starved_ms: See `RouterConfig`.
+    """
+
+    def __init__(self, queue: FairQueue, requests: Mapping[str, RequestState], starved_ms: float) -> None:
+        self._queue = queue
+        self._requests = requests
+        self._starved_ms = starved_ms
+        self._clocks: dict[SubqueueKey, StarvationClock] = {}
+
+    def __len__(self) -> int:
+        return len(self._clocks)
+
+    def clock_of(self, state: RequestState) -> StarvationClock | None:
+        """Return the request's clock, or None if it is not the oldest of its subqueue."""
+        clock = self._clocks.get(state.subqueue)
+        return clock if clock is not None and clock.state is state else None
+
+    def on_queued(self, state: RequestState, reason: WaitReason, now_ms: float) -> list[SetTimer | CancelTimer]:
+        """Update the subqueue's clock after a request has joined the queue or returned to it."""
+        clock = self._clocks.get(state.subqueue)
+        if clock is None:
+            may_change = True
+        elif clock.state is state:
+            may_change = reason is not WaitReason.CAPACITY
+        else:
+            may_change = state.request.priority < clock.state.request.priority
+        return self._move_to_oldest(state.subqueue, now_ms) if may_change else []
+
+    def on_left_queue(self, state: RequestState, now_ms: float) -> list[SetTimer | CancelTimer]:
+        """Update the subqueue's clock after a request has been accepted or has ended."""
+        if self.clock_of(state) is None:
+            return []
+        return self._move_to_oldest(state.subqueue, now_ms)
+
+    def _move_to_oldest(self, subqueue: SubqueueKey, now_ms: float) -> list[SetTimer | CancelTimer]:
+        """Start a clock for the subqueue's oldest request unless it has one, and stop that of any other request."""
+        waiter = self._queue.oldest(subqueue)
+        oldest = None if waiter is None else self._requests[waiter.request_id]
+        previous = self._clocks.get(subqueue)
+        if previous is not None and previous.state is oldest:
+            return []
+
+        effects: list[SetTimer | CancelTimer] = []
+        if previous is not None:
+            del self._clocks[subqueue]
+            effects.append(CancelTimer(previous.timer))
+        if oldest is not None:
+            clock = StarvationClock(oldest, started_ms=now_ms)
+            self._clocks[subqueue] = clock
+            effects.append(SetTimer(clock.timer, self._starved_ms))
+        return effects

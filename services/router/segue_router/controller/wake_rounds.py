@@ -1,0 +1,103 @@
+"""Wake queued requests when capacity is freed, at a bounded cost in CPU time.
+
+`RouterMachine` starts a wake round when a heartbeat reports free lanes and when a request ends. A slot is the capacity
+for one more request. For each slot, the round wakes the next request in the fair queue, which the machine plans again.
+That wakeup fails if the request still fits on no worker. The request then returns to the queue, and passes the slot on:
+
+    queue     large-1   large-2   small
+    1 slot    fails --> fails --> is offered to a worker
+
+A request fails at most once in a round, and `max_wakeups_per_slot` requests may try one slot.
+
+Workers with free lanes but no free KV cache would make every heartbeat plan much of the queue in vain. Failed wakeups
+therefore have a budget, `MAX_FAILED_WAKEUPS` in each `BUDGET_WINDOW_MS`. Once it is spent, a round wakes only one
+request, and the acceptance of that request starts the next round.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from segue_router.controller.fair_queue import FairQueue, Waiter, WaitReason
+
+MAX_FAILED_WAKEUPS = 128
+"""Woken requests that may find no capacity within `BUDGET_WINDOW_MS`. At 200 workers, each costs about 1 ms of CPU."""
+BUDGET_WINDOW_MS = 500.0
+
+
+class WakeRounds:
+    """Chooses which of the requests that wait for capacity are planned again.
+
+    Args:
+        queue: The machine's queue.
+        max_wakeups_per_slot: See `RouterConfig`.
+        wake: Plans a request that this class has checked out of `queue`. It may call back into this class.
+    """
+
+    def __init__(self, queue: FairQueue, max_wakeups_per_slot: int, wake: Callable[[Waiter], None]) -> None:
+        self._queue = queue
+        self._max_wakeups_per_slot = max_wakeups_per_slot
+        self._wake = wake
+        self._tried_this_round: set[str] = set()  # The ids of requests that were woken and have returned to the queue.
+        self._further_wakeups: dict[str, int] = {}  # By woken request: how many more requests may try its slot.
+        self._failed_wakeups = 0  # In the budget's current window.
+        self._window_end_ms = 0.0
+
+    def renew_budget(self, now_ms: float) -> None:
+        """Reset the count of failed wakeups if its window has ended. The machine calls this before each event."""
+        if now_ms >= self._window_end_ms:
+            self._failed_wakeups = 0
+            self._window_end_ms = now_ms + BUDGET_WINDOW_MS
+
+    def start(self, slots: int = 1, min_wakeups: int = 1) -> None:
+        """Start a round for `slots` free slots. It may make `min_wakeups` wakeups even if the budget is spent."""
+        self._tried_this_round = set()
+        wakeups = max(min_wakeups, MAX_FAILED_WAKEUPS - self._failed_wakeups)
+        slots = min(slots, self._queue.counts[WaitReason.CAPACITY], wakeups)
+        for _ in range(slots):
+            self._wake_next(min(self._max_wakeups_per_slot, wakeups // slots))
+
+    def start_for_new_request(self) -> None:
+        """Start a round because a request for which a worker has capacity has had to queue behind others."""
+        # If only a few requests are ahead, try them all. Otherwise they could hold up every new request, although they
+        # fit nowhere, until the budget is renewed.
+        queued = self._queue.counts[WaitReason.CAPACITY]
+        self.start(min_wakeups=queued if queued <= self._max_wakeups_per_slot else 1)
+
+    def wake_all(self) -> None:
+        """Wake every request that waits for a worker or for capacity, regardless of the budget."""
+        self._tried_this_round = set()
+        for reason in (WaitReason.NO_WORKER, WaitReason.CAPACITY):
+            while (waiter := self._queue.checkout(reason)) is not None:
+                self._wake(waiter)
+
+    def on_requeued(self, waiter: Waiter) -> None:
+        """Record that a woken request has returned to the queue."""
+        self._tried_this_round.add(waiter.request_id)
+        if waiter.reason is WaitReason.CAPACITY:
+            self._failed_wakeups += 1
+
+    def on_accepted(self, request_id: str, *, was_woken: bool) -> None:
+        """Record that a worker has accepted a request, which thereby uses its slot."""
+        self._further_wakeups.pop(request_id, None)
+        if was_woken and self._failed_wakeups >= MAX_FAILED_WAKEUPS:
+            self.start()  # The request's round woke no other request, and so may have left slots unused.
+
+    def on_left_queue(self, request_id: str) -> None:
+        """Forget a request that has been accepted or has ended."""
+        self._tried_this_round.discard(request_id)
+
+    def pass_slot_on(self, request_id: str) -> bool:
+        """Let the next request try the slot for which this one was woken. Return whether it had a slot to pass on."""
+        wakeups = self._further_wakeups.pop(request_id, 0)
+        self._wake_next(wakeups)
+        return wakeups > 0
+
+    def _wake_next(self, wakeups: int) -> None:
+        """Wake the next request for a slot that at most `wakeups` more requests may try."""
+        if not wakeups:
+            return
+        waiter = self._queue.checkout(WaitReason.CAPACITY, skip=self._tried_this_round)
+        if waiter is not None:
+            self._further_wakeups[waiter.request_id] = wakeups - 1
+            self._wake(waiter)
