@@ -29,7 +29,7 @@ from tests.simulator.world import World
 
 CALIBRATION: dict[str, AbstractContextManager[object]] = {
     "complete": nullcontext(),
-    "no smoothing": patch.object(calibration, "REPORT_WEIGHT", 1.0),
+    "no smoothing": patch.object(calibration, "SMOOTHING_FACTOR", 1.0),
     "no correction": patch.object(calibration, "CORRECTION_BOUNDS", (1.0, 1.0)),
     "no snapping": patch.object(calibration, "SNAP_TOLERANCE", 0.0),
     "no overhead": patch.object(OverheadEstimator, "learn", lambda *_: None),
@@ -38,7 +38,7 @@ BURSTS: dict[str, AbstractContextManager[object]] = {
     "complete": nullcontext(),
     "no agreement": patch.object(planner, "initial_tiebreak", lambda *_: TieBreak()),
     "no spread": patch.object(BurstPolicy, "spread", lambda *_: None),
-    "no extra leader": patch.object(BurstPolicy, "_extra_leader", lambda *_: None),
+    "no extra copy": patch.object(BurstPolicy, "_candidate_for_extra_copy", lambda *_: None),
 }
 
 

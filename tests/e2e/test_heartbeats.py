@@ -125,4 +125,4 @@ async def test_periodic_swaps_under_load_fetch_no_snapshot_and_end_no_answer() -
         assert [heartbeat.sequence for _, heartbeat, _ in recorder.received if heartbeat.snapshot] == [1]
         assert len(recorder.tunnels()) > 1 and not router.monitor.losses and not router.monitor.registry.rejected
         advertised = len(worker.observer.heartbeat(0, ResidencyCursor())[0].resident)
-        await until(lambda: router.monitor.fleet.index.count("w") == advertised, "the router knows every prefix")
+        await until(lambda: router.monitor.fleet.prefix_index.count("w") == advertised, "the router knows every prefix")

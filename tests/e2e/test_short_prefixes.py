@@ -29,7 +29,7 @@ async def test_different_conversations_find_a_short_system_prompt() -> None:
             )
         )
         await until(lambda: harness.metric("workers") == 1, "the worker is known")
-        index = harness.router.monitor.fleet.index
+        index = harness.router.monitor.fleet.prefix_index
 
         def is_up_to_date() -> bool:
             return index.count("w") == len(worker.engine.residency_since(None).added)

@@ -171,7 +171,7 @@ def state(router: Router) -> dict[str, object]:
         ],
         "losses": dict(monitor.losses),
         "fleet": [(view.heartbeat, view.load, repr(view.assumed_loads)) for view in monitor.fleet.views().values()],
-        "cached prefixes": repr(monitor.fleet.index._lengths),
+        "cached prefixes": repr(monitor.fleet.prefix_index._lengths),
         "tunnels and routes": [(snapshot.tunnels, snapshot.routes) for snapshot in snapshots],
         "stopped": router.interpreter.stopped,
     }

@@ -1,11 +1,15 @@
 """Prefix bursts: many requests that share a long prefix which is not cached yet, such as a new system prompt.
 
 Routing by TTFT alone handles a burst badly twice. At first every idle worker looks equally good, so each router
-chooses another one. Later the worker that has the prefix looks best, so it decodes for everyone while the rest idle.
-Two rules prevent this (docs/routing.md, "Prefix bursts"):
+chooses a different worker, and all of them prefill the prefix. Later the worker that has the prefix looks best, so it
+decodes every request while the other workers idle. The planner applies two rules (docs/routing.md, "Prefix bursts"):
 
-1. Agree: ties for a new prefix are broken by its hash, so that independent routers choose the same *leaders*.
-2. Spread: after the first few, each request goes to the worker that has received the fewest requests of the burst.
+1. Agree (`initial_tiebreak`). Ties for a new prefix are broken by its hash instead of the request id, so independent
+   routers choose the same worker.
+2. Spread (`BurstPolicy`). After the first few requests, slightly slower workers count as tied too, and the request
+   goes to the tied worker that has had the fewest requests of the burst.
+
+Both rules return a `TieBreak`, which tells `pick.rank` which candidates are tied and how to order them.
 """
 
 from __future__ import annotations
@@ -22,7 +26,7 @@ from segue_router.routing.plan import DEFAULT_TIEBREAK, TieBreak
 from segue_router.routing.score import predict_ttft_ms
 
 _ABANDONED_MS = 250.0  # A prefill that is this late has probably been abandoned.
-_MIN_FETCH_SPEEDUP = 4.0  # If fetching a prefix is this much faster than prefilling it, one leader is enough.
+_MIN_FETCH_SPEEDUP = 4.0  # If fetching a prefix is this many times faster than prefill, only one worker prefills it.
 _SPREAD_SLACK = 0.5  # Spreading may delay a request by this share of the prefill time that the cache saves it.
 
 
@@ -33,7 +37,8 @@ def initial_tiebreak(match: PrefixMatch, prefill_ms_per_token: float, min_prefil
     new_tokens = chain.full_end - cached
     if new_tokens <= 0 or new_tokens * prefill_ms_per_token < min_prefill_ms:
         return DEFAULT_TIEBREAK
-    return TieBreak(next(chunk.hash for chunk in chain.chunks if chunk.end > cached))
+    first_new_chunk = next(chunk for chunk in chain.chunks if chunk.end > cached)
+    return TieBreak(key=first_new_chunk.hash)
 
 
 def burst_tokens(match: PrefixMatch, fleet: Fleet, now_ms: float) -> int:
@@ -47,7 +52,7 @@ def burst_tokens(match: PrefixMatch, fleet: Fleet, now_ms: float) -> int:
 
 @dataclass(frozen=True)
 class BurstPolicy:
-    """Decides whether one request is spread.
+    """Decides whether one request belongs to a burst, and whether a less used worker should get it.
 
     Attributes:
         match: The request and its cached prefixes.
@@ -65,7 +70,7 @@ class BurstPolicy:
         """Return the burst that the request belongs to, or the one that it starts if it is offered."""
         chunks = self.match.variant.chain.chunks
         burst = self.fleet.active_burst(chunks, self.now_ms)
-        if burst is None and tiebreak.key:
+        if burst is None and tiebreak.key:  # `initial_tiebreak` sets a key only for a long, new prefix.
             hashes = frozenset(chunk.hash for chunk in chunks)
             return Burst(tiebreak.key, hashes, self.now_ms + self.fleet.config.burst_window_ms)
         return burst
@@ -73,42 +78,54 @@ class BurstPolicy:
     def spread(self, burst: Burst) -> TieBreak | None:
         """Return a tie wide enough to include the workers that should share the burst, or None to route normally."""
         best = self.ranked[0]
-        tokens = best.cached_tokens - best.cached_tokens % self.match.variant.chain.chunking.chunk_tokens
+        chunk_tokens = self.match.variant.chain.chunking.chunk_tokens
+        tokens = best.cached_tokens - best.cached_tokens % chunk_tokens  # Other workers can fetch only whole chunks.
         if len(burst.workers) <= self.fleet.config.burst_min_requests or not self._is_long(tokens):
             return None
+
         window_ms = _SPREAD_SLACK * tokens * best.prefill_ms_per_token
-        extra = self._extra_leader(tokens, window_ms)
-        if extra:
-            return TieBreak(burst.key, window_ms=tie_limit_ms(extra.score_ms) - best.score_ms)
+        extra_copy = self._candidate_for_extra_copy(tokens, window_ms)
+        if extra_copy is not None:
+            # Widen the tie until it includes a worker that will prefill the prefix again.
+            return TieBreak(burst.key, window_ms=tie_limit_ms(extra_copy.score_ms) - best.score_ms)
+        # Share the burst among the workers that have the prefix or can restore it.
         return TieBreak(burst.key, window_ms=window_ms, min_cached_tokens=tokens)
 
-    def _extra_leader(self, tokens: int, window_ms: float) -> Candidate | None:
-        """Return an idle worker that should prefill the prefix again because too few have it and fetching is slow."""
+    def _candidate_for_extra_copy(self, tokens: int, window_ms: float) -> Candidate | None:
+        """Return an idle worker that should prefill the prefix again, because too few have it and fetching is slow.
+
+        Args:
+            tokens: The length of the prefix.
+            window_ms: How much slower than the best candidate a worker may be, and still share the burst.
+        """
         best = self.ranked[0]
         if tokens > burst_tokens(self.match, self.fleet, self.now_ms):
             return None  # The request continues its own conversation, which the rest of the burst does not share.
         if self._is_worth_fetching(tokens):
             return None
-        serving = {
+
+        sharing = {
             candidate.worker
             for candidate in self.ranked
             if candidate.cached_tokens >= tokens and candidate.score_ms <= best.score_ms + window_ms
         }
-        if len(serving | self._leaders(tokens)) >= self._max_copies():
+        if len(sharing | self._device_holders(tokens)) >= self._max_copies():
             return None
+
         for candidate in self.ranked:
-            limit_ms = min(self._unqueued_ms(candidate, 0), self._unqueued_ms(best, 0) + window_ms)
-            if candidate.worker not in serving and candidate.ttft_ms <= tie_limit_ms(limit_ms):
+            # The worker must be idle, and not much slower at a full prefill than the best worker would be.
+            limit_ms = min(self._idle_full_prefill_ms(candidate), self._idle_full_prefill_ms(best) + window_ms)
+            if candidate.worker not in sharing and candidate.ttft_ms <= tie_limit_ms(limit_ms):
                 return candidate
         return None
 
-    def _leaders(self, tokens: int) -> set[str]:
-        """Return the workers that have the prefix in GPU pages, or are prefilling it on time."""
-        return {worker for worker, prefix in self.match.gpu.items() if prefix.tokens >= tokens} | {
-            worker
-            for worker, prefixes in self.match.inflight.items()
-            if any(prefix.tokens >= tokens and prefix.ready_ms >= self.now_ms - _ABANDONED_MS for prefix in prefixes)
-        }
+    def _device_holders(self, tokens: int) -> set[str]:
+        """Return the workers that have the prefix in device pages, or are prefilling it on time."""
+        holders = {worker for worker, prefix in self.match.gpu.items() if prefix.tokens >= tokens}
+        for worker, prefixes in self.match.inflight.items():
+            if any(prefix.tokens >= tokens and prefix.ready_ms >= self.now_ms - _ABANDONED_MS for prefix in prefixes):
+                holders.add(worker)
+        return holders
 
     def _is_worth_fetching(self, tokens: int) -> bool:
         """Return whether a worker like the best one can fetch this many tokens much faster than prefill them."""
@@ -118,7 +135,8 @@ class BurstPolicy:
         if Tier.PEER not in costs.source_tiers:
             return False
         if not any(cost.tier in (Tier.RAM, Tier.SSD) for cost in view.heartbeat.tiers):
-            return False
+            return False  # Peers read from RAM or SSD, so this worker could not serve them.
+
         size = self.match.restore_bytes(tokens)
         fetch_ms = costs.transfer_ms(Tier.PEER, size) + costs.device_copy_ms(size)
         return tokens * best.prefill_ms_per_token >= _MIN_FETCH_SPEEDUP * fetch_ms
@@ -129,7 +147,13 @@ class BurstPolicy:
     def _max_copies(self) -> int:
         return min(self.fleet.config.prefix_copies, len({candidate.worker for candidate in self.ranked}))
 
-    def _unqueued_ms(self, candidate: Candidate, cached_tokens: int) -> float:
-        """Return the TTFT on the candidate's worker if it were idle and prefilled everything after `cached_tokens`."""
-        uncached = self.match.prompt_tokens - cached_tokens
-        return predict_ttft_ms(0.0, 0.0, 0.0, uncached, candidate.prefill_ms_per_token, candidate.first_token_ms)
+    def _idle_full_prefill_ms(self, candidate: Candidate) -> float:
+        """Return the TTFT on the candidate's worker if it were idle and prefilled the whole prompt."""
+        return predict_ttft_ms(
+            queue_ms=0.0,
+            load_ms=0.0,
+            restore_ms=0.0,
+            compute_tokens=self.match.prompt_tokens,
+            prefill_ms_per_token=candidate.prefill_ms_per_token,
+            first_token_ms=candidate.first_token_ms,
+        )

@@ -1,11 +1,13 @@
-"""Turn the costs that workers report into the costs that routing trusts.
+"""Turn the costs that workers report into the costs with which routing predicts TTFT.
 
 Workers measure their own speed and send it in heartbeats. It is adjusted as follows (docs/routing.md, "Calibration"):
 
 - Reports are noisy, so they are averaged over heartbeats (`CostModel.update`).
-- A worker may always misjudge its prefill speed, so it is corrected by finished requests (`CostModel.learn`).
+- A worker's prefill rate may be biased, so it is corrected by the times of finished requests (`CostModel.learn`).
 - Some noise remains, so prefill rates close to the fleet's median are treated as equal (`snap_to_median`).
 - Round trips and bookkeeping appear in no rate, so they are learned as a fixed time (`OverheadEstimator`).
+
+The fleet keeps a `CostModel` for each worker and one `OverheadEstimator`. It updates them, and `score` reads them.
 """
 
 from __future__ import annotations
@@ -13,7 +15,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Mapping, Sequence
 from statistics import median, median_low
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 from segue.continuation.chunking import Chunking
 from segue.protocol.messages import Candidate, Heartbeat, Tier, TierCost, Timings
@@ -27,15 +29,15 @@ DEFAULT_DECODE_STEP_MS = 50.0
 DEFAULT_LATENCY_MS = 1.0
 DEFAULT_MS_PER_BYTE = 1e-6
 
-REPORT_WEIGHT = 0.05  # Weight of the newest heartbeat in the moving average.
-CORRECTION_BOUNDS = (0.6, 1.6)
+SMOOTHING_FACTOR = 0.05  # The share of the newest heartbeat in the moving average.
+CORRECTION_BOUNDS = (0.6, 1.6)  # The lowest and highest factor by which a reported prefill rate is corrected.
 SNAP_TOLERANCE = 0.1
-MAX_OVERHEAD_MS = 100.0
+MAX_OVERHEAD_MS = 100.0  # The limit on the learned overhead, unless a decode step takes longer.
 _CORRECTION_DECAY = 0.99  # The correction covers about the last hundred requests.
 _CORRECTION_PRIOR_MS = 1_000.0  # A new worker starts with this much correctly predicted prefill.
-_OUTLIER_RATIO = 3.0
+_OUTLIER_RATIO = 3.0  # A measured prefill counts as at most this multiple of its prediction.
 _OVERHEAD_SAMPLES = 15
-_OVERHEAD_MAX_AGE = 256  # Samples of a model's other tiers, after which those of an unused tier are forgotten.
+_OVERHEAD_MAX_AGE = 256  # A tier's samples are dropped after this many newer samples from the model's other tiers.
 _MAX_OVERHEADS = 512  # Pairs of a model and a tier. Each rollout leaves some behind.
 
 _Key = TypeVar("_Key")
@@ -54,13 +56,15 @@ class CostModel:
         self.source_tiers: list[Tier] = []
         self._reports = 0
         self._prefill: dict[int, float] = {}  # maximum prompt length -> ms per token
-        self._longest_prefill = 0
+        self._longest_prefill = 0  # The longest prompt, in tokens, for which the worker has reported a rate.
         self._decode: dict[int, float] = {}  # maximum batch size -> ms per step
         self._latency_ms: dict[Tier, float] = {}
         self._ms_per_byte: dict[Tier, float] = {}
         self._device_latency_ms = DEFAULT_LATENCY_MS
         self._device_ms_per_byte = DEFAULT_MS_PER_BYTE
-        self._measured_ms = self._reported_ms = _CORRECTION_PRIOR_MS
+        # Decaying sums of recent prefill times: as measured, and as the worker's uncorrected rate predicted them.
+        self._measured_ms = _CORRECTION_PRIOR_MS
+        self._reported_ms = _CORRECTION_PRIOR_MS
 
     def prefill_ms_per_token(self, prompt_tokens: int) -> float:
         """Return the reported prefill rate for a prompt of this length, without the correction."""
@@ -89,15 +93,16 @@ class CostModel:
     def update(self, heartbeat: Heartbeat) -> None:
         """Blend a heartbeat's costs into the averages."""
         self._reports += 1
-        weight = max(REPORT_WEIGHT, 1 / self._reports)
+        factor = max(SMOOTHING_FACTOR, 1 / self._reports)  # The first reports form a plain mean.
         prefill = {cost.up_to_tokens: cost.ms_per_token for cost in heartbeat.prefill}
         decode = {cost.lanes: cost.step_ms for cost in heartbeat.decode}
         measured = [cost for cost in heartbeat.tiers if cost.bytes_per_ms > 0]
-        self._prefill = _blend(self._prefill, prefill, weight)
+
+        self._prefill = _blend(self._prefill, prefill, factor)
         self._longest_prefill = max(prefill, default=0)
-        self._decode = _blend(self._decode, decode, weight)
-        self._latency_ms = _blend(self._latency_ms, {cost.tier: cost.latency_ms for cost in measured}, weight)
-        self._ms_per_byte = _blend(self._ms_per_byte, {cost.tier: 1 / cost.bytes_per_ms for cost in measured}, weight)
+        self._decode = _blend(self._decode, decode, factor)
+        self._latency_ms = _blend(self._latency_ms, {cost.tier: cost.latency_ms for cost in measured}, factor)
+        self._ms_per_byte = _blend(self._ms_per_byte, {cost.tier: 1 / cost.bytes_per_ms for cost in measured}, factor)
         # Heartbeats report the copy to the device as the cost of the GPU tier.
         self._device_latency_ms = self._latency_ms.get(Tier.GPU, DEFAULT_LATENCY_MS)
         self._device_ms_per_byte = self._ms_per_byte.get(Tier.GPU, DEFAULT_MS_PER_BYTE)
@@ -124,11 +129,19 @@ def snap_to_median(rates: Sequence[float]) -> list[float]:
     """Replace every rate that is within `SNAP_TOLERANCE` of the median by the median.
 
     Among identical idle workers, the one whose estimate is lowest by chance would otherwise get every long prompt.
+
+    >>> snap_to_median([0.97, 1.0, 1.05, 0.5, 2.0])
+    [1.0, 1.0, 1.0, 0.5, 2.0]
     """
     typical = median(rates)
     low = typical * (1 - SNAP_TOLERANCE)
     high = typical * (1 + SNAP_TOLERANCE)
     return [typical if low <= rate <= high else rate for rate in rates]
+
+
+class _ModelTier(NamedTuple):
+    fingerprint: str
+    tier: Tier
 
 
 class OverheadEstimator:
@@ -140,9 +153,10 @@ class OverheadEstimator:
     """
 
     def __init__(self) -> None:
-        self._errors: dict[tuple[str, Tier], deque[float]] = {}
+        self._errors: dict[_ModelTier, deque[float]] = {}  # Recent measured minus predicted times, in ms.
         self._medians: dict[tuple[str, Tier], float] = {}
-        self._ages: dict[tuple[str, Tier], int] = {}  # The least recently sampled comes first.
+        # The model's samples since the last one of each tier. The least recently sampled key comes first.
+        self._ages: dict[_ModelTier, int] = {}
 
     def overhead_ms(self, fingerprint: str, tier: Tier) -> float:
         """Return the time to add to a prediction. It can be negative, but no tier is cheaper than a GPU hit."""
@@ -162,6 +176,8 @@ class OverheadEstimator:
         # In a long prefill, a small error in the rate would drown out the overhead.
         if timings.first_token_ms <= 0 or prefill_ms > limit_ms:
             return
+
+        # Add up the errors of the phases: the first token, the prefill, any restore, and the queue.
         tier = candidate.tier
         error_ms = timings.first_token_ms - first_step_ms + timings.prefill_ms - prefill_ms
         if tier in RESTORE_TIERS and timings.restore_ms > 0:
@@ -172,29 +188,36 @@ class OverheadEstimator:
         if candidate.queue_ms <= candidate.load_ms and tier is not Tier.INFLIGHT:
             error_ms += timings.queue_ms
 
-        key = (candidate.fingerprint, tier)
-        # The initial zeros outvote the first two requests, which often hit a cold process.
+        key = _ModelTier(candidate.fingerprint, tier)
+        # Two initial zeros keep the median at 0 for the first two requests, which often hit a cold process.
         errors = self._errors.setdefault(key, deque([0.0, 0.0], _OVERHEAD_SAMPLES))
         errors.append(error_ms)
         self._medians[key] = min(limit_ms, max(-limit_ms, median_low(errors)))
+        self._expire_other_samples(key)
+
+    def _expire_other_samples(self, key: _ModelTier) -> None:
+        """Mark `key` as just sampled, and drop the samples of other keys that are too old or too many."""
         self._ages.pop(key, None)
         for other in list(self._ages):
-            if other[0] == candidate.fingerprint:
+            if other.fingerprint == key.fingerprint:
                 self._ages[other] += 1
             if self._ages[other] >= _OVERHEAD_MAX_AGE or len(self._errors) > _MAX_OVERHEADS:
                 del self._errors[other], self._medians[other], self._ages[other]
         self._ages[key] = 0
 
 
-def _blend(average: Mapping[_Key, float], report: dict[_Key, float], weight: float) -> dict[_Key, float]:
+def _blend(average: Mapping[_Key, float], report: dict[_Key, float], factor: float) -> dict[_Key, float]:
     """Move an average towards a report. A report with different keys restarts the average."""
     if average.keys() != report.keys():
         return report
-    return {key: average[key] + weight * (value - average[key]) for key, value in report.items()}
+    return {key: average[key] + factor * (value - average[key]) for key, value in report.items()}
 
 
 def _bucket_value(buckets: Mapping[int, float], size: int, default: float) -> float:
-    """Return the value of the first bucket that holds `size`, of the last one if none does, or else the default."""
+    """Look `size` up in a table that maps ascending upper limits to values.
+
+    A size beyond the last limit gets the last value, and an empty table gives `default`.
+    """
     value = default
     for limit, value in buckets.items():
         if size <= limit:

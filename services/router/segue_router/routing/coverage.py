@@ -1,14 +1,18 @@
 """Plan a request whose model has no ready worker at this router.
 
-The pool's `no_coverage` policy applies:
+The router passes every plan through `Coverage.apply`, which changes only the plans that found no worker. It sets how
+long the request may wait, and the router machine then keeps the request in its queue and measures the wait.
+
+For a new request, the tunnel pool's `no_coverage` setting decides:
 
 - `hold`: the request may wait for `no_coverage_wait_s`.
 - `fail`: it may not wait.
 - `direct`: it is offered to the workers in the endpoint map over direct gRPC calls. If there are none, it is held.
 
-A stream that has already delivered tokens needs a variant with the same weights. It waits until its deadline, unless
-other weights have taken over. Every request also needs the tokenizer that made its ids, so even a new one ends early if
-another tokenizer has taken over. The router machine keeps the request in its queue, and measures the wait.
+A stream that has already delivered tokens can use direct calls too. Otherwise it waits until its own deadline.
+
+Waiting is pointless after a rollout has replaced something that the request needs: the weights that generated a
+stream's tokens, or the tokenizer that produced a request's ids. `_replaced_wait_s` detects that and shortens the wait.
 """
 
 from __future__ import annotations
@@ -16,6 +20,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Collection, Sequence
 from itertools import product
+from typing import NamedTuple
 
 from cachetools import LRUCache
 
@@ -30,8 +35,15 @@ REPLACED_WAIT_S = 5.0
 _VARIANTS_REMEMBERED = 1024
 
 
+class _ListedVariant(NamedTuple):
+    """A worker in the endpoint map, and one variant that it serves."""
+
+    endpoint: Endpoint
+    fingerprint: str
+
+
 class Coverage:
-    """What the endpoint map says about the workers that are not ready.
+    """Uses the catalog's endpoint map to decide the fate of a request for which no worker is ready.
 
     Args:
         fleet: The live workers.
@@ -44,6 +56,7 @@ class Coverage:
         self._policy = policy
         self._may_call = may_call
         self._listed: Sequence[Endpoint] = ()
+        # By fingerprint and tokenizer, the epoch of the newest worker that any map has listed with them.
         self._newest_epochs: LRUCache[tuple[str, str], int] = LRUCache(_VARIANTS_REMEMBERED)
 
     def set_endpoints(self, endpoints: Sequence[Endpoint]) -> None:
@@ -65,6 +78,8 @@ class Coverage:
         """Return `plan`, unless it found no worker. Then return direct calls, or an obstacle that limits the wait.
 
         Args:
+            plan: The result of routing.
+            request: The planned request.
             pinned: The variant that generated the stream's latest token, or empty.
             fingerprints: The variants of the request's model name.
             avoid: Workers that recently failed the request. They rank last.
@@ -72,25 +87,29 @@ class Coverage:
         """
         if plan.obstacle is None or plan.obstacle.kind is not ObstacleKind.NO_WORKER:
             return plan
+
         policy = self._policy()
         acceptable = (pinned, *same_weights) if pinned else fingerprints
         staying = [endpoint for endpoint in self._listed if not self._is_draining(endpoint)]
         suitable = [
-            (endpoint, fingerprint)
+            _ListedVariant(endpoint, fingerprint)
             for fingerprint, endpoint in product(acceptable, staying)
             if fingerprint in endpoint.models and request.suits_tokenizer(endpoint.tokenizer)
         ]
+
         if policy.no_coverage is NoCoverage.DIRECT:
             ranked = self._direct_candidates(request, suitable, pinned, avoid)
             if ranked:
                 return Plan(ranked)
         if policy.no_coverage is NoCoverage.FAIL and not pinned:
             return Plan(obstacle=Obstacle(ObstacleKind.NO_WORKER, plan.obstacle.detail, max_wait_ms=0.0))
+
+        # A suitable worker in the map should be ready soon. Without one, a rollout may have replaced the variant.
         wait_s = math.inf if suitable else self._replaced_wait_s(request, acceptable, fingerprints, staying)
         kind = ObstacleKind.REPLACED if wait_s < math.inf else ObstacleKind.NO_WORKER
         if not pinned:
             wait_s = min(wait_s, policy.no_coverage_wait_s)
-        return Plan(obstacle=Obstacle(kind, plan.obstacle.detail, 1_000 * wait_s))
+        return Plan(obstacle=Obstacle(kind, plan.obstacle.detail, max_wait_ms=1_000 * wait_s))
 
     def _replaced_wait_s(
         self,
@@ -101,28 +120,39 @@ class Coverage:
     ) -> float:
         """Return how long a request may wait if no listed worker has an `acceptable` variant and its tokenizer.
 
-        Nothing announces whether a stopped worker will return, but a rollout, also a rollback, starts its workers later
-        than those it replaces. An epoch is the Unix time at which a worker registered.
+        The catalog does not know whether a stopped worker will return. But a rollout or a rollback starts its workers
+        later than the workers that it replaces, and an epoch is the Unix time at which a worker registered.
         """
-        others = [endpoint.epoch for endpoint in staying if set(endpoint.models).intersection(fingerprints)]
-        newest = max((self._newest_epochs.get((variant, request.tokenizer), 0) for variant in acceptable), default=0)
-        if set(acceptable).isdisjoint(fingerprints) or max(others, default=0) > newest:
+        # The listed workers of the model name. None of them suits the request.
+        other_epochs = [endpoint.epoch for endpoint in staying if set(endpoint.models).intersection(fingerprints)]
+        suitable_epochs = [self._newest_epochs.get((variant, request.tokenizer), 0) for variant in acceptable]
+
+        name_has_moved = set(acceptable).isdisjoint(fingerprints)
+        others_are_newer = max(other_epochs, default=0) > max(suitable_epochs, default=0)
+        if name_has_moved or others_are_newer:
             return REPLACED_WAIT_S
-        return self._policy().no_coverage_wait_s if others else math.inf
+        if other_epochs:
+            return self._policy().no_coverage_wait_s  # Only older workers are left, so the suitable one may return.
+        return math.inf  # The whole model is down, which is no sign of a rollout.
 
     def _is_draining(self, endpoint: Endpoint) -> bool:
         view = self._fleet.view(endpoint.worker)
         return view is not None and view.heartbeat.draining and view.heartbeat.epoch == endpoint.epoch
 
     def _direct_candidates(
-        self, request: GenerationRequest, suitable: Sequence[tuple[Endpoint, str]], pinned: str, avoid: Collection[str]
+        self, request: GenerationRequest, suitable: Sequence[_ListedVariant], pinned: str, avoid: Collection[str]
     ) -> tuple[RankedCandidate, ...]:
         """Return an unscored candidate per worker: without heartbeats, its load and cache are unknown."""
         # A worker with several addresses appears in the map several times.
-        epochs = {(each.worker, fingerprint): each.epoch for each, fingerprint in suitable if self._may_call(each)}
+        epochs = {
+            (endpoint.worker, fingerprint): endpoint.epoch
+            for endpoint, fingerprint in suitable
+            if self._may_call(endpoint)
+        }
         candidates = [
             Candidate(worker, epoch, fingerprint, Tier.NONE, compute_tokens=len(request.tokens))
             for (worker, fingerprint), epoch in epochs.items()
         ]
+        # Workers to avoid come last. Among the others, the stream's own variant comes first.
         candidates.sort(key=lambda each: (each.worker in avoid, each.fingerprint != pinned, each.worker))
         return tuple(map(RankedCandidate, candidates))

@@ -1,4 +1,8 @@
-"""Estimate the device time that a request needs, from which the router predicts the wait of the requests behind it."""
+"""Estimate the device time that a request needs, and this router's share of the workers that can supply it.
+
+The planner attaches the result to each plan. The router machine adds up the demands of queued requests to predict how
+long a new request would wait, and sheds it if that is too long (docs/routing.md, "Shedding").
+"""
 
 from __future__ import annotations
 
@@ -15,18 +19,19 @@ def estimate_demand(match: PrefixMatch, fleet: Fleet, best: Candidate | None) ->
     Args:
         match: The request and its cached prefixes.
         fleet: The router's view of the workers.
-        best: The candidate that gets the first offer. Without one, the longest prefix that is cached anywhere is free.
+        best: The candidate that gets the first offer. If it is None, the estimate uses any worker's costs, and assumes
+            that the longest prefix that is cached anywhere needs no time.
     """
     views = [view for view in serving_workers(fleet.views().values(), match) if fleet.takes_requests(view)]
     if not views:
         return None
+
     if best is not None:
         view = fleet.views()[best.worker]
         prefill_ms = best.restore_ms + best.compute_tokens * best.prefill_ms_per_token
     else:
         view = views[0]
-        stored = match.stored[-1].entry.chunk.end if match.stored else 0
-        cached = max([stored, *match.local_tokens.values(), *map(match.inflight_tokens, match.inflight)])
+        cached = max([match.stored_tokens, *match.local_tokens.values(), *map(match.inflight_tokens, match.inflight)])
         prefill_ms = (match.prompt_tokens - cached) * view.costs.prefill_ms_per_token(match.prompt_tokens)
 
     # With long sequences, the KV cache limits the batch before the lanes do.
@@ -34,14 +39,20 @@ def estimate_demand(match: PrefixMatch, fleet: Fleet, best: Candidate | None) ->
     output_tokens = match.request.predicted_tokens()
     capacity = view.load.pages.total * view.heartbeat.page_tokens
     if capacity:
-        mean_reservation = match.prompt_tokens + (min(match.first_step, output_tokens) + output_tokens) // 2
+        # A reservation grows with its answer, so take the mean of its first and its last size.
+        first_output_tokens = min(match.reserved_output_tokens, output_tokens)
+        mean_reservation = match.prompt_tokens + (first_output_tokens + output_tokens) // 2
         batch_size = max(1, min(batch_size, capacity // mean_reservation))
     decode_ms = output_tokens * view.costs.decode_step_ms(batch_size) / batch_size
 
-    own = sum([len(view.assignments) for view in views]) + 1
-    fraction = own / (own + sum([view.other_assignments for view in views]))
-    # A new router has no assignments yet, but its waiting requests compete for freed room like any other router's.
+    # This router's share of the workers is its share of their assignments, counting this request.
+    own_assignments = sum([len(each.assignments) for each in views]) + 1
+    other_assignments = sum([each.other_assignments for each in views])
+    share = own_assignments / (own_assignments + other_assignments)
+    # A new router has no assignments yet, but its waiting requests compete for freed capacity like any other router's.
     if view.heartbeat.routers:
-        fraction = max(fraction, 1 / view.heartbeat.routers)
-    free_lanes = max(0, len(views) * batch_size - sum([view.load.decoding for view in views]))
-    return Demand(prefill_ms, decode_ms, fraction * len(views), fraction * free_lanes)
+        share = max(share, 1 / view.heartbeat.routers)
+
+    decoding = sum([each.load.decoding for each in views])
+    free_lanes = max(0, len(views) * batch_size - decoding)
+    return Demand(prefill_ms, decode_ms, workers=share * len(views), free_lanes=share * free_lanes)

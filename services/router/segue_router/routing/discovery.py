@@ -1,17 +1,19 @@
-"""The router's registry of live worker processes, built from tunnel events and heartbeats. It does no I/O.
+"""The router's registry of live worker processes. `workers.monitor` feeds it events and applies its effects.
 
-A worker process is identified by (worker id, epoch). The router may have several tunnels (long-lived streams) to one
-process and elects one of them to carry the heartbeats. The registry applies these rules:
+A worker process is identified by its worker id and epoch. The router may have several tunnels to one process, and
+elects one of them to carry the heartbeats. The registry does no I/O. It applies these rules:
 
 - A heartbeat is accepted only if it arrives on a tunnel to that worker, belongs to the worker's newest epoch, and has a
   higher sequence number than the previous heartbeat.
+- Heartbeats report only the changes to a worker's caches. An election tells the worker the last sequence number that
+  arrived, so replacing a tunnel loses no change.
+- If changes were missed, the registry asks for a full report. That has two parts: a snapshot of the device's prefixes,
+  in one heartbeat, and a listing of RAM and SSD, over several. Changes to the device are ignored until the snapshot.
 - Closing a tunnel to an old epoch ends the assignments on that tunnel and does not affect the current process.
-- Heartbeats report cached prefixes incrementally. An election names the last one that arrived, and the worker continues
-  from there, so replacing a tunnel loses no change. Only the first election of a process fetches a snapshot.
-- After a sequence gap or a silence, the registry requests a snapshot and ignores changes to the device until it comes.
-- A process is *unresponsive* during the first part of a silence. That fails nothing, and its next frame ends it.
-- A process becomes unavailable when it reports a crash, its last tunnel closes, it falls silent, or a newer epoch
-  appears.
+- A process that sends nothing for `unresponsive_ms` is *unresponsive*. Its requests go on, and its next frame makes it
+  responsive again.
+- A process becomes unavailable when it sends nothing for `expiry_ms`, reports a crash, or loses its last tunnel, or
+  when a newer epoch appears.
 """
 
 from __future__ import annotations
@@ -19,6 +21,7 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import dataclass
 from enum import Enum
+from typing import NamedTuple
 
 from segue.protocol.messages import CrashReport, Heartbeat
 from segue_router.routing.config import DISCOVERY_CONFIG, DiscoveryConfig
@@ -46,7 +49,13 @@ class WorkerUnavailable:
 
 @dataclass(frozen=True, slots=True)
 class Elect:
-    """Send `ElectTunnel(term, sequence)` on this tunnel."""
+    """Ask the worker to send its heartbeats on this tunnel, with an `ElectTunnel` message.
+
+    Attributes:
+        tunnel: The tunnel's id.
+        term: Grows with each election, so that the worker can ignore one that arrives late.
+        sequence: The last heartbeat that arrived, from which the worker continues. 0 asks for a full report.
+    """
 
     tunnel: int
     term: int
@@ -55,7 +64,7 @@ class Elect:
 
 @dataclass(frozen=True, slots=True)
 class AskSnapshot:
-    """Send `SnapshotRequest` on this tunnel."""
+    """Ask the worker for a full report of its caches, with a `SnapshotRequest` message on this tunnel."""
 
     tunnel: int
 
@@ -104,17 +113,17 @@ class Rejection(Enum):
 
 @dataclass(slots=True)
 class WorkerRecord:
-    """The tunnels and the latest heartbeat of one worker process."""
+    """The tunnels and the latest heartbeat of one worker process. `epoch` is 0 while it is unknown."""
 
     worker: str
     epoch: int
-    tunnels: list[int]  # in the order they opened
+    tunnels: list[int]  # In the order in which they opened.
     elected: int | None = None  # The tunnel that carries the heartbeats.
-    sequence: int = 0
+    sequence: int = 0  # The number of the last accepted heartbeat.
     last_heartbeat_ms: float = 0.0
     last_frame_ms: float = 0.0
     heartbeat: Heartbeat | None = None
-    awaiting_snapshot: bool = True
+    awaiting_snapshot: bool = True  # The router does not know all of the device's prefixes yet.
     awaiting_listing: bool = False  # A new listing of RAM and SSD was requested and has not begun.
     silent: bool = False  # Heartbeats have timed out, although a tunnel is still open.
     crashed: bool = False  # It has sent a crash report, and will not recover. It also counts as `silent`.
@@ -124,21 +133,33 @@ class WorkerRecord:
         return now_ms - max(self.last_heartbeat_ms, self.last_frame_ms)
 
     def unavailable(self, loss: Loss) -> WorkerUnavailable:
-        return WorkerUnavailable(self.worker, self.epoch, loss, self.heartbeat is not None and self.heartbeat.draining)
+        """Return the effect that reports this process as lost."""
+        was_draining = self.heartbeat is not None and self.heartbeat.draining
+        return WorkerUnavailable(self.worker, self.epoch, loss, draining=was_draining)
+
+
+class _Peer(NamedTuple):
+    """The worker process at the other end of a tunnel. `epoch` is 0 until it is known."""
+
+    worker: str
+    epoch: int
+
+
+_NO_PEER = _Peer(worker="", epoch=0)
 
 
 class WorkerRegistry:
     """Tracks the newest process of each worker. Each event method returns effects for the caller to apply.
 
-    Times are milliseconds of the caller's listening time (`segue.silence`). The caller assigns tunnel ids and never
-    reuses them.
+    Times are milliseconds on a clock that stops while the router itself is stalled (`segue.silence`), so that a busy
+    router does not blame its workers. The caller assigns tunnel ids and never reuses them.
     """
 
     def __init__(self, config: DiscoveryConfig = DISCOVERY_CONFIG) -> None:
         self.config = config
         self.rejected: Counter[Rejection] = Counter()
         self._workers: dict[str, WorkerRecord] = {}
-        self._tunnels: dict[int, tuple[str, int]] = {}  # Tunnel id -> (worker, epoch); the epoch is 0 until known.
+        self._tunnels: dict[int, _Peer] = {}  # By tunnel id.
         self._newest_epochs: dict[str, int] = {}  # Outlives a worker's record, so that old epochs stay rejected.
         self._last_term = 0
 
@@ -171,15 +192,16 @@ class WorkerRegistry:
         record = self._workers.get(worker)
         if 0 < epoch < self._newest_epochs.get(worker, 0):
             # The endpoint map was out of date. Remember the tunnel, but do not attach it to the current process.
-            self._tunnels[tunnel] = (worker, epoch)
+            self._tunnels[tunnel] = _Peer(worker, epoch)
             self.rejected[Rejection.OLD_EPOCH] += 1
             return []
+
         effects: list[DiscoveryEffect] = []
         if epoch == 0 and record is not None:
             epoch = record.epoch
         if record is None or epoch > record.epoch:
             record = self._replace_process(worker, epoch, now_ms, effects)
-        self._tunnels[tunnel] = (worker, epoch)
+        self._tunnels[tunnel] = _Peer(worker, epoch)
         record.tunnels.append(tunnel)
         if record.elected is None:
             self._elect(record, effects)
@@ -187,11 +209,14 @@ class WorkerRegistry:
 
     def rebind_tunnel(self, tunnel: int, epoch: int) -> list[DiscoveryEffect]:
         """Attach a tunnel opened under an outdated epoch to the current process, whose epoch is `epoch`."""
-        worker, old_epoch = self._tunnels.get(tunnel, ("", 0))
+        worker, old_epoch = self._tunnels.get(tunnel, _NO_PEER)
         record = self._workers.get(worker)
-        if record is None or record.epoch != epoch or old_epoch >= epoch or tunnel in record.tunnels:
-            return []
-        self._tunnels[tunnel] = (worker, epoch)
+        if record is None or record.epoch != epoch:
+            return []  # That process is no longer the current one.
+        if old_epoch >= epoch or tunnel in record.tunnels:
+            return []  # The tunnel's epoch is not outdated.
+
+        self._tunnels[tunnel] = _Peer(worker, epoch)
         record.tunnels.append(tunnel)
         effects: list[DiscoveryEffect] = []
         if record.elected is None:
@@ -209,6 +234,7 @@ class WorkerRegistry:
         if record is None or record.epoch != epoch or tunnel not in record.tunnels:
             self.rejected[Rejection.OLD_EPOCH] += 1
             return [RoutesEnded(tunnel)]
+
         record.tunnels.remove(tunnel)
         if not record.tunnels:
             del self._workers[worker]
@@ -221,11 +247,12 @@ class WorkerRegistry:
 
     def heartbeat_received(self, tunnel: int, heartbeat: Heartbeat, now_ms: float) -> list[DiscoveryEffect]:
         """Accept or reject a heartbeat that arrived on `tunnel`."""
-        process = self._tunnels.get(tunnel)
-        rejection = self._rejection(process, heartbeat)
-        if rejection is not None or process is None:
-            self.rejected[rejection or Rejection.UNKNOWN_TUNNEL] += 1
+        rejection = self._rejection(tunnel, heartbeat)
+        if rejection is not None:
+            self.rejected[rejection] += 1
             return []
+
+        # Attach the tunnel to the process that sent the heartbeat.
         effects: list[DiscoveryEffect] = []
         record = self._workers.get(heartbeat.worker)
         if record is None or heartbeat.epoch > record.epoch:
@@ -234,28 +261,36 @@ class WorkerRegistry:
                 record.tunnels.remove(tunnel)
             record = self._replace_process(heartbeat.worker, heartbeat.epoch, now_ms, effects)
         if tunnel not in record.tunnels:
-            self._tunnels[tunnel] = (heartbeat.worker, heartbeat.epoch)
+            self._tunnels[tunnel] = _Peer(heartbeat.worker, heartbeat.epoch)
             record.tunnels.append(tunnel)
         if record.elected is None:
             record.elected = tunnel  # The worker uses it because of an election under an outdated epoch.
-        gap = heartbeat.sequence - heartbeat.repeats != record.sequence + 1
-        reset = heartbeat.snapshot or gap
-        missed_changes = gap or record.silent
-        record.awaiting_listing = (missed_changes or record.awaiting_listing) and not heartbeat.held_reset
-        record.awaiting_snapshot = (missed_changes or record.awaiting_snapshot) and not heartbeat.snapshot
-        # One request is enough: a lost answer shows as another gap, and an election replaces a lost request.
-        if missed_changes and not (heartbeat.snapshot and heartbeat.held_reset):
-            effects.append(AskSnapshot(record.elected))
+
+        # A heartbeat covers its own changes and those of `repeats` earlier ones. An expired worker's were discarded.
+        has_gap = heartbeat.sequence - heartbeat.repeats != record.sequence + 1
+        if has_gap or record.silent:
+            record.awaiting_snapshot = True
+            record.awaiting_listing = True
+            is_full_report = heartbeat.snapshot and heartbeat.held_reset
+            # One request is enough: a lost answer shows as another gap, and an election replaces a lost request.
+            if not is_full_report:
+                effects.append(AskSnapshot(record.elected))
+        if heartbeat.snapshot:
+            record.awaiting_snapshot = False
+        if heartbeat.held_reset:
+            record.awaiting_listing = False
+
         record.sequence = heartbeat.sequence
         record.last_heartbeat_ms = now_ms
         record.silent = False
         record.heartbeat = heartbeat
-        effects.append(HeartbeatAccepted(heartbeat, reset, not record.awaiting_snapshot))
+        reset = heartbeat.snapshot or has_gap
+        effects.append(HeartbeatAccepted(heartbeat, reset, apply_resident=not record.awaiting_snapshot))
         return effects
 
     def crash_reported(self, tunnel: int, report: CrashReport) -> list[DiscoveryEffect]:
         """Remove the process at the other end of `tunnel`. Only the first of its identical reports counts."""
-        record = self._workers.get(self._tunnels.get(tunnel, ("", 0))[0])
+        record = self._workers.get(self._tunnels.get(tunnel, _NO_PEER).worker)
         if record is None or record.epoch != report.epoch or record.crashed:
             return []
         record.crashed = True
@@ -269,7 +304,7 @@ class WorkerRegistry:
 
         This does not revive an expired process, because only a heartbeat makes it routable.
         """
-        record = self._workers.get(self._tunnels.get(tunnel, ("", 0))[0])
+        record = self._workers.get(self._tunnels.get(tunnel, _NO_PEER).worker)
         if record is not None and tunnel in record.tunnels:
             record.last_frame_ms = now_ms
 
@@ -288,36 +323,40 @@ class WorkerRegistry:
 
     # --- Helpers ---
 
-    def _rejection(self, process: tuple[str, int] | None, heartbeat: Heartbeat) -> Rejection | None:
-        if process is None:
+    def _rejection(self, tunnel: int, heartbeat: Heartbeat) -> Rejection | None:
+        """Return the reason to ignore a heartbeat, or None if it is valid."""
+        peer = self._tunnels.get(tunnel)
+        if peer is None:
             return Rejection.UNKNOWN_TUNNEL
-        worker, epoch = process
-        if heartbeat.worker != worker:
+        if heartbeat.worker != peer.worker:
             return Rejection.OTHER_WORKER
-        record = self._workers.get(worker)
-        if heartbeat.epoch < max(self._newest_epochs.get(worker, 0), epoch):
+        if heartbeat.epoch < max(self._newest_epochs.get(peer.worker, 0), peer.epoch):
             return Rejection.OLD_EPOCH
+
+        record = self._workers.get(peer.worker)
         if record is None or heartbeat.epoch != record.epoch:
-            return None
-        if record.crashed:  # The report has overtaken this heartbeat on another tunnel.
+            return None  # This is the first heartbeat of a new process.
+        if record.crashed:  # The crash report has overtaken this heartbeat on another tunnel.
             return Rejection.OLD_EPOCH
         return Rejection.OLD_SEQUENCE if heartbeat.sequence <= record.sequence else None
 
     def _replace_process(self, worker: str, epoch: int, now_ms: float, effects: list[DiscoveryEffect]) -> WorkerRecord:
         """Create the record of a new process and report the worker's previous process as lost."""
         old = self._workers.get(worker)
+        # Inserting the worker again moves it to the end, so the first key is the least recently started worker.
         self._newest_epochs[worker] = max(epoch, self._newest_epochs.pop(worker, 0))
         if len(self._newest_epochs) > self.config.workers_remembered:
             del self._newest_epochs[next(iter(self._newest_epochs))]
+
         if old is not None and old.epoch > 0:
             effects += [WorkerRemoved(worker, old.epoch), old.unavailable(Loss.PROCESS)]
-        record = WorkerRecord(worker, epoch, [], last_heartbeat_ms=now_ms)
+        record = WorkerRecord(worker, epoch, tunnels=[], last_heartbeat_ms=now_ms)
         if old is not None and old.epoch == 0:
             # These tunnels were opened before the epoch was known, and they lead to this process.
             record.tunnels = old.tunnels
             record.elected = old.elected
             for tunnel in old.tunnels:
-                self._tunnels[tunnel] = (worker, epoch)
+                self._tunnels[tunnel] = _Peer(worker, epoch)
         self._workers[worker] = record
         return record
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from cachetools import LRUCache
 
@@ -23,12 +24,17 @@ class KnownPrefix:
     stale: bool
 
 
+class _Cached(NamedTuple):
+    entry: ChunkEntry
+    stored_ms: float
+
+
 class FactCache:
-    """Catalog entries by model fingerprint and chunk hash."""
+    """Catalog entries by model fingerprint and chunk hash. `catalog.chunk_lookup` fills and reads it."""
 
     def __init__(self, config: FactConfig = FACT_CONFIG) -> None:
         self.config = config
-        self._entries: LRUCache[tuple[str, str], tuple[ChunkEntry, float]] = LRUCache(config.max_entries)
+        self._entries: LRUCache[tuple[str, str], _Cached] = LRUCache(config.max_entries)
 
     def __len__(self) -> int:
         return len(self._entries)
@@ -37,7 +43,7 @@ class FactCache:
         """Store the entries that a catalog lookup has just returned."""
         if self.config.max_entries:
             for entry in entries:
-                self._entries[fingerprint, entry.chunk.hash] = (entry, now_ms)
+                self._entries[fingerprint, entry.chunk.hash] = _Cached(entry, now_ms)
 
     def forget(self, fingerprint: str, hashes: Iterable[str]) -> None:
         """Drop the entries of chunks that the catalog no longer has."""
@@ -47,7 +53,7 @@ class FactCache:
     def entry(self, fingerprint: str, chunk_hash: str) -> ChunkEntry | None:
         """Return the entry of one chunk if it is cached, however old."""
         cached = self._entries.get((fingerprint, chunk_hash))
-        return cached[0] if cached else None
+        return cached.entry if cached else None
 
     def known(self, fingerprint: str, hashes: Sequence[str], now_ms: float) -> KnownPrefix:
         """Return the entries for `hashes` up to the first one that is not cached."""

@@ -1,12 +1,15 @@
-"""The fast path: plan a conversation's next step from the end of its prompt, without waiting for the catalog.
+"""The fast path: plan a conversation's next turn from the end of its prompt, without waiting for the catalog.
 
-When a worker has most of a prompt in device pages, copies in other tiers can change the decision in only two ways:
+`steps.plan_steps` tries this before a full plan. When a worker has most of a prompt in device pages, copies in other
+tiers can change the decision in only two ways:
 
-1. Another worker restores that prefix before the holder's queue clears. `device_prefix` rules this out.
-2. The object store has more of the prompt than the device. `rest_is_new` rules this out for a typical step. Otherwise
-   the router asks the catalog about one chunk.
+1. Another worker could restore that prefix before the first worker's queue clears. `device_prefix` rules this out.
+2. S3 could have more of the prompt than the device. `rest_is_new` rules this out for a typical turn. Otherwise the
+   router asks the catalog about one chunk.
 
-`plan_on_device` then ranks only the holders. If all of them decline, the router machine requests a full plan.
+`plan_on_device` then ranks only the workers that have the prefix on their device. If all of them decline, the router
+machine requests a full plan. `request.processed` is the part of a prompt that can come from a cache: all tokens but
+the last.
 """
 
 from __future__ import annotations
@@ -30,25 +33,35 @@ _MAX_NEW_SHARE = 0.25
 def device_prefix(
     request: GenerationRequest, variant: Variant, fleet: Fleet, now_ms: float, avoid: Collection[str] = ()
 ) -> int:
-    """Return the longest prefix in a usable worker's device pages, or 0 if it is short or may be worth moving."""
+    """Return the length of the longest prefix in a usable worker's device pages, or 0 if a full plan is needed.
+
+    A full plan is needed if that prefix is less than half of the prompt, or if its workers are so busy that another
+    worker could restore it sooner.
+    """
     chain = variant.chain
     views = fleet.views()
+    index = fleet.prefix_index
     excluded = {*avoid, *fleet.stale_workers(request.request_id)}
 
     def holders(prefix_hash: str) -> list[str]:
-        workers = fleet.index.in_gpu(prefix_hash)
+        workers = index.in_gpu(prefix_hash)
         return [worker for worker in workers if worker not in excluded and fleet.takes_requests(views[worker])]
 
+    # Find the last whole chunk on a device. Then look for more pages, after the prompt's last chunk and after that one.
     end = next((chunk.end for chunk in reversed(chain.chunks) if holders(chunk.hash)), 0)
-    chunks = Prefix(end, chain.hash_at(end))
-    parents = dict.fromkeys([Prefix(chain.full_end, chain.head), chunks])
-    pages = (prefix for parent in parents for prefix in page_prefixes(request, parent, chain.chunking, fleet.index))
-    longest = next((prefix for prefix in pages if holders(prefix.hash)), chunks)
-    # Every worker soon holds the chat template's first pages; that must not hide a stored conversation.
+    whole_chunks = Prefix(end, chain.hash_at(end))
+    parents = dict.fromkeys([Prefix(chain.full_end, chain.head), whole_chunks])
+    with_pages = (prefix for parent in parents for prefix in page_prefixes(request, parent, chain.chunking, index))
+    longest = next((prefix for prefix in with_pages if holders(prefix.hash)), whole_chunks)
+
+    # Every worker soon holds the chat template's first pages. Such a short match must not hide a stored conversation.
     if not longest.tokens or longest.tokens < request.processed // 2:
         return 0
+
     queue_ms = min(views[worker].queue_ms(now_ms) for worker in holders(longest.hash))
-    return longest.tokens if queue_ms <= _IDLE_QUEUE_MS or queue_ms <= _move_ms(variant, chunks, fleet, now_ms) else 0
+    if queue_ms <= _IDLE_QUEUE_MS or queue_ms <= _restore_elsewhere_ms(variant, whole_chunks, fleet, now_ms):
+        return longest.tokens
+    return 0
 
 
 def rest_is_new(request: GenerationRequest, variant: Variant, fleet: Fleet, device_tokens: int) -> bool:
@@ -56,12 +69,11 @@ def rest_is_new(request: GenerationRequest, variant: Variant, fleet: Fleet, devi
     rest = request.processed - device_tokens
     chunk_tokens = variant.chain.chunking.chunk_tokens
     if rest < chunk_tokens:
-        return True
+        return True  # At most a tail could be stored.
     if rest > min(_MAX_NEW_TOKENS, _MAX_NEW_SHARE * request.processed):
         return False
-    return not any(
-        fleet.index.was_offered(chunk.hash) for chunk in variant.chain.chunks[device_tokens // chunk_tokens :]
-    )
+    later_chunks = variant.chain.chunks[device_tokens // chunk_tokens :]
+    return not any(fleet.prefix_index.was_offered(chunk.hash) for chunk in later_chunks)
 
 
 def plan_on_device(
@@ -72,23 +84,30 @@ def plan_on_device(
     now_ms: float,
     avoid: Collection[str] = (),
 ) -> Plan | None:
-    """Return a plan of the GPU hits on each variant's `device_prefix`, or None if another candidate wins."""
-    narrowed = []
-    min_tokens = {}
+    """Return a plan that has only the hits in device pages, or None if another kind of candidate is better.
+
+    `device_tokens` is the result of `device_prefix` for each variant. The other arguments are those of `plan_request`.
+    """
+    # Search RAM and SSD only after the device's last whole chunk, which saves a lookup for each earlier chunk.
+    narrowed: list[Variant] = []
+    min_tokens: dict[str, int] = {}  # By fingerprint, the shortest hit that stays in the plan.
     for variant, tokens in zip(variants, device_tokens, strict=True):
         start = tokens - tokens % variant.chain.chunking.chunk_tokens
         if tokens:
             min_tokens[variant.model.fingerprint] = start
+        # A request of a burst may be sent to a worker that has to restore the whole prefix, so it needs a full search.
         burst = fleet.active_burst(variant.chain.chunks, now_ms)
         may_spread = burst is not None and len(burst.workers) > fleet.config.burst_min_requests
         narrowed.append(variant if may_spread else replace(variant, stored_from=start))
     plan = plan_request(request, narrowed, fleet, now_ms, avoid)
-    hits = {
-        option.candidate: option
-        for option in plan.ranked
-        if option.candidate.tier is Tier.GPU
-        and option.candidate.cached_tokens >= min_tokens.get(option.candidate.fingerprint, len(request.tokens))
-    }
+
+    hits = {}
+    for option in plan.ranked:
+        candidate = option.candidate
+        needed_tokens = min_tokens.get(candidate.fingerprint)
+        if candidate.tier is Tier.GPU and needed_tokens is not None and candidate.cached_tokens >= needed_tokens:
+            hits[candidate] = option
+
     # Removing candidates can move the edge of the near tie, so the hits are ranked again.
     ranked = rank(request.request_id, list(hits), avoid, plan.tiebreak)
     if not ranked or ranked[0] != plan.ranked[0].candidate:
@@ -96,17 +115,25 @@ def plan_on_device(
     return replace(plan, ranked=tuple(hits[hit] for hit in ranked), is_fast_path=True)
 
 
-def _move_ms(variant: Variant, prefix: Prefix, fleet: Fleet, now_ms: float) -> float:
-    """Estimate how soon any other worker could have restored a prefix, if the object store had all of it."""
-    groups = variant.model.groups
-    size = sum(group.stored_bytes(min(prefix.tokens, group.window or prefix.tokens)) for group in groups)
-    on_device = fleet.index.in_gpu(prefix.hash)
-    holders = set[str]().union(*fleet.held.holders(fleet.held.find(prefix.hash)).values())
-    remote = (Tier.PEER, Tier.OBJECT) if holders else (Tier.OBJECT,)
+def _restore_elsewhere_ms(variant: Variant, prefix: Prefix, fleet: Fleet, now_ms: float) -> float:
+    """Estimate how soon a worker without the prefix on its device could have restored it, if S3 had all of it."""
+    size = 0
+    for group in variant.model.groups:
+        tokens = min(prefix.tokens, group.window) if group.window else prefix.tokens
+        size += group.stored_bytes(tokens)
+
+    on_device = fleet.prefix_index.in_gpu(prefix.hash)
+    locations = fleet.tier_index.find(prefix.hash)
+    holders = set[str]().union(*fleet.tier_index.holders(locations).values())  # They have it in RAM or on SSD.
+    remote_tiers = (Tier.PEER, Tier.OBJECT) if holders else (Tier.OBJECT,)
+
     soonest_ms = float("inf")
     for worker, view in fleet.views().items():
-        tier = next((tier for tier in view.costs.source_tiers if worker in holders or tier in remote), None)
-        if tier is not None and worker not in on_device and variant.model.fingerprint in view.heartbeat.models:
+        if worker in on_device or variant.model.fingerprint not in view.heartbeat.models:
+            continue
+        # Be optimistic: a holder reads from its cheapest tier, and any other worker from its cheapest remote tier.
+        tier = next((tier for tier in view.costs.source_tiers if worker in holders or tier in remote_tiers), None)
+        if tier is not None:
             loaded_ms = max(view.queue_ms(now_ms), view.costs.transfer_ms(tier, size))
             soonest_ms = min(soonest_ms, loaded_ms + view.costs.device_copy_ms(size))
     return soonest_ms

@@ -1,7 +1,9 @@
-"""Effects of the router machine that update the routing state (`routing.fleet.Fleet`).
+"""Effects of the router machine that update the router's view of its workers. `Fleet.account` applies them.
 
-Heartbeats lag behind offers. These reports let routing account for work that it has just assigned, and calibrate its
-predictions against measured latency.
+Heartbeats lag behind offers. These reports let routing count the work that it has just assigned, and compare its
+predictions with measured times. A successful attempt produces them in this order:
+
+    LoadAssumed -> OfferAccepted -> AttemptMeasured -> AttemptJudged -> LoadReleased
 """
 
 from __future__ import annotations
@@ -47,13 +49,13 @@ class PlannedPrompt:
     Attributes:
         chunks: The prompt's chunks, by model fingerprint.
         burst: The burst that the request belongs to or starts.
-        claimant: The request's `tenant_tag`, if the workers are full and would have to preempt other answers.
+        preempting_tenant: The request's `tenant_tag` if the workers are full and would have to preempt other answers.
         only_peer: The worker from which the best candidate would read, if there is exactly one.
     """
 
     chunks: Mapping[str, Sequence[chains.Node]]
     burst: Burst | None = None
-    claimant: str | None = None
+    preempting_tenant: str | None = None
     only_peer: str = ""
 
 
@@ -78,7 +80,7 @@ class OfferAccepted:
 
 @dataclass(frozen=True, slots=True)
 class AttemptJudged:
-    """The worker reported that the attempt completed or failed. `routing.suspension` learns from this."""
+    """The worker reported that the attempt completed or failed. `routing.suspension` counts these for each worker."""
 
     assignment: AssignmentId
     tenant: str

@@ -1,106 +1,196 @@
-"""Filter: the hard constraints that a worker must meet before it is scored for a request.
+"""Filter: the hard constraints that a worker must meet before the planner scores it for a request.
 
-To add a constraint, write a predicate and list it in `FILTERS`. Its name then appears in `Explain`, in decision records
-and in the error for a request that no worker can take. Filters run for every worker on every request, so keep them
-cheap. They see slightly stale state; the worker checks admission again when the offer arrives.
+To add a constraint, write a predicate here and list it in `FILTERS`. No other code has to change (docs/routing.md,
+"Adding a filter"). A predicate gets two arguments:
+
+- a `WorkerView`, which has the worker's id, its latest `heartbeat` and its `load`;
+- a `FilterContext`, which has the `request`, its cached prefixes, and values that are computed once per request.
+
+Filters run for every worker on every request, so keep them cheap. They see slightly stale state, and the worker checks
+admission again when the offer arrives.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
+from typing import NamedTuple
 
-from segue.protocol.messages import LONG_CONVERSATION_TOKENS, pages_needed
+from segue.protocol.messages import LONG_CONVERSATION_TOKENS, GenerationRequest, pages_needed
 from segue_router.routing.fleet import Fleet, WorkerView
 from segue_router.routing.match import PrefixMatch
 
 
-@dataclass(frozen=True, slots=True)
-class Filter:
-    """One hard constraint.
+@dataclass(slots=True)
+class FilterContext:
+    """The facts about one request that the filters need. `filter_context` builds it once per model variant.
 
     Attributes:
-        name: The reason under which rejected workers are counted.
+        request: The request.
+        match: The cached copies of its prompt.
+        prompt_tokens: The length of its input.
+        reservation_tokens: The KV cache that a worker reserves at first, for the input and the first output tokens.
+        failed: The workers that have failed this request.
+        suspended: The suspended workers, except any that may get this request as a test of their recovery.
+        draining_holders: The draining workers that may still take the request. See `find_draining_holders`.
+        capacity_exempt: The workers that get an offer even if they are full, because they can preempt other answers
+            or make a starvation reservation.
+    """
+
+    request: GenerationRequest
+    match: PrefixMatch
+    prompt_tokens: int
+    reservation_tokens: int
+    failed: Collection[str]
+    suspended: Collection[str]
+    draining_holders: Collection[str]
+    capacity_exempt: Collection[str]
+
+
+@dataclass(frozen=True, slots=True)
+class Filter:
+    """One hard constraint. By default, a request for which it leaves no worker waits in the router's queue.
+
+    Attributes:
+        name: The reason under which rejected workers are counted in `Explain`, decision records and errors.
         accepts: Returns whether the worker may run the request.
-        is_length_limit: If such filters reject every worker, the request fails as too long instead of queueing.
-        spares_last: The filter is skipped if it would reject every worker that the earlier filters left.
-        checks_room: It rejects a worker only for being full at the moment.
+        is_length_limit: If such filters reject every worker, the request fails as too long instead of waiting.
+        is_soft: The filter is skipped if it would reject every worker that the earlier filters left.
+        checks_capacity: The filter rejects a worker only for being full at the moment. It should accept the workers
+            in `FilterContext.capacity_exempt`.
     """
 
     name: str
-    accepts: Callable[[WorkerView, PrefixMatch], bool]
+    accepts: Callable[[WorkerView, FilterContext], bool]
     is_length_limit: bool = False
-    spares_last: bool = False
-    checks_room: bool = False
+    is_soft: bool = False
+    checks_capacity: bool = False
 
 
-def is_not_draining(view: WorkerView, match: PrefixMatch) -> bool:
-    """Accept a worker that takes new requests, and a draining one for a conversation that has yet to move."""
-    return not view.draining or view.worker in match.draining_holders
+# --- The filters ---
 
 
-def is_responsive(view: WorkerView, _match: PrefixMatch) -> bool:
+def is_not_draining(view: WorkerView, context: FilterContext) -> bool:
+    """Accept a worker that takes new requests, or a draining worker that still holds this conversation."""
+    return not view.draining or view.worker in context.draining_holders
+
+
+def fits_context(view: WorkerView, context: FilterContext) -> bool:
+    """Accept a worker whose context limit allows at least one output token. A limit of 0 means none was reported."""
+    limit = view.heartbeat.max_context
+    return not limit or context.prompt_tokens < limit
+
+
+def fits_kv_cache(view: WorkerView, context: FilterContext) -> bool:
+    """Accept a worker whose KV cache, if it were empty, would hold the input and one output token."""
+    capacity = view.load.pages.total * (view.heartbeat.page_tokens or 1)
+    return not capacity or context.prompt_tokens < capacity
+
+
+def is_responsive(view: WorkerView, _context: FilterContext) -> bool:
     """Accept a worker that has not missed a heartbeat."""
     return not view.unresponsive
 
 
-def fits_context(view: WorkerView, match: PrefixMatch) -> bool:
-    """Accept a worker whose context limit lets the answer begin. A limit of 0 means none was reported."""
-    limit = view.heartbeat.max_context
-    return not limit or match.prompt_tokens < limit
+def has_not_failed(view: WorkerView, context: FilterContext) -> bool:
+    """Accept a worker that has not failed this request. A broken worker looks idle, so it would get every retry."""
+    return view.worker not in context.failed
 
 
-def fits_kv_cache(view: WorkerView, match: PrefixMatch) -> bool:
-    """Accept a worker whose KV cache would let the answer begin if it were empty."""
-    capacity = view.load.pages.total * (view.heartbeat.page_tokens or 1)
-    return not capacity or match.prompt_tokens < capacity
+def is_not_suspended(view: WorkerView, context: FilterContext) -> bool:
+    """Accept a worker unless it is suspended for failing too many requests."""
+    return view.worker not in context.suspended
 
 
-def has_not_failed(view: WorkerView, match: PrefixMatch) -> bool:
-    """Accept a worker that has not failed this request. A faulty worker always has room, and would get every retry."""
-    return view.worker not in match.failed
+def respects_starvation_reservations(view: WorkerView, context: FilterContext) -> bool:
+    """Accept a worker unless the request would take capacity that the worker has reserved for a starved request."""
+    reservations = view.load.starvation_reservations
+    if not reservations or view.worker in context.capacity_exempt:
+        return True
+    return not any(reservation.holds_back(context.request, context.reservation_tokens) for reservation in reservations)
 
 
-def is_not_suspended(view: WorkerView, match: PrefixMatch) -> bool:
-    """Accept a worker that is not suspended, or that this request may probe."""
-    return view.worker not in match.suspended
-
-
-def has_queue_room(view: WorkerView, match: PrefixMatch) -> bool:
+def has_queue_capacity(view: WorkerView, context: FilterContext) -> bool:
     """Accept a worker that has fewer than its maximum number of assignments."""
-    return not view.load.queue_full or view.worker in match.claimable
+    return not view.load.queue_full or view.worker in context.capacity_exempt
 
 
-def leaves_saved_room(view: WorkerView, match: PrefixMatch) -> bool:
-    """Accept a worker unless the request would take the room that it is saving for a starved one."""
-    if not view.load.starvation_reservations or view.worker in match.claimable:
+def has_kv_capacity(view: WorkerView, context: FilterContext) -> bool:
+    """Accept a worker that has enough pages now for the request's first reservation."""
+    available_pages = view.free_pages + view.load.pages.evictable
+    if context.reservation_tokens <= available_pages * view.heartbeat.page_tokens - view.load.headroom_tokens:
         return True
-    return not any(
-        room.holds_back(match.request, match.prompt_tokens + match.first_step)
-        for room in view.load.starvation_reservations
-    )
+
+    # The request may still fit, because a prefix that is on the device needs no new pages.
+    match = context.match
+    resident_tokens = max(match.gpu_tokens(view.worker), match.inflight_tokens(view.worker))
+    return can_allocate(view, context, resident_tokens)
 
 
-def has_capacity(view: WorkerView, match: PrefixMatch) -> bool:
-    """Accept a worker that has enough pages now, counting those that it can share with a cached prefix."""
-    available = (view.free_pages + view.load.pages.evictable) * view.heartbeat.page_tokens - view.load.headroom_tokens
-    if match.prompt_tokens + match.first_step <= available:
-        return True
-    return can_allocate(view, match, max(match.gpu_tokens(view.worker), match.inflight_tokens(view.worker)))
-
-
+# Filters run in this order, and a rejected worker is counted under the first filter that rejects it. Constraints that
+# waiting cannot change come first, so that a soft filter is never left with only workers that cannot run the request.
 FILTERS = (
     Filter("draining", is_not_draining),
     Filter("context", fits_context, is_length_limit=True),
     Filter("too-large", fits_kv_cache, is_length_limit=True),
-    Filter("unresponsive", is_responsive, spares_last=True),
-    Filter("failed", has_not_failed, spares_last=True),
-    Filter("suspended", is_not_suspended, spares_last=True),
-    Filter("saved-room", leaves_saved_room, checks_room=True),
-    Filter("queue-full", has_queue_room, checks_room=True),
-    Filter("capacity", has_capacity, checks_room=True),
+    Filter("unresponsive", is_responsive, is_soft=True),
+    Filter("failed", has_not_failed, is_soft=True),
+    Filter("suspended", is_not_suspended, is_soft=True),
+    Filter("starvation-reservation", respects_starvation_reservations, checks_capacity=True),
+    Filter("queue-full", has_queue_capacity, checks_capacity=True),
+    Filter("capacity", has_kv_capacity, checks_capacity=True),
 )
+
+
+# --- Running the filters ---
+
+
+class FilterResult(NamedTuple):
+    """The workers that passed all filters, and the number of rejected workers by filter name."""
+
+    accepted: list[WorkerView]
+    rejected: Counter[str]
+
+
+def filter_context(
+    match: PrefixMatch,
+    fleet: Fleet,
+    now_ms: float,
+    *,
+    draining_holders: Collection[str] = (),
+    capacity_exempt: Collection[str] = (),
+) -> FilterContext:
+    """Collect the facts about a request that the filters need. `FilterContext` describes the keyword arguments."""
+    return FilterContext(
+        request=match.request,
+        match=match,
+        prompt_tokens=match.prompt_tokens,
+        reservation_tokens=match.prompt_tokens + match.reserved_output_tokens,
+        failed=fleet.suspensions.failed_workers(match.request),
+        suspended=fleet.suspensions.excluded_workers(match.request, now_ms),
+        draining_holders=draining_holders,
+        capacity_exempt=capacity_exempt,
+    )
+
+
+def filter_workers(
+    views: Iterable[WorkerView], context: FilterContext, *, ignore_capacity: bool = False
+) -> FilterResult:
+    """Run `FILTERS` on the workers that serve the request's model variant. The other workers are not counted."""
+    remaining = serving_workers(views, context.match)
+    rejected: Counter[str] = Counter()
+    for constraint in FILTERS:
+        if ignore_capacity and constraint.checks_capacity:
+            continue
+
+        accepts = constraint.accepts
+        accepted = [view for view in remaining if accepts(view, context)]
+        if constraint.is_soft and not accepted:
+            continue
+        rejected[constraint.name] = len(remaining) - len(accepted)
+        remaining = accepted
+    return FilterResult(remaining, rejected)
 
 
 def serving_workers(views: Iterable[WorkerView], match: PrefixMatch) -> list[WorkerView]:
@@ -109,11 +199,11 @@ def serving_workers(views: Iterable[WorkerView], match: PrefixMatch) -> list[Wor
     return [view for view in views if match.fingerprint in view.heartbeat.models and suits(view.heartbeat.tokenizer)]
 
 
-def draining_holders(matches: Sequence[PrefixMatch], fleet: Fleet) -> set[str]:
-    """Return the draining workers that hold much more of a conversation than any worker that stays.
+def find_draining_holders(matches: Sequence[PrefixMatch], fleet: Fleet) -> set[str]:
+    """Return the draining workers that hold much more of a conversation than any worker that is not draining.
 
-    Such a worker starts the next turn at once, and the turn's handover then moves the conversation. Without a worker
-    that stays, there is nowhere to move it to, and the request waits for one.
+    Such a worker can start the conversation's next turn at once, and a handover then moves the stream and its KV cache.
+    `matches` has one item for each variant of the request's model.
     """
     views = fleet.views()
     draining_tokens = {
@@ -122,8 +212,10 @@ def draining_holders(matches: Sequence[PrefixMatch], fleet: Fleet) -> set[str]:
         for worker, tokens in match.local_tokens.items()
         if tokens >= LONG_CONVERSATION_TOKENS and views[worker].heartbeat.draining
     }
+    # A prefetch is itself part of a handover, so it must go to another worker.
     if not draining_tokens or matches[0].request.prefetch:
         return set()
+
     staying_tokens = [
         match.local_tokens.get(view.worker, 0)
         for match in matches
@@ -131,36 +223,25 @@ def draining_holders(matches: Sequence[PrefixMatch], fleet: Fleet) -> set[str]:
         if not view.draining
     ]
     if not staying_tokens:
-        return set()
+        return set()  # No worker could take the stream over, so the request waits for one.
+
     min_tokens = max(staying_tokens) + LONG_CONVERSATION_TOKENS
     return {worker for worker, tokens in draining_tokens.items() if tokens >= min_tokens and not views[worker].withheld}
 
 
-def filter_workers(
-    views: Iterable[WorkerView], match: PrefixMatch, *, ignore_room: bool = False
-) -> tuple[list[WorkerView], Counter[str]]:
-    """Return the serving workers that pass all filters, and how many each filter rejected."""
-    remaining = serving_workers(views, match)
-    rejected: Counter[str] = Counter()
-    for constraint in FILTERS:
-        if ignore_room and constraint.checks_room:
-            continue
-        accepts = constraint.accepts
-        accepted = [view for view in remaining if accepts(view, match)]
-        if accepted or not constraint.spares_last:
-            rejected[constraint.name] = len(remaining) - len(accepted)
-            remaining = accepted
-    return remaining, rejected
-
-
-def can_allocate(view: WorkerView, match: PrefixMatch, resident_tokens: int) -> bool:
-    """Return whether free and evictable pages cover the first reservation, given `resident_tokens` in pages."""
+def can_allocate(view: WorkerView, context: FilterContext, resident_tokens: int) -> bool:
+    """Return whether free and evictable pages cover the first reservation, if it reuses `resident_tokens` in pages."""
     pages = view.load.pages
     page_tokens = view.heartbeat.page_tokens or 1
-    if not pages.total or view.worker in match.claimable:
+    if not pages.total or view.worker in context.capacity_exempt:
         return True
-    # The pages of the reused prefix cannot also be evicted to make room.
+
+    # The pages of the reused prefix cannot also be evicted.
     evictable = max(0, pages.evictable - resident_tokens // page_tokens)
-    first_step = max(0, min(match.first_step, pages.total * page_tokens - match.prompt_tokens))
-    needed = pages_needed(match.prompt_tokens, first_step + view.load.headroom_tokens, page_tokens, resident_tokens)
+    # A worker reserves fewer output tokens if the prompt nearly fills its KV cache.
+    tokens_after_prompt = pages.total * page_tokens - context.prompt_tokens
+    output_tokens = max(0, min(context.match.reserved_output_tokens, tokens_after_prompt))
+    needed = pages_needed(
+        context.prompt_tokens, output_tokens + view.load.headroom_tokens, page_tokens, resident_tokens
+    )
     return needed <= view.free_pages + evictable

@@ -1,14 +1,19 @@
-"""The router's view of its workers: load, costs and cached prefixes. Times are ms on the router's clock.
+"""The router's view of its workers: their load, costs and cached prefixes. Times are ms on the router's clock.
 
-Heartbeats arrive about once a second, which is too slow to reflect a run of routing decisions. So each offer adds
-*assumed load* to its worker at once: its prefill time, its pages and the prefixes it will compute. Assumed load is
-dropped when the assignment ends or when a heartbeat arrives that must include it.
+The planner only reads the `Fleet`. Three sources update it: heartbeats (`observe`), replies to offers
+(`observe_reply`), and the router machine's reports about its own attempts (`account`).
+
+Heartbeats arrive about once a second, so many requests would pick the same idle worker before it reported any of them.
+Like the Kubernetes scheduler, the router therefore assumes that an offer will be accepted, and adds the request's
+prefill time, pages and prefixes to its worker at once. This `AssumedLoad` is dropped when the assignment ends, or when
+a heartbeat arrives that must include it.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from cachetools import LRUCache
 
@@ -44,13 +49,22 @@ from segue_router.routing.tier_index import TierIndex
 _MAX_REQUESTS_WITH_STALE_WORKERS = 4_096
 _MAX_BURSTS = 4_096
 _MAX_REMEMBERED_PROCESSES = 4_096
-_CLAIM_BACKOFF_MS = 1_000.0  # An offer carries the whole prompt, so a declined claim is not repeated sooner.
+# A full worker that has declined to preempt for a tenant is not asked again sooner, because offers are large.
+_PREEMPTION_BACKOFF_MS = 1_000.0
 _OVERLOAD_QUEUE_MS = 5_000.0  # Timings taken behind a longer queue describe the overload and are not learned from.
 
 
 @dataclass(slots=True)
 class AssumedLoad:
-    """The load of an assignment that its worker's heartbeats may not include yet."""
+    """The load of an assignment that its worker's heartbeats may not include yet.
+
+    Attributes:
+        work_ms: The device time of its restore and prefill.
+        pages: The pages that it takes.
+        prefixes: The hashes of the prefixes that it will bring onto the device.
+        offered_ms: When the offer was sent.
+        accepted_ms: When the acceptance arrived, or None until then.
+    """
 
     work_ms: float
     pages: int
@@ -68,6 +82,13 @@ class RemoteLoad:
     until_ms: float
 
 
+class PreemptingOffer(NamedTuple):
+    """An offer to a full worker, which can accept it only by preempting other answers."""
+
+    assignment: AssignmentId
+    backoff_until_ms: float
+
+
 @dataclass(slots=True)
 class WorkerView:
     """The state of one live worker process.
@@ -79,12 +100,12 @@ class WorkerView:
         costs: Its calibrated costs.
         load: Queue and page counts from its latest heartbeat or offer reply.
         load_received_ms: When `load` arrived.
-        withheld: An operator has drained the worker at this router.
-        expired: It has been missing from the endpoint map for longer than its grace period.
+        withheld: This router's tunnels to it take no new requests, for example because an operator has drained it.
+        expired: It has been missing from the endpoint map for longer than the tunnel pool's grace period.
         unresponsive: It has missed a heartbeat, and may be lost.
         assumed_loads: This router's recent assignments, in the order of their offers.
         assignments: All of this router's running assignments, each with its predicted first decode step in ms.
-        claims: By tenant tag, the last offer that was sent although the worker was full, unless it was accepted.
+        preempting_offers: By tenant tag, the last offer that was sent although the worker was full, until it accepts.
         other_assignments: The number of assignments from other routers.
         idle_at_ms: When all reported and assumed prefill work should be done.
         free_pages: Reported free pages less assumed ones.
@@ -103,7 +124,7 @@ class WorkerView:
     unresponsive: bool = False
     assumed_loads: dict[AssignmentId, AssumedLoad] = field(default_factory=dict)
     assignments: dict[AssignmentId, float] = field(default_factory=dict)
-    claims: dict[str, tuple[AssignmentId, float]] = field(default_factory=dict)
+    preempting_offers: dict[str, PreemptingOffer] = field(default_factory=dict)
     other_assignments: int = 0
     idle_at_ms: float = 0.0
     free_pages: int = 0
@@ -132,7 +153,7 @@ class WorkerView:
         self.refresh()
 
     def refresh(self) -> None:
-        """Recompute the last four attributes, which are stored because every decision reads them for every worker."""
+        """Recompute `idle_at_ms`, `free_pages` and the step times, which every decision reads for every worker."""
         self.idle_at_ms = self.load_received_ms + self.load.queue_ms
         self.free_pages = self.load.pages.free
         for assumed in self.assumed_loads.values():
@@ -160,9 +181,17 @@ class LeavingWorkers:
 
 
 class Fleet:
-    """All live workers. It is updated by discovery, by offer replies and by feedback from the router machine.
+    """All live workers.
 
-    `on_suspension` is called with a worker and whether it is now suspended.
+    Args:
+        config: The parameters of routing.
+        on_suspension: Called with a worker and whether it is now suspended.
+
+    Attributes:
+        suspensions: The workers that fail too many requests to get more.
+        prefix_index: The prefixes on the workers' devices.
+        tier_index: The chunks in their RAM and on their SSDs.
+        overhead: The learned part of TTFT that the workers' reported costs do not explain.
     """
 
     def __init__(
@@ -170,15 +199,15 @@ class Fleet:
     ) -> None:
         self.config = config
         self.suspensions = Suspensions(self._ready_models, self._engine_timeout_ms, on_suspension)
-        self.index = PrefixIndex()
-        self.held = TierIndex()
+        self.prefix_index = PrefixIndex()
+        self.tier_index = TierIndex()
         self.overhead = OverheadEstimator()
         self._views: dict[str, WorkerView] = {}
         self._first_seen_ms: LRUCache[Process, float] = LRUCache(_MAX_REMEMBERED_PROCESSES)
-        self._assigned: dict[AssignmentId, WorkerView] = {}
+        self._assigned: dict[AssignmentId, WorkerView] = {}  # The worker of each running assignment.
         self._remote_loads: dict[AssignmentId, RemoteLoad] = {}
         self._stale_workers: LRUCache[str, frozenset[str]] = LRUCache(_MAX_REQUESTS_WITH_STALE_WORKERS)
-        self._bursts: dict[str, Burst] = {}  # oldest first
+        self._bursts: dict[str, Burst] = {}  # By key, oldest first.
 
     def view(self, worker: str) -> WorkerView | None:
         """Return a worker's state, or None if it is not live."""
@@ -206,25 +235,25 @@ class Fleet:
             staying_workers=sum(map(self.takes_requests, views)),
         )
 
-    def claimable_workers(self, request: GenerationRequest, now_ms: float) -> set[str]:
-        """Return the workers that may preempt answers for a request, unless they just declined its tenant.
+    def workers_that_may_preempt(self, request: GenerationRequest, now_ms: float) -> set[str]:
+        """Return the workers that may accept a request although they are full, by preempting other answers.
 
-        On those, another tenant holds the most, or the request's own tenant has background work that yields to it.
-        A prefetch preempts no answer.
+        A worker preempts the tenant that holds the largest share of it, or the background work of the request's own
+        tenant. It preempts nothing for a prefetch.
         """
         if request.prefetch:
             return set()
+
         tenant = request.tenant_tag
         is_interactive = not request.is_background
-        return {
-            worker
-            for worker, view in self._views.items()
-            if (
-                view.load.dominant_tenant not in ("", tenant)
-                or (is_interactive and tenant in view.load.background_tenants)
-            )
-            and (tenant not in view.claims or now_ms >= view.claims[tenant][1] + _CLAIM_BACKOFF_MS)
-        }
+        workers = set()
+        for worker, view in self._views.items():
+            another_tenant_dominates = view.load.dominant_tenant not in ("", tenant)
+            if another_tenant_dominates or (is_interactive and tenant in view.load.background_tenants):
+                last_offer = view.preempting_offers.get(tenant)
+                if last_offer is None or now_ms >= last_offer.backoff_until_ms:
+                    workers.add(worker)
+        return workers
 
     def active_burst(self, chunks: Sequence[chains.Node], now_ms: float) -> Burst | None:
         """Return the unexpired burst to which a prompt with these chunks belongs."""
@@ -237,36 +266,40 @@ class Fleet:
     def observe(self, accepted: HeartbeatAccepted, now_ms: float) -> None:
         """Apply a heartbeat. A new epoch means a restarted process, about which nothing is known yet."""
         heartbeat = accepted.heartbeat
-        worker = accepted.heartbeat.worker
+        worker = heartbeat.worker
         view = self._process(worker, heartbeat.epoch)
-        before = view and (view.heartbeat.draining, view.heartbeat.models)
         if view is None:
-            if worker in self._views:
-                self._remove(self._views[worker])
-            # A process that returns from a silence or a broken link must not pass for a restarted one.
-            first_seen_ms = self._first_seen_ms.setdefault((worker, heartbeat.epoch), now_ms)
-            view = self._views[worker] = WorkerView(worker, heartbeat, first_seen_ms)
+            view = self._add_process(heartbeat, now_ms)
+            readiness_changed = True
+        else:
+            previous = view.heartbeat
+            readiness_changed = previous.draining != heartbeat.draining or previous.models != heartbeat.models
+
         if accepted.apply_resident:
-            self.index.apply(heartbeat, now_ms, accepted.reset)
+            self.prefix_index.apply(heartbeat, now_ms, accepted.reset)
         elif accepted.reset:
-            self.index.forget(worker)
-        self.held.apply(heartbeat)
+            self.prefix_index.forget(worker)
+        self.tier_index.apply(heartbeat)
+
         for assignment, assumed in list(view.assumed_loads.items()):
-            if self._is_settled(assumed, now_ms):
+            if self._is_reported_by_now(assumed, now_ms):
                 self._drop_assumed_load(view, assignment)
-        view.claims = {tenant: claim for tenant, claim in view.claims.items() if now_ms < claim[1] + _CLAIM_BACKOFF_MS}
+        view.preempting_offers = {
+            tenant: offer for tenant, offer in view.preempting_offers.items() if now_ms < offer.backoff_until_ms
+        }
+
         view.heartbeat = heartbeat
         view.unresponsive = False
         view.costs.update(heartbeat)
         view.set_load(heartbeat.load, now_ms)
-        if before != (heartbeat.draining, heartbeat.models):
+        if readiness_changed:  # The number of ready workers limits how many may be suspended.
             self.suspensions.update()
 
     def observe_reply(self, worker: str, reply: OfferReply, now_ms: float) -> None:
-        """Apply the counts in an offer reply.
+        """Apply the load in an offer reply, and stop assuming the parts of it that the reply includes.
 
-        They include earlier accepted assignments, and the pages but not the prefill time of this one. A reply lists no
-        prefixes, so assumed prefixes stay until the next heartbeat.
+        A reply includes the prefill time of earlier accepted assignments, and the pages of this one if it is accepted.
+        It lists no prefixes, so assumed prefixes stay until the next heartbeat.
         """
         view = self._process(worker, reply.epoch)
         if view is None:
@@ -274,7 +307,8 @@ class Fleet:
         for assignment, assumed in view.assumed_loads.items():
             if assumed.accepted_ms is not None:
                 assumed.work_ms = 0.0
-            if self._is_settled(assumed, now_ms) or (reply.accepted and assignment == reply.assignment):
+            is_accepted_now = reply.accepted and assignment == reply.assignment
+            if is_accepted_now or self._is_reported_by_now(assumed, now_ms):
                 assumed.pages = 0
         view.set_load(reply.load, now_ms)
 
@@ -289,7 +323,7 @@ class Fleet:
         """Avoid exactly these workers, both for requests and as peers from which to restore."""
         for worker, view in self._views.items():
             view.unresponsive = worker in workers
-        self.held.hidden = workers
+        self.tier_index.hidden = workers
 
     def forget(self, removed: WorkerRemoved) -> None:
         """Remove a worker process that is gone."""
@@ -301,14 +335,15 @@ class Fleet:
         """Drop a candidate's prefix from the index after its worker has declined with PREFIX_GONE."""
         if self._process(candidate.worker, candidate.epoch):
             tier = Tier.INFLIGHT if candidate.tier is Tier.INFLIGHT else Tier.GPU
-            self.index.drop(candidate.worker, Gone(candidate.prefix_hash, tier))
+            self.prefix_index.drop(candidate.worker, Gone(candidate.prefix_hash, tier))
             self._stale_workers[request_id] = self.stale_workers(request_id) | {candidate.worker}
 
     def stale_workers(self, request_id: str) -> frozenset[str]:
-        """Return the workers whose device pages a request must not count on, until one of its offers is accepted.
+        """Return the workers that declined a request with PREFIX_GONE. Its plans ignore their device pages.
 
-        The index lists an evicted sequence at every chunk until the next heartbeat. Trying each shorter prefix in turn
-        would use up the request's attempts, and dropping them all would forget those that are still cached.
+        Until the next heartbeat, the index still lists every shorter prefix of the evicted sequence. Offering each of
+        those would use up the request's attempts, and dropping them all would forget the ones that are still cached.
+        The set is cleared when one of the request's offers is accepted.
         """
         return self._stale_workers.get(request_id, frozenset())
 
@@ -324,7 +359,9 @@ class Fleet:
         match feedback:
             case OfferAccepted():
                 self._stale_workers.pop(assignment.request_id, None)
-                view.claims = {tenant: claim for tenant, claim in view.claims.items() if claim[0] != assignment}
+                view.preempting_offers = {
+                    tenant: offer for tenant, offer in view.preempting_offers.items() if offer.assignment != assignment
+                }
                 assumed = view.assumed_loads.get(assignment)
                 if assumed:
                     assumed.accepted_ms = now_ms
@@ -345,24 +382,30 @@ class Fleet:
     def _assume_load(
         self, assignment: AssignmentId, candidate: Candidate, prompt: PlannedPrompt, now_ms: float
     ) -> None:
+        """Record an offer as if its worker had already accepted it."""
         view = self._process(candidate.worker, candidate.epoch)
         if view is None:
             return
+
         self.suspensions.offered(view.worker, now_ms)
-        if prompt.claimant is not None:
-            view.claims[prompt.claimant] = (assignment, now_ms)
+        if prompt.preempting_tenant is not None:
+            backoff_until_ms = now_ms + _PREEMPTION_BACKOFF_MS
+            view.preempting_offers[prompt.preempting_tenant] = PreemptingOffer(assignment, backoff_until_ms)
         if prompt.burst is not None:
             self._register_burst(prompt.burst, now_ms).record(assignment.request_id, view.worker)
         if candidate.tier in (Tier.PEER, Tier.OBJECT):
             self._remote_loads = {key: load for key, load in self._remote_loads.items() if now_ms < load.until_ms}
             self._remote_loads[assignment] = RemoteLoad(view.worker, prompt.only_peer, now_ms + candidate.load_ms)
+
+        # Predict when each chunk will be on the device, so that later requests with this prefix can wait for it.
         prefill_start_ms = now_ms + max(candidate.queue_ms, candidate.load_ms) + candidate.restore_ms
         arrivals = {
             chunk.hash: prefill_start_ms + max(0, chunk.end - candidate.cached_tokens) * candidate.prefill_ms_per_token
             for chunk in prompt.chunks.get(candidate.fingerprint, ())
-            if view.worker not in self.index.in_gpu(chunk.hash)
+            if view.worker not in self.prefix_index.in_gpu(chunk.hash)
         }
-        prefixes = self.index.assume(view.worker, arrivals)
+        prefixes = self.prefix_index.assume(view.worker, arrivals)
+
         # The first decode step is shared with the rest of the batch, so it does not lengthen the queue.
         work_ms = candidate.restore_ms + candidate.compute_tokens * candidate.prefill_ms_per_token
         view.assumed_loads[assignment] = AssumedLoad(work_ms, candidate.needed_pages, prefixes, now_ms)
@@ -382,10 +425,10 @@ class Fleet:
     def _drop_assumed_load(self, view: WorkerView, assignment: AssignmentId) -> None:
         assumed = view.assumed_loads.pop(assignment, None)
         if assumed:
-            self.index.unassume(view.worker, assumed.prefixes)
+            self.prefix_index.unassume(view.worker, assumed.prefixes)
 
-    def _is_settled(self, assumed: AssumedLoad, now_ms: float) -> bool:
-        """Return whether counts that arrive now must include the assignment."""
+    def _is_reported_by_now(self, assumed: AssumedLoad, now_ms: float) -> bool:
+        """Return whether a report that arrives now must include the assignment, because it was accepted earlier."""
         return assumed.accepted_ms is not None and now_ms >= assumed.accepted_ms + self.config.settle_ms
 
     def _engine_timeout_ms(self, worker: str) -> int:
@@ -399,6 +442,17 @@ class Fleet:
         view = self._views.get(worker)
         return view if view is not None and view.heartbeat.epoch == epoch else None
 
+    def _add_process(self, heartbeat: Heartbeat, now_ms: float) -> WorkerView:
+        """Create the state of the process that sent a heartbeat, in place of its worker's previous process."""
+        worker = heartbeat.worker
+        if worker in self._views:
+            self._remove(self._views[worker])
+        # A process that returns after a timeout or a broken link keeps its time, so that it does not look restarted.
+        first_seen_ms = self._first_seen_ms.setdefault((worker, heartbeat.epoch), now_ms)
+        view = WorkerView(worker, heartbeat, first_seen_ms)
+        self._views[worker] = view
+        return view
+
     def _remove(self, view: WorkerView) -> None:
         del self._views[view.worker]
         for assignment in view.assignments:
@@ -406,5 +460,5 @@ class Fleet:
             self._remote_loads.pop(assignment, None)
             self._drop_assumed_load(view, assignment)
         self.suspensions.forget(view.worker)
-        self.held.forget(view.worker)
-        self.index.forget(view.worker)
+        self.tier_index.forget(view.worker)
+        self.prefix_index.forget(view.worker)

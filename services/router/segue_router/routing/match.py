@@ -1,16 +1,47 @@
-"""Prefix matching: find where the KV cache of one prompt already exists.
+"""Prefix matching: find where the KV cache of one prompt already exists. This is the planner's first step.
 
-A prompt is hashed into a chain of chunks, whose length depends on the model. Each hash covers all tokens before it, so
-equal hashes mean equal prefixes. The prefix index supplies the matches in GPU pages and running prefills, and the tier
-index those in RAM and on SSD. The catalog's entries add the object store; the other tiers do not depend on them.
+A prompt is hashed into a chain of chunks. Each hash covers all tokens before it, so equal hashes mean equal prefixes.
+`match_prefix` looks the hashes up in three places:
 
-A model with sparse layer groups can continue only where their windows were kept. Its other matches show how much of the
-prompt is shared with earlier requests, and so where a window is worth storing.
+- the fleet's `prefix_index`, for device pages and running prefills;
+- the fleet's `tier_index`, for the workers' RAM and SSDs;
+- the catalog's entries, which the caller has put in the `Variant`, for S3.
+
+With chunks of 256 tokens and a prompt of 1,100:
+
+    tokens     0        256      512      768      1024   1100
+    worker a   | device | device | SSD    |        |      |
+    worker b   | device |        |        | RAM    |      |
+
+Worker a can reuse 512 tokens, restore 512 (from its SSD and from its peer b) and prefill 76. The match only records
+the copies. `score` decides whether a restore is faster than a prefill.
+
+>>> from segue.protocol.messages import Heartbeat, HeldObjects, Resident, short_hash
+>>> model = Model("ab" * 32, groups=(LayerGroup("full", layers=(0,), window=0),), chunk_tokens=256)
+>>> request = GenerationRequest("r", "m", tokens=range(1_100), output_start=1_100, max_new_tokens=16)
+>>> variant = make_variant(model, request)
+>>> chunks = variant.chain.chunks
+>>> fleet = Fleet()
+>>> def report(worker, on_device, tier, stored):
+...     resident = tuple(Resident(chunk.hash, chunk.end, Tier.GPU, model.fingerprint) for chunk in on_device)
+...     held = (HeldObjects(tier, "full", added=(short_hash(stored.hash),)),)
+...     heartbeat = Heartbeat(worker, epoch=1, sequence=1, resident=resident, held=held)
+...     fleet.prefix_index.apply(heartbeat, now_ms=0, reset=True)
+...     fleet.tier_index.apply(heartbeat)
+>>> report("a", on_device=chunks[:2], tier=Tier.SSD, stored=chunks[2])
+>>> report("b", on_device=chunks[:1], tier=Tier.RAM, stored=chunks[3])
+>>> match = match_prefix(request, variant, fleet)
+>>> match.gpu_tokens("a"), match.gpu_tokens("b"), match.stored_tokens
+(512, 256, 1024)
+
+On vLLM, a layer group with a sliding window or recurrent state is *sparse*: it is stored only at some chunk boundaries,
+and a restore can end only at those boundaries. Other matches of such a model cannot be reused. They still show how much
+of the prompt is shared with earlier requests, and the worker stores the sparse groups at that position.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import zip_longest
 from typing import NamedTuple
@@ -25,7 +56,7 @@ from segue_router.routing.prefix_index import PrefixIndex
 from segue_router.routing.tier_index import TierIndex
 
 _NO_TENANT_SALT = "0" * 64
-_MAX_TAIL_SEARCHES = 4  # Chunk-level matches that are extended page by page; each costs up to 15 hashes.
+_MAX_PAGE_SEARCHES = 4  # Matches of whole chunks that are extended page by page. Each costs up to 15 hashes.
 _MAX_INFLIGHT_MATCHES = 4  # The longest in-flight prefixes that are considered per worker.
 
 
@@ -38,7 +69,8 @@ class Variant:
         chain: The hash chain over all input tokens but the last, which is always computed.
         entries: The catalog's entries for the leading chunks of the chain.
         tail: The catalog's entry for a partial chunk directly after `entries`.
-        stored_from: The start of a chunk. Before it, only device pages are matched, and `entries` must be empty.
+        stored_from: The token position, at a chunk boundary, from which RAM and SSD are searched. The fast path sets it
+            to skip the chunks that are on a device. If it is not 0, `entries` must be empty.
     """
 
     model: Model
@@ -72,7 +104,15 @@ NO_PREFIX = Prefix(0, "")
 
 @dataclass(slots=True)
 class Copies:
-    """Where one layer group of one chunk is stored. `size` is in bytes; `ram` and `ssd` hold worker ids."""
+    """Where one layer group of one chunk is stored.
+
+    Attributes:
+        group: The layer group.
+        size: The size of its object, in bytes.
+        ram: The workers that have the object in RAM.
+        ssd: The workers that have it on SSD.
+        in_object_store: Whether S3 has it.
+    """
 
     group: LayerGroup
     size: int
@@ -83,7 +123,13 @@ class Copies:
 
 @dataclass(slots=True)
 class StoredChunk:
-    """One chunk of the prompt, with the copies of each layer group. Neighbours with equal copies share one list."""
+    """One chunk of the prompt, and its copies outside device pages.
+
+    Attributes:
+        entry: The chunk. If only workers have it, the entry lists no object in S3.
+        copies: One item for each layer group. Consecutive chunks with equal copies share the same list, so a loop over
+            a long prompt can skip repeated work by comparing the lists with `is`.
+    """
 
     entry: ChunkEntry
     copies: list[Copies]
@@ -93,83 +139,55 @@ class StoredChunk:
         return any(part.ram or part.ssd or part.in_object_store for part in self.copies if part.group.name == group)
 
 
+@dataclass(slots=True)
 class PrefixMatch:
-    """A request together with all cached copies of its prompt; the input to the filters and to scoring.
+    """All cached copies of one request's prompt, for one model variant. `match_prefix` builds it.
 
     Attributes:
-        prompt_tokens: Length of the input.
-        first_step: The output tokens that a worker reserves with the input.
-        stored: The prompt's chunks, up to the last one that has a copy outside GPU pages and whole sparse windows.
+        request: The request.
+        variant: Its prompt, hashed for the variant.
+        fingerprint: The variant's fingerprint.
+        prompt_tokens: The length of the input.
+        reserved_output_tokens: The output tokens that a worker reserves together with the input.
         gpu: Each worker's longest prefix in device pages.
         inflight: Each worker's longest prefixes in running prefills, longest first. Empty with sparse groups.
-        local_tokens: The end of each worker's last chunk or page in its own GPU, RAM or SSD.
-        shared_tokens: For a model with sparse groups, the longest prefix that any worker has computed or is
-            computing, whether or not it can be reused. Otherwise 0.
-        claimable: Workers that count as having room, because they may preempt other answers or save room.
-        suspended: Suspended workers that this request may not probe.
-        failed: Workers that have failed this request.
-        draining_holders: Draining workers that may still take the request. The planner sets this.
+        stored: The prompt's chunks, up to the last one that is in RAM, on SSD or in S3 and at which a restore can end.
+            An earlier chunk may have no copy.
+        local_tokens: The end of each worker's last chunk or page on its own device, in its RAM or on its SSD.
+        shared_tokens: With sparse groups, the longest prefix that any worker has computed or is computing, whether or
+            not it can be reused. Otherwise 0.
+        bytes_per_token: The KV cache of one token, in the layer groups that are not sparse.
+        sparse_bytes: The size of one window or recurrent state of all sparse groups.
     """
 
-    def __init__(
-        self,
-        request: GenerationRequest,
-        variant: Variant,
-        fleet: Fleet,
-        claimable: Collection[str] = (),
-        suspended: Collection[str] = (),
-    ) -> None:
-        self.request = request
-        self.claimable = claimable
-        self.suspended = suspended
-        self.failed = fleet.suspensions.failed_workers(request)
-        self.draining_holders: Collection[str] = ()
-        self.variant = variant
-        self.fingerprint = variant.model.fingerprint
-        self.prompt_tokens = len(request.tokens)
-        self.first_step = request.first_step()
-        groups = variant.model.groups
-        sparse = variant.model.sparse_groups
-        self._bytes_per_token = sum(group.bytes_per_token for group in groups if group.name not in sparse)
-        self._window_bytes = sum(group.stored_bytes(group.window) for group in groups if group.name in sparse)
-        self.stored = _stored_chunks(request, variant, fleet.held)
-        self.gpu: dict[str, Prefix] = {}
-        self.inflight: dict[str, list[Prefix]] = {}
-        self.local_tokens: dict[str, int] = {}
-        self._match_device_pages(fleet.index)
-        self.shared_tokens = 0
-        if sparse:
-            on_devices = [*map(self.gpu_tokens, self.gpu), *map(self.inflight_tokens, self.inflight)]
-            self.shared_tokens = max([self.stored_tokens, *on_devices])
-            self.inflight.clear()  # A running prefill leaves windows at few positions, and does not report which.
-            del self.stored[restorable_chunks(sparse, len(self.stored), lambda at, name: self.stored[at].has(name)) :]
-        for worker in fleet.stale_workers(request.request_id):
-            self.gpu.pop(worker, None)
-            self.inflight.pop(worker, None)
-        for stored, following in zip_longest(self.stored, self.stored[1:]):
-            if following is not None and following.copies is stored.copies:
-                continue
-            for copies in stored.copies:
-                if copies.group.name in sparse or not sparse:
-                    self.local_tokens.update(dict.fromkeys([*copies.ram, *copies.ssd], stored.entry.chunk.end))
-        for worker, prefix in self.gpu.items():
-            self.local_tokens[worker] = max(prefix.tokens, self.local_tokens.get(worker, 0))
+    request: GenerationRequest
+    variant: Variant
+    fingerprint: str
+    prompt_tokens: int
+    reserved_output_tokens: int
+    gpu: dict[str, Prefix]
+    inflight: dict[str, list[Prefix]]
+    stored: list[StoredChunk]
+    local_tokens: dict[str, int]
+    shared_tokens: int
+    bytes_per_token: int
+    sparse_bytes: int
 
     @property
     def stored_tokens(self) -> int:
         """The end of the last stored chunk."""
-        return self.stored[-1].entry.chunk.end if self.stored else 0
+        return _end_of(self.stored)
 
     @property
     def only_holder(self) -> str:
-        """The worker that has the last stored chunk in RAM or on SSD if exactly one does, such as a draining one."""
+        """The worker that has the last stored chunk in RAM or on SSD, or "" unless exactly one worker has it."""
         groups = self.stored[-1].copies if self.stored else []
         holders = {worker for copies in groups for worker in (*copies.ram, *copies.ssd)}
         return holders.pop() if len(holders) == 1 else ""
 
     def restore_bytes(self, tokens: int) -> int:
-        """Estimate the bytes that restoring this many tokens reads. Only sparse groups count as windows."""
-        return tokens * self._bytes_per_token + self._window_bytes
+        """Estimate the bytes that a restore of this many tokens reads. It reads the sparse groups only at its end."""
+        return tokens * self.bytes_per_token + self.sparse_bytes
 
     def gpu_tokens(self, worker: str) -> int:
         """Return the length of the worker's longest prefix in device pages."""
@@ -179,31 +197,90 @@ class PrefixMatch:
         """Return the length of the longest prefix that the worker is prefilling."""
         return self.inflight[worker][0].tokens if worker in self.inflight else 0
 
-    def _match_device_pages(self, index: PrefixIndex) -> None:
-        chain = self.variant.chain
-        previous: Collection[str] = ()
-        for chunk in reversed(chain.chunks):
-            holders = index.in_gpu(chunk.hash)
-            if holders != previous:
-                previous = holders
-                self.gpu = dict.fromkeys(holders, Prefix(chunk.end, chunk.hash)) | self.gpu
-            for worker, ready_ms in index.arrivals(chunk.hash).items():
-                prefixes = self.inflight.setdefault(worker, [])
-                if len(prefixes) < _MAX_INFLIGHT_MATCHES:
-                    prefixes.append(Prefix(chunk.end, chunk.hash, ready_ms))
-        # A match may continue for some pages into the next chunk. Running prefills report only whole chunks.
-        longest = sorted(set(self.gpu.values()), reverse=True)[:_MAX_TAIL_SEARCHES]
-        for parent in dict.fromkeys([Prefix(chain.full_end, chain.head), *longest, Prefix(0, chain.base)]):
-            for prefix in page_prefixes(self.request, parent, chain.chunking, index):
-                for worker in index.in_gpu(prefix.hash):
-                    if self.gpu.get(worker, NO_PREFIX) < prefix:
-                        self.gpu[worker] = prefix
+
+def match_prefix(request: GenerationRequest, variant: Variant, fleet: Fleet) -> PrefixMatch:
+    """Find every cached copy of a prompt. The module's docstring has an example."""
+    gpu = _match_device_pages(request, variant.chain, fleet.prefix_index)
+    inflight = _match_running_prefills(variant.chain, fleet.prefix_index)
+    stored = _match_stored_chunks(request, variant, fleet.tier_index)
+
+    # With sparse groups, note how much of the prompt is shared, and then keep only the matches that can be reused.
+    sparse = variant.model.sparse_groups
+    shared_tokens = 0
+    if sparse:
+        on_devices = [prefix.tokens for prefix in gpu.values()]
+        in_prefill = [prefixes[0].tokens for prefixes in inflight.values()]
+        shared_tokens = max([_end_of(stored), *on_devices, *in_prefill])
+        inflight = {}  # A running prefill keeps its windows at few positions, and does not report which.
+        restorable = restorable_chunks(sparse, len(stored), is_stored=lambda index, group: stored[index].has(group))
+        del stored[restorable:]
+
+    # These workers have declined the request because they had evicted a prefix that the index still listed.
+    for worker in fleet.stale_workers(request.request_id):
+        gpu.pop(worker, None)
+        inflight.pop(worker, None)
+
+    groups = variant.model.groups
+    return PrefixMatch(
+        request=request,
+        variant=variant,
+        fingerprint=variant.model.fingerprint,
+        prompt_tokens=len(request.tokens),
+        reserved_output_tokens=request.first_step(),
+        gpu=gpu,
+        inflight=inflight,
+        stored=stored,
+        local_tokens=_local_tokens(gpu, stored, sparse),
+        shared_tokens=shared_tokens,
+        bytes_per_token=sum(group.bytes_per_token for group in groups if group.name not in sparse),
+        sparse_bytes=sum(group.stored_bytes(group.window) for group in groups if group.name in sparse),
+    )
+
+
+# --- Devices ---
+
+
+def _match_device_pages(request: GenerationRequest, chain: chains.Chain, index: PrefixIndex) -> dict[str, Prefix]:
+    """Return each worker's longest prefix in device pages."""
+    # Match whole chunks from the end of the prompt, so that a worker's first match is its longest.
+    longest: dict[str, Prefix] = {}
+    previous_holders: Collection[str] = ()
+    for chunk in reversed(chain.chunks):
+        holders = index.in_gpu(chunk.hash)
+        if holders != previous_holders:
+            previous_holders = holders
+            longest = dict.fromkeys(holders, Prefix(chunk.end, chunk.hash)) | longest  # Earlier matches win.
+
+    # A match may continue for some pages into the next chunk. Each search costs hashes, so search only after the
+    # prompt's last whole chunk, after the best few matches, and at the start of the prompt.
+    best_matches = sorted(set(longest.values()), reverse=True)[:_MAX_PAGE_SEARCHES]
+    parents = [Prefix(chain.full_end, chain.head), *best_matches, Prefix(0, chain.base)]
+    for parent in dict.fromkeys(parents):
+        for prefix in page_prefixes(request, parent, chain.chunking, index):
+            for worker in index.in_gpu(prefix.hash):
+                if longest.get(worker, NO_PREFIX) < prefix:
+                    longest[worker] = prefix
+    return longest
+
+
+def _match_running_prefills(chain: chains.Chain, index: PrefixIndex) -> dict[str, list[Prefix]]:
+    """Return the longest prefixes that each worker is prefilling, longest first. Workers report only whole chunks."""
+    by_worker: dict[str, list[Prefix]] = {}
+    for chunk in reversed(chain.chunks):
+        for worker, ready_ms in index.arrivals(chunk.hash).items():
+            prefixes = by_worker.setdefault(worker, [])
+            if len(prefixes) < _MAX_INFLIGHT_MATCHES:
+                prefixes.append(Prefix(chunk.end, chunk.hash, ready_ms))
+    return by_worker
 
 
 def page_prefixes(
     request: GenerationRequest, parent: Prefix, chunking: Chunking, index: PrefixIndex
 ) -> Iterator[Prefix]:
-    """Yield the prefixes that end inside the chunk after `parent`, at lengths that some worker advertises."""
+    """Yield the prompt's prefixes that end at a page inside the chunk after `parent`, longest first.
+
+    To save hashes, this skips the lengths at which no worker has any prefix.
+    """
     start = parent.tokens
     limit = min(request.processed, start + chunking.chunk_tokens - 1)
     for end in reversed(range(start + chunking.tail_tokens, limit + 1, chunking.tail_tokens)):
@@ -211,26 +288,35 @@ def page_prefixes(
             yield Prefix(end, chains.node_hash(parent.hash, request.tokens[start:end], chunking))
 
 
-def _stored_chunks(request: GenerationRequest, variant: Variant, index: TierIndex) -> list[StoredChunk]:
+# --- RAM, SSD and S3 ---
+
+
+def _match_stored_chunks(request: GenerationRequest, variant: Variant, index: TierIndex) -> list[StoredChunk]:
     """Return the prompt's chunks up to the last one that the catalog or a worker has, and the longest tail after it."""
-    chunks = variant.chain.chunks[variant.stored_from // variant.chain.chunking.chunk_tokens :]
+    first_chunk = variant.stored_from // variant.chain.chunking.chunk_tokens
+    chunks = variant.chain.chunks[first_chunk:]
     entries = list(variant.entries[: len(chunks)])
-    shelves = [index.find(chunk.hash) for chunk in chunks]
-    while len(shelves) > len(entries) and not shelves[-1]:
-        shelves.pop()
-    entries += map(_unlisted_entry, chunks[len(entries) : len(shelves)])
-    tail = _longest_tail(request, variant, entries[-1].chunk if entries else None, index)
+
+    # Workers may have more chunks than the catalog lists, for example while they are still uploading them.
+    locations_by_chunk = [index.find(chunk.hash) for chunk in chunks]
+    while len(locations_by_chunk) > len(entries) and not locations_by_chunk[-1]:
+        locations_by_chunk.pop()
+    entries += map(_entry_without_objects, chunks[len(entries) : len(locations_by_chunk)])
+
+    last_chunk = entries[-1].chunk if entries else None
+    tail = _longest_tail(request, variant, last_chunk, index)
     if tail:
         entries.append(tail)
-        shelves.append(index.find(tail.chunk.hash))
+        locations_by_chunk.append(index.find(tail.chunk.hash))
 
+    # Consecutive chunks are usually in the same places, so reuse the previous chunk's holders and copies.
     stored: list[StoredChunk] = []
-    previous = None
+    previous_locations = None
     holders = index.holders(())
-    for entry, found in zip(entries, shelves, strict=True):
-        if found != previous:
-            previous = found
-            holders = index.holders(found)
+    for entry, locations in zip(entries, locations_by_chunk, strict=True):
+        if locations != previous_locations:
+            previous_locations = locations
+            holders = index.holders(locations)
         copies = [_copies(entry.chunk, group, holders) for group in variant.model.groups]
         if stored and stored[-1].copies == copies:
             copies = stored[-1].copies
@@ -241,22 +327,48 @@ def _stored_chunks(request: GenerationRequest, variant: Variant, index: TierInde
 def _longest_tail(
     request: GenerationRequest, variant: Variant, parent: Chunk | None, index: TierIndex
 ) -> ChunkEntry | None:
-    """Return the longest tail after `parent`, or else at `stored_from`, that the catalog or a worker has."""
+    """Return the longest tail that the catalog or a worker has after `parent`, or at `stored_from` without a parent."""
     start = parent.end if parent else variant.stored_from
     parent_hash = parent.hash if parent else variant.chain.hash_at(start)
-    listed = variant.tail if variant.tail is not None and variant.tail.chunk.start == start else None
+
+    catalog_tail = variant.tail
+    if catalog_tail is not None and catalog_tail.chunk.start != start:
+        catalog_tail = None  # It does not continue `parent`.
+
+    # Look for a longer tail on the workers. There is nothing to find if none of them has reported RAM or an SSD.
     chunking = variant.chain.chunking
     if index and start % chunking.chunk_tokens == 0:
         tokens = request.tokens[start : min(request.processed, start + chunking.chunk_tokens)]
         for tail in reversed(chains.tails_after(parent_hash, tokens, start, chunking)):
-            if listed is not None and listed.chunk.end >= tail.end:
+            if catalog_tail is not None and catalog_tail.chunk.end >= tail.end:
                 break
             if index.find(tail.hash):
-                return _unlisted_entry(tail)
-    return listed
+                return _entry_without_objects(tail)
+    return catalog_tail
 
 
-def _unlisted_entry(node: chains.Node) -> ChunkEntry:
+def _local_tokens(gpu: Mapping[str, Prefix], stored: Sequence[StoredChunk], sparse: Collection[str]) -> dict[str, int]:
+    """Return the end of each worker's last chunk or page on its own device, in its RAM or on its SSD."""
+    ends: dict[str, int] = {}
+    for chunk, next_chunk in zip_longest(stored, stored[1:]):
+        if next_chunk is not None and next_chunk.copies is chunk.copies:
+            continue  # The same workers have the next chunk.
+        for copies in chunk.copies:
+            # If the model has sparse groups, a chunk is a usable end only on a worker that has one of those groups.
+            if not sparse or copies.group.name in sparse:
+                ends.update(dict.fromkeys([*copies.ram, *copies.ssd], chunk.entry.chunk.end))
+
+    for worker, prefix in gpu.items():
+        ends[worker] = max(prefix.tokens, ends.get(worker, 0))
+    return ends
+
+
+def _end_of(stored: Sequence[StoredChunk]) -> int:
+    return stored[-1].entry.chunk.end if stored else 0
+
+
+def _entry_without_objects(node: chains.Node) -> ChunkEntry:
+    """Return an entry like the catalog's for a chunk that is not known to be in S3."""
     return ChunkEntry(Chunk(node.hash, node.parent, node.start, node.end, tail=node.is_tail))
 
 
@@ -265,4 +377,4 @@ def _copies(chunk: Chunk, group: LayerGroup, holders: Mapping[tuple[Tier, str], 
     size = object_sizes.get(group.name) or group.stored_bytes(chunk.end - chunk.start)
     ram = holders.get((Tier.RAM, group.name), ())
     ssd = holders.get((Tier.SSD, group.name), ())
-    return Copies(group, size, ram, ssd, group.name in object_sizes)
+    return Copies(group, size, ram, ssd, in_object_store=group.name in object_sizes)

@@ -1,8 +1,11 @@
-"""Pick: order scored candidates, best first.
+"""Pick: order scored candidates, best first. This is the planner's last step.
 
-Predictions are not exact, so candidates close to the best count as tied. A tie goes to the worker with the longest
-prefix in GPU pages, then to a rendezvous hash of request and worker. The hash keeps routers with the same view from all
-choosing one worker, and unlike a random choice it is reproducible.
+Predictions are not exact, so candidates within 1 % or 2 ms of the best score count as tied. With scores of 300, 302 and
+310 ms, the first two are tied. A tie goes to the worker with the longest prefix in device pages, and then to a
+rendezvous hash of request and worker. The hash keeps routers with the same view from all choosing one worker, and
+unlike a random choice it is reproducible.
+
+For a burst of requests with a common prefix, `bursts` supplies a `TieBreak` that changes the width and order of a tie.
 """
 
 from __future__ import annotations
@@ -10,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from functools import lru_cache
+from typing import NamedTuple
 
 from blake3 import blake3
 
@@ -41,6 +45,7 @@ def rank(
         # On a fast device a few pages save less time than the tie is wide, but reusing them also saves memory.
         gpu_tokens = {candidate.worker: candidate.cached_tokens for candidate in tied if candidate.tier is Tier.GPU}
         workers.sort(key=lambda worker: -gpu_tokens.get(worker, 0))
+
     places = {worker: (place - tiebreak.offset) % len(workers) for place, worker in enumerate(workers)}
     return sorted(tied, key=lambda candidate: places[candidate.worker]) + others
 
@@ -49,7 +54,7 @@ def favor_least_used(
     candidates: Collection[Candidate], avoid: Collection[str], tiebreak: TieBreak, counts: Mapping[str, int]
 ) -> TieBreak:
     """Return `tiebreak` rotated so that `rank` starts with the tied worker that has the lowest count."""
-    tied, _ = _split_ties(candidates, avoid, tiebreak)
+    tied = _split_ties(candidates, avoid, tiebreak).tied
     usage = [counts.get(worker, 0) for worker in _hash_order(tied, tiebreak.key)]
     return replace(tiebreak, offset=usage.index(min(usage)) if usage else 0)
 
@@ -77,29 +82,32 @@ def _hash_order(candidates: Sequence[Candidate], key: str) -> list[str]:
     return sorted({candidate.worker for candidate in candidates}, key=lambda worker: rendezvous_hash(key, worker))
 
 
-def _split_ties(
-    candidates: Collection[Candidate], avoid: Collection[str], tiebreak: TieBreak
-) -> tuple[list[Candidate], list[Candidate]]:
-    """Return the candidates that tie with the best and the others, each sorted by score."""
+class _Ties(NamedTuple):
+    """The candidates that tie with the best, and all others. Both lists are sorted by score."""
 
+    tied: list[Candidate]
+    others: list[Candidate]
+
+
+def _split_ties(candidates: Collection[Candidate], avoid: Collection[str], tiebreak: TieBreak) -> _Ties:
     def sort_key(candidate: Candidate) -> tuple[bool, float, str, Tier, int, str]:
+        """Put workers to avoid last. The identity makes the order of equal scores independent of the input's order."""
         identity = (candidate.worker, candidate.tier, candidate.cached_tokens, candidate.fingerprint)
         return (candidate.worker in avoid, candidate.score_ms, *identity)
 
+    ties = _Ties(tied=[], others=[])
     if not candidates:
-        return [], []
+        return ties
+
     ordered = sorted(candidates, key=sort_key)
     best = ordered[0]
     limit_ms = max(tie_limit_ms(best.score_ms), best.score_ms + tiebreak.window_ms)
-    tied = []
-    others = []
     for candidate in ordered:
-        if (
-            candidate.score_ms <= limit_ms
-            and candidate.cached_tokens >= tiebreak.min_cached_tokens
-            and (candidate.worker in avoid) == (best.worker in avoid)
-        ):
-            tied.append(candidate)
+        is_close = candidate.score_ms <= limit_ms and candidate.cached_tokens >= tiebreak.min_cached_tokens
+        # A worker to avoid can tie only if every candidate is on such a worker.
+        is_equally_preferred = (candidate.worker in avoid) == (best.worker in avoid)
+        if is_close and is_equally_preferred:
+            ties.tied.append(candidate)
         else:
-            others.append(candidate)
-    return tied, others
+            ties.others.append(candidate)
+    return ties

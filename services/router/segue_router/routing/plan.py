@@ -18,7 +18,7 @@ class ObstacleKind(Enum):
     NO_WORKER = "no-worker"  # No worker of the model is reachable, or all of them are draining.
     REPLACED = "replaced"  # Like NO_WORKER, but the weights or tokenizer that the request needs seem to be replaced.
     NO_CAPACITY = "no-capacity"
-    SUSPECT = "suspect"  # The prompt may have crashed a worker, and none can be spared; see `suspects`.
+    SUSPECT = "suspect"  # The prompt may have crashed a worker, and no worker can be risked now; see `suspects`.
     REFUSED = "refused"  # This router cannot serve the request, but another one may.
 
     @property
@@ -69,10 +69,10 @@ class Demand:
 
     Attributes:
         prefill_ms: Time to restore and prefill its input.
-        decode_ms: Its part of the decode steps of a full batch, if it generates its `predicted_tokens`.
-        workers: The workers that serve the model, times the fraction of their assignments that came from this router.
-            It is at least an equal part among the routers.
-        free_lanes: The same part of the lanes that are not decoding and that the KV cache has room for.
+        decode_ms: The time to decode its expected output in a full batch, divided by the size of that batch.
+        workers: This router's share of the model's workers. If it sent a quarter of the assignments on six workers,
+            that is 1.5. The share is at least 1 divided by the number of routers.
+        free_lanes: The same share of the lanes that are not decoding and for which there is enough KV cache.
     """
 
     prefill_ms: float
@@ -92,8 +92,8 @@ class Plan:
         is_fast_path: Only GPU hits or only the preferred worker are ranked. If they all decline, a full plan is made.
         revision: The etcd revision of the catalog lookup; 0 if only cached entries were used.
         tiebreak: How near ties were ordered.
-        demand: Set if any worker serves the model, even if none has room now.
-        reserve_on: The worker that is asked to save room if it declines, or empty.
+        demand: Set if any worker serves the model, even if none has capacity now.
+        reserve_on: For a starved request, the worker that is asked to reserve capacity if it declines. Otherwise empty.
         prompt: Passed to the fleet with each offer, until one is accepted.
     """
 

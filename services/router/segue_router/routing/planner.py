@@ -1,8 +1,10 @@
 """The routing pipeline: match the prompt, filter the workers, score a shortlist, and pick an order.
 
-`plan_request` runs it. A continuing conversation reaches it through `fast_path`.
+`steps` calls `plan_request` for each plan, directly or through `fast_path`. The pipeline itself is `_plan_on_workers`.
+Its result is a `Plan`: the candidates in the order in which they get offers, or the reason why there is none. Along the
+way, a counter named `pruned` records how many workers and candidates were left out, by reason.
 
-Planning only reads the fleet. A plan affects later ones once it leads to an offer (`feedback.LoadAssumed`).
+Planning only reads the fleet. A plan affects later plans once it leads to an offer (`feedback.LoadAssumed`).
 """
 
 from __future__ import annotations
@@ -10,16 +12,17 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Sequence
 from dataclasses import replace
+from typing import NamedTuple
 
 from segue.protocol.messages import Candidate, GenerationRequest, Pruned, Tier
 from segue_router.routing.bursts import BurstPolicy, burst_tokens, initial_tiebreak
 from segue_router.routing.demand import estimate_demand
-from segue_router.routing.feedback import PlannedPrompt
-from segue_router.routing.filters import FILTERS, draining_holders, filter_workers
+from segue_router.routing.feedback import Burst, PlannedPrompt
+from segue_router.routing.filters import FILTERS, FilterContext, filter_context, filter_workers, find_draining_holders
 from segue_router.routing.fleet import Fleet, WorkerView
-from segue_router.routing.match import PrefixMatch, Variant
+from segue_router.routing.match import PrefixMatch, Variant, match_prefix
 from segue_router.routing.pick import favor_least_used, rank, rendezvous_hash
-from segue_router.routing.plan import DEFAULT_TIEBREAK, Obstacle, ObstacleKind, Plan
+from segue_router.routing.plan import DEFAULT_TIEBREAK, Obstacle, ObstacleKind, Plan, TieBreak
 from segue_router.routing.score import Scorer, penalize_recomputation, shortlist, worker_terms
 
 
@@ -45,57 +48,17 @@ def plan_request(
         preferred = _plan_on_preferred_worker(request, variants, fleet, now_ms, avoid)
         if preferred is not None:
             return preferred
+
     allowed = _allowed_workers(fleet, only_worker)
-    plan = _plan_on_workers(allowed, request, variants, fleet, now_ms, avoid, claimable=())
+    plan = _plan_on_workers(allowed, request, variants, fleet, now_ms, avoid, preempting_workers=())
     if plan.obstacle is None or plan.obstacle.kind is not ObstacleKind.NO_CAPACITY:
         return plan
-    # Every worker is full, but one may make room by preempting background work or a tenant that is above its share.
-    claimable = fleet.claimable_workers(request, now_ms)
-    if claimable:
-        plan = _plan_on_workers(allowed, request, variants, fleet, now_ms, avoid, claimable)
+
+    # Every worker is full, but some may preempt background work or a tenant that is above its fair share.
+    preempting_workers = fleet.workers_that_may_preempt(request, now_ms)
+    if preempting_workers:
+        plan = _plan_on_workers(allowed, request, variants, fleet, now_ms, avoid, preempting_workers)
     return plan
-
-
-def with_saved_room(
-    plan: Plan,
-    request: GenerationRequest,
-    variants: Sequence[Variant],
-    fleet: Fleet,
-    now_ms: float,
-    only_worker: WorkerView | None = None,
-) -> Plan:
-    """Choose one worker to save room for a starved request, and add it as the last candidate if it is not in `plan`.
-
-    A worker that is saving room for the request goes on. Otherwise the choice is the least contended one.
-    """
-    suspended = fleet.suspensions.closed_workers(request, now_ms)
-    matches = [PrefixMatch(request, variant, fleet, fleet.views(), suspended) for variant in variants]
-    views = [view for match in matches for view in filter_workers(_allowed_workers(fleet, only_worker), match)[0]]
-
-    def preference(view: WorkerView) -> tuple[bool, int, int, int]:
-        is_saving = any(room.request_id == request.request_id for room in view.load.starvation_reservations)
-        available = view.free_pages + view.load.pages.evictable
-        return (
-            is_saving,
-            -len(view.load.starvation_reservations),
-            available,
-            rendezvous_hash(request.request_id, view.worker),
-        )
-
-    view = max(views, key=preference, default=None)
-    if view is None:
-        return plan
-    if all(option.candidate.worker != view.worker for option in plan.ranked):
-        forced = _plan_on_worker(view, matches, fleet, now_ms, Counter())
-        if forced is None:
-            return plan
-        ranked = (*plan.ranked[: fleet.config.max_ranked - 1], forced.ranked[0])
-        plan = replace(plan if plan.ranked else forced, ranked=ranked, pruned=plan.pruned)
-    return replace(plan, reserve_on=view.worker)
-
-
-def _allowed_workers(fleet: Fleet, only_worker: WorkerView | None) -> Collection[WorkerView]:
-    return fleet.views().values() if only_worker is None else [only_worker]
 
 
 def _plan_on_workers(
@@ -105,103 +68,217 @@ def _plan_on_workers(
     fleet: Fleet,
     now_ms: float,
     avoid: Collection[str],
-    claimable: Collection[str],
+    preempting_workers: Collection[str],
 ) -> Plan:
-    config = fleet.config
+    """Run the pipeline on the `allowed` workers. The `preempting_workers` are candidates even if they are full."""
     pruned: Counter[str] = Counter()
-    scorers: dict[str, Scorer] = {}
+
+    # Match.
+    matches = [match_prefix(request, variant, fleet) for variant in variants]
+    holders = find_draining_holders(matches, fleet)
+    contexts = [
+        filter_context(match, fleet, now_ms, draining_holders=holders, capacity_exempt=preempting_workers)
+        for match in matches
+    ]
+
+    # Filter and score.
+    scored = _filter_and_score(allowed, contexts, fleet, now_ms, avoid, pruned)
+    if not scored.candidates:
+        demands = (estimate_demand(match, fleet, best=None) for match in matches)
+        demand = next((demand for demand in demands if demand is not None), None)
+        return Plan(pruned=_pruned_counts(pruned), obstacle=_obstacle(request, variants, pruned), demand=demand)
+    tokens_in_burst = max(burst_tokens(match, fleet, now_ms) for match in matches)
+    candidates = penalize_recomputation(scored.candidates, fleet, avoid, tokens_in_burst, prefetch=request.prefetch)
+
+    # Pick.
+    ranked = rank(request.request_id, candidates, avoid, scored.tiebreak)
+    picked = _pick(ranked, scored.scorers[ranked[0].fingerprint].match, scored.tiebreak, fleet, now_ms, avoid)
+    pruned["rank"] += len(ranked) - len(picked.candidates)
+
+    best = picked.candidates[0]
+    best_match = scored.scorers[best.fingerprint].match
+    return Plan(
+        ranked=tuple(scored.scorers[candidate.fingerprint].with_chain(candidate) for candidate in picked.candidates),
+        pruned=_pruned_counts(pruned),
+        tiebreak=picked.tiebreak,
+        demand=estimate_demand(best_match, fleet, best),
+        prompt=PlannedPrompt(
+            chunks={variant.model.fingerprint: variant.chain.chunks for variant in variants},
+            burst=picked.burst,
+            preempting_tenant=request.tenant_tag if preempting_workers else None,
+            only_peer=_only_peer(best_match, best),
+        ),
+    )
+
+
+class _Scored(NamedTuple):
+    """The candidates of all variants in no particular order, each variant's scorer by fingerprint, and the tiebreak."""
+
+    candidates: list[Candidate]
+    scorers: dict[str, Scorer]
+    tiebreak: TieBreak
+
+
+def _filter_and_score(
+    allowed: Collection[WorkerView],
+    contexts: Sequence[FilterContext],
+    fleet: Fleet,
+    now_ms: float,
+    avoid: Collection[str],
+    pruned: Counter[str],
+) -> _Scored:
+    """For each variant, filter the workers and build the candidates of the most promising ones."""
     candidates: list[Candidate] = []
+    scorers: dict[str, Scorer] = {}
     tiebreak = DEFAULT_TIEBREAK
-    suspended = fleet.suspensions.closed_workers(request, now_ms)
-    matches = [PrefixMatch(request, variant, fleet, claimable, suspended) for variant in variants]
-    holders = draining_holders(matches, fleet)
-    for match in matches:
-        # Filter.
-        match.draining_holders = holders
-        views, rejected = filter_workers(allowed, match)
+    for context in contexts:
+        match = context.match
+        views, rejected = filter_workers(allowed, context)
         pruned.update(rejected)
         if not views:
             continue
 
-        # Score.
         workers = worker_terms(views, match.prompt_tokens, now_ms)
-        if not scorers:
-            fastest = min([terms.prefill_ms_per_token for terms in workers])
-            tiebreak = initial_tiebreak(match, fastest, config.coalesce_min_prefill_ms)
-        shortlisted = shortlist(workers, match, config.shortlist_size, avoid, tiebreak.key or request.request_id)
+        if not scorers:  # A plan has one tiebreak, which comes from the first variant that has workers.
+            fastest_ms_per_token = min([terms.prefill_ms_per_token for terms in workers])
+            tiebreak = initial_tiebreak(match, fastest_ms_per_token, fleet.config.coalesce_min_prefill_ms)
+
+        tiebreak_key = tiebreak.key or context.request.request_id
+        shortlisted = shortlist(workers, match, fleet.config.shortlist_size, avoid, tiebreak_key)
         pruned["shortlist"] += len(workers) - len(shortlisted)
-        scorer = scorers[match.fingerprint] = Scorer(match, fleet, now_ms, pruned)
+
+        scorer = Scorer(context, fleet, now_ms, pruned)
+        scorers[match.fingerprint] = scorer
         for terms in shortlisted:
             candidates += scorer.candidates(terms)
-    if not candidates:
-        demand = next(filter(None, (estimate_demand(match, fleet, None) for match in matches)), None)
-        return Plan(pruned=_pruned_counts(pruned), obstacle=_obstacle(request, variants, pruned), demand=demand)
-    shared_tokens = max(burst_tokens(match, fleet, now_ms) for match in matches)
-    candidates = penalize_recomputation(candidates, fleet, avoid, shared_tokens, prefetch=request.prefetch)
+    return _Scored(candidates, scorers, tiebreak)
 
-    # Pick.
-    ranked = rank(request.request_id, candidates, avoid, tiebreak)
-    kept = ranked[: config.max_ranked]
-    pruned["rank"] += len(ranked) - len(kept)
 
-    # In a prefix burst, the request may go to a less used worker.
-    fingerprint = ranked[0].fingerprint
-    same_variant = [candidate for candidate in ranked if candidate.fingerprint == fingerprint]
-    policy = BurstPolicy(scorers[fingerprint].match, same_variant, fleet, now_ms)
+class _Picked(NamedTuple):
+    """The plan's candidates, best first, the tiebreak that ordered them, and the request's prefix burst, if any."""
+
+    candidates: list[Candidate]
+    tiebreak: TieBreak
+    burst: Burst | None
+
+
+def _pick(
+    ranked: list[Candidate], match: PrefixMatch, tiebreak: TieBreak, fleet: Fleet, now_ms: float, avoid: Collection[str]
+) -> _Picked:
+    """Keep the best of the `ranked` candidates, and apply the rules for bursts. `match` is that of the first one."""
+    max_ranked = fleet.config.max_ranked
+    kept = ranked[:max_ranked]
+
+    # If many recent requests share this prompt's prefix, prefer the worker that has had the fewest of them.
+    same_variant = [candidate for candidate in ranked if candidate.fingerprint == match.fingerprint]
+    policy = BurstPolicy(match, same_variant, fleet, now_ms)
     burst = policy.burst(tiebreak)
-    if burst is not None and (spread := policy.spread(burst)):
-        kept = _distinct_workers_first(ranked)[: config.max_ranked]
-        tiebreak = favor_least_used(kept, avoid, spread, burst.counts)
+    if burst is not None:
+        wider_tie = policy.spread(burst)
+        if wider_tie is not None:
+            kept = _distinct_workers_first(ranked)[:max_ranked]
+            tiebreak = favor_least_used(kept, avoid, wider_tie, burst.counts)
 
-    # Only the kept candidates are recorded, so the final order must follow from them alone.
-    kept = rank(request.request_id, kept, avoid, tiebreak)
-    offers = tuple(scorers[candidate.fingerprint].with_chain(candidate) for candidate in kept)
-    chunks = {variant.model.fingerprint: variant.chain.chunks for variant in variants}
-    best_match = scorers[kept[0].fingerprint].match
-    claimant = request.tenant_tag if claimable else None
-    return Plan(
-        offers,
-        _pruned_counts(pruned),
-        tiebreak=tiebreak,
-        demand=estimate_demand(best_match, fleet, kept[0]),
-        prompt=PlannedPrompt(chunks, burst, claimant, _only_peer(best_match, kept[0])),
-    )
+    # The decision record has only the kept candidates, so the final order must follow from them alone.
+    return _Picked(rank(match.request.request_id, kept, avoid, tiebreak), tiebreak, burst)
+
+
+# --- Plans for one particular worker ---
+
+
+def with_starvation_reservation(
+    plan: Plan,
+    request: GenerationRequest,
+    variants: Sequence[Variant],
+    fleet: Fleet,
+    now_ms: float,
+    only_worker: WorkerView | None = None,
+) -> Plan:
+    """Return `plan` with `reserve_on` set to the worker that should reserve capacity for a starved request.
+
+    That worker makes the reservation when it declines an offer. If it is not in the plan because it is full, it is
+    therefore added as the last candidate. The other arguments are those of `plan_request`.
+    """
+    matches = [match_prefix(request, variant, fleet) for variant in variants]
+    contexts = [filter_context(match, fleet, now_ms, capacity_exempt=fleet.views()) for match in matches]
+    allowed = _allowed_workers(fleet, only_worker)
+    views = [view for context in contexts for view in filter_workers(allowed, context).accepted]
+
+    def preference(view: WorkerView) -> tuple[bool, int, int, int]:
+        """Keep an existing reservation. Otherwise prefer fewer reservations for other requests, then more pages."""
+        reservations = view.load.starvation_reservations
+        has_reserved = any(reservation.request_id == request.request_id for reservation in reservations)
+        available_pages = view.free_pages + view.load.pages.evictable
+        return has_reserved, -len(reservations), available_pages, rendezvous_hash(request.request_id, view.worker)
+
+    chosen = max(views, key=preference, default=None)
+    if chosen is None:
+        return plan
+    if any(option.candidate.worker == chosen.worker for option in plan.ranked):
+        return replace(plan, reserve_on=chosen.worker)
+
+    chosen_plan = _plan_on_worker(chosen, contexts, fleet, now_ms, pruned=Counter())
+    if chosen_plan is None:
+        return plan
+    ranked = (*plan.ranked[: fleet.config.max_ranked - 1], chosen_plan.ranked[0])
+    base = plan if plan.ranked else chosen_plan  # A plan without candidates has an obstacle, which must go.
+    return replace(base, ranked=ranked, pruned=plan.pruned, reserve_on=chosen.worker)
 
 
 def _plan_on_preferred_worker(
     request: GenerationRequest, variants: Sequence[Variant], fleet: Fleet, now_ms: float, avoid: Collection[str]
 ) -> Plan | None:
-    """Return a plan for the worker that has just computed the input, if there is one and it passes the filters."""
+    """Return a plan for the request's `preferred_worker`, or None if there is none or it cannot take the request.
+
+    The ingress names the worker that has just computed the input, for example for an earlier slice of the answer.
+    """
     view = fleet.views().get(request.preferred_worker)
     if view is None or view.worker in avoid or not fleet.takes_requests(view):
         return None
-    matches = [PrefixMatch(request, variant, fleet) for variant in variants]
-    plan = _plan_on_worker(view, matches, fleet, now_ms, Counter({"not-preferred": len(fleet.views()) - 1}))
-    return plan and replace(plan, is_fast_path=True)
+
+    contexts = [filter_context(match_prefix(request, variant, fleet), fleet, now_ms) for variant in variants]
+    pruned = Counter({"not-preferred": len(fleet.views()) - 1})
+    plan = _plan_on_worker(view, contexts, fleet, now_ms, pruned)
+    return None if plan is None else replace(plan, is_fast_path=True)
 
 
 def _plan_on_worker(
-    view: WorkerView, matches: Sequence[PrefixMatch], fleet: Fleet, now_ms: float, pruned: Counter[str]
+    view: WorkerView, contexts: Sequence[FilterContext], fleet: Fleet, now_ms: float, pruned: Counter[str]
 ) -> Plan | None:
-    """Rank one worker's candidates for the first variant with which it passes the filters."""
-    for match in matches:
-        views, _ = filter_workers([view], match)
-        if not views:
+    """Rank one worker's candidates for the first variant with which it passes the filters, or return None."""
+    for context in contexts:
+        if not filter_workers([view], context).accepted:
             continue
-        scorer = Scorer(match, fleet, now_ms, pruned)
-        (terms,) = worker_terms(views, match.prompt_tokens, now_ms)
-        candidates = penalize_recomputation(scorer.candidates(terms), fleet, (), 0, prefetch=match.request.prefetch)
-        ranked = rank(match.request.request_id, candidates)
-        if ranked:
-            chunks = {match.fingerprint: match.variant.chain.chunks}
-            prompt = PlannedPrompt(chunks, only_peer=_only_peer(match, ranked[0]))
-            offers = tuple(map(scorer.with_chain, ranked))
-            demand = estimate_demand(match, fleet, ranked[0])
-            return Plan(offers, _pruned_counts(pruned), demand=demand, prompt=prompt)
+
+        match = context.match
+        scorer = Scorer(context, fleet, now_ms, pruned)
+        (terms,) = worker_terms([view], match.prompt_tokens, now_ms)
+        candidates = penalize_recomputation(
+            scorer.candidates(terms), fleet, avoid=(), burst_tokens=0, prefetch=context.request.prefetch
+        )
+        ranked = rank(context.request.request_id, candidates)
+        if not ranked:
+            continue
+
+        chunks = {match.fingerprint: match.variant.chain.chunks}
+        return Plan(
+            ranked=tuple(map(scorer.with_chain, ranked)),
+            pruned=_pruned_counts(pruned),
+            demand=estimate_demand(match, fleet, ranked[0]),
+            prompt=PlannedPrompt(chunks, only_peer=_only_peer(match, ranked[0])),
+        )
     return None
 
 
+# --- Helpers ---
+
+
+def _allowed_workers(fleet: Fleet, only_worker: WorkerView | None) -> Collection[WorkerView]:
+    return fleet.views().values() if only_worker is None else [only_worker]
+
+
 def _only_peer(match: PrefixMatch, best: Candidate) -> str:
+    """Return the worker from which the best candidate would read its prefix, or "" unless there is exactly one."""
     return match.only_holder if best.tier in (Tier.PEER, Tier.OBJECT) else ""
 
 
@@ -227,16 +304,21 @@ def _obstacle(request: GenerationRequest, variants: Sequence[Variant], rejected:
     if not variants:
         detail = f"model {request.model!r} is not known: list the served names with ListModels"
         return Obstacle(ObstacleKind.UNKNOWN_MODEL, detail)
+
     tokens = len(request.tokens)
     max_context = max(variant.model.max_context for variant in variants)
     if max_context and tokens >= max_context:
-        detail = f"{tokens} tokens leave no room for output in the model's context of {max_context}: shorten the prompt"
+        detail = f"{tokens} tokens allow no output in the model's context of {max_context}: shorten the prompt"
         return Obstacle(ObstacleKind.TOO_LONG, detail)
+
     workers = rejected.total()
-    if workers == rejected["draining"]:
+    if workers == rejected["draining"]:  # This is also true if the model has no worker at all.
         return no_worker(request)
-    if workers == sum(rejected[constraint.name] for constraint in FILTERS if constraint.is_length_limit):
-        detail = f"{tokens} tokens leave no room for output on any of {workers} workers: shorten the prompt"
+
+    too_small = sum(rejected[constraint.name] for constraint in FILTERS if constraint.is_length_limit)
+    if workers == too_small:
+        detail = f"{tokens} tokens allow no output on any of {workers} workers: shorten the prompt"
         return Obstacle(ObstacleKind.TOO_LONG, detail)
+
     reasons = ", ".join(f"{count} {reason}" for reason, count in sorted(rejected.items()) if count)
-    return Obstacle(ObstacleKind.NO_CAPACITY, f"none of the model's {workers} workers has room now ({reasons})")
+    return Obstacle(ObstacleKind.NO_CAPACITY, f"none of the model's {workers} workers has capacity now ({reasons})")

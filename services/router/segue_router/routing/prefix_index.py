@@ -1,8 +1,12 @@
 """An inverted index from prefix hash to the workers that have that prefix on their device, built from heartbeats.
 
-GPU means the whole prefix is in device pages; `segue_worker.paging.advertised` says where workers report that.
-INFLIGHT means a running prefill will reach that point. Copies in RAM and on SSD are in `tier_index`, and the catalog
-tracks S3.
+The fleet updates it, and `match` and `fast_path` look a prompt's hashes up in it. A worker has a prefix in one of two
+tiers:
+
+- GPU: the whole prefix is in device pages. Workers report only some lengths (`segue_worker.paging.advertised`).
+- INFLIGHT: a running prefill will reach that length. The router also adds these itself when it sends an offer.
+
+Copies in RAM and on SSD are in `tier_index`, and the catalog tracks S3. Times are ms on the router's clock.
 """
 
 from __future__ import annotations
@@ -27,13 +31,14 @@ class PrefixIndex:
 
     def __init__(self) -> None:
         self.ends: Counter[int] = Counter()
-        # Prefix hash -> workers. Most prefixes have one holder, and those of a heartbeat share one tuple.
+        # Prefix hash -> workers. Most prefixes have one holder, so to save memory they share a tuple of that worker.
         self._gpu: dict[str, tuple[str, ...]] = {}
         self._lengths: dict[str, dict[str, int]] = {}  # worker -> prefix hash -> tokens
-        # Prefix hash -> worker -> time of arrival.
+        # Prefix hash -> worker -> the time at which its prefill should have computed the prefix.
         self._inflight: dict[str, dict[str, float]] = {}  # As the worker reported it.
         self._assumed: dict[str, dict[str, float]] = {}  # As this router predicted it.
         self._prefilling: dict[str, set[str]] = {}  # worker -> its keys in `_inflight`
+        # The last uncached chunk of each recently offered prompt. Its worker has probably stored that chunk since.
         self._offered: LRUCache[str, None] = LRUCache(_MAX_OFFERED_PROMPTS)
 
     def count(self, worker: str) -> int:
@@ -55,15 +60,18 @@ class PrefixIndex:
     def apply(self, heartbeat: Heartbeat, now_ms: float, reset: bool) -> None:
         """Apply a heartbeat's changes. With `reset`, they replace everything known about its worker."""
         worker = heartbeat.worker
-        alone = (heartbeat.worker,)
         if reset:
             self.forget(worker)
         # Removals come first, because a prefix may be evicted and come back between two heartbeats.
         for gone in heartbeat.gone:
             self.drop(worker, gone)
+
         lengths = self._lengths.setdefault(worker, {})
         prefilling = self._prefilling.setdefault(worker, set())
-        gpu, on_device = self._gpu, Tier.GPU  # This loop runs for each prefix of each worker when a router starts.
+        # When a router starts, the loop below runs for each prefix of each worker, so it uses only local names.
+        gpu = self._gpu
+        on_device = Tier.GPU
+        only_this_worker = (worker,)
         new_ends: list[int] = []
         for resident in heartbeat.resident:
             prefix = resident.hash
@@ -72,7 +80,7 @@ class PrefixIndex:
             if resident.tier is on_device:
                 lengths[prefix] = resident.end
                 new_ends.append(resident.end)
-                gpu[prefix] = gpu.get(prefix, ()) + alone
+                gpu[prefix] = gpu.get(prefix, ()) + only_this_worker
                 if prefix in prefilling:
                     self.drop(worker, Gone(prefix, Tier.INFLIGHT))
             elif resident.tier is Tier.INFLIGHT:
@@ -95,9 +103,13 @@ class PrefixIndex:
             _discard(self._inflight, prefix, worker)
 
     def assume(self, worker: str, arrivals: Mapping[str, float]) -> list[str]:
-        """Mark prefixes as in flight before a heartbeat confirms it. Return the newly marked ones, for `unassume`."""
+        """Mark prefixes as in flight before a heartbeat confirms it. Return the newly marked ones, for `unassume`.
+
+        `arrivals` maps each prefix hash, shortest prefix first, to the time at which it should be computed.
+        """
         if arrivals:
-            self._offered[list(arrivals)[-1]] = None
+            longest_prefix = list(arrivals)[-1]
+            self._offered[longest_prefix] = None
         added = [prefix for prefix in arrivals if worker not in self._assumed.get(prefix, ())]
         for prefix in added:
             self._assumed.setdefault(prefix, {})[worker] = arrivals[prefix]

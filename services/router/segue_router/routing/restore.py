@@ -1,9 +1,17 @@
-"""The cost of restoring a prompt's KV cache to one worker from RAM, SSD, peers or the object store.
+"""The cost of restoring a prompt's KV cache to one worker from RAM, SSD, peers or the object store (S3).
 
-Chunks are stored per layer group, and each group is read from the cheapest tier that has it. Peers and the object
-store are read together. A prefix can be restored if every full-attention group has all its chunks and every
-sliding-window group has the chunks inside its window. Recurrent state is a window of one token, so only the last chunk
-needs it.
+`score.Scorer` calls `possible_restores` for each shortlisted worker, and `OfferChains` for the plan's candidates.
+
+A chunk is stored as one object per layer group, and each object is read from the cheapest tier that has it. A prefix
+can be restored if every full-attention group has all its chunks, and every sliding-window group has the chunks inside
+its window. Recurrent state counts as a window of one token. For example, with chunks of 256 and a window of 300 tokens:
+
+    chunk ends at    256    512    768    1024
+    full attention   RAM    RAM    SSD    S3
+    window           -      RAM    SSD    S3
+    can end here     no     no     yes    yes
+
+A restore of 768 tokens reads three full-attention objects and the last two window objects.
 """
 
 from __future__ import annotations
@@ -21,9 +29,10 @@ from segue_router.routing.fleet import WorkerView
 from segue_router.routing.match import Copies, PrefixMatch
 from segue_router.routing.pick import rendezvous_hash
 
-_MAX_PEERS = 3  # Named in an offer for each object.
-_MISSING = Tier.NONE
-_BOTH_REMOTE = Tier.UNSPECIFIED  # An object that is read from a peer or the object store, whichever is free.
+_MAX_PEERS = 3  # The peers that an offer names for each object.
+# Two sources that are not real tiers:
+_MISSING = Tier.NONE  # The worker cannot read the object from anywhere.
+_BOTH_REMOTE = Tier.UNSPECIFIED  # It reads the object from a peer or the object store, whichever is free first.
 
 
 @dataclass(slots=True)
@@ -53,68 +62,83 @@ def possible_restores(
     `peer_readers` is the number of workers that would share the peer's bandwidth, including this one.
     """
     if resident_tokens < match.variant.stored_from or not match.stored:
-        return
+        return  # Nothing is stored, or the match left out chunks that this worker lacks.
     costs = view.costs
     peer = costs.tier_cost(Tier.PEER, peer_readers)
     store = costs.tier_cost(Tier.OBJECT)
-    cheaper_remote = next(tier for tier in costs.source_tiers if tier >= Tier.PEER)
+    cheaper_remote = next(tier for tier in costs.source_tiers if tier in (Tier.PEER, Tier.OBJECT))
+
+    # Extend the prefix chunk by chunk, and keep a running total of the bytes to read from each tier. This runs for
+    # every chunk on every shortlisted worker, so it uses plain tuples and calls few functions.
     bytes_by_tier: dict[Tier, int] = {}
-    windowed: list[tuple[int, Tier, int]] = []  # A heap of (prefix length that no longer needs the read, tier, bytes).
+    window_reads: list[tuple[int, Tier, int]] = []  # A heap of (prefix length that no longer needs it, tier, bytes).
     groups: list[Copies] = []
-    reads: list[tuple[Tier, int, int]] = []
+    reads: list[tuple[Tier, int, int]] = []  # The current chunk's (tier, bytes, window) for each layer group.
     for stored in match.stored[_chunks_up_to(match, resident_tokens) :]:
         chunk = stored.entry.chunk
-        if stored.copies is not groups:
+
+        # Add this chunk's objects.
+        if stored.copies is not groups:  # Chunks with equal copies share one list, and so have the same reads.
             groups = stored.copies
             reads = [(_cheapest_source(copies, view), copies.size, copies.group.window) for copies in groups]
         for tier, size, window in reads:
             if window:
-                heappush(windowed, (chunk.end + window, tier, size))
+                heappush(window_reads, (chunk.end + window, tier, size))
             elif tier is _MISSING:
-                return
+                return  # Every longer prefix needs this full-attention object too.
             bytes_by_tier[tier] = bytes_by_tier.get(tier, 0) + size
-        while windowed and windowed[0][0] <= chunk.end:
-            _, tier, size = heappop(windowed)
+
+        # Subtract the objects that have slid out of their window.
+        while window_reads and window_reads[0][0] <= chunk.end:
+            _, tier, size = heappop(window_reads)
             bytes_by_tier[tier] -= size
             if not bytes_by_tier[tier]:
                 del bytes_by_tier[tier]
-        if bytes_by_tier and _MISSING not in bytes_by_tier and chunk.end < match.prompt_tokens:
-            load_ms = 0.0
-            total_size = peer_bytes = store_bytes = both_bytes = 0
-            farthest = Tier.UNSPECIFIED
-            for tier, size in bytes_by_tier.items():
-                total_size += size
-                if tier is _BOTH_REMOTE:
-                    both_bytes = size
-                elif tier is Tier.PEER:
-                    peer_bytes = size
-                elif tier is Tier.OBJECT:
-                    store_bytes = size
-                else:
-                    load_ms += costs.transfer_ms(tier, size)
-                reported_tier = cheaper_remote if tier is _BOTH_REMOTE else tier
-                if reported_tier > farthest:
-                    farthest = reported_tier
-            if farthest >= Tier.PEER:
-                load_ms += remote_read_ms(
-                    peer, store, peer_bytes=peer_bytes, store_bytes=store_bytes, both_bytes=both_bytes
-                )
-            yield Restore(chunk.end, chunk.hash, farthest, total_size, load_ms)
+
+        # A restore can end here if no object is missing and at least one token is left to compute.
+        if not bytes_by_tier or _MISSING in bytes_by_tier or chunk.end >= match.prompt_tokens:
+            continue
+
+        # The times of the local tiers add up. Peers and the object store are read at once, so they are priced together.
+        load_ms = 0.0
+        total_size = peer_bytes = store_bytes = both_bytes = 0
+        farthest = Tier.UNSPECIFIED  # Tiers are ordered from the nearest to the farthest.
+        for tier, size in bytes_by_tier.items():
+            total_size += size
+            if tier is _BOTH_REMOTE:
+                both_bytes = size
+            elif tier is Tier.PEER:
+                peer_bytes = size
+            elif tier is Tier.OBJECT:
+                store_bytes = size
+            else:
+                load_ms += costs.transfer_ms(tier, size)
+            reported_tier = cheaper_remote if tier is _BOTH_REMOTE else tier
+            if reported_tier > farthest:
+                farthest = reported_tier
+        if farthest >= Tier.PEER:
+            load_ms += remote_read_ms(
+                peer, store, peer_bytes=peer_bytes, store_bytes=store_bytes, both_bytes=both_bytes
+            )
+        yield Restore(chunk.end, chunk.hash, farthest, total_size, load_ms)
 
 
 def _cheapest_source(copies: Copies, view: WorkerView) -> Tier:
+    """Return the tier from which the worker would read one object, or else `_BOTH_REMOTE` or `_MISSING`."""
     in_ram = view.worker in copies.ram
     on_ssd = view.worker in copies.ssd
+    own_copies = (in_ram, on_ssd).count(True)
     available = {
         Tier.RAM: in_ram,
         Tier.SSD: on_ssd,
-        Tier.PEER: len(copies.ram) + len(copies.ssd) > in_ram + on_ssd,
+        Tier.PEER: len(copies.ram) + len(copies.ssd) > own_copies,
         Tier.OBJECT: copies.in_object_store,
     }
-    tiers = [tier for tier in view.costs.source_tiers if available[tier]]
+    tiers = [tier for tier in view.costs.source_tiers if available[tier]]  # Cheapest first.
     if not tiers:
         return _MISSING
-    if tiers[0] >= Tier.PEER and Tier.PEER in tiers and Tier.OBJECT in tiers:
+    cheapest_is_remote = tiers[0] >= Tier.PEER
+    if cheapest_is_remote and Tier.PEER in tiers and Tier.OBJECT in tiers:
         return _BOTH_REMOTE
     return tiers[0]
 
@@ -124,8 +148,9 @@ class OfferChains:
 
     def __init__(self, match: PrefixMatch) -> None:
         self._match = match
-        self._peers: dict[int, list[list[Replica]]] = {}  # For each layer group, by the identity of a list of copies.
-        self._draw = cache(partial(rendezvous_hash, match.request.request_id))
+        # The chosen holders of each layer group, by the `id` of a list of copies. Consecutive chunks share such a list.
+        self._peers: dict[int, list[list[Replica]]] = {}
+        self._hash_of_holder = cache(partial(rendezvous_hash, match.request.request_id))
 
     def build(self, worker: str, resident_tokens: int, cached_tokens: int) -> tuple[ChunkEntry, ...]:
         """Return the entries that extend a prefix of `resident_tokens` to `cached_tokens`."""
@@ -133,7 +158,9 @@ class OfferChains:
         entries = []
         groups: list[Copies] = []
         replicas: tuple[Replica, ...] = ()
-        for stored in match.stored[_chunks_up_to(match, resident_tokens) : _chunks_up_to(match, cached_tokens)]:
+        first = _chunks_up_to(match, resident_tokens)
+        end = _chunks_up_to(match, cached_tokens)
+        for stored in match.stored[first:end]:
             if stored.copies is not groups:
                 groups = stored.copies
                 replicas = tuple(self._replicas(stored.copies, worker))
@@ -152,9 +179,9 @@ class OfferChains:
     def _choose_holders(self, copies: Copies) -> list[Replica]:
         """Prefer holders in RAM. The order differs between requests, which spreads the reads of a popular prefix."""
         chosen = nsmallest(
-            _MAX_PEERS + 1,
+            _MAX_PEERS + 1,  # One of them may be the worker that gets the offer.
             {*copies.ram, *copies.ssd},
-            key=lambda holder: (holder not in copies.ram, self._draw(holder)),
+            key=lambda holder: (holder not in copies.ram, self._hash_of_holder(holder)),
         )
         return [Replica(holder, copies.group.name) for holder in chosen]
 

@@ -1,8 +1,15 @@
 """Score: predict the time to first token (TTFT) of each way to run a request. The formula is `predict_ttft_ms`.
 
-Exact scoring looks at every cached chunk of the prompt, which is too slow for a thousand workers. `shortlist` therefore
-ranks all workers by a quick estimate, and `Scorer` then builds the candidates of the best few. Code that runs for
-every worker compares with `if`, because calls to `min` and `max` are a measurable part of a decision.
+Exact scoring looks at every cached chunk of the prompt, which is too slow for a thousand workers. The planner
+therefore calls the following, in this order, on the workers that passed the filters:
+
+1. `worker_terms` computes each worker's queue time and prefill rate.
+2. `shortlist` keeps the best few workers, by a quick estimate of their TTFT.
+3. `Scorer` builds the candidates of those workers, one for each tier that has a prefix of the prompt.
+4. `penalize_recomputation` adds a penalty to candidates that would slow other requests with avoidable prefill.
+
+A candidate's score is its TTFT plus that penalty. Code that runs for every worker compares with `if`, because calls to
+`min` and `max` are a measurable part of a decision.
 """
 
 from __future__ import annotations
@@ -16,7 +23,7 @@ from segue.protocol.catalog_facts import ChunkEntry
 from segue.protocol.messages import Candidate, RankedCandidate, Tier, pages_needed
 from segue.protocol.restore_costs import max_restore_ms, prefill_weight
 from segue_router.routing.calibration import RESTORE_TIERS, snap_to_median
-from segue_router.routing.filters import can_allocate
+from segue_router.routing.filters import FilterContext, can_allocate
 from segue_router.routing.fleet import Fleet, WorkerView
 from segue_router.routing.match import NO_PREFIX, Prefix, PrefixMatch
 from segue_router.routing.pick import rendezvous_hash, tie_limit_ms
@@ -37,7 +44,13 @@ def predict_ttft_ms(
 ) -> float:
     """Predict the time to first token on one worker (docs/routing.md, "Score").
 
-    Loading runs beside the device and overlaps with queueing, so only the longer of the two counts.
+        TTFT = max(queue, load) + restore + compute_tokens * prefill_ms_per_token + first_token
+
+    Loading does not use the device, so it overlaps with queueing and only the longer of the two counts.
+
+    >>> predict_ttft_ms(queue_ms=30, load_ms=80, restore_ms=5, compute_tokens=76, prefill_ms_per_token=0.5,
+    ...                 first_token_ms=20)  # 80 + 5 + 38 + 20
+    143.0
 
     Args:
         queue_ms: Wait for the work that is already on the worker.
@@ -54,13 +67,21 @@ def predict_ttft_ms(
 def penalize_recomputation(
     candidates: Sequence[Candidate], fleet: Fleet, avoid: Collection[str], burst_tokens: int, *, prefetch: bool
 ) -> list[Candidate]:
-    """Charge each candidate for the prefill that another one avoids, once for each request that it would delay.
+    """Return the candidates with a penalty for the prefill that the candidate with the longest prefix would avoid.
+
+        penalty = avoidable tokens * prefill time per token * requests that the prefill would delay
 
     By TTFT alone, a request leaves a busy worker as soon as it can compute its history elsewhere a little sooner. In a
-    busy fleet that adds work and lengthens every queue. A new prompt and an idle worker are never charged. Neither are
-    the first `burst_tokens`, because the rules in `bursts` decide how many workers compute a burst's prefix.
+    busy fleet that adds work and lengthens every queue. The penalty is 0 for a new prompt and on an idle worker.
 
-    A prefetch is charged on any worker, by the weight with which it prefers a restore.
+    Args:
+        candidates: All candidates of one request.
+        fleet: Supplies the number of requests on each worker.
+        avoid: Workers that recently failed the request. Their prefixes do not count as the longest.
+        burst_tokens: The length of a prefix that many recent requests share. Computing it is free, because the rules in
+            `bursts` decide how many workers should have it.
+        prefetch: Whether the request is a handover's prefetch. Its stream is still running elsewhere, so it pays a
+            fixed multiple of the avoidable prefill even on an idle worker.
     """
     longest = max((candidate.cached_tokens for candidate in candidates if candidate.worker not in avoid), default=0)
     views = fleet.views()
@@ -68,7 +89,7 @@ def penalize_recomputation(
     for candidate in candidates:
         batch_size = views[candidate.worker].batch_size
         if prefetch:
-            delayed = prefill_weight(batch_size, prefetch=True) - 1
+            delayed = prefill_weight(batch_size, prefetch=True) - 1  # The TTFT already counts the prefill once.
             avoidable_tokens = longest - candidate.cached_tokens
         else:
             delayed = min(batch_size, _MAX_DELAYED_REQUESTS)
@@ -80,7 +101,14 @@ def penalize_recomputation(
 
 @dataclass(slots=True)
 class WorkerTerms:
-    """The terms that all of a worker's candidates share. `correction` is calibrated over reported prefill rate."""
+    """The terms of the TTFT formula that all of a worker's candidates share.
+
+    Attributes:
+        view: The worker.
+        queue_ms: The wait before it can start a new prefill.
+        prefill_ms_per_token: Its calibrated prefill rate, including the decode steps that share its batches.
+        correction: The calibrated rate divided by the rate that the worker reported.
+    """
 
     view: WorkerView
     queue_ms: float
@@ -95,14 +123,17 @@ def worker_terms(views: Sequence[WorkerView], prompt_tokens: int, now_ms: float)
     terms = []
     for view, rate, calibrated in zip(views, reported, snap_to_median(corrected), strict=True):
         correction = calibrated / rate if rate else 1.0
+
         # With chunked prefill, every step also decodes the running batch. The last step counts as the first token.
         step_tokens = view.heartbeat.max_num_batched_tokens
         decode_ms = view.step_ms * ((prompt_tokens - 1) // step_tokens) if step_tokens else 0.0
+        ms_per_token = calibrated + correction * decode_ms / prompt_tokens
+
         # Even with no prefill queued, a request waits for the rest of the current decode step.
         backlog_ms = view.idle_at_ms - now_ms
         half_step_ms = view.step_ms / 2
         queue_ms = backlog_ms if backlog_ms > half_step_ms else half_step_ms
-        terms.append(WorkerTerms(view, queue_ms, calibrated + correction * decode_ms / prompt_tokens, correction))
+        terms.append(WorkerTerms(view, queue_ms, ms_per_token, correction))
     return terms
 
 
@@ -114,26 +145,32 @@ def shortlist(
     A third of the places go to the longest cached prefixes, however busy their workers are. Burst handling needs those
     workers as candidates, or it would send every request to yet another idle worker to be prefilled again.
     """
+    # Workers to avoid get only the places that are left over.
     preferred = {terms.view.worker: terms for terms in workers}
     avoided = [preferred.pop(worker) for worker in sorted(avoid) if worker in preferred]
     if len(preferred) <= size:
         return [*preferred.values(), *avoided][:size]
 
+    # A prefix that a worker is prefilling counts as its own.
     local_tokens = match.local_tokens | {
         worker: max(match.inflight_tokens(worker), match.local_tokens.get(worker, 0)) for worker in match.inflight
     }
     estimates = _estimate_ttfts_ms(preferred.values(), match, local_tokens)
+
+    # Only workers that tie with the best or are among the `size` fastest can get a place, so only they are hashed.
     lowest_ms = nsmallest(size, estimates.values())
     limit_ms = tie_limit_ms(lowest_ms[0])
     cutoff_ms = max(limit_ms, lowest_ms[-1])
+    contenders = [worker for worker, estimate_ms in estimates.items() if estimate_ms <= cutoff_ms]
 
     def by_estimate(worker: str) -> tuple[float, int, int]:
+        """Order by TTFT, in which all tied workers are equal, then by the prefix on the device, then by hash."""
         return max(estimates[worker], limit_ms), -match.gpu_tokens(worker), rendezvous_hash(tiebreak_key, worker)
 
     def by_prefix(worker: str) -> tuple[int, float, str]:
+        """Order by cached prefix, longest first, then by TTFT."""
         return -local_tokens[worker], estimates[worker], worker
 
-    contenders = [worker for worker, estimate_ms in estimates.items() if estimate_ms <= cutoff_ms]
     fastest = nsmallest(size, contenders, key=by_estimate)
     longest = nsmallest(size // 3, local_tokens.keys() & preferred.keys(), key=by_prefix)
     return [preferred[worker] for worker in dict.fromkeys(longest + fastest)][:size]
@@ -148,7 +185,8 @@ def _estimate_ttfts_ms(
     """
     stored_tokens = match.stored_tokens
     remote_tiers = set()
-    for copies in match.stored[-1].copies if match.stored else ():
+    last_chunk_copies = match.stored[-1].copies if match.stored else ()
+    for copies in last_chunk_copies:
         if copies.ram or copies.ssd:
             remote_tiers.add(Tier.PEER)
         if copies.in_object_store:
@@ -159,7 +197,11 @@ def _estimate_ttfts_ms(
         view = terms.view
         rate = terms.prefill_ms_per_token
         cached = local_tokens.get(view.worker, 0)
-        best_ms = predict_ttft_ms(terms.queue_ms, 0.0, 0.0, match.prompt_tokens - cached, rate, view.first_step_ms)
+        load_ms = restore_ms = 0.0
+        uncached = match.prompt_tokens - cached
+        best_ms = predict_ttft_ms(terms.queue_ms, load_ms, restore_ms, uncached, rate, view.first_step_ms)
+
+        # Compare that prefill with a restore from the worker's cheapest remote tier that has the last stored chunk.
         for tier in view.costs.source_tiers:
             if tier in remote_tiers and stored_tokens > cached:
                 size = match.restore_bytes(stored_tokens - cached)
@@ -173,32 +215,49 @@ def _estimate_ttfts_ms(
     return estimates
 
 
+@dataclass(slots=True)
+class _ScoredRestore:
+    """A restore and the time by which it is compared with other restores on the same worker."""
+
+    cost_ms: float
+    restore: Restore
+
+
 class Scorer:
     """Builds the candidates for one prompt and model variant, and counts rejected alternatives in `pruned`."""
 
-    def __init__(self, match: PrefixMatch, fleet: Fleet, now_ms: float, pruned: Counter[str]) -> None:
+    def __init__(self, context: FilterContext, fleet: Fleet, now_ms: float, pruned: Counter[str]) -> None:
+        match = context.match
         self.match = match
+        self._context = context
         self._fleet = fleet
         self._now_ms = now_ms
         self._pruned = pruned
         self._chains = OfferChains(match)
         self._remote_loads = fleet.remote_loads(now_ms)
+        # If one worker alone has the prefix, the workers that are already reading from it share its bandwidth.
         holder = match.only_holder
         self._peer_readers = {load.worker for load in self._remote_loads if holder and load.peer == holder}
-        self._restore_starts: dict[str, int] = {}  # worker -> GPU tokens on which its restore candidates build
+        # By worker, the length of the prefix in device pages that its restore candidates extend.
+        self._restore_starts: dict[str, int] = {}
 
     def candidates(self, terms: WorkerTerms) -> list[Candidate]:
         """Return a worker's best candidate per tier. The slower ones are fallbacks in case a cache entry is stale."""
         view = terms.view
         gpu = self.match.gpu.get(view.worker, NO_PREFIX)
         candidates = self._inflight_candidates(terms, gpu.tokens)
+
+        # Reuse the prefix in device pages, as it is or extended by a restore.
         restores: list[Candidate] = []
         if gpu.tokens and self._fits(view, gpu.tokens):
             candidates.append(self._candidate(terms, Tier.GPU, gpu, gpu.tokens))
             restores = self._restore_candidates(terms, gpu.tokens)
-        if self._fits(view, 0):
-            candidates.append(self._candidate(terms, Tier.NONE, NO_PREFIX, 0))
-            restores = restores or self._restore_candidates(terms, 0)
+
+        # Start from empty pages, with a full prefill or a restore.
+        if self._fits(view, resident_tokens=0):
+            candidates.append(self._candidate(terms, Tier.NONE, NO_PREFIX, resident_tokens=0))
+            if not restores:
+                restores = self._restore_candidates(terms, resident_tokens=0)
         return candidates + restores
 
     def with_chain(self, candidate: Candidate) -> RankedCandidate:
@@ -211,37 +270,47 @@ class Scorer:
 
     def _inflight_candidates(self, terms: WorkerTerms, gpu_tokens: int) -> list[Candidate]:
         """Return the best way to reuse a prefill that is running on the worker, if there is one."""
-        options = [
-            self._candidate(terms, Tier.INFLIGHT, prefix, prefix.tokens, max(0.0, prefix.ready_ms - self._now_ms))
-            for prefix in self.match.inflight.get(terms.view.worker, ())
-            if prefix.tokens > gpu_tokens and self._fits(terms.view, prefix.tokens)
-        ]
+        options = []
+        for prefix in self.match.inflight.get(terms.view.worker, ()):
+            if prefix.tokens > gpu_tokens and self._fits(terms.view, prefix.tokens):
+                wait_ms = max(0.0, prefix.ready_ms - self._now_ms)
+                options.append(self._candidate(terms, Tier.INFLIGHT, prefix, prefix.tokens, load_ms=wait_ms))
+
         options.sort(key=lambda candidate: (candidate.ttft_ms, candidate.cached_tokens))
         self._pruned["dominated"] += len(options[1:])
         return options[:1]
 
     def _restore_candidates(self, terms: WorkerTerms, resident_tokens: int) -> list[Candidate]:
-        """Return the best restore per tier. It need not be the longest, because loading can lose to prefill."""
+        """Return the best restore per tier. It need not be the longest, because loading can be slower than prefill."""
         view = terms.view
-        weight = prefill_weight(view.batch_size, prefetch=self.match.request.prefetch)
         rate = terms.prefill_ms_per_token
-        best: dict[Tier, tuple[float, Restore]] = {}
-        scored = 0
-        for restore in possible_restores(self.match, view, resident_tokens, len(self._peer_readers | {view.worker})):
+        # A prefill slows the worker's other streams and a restore does not, so prefill time may count several times.
+        prefill_factor = prefill_weight(view.batch_size, prefetch=self.match.request.prefetch)
+        peer_readers = len(self._peer_readers | {view.worker})
+
+        best: dict[Tier, _ScoredRestore] = {}
+        worthwhile = 0
+        for restore in possible_restores(self.match, view, resident_tokens, peer_readers):
             copy_ms = view.costs.device_copy_ms(restore.size)
             prefill_ms = (restore.tokens - resident_tokens) * rate
-            if restore.load_ms + copy_ms > max_restore_ms(prefill_ms, terms.queue_ms, weight):
+            if restore.load_ms + copy_ms > max_restore_ms(prefill_ms, terms.queue_ms, prefill_factor):
                 self._pruned["break-even"] += 1
                 continue
-            scored += 1
+
+            worthwhile += 1
             uncached = self.match.prompt_tokens - restore.tokens
-            cost_ms = predict_ttft_ms(terms.queue_ms, restore.load_ms, copy_ms, uncached, weight * rate, 0.0)
-            if restore.tier not in best or cost_ms < best[restore.tier][0]:
-                best[restore.tier] = (cost_ms, restore)
-        self._pruned["dominated"] += scored - len(best)
+            # The first token takes equally long after any restore, so the comparison leaves it out.
+            cost_ms = predict_ttft_ms(
+                terms.queue_ms, restore.load_ms, copy_ms, uncached, prefill_factor * rate, first_token_ms=0.0
+            )
+            if restore.tier not in best or cost_ms < best[restore.tier].cost_ms:
+                best[restore.tier] = _ScoredRestore(cost_ms, restore)
+        self._pruned["dominated"] += worthwhile - len(best)
         self._restore_starts[view.worker] = resident_tokens
+
         candidates = []
-        for tier, (_, restore) in best.items():
+        for tier, scored in best.items():
+            restore = scored.restore
             prefix = Prefix(restore.tokens, restore.prefix_hash)
             load_ms = restore.load_ms + self._sharing_ms(view, restore)
             candidates.append(self._candidate(terms, tier, prefix, resident_tokens, load_ms, restore.size))
@@ -258,7 +327,8 @@ class Scorer:
         return sum(min(load.until_ms - self._now_ms, restore.load_ms) for load in running)
 
     def _fits(self, view: WorkerView, resident_tokens: int) -> bool:
-        fits = can_allocate(view, self.match, resident_tokens)
+        """Return whether the worker has pages for a candidate, and count the candidate as pruned if it has not."""
+        fits = can_allocate(view, self._context, resident_tokens)
         if not fits:
             self._pruned["capacity"] += 1
         return fits
@@ -295,7 +365,7 @@ class Scorer:
             free_pages=view.free_pages,
             evictable_pages=view.load.pages.evictable,
             needed_pages=pages_needed(
-                match.prompt_tokens, match.first_step, heartbeat.page_tokens or 1, resident_tokens
+                match.prompt_tokens, match.reserved_output_tokens, heartbeat.page_tokens or 1, resident_tokens
             ),
             max_context=heartbeat.max_context,
             prefix_hash=prefix.hash,

@@ -1,26 +1,35 @@
-"""The sequence of planning one request, which the router and both simulators share.
+"""The entry point of routing: the sequence of planning one request, which the router and both simulators share.
 
-A plan may need the catalog's entries for the prompt. This module does no I/O, so it yields each question, and the
-caller fills in the answer before it asks for the next step.
+A plan may need the catalog's entries for the prompt, but this package does no I/O. `plan_steps` is therefore a
+generator that yields each question for the catalog, and the caller writes the answer into the yielded object:
+
+    for step in plan_steps(request, variants, fleet, clock):
+        match step:
+            case HasMore():
+                step.answer = await has_more(step.variant, step.tokens)
+            case LookUp():
+                step.variants = await look_up(step.variants)
+            case Plan():
+                return step
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Generator, Iterator, Sequence
 from dataclasses import dataclass
 
 from segue.protocol.messages import GenerationRequest
 from segue_router.routing.fast_path import device_prefix, plan_on_device, rest_is_new
 from segue_router.routing.fleet import Fleet
 from segue_router.routing.match import Variant
-from segue_router.routing.plan import Obstacle, Plan
-from segue_router.routing.planner import plan_request, with_saved_room
-from segue_router.routing.suspects import Suspect, choose_worker
+from segue_router.routing.plan import Plan
+from segue_router.routing.planner import plan_request, with_starvation_reservation
+from segue_router.routing.suspects import Suspect, place_suspect
 
 
 @dataclass(slots=True)
 class HasMore:
-    """Asks whether the object store has more than `tokens` of the prompt. Without an answer, all of it is looked up."""
+    """Asks whether S3 has more than `tokens` of the prompt. A caller that cannot find out leaves `answer` True."""
 
     variant: Variant
     tokens: int
@@ -29,7 +38,7 @@ class HasMore:
 
 @dataclass(slots=True)
 class LookUp:
-    """Asks the caller to replace `variants` by ones that have the catalog's entries, as far as they are known."""
+    """Asks the caller to replace `variants` with copies that have the catalog's entries, as far as they are known."""
 
     variants: Sequence[Variant]
 
@@ -57,24 +66,52 @@ def plan_steps(
         clock: Returns the router's time in ms.
         avoid: Workers that recently failed this request. They rank last.
         skip_fast_path: Rank all workers, even if one has most of the prompt on its device.
-        reserve_if_declined: The request is starved, so one worker should save room for it if all of them decline.
+        reserve_if_declined: The request is starved, so one worker should reserve capacity for it if all decline.
         suspect: Set if the prompt may have crashed a worker.
     """
-    skip_fast_path = skip_fast_path or reserve_if_declined or suspect is not None
-    on_device = [] if skip_fast_path else [device_prefix(request, each, fleet, clock(), avoid) for each in variants]
-    if any(on_device):
-        tokens, variant = max(zip(on_device, variants, strict=True), key=lambda pair: pair[0])
-        more = HasMore(variant, tokens, answer=not rest_is_new(request, variant, fleet, tokens))
-        if more.answer:
-            yield more
-        if not more.answer and (plan := plan_on_device(request, variants, on_device, fleet, clock(), avoid)):
-            yield plan
+    # A conversation's next turn is usually on a device already, and then needs no lookup.
+    needs_full_plan = skip_fast_path or reserve_if_declined or suspect is not None
+    if not needs_full_plan:
+        fast_plan = yield from _try_fast_path(request, variants, fleet, clock, avoid)
+        if fast_plan is not None:
+            yield fast_plan
             return
+
     lookup = LookUp(variants)
     yield lookup
-    only_worker = None if suspect is None else choose_worker(suspect, request, lookup.variants, fleet, clock())
-    if isinstance(only_worker, Obstacle):
-        yield Plan(obstacle=only_worker)
-        return
-    plan = plan_request(request, lookup.variants, fleet, clock(), avoid, only_worker)
-    yield with_saved_room(plan, request, lookup.variants, fleet, clock(), only_worker) if reserve_if_declined else plan
+    variants = lookup.variants
+
+    only_worker = None
+    if suspect is not None:
+        placement = place_suspect(suspect, request, variants, fleet, clock())
+        if placement.obstacle is not None:
+            yield Plan(obstacle=placement.obstacle)
+            return
+        only_worker = placement.only_worker
+
+    plan = plan_request(request, variants, fleet, clock(), avoid, only_worker)
+    if reserve_if_declined:
+        plan = with_starvation_reservation(plan, request, variants, fleet, clock(), only_worker)
+    yield plan
+
+
+def _try_fast_path(
+    request: GenerationRequest,
+    variants: Sequence[Variant],
+    fleet: Fleet,
+    clock: Callable[[], float],
+    avoid: Collection[str],
+) -> Generator[HasMore, None, Plan | None]:
+    """Return a plan for the workers that have most of the prompt on their device, or None if a full plan is needed."""
+    device_tokens = [device_prefix(request, variant, fleet, clock(), avoid) for variant in variants]
+    if not any(device_tokens):
+        return None
+
+    longest = max(device_tokens)
+    variant = variants[device_tokens.index(longest)]
+    if not rest_is_new(request, variant, fleet, longest):
+        has_more = HasMore(variant, longest)
+        yield has_more
+        if has_more.answer:
+            return None
+    return plan_on_device(request, variants, device_tokens, fleet, clock(), avoid)

@@ -1,7 +1,10 @@
-"""Choose the worker for a prompt that may have crashed an engine (see `controller.quarantine`).
+"""Choose the worker for a suspect: a prompt that was running when an engine crashed, and may be the cause.
 
-Every router chooses the newest worker, so all copies of the prompt meet there and can kill only that one. With one
-or two workers, it is the crashed one after its restart. With more, it is usually the newest survivor.
+The router machine lets a suspect run once more, and refuses it after a second crash (`controller.quarantine`).
+`steps.plan_steps` calls `place_suspect` before it plans such a request.
+
+Every router chooses the newest worker, so all copies of the prompt go to the same worker and can crash only that one.
+With one or two workers, the newest is the crashed worker after its restart. With more, it is usually a survivor.
 """
 
 from __future__ import annotations
@@ -10,17 +13,15 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from segue.protocol.messages import GenerationRequest
-from segue_router.routing.filters import filter_workers
+from segue_router.routing.filters import filter_context, filter_workers
 from segue_router.routing.fleet import Fleet, WorkerView
-from segue_router.routing.match import PrefixMatch, Variant
+from segue_router.routing.match import Variant, match_prefix
 from segue_router.routing.plan import Obstacle, ObstacleKind
 
 WAIT_AFTER_CRASH_MS = 5_000.0
 """The crashed worker's streams resume first. A second crash during their prefill would make them suspects too."""
 WAIT_AFTER_START_MS = 1_000.0
 """A new worker gets no suspect for this long. A router that has yet to connect to it would miss its crash report."""
-
-_WAIT = Obstacle(ObstacleKind.SUSPECT, "its prompt may have crashed a worker, so it waits for one that can be spared")
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,25 +37,43 @@ class Suspect:
     may_wait: bool
 
 
-def choose_worker(
-    suspect: Suspect, request: GenerationRequest, variants: Sequence[Variant], fleet: Fleet, now_ms: float
-) -> WorkerView | Obstacle | None:
-    """Return the only worker on which a suspect may run, or the reason to wait, or None if no worker suits it.
+@dataclass(frozen=True, slots=True)
+class Placement:
+    """Where a suspect may run. If both fields are None, no worker suits it, and ordinary planning will report why.
 
-    The choice ignores free room, on which routers do not agree.
+    Attributes:
+        only_worker: The one worker that may get an offer.
+        obstacle: Set if the suspect must wait.
     """
-    suspended = fleet.suspensions.closed_workers(request, now_ms)
+
+    only_worker: WorkerView | None = None
+    obstacle: Obstacle | None = None
+
+
+_WAIT_DETAIL = "its prompt may have crashed a worker, so it waits for one that can be spared"
+_WAIT = Placement(obstacle=Obstacle(ObstacleKind.SUSPECT, _WAIT_DETAIL))
+
+
+def place_suspect(
+    suspect: Suspect, request: GenerationRequest, variants: Sequence[Variant], fleet: Fleet, now_ms: float
+) -> Placement:
+    """Choose the newest worker that can run a suspect, or make the suspect wait while a crash would do more harm."""
+    # Ignore free capacity, because routers do not agree on it and would choose different workers.
     suitable: dict[str, WorkerView] = {}
     for variant in variants:
-        match = PrefixMatch(request, variant, fleet, (), suspended)
-        views, _ = filter_workers(fleet.views().values(), match, ignore_room=True)
-        suitable.update((view.worker, view) for view in views)
+        context = filter_context(match_prefix(request, variant, fleet), fleet, now_ms)
+        for view in filter_workers(fleet.views().values(), context, ignore_capacity=True).accepted:
+            suitable[view.worker] = view
+
     # An epoch is the Unix time at which a worker registered.
     newest = max(suitable.values(), key=lambda view: (view.heartbeat.epoch, view.worker), default=None)
     if not suspect.may_wait:
-        return newest
+        return Placement(only_worker=newest)
     if newest is None or now_ms < suspect.crashed_at_ms + WAIT_AFTER_CRASH_MS:
         return _WAIT
+
     is_only_survivor = len(suitable) == 1 and newest.first_seen_ms <= suspect.crashed_at_ms
     is_connecting = now_ms < newest.first_seen_ms + WAIT_AFTER_START_MS
-    return _WAIT if is_only_survivor or is_connecting else newest
+    if is_only_survivor or is_connecting:
+        return _WAIT
+    return Placement(only_worker=newest)

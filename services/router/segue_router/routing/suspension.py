@@ -1,11 +1,13 @@
-"""Suspension: stop routing to a worker that is alive but fails its requests. Times are ms on the router's clock.
+"""Suspension: a circuit breaker for workers that are alive but fail their requests. Times are ms on the router's clock.
 
-A failed attempt may be the request's fault. It therefore counts against the worker only once the same request has
-completed on another worker, and only until the worker itself completes an attempt. After `MIN_FAILURES` of them the
-worker is *faulty*. Faulty workers are suspended as far as their model can spare them, the earliest first.
+The fleet reports each offer and outcome here, and the filters ask for `failed_workers` and `excluded_workers`.
 
-After a backoff, a suspended worker may get one ordinary request as a *probe*. A request does not return to a worker
-that failed it while its model has another, so a failed probe costs its client only a retry.
+1. A failed attempt may be the request's fault. It therefore counts against the worker only after the same request has
+   completed on another worker.
+2. With `MIN_FAILURES` such failures since its last completed attempt, a worker is marked as faulty.
+3. Faulty workers are suspended, the earliest first, up to a limit for each model (`_max_suspended`).
+4. After a backoff, a suspended worker gets one ordinary request as a probe. If the probe completes, the suspension
+   ends. If it fails, the backoff doubles, and the client loses only the time of a retry on another worker.
 """
 
 from __future__ import annotations
@@ -14,6 +16,7 @@ import math
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from cachetools import LRUCache
 
@@ -35,14 +38,35 @@ _MAX_FAILED_REQUESTS = 4_096
 
 @dataclass(slots=True, eq=False)
 class _Record:
-    """What one worker process has done since it last completed an attempt. It is replaced at each completion."""
+    """The failures of one worker process since it last completed an attempt. Each completion starts a new record.
 
-    served_ms: dict[str, float] = field(default_factory=dict)  # The latest completions of the last two tenants.
+    Attributes:
+        served_ms: When the worker last completed an attempt, for each of the last two tenants that it served.
+        failures: The failed attempts whose requests then completed elsewhere.
+        tenants: The tenants of those requests.
+        backoff_ms: The time between probes.
+        last_probe_ms: When the last probe was offered. It is infinite before the first, so no failure is later.
+        next_probe_ms: When the next probe is due.
+    """
+
+    served_ms: dict[str, float] = field(default_factory=dict)
     failures: int = 0
-    tenants: set[str] = field(default_factory=set)  # The tenants of those failures.
+    tenants: set[str] = field(default_factory=set)
     backoff_ms: float = FIRST_BACKOFF_MS
-    probed_ms: float = math.inf
-    probe_at_ms: float = 0.0
+    last_probe_ms: float = math.inf
+    next_probe_ms: float = 0.0
+
+
+class _Failure(NamedTuple):
+    """A failed attempt that does not count against its worker yet, with the worker's record at that time."""
+
+    record: _Record
+    failed_ms: float
+
+
+def _max_suspended(ready_workers: int) -> int:
+    """Return how many of a model's ready workers may be suspended at once: a third of them, or one of two."""
+    return 1 if ready_workers == 2 else ready_workers // 3
 
 
 class Suspensions:
@@ -66,41 +90,49 @@ class Suspensions:
         self._on_change = on_change
         self._records: dict[str, _Record] = {}
         self._faulty: dict[str, _Record] = {}  # Earliest first.
-        # By request id, the workers that failed it, with their record and the time.
-        self._failed: LRUCache[str, dict[str, tuple[_Record, float]]] = LRUCache(_MAX_FAILED_REQUESTS)
+        # By request id and worker, the failures of requests that have not completed yet.
+        self._failed: LRUCache[str, dict[str, _Failure]] = LRUCache(_MAX_FAILED_REQUESTS)
 
     def failed_workers(self, request: GenerationRequest) -> Collection[str]:
         """Return the workers that have failed this request."""
         return self._failed.get(request.request_id, {}).keys()
 
-    def closed_workers(self, request: GenerationRequest, now_ms: float) -> Collection[str]:
+    def excluded_workers(self, request: GenerationRequest, now_ms: float) -> Collection[str]:
         """Return the suspended workers, except those that this request may probe now."""
         return {
             worker
             for worker in self.suspended
-            if now_ms < self._faulty[worker].probe_at_ms + self._probe_delay_ms(worker, request)
+            if now_ms < self._faulty[worker].next_probe_ms + self._probe_delay_ms(worker, request)
         }
 
     def offered(self, worker: str, now_ms: float) -> None:
         """Record an offer. If the worker is suspended, this is its probe, and the next one waits for a backoff."""
         if worker in self.suspended:
             record = self._faulty[worker]
-            record.probed_ms, record.probe_at_ms = now_ms, now_ms + record.backoff_ms
+            record.last_probe_ms = now_ms
+            record.next_probe_ms = now_ms + record.backoff_ms
 
     def failed(self, worker: str, request_id: str, now_ms: float) -> None:
         """Record that the worker reported an attempt as failed."""
-        self._failed.setdefault(request_id, {})[worker] = (self._records.setdefault(worker, _Record()), now_ms)
+        record = self._records.setdefault(worker, _Record())
+        self._failed.setdefault(request_id, {})[worker] = _Failure(record, now_ms)
 
     def completed(self, worker: str, request_id: str, tenant: str, now_ms: float) -> None:
-        """Clear the worker that completed an attempt, and blame those that failed the same request."""
+        """Clear the worker that completed an attempt, and blame the workers that failed the same request."""
+        # Start a new record, which remembers this tenant and the most recent other one.
         previous = self._records.get(worker)
-        others = [item for item in previous.served_ms.items() if item[0] != tenant] if previous else []
-        self._records[worker] = _Record(dict([*others[-1:], (tenant, now_ms)]))
+        served = previous.served_ms if previous else {}
+        other_tenants = [other for other in served if other != tenant]
+        served_ms = {other: served[other] for other in other_tenants[-1:]}
+        served_ms[tenant] = now_ms
+        self._records[worker] = _Record(served_ms)
         if self._faulty.pop(worker, None):
             self.update()
-        for other, (record, failed_ms) in self._failed.pop(request_id, {}).items():
-            if self._records.get(other) is record:
-                self._blame(other, record, tenant, failed_ms, now_ms)
+
+        for failed_worker, failure in self._failed.pop(request_id, {}).items():
+            # If its record has been replaced, the worker has completed an attempt or restarted since the failure.
+            if self._records.get(failed_worker) is failure.record:
+                self._blame(failed_worker, failure, tenant, now_ms)
 
     def forget(self, worker: str) -> None:
         """Forget a worker process that is gone."""
@@ -114,19 +146,25 @@ class Suspensions:
         if not (self._faulty or self.suspended):
             return
         ready = self._ready_models()
-        sizes = Counter(model for models in ready.values() for model in models)
-        spare = Counter({model: 1 if size == 2 else size // 3 for model, size in sizes.items()})
+        workers_by_model = Counter(model for models in ready.values() for model in models)
+        allowance = Counter({model: _max_suspended(count) for model, count in workers_by_model.items()})
+
         before = self.suspended
         self.suspended = []
         for worker in self._faulty:
-            if worker in ready and all(spare[model] for model in ready[worker]):
-                spare.subtract(ready[worker])
+            if worker in ready and all(allowance[model] for model in ready[worker]):
+                allowance.subtract(ready[worker])
                 self.suspended.append(worker)
+
         for worker in sorted(set(before) ^ set(self.suspended)):
             self._on_change(worker, worker in self.suspended)
 
     def _probe_delay_ms(self, worker: str, request: GenerationRequest) -> float:
-        """Return how long a due probe waits for a request that is likelier than this one to survive a failure."""
+        """Return how long a probe must be overdue before this request may serve as the probe.
+
+        The delay is 0 for a request that would survive a failed probe. A request that has already been failed, or that
+        has a short deadline, is used only if no better one has come for a while.
+        """
         if self.failed_workers(request):
             return PROBE_FALLBACK_MS
         timeout_ms = self._engine_timeout_ms(worker) or _UNREPORTED_ENGINE_TIMEOUT_MS
@@ -135,16 +173,25 @@ class Suspensions:
             return min(timeout_ms, PROBE_FALLBACK_MS)
         return 0.0
 
-    def _blame(self, worker: str, record: _Record, tenant: str, failed_ms: float, now_ms: float) -> None:
+    def _blame(self, worker: str, failure: _Failure, tenant: str, now_ms: float) -> None:
+        """Count a failure against a worker, now that the request has completed elsewhere."""
+        record = failure.record
         if worker in self._faulty:
-            if failed_ms >= record.probed_ms:
+            if failure.failed_ms >= record.last_probe_ms:  # An earlier failure says nothing about the probe.
                 record.backoff_ms = min(2 * record.backoff_ms, MAX_BACKOFF_MS)
-                record.probe_at_ms = failed_ms + record.backoff_ms
+                record.next_probe_ms = failure.failed_ms + record.backoff_ms
             return
+
         record.failures += 1
         record.tenants.add(tenant)
+        if record.failures < MIN_FAILURES:
+            return
+
+        # One tenant must not be able to suspend a worker that works for other tenants.
         serves_others = any(other != tenant and now_ms < at_ms + SHARED_MS for other, at_ms in record.served_ms.items())
-        if record.failures >= MIN_FAILURES and (len(record.tenants) > 1 or not serves_others):
-            record.probe_at_ms = now_ms + record.backoff_ms
-            self._faulty[worker] = record
-            self.update()
+        if len(record.tenants) == 1 and serves_others:
+            return
+
+        record.next_probe_ms = now_ms + record.backoff_ms
+        self._faulty[worker] = record
+        self.update()

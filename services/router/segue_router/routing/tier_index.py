@@ -1,10 +1,16 @@
 """An inverted index from a chunk to the workers that hold its objects in RAM or on SSD, built from heartbeats.
 
-A hundred workers can hold 50 million objects, which would take gigabytes as Python objects. Each object is therefore
-one 64-bit *record* in a sorted array. The first 16 bits of the chunk's short hash select the array. The record has the
-other 40, followed by the number of a *shelf*: one layer group in one tier of one worker.
+The fleet updates it, and `match` looks up each chunk of a prompt with `holders(find(chunk_hash))`.
 
-Forgetting a worker only drops its shelves. Lookups skip their records, and later heartbeats sweep them out.
+A hundred workers can hold 50 million objects, which would take gigabytes as Python objects. Each object is therefore
+one 64-bit entry in a sorted array. Heartbeats name a chunk by the first 56 bits of its hash, which are used like this:
+
+    short hash   | 16 bits: which array | 40 bits |
+    entry                               | 40 bits | 24 bits: location id |
+
+A location is one layer group in one tier of one worker. The entries of a chunk are adjacent, so a binary search finds
+all of them. Forgetting a worker only drops its location ids. Lookups skip entries with unknown ids, and later
+heartbeats delete those entries a few thousand at a time.
 """
 
 from __future__ import annotations
@@ -14,15 +20,23 @@ from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from itertools import count
+from typing import NamedTuple
 
 from segue.protocol.messages import Heartbeat, Tier, short_hash
 
 _HASH_BITS = 40
 _HASH_MASK = (1 << _HASH_BITS) - 1
-_SHELF_BITS = 24
-_SHELF_MASK = (1 << _SHELF_BITS) - 1
-_SWEEP_RECORDS = 4_096  # Checked per heartbeat, in about 0.3 ms.
-_SWEEP_RECORDS_PER_ADDED = 4  # Sweeping must outpace workers that list their tiers again and again.
+_LOCATION_BITS = 24
+_LOCATION_MASK = (1 << _LOCATION_BITS) - 1
+_SWEEP_ENTRIES = 4_096  # Checked per heartbeat, in about 0.3 ms.
+_SWEEP_ENTRIES_PER_ADDED = 4  # Sweeping must outpace workers that list their tiers again and again.
+_BUCKET_COST_IN_ENTRIES = 8  # Sweeping an empty array takes as long as checking this many entries.
+
+
+class _Location(NamedTuple):
+    worker: str
+    tier: Tier
+    group: str
 
 
 class TierIndex:
@@ -35,39 +49,47 @@ class TierIndex:
     def __init__(self) -> None:
         self.hidden: Collection[str] = ()
         self._buckets: defaultdict[int, array[int]] = defaultdict(lambda: array("Q"))
-        self._shelves: dict[int, tuple[str, Tier, str]] = {}  # number -> (worker, tier, group)
-        self._numbers: dict[str, dict[tuple[Tier, str], int]] = {}  # worker -> (tier, group) -> number
-        self._counter = count()
-        self._counts: dict[str, int] = {}
-        self._unswept: list[array[int]] = []
-        self._needs_sweep = False
+        self._locations: dict[int, _Location] = {}  # By location id.
+        self._location_ids: dict[str, dict[tuple[Tier, str], int]] = {}  # worker -> (tier, group) -> location id
+        self._id_counter = count()
+        self._counts: dict[str, int] = {}  # The number of objects, by worker.
+        self._unswept: list[array[int]] = []  # The arrays that the current sweep has yet to check.
+        self._needs_sweep = False  # A worker has been forgotten since the current sweep began.
 
     def __bool__(self) -> bool:
-        return bool(self._shelves)
+        """Return whether any worker has reported objects."""
+        return bool(self._locations)
 
     def count(self, worker: str) -> int:
         """Return the number of objects that one worker holds. An object in both tiers counts twice."""
         return self._counts.get(worker, 0)
 
     def find(self, chunk_hash: str) -> list[int]:
-        """Return the shelves that hold a chunk, for `holders`. Chunks with equal results have the same holders."""
+        """Return the ids of the locations that hold a chunk. Chunks with equal results have the same `holders`."""
         key = short_hash(chunk_hash)
         bucket = self._buckets.get(key >> _HASH_BITS)
         if not bucket:
             return []
-        first = (key & _HASH_MASK) << _SHELF_BITS
-        records = bucket[bisect_left(bucket, first) : bisect_left(bucket, first + _SHELF_MASK + 1)]
-        shelves = [number for record in records if (number := record - first) in self._shelves]
-        if self.hidden:
-            return [number for number in shelves if self._shelves[number][0] not in self.hidden]
-        return shelves
 
-    def holders(self, shelves: Sequence[int]) -> Mapping[tuple[Tier, str], set[str]]:
+        lowest_entry = (key & _HASH_MASK) << _LOCATION_BITS
+        start = bisect_left(bucket, lowest_entry)
+        end = bisect_left(bucket, lowest_entry + _LOCATION_MASK + 1)
+        location_ids = []
+        for entry in bucket[start:end]:
+            location_id = entry - lowest_entry
+            if location_id in self._locations:
+                location_ids.append(location_id)
+
+        if self.hidden:
+            return [each for each in location_ids if self._locations[each].worker not in self.hidden]
+        return location_ids
+
+    def holders(self, location_ids: Sequence[int]) -> Mapping[tuple[Tier, str], set[str]]:
         """Return the workers of a result of `find`, by tier and layer group."""
         holders: dict[tuple[Tier, str], set[str]] = {}
-        for number in shelves:
-            worker, tier, group = self._shelves[number]
-            holders.setdefault((tier, group), set()).add(worker)
+        for location_id in location_ids:
+            location = self._locations[location_id]
+            holders.setdefault((location.tier, location.group), set()).add(location.worker)
         return holders
 
     def apply(self, heartbeat: Heartbeat) -> None:
@@ -75,53 +97,60 @@ class TierIndex:
         worker = heartbeat.worker
         if heartbeat.held_reset:
             self.forget(worker)
-        added = 0
+
+        reported = 0
         for held in heartbeat.held:
-            shelf = self._shelf(worker, held.tier, held.group)
-            removed = self._update(shelf, held.removed, present=False)
-            self._counts[worker] = self.count(worker) - removed + self._update(shelf, held.added, present=True)
-            added += len(held.added)
-        self._sweep(_SWEEP_RECORDS + _SWEEP_RECORDS_PER_ADDED * added)
+            location_id = self._location_id(worker, held.tier, held.group)
+            removed = self._update(location_id, held.removed, present=False)
+            added = self._update(location_id, held.added, present=True)
+            self._counts[worker] = self.count(worker) - removed + added
+            reported += len(held.added)
+        self._sweep(_SWEEP_ENTRIES + _SWEEP_ENTRIES_PER_ADDED * reported)
 
     def forget(self, worker: str) -> None:
         """Remove everything that a worker has reported, in a time that does not depend on how much that is."""
-        for number in self._numbers.pop(worker, {}).values():
-            del self._shelves[number]
+        for location_id in self._location_ids.pop(worker, {}).values():
+            del self._locations[location_id]
         if self._counts.pop(worker, 0):
             self._needs_sweep = True
 
-    def _shelf(self, worker: str, tier: Tier, group: str) -> int:
-        numbers = self._numbers.setdefault(worker, {})
-        while (tier, group) not in numbers:
-            # A number comes up again only after millions of heartbeats, which have swept out its old records.
-            number = next(self._counter) & _SHELF_MASK
-            if number not in self._shelves:
-                numbers[tier, group] = number
-                self._shelves[number] = (worker, tier, group)
-        return numbers[tier, group]
+    def _location_id(self, worker: str, tier: Tier, group: str) -> int:
+        """Return a location's id, and assign one if the location is new."""
+        ids = self._location_ids.setdefault(worker, {})
+        while (tier, group) not in ids:
+            # An id is reused only after millions of heartbeats, which have swept out its old entries.
+            location_id = next(self._id_counter) & _LOCATION_MASK
+            if location_id not in self._locations:
+                ids[tier, group] = location_id
+                self._locations[location_id] = _Location(worker, tier, group)
+        return ids[tier, group]
 
-    def _update(self, shelf: int, keys: Sequence[int], *, present: bool) -> int:
-        """Add objects to a shelf or remove them, and return for how many of them that was a change."""
+    def _update(self, location_id: int, short_hashes: Sequence[int], *, present: bool) -> int:
+        """Add objects to a location or remove them, and return for how many of them that was a change."""
         changed = 0
-        for key in keys:
+        for key in short_hashes:
             bucket = self._buckets[key >> _HASH_BITS]
-            record = (key & _HASH_MASK) << _SHELF_BITS | shelf
-            position = bisect_left(bucket, record)
-            if present == (position < len(bucket) and bucket[position] == record):
+            entry = (key & _HASH_MASK) << _LOCATION_BITS | location_id
+            position = bisect_left(bucket, entry)
+            was_present = position < len(bucket) and bucket[position] == entry
+            if was_present == present:
                 continue
+
             changed += 1
             if present:
-                bucket.insert(position, record)
+                bucket.insert(position, entry)
             else:
                 del bucket[position]
         return changed
 
     def _sweep(self, budget: int) -> None:
-        """Check about `budget` records, and delete those of forgotten workers."""
+        """Check about `budget` entries, and delete the entries of forgotten workers."""
         if self._needs_sweep and not self._unswept:
-            self._needs_sweep, self._unswept = False, list(self._buckets.values())
-        shelves = self._shelves
+            self._needs_sweep = False
+            self._unswept = list(self._buckets.values())
+
+        locations = self._locations
         while budget > 0 and self._unswept:
             bucket = self._unswept.pop()
-            budget -= len(bucket) + 8  # A bucket itself costs as much as a few records.
-            bucket[:] = array("Q", [record for record in bucket if record & _SHELF_MASK in shelves])
+            budget -= len(bucket) + _BUCKET_COST_IN_ENTRIES
+            bucket[:] = array("Q", [entry for entry in bucket if entry & _LOCATION_MASK in locations])

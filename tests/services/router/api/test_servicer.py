@@ -139,7 +139,7 @@ async def test_explain_reports_scores_chain_and_pruned_candidates() -> None:
         warm.send_heartbeat()
         cold.load = replace(cold.load, queue_ms=600_000.0)  # It drains with the clock, and must outlast the test.
         cold.send_heartbeat()
-        await until(lambda: harness.router.monitor.fleet.index.count("w0") == 1, "residency")
+        await until(lambda: harness.router.monitor.fleet.prefix_index.count("w0") == 1, "residency")
         await until(lambda: harness.router.monitor.fleet.views()["w1"].load == cold.load, "load")
         response = await explain(harness, tokens)
         assert response.revision == harness.catalog.revision and response.infeasible == ""
@@ -215,7 +215,7 @@ async def test_list_workers() -> None:
     async with running(None, None) as harness:
         harness.worker.resident = (Resident("ef" * 32, 256, Tier.GPU, FINGERPRINT),)
         harness.worker.send_heartbeat()
-        await until(lambda: harness.router.monitor.fleet.index.count("w0") == 1, "residency")
+        await until(lambda: harness.router.monitor.fleet.prefix_index.count("w0") == 1, "residency")
         await until(lambda: harness.metric("pool_writers", contour="active") == 4, "all tunnels")
         response = await harness.stub.ListWorkers(router_pb2.ListWorkersRequest(), timeout=TIMEOUT_S)
         assert response.revision == harness.catalog.revision

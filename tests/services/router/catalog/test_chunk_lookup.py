@@ -64,7 +64,7 @@ async def test_resident_prefix_skips_the_lookup() -> None:
         chain = plan(root(FINGERPRINT, "00" * 32, NATIVE_CHUNKING), PROMPT[:-1])
         harness.worker.resident = (Resident(chain.chunks[-1].hash, 512, Tier.GPU, FINGERPRINT),)
         harness.worker.send_heartbeat()
-        await until(lambda: harness.router.monitor.fleet.index.count("w0") == 1, "residency")
+        await until(lambda: harness.router.monitor.fleet.prefix_index.count("w0") == 1, "residency")
         assert (await run_request(harness)).offer.candidate.tier is Tier.GPU
         assert harness.catalog.lookups == []
         assert harness.metric("lookups_total", result="covered") == 1
@@ -74,7 +74,7 @@ async def hold_on_device(harness: Harness, tokens: Sequence[int]) -> None:
     nodes = plan(root(FINGERPRINT, "00" * 32, NATIVE_CHUNKING), tokens).nodes
     harness.worker.resident = tuple(Resident(node.hash, node.end, Tier.GPU, FINGERPRINT) for node in nodes)
     await report_tier_costs(harness)
-    await until(lambda: harness.router.monitor.fleet.index.count("w0") == len(nodes), "residency")
+    await until(lambda: harness.router.monitor.fleet.prefix_index.count("w0") == len(nodes), "residency")
 
 
 async def test_an_agents_step_makes_no_lookup() -> None:
@@ -140,7 +140,7 @@ async def test_decline_from_another_epoch_keeps_the_prefix_indexed() -> None:
         chain = plan(root(FINGERPRINT, "00" * 32, NATIVE_CHUNKING), PROMPT[:-1])
         harness.worker.resident = (Resident(chain.chunks[-1].hash, 512, Tier.GPU, FINGERPRINT),)
         harness.worker.send_heartbeat()
-        index = harness.router.monitor.fleet.index
+        index = harness.router.monitor.fleet.prefix_index
         await until(lambda: index.count("w0") == 1, "residency")
         stream = await harness.ingress.submit(request(600, 2, tokens=PROMPT))
         job = await harness.worker.next()

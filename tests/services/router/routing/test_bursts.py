@@ -1,4 +1,4 @@
-"""Planning for bursts of requests that share a new 2,048-token prefix: agreeing on leaders, and spreading."""
+"""Planning for bursts of requests that share a new 2,048-token prefix: agreeing on a worker, and spreading."""
 
 from __future__ import annotations
 
@@ -49,21 +49,21 @@ def report_prefix(fleet: Fleet, worker: str, *tiers: Tier, now_ms: float = 0.0) 
     return observe(fleet, heartbeat(worker, tiers=TIERS, resident=cached_chunks(member(0), *tiers)), now_ms=now_ms)
 
 
-def finish_leader(fleet: Fleet) -> str:
+def finish_first_prefill(fleet: Fleet) -> str:
     """Route a first request, let its worker report the prefix as fetchable at 2,200 ms, and return that worker."""
-    leader = offer(fleet, member(0)).worker
-    report_prefix(fleet, leader, Tier.GPU, Tier.RAM, now_ms=2_200)
-    return leader
+    first_worker = offer(fleet, member(0)).worker
+    report_prefix(fleet, first_worker, Tier.GPU, Tier.RAM, now_ms=2_200)
+    return first_worker
 
 
-def test_two_routers_choose_the_same_leaders() -> None:
+def test_two_routers_choose_the_same_workers() -> None:
     fleet = idle_fleet()
     other_router = idle_fleet()
-    leaders = {offer(fleet, member(index)).worker for index in (0, 1)}
-    assert len(leaders) == 2 and leaders == {offer(other_router, member(index)).worker for index in (2, 3)}
+    first_workers = {offer(fleet, member(index)).worker for index in (0, 1)}
+    assert len(first_workers) == 2 and first_workers == {offer(other_router, member(index)).worker for index in (2, 3)}
 
 
-def test_a_burst_on_busy_workers_also_gets_two_leaders() -> None:
+def test_a_burst_on_busy_workers_also_gets_two_copies() -> None:
     fleet = fleet_of(*(heartbeat(f"w{index}", tiers=TIERS, load=Load(active=4)) for index in range(8)))
     assert len({offer(fleet, member(index)).worker for index in (0, 1)}) == 2
 
@@ -74,14 +74,14 @@ def test_planning_alone_starts_no_burst() -> None:
     assert fleet.active_burst(CHUNKS, 0) is None
 
 
-def test_different_prefixes_get_different_leaders() -> None:
+def test_different_prefixes_get_different_workers() -> None:
     fleet = idle_fleet(40)
     assert len({best_of(plan_for(fleet, make_request(2_048, first_token=index))).worker for index in range(40)}) > 20
 
 
 def test_late_requests_follow_the_prefix_at_first_and_are_then_spread() -> None:
     fleet = idle_fleet()
-    chosen = [finish_leader(fleet), *(offer(fleet, member(index), 2_200).worker for index in range(1, 40))]
+    chosen = [finish_first_prefill(fleet), *(offer(fleet, member(index), 2_200).worker for index in range(1, 40))]
     assert len(set(chosen[:FOLLOWERS])) == 1
     assert all(4 <= chosen.count(f"w{index}") <= 8 for index in range(8))
     assert plan_for(fleet, member(40), 2_200).tiebreak.window_ms == pytest.approx(2_048 / 2, rel=0.05)
@@ -91,7 +91,7 @@ def test_late_requests_follow_the_prefix_at_first_and_are_then_spread() -> None:
 @pytest.mark.parametrize(("workers", "max_share"), [(8, 13), (40, 8)])
 def test_spread_decisions_are_balanced_and_reproducible(workers: int, max_share: int) -> None:
     fleet = idle_fleet(workers)
-    served = Counter([finish_leader(fleet)])
+    served = Counter([finish_first_prefill(fleet)])
     for index in range(1, 80):
         plan = plan_for(fleet, member(index), 2_200)
         recorded = [option.candidate for option in plan.ranked]
@@ -110,7 +110,7 @@ def test_without_peer_transfer_a_second_worker_prefills_and_shares_the_burst(wor
 
 
 @pytest.mark.parametrize(("ms_per_token", "is_used"), [(1.3, True), (1.7, False)])
-def test_a_much_slower_worker_does_not_become_a_leader(ms_per_token: float, is_used: bool) -> None:
+def test_a_much_slower_worker_does_not_get_a_copy(ms_per_token: float, is_used: bool) -> None:
     slow = heartbeat("slow", tiers=LOCAL_TIERS, prefill=(PrefillCost(8_192, ms_per_token),))
     fleet = observe(idle_fleet(1, LOCAL_TIERS), slow)
     assert offer(fleet, member(0)).worker == "w0"
@@ -122,20 +122,20 @@ def test_a_worker_with_part_of_the_prefix_prefills_the_rest_only_once() -> None:
     offer(fleet, member(0))
     observe(fleet, heartbeat("w1", tiers=LOCAL_TIERS, resident=cached_chunks(member(0), Tier.RAM, count=1)))
     chosen = [offer(fleet, member(index), 800 + index) for index in range(1, 40)]
-    second_leader = chosen.pop(FOLLOWERS)
-    assert (second_leader.worker, second_leader.cached_tokens) == ("w1", 256)
+    second_copy = chosen.pop(FOLLOWERS)
+    assert (second_copy.worker, second_leader.cached_tokens) == ("w1", 256)
     assert {candidate.cached_tokens for candidate in chosen} == {2_048}
 
 
 def test_a_conversation_that_continues_during_a_burst_stays_on_its_worker() -> None:
     fleet = idle_fleet(tiers=LOCAL_TIERS)
     conversation = member(99, unique_tokens=300)
-    leaders = sorted({offer(fleet, member(index), 800 if index else 0).worker for index in range(30)})
-    for worker, chunks in zip(leaders, (8, 9), strict=True):
+    first_workers = sorted({offer(fleet, member(index), 800 if index else 0).worker for index in range(30)})
+    for worker, chunks in zip(first_workers, (8, 9), strict=True):
         resident = cached_chunks(conversation, Tier.GPU, count=chunks)
         observe(fleet, heartbeat(worker, tiers=LOCAL_TIERS, resident=resident), now_ms=3_000)
     best = best_of(plan_for(fleet, conversation, 3_000))
-    assert (best.worker, best.tier, best.cached_tokens) == (leaders[1], Tier.GPU, 2_304)
+    assert (best.worker, best.tier, best.cached_tokens) == (first_workers[1], Tier.GPU, 2_304)
 
 
 def test_a_retried_request_counts_only_for_its_last_worker() -> None:

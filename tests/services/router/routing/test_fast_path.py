@@ -87,7 +87,7 @@ def test_a_rest_that_was_offered_to_another_worker_is_not_new() -> None:
 
 def test_the_plan_offers_only_the_holder_and_reads_no_older_chunk_from_the_tiers() -> None:
     fleet = fleet_with(5_200)
-    with patch.object(fleet.held, "find", wraps=fleet.held.find) as find:
+    with patch.object(fleet.tier_index, "find", wraps=fleet.tier_index.find) as find:
         plan = fast_plan(fleet)
     assert {call.args[0] for call in find.call_args_list}.isdisjoint(chunk.hash for chunk in VARIANT.chain.chunks[:20])
     full = plan_for(fleet, REQUEST)

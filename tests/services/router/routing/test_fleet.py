@@ -99,9 +99,9 @@ def test_only_the_current_process_can_invalidate_its_prefix(tier: Tier) -> None:
     fleet = fleet_of(heartbeat("w", epoch=2, resident=(Resident("p", 256, tier, "f"),)))
     candidate = replace(CANDIDATE, tier=tier, prefix_hash="p")
     fleet.invalidate_prefix("r", candidate)
-    assert holders(fleet.index, "p") == {("w", tier)}
+    assert holders(fleet.prefix_index, "p") == {("w", tier)}
     fleet.invalidate_prefix("r", replace(candidate, epoch=2))
-    assert not holders(fleet.index, "p")
+    assert not holders(fleet.prefix_index, "p")
 
 
 def test_a_restarted_worker_starts_from_scratch() -> None:
@@ -115,6 +115,6 @@ def test_a_restarted_worker_starts_from_scratch() -> None:
     view = fleet.views()["w"]
     assert (view.queue_ms(0), view.batch_size, view.costs.prefill_correction) == (0, 0, 1)
     observe(fleet, heartbeat("w", epoch=2, resident=(Resident("ab", 256, Tier.SSD, "f"),)))
-    assert fleet.held.find("ab")
+    assert fleet.tier_index.find("ab")
     fleet.forget(WorkerRemoved("w", 2))
-    assert fleet.view("w") is None and not fleet.held.find("ab")
+    assert fleet.view("w") is None and not fleet.tier_index.find("ab")

@@ -9,7 +9,7 @@ from segue.protocol.catalog_facts import Chunk, ChunkEntry, LayerGroup, Model, R
 from segue.protocol.messages import Resident, Tier, TierCost
 from segue_router.routing.fast_path import plan_on_device
 from segue_router.routing.fleet import Fleet
-from segue_router.routing.match import PrefixMatch, Variant, make_variant
+from segue_router.routing.match import Variant, make_variant, match_prefix
 from segue_router.routing.planner import plan_request
 from tests.services.router.routing.support import (
     MODEL,
@@ -63,14 +63,14 @@ def test_a_restore_ends_only_where_every_chunk_of_its_window_is_stored() -> None
     variant = replace(stored(400, 800, 1_600, sparse=window), model=model)
     best = plan_request(REQUEST, [variant], fleet_with(), 0.0).ranked[0]
     assert (best.candidate.cached_tokens, best.candidate.cached_bytes) == (800, 2 * 4_000 + 2 * 30_000)
-    assert (best.shared_tokens, PrefixMatch(REQUEST, variant, fleet_with()).stored_tokens) == (1_600, 800)
+    assert (best.shared_tokens, match_prefix(REQUEST, variant, fleet_with()).stored_tokens) == (1_600, 800)
     assert model.restorable(variant.entries) == 2
 
 
 def test_ram_counts_up_to_its_last_state() -> None:
     chunks = UNSTORED.chain.chunks
     held = (held_objects(Tier.RAM, FULL, *chunks[:2]), held_objects(Tier.RAM, STATE, chunks[0]))
-    match = PrefixMatch(REQUEST, UNSTORED, fleet_of(heartbeat("w", held=held)))
+    match = match_prefix(REQUEST, UNSTORED, fleet_of(heartbeat("w", held=held)))
     assert (match.local_tokens, match.stored_tokens, match.shared_tokens) == ({"w": 400}, 400, 800)
 
 

@@ -13,7 +13,7 @@ from segue_router.routing.feedback import AttemptJudged, LoadAssumed, LoadReleas
 from segue_router.routing.fleet import Fleet
 from segue_router.routing.match import make_variant
 from segue_router.routing.plan import ObstacleKind
-from segue_router.routing.planner import with_saved_room
+from segue_router.routing.planner import with_starvation_reservation
 from segue_router.routing.suspension import FIRST_BACKOFF_MS, MIN_FAILURES, PROBE_FALLBACK_MS, SHARED_MS
 from tests.services.router.routing.support import MODEL, heartbeat, make_request, observe, plan_for
 
@@ -117,7 +117,9 @@ def test_a_suspended_worker_saves_no_room() -> None:
     site = Site(2)
     site.fail("w1")
     observe(site.fleet, heartbeat("w0", load=Load(queue_full=True)))
-    plan = with_saved_room(plan_for(site.fleet, REQUEST), REQUEST, [make_variant(MODEL, REQUEST)], site.fleet, 0.0)
+    plan = with_starvation_reservation(
+        plan_for(site.fleet, REQUEST), REQUEST, [make_variant(MODEL, REQUEST)], site.fleet, 0.0
+    )
     assert plan.reserve_on == "w0"
 
 

@@ -67,8 +67,8 @@ def run(requests: Sequence[TraceRequest], pages: int) -> Iterator[Step]:
         update = pool.changes_since(version)
         version = update.version
         gone = tuple(Gone(digest, Tier.GPU) for digest in update.removed)
-        fleet.index.apply(heartbeat("w", resident=update.added, gone=gone), 0.0, update.snapshot)
-        yield Step(matched, cached, len(update.added) + len(gone), fleet.index.count("w"))
+        fleet.prefix_index.apply(heartbeat("w", resident=update.added, gone=gone), 0.0, update.snapshot)
+        yield Step(matched, cached, len(update.added) + len(gone), fleet.prefix_index.count("w"))
 
 
 @pytest.mark.parametrize("shape", [CHAT, AGENT], ids=["chat", "agent"])
