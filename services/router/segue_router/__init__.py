@@ -8,7 +8,7 @@ Two packages make the decisions, without I/O, clocks or randomness:
 The others provide the I/O:
 
 - `api` receives requests from ingresses and operators.
-- `interpreter` feeds events to the state machine and applies the effects that it returns.
+- `interpreter` is the main loop. It feeds events to the state machine and applies the effects that it returns.
 - `planner` runs `routing` for a request, with model and chunk metadata from `catalog`.
 - `decisions` records where requests went.
 - `workers` sends offers, receives tokens and tracks heartbeats, over the tunnels that `tunnel_pool` keeps open.

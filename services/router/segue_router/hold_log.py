@@ -1,4 +1,8 @@
-"""Log why requests are held: once when a model has requests but no ready worker, and once when it has one again."""
+"""Log why requests wait: once when a model has requests but no ready worker, and once when it has one again.
+
+With the default setting `pool.no_coverage = hold`, such requests are held in the router's queue rather than refused,
+so the outage would otherwise leave no trace until they fail. The router runs `HoldLog.run` as a background task.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +38,7 @@ class HoldLog:
         self._models = models
         self._fleet = fleet
         self._policy = policy
-        self._reported: set[str] = set()
+        self._reported: set[str] = set()  # The model names whose outage has been logged and has not ended.
 
     async def run(self) -> None:
         """Call `check` periodically until cancelled. This keeps the work off the path of a request."""
@@ -45,12 +49,15 @@ class HoldLog:
     def check(self) -> None:
         """Log the outages that have begun or ended since the last call."""
         held = self._machine.uncovered_models
-        for name in sorted(held | self._reported):
+        for name in sorted(self._reported):
             if self._has_ready_worker(name):
-                if name in self._reported:
-                    self._reported.remove(name)
-                    log.info("model has a ready worker again", model=name)
-            elif name in held and name not in self._reported:
+                self._reported.remove(name)
+                log.info("model has a ready worker again", model=name)
+            elif name not in held and not self._models.cached(name):  # The name has been removed.
+                self._reported.remove(name)
+
+        for name in sorted(held - self._reported):
+            if not self._has_ready_worker(name):
                 self._reported.add(name)
                 log.warning(
                     "holding requests, because the model has no ready worker",
@@ -58,8 +65,6 @@ class HoldLog:
                     no_coverage_wait_s=self._policy().no_coverage_wait_s,
                     remedy=_REMEDY,
                 )
-            elif name not in held and not self._models.cached(name):  # The name has been removed.
-                self._reported.remove(name)
 
     def _has_ready_worker(self, name: str) -> bool:
         fingerprints = {model.fingerprint for model in self._models.cached(name) or ()}

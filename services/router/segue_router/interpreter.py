@@ -1,8 +1,10 @@
-"""Connect the router's state machine to real I/O and timers.
+"""The router's main loop, which connects its state machine to real I/O and timers.
 
 `RouterMachine` takes an event (a request arrived, a worker replied) and returns effects (send an offer, deliver
 tokens). The interpreter applies them in order and never awaits. Slow work, such as planning or opening a stream to a
 worker, runs in a background task and reports back with another event.
+
+    API, planner, workers, timers --feed(event)--> RouterMachine.handle --effects--> _apply --> the same components
 """
 
 from __future__ import annotations
@@ -43,6 +45,9 @@ class Interpreter:
 
     An exception here is a bug that may have left the state inconsistent. The interpreter then stops for good and calls
     `on_crash`, which shuts the process down.
+
+    Attributes:
+        stopped: Whether events are ignored, after a crash or at the end of a shutdown.
     """
 
     def __init__(
@@ -83,6 +88,7 @@ class Interpreter:
         self._timers.clear()
 
     def _handle(self, event: RouterEvent) -> None:
+        """The main loop's body. `_inbox` calls it for one event at a time."""
         try:
             for effect in self.machine.handle(event, now_ms()):
                 self._apply(effect)
@@ -95,12 +101,8 @@ class Interpreter:
         match effect:
             case PlanRequested():
                 self._planner.plan(effect)
-            case SendOffer() if effect.offer.request.prefetch:
-                self._assignments.offer(effect, forward=lambda _run: None)
             case SendOffer():
-                if effect.output.tokens:
-                    self._metrics.record_resume()
-                self._assignments.offer(effect, self._requests.sink(effect.output.submission_id).forward)
+                self._send_offer(effect)
             case SendCancel():
                 self._assignments.cancel(effect)
             case CloseRoute():
@@ -116,11 +118,23 @@ class Interpreter:
             case LoadAssumed() | OfferAccepted() | LoadReleased() | AttemptJudged() | AttemptMeasured():
                 self._fleet.account(effect, now_ms())
 
+    def _send_offer(self, effect: SendOffer) -> None:
+        """Send an offer, and say where its token runs go, since they bypass the machine."""
+        if effect.offer.request.prefetch:  # It has no client.
+            self._assignments.offer(effect, forward=lambda _run: None)
+            return
+        if effect.output.tokens:
+            self._metrics.record_resume()
+        self._assignments.offer(effect, forward=self._requests.sink(effect.output.submission_id).forward)
+
     def _set_timer(self, timer: TimerId, delay_s: float) -> None:
         self._cancel_timer(timer)
-        # An offer's timeout judges the worker, so this router's own delays must not count.
-        start = SilenceTimer if timer.kind is TimerKind.OFFER else asyncio.get_running_loop().call_later
-        self._timers[timer] = start(delay_s, partial(self._on_timer, timer))
+        on_expiry = partial(self._on_timer, timer)
+        if timer.kind is TimerKind.OFFER:
+            # This timeout counts against the worker, so it must leave out the time for which this router stalls.
+            self._timers[timer] = SilenceTimer(delay_s, on_expiry)
+        else:
+            self._timers[timer] = asyncio.get_running_loop().call_later(delay_s, on_expiry)
 
     def _cancel_timer(self, timer: TimerId) -> None:
         handle = self._timers.pop(timer, None)

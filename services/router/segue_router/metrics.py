@@ -65,6 +65,7 @@ class RouterMetrics:
         self._ttft_relative_error = histogram(
             "ttft_error_ratio", "|predicted - measured| / measured time to first token", _RELATIVE_ERROR_BUCKETS, "tier"
         )
+
         # Create the series at zero, or Prometheus's rate() would miss their first increment.
         for outcome in Outcome:
             self._attempts.labels(outcome.value)
@@ -85,7 +86,7 @@ class RouterMetrics:
         self._resumes.inc()
 
     def record_lookup(self, result: str) -> None:
-        """Count a chunk lookup by its result."""
+        """Count a chunk lookup. The help text of the metric `lookups` lists the results."""
         self._lookups.labels(result).inc()
 
     def record_decision(self, decision: Decision) -> None:
@@ -94,8 +95,9 @@ class RouterMetrics:
             self._attempts.labels(record.outcome.value).inc()
             if record.outcome is Outcome.DECLINED:
                 self._declines.labels(record.decline.name.lower()).inc()
+
             measured_ms = record.measured_ttft_ms
-            if measured_ms is None:
+            if measured_ms is None:  # The attempt delivered no token.
                 continue
             tier: Tier = decision.ranked[record.choice].candidate.tier
             label = tier.name.lower()

@@ -1,10 +1,13 @@
-"""The I/O around routing: resolve the model name, and answer the questions of `plan_steps` from the catalog.
+"""Make the plans that the router's state machine asks for. This is the I/O around the `routing` package.
 
-Every `PlanRequested` effect is answered. A slow or unavailable catalog only makes the plan worse, because it is then
-based on cached entries. A router that has no endpoint map, or cannot resolve the model name, refuses the request.
+For each `PlanRequested` effect, a background task resolves the model name to its variants, hashes the prompt, and runs
+`routing.steps.plan_steps`, which may ask for the prompt's chunks in the catalog. The plan returns as a `Planned` event.
 
-A stream that has begun stays on its model variant while a worker of that variant has room for it, because only those
-workers can restore its KV cache. Otherwise it moves to any variant with the same weights, and is prefilled there.
+Every effect is answered. A slow or unavailable catalog only makes the plan worse, because it is then based on cached
+entries. A router that has no endpoint map, or cannot resolve the model name, refuses the request.
+
+A stream that has begun stays on its variant while a worker of that variant has capacity for it, because only those
+workers can restore its KV cache. Otherwise it moves to any variant with the same weights hash, and is prefilled there.
 """
 
 from __future__ import annotations
@@ -12,6 +15,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, replace
+from typing import NamedTuple
 
 from segue.continuation.errors import IdentityError
 from segue.protocol.catalog_facts import Model
@@ -33,13 +37,16 @@ from segue_router.routing.planner import no_worker, plan_request
 from segue_router.routing.steps import LookUp, plan_steps
 from segue_router.tracing import RequestSpans
 
-_LONG_LOOKUP_BUDGET_S = 2.0  # For `Explain`, a resumed stream, and a request that has waited for a worker to start.
+# A lookup's budget is the longest time for which a plan waits for the catalog. Normally it is `lookup_budget_ms`.
+_LONG_LOOKUP_BUDGET_S = 2.0
+"""The budget for `Explain`, for a resumed stream, and for a request that has waited for a worker to start."""
 _LOOKUP_S_PER_TOKEN = 1e-5
 """Extends the budget for a whole prompt, since giving up means prefilling it. A GPU takes about ten times as long."""
 _MAX_HELD_LOOKUPS = 8
-"""A new worker wakes all held requests. Only this many hash and look up at once, each with its own budget.
+"""A model's first worker wakes all requests that were held for it. Only this many hash and look up at once.
 
-A hung catalog delays them by at most two budgets in total, because `ChunkLookup` then skips the remaining lookups.
+Each has its own budget. Yet a hung catalog delays them by at most two budgets in total, because `ChunkLookup` then
+skips the remaining lookups.
 """
 
 log = get_logger(__name__)
@@ -54,8 +61,21 @@ class Explanation:
     revision: int
 
 
+class _LookedUp(NamedTuple):
+    """A prompt's variants with their catalog entries. `revision` is 0 if only cached entries were used."""
+
+    variants: list[Variant]
+    revision: int
+
+
 class Planner:
-    """Makes plans in background tasks and passes them to `feed`, the router machine's input."""
+    """Makes plans in background tasks.
+
+    Args:
+        feed: Passes an event to the state machine.
+        lookup_budget_s: How long a new request's plan waits for the catalog.
+        coverage: Decides what happens to a request whose model has no ready worker.
+    """
 
     def __init__(
         self,
@@ -113,29 +133,34 @@ class Planner:
     async def _make_plan(self, effect: PlanRequested) -> Plan:
         request = effect.request
         if not self._endpoints.received:
-            return Plan(
-                obstacle=Obstacle(ObstacleKind.REFUSED, "the router has not reached the catalog since it started")
-            )
+            return _refusal("the router has not reached the catalog since it started")
+
         while True:
             try:
                 listed = await self._models.resolve(request.model)
             except ModelUnresolvedError as error:
-                return Plan(obstacle=Obstacle(ObstacleKind.REFUSED, str(error)))
-            if effect.fingerprint:
-                models = self._variants_for_stream(effect, listed)
-                plan = await self._plan_stream(effect, models)
+                return _refusal(str(error))
+
+            if effect.fingerprint:  # The stream has begun.
+                allowed = self._variants_for_stream(effect, listed)
+                plan = await self._plan_stream(effect, allowed)
             else:
-                models = listed
-                plan = await self._plan_for_variants(effect, models)
-            # Wake-ups miss a request that is being planned, so an obstacle must still be true when it is fed. The
-            # fleet was read after the last suspension, but the name's variants may have changed.
+                allowed = listed
+                plan = await self._plan_for_variants(effect, allowed)
+
+            # An obstacle must still hold when the machine gets it, because a change wakes only the requests that are
+            # queued already. The workers were read after the last `await`, but the name's variants may have changed.
             if plan.obstacle is None or listed == self._models.cached(request.model):
-                fingerprints = [model.fingerprint for model in listed]
-                allowed = [model.fingerprint for model in models]
-                return self._coverage.apply(plan, request, effect.fingerprint, fingerprints, effect.avoid, allowed)
+                break
+
+        listed_fingerprints = [model.fingerprint for model in listed]
+        allowed_fingerprints = [model.fingerprint for model in allowed]
+        return self._coverage.apply(
+            plan, request, effect.fingerprint, listed_fingerprints, effect.avoid, allowed_fingerprints
+        )
 
     def _variants_for_stream(self, effect: PlanRequested, listed: Sequence[Model]) -> tuple[Model, ...]:
-        """Return the variants that may continue a stream. Its own counts even if the model name no longer lists it."""
+        """Return the variants that may continue a stream. Its own variant may, even if the name no longer lists it."""
         request = effect.request
         weights_hash = request.weights_hash or self._models.weights_hash(effect.fingerprint)
         others = tuple(
@@ -147,25 +172,30 @@ class Planner:
         return others if own is None else (own, *others)
 
     async def _plan_stream(self, effect: PlanRequested, models: Sequence[Model]) -> Plan:
-        """Plan a stream on its own variant if a worker there has room, and otherwise on all of `models`."""
+        """Plan a stream on its own variant if a worker there has capacity, and otherwise on all of `models`."""
         if not models:
             detail = f"no known variant of model {effect.request.model!r} can continue this stream"
             return Plan(obstacle=Obstacle(ObstacleKind.NO_WORKER, detail))
+
         own = [model for model in models if model.fingerprint == effect.fingerprint]
-        # A starved stream takes the first room that any worker saves for it.
-        if len(models) > 1 and not effect.reserve_if_declined and self._has_ready_worker(effect.request, own):
+        # A starved stream has no preference, and takes the first capacity that any worker reserves for it.
+        prefers_own = len(models) > 1 and not effect.reserve_if_declined
+        if prefers_own and self._has_ready_worker(effect.request, own):
             plan = await self._plan_for_variants(effect, own)
-            if _has_free_room(plan, effect.avoid):
+            if _has_free_capacity(plan, effect.avoid):
                 return plan
         return await self._plan_for_variants(effect, models)
 
     async def _plan_for_variants(self, effect: PlanRequested, models: Sequence[Model]) -> Plan:
+        """Plan a request on these variants, with the lookup budget that suits its history."""
         request = effect.request
         long_budget_s = max(self._lookup_budget_s, _LONG_LOOKUP_BUDGET_S)
-        if not models or effect.waited_for is not WaitReason.NO_WORKER:
+        was_held = effect.waited_for is WaitReason.NO_WORKER
+        if not models or not was_held:
             # A resumed stream's history is probably stored, and the catalog is busiest just after a node is lost.
             budget_s = long_budget_s if effect.fingerprint else self._lookup_budget_s
             return await self._hash_and_rank(effect, models, budget_s)
+
         if not self._has_ready_worker(request, models):  # Hundreds of long prompts may be held, so skip hashing.
             return Plan(obstacle=no_worker(request))
         # The model's last worker may have stored this conversation in its drain, after the first lookup.
@@ -189,8 +219,10 @@ class Planner:
             suspect=effect.suspect,
         )
         step = next(steps)
-        if isinstance(step, Plan):
+        if isinstance(step, Plan):  # The catalog is not needed.
             self._metrics.record_lookup("covered")
+
+        # Each step before the plan is a question for the catalog, whose answer is written into the step.
         while not isinstance(step, Plan):
             if isinstance(step, LookUp):
                 budget_s += _LOOKUP_S_PER_TOKEN * request.processed
@@ -209,32 +241,37 @@ class Planner:
             for model in models
         )
 
-    async def _look_up_chunks(
-        self, variants: Sequence[Variant], effect: PlanRequested, budget_s: float
-    ) -> tuple[list[Variant], int]:
-        """Return the variants with their catalog entries, and the catalog's revision if it was asked."""
+    async def _look_up_chunks(self, variants: Sequence[Variant], effect: PlanRequested, budget_s: float) -> _LookedUp:
+        """Fill in the catalog's entries for each variant, from the cache alone if the effect says so."""
         if not effect.query_catalog:
-            return [self._lookups.from_cache(variant, effect.request) for variant in variants], 0
+            return _LookedUp([self._lookups.from_cache(variant, effect.request) for variant in variants], revision=0)
         lookups = (self._lookups.lookup(variant, effect.request, budget_s) for variant in variants)
         results = await asyncio.gather(*lookups)
-        return [result.variant for result in results], max((result.revision for result in results), default=0)
+        revision = max((result.revision for result in results), default=0)
+        return _LookedUp([result.variant for result in results], revision)
+
+
+def _refusal(detail: str) -> Plan:
+    """Return a plan that makes the ingress try another router."""
+    return Plan(obstacle=Obstacle(ObstacleKind.REFUSED, detail))
 
 
 def _can_continue(model: Model, request: GenerationRequest, weights_hash: str) -> bool:
-    """Return whether a variant has a stream's weights and enough context. Tokenizers are compared per worker."""
+    """Return whether a variant has a stream's weights hash and enough context. Tokenizers are compared per worker."""
     if not weights_hash or model.weights_hash != weights_hash:
         return False
     return not model.max_context or len(request.tokens) < model.max_context
 
 
-def _has_free_room(plan: Plan, avoid: Collection[str]) -> bool:
+def _has_free_capacity(plan: Plan, avoid: Collection[str]) -> bool:
     """Return whether the plan's best worker is not to be avoided, and need not preempt another request."""
     if not plan.ranked:
         return False
-    return plan.ranked[0].candidate.worker not in avoid and plan.prompt.claimant is None
+    return plan.ranked[0].candidate.worker not in avoid and plan.prompt.preempting_tenant is None
 
 
 def _hash_prompt(models: Sequence[Model], request: GenerationRequest) -> list[Variant]:
+    """Return the prompt's chain of chunk hashes for each variant, leaving out any for which hashing fails."""
     variants = []
     for model in models:
         try:

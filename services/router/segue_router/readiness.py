@@ -1,9 +1,10 @@
-"""Report the router's readiness.
+"""Report the router's readiness to `/readyz` and the gRPC health service.
 
 A new router is ready once it has heartbeats from most of the reachable workers, or if the catalog lists none. Earlier,
-it would crowd its requests onto a few workers and miss their cached prefixes. It then stays ready without workers,
-because it must hold the requests that wait for one. Only with `serve_partial` off does it turn unready again, while
-listed workers are out of reach.
+it would crowd its requests onto a few workers and miss their cached prefixes.
+
+It then stays ready even without workers, because it must queue the requests that wait for one. Only if the setting
+`pool.serve_partial` is off does it become unready again, while it cannot reach the workers that the catalog lists.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from segue_router.tunnel_pool.core.readiness import Readiness, ReadinessState
 from segue_router.tunnel_pool.pool import TunnelPool
 from segue_router.workers.monitor import WorkerMonitor
 
-_KNOWN_FRACTION = 0.9
+_KNOWN_FRACTION = 0.9  # Of the reachable workers, whose heartbeats a new router waits for.
 _MAX_START_S = 30.0  # After this time, a new router no longer waits for workers.
 _START_POLL_S = 0.05
 
@@ -36,8 +37,8 @@ class ReadinessReporter:
     def __init__(self, service: Service) -> None:
         self._service = service
         self._changed = asyncio.Event()
-        self._reported = asyncio.Event()
-        self._started = asyncio.Event()
+        self._reported = asyncio.Event()  # Set once `run` has made its first report.
+        self._started = asyncio.Event()  # Set once the router has been ready.
 
     def update(self) -> None:
         """Report again, because the pool's readiness or the endpoint map has changed."""
@@ -54,22 +55,36 @@ class ReadinessReporter:
         deadline = loop.time() + _MAX_START_S
         while True:
             self._changed.clear()
-            readiness = pool.readiness
             is_starting = not self._started.is_set() and loop.time() < deadline
-            needs_no_tunnel = not endpoints.endpoints or (not is_starting and pool.policy.serve_partial)
-            if readiness.state is ReadinessState.CLOSING or not (readiness.ready or needs_no_tunnel):
-                reason: str | None = _not_ready_reason(readiness)
-            else:
-                reason = _too_few_workers(pool, monitor) if is_starting and endpoints.endpoints else None
+            reason = _why_not_ready(pool, endpoints, monitor, is_starting=is_starting)
             await self._service.set_ready(reason)
             self._reported.set()
             if reason is None:
                 self._started.set()
+
+            # Heartbeats do not call `update`, so a starting router polls for them.
             await wait_until_set(self._changed, _START_POLL_S if is_starting else None)
+
+
+def _why_not_ready(
+    pool: TunnelPool, endpoints: EndpointMap, monitor: WorkerMonitor, *, is_starting: bool
+) -> str | None:
+    """Return the text that `/readyz` shows, or None if the router is ready."""
+    readiness = pool.readiness
+    if readiness.state is ReadinessState.CLOSING:
+        return _describe_pool(readiness)
+    if not endpoints.endpoints:  # There is no worker to wait for.
+        return None
+
+    needs_tunnels = is_starting or not pool.policy.serve_partial
+    if needs_tunnels and not readiness.ready:
+        return _describe_pool(readiness)
+    return _too_few_workers(pool, monitor) if is_starting else None
 
 
 def _too_few_workers(pool: TunnelPool, monitor: WorkerMonitor) -> str | None:
     """Return the text that `/readyz` shows while too many reachable workers have not sent a heartbeat."""
+    # A worker whose heartbeats have timed out does not count as reachable, even if it has a tunnel.
     silent = {record.worker for record in monitor.registry.records() if record.silent}
     known = monitor.fleet.views().keys()
     reachable = len((pool.expected_workers() - silent) | known)
@@ -78,7 +93,7 @@ def _too_few_workers(pool: TunnelPool, monitor: WorkerMonitor) -> str | None:
     return f"only {len(known)} of {reachable} reachable workers have sent a heartbeat"
 
 
-def _not_ready_reason(readiness: Readiness) -> str:
-    """Return the text that `/readyz` shows."""
+def _describe_pool(readiness: Readiness) -> str:
+    """Return the text that `/readyz` shows while the tunnel pool is not ready."""
     missing = f": {', '.join(readiness.missing)}" if readiness.missing else ""
     return f"{_NOT_READY_REASONS[readiness.state]}{missing}"

@@ -1,7 +1,7 @@
 """Build the router from its components, start it and shut it down gracefully.
 
-Components `feed` events to `RouterMachine`, and `Interpreter` applies the effects that it returns. A request is
-*uncovered* while no connected worker serves its model.
+Components `feed` events to `RouterMachine`, and `Interpreter` applies the effects that it returns. The package's
+docstring says what each component does.
 """
 
 from __future__ import annotations
@@ -170,15 +170,19 @@ class Router:
         register = with_attach(router_pb2_grpc.add_RouterServicer_to_server, SERVICE, self.attach.serve)
         service.add(self.servicer, register, SERVICE)
         service.on_drain(self.drain)
+
         service.spawn(self.endpoints.watch(self._on_endpoints), "endpoint watch")
         service.spawn(self.models.run(), "model refresh")
         service.spawn(self.monitor.run(), "heartbeat timeouts")
         service.spawn(self.hold_log.run(), "hold log")
         service.spawn(self.decision_writer.run(), "decision records")
+
         # Requests are refused until the first map arrives, so give a healthy catalog time to send it.
         with suppress(StartError):
             await self.endpoints.wait_first(_FIRST_MAP_TIMEOUT_S)
         await service.start()
+
+        # The server now answers health checks, however long the catalog takes.
         await self.endpoints.wait_first(self._settings.startup_wait_s)
         service.spawn(self.readiness.run(self.workers.pool, self.endpoints, self.monitor), "readiness")
         await self.readiness.wait_started(_POOL_START_TIMEOUT_S)
@@ -190,15 +194,19 @@ class Router:
         try:
             self.servicer.draining = True
             self.attach.drain()
+
             # No request can finish after the interpreter has crashed.
             timeout_s = 0.0 if self.interpreter.stopped else max(0.0, grace_s - _CLOSE_MARGIN_S)
             if not await self.requests.wait_idle(timeout_s):
                 log.warning("handing unfinished requests back to their ingresses", requests=len(self.requests))
             self.attach.close()
+
+            # Use the rest of the grace period to close the workers' tunnels and to store the last decisions.
             with suppress(TimeoutError):
                 async with asyncio.timeout_at(deadline):
                     await self.workers.pool.shutdown(0.0)
-            await self.decision_writer.flush(min(_DECISION_FLUSH_TIMEOUT_S, max(0.0, deadline - loop.time())))
+            remaining_s = max(0.0, deadline - loop.time())
+            await self.decision_writer.flush(min(_DECISION_FLUSH_TIMEOUT_S, remaining_s))
         finally:
             self.interpreter.stop()
 
@@ -207,12 +215,13 @@ class Router:
         self.interpreter.feed(event)
 
     def _on_endpoints(self, endpoints: tuple[Endpoint, ...], revision: int) -> None:
+        """Pass on a new endpoint map, which is the catalog's list of the registered workers."""
         self.coverage.set_endpoints(endpoints)
         self.workers.observe(endpoints, revision)
         self.readiness.update()
         # A new worker may have registered a new model or variant.
         self.models.request_refresh(name for endpoint in endpoints for name in endpoint.names)
-        if self.machine.uncovered:
+        if self.machine.uncovered:  # Some requests have no ready worker.
             self._replan_waiting()
 
     def _replan_waiting(self) -> None:

@@ -19,15 +19,17 @@ FAILURES = Group("Timeouts and retries")
 _MISSED_HEARTBEAT_MS = 1_250.0  # Workers send one every 0.9 to 1.1 s.
 
 
-def _parse_weights(pairs: tuple[str, ...]) -> dict[str, float]:
+def _parse_tenant_weights(pairs: tuple[str, ...]) -> dict[str, float]:
+    """Parse tenant weights such as "gold=2". Raises ValueError."""
     weights: dict[str, float] = {}
     for pair in pairs:
         tenant, _, text = pair.rpartition("=")
         try:
             weight = float(text)
         except ValueError:
-            weight = math.nan
-        if not tenant or tenant in weights or not 0 < weight < math.inf:
+            weight = math.nan  # It fails the check below.
+        is_new_tenant = bool(tenant) and tenant not in weights
+        if not is_new_tenant or not 0 < weight < math.inf:
             raise ValueError(f"{pair!r}: expected TENANT=WEIGHT, each tenant once, with a weight above 0")
         weights[tenant] = weight
     return weights
@@ -80,7 +82,7 @@ class RouterSettings(ServiceSettings):
     @field_validator("tenant_weights")
     @classmethod
     def _check_weights(cls, pairs: tuple[str, ...]) -> tuple[str, ...]:
-        _parse_weights(pairs)
+        _parse_tenant_weights(pairs)
         return pairs
 
     def router_config(self) -> RouterConfig:
@@ -89,7 +91,7 @@ class RouterSettings(ServiceSettings):
             offer_timeout_ms=self.offer_timeout_ms,
             max_queue_size=self.max_queue_size,
             max_queue_wait_ms=self.max_queue_wait_s * 1_000,
-            tenant_weights=tuple(_parse_weights(self.tenant_weights).items()),
+            tenant_weights=tuple(_parse_tenant_weights(self.tenant_weights).items()),
         )
 
     def routing_config(self) -> RoutingConfig:
@@ -98,10 +100,8 @@ class RouterSettings(ServiceSettings):
 
     def discovery_config(self) -> DiscoveryConfig:
         """Return the parameters of worker discovery."""
-        return DiscoveryConfig(
-            expiry_ms=self.heartbeat_expiry_s * 1_000,
-            unresponsive_ms=max(_MISSED_HEARTBEAT_MS, self.heartbeat_expiry_s * 1_000 / 4),
-        )
+        expiry_ms = self.heartbeat_expiry_s * 1_000
+        return DiscoveryConfig(expiry_ms=expiry_ms, unresponsive_ms=max(_MISSED_HEARTBEAT_MS, expiry_ms / 4))
 
     def fact_config(self) -> FactConfig:
         """Return the parameters of the chunk entry cache."""

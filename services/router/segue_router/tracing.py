@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from typing import NamedTuple
 
 from opentelemetry.context import Context
 from opentelemetry.trace import Span, StatusCode
@@ -30,17 +31,30 @@ from segue_router.controller.handovers import stream_id
 _FAILURES = {Outcome.TIMED_OUT, Outcome.WORKER_LOST, Outcome.ROUTE_DROPPED, Outcome.FAILED, Outcome.DEADLINE}
 
 
+class _RequestSpan(NamedTuple):
+    request_id: str
+    span: Span
+
+
+class _ParentContext(NamedTuple):
+    """The parent of a request's `plan` and `attempt` spans, and the submission whose `route` span that is."""
+
+    submission_id: int
+    context: Context
+
+
 class RequestSpans:
     """The open spans of all active requests.
 
-    Request spans are keyed by submission_id, the router's unique number for a submission, because request ids can repeat.
+    A duplicate submission has a `route` span of its own. Plans and attempts know only their request id, and belong to
+    the submission that had that id first.
     """
 
     def __init__(self) -> None:
-        self._requests: dict[int, tuple[str, Span]] = {}  # submission_id -> (request id, span)
-        self._contexts: dict[str, tuple[int, Context]] = {}  # request id -> (submission_id, parent context)
+        self._requests: dict[int, _RequestSpan] = {}  # By submission id.
+        self._contexts: dict[str, _ParentContext] = {}  # By request id.
         self._attempts: dict[AssignmentId, Span] = {}
-        self._previous: dict[str, Span] = {}  # request id -> its last attempt that ended
+        self._previous: dict[str, Span] = {}  # By request id: its latest attempt that has ended.
 
     def start_request(self, submission_id: int, request: GenerationRequest, delivered: int) -> None:
         """Open the `route` span. `delivered` counts the tokens that another router already delivered."""
@@ -52,8 +66,8 @@ class RequestSpans:
         }
         parent = telemetry.extract(request.trace.traceparent, request.trace.tracestate)
         span = telemetry.begin("route", attributes, parent=parent)
-        self._requests[submission_id] = (request.request_id, span)
-        self._contexts.setdefault(request.request_id, (submission_id, telemetry.context_of(span)))
+        self._requests[submission_id] = _RequestSpan(request.request_id, span)
+        self._contexts.setdefault(request.request_id, _ParentContext(submission_id, telemetry.context_of(span)))
 
     @contextmanager
     def planning(self, request_id: str, plan_id: int) -> Iterator[Span]:
@@ -93,15 +107,19 @@ class RequestSpans:
         if ended.assignment.request_id in self._contexts:
             self._previous[ended.assignment.request_id] = span
 
-    def finish_request(self, submission_id: int, delivery: CompletedDelivery | ErrorDelivery | CancelledDelivery) -> None:
+    def finish_request(
+        self, submission_id: int, delivery: CompletedDelivery | ErrorDelivery | CancelledDelivery
+    ) -> None:
         """Close the `route` span with the request's outcome and usage."""
         entry = self._requests.pop(submission_id, None)
         if entry is None:
             return
         request_id, span = entry
-        if self._contexts.get(request_id, (0,))[0] == submission_id:
+        parent = self._contexts.get(request_id)
+        if parent is not None and parent.submission_id == submission_id:
             del self._contexts[request_id]
             self._previous.pop(request_id, None)
+
         span.set_attribute("segue.generated_tokens", delivery.usage.generated_tokens)
         span.set_attribute("segue.cached_tokens", delivery.usage.cached_tokens)
         served = delivery.served
@@ -109,6 +127,7 @@ class RequestSpans:
             span.set_attribute("segue.worker", served.worker)
             span.set_attribute("segue.attempts", served.attempts)
             span.set_attribute("segue.tier", served.tier.name.lower())
+
         match delivery:
             case CompletedDelivery():
                 span.set_attribute("segue.finish_reason", delivery.finish_reason.name.lower())
@@ -120,9 +139,9 @@ class RequestSpans:
                 telemetry.finish(span)
 
     def _context(self, request_id: str) -> Context:
-        # A prefetch appears in the trace of its stream.
+        # The prefetch of a handover appears in the trace of its stream.
         entry = self._contexts.get(request_id) or self._contexts.get(stream_id(request_id))
-        return entry[1] if entry is not None else Context()
+        return entry.context if entry is not None else Context()
 
 
 class RequestFailedError(Exception):

@@ -49,7 +49,11 @@ class _RouteSink:
 
 
 class AttachServer:
-    """Accept tunnels from ingresses and submit their requests."""
+    """Accept tunnels from ingresses and submit their requests.
+
+    Attributes:
+        codec: Encodes the messages of all routes, and counts the invalid ones for the metrics.
+    """
 
     def __init__(self, registry: Registry, requests: ActiveRequests, spawn: Spawn) -> None:
         self.codec = AttachCodec()
@@ -82,8 +86,8 @@ class AttachServer:
         """Close all tunnels and cancel their requests, which the ingresses resume on another router."""
         for tunnel in tuple(self._tunnels.values()):
             tunnel.close(CloseReason.SHUTDOWN, "the router is shutting down")
-        # A closing tunnel sends nothing more, but ends its routes only when the ingress has answered. Until then the
-        # requests would be retried as the workers' tunnels close.
+        # A closing tunnel sends nothing more, but ends its routes only when the ingress has answered. Cancel the
+        # requests now, or they would be retried in vain as the workers' tunnels close.
         self._requests.cancel_attached()
 
     def _close_if_idle(self, tunnel: Tunnel) -> None:
@@ -94,9 +98,10 @@ class AttachServer:
         log.info("ingress disconnected", peer=tunnel.peer, reason=closed.reason.label, detail=closed.detail)
 
     def _on_route_opened(self, route: Route, payload: bytes) -> None:
+        """Submit the request in a new route's first message, unless it must be refused."""
         try:
             message = self.codec.decode(payload)
-        except UnknownFieldError as error:
+        except UnknownFieldError as error:  # The ingress is newer than this router.
             self._refuse(route, cast(Submission, error.request), f"{error.detail}; upgrade the router")
             return
         except WireError as error:
@@ -109,6 +114,7 @@ class AttachServer:
         if self._draining:
             self._refuse(route, message, "the router is shutting down")
             return
+
         submission_id = self._requests.submit(message, _RouteSink(route, self.codec), route.tunnel_id)
         self._spawn(self._read_route(route, submission_id), "route reader")
 
@@ -130,7 +136,8 @@ class AttachServer:
                 self._requests.cancel(submission_id)
             else:
                 self.codec.counts["out-of-place"] += 1
-        self._requests.cancel(submission_id)
+
+        self._requests.cancel(submission_id)  # This does nothing if the request has finished.
         tunnel = self._tunnels.get(route.tunnel_id)
         if tunnel:
             self._close_if_idle(tunnel)

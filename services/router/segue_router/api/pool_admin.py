@@ -1,4 +1,7 @@
-"""The router's operator RPCs for its pool of tunnels to workers."""
+"""The RPCs with which operators inspect and change the router's pool of tunnels to workers.
+
+`RouterServicer` delegates them to `PoolAdmin`. A change applies only to this router process, until it restarts.
+"""
 
 from __future__ import annotations
 
@@ -32,13 +35,17 @@ class NoMapError(ServiceError):
 
 
 class InvalidPolicyError(ServiceError):
-    """A pool setting (knob) is unknown or has an invalid value."""
+    """A pool setting is unknown or has an invalid value."""
 
     code = grpc.StatusCode.INVALID_ARGUMENT
 
 
 class PoolAdmin:
-    """Implements GetPool, DrainEndpoint, SwapGeneration and SetPoolPolicy."""
+    """Implements GetPool, DrainEndpoint, SwapGeneration and SetPoolPolicy.
+
+    Args:
+        replan_waiting: Plans the queued requests again, after a change in the workers that they may use.
+    """
 
     def __init__(self, workers: WorkerTunnels, monitor: WorkerMonitor, replan_waiting: Callable[[], None]) -> None:
         self._pool = workers.pool
@@ -50,7 +57,14 @@ class PoolAdmin:
         return router_pb2.GetPoolResponse(pool=status_to_proto(self._pool.status(), self._pool.policy))
 
     def drain(self, request: router_pb2.DrainEndpointRequest) -> router_pb2.DrainEndpointResponse:
-        """Stop or resume sending new requests to a worker. Raises UnknownEndpointError."""
+        """Stop or resume sending new requests to a worker, at one address or, if none is given, at all of them.
+
+        Returns:
+            The number of endpoints that matched, and the number of routes that are still open on them.
+
+        Raises:
+            UnknownEndpointError: If no endpoint matches.
+        """
         worker = request.worker
         address = request.address
         keys = {
@@ -64,10 +78,12 @@ class PoolAdmin:
                 remedy="GetPool lists the known endpoints",
                 values={"worker": worker, "address": address},
             )
+
         log.info("endpoint drain changed by operator", worker=worker, address=address, drained=not request.resume)
         self._pool.drain(worker, address, drained=not request.resume)
         self._monitor.update_routable(self._pool)
         self._replan_waiting()
+
         writers = self._pool.status().pool.writers
         routes = sum(view.bound for view in writers if view.worker == worker and address in ("", view.address))
         return router_pb2.DrainEndpointResponse(endpoints=len(keys), routes=routes)
@@ -96,11 +112,13 @@ class PoolAdmin:
 
 
 def _updated_policy(policy: PoolPolicy, config: Mapping[str, str]) -> PoolPolicy:
+    """Return `policy` with the settings in `config` changed. Raises InvalidPolicyError."""
     for name in config:
         if name not in PoolPolicy.model_fields:
             similar = difflib.get_close_matches(name, PoolPolicy.model_fields, n=1)
-            remedy = f"did you mean {similar[0]}?" if similar else "GetPool lists every knob"
-            raise InvalidPolicyError(f"the pool has no knob {name!r}", remedy=remedy, values={"knob": name})
+            remedy = f"did you mean {similar[0]}?" if similar else "GetPool lists every setting"
+            raise InvalidPolicyError(f"the pool has no setting {name!r}", remedy=remedy, values={"setting": name})
+
     try:
         return policy.updated(**{name: value.strip() for name, value in config.items()})
     except ValidationError as error:
@@ -108,4 +126,4 @@ def _updated_policy(policy: PoolPolicy, config: Mapping[str, str]) -> PoolPolicy
         name = str(problem["loc"][0])
         message = f"{name} = {problem['input']!r}: {problem['msg']}"
         remedy = "correct the value; nothing was changed"
-        raise InvalidPolicyError(message, remedy=remedy, values={"knob": name}) from None
+        raise InvalidPolicyError(message, remedy=remedy, values={"setting": name}) from None

@@ -1,8 +1,10 @@
 """Submit requests to the router's state machine and return each delivery to the right requester.
 
-A delivery is an attempt's first tokens or the request's final outcome. Each submission gets an *submission_id*, a number that
-is never reused and that the machine repeats in every delivery. A late delivery therefore cannot reach a newer
-submission with the same request id.
+`attach` and the `Generate` RPC submit requests here, each with a sink for its output. The interpreter calls `deliver`
+for each `Deliver` effect, which carries an attempt's first tokens or the request's final outcome.
+
+Each submission gets a submission id, a number that is never reused and that the machine repeats in every delivery.
+A late delivery therefore cannot reach a newer submission with the same request id.
 """
 
 from __future__ import annotations
@@ -20,6 +22,7 @@ from segue.protocol.messages import (
     CompletedDelivery,
     Delivery,
     ErrorDelivery,
+    GenerationRequest,
     StatusCode,
     Submission,
     TokensDelivery,
@@ -46,21 +49,28 @@ class DeliverySink(Protocol):
         ...
 
     def forward(self, run: bytes, /) -> None:
-        """Accept an encoded `TokenRun` that continues the latest `TokensDelivery`, likewise."""
+        """Accept an encoded `TokenRun` that continues the latest `TokensDelivery`, without blocking or raising."""
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class _Requester:
+    """The source of one submission."""
+
     sink: DeliverySink
     request_id: str
     tenant: str
     salt: str
-    tunnel_id: int  # 0 for a `Generate` call
+    tunnel_id: int | None  # None for a `Generate` call.
 
 
 class ActiveRequests:
-    """The submitted requests that have not finished yet. `weights_hash_of` returns a fingerprint's `Model.weights_hash`."""
+    """The submitted requests that have not finished yet.
+
+    Args:
+        feed: Passes an event to the state machine.
+        weights_hash_of: Returns the weights hash of the variant with a given fingerprint.
+    """
 
     def __init__(
         self,
@@ -73,8 +83,8 @@ class ActiveRequests:
         self._spans = spans
         self._metrics = metrics
         self._weights_hash_of = weights_hash_of
-        self._requesters: dict[int, _Requester] = {}
-        self._submission_by_request_id: dict[str, int] = {}
+        self._requesters: dict[int, _Requester] = {}  # By submission id.
+        self._submission_by_request_id: dict[str, int] = {}  # A rejected duplicate does not replace the entry.
         self._submission_ids = count(1)
         self._idle = asyncio.Event()
         self._idle.set()
@@ -91,31 +101,44 @@ class ActiveRequests:
             return False
         return True
 
-    def submit(self, submission: Submission, sink: DeliverySink, tunnel_id: int = 0) -> int:
-        """Submit a request and return its submission_id. The sink may receive deliveries before this returns.
+    def submit(self, submission: Submission, sink: DeliverySink, tunnel_id: int | None = None) -> int:
+        """Submit a request and return its submission id. The sink may receive deliveries before this returns.
 
-        If the same tenant submits an active request id on another tunnel, the ingress has failed over before the router
-        noticed the broken connection, so the old submission is cancelled. The machine rejects any other duplicate id.
+        Args:
+            tunnel_id: The ingress's tunnel on which the submission arrived, if any.
         """
-        request = submission.request
         submission_id = next(self._submission_ids)
-        if not request.tenant_salt:
-            submission = replace(submission, request=replace(request, tenant_salt=DEFAULT_TENANT_SALT))
-        previous = self._requesters.get(self._submission_by_request_id.get(request.request_id, 0))
-        if previous is not None and tunnel_id not in (0, previous.tunnel_id) and previous.tenant == request.tenant:
-            self.cancel(self._submission_by_request_id[request.request_id])
-        self._requesters[submission_id] = _Requester(
-            sink, request.request_id, request.tenant, submission.request.tenant_salt, tunnel_id
-        )
-        self._submission_by_request_id.setdefault(request.request_id, submission_id)
+        if not submission.request.tenant_salt:
+            submission = replace(submission, request=replace(submission.request, tenant_salt=DEFAULT_TENANT_SALT))
+        request = submission.request
+        request_id = request.request_id
+        if tunnel_id is not None:
+            self._cancel_if_failed_over(request, tunnel_id)
+
+        self._requesters[submission_id] = _Requester(sink, request_id, request.tenant, request.tenant_salt, tunnel_id)
+        self._submission_by_request_id.setdefault(request_id, submission_id)
         self._idle.clear()
         self._spans.start_request(submission_id, request, submission.delivered)
-        if not _SALT_PATTERN.fullmatch(submission.request.tenant_salt):
-            message = f"request {request.request_id}: tenant_salt must be empty or 64 lowercase hex digits"
-            self.deliver(Deliver(submission_id, ErrorDelivery(request.request_id, StatusCode.INVALID_ARGUMENT, message)))
-            return submission_id
-        self._feed(Submitted(submission, submission_id))
+
+        if _SALT_PATTERN.fullmatch(request.tenant_salt):
+            self._feed(Submitted(submission, submission_id))
+        else:
+            message = f"request {request_id}: tenant_salt must be empty or 64 lowercase hex digits"
+            self.deliver(Deliver(submission_id, ErrorDelivery(request_id, StatusCode.INVALID_ARGUMENT, message)))
         return submission_id
+
+    def _cancel_if_failed_over(self, request: GenerationRequest, tunnel_id: int) -> None:
+        """Cancel the same tenant's active submission with this request id, unless it came on the same tunnel.
+
+        The ingress has then failed over before the router noticed the broken connection. The machine rejects any other
+        duplicate id.
+        """
+        previous_id = self._submission_by_request_id.get(request.request_id)
+        if previous_id is None:
+            return
+        previous = self._requesters[previous_id]
+        if previous.tunnel_id != tunnel_id and previous.tenant == request.tenant:
+            self.cancel(previous_id)
 
     def cancel(self, submission_id: int) -> None:
         """Cancel a submission. This does nothing if it has already finished."""
@@ -126,7 +149,7 @@ class ActiveRequests:
     def cancel_attached(self) -> None:
         """Cancel every submission that arrived on a tunnel."""
         for submission_id, requester in tuple(self._requesters.items()):
-            if requester.tunnel_id:
+            if requester.tunnel_id is not None:
                 self.cancel(submission_id)
 
     def sink(self, submission_id: int) -> DeliverySink:
@@ -135,29 +158,34 @@ class ActiveRequests:
 
     def tenant_salt(self, request_id: str) -> str:
         """Return the salt of the active request with this id, or an empty string if there is none."""
-        requester = self._requesters.get(self._submission_by_request_id.get(request_id, 0))
-        return requester.salt if requester else ""
+        submission_id = self._submission_by_request_id.get(request_id)
+        return "" if submission_id is None else self._requesters[submission_id].salt
 
     def deliver(self, effect: Deliver) -> None:
         """Pass a delivery to its sink, and remove the request if the delivery is final."""
         delivery = effect.delivery
-        if isinstance(delivery, TokensDelivery):
-            requester = self._requesters.get(effect.submission_id)
-            if requester is not None:
-                # The router that resumes the stream may not know this fingerprint.
-                requester.sink.deliver(replace(delivery, weights_hash=self._weights_hash_of(delivery.fingerprint)))
+        if not isinstance(delivery, TokensDelivery):
+            self._finish(effect.submission_id, delivery)
             return
-        requester = self._requesters.pop(effect.submission_id, None)
-        self._spans.finish_request(effect.submission_id, delivery)
-        self._metrics.record_request(_outcome_label(delivery))
+        requester = self._requesters.get(effect.submission_id)
         if requester is not None:
+            # Add the weights hash, because a router that resumes the stream may not know this fingerprint.
+            requester.sink.deliver(replace(delivery, weights_hash=self._weights_hash_of(delivery.fingerprint)))
+
+    def _finish(self, submission_id: int, delivery: CompletedDelivery | ErrorDelivery | CancelledDelivery) -> None:
+        requester = self._requesters.pop(submission_id, None)
+        self._spans.finish_request(submission_id, delivery)
+        self._metrics.record_request(_outcome_label(delivery))
+
+        if requester is not None:
+            if self._submission_by_request_id.get(requester.request_id) == submission_id:
+                del self._submission_by_request_id[requester.request_id]
             quarantined = isinstance(delivery, ErrorDelivery) and delivery.code is StatusCode.FAILED_PRECONDITION
-            if quarantined and delivery.served.attempts:  # Resends that never ran would flood the log.
+            if quarantined and delivery.served.attempts:  # Resent prompts that never ran would flood the log.
                 owner = tenancy.owner(requester.salt)
                 log.warning("request may have crashed workers", owner=owner, request_id=requester.request_id)
-            if self._submission_by_request_id.get(requester.request_id) == effect.submission_id:
-                del self._submission_by_request_id[requester.request_id]
             requester.sink.deliver(delivery)
+
         if not self._requesters:
             self._idle.set()
 

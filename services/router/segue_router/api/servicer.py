@@ -34,7 +34,7 @@ from segue_router.controller.state import Phase
 from segue_router.planner import Planner
 
 _MAX_DEADLINE_MS = 86_400_000
-_STATUS_CODES = {code.value[0]: code for code in grpc.StatusCode}
+_STATUS_CODES = {code.value[0]: code for code in grpc.StatusCode}  # By number. A code's value is (number, name).
 
 
 class NotActiveError(ServiceError):
@@ -68,11 +68,15 @@ class StoppingError(ServiceError):
 
 
 class _BufferedSink:
-    """A `DeliverySink` for a `Generate` call, which gets token runs as deliveries. Unread runs merge."""
+    """A `DeliverySink` for a `Generate` call, whose response stream has only deliveries.
+
+    It converts each token run to a delivery. If the caller is slow, a run is appended to the last unread delivery
+    instead, which keeps the buffer small.
+    """
 
     def __init__(self) -> None:
-        self._pending: deque[router_pb2.Delivery] = deque()
-        self._latest = router_pb2.Delivery()
+        self._pending: deque[router_pb2.Delivery] = deque()  # Not yet read by the caller.
+        self._latest = router_pb2.Delivery()  # The newest delivery, whether or not it has been read.
         self._available = asyncio.Event()
 
     def deliver(self, delivery: Delivery) -> None:
@@ -81,7 +85,9 @@ class _BufferedSink:
     def forward(self, payload: bytes, /) -> None:
         run = router_pb2.AttachMessage.FromString(payload).run
         latest = self._latest.tokens
-        if not (self._pending and extend_run(latest, run)):
+        was_merged = bool(self._pending) and extend_run(latest, run)
+        if not was_merged:
+            # A run has only tokens and logprobs, so the other fields come from the delivery that it continues.
             tokens = router_pb2.TokensDelivery(
                 index=run.index, usage=latest.usage, fingerprint=latest.fingerprint, weights_hash=latest.weights_hash
             )
@@ -104,7 +110,11 @@ class _BufferedSink:
 
 
 class RouterServicer(router_pb2_grpc.RouterServicer):
-    """The gRPC handlers. An interceptor in `segue.service` converts each `ServiceError` to a status."""
+    """The gRPC handlers. An interceptor in `segue.service` converts each `ServiceError` to a status.
+
+    Attributes:
+        draining: Set by the router when it begins to shut down.
+    """
 
     def __init__(
         self,
@@ -129,8 +139,10 @@ class RouterServicer(router_pb2_grpc.RouterServicer):
         unknown = unknown_field(request)
         if unknown:
             raise InvalidRequestError(unknown, remedy="leave the field out, or upgrade the router")
+
+        submission = _with_defaults(from_proto(Submission, request), context.time_remaining())
         sink = _BufferedSink()
-        submission_id = self._requests.submit(_with_defaults(from_proto(Submission, request), context.time_remaining()), sink)
+        submission_id = self._requests.submit(submission, sink)
         try:
             while True:
                 delivery = await sink.receive()
@@ -140,7 +152,7 @@ class RouterServicer(router_pb2_grpc.RouterServicer):
                 if not delivery.HasField("tokens"):
                     return
         finally:
-            self._requests.cancel(submission_id)
+            self._requests.cancel(submission_id)  # The caller may have disconnected.
 
     async def Cancel(self, request: router_pb2.CancelRequest, context: Any) -> router_pb2.CancelResponse:
         request_id = request.request_id
@@ -212,5 +224,6 @@ def _with_defaults(submission: Submission, time_remaining_s: float | None) -> Su
     if not request.output_start:
         request = replace(request, output_start=max(0, len(request.tokens) - submission.delivered))
     if not request.deadline_ms and time_remaining_s is not None:
-        request = replace(request, deadline_ms=max(1, min(math.floor(time_remaining_s * 1_000), _MAX_DEADLINE_MS)))
+        remaining_ms = min(math.floor(time_remaining_s * 1_000), _MAX_DEADLINE_MS)
+        request = replace(request, deadline_ms=max(1, remaining_ms))  # 0 would select the default.
     return replace(submission, request=request)

@@ -35,25 +35,30 @@ def explain_response(explanation: Explanation) -> router_pb2.ExplainResponse:
 def _explained_chain(variant: Variant) -> router_pb2.ExplainedChain:
     """List the prompt's full chunks and its tail (a final partial chunk), marking those in object storage.
 
-    With sparse layer groups, the chunks after the last stored window cannot be restored, and so are not marked.
+    A model's sliding windows or recurrent state may be stored only at some boundaries. The chunks after the last such
+    boundary cannot be restored, and so are not marked.
     """
     chain = variant.chain
     message = router_pb2.ExplainedChain(fingerprint=variant.model.fingerprint, root=chain.base)
+
+    # A chunk has receipts once its objects are uploaded.
     restorable = variant.entries[: variant.model.restorable(variant.entries)]
     durable = {entry.chunk.hash for entry in restorable if entry.chunk.receipts}
     for node in chain.chunks:
-        message.nodes.append(_chain_node(node, node.hash in durable))
+        message.nodes.append(_chain_node(node, durable=node.hash in durable))
+
+    # A stored tail may be shorter than the prompt's own. It counts only if it follows the prompt's last full chunk.
     known_end = variant.entries[-1].chunk.end if variant.entries else 0
     stored_tail = variant.tail
     if stored_tail is not None and known_end == chain.full_end:
         tail = stored_tail.chunk
         message.nodes.add(hash=tail.hash, start=tail.start, end=tail.end, durable=True, tail=True)
     elif chain.tail is not None:
-        message.nodes.append(_chain_node(chain.tail, False))
+        message.nodes.append(_chain_node(chain.tail, durable=False))
     return message
 
 
-def _chain_node(node: ChainLink, durable: bool) -> router_pb2.ChainNode:
+def _chain_node(node: ChainLink, *, durable: bool) -> router_pb2.ChainNode:
     return router_pb2.ChainNode(hash=node.hash, start=node.start, end=node.end, durable=durable, tail=node.is_tail)
 
 
@@ -70,6 +75,7 @@ def list_workers_response(monitor: WorkerMonitor, endpoint_map: EndpointMap) -> 
 def _worker_status(
     name: str, endpoint: Endpoint | None, record: WorkerRecord | None, monitor: WorkerMonitor
 ) -> router_pb2.WorkerStatus:
+    """Describe a worker from its entry in the catalog's endpoint map and this router's record of its heartbeats."""
     status = router_pb2.WorkerStatus(listed=endpoint is not None, suspended=name in monitor.fleet.suspensions.suspended)
     if endpoint is not None:
         message = to_proto(endpoint)
@@ -77,10 +83,11 @@ def _worker_status(
         status.endpoint.CopyFrom(message)
     if record is not None:
         status.tunnels = len(record.tunnels)
-        status.resident = monitor.fleet.index.count(name)
-        status.held = monitor.fleet.held.count(name)
+        status.resident = monitor.fleet.prefix_index.count(name)
+        status.held = monitor.fleet.tier_index.count(name)
         status.heartbeat_age_ms = max(0, round(monitor.listening_ms() - record.last_heartbeat_ms))
         if record.heartbeat is not None:
+            # The lists of cached prefixes are long, and `resident` and `held` above give their sizes.
             heartbeat = to_proto(replace(record.heartbeat, resident=(), gone=(), held=()))
             assert isinstance(heartbeat, worker_pb2.Heartbeat)
             status.heartbeat.CopyFrom(heartbeat)

@@ -1,14 +1,21 @@
 """Find out which KV cache chunks of a prompt are in the object store, without delaying the request for long.
 
-A prompt maps to a hash chain of full chunks, optionally followed by a shorter *tail* chunk. Chunks are immutable, so
-their catalog entries are cached and only the uncached suffix is fetched. A chunk can be deleted, so the whole
-chain is fetched again once an entry is stale. Concurrent requests with a common prefix share one fetch.
+The planner calls this with a `Variant`, which has the prompt's chain of full chunks under one model variant. A shorter
+*tail* chunk may follow them. Each call has a budget, which is the longest time that it waits for the catalog.
 
-A chunk can gain the objects of sparse layer groups at any time. For a model with such groups, the suffix therefore
-begins after the last chunk that is known to have its windows.
+Chunks are immutable, so their catalog entries are cached, and only the rest of the prompt is fetched:
 
-A lookup that fails quickly is retried, except during an outage, when retries would only delay every request.
-While the catalog or etcd hangs, requests skip their lookups, and one small lookup is repeated until it is answered.
+    chunks    | cached | cached | cached | not cached | not cached | tail |
+    fetched                              |------------------------------->|
+
+There are two exceptions. A chunk can be deleted, so the whole chain is fetched again once any entry is too old (stale).
+And the sliding windows or recurrent state of a chunk can be stored later than the rest of it, so for a model that has
+them, the fetch begins after the last chunk that is known to have them.
+
+Concurrent requests with a common prefix share one fetch. A catalog that fails is handled in one of two ways:
+
+- If it fails quickly, the lookup is retried. Once that has not helped, lookups are not retried until one succeeds.
+- If it or etcd hangs, requests skip their lookups, and one small lookup is repeated until it is answered.
 """
 
 from __future__ import annotations
@@ -65,10 +72,10 @@ class ChunkLookup:
         self._stub = catalog_pb2_grpc.CatalogStub(channel)  # type: ignore[no-untyped-call, unused-ignore]
         self._metrics = metrics
         self._spawn = spawn
-        self._in_flight = 0
-        self._unanswered_since_ms: float | None = None
+        self._in_flight = 0  # The number of fetches.
+        self._unanswered_since_ms: float | None = None  # The start of the first call since the catalog's last answer.
         self._is_down = False  # A lookup has used up its retries, and none has succeeded since.
-        self._fetches: dict[str, _Fetch] = {}  # Keyed by the first uncached chunk's hash.
+        self._fetches: dict[str, _Fetch] = {}  # Those that can be shared, by their first uncached chunk's hash.
 
     def from_cache(self, variant: Variant, request: GenerationRequest) -> Variant:
         """Return `variant` with the prompt's cached chunk entries filled in."""
@@ -77,14 +84,18 @@ class ChunkLookup:
 
     async def has_more(self, variant: Variant, request: GenerationRequest, tokens: int, budget_s: float) -> bool:
         """Return whether the catalog is known to have more than `tokens` of the prompt. It is asked about one chunk."""
+        if not variant.model.groups:  # Its engine stores no KV cache.
+            return False
+
+        # Ask about the chunk that contains the next token.
         size = variant.chain.chunking.chunk_tokens
         start = tokens - tokens % size
-        if not variant.model.groups:
-            return False
         if self._is_hung(budget_s) or self._in_flight >= _MAX_IN_FLIGHT:
             self._metrics.record_lookup("skipped")
         else:
-            await self._wait(self._start_fetch(variant, request, start, start + size, budget_s), budget_s)
+            fetch = self._start_fetch(variant, request, start, start + size, budget_s)
+            await self._wait(fetch, budget_s)
+
         if self.cache.entry(variant.model.fingerprint, variant.chain.hash_at(start + size)):
             return True
         tail = self._cached_tail(variant, request, start)
@@ -106,26 +117,33 @@ class ChunkLookup:
         if not force_refresh and self._is_hung(budget_s):
             self._metrics.record_lookup("skipped")
             return LookupResult(self.from_cache(variant, request))
-        entries, stale = self._cached_chunks(variant)
-        shared = None if force_refresh else self._fetches.get(_first_uncached_hash(variant, entries))
+        usable = self._usable_prefix(variant)
+
+        # Join another request's fetch that begins at the same chunk.
+        shared = None if force_refresh else self._fetches.get(_first_uncached_hash(variant, usable.entries))
         if shared is not None:
             started_ms = now_ms()
-            cached_before = len(entries)
+            cached_before = len(usable.entries)
             self._metrics.record_lookup("shared")
             await asyncio.wait({shared.task}, timeout=budget_s)
-            entries, stale = self._cached_chunks(variant)
+            usable = self._usable_prefix(variant)
             # If the catalog lacks the shared chunk, it cannot have any chunk that follows it.
-            if len(self._known(variant).entries) <= cached_before or self._is_fully_cached(variant, entries, request):
+            found_nothing = len(self._known(variant).entries) <= cached_before
+            if found_nothing or self._is_fully_cached(variant, usable.entries, request):
                 return LookupResult(self.from_cache(variant, request), shared.revision)
             budget_s = max(0.0, budget_s - (now_ms() - started_ms) / 1_000)
-        refresh_all = force_refresh or stale
-        if not refresh_all and self._is_fully_cached(variant, entries, request):
+
+        refresh_all = force_refresh or usable.stale
+        if not refresh_all and self._is_fully_cached(variant, usable.entries, request):
             return LookupResult(self.from_cache(variant, request))
         if self._in_flight >= _MAX_IN_FLIGHT:
             self._metrics.record_lookup("skipped")
             return LookupResult(self.from_cache(variant, request))
-        fetch = self._start_fetch(variant, request, 0 if refresh_all else _end_of(entries), request.processed, budget_s)
-        first_hash = _first_uncached_hash(variant, entries)
+
+        # Fetch the rest, and let other requests join.
+        start = 0 if refresh_all else _end_of(usable.entries)
+        fetch = self._start_fetch(variant, request, start, request.processed, budget_s)
+        first_hash = _first_uncached_hash(variant, usable.entries)
         if first_hash and first_hash not in self._fetches:
             self._fetches[first_hash] = fetch
             fetch.task.add_done_callback(lambda _: self._fetches.pop(first_hash))
@@ -135,7 +153,7 @@ class ChunkLookup:
     def _start_fetch(
         self, variant: Variant, request: GenerationRequest, start: int, end: int, budget_s: float
     ) -> _Fetch:
-        fetch = _Fetch(max(_RPC_TIMEOUT_S, budget_s))
+        fetch = _Fetch(timeout_s=max(_RPC_TIMEOUT_S, budget_s))
         self._in_flight += 1
         fetch.task = self._spawn(self._fetch(variant, request, start, end, fetch), "chunk lookup")
         return fetch
@@ -151,10 +169,10 @@ class ChunkLookup:
         since_ms = self._unanswered_since_ms
         return since_ms is not None and now_ms() - since_ms > max(_HANG_MS, budget_s * 1_000)
 
-    def _cached_chunks(self, variant: Variant) -> tuple[tuple[ChunkEntry, ...], bool]:
-        """Return the cached entries that need no fetch unless one is stale, and whether one is."""
+    def _usable_prefix(self, variant: Variant) -> KnownPrefix:
+        """Return the cached entries up to the last boundary at which a restore can end."""
         known = self._known(variant)
-        return known.entries[: variant.model.restorable(known.entries)], known.stale
+        return KnownPrefix(entries=known.entries[: variant.model.restorable(known.entries)], stale=known.stale)
 
     def _known(self, variant: Variant) -> KnownPrefix:
         return self.cache.known(variant.model.fingerprint, [node.hash for node in variant.chain.chunks], now_ms())
@@ -173,6 +191,8 @@ class ChunkLookup:
         """Return whether every full chunk and the longest possible tail are cached."""
         if len(entries) < len(variant.chain.chunks):
             return False
+
+        # A tail's length is a multiple of `tail_tokens`. `processed` is the most tokens that may come from the cache.
         step = variant.chain.chunking.tail_tokens
         longest = (request.processed - variant.chain.full_end) // step * step
         if not longest:
@@ -188,17 +208,16 @@ class ChunkLookup:
             fingerprint=fingerprint, tenant_salt=request.tenant_salt, after=after, start=start
         )
         append_tokens(query, request.tokens[start:end])
+
         try:
             response = await self._call(query, fetch.timeout_s)
             if response is None:
                 self._metrics.record_lookup("failed")
-                del query.tokens[variant.chain.chunking.chunk_tokens :]
-                # Requests start no lookups during a hang, so the last one in flight must find out when it ends.
-                while self._in_flight == 1 and self._unanswered_since_ms is not None:
-                    await self._call(query, _RPC_TIMEOUT_S)
+                await self._probe_while_hung(query, variant.chain.chunking.chunk_tokens)
                 return
         finally:
             self._in_flight -= 1
+
         entries = [from_proto(ChunkEntry, entry) for entry in response.entries]
         # Cached chunks that the response omits have been evicted or have expired.
         size = variant.chain.chunking.chunk_tokens
@@ -209,9 +228,18 @@ class ChunkLookup:
         self.cache.put(fingerprint, entries, now_ms())
         fetch.revision = int(response.revision)
 
+    async def _probe_while_hung(self, query: chunks_pb2.LookupRequest, chunk_tokens: int) -> None:
+        """Repeat a failed query for its first chunk until the catalog answers, if no other fetch is in flight.
+
+        Requests start no lookups during a hang, so the last fetch in flight must find out when the hang ends.
+        """
+        del query.tokens[chunk_tokens:]
+        while self._in_flight == 1 and self._unanswered_since_ms is not None:
+            await self._call(query, _RPC_TIMEOUT_S)
+
     async def _call(self, query: chunks_pb2.LookupRequest, timeout_s: float) -> chunks_pb2.LookupResponse | None:
-        """Return the response, or None after an error. A quick error counts as an answer, since it delays nothing."""
-        for delay_s in (*_RETRY_DELAYS_S, None):
+        """Return the response, or None after an error. Only quick UNAVAILABLE errors are retried."""
+        for delay_s in (*_RETRY_DELAYS_S, None):  # None stands for the last try.
             started_ms = now_ms()
             if self._unanswered_since_ms is None:
                 self._unanswered_since_ms = started_ms
@@ -221,13 +249,14 @@ class ChunkLookup:
                 log.debug("chunk lookup failed", code=error.code().name, detail=error.details())
                 if now_ms() - started_ms >= _HANG_MS:
                     return None
-                self._unanswered_since_ms = None
+                self._unanswered_since_ms = None  # A quick error delays no request, so it counts as an answer.
                 if error.code() is not grpc.StatusCode.UNAVAILABLE:
                     return None
             else:
                 self._unanswered_since_ms = None
                 self._is_down = False
                 return response
+
             if delay_s is None or self._is_down:
                 break
             await asyncio.sleep(delay_s)
@@ -236,6 +265,7 @@ class ChunkLookup:
 
 
 def _end_of(entries: tuple[ChunkEntry, ...]) -> int:
+    """Return the number of tokens that a prompt's leading entries cover."""
     return entries[-1].chunk.end if entries else 0
 
 

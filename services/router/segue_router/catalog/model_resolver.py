@@ -1,7 +1,7 @@
 """Resolve a served model name to its variants, with a cache that is refreshed in the background.
 
-The names of registered workers are resolved before their first request, and a resolved name is kept however long it is
-idle. Models therefore keep working during a catalog outage.
+The planner calls `resolve` for every plan. The model names that workers register are resolved before their first
+request, and a resolved name is kept however long it is idle. Models therefore keep working during a catalog outage.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from dataclasses import dataclass
 
 import grpc
@@ -37,9 +38,20 @@ class ModelUnresolvedError(Exception):
 
 @dataclass(slots=True)
 class _Entry:
-    models: tuple[Model, ...] | None  # None if the catalog has not answered; empty if the name is unknown.
+    """The cached answer for one model name. Times are seconds on the event loop's clock.
+
+    Attributes:
+        models: The name's variants. It is empty if the catalog does not know the name, and None if the catalog has not
+            answered.
+    """
+
+    models: tuple[Model, ...] | None
     fetched_at: float
     used_at: float
+
+    def is_expired(self, now: float) -> bool:
+        """Return whether a request must ask the catalog again. Only the answer that a name is unknown expires."""
+        return self.models == () and now - self.fetched_at >= _NEGATIVE_TTL_S
 
 
 class ModelResolver:
@@ -49,9 +61,9 @@ class ModelResolver:
         self._stub = catalog_pb2_grpc.CatalogStub(channel)  # type: ignore[no-untyped-call, unused-ignore]
         self._spawn = spawn
         self._on_change = on_change
-        self._entries: dict[str, _Entry] = {}
+        self._entries: dict[str, _Entry] = {}  # By model name.
         self._by_fingerprint: LRUCache[str, Model] = LRUCache(_MAX_ENTRIES)
-        self._fetches: dict[str, asyncio.Task[None]] = {}
+        self._fetches: dict[str, asyncio.Task[None]] = {}  # The calls in flight, by model name.
         self._refresh_requested = asyncio.Event()
 
     async def resolve(self, name: str) -> tuple[Model, ...]:
@@ -62,9 +74,8 @@ class ModelResolver:
         """
         loop = asyncio.get_running_loop()
         entry = self._entries.get(name)
-        # `run` retries a failed fetch, so that the router refuses at once even if the catalog hangs.
-        stale = entry is None or (entry.models == () and loop.time() - entry.fetched_at >= _NEGATIVE_TTL_S)
-        if stale:
+        # After a failed fetch only `run` tries again, so that requests are refused at once even if the catalog hangs.
+        if entry is None or entry.is_expired(loop.time()):
             await self._fetch_shared(name)
             entry = self._entries.get(name)
         if entry is not None:
@@ -94,8 +105,8 @@ class ModelResolver:
         """Refresh all cached names without waiting for the next interval, and add these `names` to the cache."""
         now = asyncio.get_running_loop().time()
         for name in names:
-            # An expired negative entry makes a request fetch the name itself, if it comes before the refresh.
-            self._entries.setdefault(name, _Entry((), now - _NEGATIVE_TTL_S, now))
+            # The new entry has expired already, so a request that comes before the refresh fetches the name itself.
+            self._entries.setdefault(name, _Entry(models=(), fetched_at=now - _NEGATIVE_TTL_S, used_at=now))
         self._refresh_requested.set()
 
     async def run(self) -> None:
@@ -103,12 +114,12 @@ class ModelResolver:
         while True:
             unresolved = any(entry.models is None for entry in self._entries.values())
             interval_s = _UNRESOLVED_RETRY_S if unresolved else _REFRESH_INTERVAL_S
-            try:
-                async with asyncio.timeout(interval_s * random.uniform(0.7, 1.3)):  # noqa: S311
+            jitter = random.uniform(0.7, 1.3)  # noqa: S311
+            with suppress(TimeoutError):
+                async with asyncio.timeout(interval_s * jitter):
                     await self._refresh_requested.wait()
-            except TimeoutError:
-                pass
             self._refresh_requested.clear()
+
             now = asyncio.get_running_loop().time()
             for name, entry in tuple(self._entries.items()):
                 if not entry.models and now - entry.used_at > _IDLE_TTL_S:
@@ -120,34 +131,47 @@ class ModelResolver:
         """Fetch a name, or join the fetch that is already in flight for it."""
         task = self._fetches.get(name)
         if task is None:
-            task = self._fetches[name] = self._spawn(self._fetch(name), "resolve model name")
+            task = self._spawn(self._fetch(name), "resolve model name")
+            self._fetches[name] = task
             task.add_done_callback(lambda _: self._fetches.pop(name))
         # Unlike a direct await, this leaves the shared task running if the caller is cancelled.
         await asyncio.wait({task})
 
     async def _fetch(self, name: str) -> None:
-        loop = asyncio.get_running_loop()
+        """Ask the catalog for a name's variants, and cache the answer or the lack of one."""
         previous = self._entries.get(name)
+        models = await self._ask_catalog(name)
+
+        if models is None:
+            # Known variants outlast an outage. "Unknown" does not, because the name may have been registered since.
+            if previous is not None and previous.models:
+                return
+            self._store(name, None, previous)
+            if previous is None or previous.models is not None:
+                self.request_refresh()  # Switch `run` to its shorter retry interval.
+            return
+
+        self._store(name, models, previous)
+        if previous is not None and previous.models != models:
+            self._on_change()
+
+    async def _ask_catalog(self, name: str) -> tuple[Model, ...] | None:
+        """Return the name's variants, which are none for an unknown name, or None if the catalog is unavailable."""
+        request = registration_pb2.ResolveNameRequest(name=name)
         try:
-            response = await self._stub.ResolveName(
-                registration_pb2.ResolveNameRequest(name=name), timeout=_RPC_TIMEOUT_S
-            )
-            models: tuple[Model, ...] | None = tuple(from_proto(Model, model) for model in response.models)
+            response = await self._stub.ResolveName(request, timeout=_RPC_TIMEOUT_S)
         except grpc.aio.AioRpcError as error:
             if error.code() in _UNKNOWN_NAME_CODES:
-                models = ()
-            else:
-                log.debug("catalog unavailable", code=error.code().name, detail=error.details())
-                if previous is not None and previous.models:  # An unknown name may have been registered since.
-                    return
-                models = None
-        now = loop.time()
-        self._entries[name] = _Entry(models, now, previous.used_at if previous is not None else now)
+                return ()
+            log.debug("catalog unavailable", code=error.code().name, detail=error.details())
+            return None
+        return tuple(from_proto(Model, model) for model in response.models)
+
+    def _store(self, name: str, models: tuple[Model, ...] | None, previous: _Entry | None) -> None:
+        """Replace a name's `previous` entry, and evict the least recently used names if there are too many."""
+        now = asyncio.get_running_loop().time()
+        self._entries[name] = _Entry(models, fetched_at=now, used_at=now if previous is None else previous.used_at)
         while len(self._entries) > _MAX_ENTRIES:
             del self._entries[min(self._entries, key=lambda key: self._entries[key].used_at)]
         for model in models or ():
             self._by_fingerprint[model.fingerprint] = model
-        if models is None and (previous is None or previous.models is not None):
-            self.request_refresh()  # Switch `run` to its retry interval.
-        if previous is not None and previous.models != models and models is not None:
-            self._on_change()

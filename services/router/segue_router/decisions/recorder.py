@@ -1,4 +1,8 @@
-"""Publish each finished routing decision to the metrics, the log and the catalog."""
+"""Publish each finished routing decision to the metrics, the log and the catalog.
+
+A decision is one plan of a request, with the attempts that were made from it. The state machine emits it when the
+request ends, queues or needs a new plan.
+"""
 
 from __future__ import annotations
 
@@ -23,16 +27,23 @@ class DecisionRecorder:
     def record(self, effect: RecordDecision, tenant_salt: str) -> None:
         """Record one plan and the outcome of its attempts.
 
-        After a possible crash, the log names the request's owner. A tenant that varies its prompt or disconnects early
-        is never refused by the quarantine, so this is the only way to find it.
+        Args:
+            tenant_salt: Identifies the request's owner, or is empty if the request has no client.
         """
         decision = effect.decision
         if not decision.prefetch:
             self._metrics.record_decision(decision)
         self._writer.add(decision)
+
         last = decision.attempts[-1]
         chosen = decision.ranked[last.choice].candidate
-        may_have_crashed = tenant_salt and any(record.outcome in _POSSIBLE_CRASHES for record in decision.attempts)
+        optional_fields = {}
+        # The quarantine never refuses a tenant that varies its prompt or disconnects early. If such a tenant crashes
+        # workers, this field is the only way to find it.
+        if tenant_salt and any(record.outcome in _POSSIBLE_CRASHES for record in decision.attempts):
+            optional_fields["owner"] = tenancy.owner(tenant_salt)
+        if last.detail:
+            optional_fields["detail"] = last.detail
         log.info(
             "decision",
             request_id=decision.request_id,
@@ -47,6 +58,5 @@ class DecisionRecorder:
             cached_tokens=chosen.cached_tokens,
             predicted_ttft_ms=round(last.predicted_ttft_ms, 1),
             measured_ttft_ms=None if last.measured_ttft_ms is None else round(last.measured_ttft_ms, 1),
-            **({"owner": tenancy.owner(tenant_salt)} if may_have_crashed else {}),
-            **({"detail": last.detail} if last.detail else {}),
+            **optional_fields,
         )

@@ -27,8 +27,10 @@ _OUTCOMES: dict[Outcome, decisions_pb2.AttemptOutcome] = {
 
 
 def to_record(decision: Decision, router: str, decided_ms: int) -> decisions_pb2.DecisionRecord:
-    """Build the record of a decision that `router` made at Unix time `decided_ms`."""
+    """Build the record of a decision that `router` made at Unix time `decided_ms`, in milliseconds."""
     chosen = decision.ranked[decision.attempts[-1].choice].candidate
+    # Routing widens the tie between workers in order to spread a burst of requests that share a prefix.
+    was_spread = bool(decision.tiebreak.window_ms or decision.tiebreak.min_cached_tokens)
     record = decisions_pb2.DecisionRecord(
         request_id=decision.request_id,
         plan_id=decision.plan_id,
@@ -41,8 +43,9 @@ def to_record(decision: Decision, router: str, decided_ms: int) -> decisions_pb2
         resumed_at=decision.resumed_at,
         facts_revision=decision.revision,
         avoid=decision.avoid,
-        spread=bool(decision.tiebreak.window_ms or decision.tiebreak.min_cached_tokens),
+        spread=was_spread,
     )
+
     for option in decision.ranked:
         message = to_proto(option.candidate)
         assert isinstance(message, common_pb2.Candidate)

@@ -28,7 +28,7 @@ _MAX_DELAY_S = 5.0  # How long a decision may be buffered. Each batch becomes an
 _MAX_BATCH_RECORDS = 500
 _MAX_BATCH_BYTES = 1 << 20  # The last record of a batch may exceed this.
 _MAX_QUEUED_DECISIONS = 10_000
-_MAX_QUEUED_CANDIDATES = 64_000  # About 50 MiB.
+_MAX_QUEUED_CANDIDATES = 64_000  # Summed over the queued decisions. They take about 50 MiB.
 _RPC_TIMEOUT_S = 5.0
 _BACKOFF = Backoff(initial_s=0.2, max_s=30.0)
 _PERMANENT_ERRORS = frozenset({grpc.StatusCode.INVALID_ARGUMENT, grpc.StatusCode.OUT_OF_RANGE})
@@ -50,7 +50,7 @@ class WriterCounters:
 @dataclass(frozen=True, slots=True)
 class _QueuedDecision:
     decision: Decision
-    due_s: float  # On the event loop's clock.
+    due_s: float  # When its batch must be written, on the event loop's clock.
     decided_unix_ms: int
 
 
@@ -69,21 +69,25 @@ class DecisionWriter:
         self._router_id = router_id
         self._max_queued = max_queued
         self._queue: deque[_QueuedDecision] = deque()
-        self._queued_candidates = 0
-        self._batch: list[decisions_pb2.DecisionRecord] = []
-        self._wake = asyncio.Event()
-        self._flushing = asyncio.Event()
-        self._done = asyncio.Event()
+        self._queued_candidates = 0  # A measure of the queue's memory.
+        self._batch: list[decisions_pb2.DecisionRecord] = []  # Taken from the queue, and not yet stored.
+        self._wake = asyncio.Event()  # Makes `run` check again whether a batch is due.
+        self._flushing = asyncio.Event()  # Set at shutdown.
+        self._done = asyncio.Event()  # Set when `run` has written everything after that.
 
     def add(self, decision: Decision) -> None:
         """Queue a decision. Serializing it is left to the writer's task."""
-        decided_unix_ms = round(time.time() * 1_000 - (now_ms() - decision.decided_ms))
+        age_ms = now_ms() - decision.decided_ms
+        decided_unix_ms = round(time.time() * 1_000 - age_ms)
         due_s = asyncio.get_running_loop().time() + _MAX_DELAY_S
         self._queue.append(_QueuedDecision(decision, due_s, decided_unix_ms))
         self._queued_candidates += len(decision.ranked)
+
         while len(self._queue) > self._max_queued or self._queued_candidates > _MAX_QUEUED_CANDIDATES:
             self._pop_oldest()
             self.counters.decisions["dropped"] += 1
+
+        # The first decision sets the time at which the batch is due, and a full batch is due at once.
         if len(self._queue) == 1 or len(self._queue) >= _MAX_BATCH_RECORDS:
             self._wake.set()
 
@@ -111,7 +115,7 @@ class DecisionWriter:
             self._batch = []
             self._queue.clear()
             self._queued_candidates = 0
-        self._max_queued = 0
+        self._max_queued = 0  # `add` now counts every decision as dropped.
 
     async def _wait_for_batch(self) -> bool:
         """Wait until a batch is full, due or being flushed. Return whether there is anything to write."""

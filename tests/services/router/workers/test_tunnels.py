@@ -347,7 +347,7 @@ async def test_set_pool_policy_is_live_and_atomic() -> None:
             with pytest.raises(grpc.aio.AioRpcError) as caught:
                 await set_policy(harness, **config)
             assert status(caught) is grpc.StatusCode.INVALID_ARGUMENT and expected in (caught.value.details() or "")
-            assert read_error(caught.value).values["knob"] in config
+            assert read_error(caught.value).values["setting"] in config
         assert (await harness.pool()).policy["writers_per_endpoint"] == "4"
 
 
