@@ -5,7 +5,8 @@ which uses only those below it:
 
 - `api`: the gRPC servicer.
 - `gc`: eviction, garbage collection, purge, repair and rebuild.
-- `chunks`, `responses` and `bundles`: KV cache, the responses of `/v1/responses` and the models' tokenizers.
+- `chunks`, `responses`, `images` and `bundles`: KV cache, the responses of `/v1/responses`, the images of prompts
+  and the models' tokenizers.
 - `facts`: the other records in etcd and the rules for changing them.
 - `etcd`: the etcd client.
 """

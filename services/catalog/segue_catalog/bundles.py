@@ -1,7 +1,7 @@
 """Keep the bundles that workers publish (`segue.models.bundle`) in the bucket, as `models/<digest>`.
 
 The catalog checks a bundle's size and digest, and never parses it. A bundle stays while a served name refers to it, so
-a model can be tokenized when no worker is left. `gc/models.py` marks the others in etcd, and deletes them later.
+a model can be tokenized when no worker is left. `gc/models.py` marks unused bundles in etcd and later deletes them.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ DELETING = b"deleting"
 """The mark of an unused bundle while its object is being deleted."""
 _CONCURRENT_DOWNLOADS = 2  # Each holds its whole bundle in memory. An upload holds it twice, and runs alone.
 _UPLOAD_TIMEOUT_S = 60.0
+_RETRY_AFTER_S = 1.0
 
 
 class BundleStore:
@@ -46,6 +47,7 @@ class BundleStore:
         first = await anext(messages, registration_pb2.PutBundleRequest())
         key = _object_key(first.digest)
         await self._remove_mark(first.digest)
+
         if not first.data:
             return registration_pb2.PutBundleResponse(stored=await self._store.stat(key) is not None)
         try:
@@ -55,12 +57,14 @@ class BundleStore:
                     check_at_most("size of the bundle", len(data) + len(message.data), MAX_BUNDLE_BYTES)
                     data += message.data
                 body = bytes(data)
-                del data
+                del data  # Free the second copy before the slow upload.
                 if await asyncio.to_thread(digest_of, body) != first.digest:
                     raise InvalidRequestError("digest", first.digest, "expected the SHA-256 hash of the data")
                 await self._store.put(key, body)
         except TimeoutError:
-            raise CatalogUnavailableError(f"the upload took more than {_UPLOAD_TIMEOUT_S:g} s", 1.0) from None
+            raise CatalogUnavailableError(
+                f"the upload took more than {_UPLOAD_TIMEOUT_S:g} s", _RETRY_AFTER_S
+            ) from None
         return registration_pb2.PutBundleResponse(stored=True)
 
     async def _remove_mark(self, digest: str) -> None:
@@ -68,7 +72,7 @@ class BundleStore:
         key = self._keys.unused_bundle(digest)
         while mark := await self._etcd.get(key):
             if mark.value == DELETING:
-                raise CatalogUnavailableError(f"an unused copy of the bundle {digest} is being deleted", 1.0)
+                raise CatalogUnavailableError(f"an unused copy of the bundle {digest} is being deleted", _RETRY_AFTER_S)
             if (await self._etcd.transact(compare=[Unchanged.since_read(key, mark)], success=[Delete(key)])).succeeded:
                 return
 

@@ -246,7 +246,9 @@ class BackgroundLeaseLostError(ServiceError):
     code = grpc.StatusCode.FAILED_PRECONDITION
 
     def __init__(self) -> None:
-        super().__init__("the leaseholder's lease has ended", remedy="stop its responses, and ask for a new lease")
+        super().__init__(
+            "the lease for background responses has ended", remedy="stop its responses, and ask for a new lease"
+        )
 
 
 class BackgroundConflictError(ServiceError):

@@ -1,4 +1,8 @@
-"""Assemble the catalog's components and start the service once etcd and, on its first start, the bucket respond."""
+"""Assemble the catalog's components and start the service.
+
+`create_servicer` wires the components together, and `build` starts their tasks. Startup waits for etcd. It waits for
+the bucket only if this cluster has never used it, because workers and routers need the catalog to find each other.
+"""
 
 from __future__ import annotations
 
@@ -75,16 +79,25 @@ def create_servicer(
     retentions = Retentions(etcd, keys, RetentionLimits(settings.gc_idle_hours, settings.gc_max_age_hours))
     cleanup = Cleanup(etcd, keys, retentions, now_ms=now_ms)
     response_ms = round(settings.response_days * MS_PER_DAY)
-    policy = GcPolicy(settings.decision_days, response_ms, retentions.default, settings.temporary_image_bytes)
+    policy = GcPolicy(
+        decision_days=settings.decision_days,
+        response_ms=response_ms,
+        retention=retentions.default,
+        temporary_image_bytes=settings.temporary_image_bytes,
+    )
+
     leaseholders = Leaseholders(etcd, keys)
     response_bytes = TenantBytes(etcd, keys, keys.response_counts)
     responses = ResponseStore(store, response_bytes, leaseholders, response_ms, now_ms=now_ms)
+
     max_chunks = min(settings.cache_budget_chunks, settings.etcd_quota_bytes // ETCD_BYTES_PER_CHUNK)
-    records = ChunkRecords(etcd, keys, store.config.bucket, Budget(Usage(settings.cache_budget_bytes, max_chunks)))
+    budget = Budget(limit=Usage(bytes=settings.cache_budget_bytes, chunks=max_chunks))
+    records = ChunkRecords(etcd, keys, store.config.bucket, budget)
     publisher = Publisher(records, store, models, metrics, now_ms=now_ms)
-    retrying_records = ChunkRecords(etcd.retrying(), keys, records.bucket, records.budget)  # For long jobs.
+    retrying_records = ChunkRecords(etcd.retrying(), keys, records.bucket, budget)  # For long jobs.
     collector = Collector(retrying_records, store, metrics, policy, now_ms=now_ms)
     ownership = BucketOwnership(etcd, keys, store)
+
     return CatalogServicer(
         etcd=etcd,
         keys=keys,
@@ -167,9 +180,9 @@ async def build(settings: CatalogSettings, service: Service) -> None:
             await store.ensure_bucket(settings.s3_create_bucket)
             await catalog.upkeep.refresh_ownership()
         except EtcdFullError as error:  # The upkeep reports it in a metric, and routers still need the endpoint map.
-            log.warning("continuing until etcd has room", error=str(error))
+            log.warning("continuing until etcd has space", error=str(error))
         except StoreError as error:
-            # Workers and routers need the catalog to find each other. On a first start, a wrong address is likelier.
+            # An outage must not stop a running cluster. On a first start, the likelier cause is a wrong address.
             if not (error.is_outage and await catalog.upkeep.ownership.was_claimed()):
                 raise
             log.warning("continuing without the object store until it responds", error=str(error))
@@ -191,7 +204,7 @@ async def build(settings: CatalogSettings, service: Service) -> None:
 
 
 async def _report_health(etcd: EtcdClient, service: Service) -> None:
-    """Report NOT_SERVING while no etcd member works, so that clients move to another catalog if that has one."""
+    """Report NOT_SERVING while no etcd member works, so that clients move to a catalog that can reach etcd."""
     was_serving = True
     while True:
         await asyncio.sleep(_HEALTH_INTERVAL_S)

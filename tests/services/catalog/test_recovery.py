@@ -137,7 +137,7 @@ class Installation:
         await stub.Deregister(registration_pb2.DeregisterRequest(worker="w", epoch=epoch))
 
     async def store(self, name: str, tokens: list[int]) -> set[str]:
-        """Store a tenant's sequence, wait until the bucket's ownership record has advanced, and return the chunks' hashes."""
+        """Store a tenant's sequence, wait until the ownership record has advanced, and return the chunks' hashes."""
         before = await self.catalog.store.read(OWNERSHIP_KEY)
         chunks = await self.catalog.checkpoint(self.tenant(name), tokens)
         async for _ in poll("the ownership record advances", TIMEOUT_S):

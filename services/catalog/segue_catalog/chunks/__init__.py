@@ -1,8 +1,8 @@
 """The records of the KV cache chunks in the bucket (docs/decisions/0010-the-bucket-is-a-cache.md).
 
 - `records`: their stored form, and how they are scanned and changed.
-- `budget`: how much each tenant has stored, and whether there is room for more.
-- `publish`, `lookup`, `usage` and `listing`: the calls in chunks.proto.
+- `budget`: how much each tenant has stored, and whether there is space for more.
+- `publish`, `lookup`, `last_use` and `listing`: the calls in chunks.proto.
 
 Any public method can raise `InvalidRequestError` or `EtcdError`, and a write can raise `ContendedError`.
 """

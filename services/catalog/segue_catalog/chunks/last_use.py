@@ -1,6 +1,8 @@
-"""Record which stored prefixes are in use, wherever the workers have found their KV cache.
+"""Record when each stored prefix was last used, so that eviction and idle expiry keep the prefixes that are in use.
 
-Only the last stored chunk of a prompt is marked, because a chunk is kept for as long as any of its descendants.
+Workers report the prompts that they admit, whichever tier had the KV cache. A report lists the short hash (the first
+8 bytes) of each chunk of a prompt. The stored chunks are a prefix of that list, so a binary search finds the last one.
+Only that chunk gets a new `used_ms`, because a chunk is kept for as long as any of its descendants.
 """
 
 from __future__ import annotations
@@ -12,6 +14,7 @@ from segue.contracts.v1 import chunks_pb2
 from segue.protocol.catalog_facts import SHORT_HASH_DIGITS
 from segue_catalog.chunks.records import ChunkRecords, Record
 from segue_catalog.errors import InvalidRequestError
+from segue_catalog.facts.schema import Keys
 from segue_catalog.facts.validation import check_at_most, check_owner
 
 MAX_USES_PER_CALL = 100
@@ -20,18 +23,31 @@ _SHORT_HASH_BYTES = SHORT_HASH_DIGITS // 2
 
 @dataclass(slots=True)
 class _Search:
-    """A binary search for the end of a prompt's stored prefix, which has between `low` and `high` chunks."""
+    """A binary search for the number of a prompt's chunks that are stored.
+
+    Attributes:
+        use: The reported prompt.
+        low: At least this many chunks are stored. It is the result once it equals `high`.
+        high: At most this many chunks are stored.
+        probe: The chunk to read next, counted from 1.
+    """
 
     use: chunks_pb2.Use
     low: int
     high: int
     probe: int
 
-    def short_hash(self, count: int) -> str:
-        return self.use.short_hashes[(count - 1) * _SHORT_HASH_BYTES : count * _SHORT_HASH_BYTES].hex()
+    def key(self, keys: Keys, number: int) -> bytes:
+        """Return the beginning of the etcd key of the prompt's chunk `number`, counted from 1."""
+        end = number * _SHORT_HASH_BYTES
+        return keys.chunk(self.use.owner, self.use.short_hashes[end - _SHORT_HASH_BYTES : end].hex())
 
     def narrow(self, is_stored: bool) -> None:
-        self.low, self.high = (self.probe, self.high) if is_stored else (self.low, self.probe - 1)
+        """Apply the result of reading the chunk `probe`."""
+        if is_stored:
+            self.low = self.probe
+        else:
+            self.high = self.probe - 1
         self.probe = (self.low + self.high + 1) // 2
 
 
@@ -43,17 +59,22 @@ class LastUseRecorder:
         self._now_ms = now_ms
 
     async def record(self, request: chunks_pb2.RecordUseRequest) -> chunks_pb2.RecordUseResponse:
+        """Mark the last stored chunk of each reported prompt as used now."""
         check_at_most("uses", len(request.uses), MAX_USES_PER_CALL)
-        chunk_key = self._records.keys.chunk
+        keys = self._records.keys
         searches = [_first_search(use) for use in request.uses]
+
+        # The searches advance together, so that each step takes one round trip to etcd.
         while active := [search for search in searches if search.low < search.high]:
-            probes = [chunk_key(search.use.owner, search.short_hash(search.probe)) for search in active]
+            probes = [search.key(keys, search.probe) for search in active]
             for search, record in zip(active, await self._records.read(probes), strict=True):
                 search.narrow(record.published)
-        ends = {chunk_key(search.use.owner, search.short_hash(search.low)) for search in searches if search.low}
-        await self._records.update(sorted(ends), self._mark_used)
+
+        last_stored = {search.key(keys, search.low) for search in searches if search.low}
+        await self._records.update(sorted(last_stored), self._mark_used)
+
         prompt_ends = {
-            chunk_key(search.use.owner, search.short_hash(search.use.prompt_chunks))
+            search.key(keys, search.use.prompt_chunks)
             for search in searches
             if 0 < search.use.prompt_chunks <= search.low
         }
@@ -69,7 +90,7 @@ class LastUseRecorder:
 
 
 def _mark_prompt_end(record: Record) -> bool | None:
-    """Tell the window after a prompt from those that a long answer leaves (`gc/ranking.py`)."""
+    """Flag the chunk at which a client's prompt ends, so that eviction keeps its sliding windows (`gc/ranking.py`)."""
     if not record.published or record.chunk.ends_prompt:
         return None
     record.chunk.ends_prompt = True
@@ -81,4 +102,5 @@ def _first_search(use: chunks_pb2.Use) -> _Search:
     count, remainder = divmod(len(use.short_hashes), _SHORT_HASH_BYTES)
     if remainder:
         raise InvalidRequestError("short_hashes", len(use.short_hashes), f"expected {_SHORT_HASH_BYTES} bytes each")
-    return _Search(use, low=0, high=count, probe=count)  # By the time of its report, most of a prompt is stored.
+    # The last chunk is tried first, because a prompt is usually stored completely by the time it is reported.
+    return _Search(use, low=0, high=count, probe=count)

@@ -1,5 +1,7 @@
 """Find the longest prefix of a token sequence whose KV cache is stored.
 
+Routers call Lookup to plan a request, and workers call it before an upload to skip the chunks that are stored.
+
 Each chunk's hash covers its parent's hash and its own tokens, so the etcd keys to read can be computed from the
 tokens. A chunk is published after its parent and collected before it, so the search can stop at the first gap.
 
@@ -48,12 +50,11 @@ class PrefixLookup:
 
     async def longest_prefix(self, request: chunks_pb2.LookupRequest) -> chunks_pb2.LookupResponse:
         """Return the stored chunks and tail, with the oldest etcd revision at which any of them was read."""
-        fingerprint = request.fingerprint
         start = request.start
-        check_hex("fingerprint", fingerprint)
+        check_hex("fingerprint", request.fingerprint)
         try:
-            chunking = (await self._models.model(fingerprint)).chunking
-        except UnknownModelError:  # It has no chunks, so any chunking finds nothing.
+            chunking = (await self._models.model(request.fingerprint)).chunking
+        except UnknownModelError:  # An unknown model has no chunks, so any chunking finds nothing.
             chunking = NATIVE_CHUNKING
         owner, parent = _checked_origin(request, chunking)
         try:
@@ -64,21 +65,15 @@ class PrefixLookup:
             raise InvalidRequestError("tokens", f"{len(request.tokens)} ids", str(error)) from None
 
         response = chunks_pb2.LookupResponse()
-        batch_size = _FIRST_READ_CHUNKS
-        gap = False
-        while not gap and (nodes := list(islice(chain, batch_size))):
-            records = await self._read(owner, [node.hash for node in nodes], response)
-            for node, record in zip(nodes, records, strict=True):
-                gap = not self._matches(node, record)
-                if gap:
-                    break
-                record.describe(self._records.bucket, response.entries.add().chunk)
-                parent = node.hash
-            batch_size = _LATER_READ_CHUNKS
+        await self._add_full_chunks(owner, chain, response)
+        if response.entries:
+            parent = response.entries[-1].chunk.hash
 
         covered = len(response.entries) * chunking.chunk_tokens
         tails = tails_after(parent, tokens[covered:], start + covered, chunking)[::-1]  # The longest comes first.
-        checks_parent = request.verify_objects and start and not response.entries
+        # A worker that is about to upload must know whether the chunk before its tokens is still published. A child
+        # that was found proves this. Otherwise the parent is read in the same round trip as the tails.
+        checks_parent = request.verify_objects and start > 0 and not response.entries
         hashes = [parent] if checks_parent else []
         records = await self._read(owner, hashes + [tail.hash for tail in tails], response)
         if checks_parent:
@@ -89,9 +84,20 @@ class PrefixLookup:
                 break
         return response
 
+    async def _add_full_chunks(self, owner: str, chain: Iterator[Node], response: chunks_pb2.LookupResponse) -> None:
+        """Add the chunks of `chain` to the response, up to the first gap. The chain is hashed only as it is read."""
+        batch_size = _FIRST_READ_CHUNKS
+        while nodes := list(islice(chain, batch_size)):
+            records = await self._read(owner, [node.hash for node in nodes], response)
+            for node, record in zip(nodes, records, strict=True):
+                if not self._matches(node, record):
+                    return
+                record.describe(self._records.bucket, response.entries.add().chunk)
+            batch_size = _LATER_READ_CHUNKS
+
     async def _read(self, owner: str, hashes: Sequence[str], response: chunks_pb2.LookupResponse) -> Iterator[Record]:
         """Return the chunks' records, and lower the response's revision to that of this read."""
-        if not hashes and response.revision:
+        if not hashes and response.revision:  # A first read is sent even if it is empty, to get a revision.
             return iter(())
         keys = [self._records.keys.chunk(owner, chunk_hash) for chunk_hash in hashes]
         result = await self._records.etcd.read([Get(key) for key in keys])
@@ -99,12 +105,15 @@ class PrefixLookup:
         return (Record.decode(key, kvs[0] if kvs else None) for key, kvs in zip(keys, result.reads, strict=True))
 
     def _matches(self, node: Node, record: Record) -> bool:
+        """Return whether the chunk is published at the place in the chain that the caller's tokens give it."""
+        if not record.published:
+            return False
         chunk = record.chunk
-        if record.published and (chunk.parent.hex(), chunk.start, chunk.end) != (node.parent, node.start, node.end):
+        if (chunk.parent.hex(), chunk.start, chunk.end) != (node.parent, node.start, node.end):
             self._metrics.conflicts.labels("lookup").inc()
             log.error("chunk conflict: the record does not match the tokens looked up", hash=node.hash)
             return False
-        return record.published
+        return True
 
 
 def _checked_origin(request: chunks_pb2.LookupRequest, chunking: Chunking) -> tuple[str, str]:
@@ -122,6 +131,7 @@ def _checked_origin(request: chunks_pb2.LookupRequest, chunking: Chunking) -> tu
         if not request.tenant_salt:
             check_owner(request.owner)
             return request.owner, after
+
     check_hex("tenant_salt", request.tenant_salt)
     chain_root = root(request.fingerprint, request.tenant_salt, chunking)
     parent = after or chain_root

@@ -1,7 +1,7 @@
-"""Publish KV cache chunks, which makes their uploaded objects visible to lookups.
+"""Publish KV cache chunks, which makes their uploaded objects visible to lookups. Workers call this after an upload.
 
-A chunk record holds one receipt (object key, size and content hash) per layer group. Publishing keeps two invariants:
-every receipt refers to an object that exists, and every chunk's parent is published.
+A worker sends one receipt (object key, size and content id) for each layer group of a chunk. Publishing keeps two
+invariants: every recorded object exists in the bucket, and every chunk's parent is published.
 
 A call is validated as a whole and then written in one or more transactions, parents first. Each transaction is
 conditional on the records that were read. After a conflict the call starts over and finds its earlier writes in place.
@@ -9,7 +9,9 @@ conditional on the records that were read. After a conflict the call starts over
 The first receipt of a group wins. Workers can compute slightly different bytes for the same tokens, so a later receipt
 with another content id is normal and is ignored. A receipt is replaced only if its object has been lost.
 
-Garbage collection can run at the same time. `records` explains how condemned objects and rounds make that safe.
+Garbage collection can run at the same time. An object that it has marked for deletion is therefore refused, and each
+transaction is also conditional on the tenant's GC version, a key that garbage collection rewrites before it chooses
+what to remove. `records.py` explains both.
 """
 
 from __future__ import annotations
@@ -51,15 +53,16 @@ log = get_logger(__name__)
 
 MAX_CHUNKS_PER_CALL = 500
 _CONCURRENT_STATS = 16  # The store has as many threads. More would queue ahead of all other calls.
-_MAX_ABANDONED = 10_000  # Any others wait for the search for orphans.
+_MAX_ABANDONED = 10_000  # Further abandoned objects are left to the periodic search for orphans.
 
 
 class Publisher:
     """Implements Publish. `now_ms` returns the Unix time in milliseconds.
 
     Attributes:
-        abandoned: Objects that were uploaded in vain. `gc/upkeep.py` takes and deletes them.
-        commits: The number of calls that have written to etcd, or tried to.
+        abandoned: Objects that were uploaded but will not be published. `gc/upkeep.py` deletes them.
+        commits: The number of calls that have sent a write to etcd. When it grows, `gc/upkeep.py` advances the
+            bucket's ownership record, so that a later rollback of etcd is detected.
     """
 
     def __init__(
@@ -84,7 +87,7 @@ class Publisher:
 
         Raises:
             UnknownModelError: If the model is not registered.
-            CacheFullError: If there is no room for chunks now.
+            CacheFullError: If there is no space for chunks now.
             ChunkConflictError: If a hash is recorded with a different model, parent or position.
             MissingParentError: If a parent is not published or has lost a full-attention object.
             MissingGroupError: If a chunk would have no receipt for a full-attention group.
@@ -97,6 +100,7 @@ class Publisher:
         self._abandon(request.abandoned_keys)
         if not request.chunks:
             return chunks_pb2.PublishResponse()
+
         self._records.budget.check_space()
         model = await self._models.model(request.fingerprint)
         groups = [group.name for group in model.groups]
@@ -104,6 +108,8 @@ class Publisher:
         for chunk in request.chunks:
             _check_chunk(chunk, chunking)
             _check_receipts(request.fingerprint, chunk, groups, self._store.config.bucket)
+
+        # Without its full-attention groups a chunk is useless. Groups with a sliding window are optional.
         required_groups = frozenset(group.name for group in model.groups if group.window == 0)
         call = _PublishCall(self._records, self._store, request, required_groups, self._now_ms())
         try:
@@ -113,7 +119,8 @@ class Publisher:
             log.error("chunk conflict: the record does not match the chunk being published", error=str(error))
             raise
         finally:
-            self.commits += call.has_written
+            if call.has_written:
+                self.commits += 1
         self._abandon(call.unused_keys)
         return response
 
@@ -132,8 +139,9 @@ class Publisher:
                 chunk.receipts.remove(receipt)
 
     def _abandon(self, keys: Sequence[str]) -> None:
+        free_places = max(0, _MAX_ABANDONED - len(self.abandoned))
         try:
-            self.abandoned.update(map(parse_key, keys[: max(0, _MAX_ABANDONED - len(self.abandoned))]))
+            self.abandoned.update(map(parse_key, keys[:free_places]))
         except IdentityError as error:
             raise InvalidRequestError("abandoned_keys", list(keys), str(error)) from None
 
@@ -162,23 +170,27 @@ class _PublishCall:
         self._chunks = request.chunks
         self._required_groups = required_groups
         self._now_ms = now_ms
-        self._created: set[bytes] = set()
+        self._created: set[bytes] = set()  # The etcd keys of the chunks that any attempt has created.
+
         # The remaining state belongs to one attempt.
-        self._read: dict[bytes, Record] = {}
-        self._gc_versions: dict[str, Unchanged] = {}  # By owner id.
-        self._changed: dict[bytes, Record] = {}  # In the order of writing.
-        self._new_objects: list[tuple[Record, chunks_pb2.Receipt]] = []
+        self._read: dict[bytes, Record] = {}  # The chunks and their parents, by etcd key.
+        self._gc_versions: dict[str, Unchanged] = {}  # The condition for each owner's transactions.
+        self._changed: dict[bytes, Record] = {}  # The records to write, parents first.
+        self._new_objects: list[tuple[Record, chunks_pb2.Receipt]] = []  # These must be found in the bucket first.
 
     async def attempt(self) -> chunks_pb2.PublishResponse | None:
         """Read, plan, verify and write. Return `None` if a transaction conflicted with another write."""
         await self._read_records()
         usage_before = {key: record.usage for key, record in self._read.items()}
         unpublished = {key for key, record in self._read.items() if not record.published}
+
+        # Change the records in memory. Nothing is written until every new object is known to exist.
         await self._verify_parent_objects()
         await self._drop_lost_objects()
         for chunk in self._chunks:
             self._merge(chunk)
         await gather((self._verify_object(*new) for new in self._new_objects), limit=_CONCURRENT_STATS)
+
         for batch in batched(list(self._changed.values()), RECORDS_PER_TRANSACTION):
             growth: dict[str, Usage] = defaultdict(Usage)
             for record in batch:
@@ -187,6 +199,7 @@ class _PublishCall:
             if not await self._records.commit(batch, growth, compare=[self._gc_versions[owner] for owner in growth]):
                 return None
             self._created |= unpublished.intersection(record.key for record in batch)
+
         response = chunks_pb2.PublishResponse()
         for chunk in self._chunks:
             response.chunks.add(hash=chunk.hash, created=self._record(chunk).key in self._created)
@@ -194,10 +207,10 @@ class _PublishCall:
 
     async def _read_records(self) -> None:
         keys = self._records.keys
-        rounds = {chunk.owner: keys.gc_version(chunk.owner) for chunk in self._chunks}
+        version_keys = {chunk.owner: keys.gc_version(chunk.owner) for chunk in self._chunks}
         chunk_keys = {keys.chunk(chunk.owner, name) for chunk in self._chunks for name in (chunk.hash, chunk.parent)}
-        found = (await self._records.etcd.read([Get(key) for key in (*rounds.values(), *chunk_keys)])).by_key()
-        self._gc_versions = {owner: Unchanged.since_read(key, found.get(key)) for owner, key in rounds.items()}
+        found = (await self._records.etcd.read([Get(key) for key in (*version_keys.values(), *chunk_keys)])).by_key()
+        self._gc_versions = {owner: Unchanged.since_read(key, found.get(key)) for owner, key in version_keys.items()}
         self._read = {key: Record.decode(key, found.get(key)) for key in chunk_keys}
         self._changed = {}
         self._new_objects = []
@@ -210,7 +223,7 @@ class _PublishCall:
         return self._read[self._records.keys.chunk(chunk.owner, chunk.parent)]
 
     async def _lost(self, record: Record, objects: Iterable[chunks_pb2.StoredObject]) -> list[chunks_pb2.StoredObject]:
-        """Return those of a chunk's objects that are missing or have the wrong size."""
+        """Return the `objects` that are missing from the bucket or have the wrong size."""
         stats = [(stored, await self._store.stat(record.object_key(stored))) for stored in objects]
         return [stored for stored, stat in stats if stat is None or stat.size != stored.size]
 
@@ -223,6 +236,7 @@ class _PublishCall:
             if await self._lost(parent, required):
                 raise MissingParentError(child.hash, child.parent, child.start)
 
+        # Only parents outside this call need the check. One child of each is enough for the error message.
         hashes = {chunk.hash for chunk in self._chunks}
         children = {chunk.parent: chunk for chunk in self._chunks if chunk.parent not in hashes}
         await gather(map(verify, children.values()), limit=_CONCURRENT_STATS)
@@ -247,9 +261,12 @@ class _PublishCall:
         await gather((drop(self._read[key]) for key in offered), limit=_CONCURRENT_STATS)
 
     def _merge(self, requested: chunks_pb2.Chunk) -> None:
+        """Add a requested chunk's receipts to its record in memory, unless their groups are recorded already."""
         record = self._record(requested)
-        if not record.chunk.end:
+        is_new = record.chunk.end == 0
+        if is_new:
             self._create(record, requested)
+
         chunk = record.chunk
         for field, recorded, stated in (
             ("fingerprint", chunk.fingerprint.hex(), self._fingerprint.hex()),
@@ -259,9 +276,11 @@ class _PublishCall:
         ):
             if recorded != stated:
                 raise ChunkConflictError(requested.hash, field, recorded, stated)
+
         for receipt in requested.receipts:
             offered = stored_object(receipt, receipt.size)
-            if all(stored.group != receipt.group for stored in chunk.objects):
+            is_new_group = all(stored.group != receipt.group for stored in chunk.objects)
+            if is_new_group:
                 if has_object(chunk.deleting, offered):
                     raise BeingCollectedError(requested.hash, receipt.key)
                 chunk.objects.append(offered)
@@ -270,18 +289,23 @@ class _PublishCall:
                 self._new_objects.append((record, receipt))
             elif not has_object(chunk.objects, offered):
                 self.unused_keys.append(receipt.key)
+
         missing = self._required_groups.difference(stored.group for stored in chunk.objects)
         if missing:
             raise MissingGroupError(requested.hash, sorted(missing))
 
     def _create(self, record: Record, requested: chunks_pb2.Chunk) -> None:
+        """Fill in the record of a new chunk, and protect its parent from garbage collection."""
         # The parent of a first chunk is the tenant's root hash, which cannot be checked without the tenant's salt.
         if requested.start:
             parent = self._parent(requested)
             if not parent.published or parent.chunk.tail or parent.chunk.end != requested.start:
                 raise MissingParentError(requested.hash, requested.parent, requested.start)
+            # A running collection may have seen the parent without children. It keeps records that are newer than the
+            # GC version, so the parent is rewritten unless it is newer already.
             if parent.revision <= self._gc_versions[requested.owner].mod_revision:
                 self._changed[parent.key] = parent
+
         chunk = record.chunk
         chunk.fingerprint = chunk.fingerprint or self._fingerprint
         chunk.parent = bytes.fromhex(requested.parent)
@@ -306,7 +330,8 @@ def _check_chunk(chunk: chunks_pb2.Chunk, chunking: Chunking) -> None:
     length = chunk.end - chunk.start
     full = chunking.chunk_tokens
     step = chunking.tail_tokens
-    if chunk.start % full or not 0 < length <= full or length % step:
+    has_valid_length = 0 < length <= full and length % step == 0
+    if chunk.start % full != 0 or not has_valid_length:
         raise InvalidRequestError(
             "start, end",
             (chunk.start, chunk.end),

@@ -1,14 +1,28 @@
-"""The stored form of a chunk's record, and the two ways to work on many records: `scan` and `update`.
+"""The etcd record of a chunk, and the two ways to work on many records: `scan` and `update`.
 
-etcd and the bucket cannot be changed in one transaction. An object is therefore first *condemned* in its chunk's
-record, which keeps it from being published, then deleted, and then erased from the record.
+Publish, Lookup and garbage collection (GC) all use this module. After the tenant with the owner id 7f3a... has
+published a prompt of two chunks, etcd has these keys. A chunk's key has raw bytes, which are shown here in hex.
 
-A *round* begins whenever garbage collection starts to choose what to remove from a tenant. It rewrites a key that every
-publication of that tenant is conditional on. That has two uses:
+    cache/chunks/<7f3a...><91c4...>   tokens 0-256,   parent <root hash>, objects [full attention]
+    cache/chunks/<7f3a...><0be2...>   tokens 256-512, parent 91c4...,     objects [full attention, sliding window]
+    cache/ledger/7f3a.../<random>     +2 chunks and their bytes (`budget.py`)
+    cache/rounds/7f                   empty; this is the GC version, once GC has looked at the tenant
 
-- A publication cannot miss that an object which it has just seen was condemned, deleted and erased.
-- Eviction and idle expiry remove only records from before their round. A new child protects its parent by rewriting
-  it, but only once in each round.
+Deleting an object takes three steps, because etcd and the bucket cannot be changed in one transaction:
+
+1. Mark it for deletion: move it from the record's `objects` to its `deleting`. Lookups no longer return the object,
+   and Publish refuses it.
+2. Delete it from the bucket.
+3. Erase it from `deleting`. A record with neither list is deleted.
+
+The GC version is a key of which only the etcd revision matters. GC bumps it before it chooses what to remove from a
+tenant, and every Publish transaction is conditional on it. Tenants whose owner ids have the same first two digits share
+the key. It prevents two races:
+
+- Publish finds an object in the bucket, and GC performs all three steps on it before Publish commits. The record is
+  absent before and after, so only the GC version shows the conflict.
+- GC finds a chunk without children, and Publish then adds a child. Publish rewrites a parent that is older than the
+  GC version, and eviction and idle expiry keep every record that is newer than the version which their scan wrote.
 """
 
 from __future__ import annotations
@@ -45,9 +59,10 @@ from segue_catalog.parallel import batched
 T = TypeVar("T")
 
 RECORDS_PER_TRANSACTION = MAX_OPERATIONS // 2 - 1
-"""Each record can need a second operation, for its tenant's ledger entry or round."""
+"""Each record can need a second operation, for its tenant's usage delta or GC version."""
 
 _SCAN_PAGE_SIZE = 1_000
+_SCAN_FILL_PERCENT = 80  # The expected number of records in one range of a scan, relative to a page.
 
 
 @dataclass(slots=True)
@@ -66,6 +81,7 @@ class Record:
 
     @classmethod
     def decode(cls, key: bytes, stored: KeyValue | None) -> Record:
+        """Return the record for the result of reading `key`, where None means that the key does not exist."""
         if stored is None:
             return cls(key, chunks_pb2.StoredChunk())
         return cls(stored.key, decode_chunk(stored.value), stored.mod_revision)
@@ -84,20 +100,23 @@ class Record:
 
     @property
     def needs_erasing(self) -> bool:
-        """Whether the record has condemned objects, or exists without any object."""
-        return bool(self.chunk.deleting or (self.revision and not self.chunk.objects))
+        """Whether the record has objects that are marked for deletion, or exists in etcd without any object."""
+        if self.chunk.deleting:
+            return True
+        return self.revision > 0 and not self.chunk.objects
 
     @property
     def usage(self) -> Usage:
+        """The record's part of its tenant's usage, including the objects that are marked for deletion."""
         objects = [*self.chunk.objects, *self.chunk.deleting]
-        return Usage(sum(stored.size for stored in objects), int(bool(objects)))
+        return Usage(bytes=total_size(objects), chunks=1 if objects else 0)
 
     def object_key(self, stored: chunks_pb2.StoredObject) -> str:
         """Return the key in the bucket of one of this chunk's objects."""
         return format_key(self.chunk.fingerprint.hex(), self.owner, self.hash, stored.group, stored.content_id.hex())
 
     def mark_for_deletion(self, objects: Iterable[chunks_pb2.StoredObject]) -> None:
-        """Condemn objects, whether or not they are published. With its last object, the chunk is removed."""
+        """Mark published objects or orphans for deletion. Marking a chunk's last object unpublishes the chunk."""
         chunk = self.chunk
         chunk.deleting.extend(list(objects))
         remove_objects(chunk.objects, chunk.deleting)
@@ -105,11 +124,12 @@ class Record:
             self.chunk = chunks_pb2.StoredChunk(fingerprint=chunk.fingerprint, deleting=chunk.deleting)
 
     def write(self) -> Put | Delete:
+        """Return the etcd operation that stores this record, or deletes it if it is empty."""
         chunk = self.chunk
         return Put(self.key, encode_proto(chunk)) if chunk.objects or chunk.deleting else Delete(self.key)
 
     def describe(self, bucket: str, message: chunks_pb2.Chunk) -> None:
-        """Fill in the form of a published chunk that clients get."""
+        """Fill in `message`, which is the form in which clients get a published chunk."""
         chunk = self.chunk
         message.hash = self.hash
         message.parent = chunk.parent.hex()
@@ -125,7 +145,7 @@ class Record:
 
 
 def decode_chunk(value: bytes) -> chunks_pb2.StoredChunk:
-    """Parse a record's value. A corrupt one counts as empty, so it can be published again, or else is erased."""
+    """Parse a record's value. A corrupt value counts as empty, so Publish can replace it and GC can erase it."""
     try:
         return chunks_pb2.StoredChunk.FromString(value)
     except DecodeError:
@@ -135,6 +155,11 @@ def decode_chunk(value: bytes) -> chunks_pb2.StoredChunk:
 def stored_object(key: ObjectKey | chunks_pb2.Receipt, size: int) -> chunks_pb2.StoredObject:
     """Return the entry of a chunk's record for an object of `size` bytes."""
     return chunks_pb2.StoredObject(group=key.group, content_id=bytes.fromhex(key.content_id), size=size)
+
+
+def total_size(objects: Iterable[chunks_pb2.StoredObject]) -> int:
+    """Return the bytes that the objects take in the bucket."""
+    return sum(stored.size for stored in objects)
 
 
 def has_object(objects: Iterable[chunks_pb2.StoredObject], wanted: chunks_pb2.StoredObject) -> bool:
@@ -150,7 +175,7 @@ def remove_objects(objects: Sequence[chunks_pb2.StoredObject], unwanted: Sequenc
 
 
 class ChunkRecords:
-    """Access to the records of the chunks in `bucket`."""
+    """Reads and writes the records of the chunks in `bucket`, and keeps `usage_counter` and `budget` in step."""
 
     def __init__(self, etcd: EtcdClient, keys: Keys, bucket: str, budget: Budget) -> None:
         self.etcd = etcd
@@ -160,7 +185,7 @@ class ChunkRecords:
         self.usage_counter = UsageCounter(etcd, keys)
 
     async def read(self, keys: Sequence[bytes]) -> list[Record]:
-        """Return one record for each key. A key may end after the first 8 bytes of its hash."""
+        """Return one record for each etcd key. A key may be cut off after the first 8 bytes of the chunk's hash."""
         result = await self.etcd.read([GetPrefix(key) for key in keys])
         return [Record.decode(key, kvs[0] if kvs else None) for key, kvs in zip(keys, result.reads, strict=True)]
 
@@ -172,11 +197,14 @@ class ChunkRecords:
         """
         prefix = self.keys.chunk(owner)
         chunks = (await self.usage_counter.read(owner)).get(owner, Usage()).chunks
-        num_ranges = max(1, chunks * 5 // (4 * _SCAN_PAGE_SIZE))
+        num_ranges = max(1, 100 * chunks // (_SCAN_FILL_PERCENT * _SCAN_PAGE_SIZE))
+        # The bounds divide the values of a hash's first 4 bytes evenly.
         bounds = [prefix + ((index << 32) // num_ranges).to_bytes(4) for index in range(1, num_ranges)]
         start = max(start, prefix)
         end = end or prefix_end(prefix)
-        for stop in (*(bound for bound in bounds if bound < end), end):
+        stops = [bound for bound in bounds if bound < end] + [end]
+
+        for stop in stops:
             while start < stop:
                 (page,) = (await self.etcd.read([GetRange(start, stop, _SCAN_PAGE_SIZE)])).reads
                 start = page[-1].key + b"\0" if len(page) == _SCAN_PAGE_SIZE else stop
@@ -184,7 +212,7 @@ class ChunkRecords:
                     yield page
 
     async def bump_gc_version(self, owner: str) -> int:
-        """Begin a round, and return its revision."""
+        """Rewrite the tenant's GC version, and return its new etcd revision."""
         return (await self.etcd.transact(success=[Put(self.keys.gc_version(owner), b"")])).revision
 
     async def update(
@@ -199,8 +227,8 @@ class ChunkRecords:
 
         Args:
             keys: As for `read`.
-            change: Changes a record in memory, or returns None to leave it. It is called again after a conflict.
-            bump_gc_version: Whether each transaction begins a round. All records must then belong to one tenant.
+            change: Changes a record in memory, or returns None to skip it. It is called again after a conflict.
+            bump_gc_version: Whether each transaction also bumps the GC version. All records must then have one owner.
             dry_run: Whether to write nothing.
 
         Returns:
@@ -218,9 +246,11 @@ class ChunkRecords:
                     growth[record.owner] += record.usage - before
             if dry_run or not changed:
                 return changed
+
             records = [record for record, _ in changed]
-            rounds = [Put(self.keys.gc_version(records[0].owner), b"")] if bump_gc_version else []
-            return changed if await self.commit(records, growth, writes=rounds) else None
+            bumps = [Put(self.keys.gc_version(records[0].owner), b"")] if bump_gc_version else []
+            committed = await self.commit(records, growth, writes=bumps)
+            return changed if committed else None
 
         written: list[tuple[Record, T]] = []
         for batch in batched(keys, RECORDS_PER_TRANSACTION):
@@ -235,7 +265,14 @@ class ChunkRecords:
         compare: Iterable[Unchanged] = (),
         writes: Iterable[Operation] = (),
     ) -> bool:
-        """Write records and their change of usage, by owner id. Return False if one has changed since it was read."""
+        """Write records in one transaction. Return False if any has changed since it was read, or `compare` fails.
+
+        Args:
+            records: At most `RECORDS_PER_TRANSACTION` records.
+            growth: The resulting change of usage, by owner id.
+            compare: Further conditions of the transaction.
+            writes: Further writes of the transaction.
+        """
         result = await self.etcd.transact(
             compare=[*(Unchanged(record.key, record.revision) for record in records), *compare],
             success=[*(record.write() for record in records), *self.usage_counter.writes(growth), *writes],

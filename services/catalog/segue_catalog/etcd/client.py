@@ -59,13 +59,15 @@ _MAX_SEPARATE_READS = 16
 _RETRIES = 6
 _RETRY_BACKOFF = Backoff(initial_s=0.1, max_s=2.0)
 
-# The leases of workers are running out meanwhile, and a few catalogs cannot overload etcd with connections.
+# The backoff between searches for a working member is short, because the workers' leases are running out meanwhile.
+# A few catalogs cannot overload etcd with connections.
 _SEARCH_BACKOFF = Backoff(initial_s=0.25, max_s=1.0)
 
 # With this metadata, a member without a leader refuses a call at once, and cancels a stream.
 _REQUIRE_LEADER = ("hasleader", "true")
 
-# The results of a read without a login. etcd reports a missing user name as an invalid argument.
+# A read without a login ends with one of these codes if the member has a quorum. etcd reports a missing user name as an
+# invalid argument.
 _QUORUM_CODES = (grpc.StatusCode.OK, grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.INVALID_ARGUMENT)
 
 # grpc's type stubs omit the value that `read()` returns at the end of a stream.
@@ -139,7 +141,7 @@ class EtcdClient:
         observe: Called after each request with the operation, its duration in seconds and whether etcd responded.
 
     Attributes:
-        channel: Tells which address is in use, and for how long no member has worked.
+        channel: The connection. It has the address in use, and the time for which no member has worked.
     """
 
     def __init__(
@@ -195,7 +197,8 @@ class EtcdClient:
             return parse_response(await self._call("transaction", self._kv.Txn, request))
         except EtcdFullError:
             only_reads = not compare and all(isinstance(operation, Read) for operation in success)
-            if not (only_reads and 0 < len(success) <= _MAX_SEPARATE_READS):
+            is_small = 0 < len(success) <= _MAX_SEPARATE_READS
+            if not (only_reads and is_small):
                 raise
         return await self._read_separately([operation.request_range for operation in request.success])
 
@@ -302,6 +305,7 @@ class EtcdClient:
         return response
 
     async def _call(self, operation: str, method: Callable[..., Any], request: Any) -> Any:
+        """Send a request. A `retrying` client repeats it with backoff while etcd is unavailable."""
         for failures in range(1, self._retries + 1):
             with suppress(EtcdUnavailableError):
                 return await self._call_once(operation, method, request)
@@ -309,6 +313,7 @@ class EtcdClient:
         return await self._call_once(operation, method, request)
 
     async def _call_once(self, operation: str, method: Callable[..., Any], request: Any) -> Any:
+        """Send a request and record its duration. If the auth token is stale, log in and send it a second time."""
         started = time.monotonic()
         answered = True
         try:

@@ -81,6 +81,11 @@ class Unchanged:
     mod_revision: int
 
     @classmethod
+    def absent(cls, key: bytes) -> Unchanged:
+        """Require that `key` does not exist."""
+        return cls(key, 0)
+
+    @classmethod
     def since_read(cls, key: bytes, stored: KeyValue | None) -> Unchanged:
         """Require `key` to be as it was read, where `None` means that it was absent."""
         return cls(key, stored.mod_revision if stored else 0)

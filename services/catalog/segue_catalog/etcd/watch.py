@@ -76,10 +76,12 @@ async def watch_prefix(client: EtcdClient, prefix: bytes) -> AsyncGenerator[Watc
             try:
                 server_revision = await _create_watch(client, call, prefix, next_revision)
                 if server_revision is None or server_revision + 1 < next_revision:
+                    # etcd has compacted the revision, or has gone back behind it, so the prefix is listed again.
                     # The backoff gives a member that only lags behind its peers time to catch up.
                     next_revision = None
                     failures += 1
                     continue
+
                 failures = 0
                 yield Resumed()
                 while (response := await call.read()) is not END_OF_STREAM:
@@ -92,6 +94,7 @@ async def watch_prefix(client: EtcdClient, prefix: bytes) -> AsyncGenerator[Watc
                         next_revision = revision + 1
             finally:
                 call.cancel()
+
             if compacted:
                 next_revision = None
                 continue
@@ -102,6 +105,7 @@ async def watch_prefix(client: EtcdClient, prefix: bytes) -> AsyncGenerator[Watc
             cause = from_rpc_error(error, client.endpoint)
         except EtcdError as error:
             cause = error
+
         failures += 1
         yield Lost(cause)
 

@@ -1,10 +1,15 @@
 """Tell workers what to delete from their own caches, and track how far each has carried out a purge.
 
-The catalog does not know what workers hold. They read the *cleanup rules*, which are the purge records and the
-retention limits, whenever the endpoint map or a keepalive shows a new version, and confirm their progress. A purge
-record is permanent, so a volume applies it whenever it returns.
+The catalog does not know which chunks a worker has in RAM or on its SSD, so it publishes cleanup rules instead: the
+latest purge of each tenant, and the retention limits. A purge goes like this:
 
-No clocks are compared. etcd's revisions order confirmations and purges, and an etcd lease measures a purge's age.
+1. `order_purge` records it, and gives the rules a new version.
+2. Workers see the version in the endpoint map or in a keepalive, and fetch the `rules`.
+3. Each worker deletes the tenant's chunks, and reports its progress to `confirm`.
+4. The Purge call polls `pending` until all running workers have finished.
+
+A purge's record is permanent, so a worker that starts on an old SSD volume still applies it. No clocks are compared.
+etcd's revisions order confirmations and purges, and the remaining time of an etcd lease measures a purge's age.
 """
 
 from __future__ import annotations
@@ -23,8 +28,8 @@ from segue_catalog.facts.schema import Keys, encode_proto
 from segue_catalog.facts.validation import check_volume_id, check_worker_id
 from segue_catalog.facts.workers import read_serving_workers
 
-_AGE_LEASE_TTL_S = 86_400
-_MAX_AGE_READS = 32
+_AGE_LEASE_TTL_S = 86_400  # A purge's age is known only up to this limit.
+_MAX_AGE_READS = 32  # Each age takes a request to etcd, so only the newest purges are measured.
 
 
 class Cleanup:
@@ -35,10 +40,10 @@ class Cleanup:
         self._keys = keys
         self._retentions = retentions
         self._now_ms = now_ms
-        # All workers ask for new rules at the same time, so they share one reading.
+        # All workers fetch new rules at the same time, so one call reads them and the others use its result.
         self._reading = asyncio.Lock()
         self._rules = cleanup_pb2.CleanupRules()
-        self._age_leases: list[int] = []  # In the order of the purges, newest first.
+        self._age_leases: list[int] = []  # The lease of each purge in `_rules`, newest first.
 
     async def rules(self, known_version: str) -> cleanup_pb2.CleanupRules:
         """Return the rules, or only their version if the caller has them."""
@@ -51,12 +56,17 @@ class Cleanup:
                 await self._read_rules(version)
         if known_version:
             return self._rules
+        return await self._rules_with_ages()
+
+    async def _rules_with_ages(self) -> cleanup_pb2.CleanupRules:
+        """Return the rules with each purge's minimum age, for a worker that has just started."""
         rules = copy.deepcopy(self._rules)
         age_s = 0
-        # Each purge is at least as old as the next one, which bounds the reads of leases.
+        # The purges are ordered newest first, so the last measured age is a lower bound for the unmeasured ones.
         for purge, lease in zip_longest(rules.purges, self._age_leases[:_MAX_AGE_READS]):
             if lease is not None:
-                age_s = max(age_s, _AGE_LEASE_TTL_S - await self._etcd.lease_remaining_s(lease) - 1)
+                remaining_s = await self._etcd.lease_remaining_s(lease) + 1  # etcd rounds down.
+                age_s = max(age_s, _AGE_LEASE_TTL_S - remaining_s)
             purge.min_age_s = age_s
         return rules
 
@@ -79,7 +89,10 @@ class Cleanup:
         await self._etcd.transact(success=[write, new_cleanup_version(self._keys)])
 
     async def confirm(self, request: cleanup_pb2.ConfirmPurgesRequest) -> None:
-        """Store a worker's progress if it has the current rules, so that it covers all purges of earlier revisions."""
+        """Store a worker's progress, unless its rules are outdated.
+
+        A stored confirmation therefore covers every purge with an earlier etcd revision.
+        """
         check_worker_id(request.worker)
         if request.volume_id:
             check_volume_id(request.volume_id)
@@ -96,30 +109,35 @@ class Cleanup:
         purges, confirmations = (await self._etcd.read([Get(keys.purge(owner)), GetPrefix(keys.confirmations)])).reads
         if not purges:
             return []
+        (purge,) = purges
         by_key = {kv.key: kv for kv in confirmations}
 
-        def reason(confirmation: KeyValue | None) -> maintenance_pb2.PendingReason | None:
-            if confirmation is None or confirmation.mod_revision < purges[0].mod_revision:
+        def pending_reason(confirmation: KeyValue | None) -> maintenance_pb2.PendingReason | None:
+            """Return why the purge is unfinished according to a confirmation, or None if it is finished."""
+            if confirmation is None or confirmation.mod_revision < purge.mod_revision:
                 return maintenance_pb2.PENDING_REASON_UNCONFIRMED
             return _progress(confirmation).unfinished.get(owner)
 
         pending = []
-        unused = dict(by_key)
+        serving_keys = set()
         for endpoint in await read_serving_workers(self._etcd, keys):
-            worker = endpoint.worker
-            volume_id = endpoint.volume_id
-            key = keys.confirmation(worker, volume_id)
-            unused.pop(key, None)  # Another worker may have taken over the volume, so `by_key` keeps it.
-            found = reason(by_key.get(key))
-            if found:
-                pending.append(maintenance_pb2.PendingPurge(worker=worker, volume_id=volume_id, reason=found))
-        # A stopped worker without a volume has lost its cache, or loses it with its ephemeral directory.
-        down = maintenance_pb2.PENDING_REASON_WORKER_DOWN
-        return pending + [
-            maintenance_pb2.PendingPurge(worker=stopped.worker, volume_id=stopped.volume_id, reason=down)
-            for kv in unused.values()
-            if (stopped := _progress(kv)).volume_id and reason(kv)
-        ]
+            key = keys.confirmation(endpoint.worker, endpoint.volume_id)
+            serving_keys.add(key)
+            reason = pending_reason(by_key.get(key))
+            if reason:
+                item = maintenance_pb2.PendingPurge(worker=endpoint.worker, volume_id=endpoint.volume_id, reason=reason)
+                pending.append(item)
+
+        # The other confirmations are from stopped workers. Their caches survive only on a persistent volume.
+        for confirmation in confirmations:
+            if confirmation.key in serving_keys:
+                continue
+            stopped = _progress(confirmation)
+            if stopped.volume_id and pending_reason(confirmation):
+                reason = maintenance_pb2.PENDING_REASON_WORKER_DOWN
+                item = maintenance_pb2.PendingPurge(worker=stopped.worker, volume_id=stopped.volume_id, reason=reason)
+                pending.append(item)
+        return pending
 
 
 def _progress(confirmation: KeyValue) -> cleanup_pb2.ConfirmPurgesRequest:

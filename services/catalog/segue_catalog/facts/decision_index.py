@@ -1,5 +1,6 @@
 """The index of routing decisions in etcd: one summary for each batch in the bucket, and the total of their sizes.
 
+`decisions.py` reads the summaries to skip batches in a query, and the total to keep the batches within their limits.
 Every transaction that adds or removes summaries is conditional on the total and rewrites it, so the total is exact.
 """
 
@@ -14,8 +15,8 @@ from segue_catalog.etcd.transaction import MAX_OPERATIONS, Delete, Get, GetRange
 from segue_catalog.facts.retry import retry_on_conflict
 from segue_catalog.facts.schema import Keys
 
-_HEADER = struct.Struct("<QQII")
-_SIZE = struct.Struct("<qq")
+_HEADER = struct.Struct("<QQII")  # The fields of a `BatchSummary` before its tags.
+_SIZE = struct.Struct("<qq")  # The fields of a `Size`.
 _ENTRY_OVERHEAD_BYTES = 160  # The key, and what etcd stores with it.
 
 
@@ -25,15 +26,27 @@ class Size(NamedTuple):
     index_bytes: int
     object_bytes: int
 
-    def plus(self, other: Size, sign: int = 1) -> Size:
-        return Size(self.index_bytes + sign * other.index_bytes, self.object_bytes + sign * other.object_bytes)
+    def plus(self, other: Size) -> Size:
+        return Size(self.index_bytes + other.index_bytes, self.object_bytes + other.object_bytes)
+
+    def minus(self, other: Size) -> Size:
+        return Size(self.index_bytes - other.index_bytes, self.object_bytes - other.object_bytes)
 
     def exceeds(self, limit: Size, share: float = 1.0) -> bool:
+        """Return whether either size is above the fraction `share` of its limit."""
         return self.index_bytes > share * limit.index_bytes or self.object_bytes > share * limit.object_bytes
 
 
 class BatchSummary(NamedTuple):
-    """The index entry of one batch. `tags` has a 4-byte hash of each value in the batch that a query can select."""
+    """The index entry of one batch.
+
+    Attributes:
+        first_ms: The Unix time of the batch's oldest decision.
+        last_ms: The Unix time of its newest decision.
+        records: The number of its decisions.
+        object_bytes: The size of its object in the bucket.
+        tags: A 4-byte hash of each filter that matches any of its decisions, such as `model=qwen`, concatenated.
+    """
 
     first_ms: int
     last_ms: int
@@ -46,7 +59,7 @@ class BatchSummary(NamedTuple):
         return cls._make((*_HEADER.unpack_from(value), value[_HEADER.size :]))
 
     def encode(self) -> bytes:
-        return _HEADER.pack(*self[:-1]) + self.tags
+        return _HEADER.pack(self.first_ms, self.last_ms, self.records, self.object_bytes) + self.tags
 
     @property
     def size(self) -> Size:
@@ -64,14 +77,14 @@ class DecisionIndex:
         return _decode_size(await self._etcd.get(self._keys.decisions_size))
 
     async def oldest(self, end: bytes) -> Sequence[KeyValue]:
-        """Return as many of the first entries before the key `end` as one call of `remove` accepts."""
+        """Return the oldest entries whose keys precede `end`, but no more than one call of `remove` accepts."""
         return (await self._etcd.read([GetRange(self._keys.decisions, end, MAX_OPERATIONS - 1)])).reads[0]
 
     async def add(self, key: bytes, summary: BatchSummary) -> None:
         await self._write([Put(key, summary.encode())], summary.size)
 
     async def remove(self, entries: Sequence[KeyValue]) -> None:
-        await self._write([Delete(entry.key) for entry in entries], Size(0, 0))
+        await self._write([Delete(entry.key) for entry in entries], Size(index_bytes=0, object_bytes=0))
 
     async def _write(self, writes: Sequence[Put | Delete], added: Size) -> None:
         size_key = self._keys.decisions_size
@@ -80,8 +93,8 @@ class DecisionIndex:
             stored = (await self._etcd.read([Get(size_key), *(Get(write.key) for write in writes)])).by_key()
             unchanged = Unchanged.since_read(size_key, stored.get(size_key))
             total = _decode_size(stored.pop(size_key, None)).plus(added)
-            for replaced in stored.values():
-                total = total.plus(BatchSummary.decode(replaced.value).size, -1)
+            for replaced in stored.values():  # These entries are deleted, or overwritten by a retried append.
+                total = total.minus(BatchSummary.decode(replaced.value).size)
             new_total = Put(size_key, _SIZE.pack(*total))
             return (await self._etcd.transact(compare=[unchanged], success=[*writes, new_total])).succeeded or None
 
@@ -89,4 +102,4 @@ class DecisionIndex:
 
 
 def _decode_size(stored: KeyValue | None) -> Size:
-    return Size._make(_SIZE.unpack(stored.value)) if stored else Size(0, 0)
+    return Size._make(_SIZE.unpack(stored.value)) if stored else Size(index_bytes=0, object_bytes=0)

@@ -4,7 +4,7 @@ Each batch is an immutable object, `decisions/<day>/<batch>`, with a zlib-compre
 name consists of its last timestamp and a content hash, so names sort by time and a retry writes the same object.
 
 After the object, a `BatchSummary` is written to etcd. Queries use the summaries to skip batches that cannot match.
-An append first makes room by deleting the oldest batches, so the limits hold without garbage collection.
+An append first frees space by deleting the oldest batches, so the limits hold without garbage collection.
 """
 
 from __future__ import annotations
@@ -81,6 +81,7 @@ class DecisionLog:
         today = day_of(self._now_ms())
         day = min(today, max(day_of(summary.last_ms), today - 1))
         index_key = self._batch_key(day, summary.last_ms, _content_hash(body))
+
         async with self._index_lock:
             await self._free_space(summary.size)
         await self._store.put(batch_object_key(self._keys, index_key), body)
@@ -93,19 +94,27 @@ class DecisionLog:
 
     async def _free_space(self, needed: Size) -> None:
         """Delete the oldest batches until `needed` fits. Objects go first, so that a crash leaves none uncounted."""
-        while (total := (await self._index.total()).plus(needed)).exceeds(self._limit):
+        while True:
+            total = (await self._index.total()).plus(needed)
+            if not total.exceeds(self._limit):
+                return
+
             evicted = []
             for entry in await self._index.oldest(prefix_end(self._keys.decisions)):
                 if total.exceeds(self._limit, _SHARE_AFTER_EVICTION):
-                    total = total.plus(BatchSummary.decode(entry.value).size, -1)
+                    total = total.minus(BatchSummary.decode(entry.value).size)
                     evicted.append(entry)
             if not evicted:
                 return
+
             try:
                 await self._store.remove_many([batch_object_key(self._keys, entry.key) for entry in evicted])
             except StoreError as error:
-                # A store that deletes nothing must stop the appends, or the batches would grow without limit.
-                if not 0 < len(error.undeleted_keys) < max(2, len(evicted)):
+                # A store that deletes nothing must stop the appends, or the batches would grow without limit. One
+                # refused object does not show that, even if it was the only object in the request.
+                refused = len(error.undeleted_keys)
+                is_isolated_refusal = refused == 1 or 0 < refused < len(evicted)
+                if not is_isolated_refusal:
                     raise
                 log.warning("leaving batches of decisions to garbage collection", error=str(error))
             await self._index.remove(evicted)
@@ -121,11 +130,14 @@ class DecisionLog:
             raise InvalidRequestError(
                 "page_token", query.page_token, "expected next_page_token of a call with the same filters"
             )
+
+        # Read the next summaries, newest first, and keep the batches that may have a match.
         prefix = self._keys.decisions
         end = prefix + resume_batch.encode() + b"\0" if resume_batch else prefix_end(prefix)
         # etcd loads the whole range in order to reverse it, so the range leaves out the batches that are too old.
         start = self._batch_key(min(day_of(query.from_ms), day_of(self._now_ms())), query.from_ms, "")
-        limit = _SUMMARIES_PER_READ if query.until_ms or _query_terms(query) else _BATCHES_PER_PAGE
+        may_skip_batches = bool(query.until_ms or _query_terms(query))
+        limit = _SUMMARIES_PER_READ if may_skip_batches else _BATCHES_PER_PAGE
         (read,) = (await self._etcd.read([GetRange(start, end, limit, descending=True)])).reads
         entries = [entry for entry in read if batch_may_match(BatchSummary.decode(entry.value), query)]
 
@@ -138,9 +150,13 @@ class DecisionLog:
             response.next_page_token = f"{batch}:{offset + len(taken)}"
             if len(response.records) == page_size:
                 return response
+
         if len(entries) <= _BATCHES_PER_PAGE:  # Every batch that was read has been searched.
-            has_more = len(read) == limit
-            response.next_page_token = f"{read[-1].key.removeprefix(prefix).decode()}:{MAX_RECORDS}" if has_more else ""
+            if len(read) == limit:  # etcd may have more. The next page skips all records of the last batch read.
+                last_batch = read[-1].key.removeprefix(prefix).decode()
+                response.next_page_token = f"{last_batch}:{MAX_RECORDS}"
+            else:
+                response.next_page_token = ""
         return response
 
     async def get(self, request_id: str) -> decisions_pb2.GetDecisionResponse:
@@ -204,7 +220,14 @@ def encode_batch(records: Sequence[decisions_pb2.DecisionRecord]) -> tuple[bytes
         parts.append(encode_proto(decisions_pb2.AppendDecisionsRequest(records=[record])))
     body = zlib.compress(b"".join(parts), level=1)
     tags = b"".join(sorted(map(_tag, terms)))
-    return body, BatchSummary(ordered[0].decided_ms, ordered[-1].decided_ms, len(ordered), len(body), tags)
+    summary = BatchSummary(
+        first_ms=ordered[0].decided_ms,
+        last_ms=ordered[-1].decided_ms,
+        records=len(ordered),
+        object_bytes=len(body),
+        tags=tags,
+    )
+    return body, summary
 
 
 def _decode_matches(body: bytes, query: decisions_pb2.ListDecisionsRequest) -> list[decisions_pb2.DecisionRecord]:
@@ -214,20 +237,21 @@ def _decode_matches(body: bytes, query: decisions_pb2.ListDecisionsRequest) -> l
 
 def batch_may_match(summary: BatchSummary, query: decisions_pb2.ListDecisionsRequest) -> bool:
     """Return `False` only if no record in the batch can match the query."""
-    return (
-        summary.last_ms >= query.from_ms
-        and (not query.until_ms or summary.first_ms < query.until_ms)
-        and all(_tag(term) in summary.tags for term in _query_terms(query))
-    )
+    if summary.last_ms < query.from_ms:
+        return False
+    if query.until_ms and summary.first_ms >= query.until_ms:
+        return False
+    return all(_tag(term) in summary.tags for term in _query_terms(query))
 
 
 def record_matches(record: decisions_pb2.DecisionRecord, query: decisions_pb2.ListDecisionsRequest) -> bool:
     """Return whether the record passes every filter that is set."""
-    return (
-        record.decided_ms >= query.from_ms
-        and (not query.until_ms or record.decided_ms < query.until_ms)
-        and (not (terms := _query_terms(query)) or terms <= _record_terms(record))
-    )
+    if record.decided_ms < query.from_ms:
+        return False
+    if query.until_ms and record.decided_ms >= query.until_ms:
+        return False
+    terms = _query_terms(query)
+    return not terms or terms.issubset(_record_terms(record))
 
 
 def batch_object_key(keys: Keys, index_key: bytes) -> str:
@@ -261,11 +285,13 @@ def _record_terms(record: decisions_pb2.DecisionRecord) -> set[str]:
 
 
 def _query_terms(query: decisions_pb2.ListDecisionsRequest) -> set[str]:
+    """Return each filter that the query sets, as `field=value`."""
     fields = ("request_id", "model", "worker", "outcome", "decline")
-    return {f"{field}={value}" for field in fields if (value := getattr(query, field))}
+    return {f"{field}={getattr(query, field)}" for field in fields if getattr(query, field)}
 
 
 def _tag(term: str) -> bytes:
+    """Return the 4 bytes that stand for a filter in `BatchSummary.tags`. A collision only costs a needless read."""
     return zlib.crc32(term.encode()).to_bytes(4)
 
 

@@ -3,7 +3,7 @@
 One etcd watch serves all subscribers. They have no queues: a subscriber receives the latest map whenever it is ready,
 so a slow one skips intermediate maps. While etcd is unavailable, the last known map is served.
 
-The map also carries the version of the cleanup rules, so that workers need not poll for purges.
+The map also carries the version of the cleanup rules (`cleanup.py`), so that workers need not poll for purges.
 """
 
 from __future__ import annotations
@@ -29,12 +29,12 @@ class EndpointWatcher:
     def __init__(self, etcd: EtcdClient, keys: Keys, metrics: CatalogMetrics) -> None:
         self._etcd = etcd
         self._keys = keys
-        self._endpoints: dict[bytes, registration_pb2.Endpoint] = {}
+        self._endpoints: dict[bytes, registration_pb2.Endpoint] = {}  # By etcd key.
         self._cleanup_version: KeyValue | None = None
-        self._map: registration_pb2.EndpointMap | None = None
+        self._map: registration_pb2.EndpointMap | None = None  # Each change creates a new map. None before the first.
         self._changed = asyncio.Condition()
         self._closed = False
-        self._disconnected_at: float | None = time.monotonic()
+        self._disconnected_at: float | None = time.monotonic()  # None while the watch is connected.
         self._last_error: EtcdError | None = None
         metrics.watch_lag.set_function(self._lag_s)
 
@@ -55,7 +55,8 @@ class EndpointWatcher:
                             if self._disconnected_at is None:
                                 self._disconnected_at = time.monotonic()
                         case Resumed():
-                            self._disconnected_at = self._last_error = None
+                            self._disconnected_at = None
+                            self._last_error = None
         finally:
             await self.close()
 
@@ -93,6 +94,7 @@ class EndpointWatcher:
         return None if self._closed else self._map
 
     async def _apply(self, changes: Iterable[tuple[bytes, KeyValue | None]], revision: int) -> None:
+        """Apply changed keys, where None means deleted, and wake the subscribers if the map has changed."""
         for key, kv in changes:
             if key == self._keys.cleanup_version:
                 self._cleanup_version = kv
@@ -100,6 +102,7 @@ class EndpointWatcher:
                 self._endpoints.pop(key, None)
             elif last_part(key) == "endpoint":  # The watched prefix also holds the epochs.
                 self._endpoints[key] = registration_pb2.Endpoint.FromString(kv.value)
+
         endpoints = [self._endpoints[key] for key in sorted(self._endpoints)]
         version = cleanup_version(self._cleanup_version)
         if self._map is not None and (list(self._map.endpoints), self._map.cleanup_version) == (endpoints, version):

@@ -1,9 +1,17 @@
 """Record which ingress runs each background response (docs/decisions/0009-background-responses.md).
 
-A *holder* is an ingress under one lease. It has a lease key, a pointer to its journal in the bucket, and a record for
-each response that it runs. The pointer and the records outlive the lease, so that another leaseholder can claim them.
+An ingress runs background responses under an etcd lease, and is then their leaseholder. Each lease has a random id,
+called `holder` in the code and the protos. `responses/background.py` changes these keys on the ingress's behalf:
 
-Each record is stored twice, by holder and by response, and both copies change in one transaction.
+    background/leases/<holder>          exists for as long as the lease does
+    background/journals/<holder>        the pointer: the object key of the journal, which has the recent tokens
+    background/held/<holder>/<id>       the record of a running response, found by its leaseholder
+    background/responses/<owner>/<id>   the same record, found by its response; both copies change together
+
+The pointer and the records outlive the lease, so that another ingress can claim the responses and continue them.
+
+Deleting a response replaces its record with a tombstone, an empty value under the last key. The tombstone hides the
+response if a late write of its result brings the deleted object back.
 """
 
 from __future__ import annotations
@@ -12,6 +20,7 @@ import secrets
 from collections.abc import AsyncIterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from segue.contracts.v1.background_pb2 import RunningResponse
 from segue_catalog.errors import BackgroundConflictError, BackgroundLeaseLostError
@@ -34,19 +43,23 @@ from segue_catalog.facts.validation import check_hex
 from segue_catalog.parallel import batched, gather
 
 MAX_CLAIMS = (MAX_OPERATIONS - 1) // 3
-"""The most responses that one commit can claim. Each takes three writes."""
+"""The most responses that one commit can claim. Each takes three writes, and the pointer takes one."""
 
 _HOLDER_BYTES = 16
 _MAX_ATTEMPTS = 8
 _TOMBSTONE_TTL_S = 3 * 3_600
 
-OwnedId = tuple[str, str]
-"""A response's owner and id."""
+
+class ResponseRef(NamedTuple):
+    """Identifies a response by its tenant's owner id and its own id."""
+
+    owner: str
+    id: str
 
 
 @dataclass(frozen=True, slots=True)
 class LeaseholderState:
-    """One leaseholder's journal and records, as they were read.
+    """One leaseholder's pointer and records, as they were read from etcd.
 
     Attributes:
         pointer: The etcd key whose value is `journal_key`.
@@ -72,15 +85,15 @@ class LeaseholderState:
 
 @dataclass(frozen=True, slots=True)
 class Located:
-    """Where the output of some responses is.
+    """The result of `Leaseholders.locate`. A response that is in neither field has ended, or never existed.
 
     Attributes:
-        journal_keys: For each running response, the `LeaseholderState.journal_key` of its leaseholder.
-        deleted: The responses that were deleted recently.
+        journal_keys: For each running response, the object key of its leaseholder's journal.
+        deleted: The responses that have a tombstone.
     """
 
-    journal_keys: dict[OwnedId, str]
-    deleted: set[OwnedId]
+    journal_keys: dict[ResponseRef, str]
+    deleted: set[ResponseRef]
 
 
 class Leaseholders:
@@ -101,7 +114,10 @@ class Leaseholders:
     async def renew(self, holder: str) -> int:
         """Return the seconds until the renewed lease expires, or raise `BackgroundLeaseLostError`."""
         stored = await self._etcd.get(self._lease_key(holder))
-        if stored is None or not (ttl_s := await self._etcd.extend_lease(stored.lease)):
+        if stored is None:
+            raise BackgroundLeaseLostError
+        ttl_s = await self._etcd.extend_lease(stored.lease)
+        if not ttl_s:
             raise BackgroundLeaseLostError
         return ttl_s
 
@@ -121,16 +137,17 @@ class Leaseholders:
         """
         lease_key = self._lease_key(response.holder)
         puts = self._puts(response)
-        compare: list[Comparison] = [Exists(lease_key), *(Unchanged(put.key, 0) for put in puts)]
+        compare: list[Comparison] = [Exists(lease_key), *(Unchanged.absent(put.key) for put in puts)]
         result = await self._etcd.transact(compare=compare, success=puts, failure=[Get(lease_key)])
         if not result.succeeded:
-            raise BackgroundConflictError if result.reads[0] else BackgroundLeaseLostError
+            has_lease = bool(result.reads[0])
+            raise BackgroundConflictError if has_lease else BackgroundLeaseLostError
 
     async def read(self, holder: str) -> tuple[LeaseholderState, list[KeyValue]]:
-        """Return a holding, and the pointers of all leaseholders without a lease, whose values can no longer change.
+        """Return a leaseholder's state, and the pointers of all leaseholders whose lease has ended.
 
         Raises:
-            BackgroundLeaseLostError: If this leaseholder has no lease.
+            BackgroundLeaseLostError: If the lease of `holder` has ended.
         """
         keys = self._keys
         result = await self._etcd.transact(
@@ -139,55 +156,65 @@ class Leaseholders:
         )
         if not result.succeeded:
             raise BackgroundLeaseLostError
+
         leases, pointers, records = result.reads
         live = {last_part(kv.key) for kv in leases}
         by_holder = {last_part(kv.key): kv for kv in pointers}
-        return LeaseholderState(by_holder[holder], records), [kv for name, kv in by_holder.items() if name not in live]
+        expired_pointers = [pointer for name, pointer in by_holder.items() if name not in live]
+        return LeaseholderState(by_holder[holder], records), expired_pointers
 
     async def read_expired(self, pointer: KeyValue) -> LeaseholderState:
-        """Return the records of a leaseholder without a lease."""
+        """Return the state of a leaseholder whose lease has ended, given its pointer."""
         (records,) = (await self._etcd.read([GetPrefix(self._keys.held_responses(last_part(pointer.key)))])).reads
         return LeaseholderState(pointer, records)
 
-    async def commit(self, holding: LeaseholderState, journal_key: str, claimed: LeaseholderState | None) -> bool:
-        """Point to a new journal and take over the `claimed` records, unless the lease or a record has changed."""
-        compare: list[Comparison] = [Exists(self._lease_key(holding.holder)), *_unchanged([holding.pointer])]
-        writes: list[Operation] = [Put(holding.pointer.key, journal_key.encode())]
+    async def commit(self, state: LeaseholderState, journal_key: str, claimed: LeaseholderState | None) -> bool:
+        """Point a leaseholder to a new journal, and move the `claimed` records to it, in one transaction.
+
+        Returns:
+            False if the lease has ended, or if the pointer or a claimed record has changed since it was read.
+        """
+        compare: list[Comparison] = [Exists(self._lease_key(state.holder)), *_unchanged([state.pointer])]
+        writes: list[Operation] = [Put(state.pointer.key, journal_key.encode())]
         if claimed is not None:
             compare += _unchanged(claimed.records)
             for stored, response in zip(claimed.records, claimed.responses, strict=True):
-                response.holder = holding.holder
+                response.holder = state.holder
                 writes += [Delete(stored.key), *self._puts(response)]
         return (await self._etcd.transact(compare=compare, success=writes)).succeeded
 
-    async def drop(self, holding: LeaseholderState) -> bool:
-        """Remove the records of a holding, unless it has changed. Readers then report its responses as lost."""
-        copies = [self._keys.running_response(response.owner, response.id) for response in holding.responses]
-        writes = [Delete(key) for key in (*copies, *(stored.key for stored in holding.records))]
-        compare = _unchanged([holding.pointer, *holding.records])
+    async def drop(self, state: LeaseholderState) -> bool:
+        """Remove the records in `state`, or return False if they have changed. Readers report the responses as lost."""
+        copies = [self._keys.running_response(response.owner, response.id) for response in state.responses]
+        writes = [Delete(key) for key in (*copies, *(stored.key for stored in state.records))]
+        compare = _unchanged([state.pointer, *state.records])
         return (await self._etcd.transact(compare=compare, success=writes)).succeeded
 
-    async def retire(self, holding: LeaseholderState) -> None:
+    async def retire(self, state: LeaseholderState) -> None:
         """Remove the pointer of a leaseholder that has neither a lease nor records."""
-        await self._etcd.transact(success=[Delete(holding.pointer.key)])
+        await self._etcd.transact(success=[Delete(state.pointer.key)])
 
     async def holder_of(self, owner: str, response_id: str, *, caller: str) -> str | None:
-        """Return a response's leaseholder, "" if it was deleted recently, or None if it has no record.
+        """Return the id of a response's leaseholder, "" if the response has a tombstone, or None if it has no record.
 
         Raises:
-            BackgroundLeaseLostError: If the leaseholder `caller` has no lease.
+            BackgroundLeaseLostError: If the lease of `caller` has ended.
         """
         result = await self._etcd.transact(
             compare=[Exists(self._lease_key(caller))], success=[Get(self._keys.running_response(owner, response_id))]
         )
         if not result.succeeded:
             raise BackgroundLeaseLostError
-        return next((RunningResponse.FromString(stored.value).holder for stored in result.reads[0]), None)
+        (found,) = result.reads
+        if not found:
+            return None
+        return RunningResponse.FromString(found[0].value).holder  # A tombstone parses as an empty message.
 
     async def remove(self, holder: str, owner: str, response_id: str) -> None:
-        """Remove the record of a response that has ended, if this leaseholder still has it."""
-        keys = [self._keys.held_response(holder, response_id), self._keys.running_response(owner, response_id)]
-        await self._etcd.transact(compare=[Exists(keys[0])], success=[Delete(key) for key in keys])
+        """Remove the record of a response that has ended, if `holder` is still its leaseholder."""
+        held_key = self._keys.held_response(holder, response_id)
+        running_key = self._keys.running_response(owner, response_id)
+        await self._etcd.transact(compare=[Exists(held_key)], success=[Delete(held_key), Delete(running_key)])
 
     async def cancel(self, owner: str, response_id: str) -> None:
         """Ask the present or next leaseholder to cancel a response, if it is running."""
@@ -202,18 +229,22 @@ class Leaseholders:
         raise BackgroundConflictError
 
     async def mark_deleted(self, owner: str, response_id: str) -> None:
-        """Remove a response from the ingress that runs it, and mark it as deleted in etcd.
+        """Write a response's tombstone, and take the response away from its leaseholder.
 
-        The marker lasts three hours. If the response was running, they begin only with `expire_tombstones`, because a
-        catalog process may store its result and die before it has deleted that again.
+        A tombstone lasts three hours. If the response was running, that time starts only with `expire_tombstones`,
+        because a catalog process may still store the result and die before it has deleted that object again.
         """
         key = self._keys.running_response(owner, response_id)
         lease, _ = await self._etcd.grant_lease(_TOMBSTONE_TTL_S)
         for _attempt in range(_MAX_ATTEMPTS):
             stored = await self._etcd.get(key)
-            writes: list[Operation] = [Put(key, b"", lease if stored is None or stored.lease else 0)]
-            if stored and (holder := RunningResponse.FromString(stored.value).holder):
+            # A key without a lease is a running response's record, or the tombstone that has replaced such a record.
+            was_running = stored is not None and not stored.lease
+            writes: list[Operation] = [Put(key, b"") if was_running else Put(key, b"", lease)]
+            holder = RunningResponse.FromString(stored.value).holder if stored else ""
+            if holder:
                 writes.append(Delete(self._keys.held_response(holder, response_id)))
+
             if (await self._etcd.transact(compare=[Unchanged.since_read(key, stored)], success=writes)).succeeded:
                 return
         raise BackgroundConflictError
@@ -225,26 +256,32 @@ class Leaseholders:
                 if stored.value:
                     await self.mark_deleted(owner, last_part(stored.key))
 
-    async def scan_deleted(self) -> AsyncIterator[dict[OwnedId, KeyValue]]:
-        """Yield the markers of deleted responses, in pages that may be empty."""
+    async def scan_deleted(self) -> AsyncIterator[dict[ResponseRef, KeyValue]]:
+        """Yield the tombstones of all tenants, in pages that may be empty."""
         async for page in self._etcd.scan(self._keys.all_running_responses):
-            paths = ((self._keys.split(stored.key), stored) for stored in page if not stored.value)
-            yield {(owner, response_id): stored for (*_, owner, response_id), stored in paths}
+            tombstones = {}
+            for stored in page:
+                if not stored.value:
+                    *_, owner, response_id = self._keys.split(stored.key)
+                    tombstones[ResponseRef(owner, response_id)] = stored
+            yield tombstones
 
-    async def expire_tombstones(self, markers: Sequence[KeyValue]) -> None:
-        """Let those of the markers that would stay for ever expire in three hours."""
-        for batch in batched([marker for marker in markers if not marker.lease], MAX_OPERATIONS):
+    async def expire_tombstones(self, tombstones: Sequence[KeyValue]) -> None:
+        """Make the tombstones that have no lease yet expire in three hours."""
+        permanent = [tombstone for tombstone in tombstones if not tombstone.lease]
+        for batch in batched(permanent, MAX_OPERATIONS):
             lease, _ = await self._etcd.grant_lease(_TOMBSTONE_TTL_S)
-            await self._etcd.transact(success=[Put(marker.key, b"", lease) for marker in batch])
+            await self._etcd.transact(success=[Put(tombstone.key, b"", lease) for tombstone in batch])
 
-    async def locate(self, responses: Sequence[OwnedId]) -> Located:
-        """Look up the responses' records and their leaseholders' pointers."""
-        located = Located({}, set())
+    async def locate(self, responses: Sequence[ResponseRef]) -> Located:
+        """Find out which of the responses are running, and in which journals, and which were deleted."""
+        located = Located(journal_keys={}, deleted=set())
         await gather(self._locate(batch, located) for batch in batched(responses, MAX_OPERATIONS - 1))
         return located
 
-    async def _locate(self, responses: Sequence[OwnedId], located: Located) -> None:
-        # One transaction reads both. A pointer from before a claim would lead to a journal without the response.
+    async def _locate(self, responses: Sequence[ResponseRef], located: Located) -> None:
+        # The records and the pointers are read in one transaction. A pointer from before a claim would lead to a
+        # journal without the response.
         reads = [Get(self._keys.running_response(*response)) for response in responses]
         pointers, *found = (await self._etcd.transact(success=[GetPrefix(self._keys.journals), *reads])).reads
         journal_keys = {last_part(stored.key): stored.value.decode() for stored in pointers}
@@ -259,6 +296,7 @@ class Leaseholders:
         return self._keys.holder_lease(holder)
 
     def _puts(self, response: RunningResponse) -> list[Put]:
+        """Return the writes of both copies of a response's record."""
         value = encode_proto(response)
         return [
             Put(self._keys.held_response(response.holder, response.id), value),

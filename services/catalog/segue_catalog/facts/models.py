@@ -1,8 +1,8 @@
 """Model variants, identified by fingerprint, and the served names that map to them.
 
 A served name lists fingerprints in order of preference. Registering a worker appends to the list, and SetName
-replaces it. Of a model's fields, only `max_context` and `weights` may change after its first registration. `weights`
-covers all of config.json, so an edit that does not affect the results changes it and leaves the fingerprint as it is.
+replaces it. Of a model's fields, only `max_context` and `weights_hash` may change after its first registration. The
+weights hash covers all of config.json, so an edit that does not affect the results changes it, but not the fingerprint.
 
 The tokenizer and chat template belong to a name's workers and not to a fingerprint, because they do not affect the KV
 cache of given token ids. Each worker's endpoint names its bundle.
@@ -40,18 +40,22 @@ def check_model(model: registration_pb2.Model) -> None:
     if len(set(names)) != len(names) or not all(names):
         raise InvalidRequestError("groups", names, "expected distinct, non-empty group names")
     for group in model.groups:
-        # Stored objects carry only the name, so it must imply the same pages as the fields do.
-        if (group.page_tokens or group.page_bytes) and not (
-            group.page_tokens
-            and group.page_bytes
-            and group.name == OpaqueGroup(group.window or None, group.page_tokens, group.page_bytes).name
-        ):
+        has_opaque_pages = bool(group.page_tokens or group.page_bytes)
+        if has_opaque_pages and not _name_matches_pages(group):
             raise InvalidRequestError("groups", group.name, "expected the name to match the window and the page sizes")
+
     lengths = {group.chunking.chunk_tokens for group in from_proto(Model, model).groups} or {CHUNK_TOKENS}
     if len(lengths) > 1:
         raise InvalidRequestError("groups", names, "expected groups with one chunk length")
     if model.chunk_tokens not in lengths:
         raise InvalidRequestError("chunk_tokens", model.chunk_tokens, f"expected {min(lengths)} for these groups")
+
+
+def _name_matches_pages(group: registration_pb2.LayerGroup) -> bool:
+    """Return whether a group's name implies the same pages as its fields. Stored objects carry only the name."""
+    if not group.page_tokens or not group.page_bytes:
+        return False
+    return group.name == OpaqueGroup(group.window or None, group.page_tokens, group.page_bytes).name
 
 
 def decode_model(stored: KeyValue) -> Model:
@@ -80,7 +84,8 @@ def name_value(name: str, fingerprints: Sequence[str], stored: KeyValue | None, 
     listed = json.loads(stored.value) if stored else []
     merged = list(dict.fromkeys([*listed, *fingerprints]))
     unused = [fingerprint for fingerprint in listed if fingerprint not in in_use and fingerprint not in fingerprints]
-    for fingerprint in unused[: max(0, len(merged) - MAX_MODELS_PER_NAME)]:
+    overflow = max(0, len(merged) - MAX_MODELS_PER_NAME)
+    for fingerprint in unused[:overflow]:
         merged.remove(fingerprint)
     if len(merged) > MAX_MODELS_PER_NAME:
         raise InvalidRequestError(
@@ -104,7 +109,8 @@ def bundle_value(endpoint: registration_pb2.Endpoint) -> bytes:
 def _rank_bundles(endpoints: Iterable[registration_pb2.Endpoint]) -> list[registration_pb2.BundleRef]:
     """Order bundles by their number of workers, so that a rollout's first worker does not get all requests."""
     newest_first = sorted(endpoints, key=lambda endpoint: -endpoint.epoch)  # Ties keep this order.
-    ranked = Counter((e.bundle, e.tokenizer, tuple(e.aliases)) for e in newest_first).most_common(_MAX_BUNDLES_PER_NAME)
+    workers = Counter((endpoint.bundle, endpoint.tokenizer, tuple(endpoint.aliases)) for endpoint in newest_first)
+    ranked = workers.most_common(_MAX_BUNDLES_PER_NAME)
     return [
         registration_pb2.BundleRef(digest=digest, tokenizer=tokenizer, aliases=aliases)
         for (digest, tokenizer, aliases), _ in ranked
@@ -121,7 +127,7 @@ class RegisteredModels:
         self._models: LRUCache[str, Model] = LRUCache(_CACHED_MODELS)
 
     async def model(self, fingerprint: str) -> Model:
-        """Return a registered model. Its `max_context` and `weights` may be out of date.
+        """Return a registered model. Its `max_context` and `weights_hash` may be out of date.
 
         Raises:
             UnknownModelError: If the model is not registered.
@@ -179,27 +185,56 @@ class RegisteredModels:
         """Return all served names and models from one snapshot, with the bundles of the registered `endpoints`."""
         keys = self._keys
         result = await self._etcd.read([GetPrefix(keys.names), GetPrefix(keys.models), GetPrefix(keys.bundles)])
-        names, models, latest = result.reads
-        kept = {kv.key: registration_pb2.Endpoint.FromString(kv.value) for kv in latest}
+        names, models, bundles = result.reads
+        last_workers = {kv.key: registration_pb2.Endpoint.FromString(kv.value) for kv in bundles}
         by_fingerprint = defaultdict(list)
         for endpoint in endpoints:
-            for fingerprint in endpoint.models if endpoint.bundle else ():
-                by_fingerprint[fingerprint].append(endpoint)
+            if endpoint.bundle:
+                for fingerprint in endpoint.models:
+                    by_fingerprint[fingerprint].append(endpoint)
+
         response = registration_pb2.ListModelsResponse()
         for kv in names:
             name = kv.key.removeprefix(keys.names).decode()
             fingerprints = json.loads(kv.value)
-            able = [endpoint for fingerprint in fingerprints for endpoint in by_fingerprint[fingerprint]]
-            own = [endpoint for endpoint in able if name in endpoint.names]
-            if not own and (last := kept.get(keys.bundle(name))) and set(last.models) & set(fingerprints):
-                own = [last]
-            # A name that SetName has given to another name's variants has no workers of its own.
-            served = response.names.add(name=name, fingerprints=fingerprints, bundles=_rank_bundles(own or able))
-            served.has_workers = bool(able)
-            served.non_preemptible_features.extend(
-                sorted({feature for worker in able or own for feature in worker.non_preemptible_features})
-            )
-            for borrowed in () if own else served.bundles:
-                borrowed.ClearField("aliases")  # They belong to the other name.
+            workers = [endpoint for fingerprint in fingerprints for endpoint in by_fingerprint[fingerprint]]
+            response.names.append(_describe_name(name, fingerprints, workers, last_workers.get(keys.bundle(name))))
         response.models.extend(registration_pb2.Model.FromString(kv.value) for kv in models)
         return response
+
+
+def _describe_name(
+    name: str,
+    fingerprints: Sequence[str],
+    workers: Sequence[registration_pb2.Endpoint],
+    last_worker: registration_pb2.Endpoint | None,
+) -> registration_pb2.ServedName:
+    """Return a served name with the bundles that an ingress may use for it.
+
+    Args:
+        name: The served name.
+        fingerprints: Its variants.
+        workers: The registered workers that serve any of these variants, under whichever name.
+        last_worker: The name's `bundle_value`, from the worker that last registered or deregistered under it.
+    """
+    # The bundles come from the name's own workers, or else from its last worker if that served a current variant.
+    own_workers = [worker for worker in workers if name in worker.names]
+    if not own_workers and last_worker and set(last_worker.models) & set(fingerprints):
+        own_workers = [last_worker]
+
+    if own_workers:
+        bundles = _rank_bundles(own_workers)
+    else:
+        # SetName has pointed this name at another name's variants. It shares their bundles, but not their aliases.
+        bundles = _rank_bundles(workers)
+        for bundle in bundles:
+            bundle.ClearField("aliases")
+
+    features = {feature for worker in workers or own_workers for feature in worker.non_preemptible_features}
+    return registration_pb2.ServedName(
+        name=name,
+        fingerprints=fingerprints,
+        bundles=bundles,
+        has_workers=bool(workers),
+        non_preemptible_features=sorted(features),
+    )

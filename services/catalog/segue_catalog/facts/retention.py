@@ -1,4 +1,8 @@
-"""The retention limits, which bound for privacy how long a tenant's chunks are kept, however much room there is."""
+"""The retention limits: for privacy, a tenant's chunks are deleted after a time even if the bucket has space.
+
+The catalog's settings give the defaults, and SetRetention overrides them for one tenant. Garbage collection applies the
+limits to the bucket. Workers apply them to their own caches, and get them as part of the cleanup rules (`cleanup.py`).
+"""
 
 from __future__ import annotations
 
@@ -41,6 +45,7 @@ class Retentions:
         self.default = default
 
     async def set(self, request: maintenance_pb2.SetRetentionRequest) -> maintenance_pb2.SetRetentionResponse:
+        """Set or reset one tenant's limits, and notify the workers."""
         retention = request.retention
         check_owner(retention.owner)
         limits = RetentionLimits(retention.idle_hours, retention.max_age_hours)
@@ -55,6 +60,7 @@ class Retentions:
         return {last_part(kv.key): RetentionLimits(**json.loads(kv.value)) async for page in pages for kv in page}
 
     async def list_all(self) -> maintenance_pb2.RetentionList:
+        """Return the default limits and all overrides."""
         overrides = await self.read_overrides()
         return maintenance_pb2.RetentionList(
             default_retention=maintenance_pb2.Retention(**asdict(self.default)),

@@ -1,4 +1,4 @@
-"""Optimistic concurrency for the catalog's records."""
+"""Retry a conditional etcd transaction that has lost a race with another write (optimistic concurrency)."""
 
 from __future__ import annotations
 

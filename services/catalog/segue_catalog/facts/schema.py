@@ -12,28 +12,31 @@
     workers/cleanup-version                    random text, see CleanupRules              permanent
     serving/<id>                               the id, epoch and volume of an Endpoint    lease, see facts/workers.py
     cache/chunks/<raw owner><raw hash>         protobuf StoredChunk                       until evicted or expired
-    cache/ledger/<owner>/<random>              a change in bytes and in chunks            until merged
-    cache/rounds/<2 digits of owner>           empty, see chunks/records.py               permanent
-    cache/markers/<bucket>                     the bucket's ownership record              permanent
+    cache/ledger/<owner>/<random>              a usage delta, see chunks/budget.py        until merged
+    cache/rounds/<2 digits of owner>           the GC version, see chunks/records.py      permanent
+    cache/markers/<bucket>                     ownership record, see gc/ownership.py      permanent
     retentions/<owner>                         JSON {idle_hours, max_age_hours}           permanent
     purges/<owner>                             protobuf PurgeRecord                       permanent
     confirmations/volumes/<volume>             protobuf StoredConfirmation                7 days
     confirmations/workers/<id>                 the same, for a worker without a volume    7 days
     response-bytes/<owner>                     JSON {used, written}                       while it has responses
     image-bytes/<owner>                        the same, for temporary images              while it has any
-    deleted-responses/<owner>/<id>             empty                                      lease
-    background/leases/<holder>                 empty                                      lease
+    deleted-responses/<owner>/<id>             empty, see facts/tenant_bytes.py           lease
+    background/leases/<holder>                 empty, see facts/leaseholders.py           lease
     background/journals/<holder>               the key of its journal in the bucket       until all is claimed
     background/held/<holder>/<id>              protobuf RunningResponse                   until it ends or is claimed
-    background/responses/<owner>/<id>          the same, or empty after a deletion        until it ends, or lease
+    background/responses/<owner>/<id>          the same, or empty as a tombstone          until it ends, or lease
     decisions/<day>/<batch>                    BatchSummary of a batch in the bucket      decision_days at most
     decisions-size                             their total Size                           permanent
     last-collection                            JSON {finished_ms, orphan_cursor}          permanent
     locks/collection                           the process that evicts and collects       lease
 
-A fingerprint identifies a model variant, an owner id a tenant, and a volume id a worker's SSD chunk directory. Days
-are counted from 1970-01-01 UTC. Only a served name and raw bytes can contain "/". Encodings are deterministic, so
-values can be compared as bytes. Everything under `cache/` can be deleted together, and rebuilt from the bucket.
+A fingerprint identifies a model variant, an owner id a tenant, a volume id a worker's SSD chunk directory, and
+`<holder>` the lease of an ingress that runs background responses. "lease" means that the key expires with an etcd
+lease. Days are counted from 1970-01-01 UTC. Only a served name and raw bytes can contain "/".
+
+Encodings are deterministic, so values can be compared as bytes. Everything under `cache/` can be deleted together, and
+rebuilt from the bucket.
 """
 
 from __future__ import annotations
@@ -111,10 +114,11 @@ class Keys:
         return self._join("cache", "chunks", "")
 
     def usage_deltas(self, owner: str = "") -> bytes:
-        """Return the prefix of one tenant's ledger entries, or of all."""
+        """Return the prefix of one tenant's usage deltas, or of all."""
         return self._join("cache", "ledger", f"{owner}/" if owner else "")
 
     def gc_version(self, owner: str) -> bytes:
+        """Return the key of a tenant's GC version. Tenants share 256 such keys, so none ever needs to be deleted."""
         return self._join("cache", "rounds", owner[:2])
 
     def ownership(self, bucket: str) -> bytes:
@@ -136,11 +140,13 @@ class Keys:
 
     @property
     def cleanup_version(self) -> bytes:
-        return self._join("workers", "cleanup-version")  # Here, the watch of the endpoints sees it too.
+        return self._join("workers", "cleanup-version")  # Under this prefix, the endpoints' watch sees it too.
 
     def confirmation(self, worker: str, volume_id: str) -> bytes:
-        """Return the key of a volume's confirmation, whichever worker uses it, or else that of the worker's."""
-        return self._join("confirmations", *(("volumes", volume_id) if volume_id else ("workers", worker)))
+        """Return the key of a purge confirmation. It belongs to the volume if there is one, and else to the worker."""
+        if volume_id:
+            return self._join("confirmations", "volumes", volume_id)
+        return self._join("confirmations", "workers", worker)
 
     @property
     def confirmations(self) -> bytes:

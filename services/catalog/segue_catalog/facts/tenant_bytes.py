@@ -1,7 +1,7 @@
 """Count the bytes of each tenant's stored responses or images, in a small etcd record that all catalog processes share.
 
-An object is counted before it is written, and uncounted after it is deleted, so a crash leaves the count too high
-rather than too low. Garbage collection replaces the count with what it finds in the bucket (`gc/responses.py`).
+The counts enforce the quotas. An object is added before it is written, and subtracted after it is deleted, so a crash
+leaves the count too high rather than too low. Garbage collection corrects it from the bucket (`gc/counts.py`).
 
 Changes that arrive during a transaction share the next one, so a busy tenant does not queue behind etcd's disk. While
 etcd is unavailable, each process continues from the last count that it saw, and records its changes afterwards.
@@ -28,7 +28,7 @@ log = get_logger(__name__)
 _MAX_ATTEMPTS = 16
 # An account is dropped with any changes that an outage kept from etcd. The next collection corrects the count.
 _MAX_ACCOUNTS = 10_000
-# Without a pause after a failure, every response would wait for etcd's timeout.
+# Without a backoff after a failure, every response would wait for etcd's timeout.
 _OUTAGE_BACKOFF_S = 10.0
 # This exceeds the time that a deletion can take.
 _TOMBSTONE_TTL_S = 300
@@ -62,9 +62,11 @@ class _Account:
     Attributes:
         own: The sum of this process's changes, in bytes.
         recorded: The part of `own` that is in etcd.
-        others: The rest of the count in etcd, when it was last read.
+        others: The count in etcd without `recorded`, when it was last read.
         calls: The number of changes so far.
-        synced_calls: The number of changes that preceded the start of the last exchange with etcd.
+        synced_calls: The number of changes that preceded the start of the last exchange with etcd. A change that
+            such an exchange has covered needs none of its own.
+        lock: Allows one exchange with etcd at a time.
     """
 
     own: int = 0
@@ -95,6 +97,7 @@ class TenantBytes:
         account.own += size
         account.calls += 1
         call = account.calls
+
         async with account.lock:
             if account.synced_calls < call and time.monotonic() >= self._backoff_until:
                 # A transaction that was abandoned halfway could be applied twice.
@@ -102,13 +105,15 @@ class TenantBytes:
             return max(0, account.others + own_before)
 
     async def subtract_deleted(self, owner: str, response_id: str, size: int) -> None:
-        """Uncount a deleted response once, however many concurrent calls found and deleted it."""
+        """Subtract a deleted response only once: of several concurrent calls, only one can create its tombstone."""
         if time.monotonic() < self._backoff_until:
             return
         tombstone = self._keys.deleted_response(owner, response_id)
         try:
             lease, _ = await self._etcd.grant_lease(_TOMBSTONE_TTL_S)
-            result = await self._etcd.transact(compare=[Unchanged(tombstone, 0)], success=[Put(tombstone, b"", lease)])
+            result = await self._etcd.transact(
+                compare=[Unchanged.absent(tombstone)], success=[Put(tombstone, b"", lease)]
+            )
         except EtcdError as error:
             self._back_off(error)
             return
@@ -116,7 +121,7 @@ class TenantBytes:
             await self.add(owner, -size)
 
     async def _sync(self, owner: str, account: _Account) -> None:
-        """Record this process's changes and read the others'. What cannot be recorded is left for the next call."""
+        """Write this process's changes to etcd and read the other processes'. After a failure, a later call retries."""
         key = self._prefix + owner.encode()
         calls = account.calls
         change = account.own - account.recorded
@@ -127,7 +132,7 @@ class TenantBytes:
                 account.others = count.used - account.recorded
                 if not change:
                     break
-                changed = Count(max(0, count.used + change), count.written + max(0, change))
+                changed = Count(used=max(0, count.used + change), written=count.written + max(0, change))
                 result = await self._etcd.transact(
                     compare=[Unchanged.since_read(key, stored)],
                     success=[Put(key, changed.encode())],

@@ -6,8 +6,8 @@ if etcd is restored from a backup or garbage collection has deleted the epoch.
 
 An expired lease removes only the endpoint. The process can register again under its epoch unless a newer one exists.
 
-Routers go on using such a worker for up to `MAX_UNLISTED_S`, so purges must still wait for it. Each worker therefore
-also has a key under `serving/`, whose lease is longer by that time.
+Routers go on using a worker for up to `MAX_UNLISTED_S` after its lease has expired, so a purge must still wait for its
+confirmation. Each worker therefore also has a key under `serving/`, whose lease is longer by that time.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from segue.service.errors import ServiceError
 from segue_catalog.errors import DuplicateWorkerError, InvalidRequestError, NotRegisteredError
 from segue_catalog.etcd.client import EtcdClient
 from segue_catalog.etcd.errors import EtcdError
-from segue_catalog.etcd.transaction import Delete, Get, Put, Unchanged
+from segue_catalog.etcd.transaction import Delete, Get, KeyValue, Put, Unchanged
 from segue_catalog.facts.models import MAX_MODELS_PER_NAME, bundle_value, check_model, model_value, name_value
 from segue_catalog.facts.retention import cleanup_version
 from segue_catalog.facts.retry import retry_on_conflict
@@ -67,6 +67,7 @@ class WorkerRegistrar:
     async def _try_register(
         self, request: registration_pb2.RegisterRequest, lease: int, serving_lease: int, ttl_s: int
     ) -> registration_pb2.RegisterResponse | None:
+        """Make one attempt at the registration. Return None if another write has changed any key that was read."""
         keys = self._keys
         worker = request.endpoint.worker
         fingerprints = [model.fingerprint for model in request.models]
@@ -89,9 +90,8 @@ class WorkerRegistrar:
             values[key] = model_value(model, stored.get(key))
         for name, added in fingerprints_by_name.items():
             key = keys.name(name)
-            may_overflow = key in stored and len({*json.loads(stored[key].value), *added}) > MAX_MODELS_PER_NAME
-            others = await read_endpoints(self._etcd, keys) if may_overflow else []
-            values[key] = name_value(name, added, stored.get(key), {used for other in others for used in other.models})
+            values[key] = await self._extended_name(name, added, stored.get(key))
+
         # Rewriting unchanged values would make workers of the same model conflict with each other.
         writes = [Put(key, value) for key, value in values.items() if key not in stored or stored[key].value != value]
         if any(write.key.startswith(keys.names) for write in writes):
@@ -113,6 +113,15 @@ class WorkerRegistrar:
             return None
         return registration_pb2.RegisterResponse(epoch=epoch, lease_id=lease, ttl_ms=ttl_s * 1_000)
 
+    async def _extended_name(self, name: str, added: Sequence[str], stored: KeyValue | None) -> bytes:
+        """Return the etcd value of a served name with the `added` fingerprints."""
+        in_use: set[str] = set()
+        # Only a full list must drop unused fingerprints, so the other workers are rarely read.
+        if stored is not None and len({*json.loads(stored.value), *added}) > MAX_MODELS_PER_NAME:
+            for endpoint in await read_endpoints(self._etcd, self._keys):
+                in_use.update(endpoint.models)
+        return name_value(name, added, stored, in_use)
+
     async def keep_alive(self, request: registration_pb2.KeepAliveRequest) -> registration_pb2.KeepAliveResponse:
         """Extend a worker's lease.
 
@@ -129,8 +138,10 @@ class WorkerRegistrar:
         keys = self._keys
         read_keys = (keys.epoch(worker), keys.endpoint(worker), keys.serving_worker(worker), keys.cleanup_version)
         epochs, endpoints, serving, versions = (await self._etcd.read([Get(key) for key in read_keys])).reads
+
         latest_epoch = int(epochs[0].value) if epochs else 0
-        if latest_epoch <= epoch:
+        is_replaced = latest_epoch > epoch
+        if not is_replaced:
             if not ttl_s:
                 raise NotRegisteredError(worker, epoch, f"lease {lease} has expired")
             if not endpoints or endpoints[0].lease != lease:
@@ -154,7 +165,9 @@ class WorkerRegistrar:
             if endpoint is None or endpoint.epoch != request.epoch:
                 await self._forget_lapsed(request.worker, request.epoch)
                 return registration_pb2.DeregisterResponse()
-            # The workers that stay may crash, and their names must not then fall back to a bundle that was replaced.
+
+            # A name's fallback bundle is taken from a worker that stays. After a rollout, the fallback would otherwise
+            # be the bundle of the last old worker to leave.
             staying = [
                 other for other in await read_endpoints(self._etcd, self._keys) if other.worker != request.worker
             ]
@@ -174,9 +187,9 @@ class WorkerRegistrar:
     def _keep_bundles(
         self, endpoint: registration_pb2.Endpoint, preferred: Sequence[registration_pb2.Endpoint] = ()
     ) -> list[Put]:
-        """Return the writes that give each of a worker's names a bundle for the time when it has no worker.
+        """Return the writes that store a fallback bundle for each of a worker's names, for use when it has no workers.
 
-        It is the bundle of the name's newest worker among `preferred`, or else this worker's.
+        The fallback is the bundle of the name's newest worker among `preferred`, or else the bundle of `endpoint`.
         """
         writes = []
         for name in endpoint.names:
@@ -194,7 +207,7 @@ async def read_endpoints(etcd: EtcdClient, keys: Keys) -> list[registration_pb2.
 
 
 async def read_serving_workers(etcd: EtcdClient, keys: Keys) -> list[registration_pb2.Endpoint]:
-    """Return the id, epoch and volume of each worker that is registered, or that routers may still use without that."""
+    """Return the id, epoch and volume of each worker that routers may use, even if its lease has expired recently."""
     stored = [kv async for page in etcd.scan(keys.serving_workers) for kv in page]
     return [registration_pb2.Endpoint.FromString(kv.value) for kv in stored]
 

@@ -1,4 +1,9 @@
-"""Run eviction, garbage collection, purge, repair and rebuild phase by phase, and stream their progress."""
+"""Run eviction, garbage collection, purge, repair and rebuild phase by phase, and stream their progress.
+
+Operators start these jobs through the gRPC API, and `upkeep.py` starts eviction and garbage collection periodically.
+Each job gets a `Run`, which holds its clients and totals. A phase is an async generator that does its work while it
+is iterated, and yields whenever a progress message is due. `_collection_phases` and `_purge_phases` give the order.
+"""
 
 from __future__ import annotations
 
@@ -46,18 +51,20 @@ from segue_catalog.metrics import CatalogMetrics
 _MAX_PURGE_PASSES = 10
 _MAX_PURGE_WAIT_MS = 600_000
 _PENDING_POLL_S = 0.2
-# A month can leave millions of stored responses, so periodic collections list them at this rate, but at least daily.
+# A month can leave millions of stored responses, and listing them is costly. After a listing, periodic collections skip
+# the next ones for an hour per this many responses.
 _LISTED_RESPONSES_PER_HOUR = 100_000
+_MAX_LISTING_INTERVAL_HOURS = 24
 
 
 class Collector:
     """Implements CollectGarbage, Purge, Repair and Rebuild, and their periodic forms.
 
-    Each job yields progress messages, the last of which has `done` set. All but a purge can raise
+    Each job yields progress messages, the last of which has `done` set. Every job except a purge can raise
     `BucketNotOwnedError`. If the store refuses to delete some objects, a job does the rest of its work and then fails.
 
     Attributes:
-        evictor: Has the plans of the periodic eviction.
+        evictor: Runs the periodic eviction, and keeps its ranked chunks from one pass to the next.
     """
 
     def __init__(
@@ -81,28 +88,29 @@ class Collector:
         self._ownership = BucketOwnership(etcd, keys, store)
         self.evictor = Evictor()
         self._scan_lock = asyncio.Lock()
-        self._listing_pause_ms = range(0)  # The Unix times at which a periodic collection lists no responses.
+        # Between these two Unix times, periodic collections do not list the stored responses.
+        self._responses_listed_ms = 0
+        self._next_listing_ms = 0
 
     async def evict(self) -> bool:
-        """Evict what is over the budget, and return whether there was anything."""
+        """Evict the chunks that are over the budget, and return whether any object was deleted."""
         run = await self._start_run()
-        async for _ in self.evictor.evict(run):
-            run.take_reported()
-        if not run.has_deleted:
+        await _run_silently(run, self.evictor.evict(run))
+        if not run.has_deleted:  # One object that cannot be deleted must not delay an eviction that makes progress.
             run.raise_failure()
         return run.has_deleted
 
     async def evict_images(self) -> None:
         """Evict the oldest temporary images of the tenants that are near their limit."""
         run = await self._start_run()
-        async for _ in evict_images(run):
-            run.take_reported()
+        await _run_silently(run, evict_images(run))
         run.raise_failure()
 
     async def discard(self, keys: Collection[ObjectKey]) -> None:
-        """Delete those of some objects that no chunk refers to."""
+        """Delete the objects with these keys, unless a chunk refers to them."""
         remover = Remover(await self._start_run())
-        await remover.discard(dict.fromkeys(keys, 0), maintenance_pb2.COLLECT_REASON_ORPHANED)
+        unknown_sizes = dict.fromkeys(keys, 0)
+        await remover.discard(unknown_sizes, maintenance_pb2.COLLECT_REASON_ORPHANED)
         await remover.flush()
 
     async def collect(
@@ -110,7 +118,7 @@ class Collector:
     ) -> AsyncGenerator[maintenance_pb2.CollectGarbageResponse]:
         """Remove everything that has expired or is over the budget."""
         run = await self._start_run(request.dry_run)
-        for name, phase in self._phases(run, OrphanSearch(), by_hand=True):
+        for name, phase in self._collection_phases(run, OrphanSearch(), manual=True):
             async for _ in phase:
                 yield maintenance_pb2.CollectGarbageResponse(
                     phase=name, collected=run.take_reported(), totals=run.totals
@@ -121,41 +129,57 @@ class Collector:
     async def collect_periodically(self, search: OrphanSearch) -> maintenance_pb2.CollectTotals:
         """Remove everything that has expired, and the orphans that `search` finds. Eviction runs separately."""
         run = await self._start_run()
-        for _name, phase in self._phases(run, search, by_hand=False):
+        for _name, phase in self._collection_phases(run, search, manual=False):
             try:
-                async for _ in phase:
-                    run.take_reported()
-            except (StoreError, ContendedError) as error:  # A fault that lasts must not suspend the later phases.
+                await _run_silently(run, phase)
+            except (StoreError, ContendedError) as error:  # A persistent fault must not block the later phases.
                 run.failure = error
         run.raise_failure()
         return run.totals
 
-    def _phases(self, run: Run, search: OrphanSearch, *, by_hand: bool) -> Iterator[tuple[str, Phase]]:
+    def _collection_phases(self, run: Run, search: OrphanSearch, *, manual: bool) -> Iterator[tuple[str, Phase]]:
+        """Yield the phases of a collection in order, each with its name in progress messages."""
+        # 1. Expired chunks go first. Retention is a promise of privacy, and the space that it frees saves evictions.
         yield "chunks", self._remove_expired_chunks(run)
-        if by_hand:  # The periodic eviction has its own plans, which a dry run must not use up.
+        # 2. Eviction normally has its own task. A manual run uses a new evictor, so that a dry run does not consume
+        #    the chunks that the periodic evictor has queued.
+        if manual:
             yield "eviction", Evictor().evict(run)
+
+        # 3. Old routing decisions, bundles and models depend on no other phase.
         yield "decisions", remove_expired_decisions(run)
         yield "models", remove_unused_bundles(run)
         yield "models", remove_unused_models(run)
-        if by_hand or run.now_ms not in self._listing_pause_ms:
-            yield "responses", self._list_responses(run)
+
+        # 4. Stored responses precede their images, because the remaining responses decide which pinned images stay.
+        #    Without a listing of the responses, only temporary images can expire.
+        was_listed_recently = self._responses_listed_ms <= run.now_ms < self._next_listing_ms
+        if manual or not was_listed_recently:
+            yield "responses", self._remove_responses_and_images(run)
         else:
-            yield "responses", remove_images(run, None, Counter())
+            yield "responses", remove_images(run, response_periods=None, pinned_bytes=Counter())
         yield "responses", remove_deleted_responses(run)
         yield "responses", remove_unused_journals(run)
+
+        # 5. The records of departed workers are only in etcd.
         yield "confirmations", remove_old_confirmations(run)
         yield "epochs", remove_old_epochs(run)
+
+        # 6. Leftovers of crashes go last. They are rare, and finding them takes a slow listing of the bucket.
         yield "orphans", search.remove(run)
         yield "uploads", abort_stale_uploads(run)
 
-    async def _list_responses(self, run: Run) -> Phase:
-        """Remove the expired responses. If that succeeds, pause their listing according to their number."""
+    async def _remove_responses_and_images(self, run: Run) -> Phase:
+        """Remove the expired responses and images. If that succeeds, schedule the next listing by their number."""
         earlier_failure = run.failure
         async for _ in remove_responses(run):
             yield
-        if not run.dry_run and run.failure is earlier_failure:
-            hours = min(run.responses_listed // _LISTED_RESPONSES_PER_HOUR, 24)
-            self._listing_pause_ms = range(run.now_ms, run.now_ms + hours * MS_PER_HOUR)
+
+        has_failed = run.failure is not earlier_failure
+        if not run.dry_run and not has_failed:
+            hours = min(run.responses_listed // _LISTED_RESPONSES_PER_HOUR, _MAX_LISTING_INTERVAL_HOURS)
+            self._responses_listed_ms = run.now_ms
+            self._next_listing_ms = run.now_ms + hours * MS_PER_HOUR
 
     async def _remove_expired_chunks(self, run: Run) -> Phase:
         overrides = await self._retentions.read_overrides()
@@ -163,10 +187,11 @@ class Collector:
         for owner in await run.records.usage_counter.read():
             limits = overrides.get(owner, self._retentions.default)
             revision, expired = await remover.scan(owner, partial(_find_expired, limits, run.now_ms))
-            for reason, ids in expired.items():
-                async for _ in remover.carry_out(RemovalQueue(owner, revision, reason, ids)):
+            for reason, short_hashes in expired.items():
+                async for _ in remover.remove_all(RemovalQueue(owner, revision, reason, short_hashes)):
                     yield
             yield
+
         await remover.flush()
         await _notify_workers(run)
 
@@ -177,10 +202,12 @@ class Collector:
         result = maintenance_pb2.PurgeResponse(done=True)
         run = await self._start_run(request.dry_run, needs_ownership=False)
         if not run.dry_run:
-            # Background responses stop first, because one that another ingress takes over counts as a new request.
+            # Background responses stop first, because a takeover by another ingress would be a new request, which
+            # stores the tenant's chunks again.
             await Leaseholders(run.etcd, run.keys).mark_all_deleted(request.owner)
-            # This precedes the bucket, so that an outage of the object store does not keep the purge from the workers.
+            # The workers are notified before the bucket is touched, so that they purge even if the store is down.
             await self._cleanup.order_purge(request.owner)
+
         for name, phase in self._purge_phases(run, request, result):
             async for _ in phase:
                 yield maintenance_pb2.PurgeResponse(phase=name, collected=run.take_reported(), totals=run.totals)
@@ -191,25 +218,30 @@ class Collector:
     def _purge_phases(
         self, run: Run, request: maintenance_pb2.PurgeRequest, result: maintenance_pb2.PurgeResponse
     ) -> Iterator[tuple[str, Phase]]:
-        """List the phases in order, each after the previous one has run. They fill in `result`."""
+        """Yield the phases of a purge, which fill in `result`. The caller must finish each before it takes the next."""
+        # 1. Delete everything that is in the bucket now, without waiting for slow workers.
         yield from _purge_bucket(run, request.owner)
+
+        # 2. A worker that has confirmed the purge has no upload in flight, so the later phases find all its writes.
         yield "workers", self._wait_for_workers(run, request, result)
-        # A worker that has confirmed has no upload in flight, so the following phases find all that it wrote.
         yield "uploads", purge_uploads(run, request.owner, result)
         if run.dry_run:
             return
+
+        # 3. Delete the data that was stored meanwhile, until a pass finds nothing.
         for _pass in range(_MAX_PURGE_PASSES):
-            examined = run.totals.chunks_examined, run.totals.objects_examined
-            run.failure = None  # This pass tries the same objects again.
+            examined_before = run.totals.chunks_examined + run.totals.objects_examined
+            run.failure = None  # This pass retries the objects that the store has refused to delete.
             yield from _purge_bucket(run, request.owner)
             run.raise_failure()
-            if examined == (run.totals.chunks_examined, run.totals.objects_examined):
+            if run.totals.chunks_examined + run.totals.objects_examined == examined_before:
                 return
         result.data_left = True
 
     async def _wait_for_workers(
         self, run: Run, request: maintenance_pb2.PurgeRequest, result: maintenance_pb2.PurgeResponse
     ) -> Phase:
+        """Wait up to `wait_ms` for the running workers to confirm the purge. List the rest in `result.pending`."""
         deadline = time.monotonic() + (0 if run.dry_run else request.wait_ms / 1e3)
         while True:
             pending = await self._cleanup.pending(request.owner)
@@ -245,20 +277,38 @@ class Collector:
     async def _start_run(self, dry_run: bool = False, *, needs_ownership: bool = True) -> Run:
         ownership = self._ownership if needs_ownership else None
         run = Run(
-            self._records, self._store, self._metrics, self._policy, ownership, self._scan_lock, dry_run, self._now_ms()
+            records=self._records,
+            store=self._store,
+            metrics=self._metrics,
+            policy=self._policy,
+            ownership=ownership,
+            scan_lock=self._scan_lock,
+            dry_run=dry_run,
+            now_ms=self._now_ms(),
         )
         await run.require_ownership()
         return run
 
 
+async def _run_silently(run: Run, phase: Phase) -> None:
+    """Run a phase that has no client to report to. Its reported items are dropped, so that they do not pile up."""
+    async for _ in phase:
+        run.take_reported()
+
+
 def _find_expired(
     limits: RetentionLimits, now_ms: int, forest: ChunkForest
 ) -> dict[maintenance_pb2.CollectReason, ShortHashes]:
-    # A limit of 0 becomes the beginning of time.
-    max_age_ms, idle_ms = (hours * MS_PER_HOUR or now_ms + 1 for hours in (limits.max_age_hours, limits.idle_hours))
-    aged = forest.aged(now_ms - max_age_ms)
-    idle = np.setdiff1d(forest.idle(now_ms - idle_ms), aged, assume_unique=True)  # This keeps the order.
-    return {maintenance_pb2.COLLECT_REASON_AGE: aged, maintenance_pb2.COLLECT_REASON_IDLE: idle}
+    """Return a tenant's expired chunks by reason. A chunk that is both too old and idle counts as too old."""
+    aged = forest.aged(_cutoff_ms(now_ms, limits.max_age_hours))
+    idle = forest.idle(_cutoff_ms(now_ms, limits.idle_hours))
+    only_idle = np.setdiff1d(idle, aged, assume_unique=True)  # With `assume_unique`, children stay before parents.
+    return {maintenance_pb2.COLLECT_REASON_AGE: aged, maintenance_pb2.COLLECT_REASON_IDLE: only_idle}
+
+
+def _cutoff_ms(now_ms: int, limit_hours: int) -> int:
+    """Return the Unix time up to which chunks have expired. A limit of 0 gives a time before any chunk."""
+    return now_ms - limit_hours * MS_PER_HOUR if limit_hours else -1
 
 
 async def _notify_workers(run: Run) -> None:
@@ -268,6 +318,7 @@ async def _notify_workers(run: Run) -> None:
 
 
 def _purge_bucket(run: Run, owner: str) -> Iterator[tuple[str, Phase]]:
+    """Yield one pass over an owner's data. Chunks go first, so that all their remaining objects are orphans."""
     yield "chunks", Remover(run).purge(owner)
     yield "objects", purge_orphans(run, owner)
     yield "responses", remove_responses(run, owner)

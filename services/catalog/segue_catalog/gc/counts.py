@@ -1,4 +1,8 @@
-"""Correct the tenants' counts of bytes (`facts/tenant_bytes.py`) from a listing of the bucket."""
+"""Correct each tenant's count of the bytes in its stored responses and images, from a listing of the bucket.
+
+The counts enforce quotas, and a crash can leave them too high (`facts/tenant_bytes.py`). A collection calls
+`read_counts` before it lists the objects, and `recount` afterwards.
+"""
 
 from __future__ import annotations
 
@@ -16,16 +20,26 @@ async def read_counts(run: Run, prefix: bytes) -> dict[str, Count]:
 
 
 async def recount(run: Run, key: bytes, listed_bytes: int, before: Count) -> None:
-    """Set a count to the listed bytes plus those written since `before`, which the listing may have missed.
+    """Set a count to the listed bytes, plus the bytes written during the listing, which it may have missed.
 
     An object that was stored or deleted during the listing can leave the count too high until the next run.
+
+    Args:
+        run: The collection.
+        key: The count's key in etcd.
+        listed_bytes: The size of the listed objects that remain.
+        before: The count as it was read before the listing.
     """
-    if run.dry_run or 0 < before.used == listed_bytes:
+    was_correct = before.used == listed_bytes
+    if run.dry_run or (was_correct and listed_bytes > 0):  # A count of 0 is not kept, but deleted below.
         return
+
     for _attempt in range(_MAX_RECOUNT_ATTEMPTS):
         stored = await run.etcd.get(key)
         written = Count.decode(stored).written
-        used = listed_bytes + max(0, written - before.written)
+        written_during_listing = max(0, written - before.written)
+        used = listed_bytes + written_during_listing
         write = Put(key, Count(used, written).encode()) if used else Delete(key)
-        if (await run.write([Unchanged.since_read(key, stored)], [write])).succeeded:
+        result = await run.write([Unchanged.since_read(key, stored)], [write])
+        if result.succeeded:
             return

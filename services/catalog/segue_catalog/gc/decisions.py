@@ -17,11 +17,16 @@ async def remove_expired_decisions(run: Run) -> Phase:
     Objects expire by the day in their key, whether or not etcd knows them. Keys sort by day, so the listing ends at the
     first batch that stays.
     """
-    first_kept = run.keys.decision(sortable_day(max(0, day_of(run.now_ms) - run.policy.decision_days)), "")
-    index = DecisionIndex(run.etcd, run.keys)
-    while not run.dry_run and (entries := await index.oldest(first_kept)):
-        await index.remove(entries)
-        yield
+    first_kept_day = max(0, day_of(run.now_ms) - run.policy.decision_days)
+    first_kept = run.keys.decision(sortable_day(first_kept_day), "")
+
+    # The index entries go first, so that no query is sent to a deleted object.
+    if not run.dry_run:
+        index = DecisionIndex(run.etcd, run.keys)
+        while entries := await index.oldest(first_kept):
+            await index.remove(entries)
+            yield
+
     first_kept_object = batch_object_key(run.keys, first_kept)
     async with aclosing(run.store.list(DECISIONS_PREFIX)) as pages:
         async for page in pages:

@@ -1,6 +1,16 @@
-"""Keep the cache within its budget, at the expense of the tenants that are furthest over an equal share.
+"""Keep the chunks in the bucket within the cache's budget. `upkeep.py` starts a pass whenever the budget is exceeded.
 
-This is max-min fairness: a tenant can use whatever the others leave, and never loses a chunk to a tenant that has more.
+A pass takes these steps:
+
+1. Decide how much each tenant loses (`fair_cuts`). This is max-min fairness: the largest tenants are cut to one common
+   level, so a tenant can use whatever the others leave, and never loses a chunk to a tenant that has more.
+2. Scan each such tenant's chunks, and queue the least valuable ones (`_rank`):
+   a. Superseded windows: the sliding windows and recurrent states from old turns of a conversation. They go first,
+      because the conversation can still be restored from its latest turns.
+   b. If there are too few of these, whole chunks, least recently used first and children before their parents.
+3. Remove chunks from the queue until the tenant is at its level (`removal.py`).
+4. Keep the rest of the queue for the next pass, because a scan reads all of a tenant's records. A queued chunk that is
+   used in the meantime is skipped.
 """
 
 from __future__ import annotations
@@ -8,7 +18,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Mapping
 from functools import partial
-from typing import Literal
+from typing import Literal, NamedTuple
 
 from cachetools import TTLCache
 
@@ -21,70 +31,102 @@ from segue_catalog.gc.run import Phase, Run
 TARGET_RATIO = 0.99
 """Eviction goes a little below the budget, so that it works in batches."""
 
-# A plan covers this part of a tenant's chunks. Windows that are superseded meanwhile wait for the next plan.
+# A scan queues at least this part of a tenant's chunks. Windows that are superseded later are found by the next scan.
 QUEUED_FRACTION = 1 / 4
 # Fewer superseded windows than this part of a tenant's bytes are not worth a scan of their own.
 _MIN_WINDOWS_FRACTION = 0.02
 _QUEUE_TTL_S = 3_600
-_MAX_PLANS = 10_000
+_MAX_QUEUES = 10_000
 # Each tenant costs several requests, however little it loses. Beyond this number, fewer tenants lose more each.
 _MAX_TENANTS_PER_PASS = 1_000
+# Even then, no tenant is cut below this fraction of the fair level.
 _MIN_SHARE_RATIO = 0.9
 
 _Resource = Literal["bytes", "chunks"]
 
 
+class _Ranking(NamedTuple):
+    """The result of scanning one tenant.
+
+    Attributes:
+        reason: SUPERSEDED if only the chunks' windows are to be removed, and otherwise EVICTED.
+        short_hashes: The chunks, in the order of removal.
+        excess: By how many bytes or chunks the tenant's published chunks exceed its level.
+    """
+
+    reason: maintenance_pb2.CollectReason
+    short_hashes: ShortHashes
+    excess: int
+
+
 def fair_cuts(amounts: Mapping[str, int], limit: int) -> dict[str, int]:
-    """Return by how much to lower the largest amounts, all to the same level, so that their sum fits `limit`."""
-    remaining = len(amounts)
+    """Return by how much to lower the largest amounts, all to the same level, so that their sum fits `limit`.
+
+    Here the smallest tenant keeps its 10, and the other two are cut to 45 each:
+
+    >>> fair_cuts({"small": 10, "medium": 50, "large": 80}, limit=100)
+    {'medium': 5, 'large': 35}
+    """
+    remaining_tenants = len(amounts)
+    remaining_limit = limit
     for amount in sorted(amounts.values()):
-        if amount * remaining > limit:
-            level = limit // remaining
-            return {owner: amount - level for owner, amount in amounts.items() if amount > level}
-        limit = limit - amount
-        remaining = remaining - 1
+        if amount * remaining_tenants > remaining_limit:
+            level = remaining_limit // remaining_tenants
+            return {owner: used - level for owner, used in amounts.items() if used > level}
+        # This tenant is within an equal share, so the larger tenants divide the rest.
+        remaining_limit -= amount
+        remaining_tenants -= 1
     return {}
 
 
 def _cuts_of_one_pass(amounts: Mapping[str, int], limit: int) -> dict[str, int]:
-    """Return `fair_cuts`, largest first. If they are too many, the largest tenants also take on some of the others'."""
+    """Return the `fair_cuts` of at most `_MAX_TENANTS_PER_PASS` tenants, largest first."""
     cuts = fair_cuts(amounts, limit)
     largest = sorted(cuts, key=cuts.__getitem__, reverse=True)[:_MAX_TENANTS_PER_PASS]
     if len(largest) == len(cuts):
         return {owner: cuts[owner] for owner in largest}
+
+    # Too many tenants are over the level. The largest also take the cuts of the others, down to a minimum level.
     chosen = {owner: amounts[owner] for owner in largest}
-    min_level = int((amounts[largest[0]] - cuts[largest[0]]) * _MIN_SHARE_RATIO)
-    return fair_cuts(chosen, max(sum(chosen.values()) - sum(cuts.values()), min_level * len(chosen)))
+    fair_level = amounts[largest[0]] - cuts[largest[0]]
+    min_level = int(fair_level * _MIN_SHARE_RATIO)
+    left_after_all_cuts = sum(chosen.values()) - sum(cuts.values())
+    return fair_cuts(chosen, max(left_after_all_cuts, min_level * len(chosen)))
 
 
 class Evictor:
-    """Evicts chunks, and keeps the unused rest of each tenant's plan for the next time."""
+    """Runs eviction passes, and keeps the rest of each tenant's removal queue from one pass to the next."""
 
     def __init__(self) -> None:
-        self._plans: TTLCache[str, RemovalQueue] = TTLCache(_MAX_PLANS, _QUEUE_TTL_S)
+        self._queues: TTLCache[str, RemovalQueue] = TTLCache(_MAX_QUEUES, _QUEUE_TTL_S)  # By owner id.
 
     def forget_queues(self) -> None:
-        self._plans.clear()
+        """Make the next pass scan its tenants again."""
+        self._queues.clear()
 
     async def evict(self, run: Run) -> Phase:
-        """Evict what is over the budget now, from at most `_MAX_TENANTS_PER_PASS` tenants."""
+        """Run one pass, which does nothing unless the cache is over its budget."""
         usage = await run.records.usage_counter.read()
         budget = run.records.budget
-        remover = Remover(run)
         budget.set_total(sum(usage.values(), Usage()))
         if budget.ratio <= 1:
             return
-        # One limit is served at a time, because a cut for one also lowers the other.
+
+        # A pass enforces only one of the two limits, because a cut for either also lowers the other.
         resource: _Resource = "bytes" if budget.total.bytes > budget.limit.bytes else "chunks"
         amounts = {owner: getattr(used, resource) for owner, used in usage.items()}
-        cuts = await asyncio.to_thread(_cuts_of_one_pass, amounts, int(getattr(budget.limit, resource) * TARGET_RATIO))
+        target = int(getattr(budget.limit, resource) * TARGET_RATIO)
+        cuts = await asyncio.to_thread(_cuts_of_one_pass, amounts, target)
+
+        # After a failure, objects may be marked for deletion but not deleted. Only a new scan finds them.
+        remover = Remover(run)
         try:
             for owner, cut in cuts.items():
                 async for _ in self._evict_from(run, remover, owner, resource, level=amounts[owner] - cut, excess=cut):
                     yield
             await remover.flush()
         except BaseException:
-            self.forget_queues()  # Only a new scan finds the objects that are condemned but not deleted.
+            self.forget_queues()
             raise
         if run.failure and not run.has_deleted:
             self.forget_queues()
@@ -92,32 +134,40 @@ class Evictor:
     async def _evict_from(
         self, run: Run, remover: Remover, owner: str, resource: _Resource, level: int, excess: int
     ) -> Phase:
-        # A plan is out of the cache while it is in use, so that no other run shares it.
-        plan = self._plans.pop(owner, None)
+        """Free `excess` bytes or chunks of one tenant, which brings it down to `level`."""
+        # A queue is out of the cache while it is in use, so that no other run shares it.
+        queue = self._queues.pop(owner, None)
         excess_at_scan = None
         while excess > 0:
-            if plan is None or not len(plan.ids):
-                if excess == excess_at_scan or (run.dry_run and plan is not None):
-                    return  # Everything else is in use, or a dry run would report the same chunks again.
-                revision, (reason, ids, scanned_excess) = await remover.scan(owner, partial(_choose, resource, level))
-                # What a concurrent or failed run has condemned must not be evicted a second time from other chunks.
-                excess = excess_at_scan = min(excess, scanned_excess)
-                plan = RemovalQueue(owner, revision, reason, ids)
+            if queue is not None and not queue.is_empty:
+                freed = await remover.remove_next(queue, enough=Usage(**{resource: excess}))
+                excess -= getattr(freed, resource)
+            elif excess == excess_at_scan:
+                return  # The last scan freed nothing, so the remaining chunks are all in use.
+            elif run.dry_run and queue is not None:
+                return  # A dry run removes nothing, so another scan would report the same chunks again.
             else:
-                excess -= getattr(await remover.advance(plan, Usage(**{resource: excess})), resource)
+                revision, ranking = await remover.scan(owner, partial(_rank, resource, level))
+                queue = RemovalQueue(owner, revision, ranking.reason, ranking.short_hashes)
+                # Objects that another run has marked for deletion are about to free their part of the excess.
+                excess = min(excess, ranking.excess)
+                excess_at_scan = excess
             yield
-        if plan is not None:
-            self._plans[owner] = plan
+
+        if queue is not None:
+            self._queues[owner] = queue
 
 
-def _choose(
-    resource: _Resource, level: int, forest: ChunkForest
-) -> tuple[maintenance_pb2.CollectReason, ShortHashes, int]:
-    """Return a plan's reason and chunks, and by how much the published chunks exceed `level`."""
+def _rank(resource: _Resource, level: int, forest: ChunkForest) -> _Ranking:
+    """Choose the windows or chunks that a tenant loses next."""
     amount = forest.size if resource == "bytes" else len(forest)
-    if resource == "bytes":  # Removing a window frees no record.
+    excess = amount - level
+
+    if resource == "bytes":  # Removing a window frees no record, so it does not help with the limit on chunks.
         windows, size = forest.superseded_windows()
         if size and size >= amount * _MIN_WINDOWS_FRACTION:
-            return maintenance_pb2.COLLECT_REASON_SUPERSEDED, windows, amount - level
-    count = int(len(forest) * max(QUEUED_FRACTION, 1 - level / max(1, amount))) + 1
-    return maintenance_pb2.COLLECT_REASON_EVICTED, forest.least_recently_used(count), amount - level
+            return _Ranking(maintenance_pb2.COLLECT_REASON_SUPERSEDED, windows, excess)
+
+    excess_fraction = 1 - level / max(1, amount)
+    count = int(len(forest) * max(QUEUED_FRACTION, excess_fraction)) + 1
+    return _Ranking(maintenance_pb2.COLLECT_REASON_EVICTED, forest.least_recently_used(count), excess)

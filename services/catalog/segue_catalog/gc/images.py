@@ -1,7 +1,16 @@
-"""Delete the images that are expired, evicted or purged, and recount the rest. `images.py` describes the objects.
+"""Delete the images that are expired, evicted or purged, and recount the bytes of the remaining images.
+
+`segue_catalog/images.py` stores the images. An image that a stored response may refer to has pins, which are empty
+objects beside it. A pin covers the responses that are written between its creation and the end time in its key:
+
+    images/<owner>/<digest>                  the image
+    images/<owner>/<digest>_holds/<end ms>   a pin
+
+A pinned image is deleted with its pins once they have ended and no response from their time remains. An image without
+pins is temporary. It is deleted after a day, or earlier if its tenant is near `temporary_image_bytes`.
 
 No object is read. An image is deleted right after the page that lists it, so only an upload or a pin in that moment
-can be lost. The ingress recovers from that as from any lost image.
+can be lost. The ingress then uploads the image again, as it does for any lost image.
 """
 
 from __future__ import annotations
@@ -15,7 +24,7 @@ from itertools import groupby
 from segue.contracts.v1 import maintenance_pb2
 from segue.images import DIGEST_BYTES, IMAGES_PREFIX, image_key
 from segue.s3.client import ListedObject
-from segue_catalog.facts.retention import Retentions
+from segue_catalog.facts.retention import RetentionLimits, Retentions
 from segue_catalog.facts.schema import MS_PER_DAY, MS_PER_HOUR
 from segue_catalog.facts.tenant_bytes import Count
 from segue_catalog.gc.counts import read_counts, recount
@@ -23,7 +32,8 @@ from segue_catalog.gc.run import Phase, Run
 from segue_catalog.images import MIN_COUNTED_BYTES, PIN_PERIOD_MS, PINS, TEMPORARY_LIFETIME_MS
 
 _KEY = re.compile(rf"{IMAGES_PREFIX}[0-9a-f]{{32}}/[0-9a-f]{{{2 * DIGEST_BYTES}}}({PINS}[0-9]+)?")
-# These are shares of `temporary_image_bytes`. Uploads go on during an eviction, which is rare because it lists twice.
+# Fractions of `temporary_image_bytes`. An eviction starts early, because uploads continue while it runs. It frees
+# a lot, because it takes two listings and should be rare.
 _EVICTION_START = 0.75
 _EVICTION_TARGET = 0.5
 
@@ -35,23 +45,26 @@ async def remove_images(run: Run, response_periods: Mapping[str, Set[int]] | Non
         run: The collection.
         response_periods: By owner id, the times at which its responses were written, in units of `PIN_PERIOD_MS`. If
             it is None, all pins stay, and only the tenants that have temporary images are listed.
-        pinned_bytes: Is increased by the size of each owner's remaining images that have pins.
+        pinned_bytes: Receives the result. The size of each owner's remaining pinned images is added to it.
     """
     overrides = await Retentions(run.etcd, run.keys, run.policy.retention).read_overrides()
     owners = set(await read_counts(run, run.keys.image_counts))
     if response_periods is not None:
         owners.update(folder.split("/")[1] for folder in await run.store.folders(IMAGES_PREFIX))
+
     for owner in sorted(owners):
-        limits = overrides.get(owner, run.policy.retention)
-        life_ms = min(
-            TEMPORARY_LIFETIME_MS,
-            *(h * MS_PER_HOUR or TEMPORARY_LIFETIME_MS for h in (limits.idle_hours, limits.max_age_hours)),
-        )
+        lifetime_ms = _temporary_lifetime_ms(overrides.get(owner, run.policy.retention))
         periods = None if response_periods is None else response_periods.get(owner, set())
-        sweep = _Sweep(run, owner, run.now_ms - life_ms, periods)
+        sweep = _Sweep(run, owner, cutoff_ms=run.now_ms - lifetime_ms, response_periods=periods)
         async for _ in sweep.remove():
             yield
         pinned_bytes[owner] += sweep.pinned_bytes
+
+
+def _temporary_lifetime_ms(limits: RetentionLimits) -> int:
+    """Return how long a tenant's temporary images are kept. Its retention limits can shorten the usual day."""
+    limits_ms = [hours * MS_PER_HOUR for hours in (limits.idle_hours, limits.max_age_hours) if hours]
+    return min([TEMPORARY_LIFETIME_MS, *limits_ms])
 
 
 async def evict_images(run: Run) -> Phase:
@@ -60,16 +73,22 @@ async def evict_images(run: Run) -> Phase:
     for owner, count in (await read_counts(run, run.keys.image_counts)).items():
         if count.used < _EVICTION_START * limit:
             continue
+
+        # The first listing only measures, because no image is as old as its cutoff.
         survey = _Sweep(run, owner, cutoff_ms=0)
         async for _ in survey.remove():
             yield
+
+        # Find the upload time up to which images must go.
         excess = survey.temporary_bytes.total() - _EVICTION_TARGET * limit
         cutoff_ms = 0
         for uploaded_ms, size in sorted(survey.temporary_bytes.items()):
-            if excess > 0:
-                excess = excess - size
-                cutoff_ms = uploaded_ms
-        if cutoff_ms:  # The second listing spares the images that have gained a pin since the first.
+            if excess <= 0:
+                break
+            excess -= size
+            cutoff_ms = uploaded_ms
+
+        if cutoff_ms:  # The second listing spares the images that have been pinned since the first.
             async for _ in _Sweep(run, owner, cutoff_ms).remove():
                 yield
 
@@ -96,7 +115,7 @@ class _Sweep:
         cutoff_ms: Temporary images that were uploaded at this Unix time or before are deleted.
         response_periods: As for `remove_images`, or None to keep all pins.
         pinned_bytes: The counted size of the remaining images that have pins.
-        temporary_bytes: That of the others, by the time of their upload.
+        temporary_bytes: The counted size of the remaining temporary images, by their Unix time of upload.
     """
 
     run: Run
@@ -107,17 +126,20 @@ class _Sweep:
     temporary_bytes: Counter[int] = field(default_factory=Counter)
 
     async def remove(self) -> Phase:
+        """List the tenant's images, delete the expired ones, and correct the count of its temporary images."""
         run = self.run
-        key = self.run.keys.image_counts + self.owner.encode()
+        key = run.keys.image_counts + self.owner.encode()
         before = Count.decode(await run.etcd.get(key))
         async for page in self._list():
-            due = [listed for _, group in groupby(page, _image_of) for listed in self._judge(list(group))]
-            await self.delete(due, maintenance_pb2.COLLECT_REASON_OLD_IMAGE)
+            expired = []
+            for _, image_and_pins in groupby(page, _image_of):
+                expired += self._expired_objects(list(image_and_pins))
+            await self.delete(expired, maintenance_pb2.COLLECT_REASON_OLD_IMAGE)
             yield
         await recount(run, key, self.temporary_bytes.total(), before)
 
     async def delete(self, objects: list[ListedObject], reason: maintenance_pb2.CollectReason) -> None:
-        """Delete objects and report the images among them. An image that the store keeps is counted as remaining."""
+        """Delete objects and report the images among them. An image that the store fails to delete is counted."""
         refused = await self.run.delete([listed.key for listed in objects])
         still_pinned = {_image_of(listed) for listed in objects if PINS in listed.key and listed.key in refused}
         for image in (listed for listed in objects if PINS not in listed.key):
@@ -131,37 +153,47 @@ class _Sweep:
 
     async def _list(self) -> AsyncIterator[list[ListedObject]]:
         """Yield the tenant's objects in pages that never separate an image from its pins."""
-        rest: list[ListedObject] = []
+        carried: list[ListedObject] = []  # The last image of a page, whose pins may continue on the next page.
         async for page in self.run.store.list(image_key(self.owner, "")):
             self.run.responses_listed += len(page)
-            objects = rest + [listed for listed in page if _KEY.fullmatch(listed.key)]
-            rest = [listed for listed in objects if _image_of(listed) == _image_of(objects[-1])]
-            yield objects[: len(objects) - len(rest)]
-        yield rest
+            objects = carried + [listed for listed in page if _KEY.fullmatch(listed.key)]
+            carried = [listed for listed in objects if _image_of(listed) == _image_of(objects[-1])]
+            yield objects[: len(objects) - len(carried)]
+        yield carried
 
-    def _judge(self, objects: list[ListedObject]) -> list[ListedObject]:
-        """Return those of an image's objects that are due for deletion, and count the image if it stays."""
+    def _expired_objects(self, objects: list[ListedObject]) -> list[ListedObject]:
+        """Given one image and its pins, return the objects to delete. Count the image if it stays."""
         pins = [listed for listed in objects if PINS in listed.key]
-        unused = [pin for pin in pins if not self._is_needed(pin)]
-        for image in (listed for listed in objects if PINS not in listed.key):
-            if len(unused) < len(pins):
-                self.pinned_bytes += max(image.size, MIN_COUNTED_BYTES)
-            elif pins or image.modified_ms <= self.cutoff_ms:
-                return objects
-            else:
-                self.temporary_bytes[image.modified_ms] += max(image.size, MIN_COUNTED_BYTES)
-        return unused
+        expired_pins = [pin for pin in pins if not self._is_needed(pin)]
+        image = next((listed for listed in objects if PINS not in listed.key), None)
+        if image is None:  # The image was lost, or is still being uploaded.
+            return expired_pins
+
+        counted_bytes = max(image.size, MIN_COUNTED_BYTES)
+        if len(expired_pins) < len(pins):
+            self.pinned_bytes += counted_bytes
+            return expired_pins
+        if pins or image.modified_ms <= self.cutoff_ms:  # All its pins have expired, or it is temporary and old.
+            return objects
+        self.temporary_bytes[image.modified_ms] += counted_bytes
+        return []
 
     def _is_needed(self, pin: ListedObject) -> bool:
+        """Return whether a stored response may refer to the image because of this pin, now or in the future."""
         end_ms = int(pin.key.rpartition("/")[2])
         if self.response_periods is None or self.run.now_ms < end_ms:
             return True
+
         if end_ms <= pin.modified_ms:
-            # Copying the bucket has reset the times of all objects, so any response of that copy may name the image.
-            copied_by = (pin.modified_ms + MS_PER_DAY) // PIN_PERIOD_MS
-            return any(period <= copied_by for period in self.response_periods)
-        return not self.response_periods.isdisjoint(range(pin.modified_ms // PIN_PERIOD_MS, end_ms // PIN_PERIOD_MS))
+            # A pin cannot be created after its end, so the bucket was copied, which resets the times of all objects.
+            # Any response from that copy may refer to the image. A copy is assumed to take at most a day.
+            last_copied_period = (pin.modified_ms + MS_PER_DAY) // PIN_PERIOD_MS
+            return any(period <= last_copied_period for period in self.response_periods)
+
+        covered_periods = range(pin.modified_ms // PIN_PERIOD_MS, end_ms // PIN_PERIOD_MS)
+        return not self.response_periods.isdisjoint(covered_periods)
 
 
 def _image_of(listed: ListedObject) -> str:
+    """Return the key of the image, given either the image or one of its pins."""
     return listed.key.partition(PINS)[0]

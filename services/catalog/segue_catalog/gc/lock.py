@@ -1,6 +1,7 @@
 """The etcd lock that lets one catalog process do the periodic work, so that the others do not repeat it.
 
-Nothing is fenced by it, because that work is safe beside other runs.
+The lock only saves work. Eviction and garbage collection stay correct if two processes run them at the same time, so a
+process that loses the lock finishes its current run. `upkeep.py` renews the lock every few seconds.
 """
 
 from __future__ import annotations
@@ -37,7 +38,8 @@ class CollectionLock:
         if stored is None:
             self._lease, _ = await self._etcd.grant_lease(LEASE_TTL_S)
             write = Put(self._key, f"{socket.gethostname()} (pid {os.getpid()})".encode(), self._lease)
-            is_held = (await self._etcd.transact(compare=[Unchanged(self._key, 0)], success=[write])).succeeded
+            is_free = Unchanged.absent(self._key)
+            is_held = (await self._etcd.transact(compare=[is_free], success=[write])).succeeded
         else:
             is_held = stored.lease == self._lease and await self._etcd.extend_lease(self._lease) > 0
         if is_held:

@@ -1,16 +1,18 @@
-"""Find and remove what takes space in the bucket without a record: orphaned objects and unfinished uploads.
+"""Remove the data that takes space in the bucket without a record: orphaned objects and unfinished uploads.
 
-Workers name the objects that they give up on, so only a crash leaves either behind.
+These are phases of garbage collection and of a purge (`collector.py`). Both kinds are rare. A worker reports the
+objects that it has uploaded but will not publish, so only a crash leaves any behind.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from contextlib import aclosing
 
 from segue.continuation.errors import IdentityError
 from segue.continuation.keys import KEY_VERSION, ObjectKey, parse_key
 from segue.contracts.v1 import maintenance_pb2
-from segue.s3.client import Upload
+from segue.s3.client import ListedObject, Upload
 from segue.s3.errors import StoreDeniedError
 from segue.service.logs import get_logger
 from segue_catalog.gc.removal import Remover
@@ -20,14 +22,15 @@ log = get_logger(__name__)
 
 CHUNK_OBJECTS_PREFIX = f"{KEY_VERSION}/"
 ORPHAN_AGE_MS = 3_600_000
-"""How long an object may wait for its record. It far exceeds the timeouts of checkpoints."""
+"""The age at which an object without a record counts as an orphan. It far exceeds the timeouts of checkpoints."""
 
 
 class OrphanSearch:
     """Lists a part of the bucket and removes its orphans. Listing costs far more per object than a scan of etcd.
 
     Attributes:
-        cursor: The key after which the search begins, and afterwards the one at which it stopped. Empty at either end.
+        cursor: The last object key that has been searched, so that the next collection can continue after it. It is
+            empty before the first key, and again when the search has reached the end of the bucket.
         max_objects: About how many objects to list, or None for all.
     """
 
@@ -43,13 +46,16 @@ class OrphanSearch:
             async for page in pages:
                 run.totals.objects_examined += len(page)
                 old = [listed for listed in page if listed.modified_ms + ORPHAN_AGE_MS <= run.now_ms]
-                sizes = {key: listed.size for listed in old if (key := _parse_chunk_key(run, listed.key))}
-                # Objects are condemned in etcd, so a later check would not keep the next owner from deleting them.
+                sizes = _chunk_object_sizes(run, old)
+
+                # Ownership is checked before the objects are marked for deletion in etcd. Wrong marks would stay
+                # there, and be carried out once this cluster has adopted the bucket.
                 await run.require_ownership()
                 await remover.discard(sizes, maintenance_pb2.COLLECT_REASON_ORPHANED)
                 await remover.flush()
+
                 self.cursor = page[-1].key
-                listed_objects = listed_objects + len(page)
+                listed_objects += len(page)
                 yield
                 if self.max_objects is not None and listed_objects >= self.max_objects:
                     return
@@ -59,13 +65,14 @@ class OrphanSearch:
 async def purge_orphans(run: Run, owner: str) -> Phase:
     """Remove all of a tenant's orphans, however new, and whatever else is in its folders."""
     remover = Remover(run)
-    # The bucket is asked for the models, because etcd may have lost some.
+    # The models are listed from the bucket, because etcd may have lost some.
     for model_prefix in await run.store.folders(CHUNK_OBJECTS_PREFIX):
         async for page in run.store.list(f"{model_prefix}{owner}/"):
             run.totals.objects_examined += len(page)
-            sizes = {key: listed.size for listed in page if (key := _parse_chunk_key(run, listed.key))}
+            sizes = _chunk_object_sizes(run, page)
             await remover.discard(sizes, maintenance_pb2.COLLECT_REASON_PURGED)
-            await run.delete(sorted({listed.key for listed in page} - {key.text for key in sizes}))
+            foreign_keys = {listed.key for listed in page} - {key.text for key in sizes}
+            await run.delete(sorted(foreign_keys))
             yield
     await remover.flush()
 
@@ -92,7 +99,8 @@ async def purge_uploads(run: Run, owner: str, result: maintenance_pb2.PurgeRespo
     try:
         async for page in run.store.uploads(CHUNK_OBJECTS_PREFIX):
             for upload in page:
-                if upload.key.split("/")[2:3] == [owner]:
+                parts = upload.key.split("/")  # The key version, the fingerprint, the owner id and the rest.
+                if len(parts) > 2 and parts[2] == owner:
                     await _abort(run, upload)
             yield
     except StoreDeniedError as error:
@@ -112,6 +120,16 @@ async def _abort(run: Run, upload: Upload) -> None:
         item.owner = key.owner
         item.hash = key.hash
     run.report(item)
+
+
+def _chunk_object_sizes(run: Run, objects: Iterable[ListedObject]) -> dict[ObjectKey, int]:
+    """Return the size in bytes of each listed object that has the key of a chunk object."""
+    sizes = {}
+    for listed in objects:
+        key = _parse_chunk_key(run, listed.key)
+        if key:
+            sizes[key] = listed.size
+    return sizes
 
 
 def _parse_chunk_key(run: Run, key: str) -> ObjectKey | None:

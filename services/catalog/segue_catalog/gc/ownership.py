@@ -1,12 +1,19 @@
-"""Check that the bucket and etcd belong together before one is cleaned up based on the other.
+"""Check that the bucket and etcd belong together before either is cleaned up based on the other.
 
 Garbage collection deletes objects that etcd has no record of. That would destroy the cache after etcd has lost its
-data or returned to a snapshot, or another cluster's if two share a bucket by mistake. Both therefore hold a *marker*:
-a random id, and a counter that advances after each change, first in etcd and then in the bucket. The cluster owns the
-bucket if the ids are equal and etcd's counter is not behind.
+data or returned to a snapshot, or another cluster's cache if two share a bucket by mistake. etcd and the bucket
+therefore each have an ownership record: a random cluster id, and a counter. After chunks or metadata have changed,
+`upkeep.py` advances the counter, first in etcd and then in the bucket.
 
-The bucket also has a copy of the few records that cannot be rebuilt from chunks: the *registry* of models, served
-names, their bundles' digests and the tenants' retention limits.
+    bucket    etcd
+    a1b2 7    a1b2 7    The cluster owns the bucket.
+    a1b2 7    a1b2 8    The cluster owns the bucket. The write to the bucket is under way, or has failed.
+    a1b2 7    a1b2 5    etcd was restored from a snapshot.
+    a1b2 7    none      etcd has lost its data, or the bucket belongs to another cluster.
+    c3d4 0    a1b2 7    Another cluster has adopted the bucket.
+
+The bucket also has a backup of the metadata that a rebuild cannot recover from chunks: the models, the served names,
+the digests of their bundles and the tenants' retention limits.
 """
 
 from __future__ import annotations
@@ -15,6 +22,7 @@ import json
 import secrets
 from contextlib import aclosing
 from functools import partial
+from typing import NamedTuple
 
 from segue.continuation.keys import KEY_VERSION
 from segue.s3.async_client import AsyncS3Client
@@ -31,28 +39,55 @@ OWNERSHIP_KEY = "segue-owner"
 METADATA_BACKUP_KEY = "segue-registry"
 
 
+class _OwnershipRecord(NamedTuple):
+    """The value `<cluster id> <counter>` in etcd or in the bucket."""
+
+    cluster_id: bytes
+    counter: int
+
+    @classmethod
+    def new(cls) -> _OwnershipRecord:
+        return cls(secrets.token_hex(16).encode(), counter=0)
+
+    @classmethod
+    def decode(cls, value: bytes) -> _OwnershipRecord:
+        """Parse a record. A malformed value counts as the id of some other cluster."""
+        cluster_id, _, counter = value.partition(b" ")
+        return cls(cluster_id, int(counter)) if counter.isdigit() else cls(value, counter=0)
+
+    def encode(self) -> bytes:
+        return b"%s %d" % (self.cluster_id, self.counter)
+
+
 class BucketOwnership:
-    """Reads and writes the markers and the registry's copy. Every method can raise `EtcdError` or `StoreError`."""
+    """Maintains the ownership records and the metadata backup. Every method can raise `EtcdError` or `StoreError`."""
 
     def __init__(self, etcd: EtcdClient, keys: Keys, store: AsyncS3Client) -> None:
         self._etcd = etcd
         self._keys = keys
         self._store = store
         self._key = keys.ownership(store.config.bucket)
+        # The reads from which this process last wrote the metadata backup. None forces a new backup.
         self._saved_state: tuple[tuple[KeyValue, ...], ...] | None = None
 
     async def require(self) -> KeyValue:
-        """Return etcd's marker, or raise `BucketNotOwnedError`."""
+        """Return etcd's ownership record if this cluster owns the bucket, or raise `BucketNotOwnedError`."""
         # etcd is written first and read last, so neither a crash nor a concurrent write can look like a mismatch.
         return self._compare(await self._store.read(OWNERSHIP_KEY), await self._etcd.get(self._key))
 
     async def claim(self) -> KeyValue:
-        """Do the same, but first mark a bucket that has no marker, unless it has data that etcd never knew."""
+        """Take ownership of a bucket that has no ownership record, and then do the same as `require`."""
         in_bucket = await self._store.read(OWNERSHIP_KEY)
         in_etcd = await self._etcd.get(self._key)
-        if in_bucket is not None or (in_etcd is None and await self._has_data()):
+        if in_bucket is not None:
             return self._compare(in_bucket, in_etcd)
-        await self._etcd.transact(compare=[Unchanged(self._key, 0)], success=[Put(self._key, _new_marker())])
+        if in_etcd is None and await self._has_data():
+            # The data is not this cluster's, so the comparison raises. Only an operator may adopt such a bucket.
+            return self._compare(in_bucket, in_etcd)
+
+        # Several processes can start at once. Both writes are conditional, so all end up with the first record.
+        new_record = Put(self._key, _OwnershipRecord.new().encode())
+        await self._etcd.transact(compare=[Unchanged.absent(self._key)], success=[new_record])
         in_etcd = await self._etcd.get(self._key)
         if in_etcd:
             await self._store.put_if_absent(OWNERSHIP_KEY, in_etcd.value)
@@ -60,50 +95,62 @@ class BucketOwnership:
         return await self.require()
 
     async def was_claimed(self) -> bool:
-        """Return whether this cluster has ever marked the bucket. This reads only etcd."""
+        """Return whether this cluster has ever claimed the bucket. This reads only etcd."""
         return await self._etcd.get(self._key) is not None
 
     async def refresh(self, *, advance: bool) -> None:
-        """`claim` the bucket, save the registry if it has changed, and then or with `advance`, advance the markers."""
+        """`claim` the bucket. If the metadata has changed, advance the counter and write a new backup.
+
+        Args:
+            advance: Whether to advance the counter in any case, because chunks have been published.
+        """
         keys = self._keys
-        # The cleanup version stands in for the many retention limits. It also makes a purge advance the markers.
+        # Everything is read before the claim, so that an etcd that is lost just now cannot overwrite the backup.
+        # The cleanup version changes with every retention limit, so the many limits are read only after a change.
+        # It also changes with a purge, which thus advances the counter.
         reads: list[Read] = [Get(keys.cleanup_version), *map(GetPrefix, (keys.models, keys.names, keys.bundles))]
-        # Everything is read before the claim, so that an etcd that is lost just now cannot overwrite the copy.
         state = (await self._etcd.read(reads)).reads
-        registry = [kv for kvs in state[1:] for kv in kvs]
+        _version, models, names, bundles = state
+        metadata = [*models, *names, *bundles]
         is_changed = state != self._saved_state
         if is_changed:
-            registry += [kv async for page in self._etcd.scan(keys.retentions) for kv in page]
-        marker = await self.claim()
+            metadata += [kv async for page in self._etcd.scan(keys.retentions) for kv in page]
+
+        in_etcd = await self.claim()
         if advance or is_changed:
-            cluster_id, counter = _parse(marker.value)
-            advanced = b"%s %d" % (cluster_id, counter + 1)
-            # After a conflict, another process has just done the same.
-            result = await self._etcd.transact(
-                compare=[Unchanged(self._key, marker.mod_revision)], success=[Put(self._key, advanced)]
-            )
-            if result.succeeded:
-                await self._store.put(OWNERSHIP_KEY, advanced)
+            await self._advance_counter(in_etcd)
+
         if is_changed:
-            values = {kv.key.decode().removeprefix(keys.prefix): kv.value.hex() for kv in registry}
+            values = {kv.key.decode().removeprefix(keys.prefix): kv.value.hex() for kv in metadata}
             await self._store.put(METADATA_BACKUP_KEY, add_checksum(encode_json(values)))
             self._saved_state = state
 
+    async def _advance_counter(self, in_etcd: KeyValue) -> None:
+        record = _OwnershipRecord.decode(in_etcd.value)
+        advanced = record._replace(counter=record.counter + 1).encode()
+        result = await self._etcd.transact(
+            compare=[Unchanged(self._key, in_etcd.mod_revision)], success=[Put(self._key, advanced)]
+        )
+        if result.succeeded:  # Otherwise another process has just advanced it.
+            await self._store.put(OWNERSHIP_KEY, advanced)
+
     async def restore_metadata(self) -> None:
-        """Write the bucket's copy of the registry to etcd, if it is intact, and keep what workers have added since."""
-        values = json.loads(verify_checksum(await self._store.read(METADATA_BACKUP_KEY) or b"") or "{}")
+        """Write the bucket's metadata backup to etcd. A missing or corrupt backup counts as empty."""
+        backup = verify_checksum(await self._store.read(METADATA_BACKUP_KEY) or b"")
+        values = json.loads(backup) if backup else {}
         for name, value in values.items():
             key = (self._keys.prefix + name).encode()
             await retry_on_conflict(f"restoration of {name}", partial(self._restore, key, bytes.fromhex(value)))
         await self._etcd.transact(success=[new_cleanup_version(self._keys)])
 
     async def adopt(self) -> None:
-        """Take the bucket over from its previous owner."""
-        marker = _new_marker()
-        await self._etcd.transact(success=[Put(self._key, marker)])
-        await self._store.put(OWNERSHIP_KEY, marker)
+        """Take the bucket over under a new cluster id. Any other cluster that uses it then stops collecting."""
+        record = _OwnershipRecord.new().encode()
+        await self._etcd.transact(success=[Put(self._key, record)])
+        await self._store.put(OWNERSHIP_KEY, record)
 
     async def _restore(self, key: bytes, value: bytes) -> bool | None:
+        """Write one key of the backup, but keep the models that workers have added since. None means a conflict."""
         stored = await self._etcd.get(key)
         if stored is not None and key.startswith(self._keys.models):
             return True
@@ -121,23 +168,17 @@ class BucketOwnership:
         return False
 
     def _compare(self, in_bucket: bytes | None, in_etcd: KeyValue | None) -> KeyValue:
+        """Return `in_etcd` if the two ownership records match, or raise `BucketNotOwnedError`."""
+        not_owned = partial(BucketNotOwnedError, self._store.config.bucket)
         if in_bucket is None:
-            cause = "it has no ownership record"
-        elif in_etcd is None:
-            cause = "etcd has lost its data, or the bucket belongs to another cluster"
-        elif _parse(in_bucket)[0] != _parse(in_etcd.value)[0]:
-            cause = "another cluster has adopted it"
-        elif _parse(in_bucket)[1] > _parse(in_etcd.value)[1]:
-            cause = "etcd has returned to an earlier state"
-        else:
-            return in_etcd
-        raise BucketNotOwnedError(self._store.config.bucket, cause)
+            raise not_owned("it has no ownership record")
+        if in_etcd is None:
+            raise not_owned("etcd has lost its data, or the bucket belongs to another cluster")
 
-
-def _new_marker() -> bytes:
-    return f"{secrets.token_hex(16)} 0".encode()
-
-
-def _parse(marker: bytes) -> tuple[bytes, int]:
-    cluster_id, _, counter = marker.partition(b" ")
-    return (cluster_id, int(counter)) if counter.isdigit() else (marker, 0)
+        bucket_record = _OwnershipRecord.decode(in_bucket)
+        etcd_record = _OwnershipRecord.decode(in_etcd.value)
+        if bucket_record.cluster_id != etcd_record.cluster_id:
+            raise not_owned("another cluster has adopted it")
+        if bucket_record.counter > etcd_record.counter:
+            raise not_owned("etcd has returned to an earlier state")
+        return in_etcd

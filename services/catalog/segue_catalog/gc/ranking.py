@@ -1,8 +1,20 @@
 """Decide which of a tenant's chunks to remove, and in which order. This module does no I/O.
 
-Chunks form trees in which each chunk continues its parent's tokens and is useless without it. A tenant can have
-millions, so they are held as arrays, and each is named by an *id*: the first 8 bytes of its hash, as an integer.
-Every result lists children before their parents, so that stopping midway leaves no chunk without its parent.
+`removal.py` scans a tenant's records into a `ChunkForest`, which eviction, expiry and repair then query. Chunks form
+trees in which each chunk continues its parent's tokens and is useless without it. A use of a chunk therefore counts as
+a use of its ancestors:
+
+    A (last used 9:00) --+-- B (9:05) ---- C (11:00)
+                         +-- D (10:00)
+
+Here A and B count as used at 11:00, and the order of eviction is D, C, B, A. Chunks are always listed before their
+parents, so that stopping midway leaves no chunk without its parent.
+
+A tenant can have millions of chunks, so they are kept in arrays, and each is identified by its short hash: the first 8
+bytes of its hash, as an integer.
+
+A "window" here is a chunk's objects for the layer groups with a sliding window or recurrent state. A restore needs the
+window only at the end of its prefix, so an old window can be removed while its chunk stays.
 """
 
 from __future__ import annotations
@@ -22,13 +34,15 @@ ShortHashes = NDArray[np.uint64]
 SHORT_HASH_BYTES = 8
 
 _RECENT_TURNS = 2
+"""The windows of this many turns at the end of a conversation are kept, so that a client can retry or edit them."""
 _WINDOWS_PER_TURN = 2
-"""A turn leaves a window after its prompt and one after its answer. A long answer leaves more at intervals."""
+"""A turn leaves a window after its prompt and one after its answer. A long answer leaves further ones."""
 _USE_DELAY_MS = 60_000
 """A worker reports a prompt within this time, which may be after the conversation's next turn."""
 
 
 def short_hash(raw_hash: bytes) -> int:
+    """Return the integer that identifies a chunk in a `ChunkForest`."""
     return int.from_bytes(raw_hash[:SHORT_HASH_BYTES])
 
 
@@ -47,21 +61,23 @@ class ChunkForest:
 
     def __init__(self) -> None:
         self.size = 0
-        self._ids = array("Q")
-        self._parent_ids = array("Q")
+        # Each array has one element per chunk, in the order of `add`. Most are fields of `StoredChunk`.
+        self._hashes = array("Q")
+        self._parent_hashes = array("Q")
         self._starts = array("I")
         self._created_ms = array("q")
         self._used_ms = array("q")
-        self._window_bytes = array("q")
         self._ends_prompt = array("b")
-        self._window_chunks = array("I")
+        self._window_bytes = array("q")  # The size of the chunk's window objects, or 0.
+        self._window_chunks = array("I")  # The number of consecutive chunks that one whole window spans, or 0.
 
     def __len__(self) -> int:
-        return len(self._ids)
+        return len(self._hashes)
 
     def add(self, raw_hash: bytes, chunk: chunks_pb2.StoredChunk) -> None:
-        self._ids.append(short_hash(raw_hash))
-        self._parent_ids.append(short_hash(chunk.parent))
+        """Add a published chunk, given its hash as 32 bytes."""
+        self._hashes.append(short_hash(raw_hash))
+        self._parent_hashes.append(short_hash(chunk.parent))
         self._starts.append(chunk.start)
         self._created_ms.append(chunk.created_ms)
         self._used_ms.append(chunk.used_ms)
@@ -73,102 +89,147 @@ class ChunkForest:
         self._window_chunks.append(max(sparse.values(), default=0))
 
     def least_recently_used(self, count: int) -> ShortHashes:
-        """Return the chunks that have gone longest without a use of themselves or of a descendant."""
+        """Return the `count` chunks that have gone longest without a use of themselves or of a descendant."""
         by_use = np.argsort(self._last_use_ms[self._deepest_first], kind="stable")[:count]
-        return np.asarray(self._ids)[self._deepest_first[by_use]]
+        return np.asarray(self._hashes)[self._deepest_first[by_use]]
 
     def idle(self, since_ms: int) -> ShortHashes:
         """Return the chunks that have not been used after the Unix time `since_ms`, nor have their descendants."""
         return self._select(self._last_use_ms <= since_ms)
 
     def aged(self, since_ms: int) -> ShortHashes:
-        """Return the chunks that were not published after the Unix time `since_ms`, and their descendants."""
+        """Return the chunks that were published at or before the Unix time `since_ms`, and their descendants."""
         return self._select(self._with_descendants(np.asarray(self._created_ms) <= since_ms))
 
     def unreachable(self, lost: Sequence[int], before_ms: int) -> ShortHashes:
-        """Return the `lost` chunks, those published before `before_ms` without a parent, and their descendants."""
-        detached = (self._parents < 0) & (np.asarray(self._starts) > 0) & (np.asarray(self._created_ms) <= before_ms)
-        return self._select(self._with_descendants(detached | np.isin(self._ids, np.asarray(lost, np.uint64))))
+        """Return the chunks that cannot be restored: lost chunks, chunks without a parent, and their descendants.
+
+        Args:
+            lost: The short hashes of the chunks that have lost an object.
+            before_ms: A missing parent counts only for chunks that were published by this Unix time. The parent of a
+                newer chunk may have been published after the scan had passed its key.
+        """
+        is_lost = np.isin(self._hashes, np.asarray(lost, np.uint64))
+        lacks_parent = (self._parents < 0) & (np.asarray(self._starts) > 0)
+        is_old = np.asarray(self._created_ms) <= before_ms
+        return self._select(self._with_descendants(is_lost | (lacks_parent & is_old)))
 
     def superseded_windows(self) -> tuple[ShortHashes, int]:
         """Return the chunks whose windows are superseded, least recently used first, and the bytes of those windows.
 
-        A window is superseded if as many follow it as two turns leave, unless it ends one of the last two prompts or is
-        the last one of a shared prefix. A window can span several chunks, each of which then counts as a part of one.
+        A window is superseded once four windows follow it, which is as many as two turns leave. In this conversation,
+        P is the window after a prompt and A the window after an answer:
+
+            turn      1       2       3       4
+            window    P   A   P   A   P   A   P   A
+            stays     no  no  no  no  yes yes yes yes
+
+        Two kinds of window stay however many follow: the windows after the last two prompts, which long answers would
+        otherwise displace, and the window at the end of a prefix that several conversations share.
         """
-        window_bytes = np.asarray(self._window_bytes)
         spans = np.asarray(self._window_chunks, np.int32)
         has_window = spans > 0
         if not has_window.any():
             return np.empty(0, np.uint64), 0
-        parts = has_window / np.maximum(1, spans)
-        ends_prompt = np.asarray(self._ends_prompt, np.bool_)
-        windows_below = self._sum_below(parts)
-        is_needed = self._is_shared_end(windows_below + parts >= _WINDOWS_PER_TURN)
-        is_needed |= ends_prompt & (self._sum_below(ends_prompt.astype(np.float64)) < _RECENT_TURNS)
-        is_needed |= has_window & (windows_below == 0)  # A branch's last window may reach back into older branches.
-        # For each chunk, the fewest chunks with a window that follow it up to a needed boundary.
-        passed = np.where(is_needed, 0, len(self) + spans.max())
-        for level, parents in self._upwards():
-            np.minimum.at(passed, parents, passed[level] + has_window[level])
-        is_old = windows_below >= _RECENT_TURNS * _WINDOWS_PER_TURN
-        superseded = np.flatnonzero(has_window & is_old & (passed >= spans))
-        superseded = superseded[np.argsort(np.asarray(self._used_ms)[superseded], kind="stable")]
-        return np.asarray(self._ids)[superseded], int(window_bytes[superseded].sum())
 
-    def _sum_below(self, weights: NDArray[np.float64]) -> NDArray[np.float64]:
-        """Add up the weights of each chunk's descendants, on the path that has the most."""
+        # Count the windows that follow each chunk. If a window spans three chunks, each has a third of a window.
+        window_fractions = has_window / np.maximum(1, spans)
+        windows_after = self._sum_below(window_fractions)
+        is_old = windows_after >= _RECENT_TURNS * _WINDOWS_PER_TURN
+
+        # Find the boundaries at which a later request is likely to restore.
+        ends_prompt = np.asarray(self._ends_prompt, np.bool_)
+        prompts_after = self._sum_below(ends_prompt.astype(np.float64))
+        ends_recent_prompt = ends_prompt & (prompts_after < _RECENT_TURNS)
+        ends_shared_prefix = self._is_shared_end(windows_after + window_fractions >= _WINDOWS_PER_TURN)
+        ends_branch = has_window & (windows_after == 0)  # Its window may reach back into chunks of an older branch.
+        is_boundary = ends_recent_prompt | ends_shared_prefix | ends_branch
+
+        # A restore at a boundary reads the windows of the last `spans` chunks before it. The distance from a chunk to
+        # the nearest boundary at or after it counts only the chunks that have a window.
+        no_boundary = len(self) + spans.max()
+        distance = np.where(is_boundary, 0, no_boundary)
+        for children, parents in self._upwards():
+            np.minimum.at(distance, parents, distance[children] + has_window[children])
+        is_needed = distance < spans
+
+        superseded = np.flatnonzero(has_window & is_old & ~is_needed)
+        superseded = superseded[np.argsort(np.asarray(self._used_ms)[superseded], kind="stable")]
+        return np.asarray(self._hashes)[superseded], int(np.asarray(self._window_bytes)[superseded].sum())
+
+    def _sum_below(self, values: NDArray[np.float64]) -> NDArray[np.float64]:
+        """For each chunk, add up the `values` of its descendants along the path that gives the largest sum."""
         sums = np.zeros(len(self))
-        for level, parents in self._upwards():
-            np.maximum.at(sums, parents, sums[level] + weights[level])
+        for children, parents in self._upwards():
+            np.maximum.at(sums, parents, sums[children] + values[children])
         return sums
 
     def _is_shared_end(self, has_whole_turn: NDArray[np.bool_]) -> NDArray[np.bool_]:
-        """Mark the chunks at which a prompt has ended or branched off after a conversation had continued past them.
+        """Return for each chunk whether it ends a prefix that several conversations share, such as a system prompt.
 
-        A branch from before that time does not count. It is usually an answer that the next turn has rewritten.
+        That is so if one conversation had continued past the chunk, and another prompt later branched off or ended
+        there. An earlier branch does not count. It is usually an answer that the next turn has rewritten.
+
+        Args:
+            has_whole_turn: For each chunk, whether it and its descendants have the windows of at least one turn.
         """
         created_ms = np.asarray(self._created_ms)
         children = np.flatnonzero(self._parents >= 0)
         parents = self._parents[children]
+
+        # Find when a conversation first continued past each chunk.
         continuing = children[has_whole_turn[children]]
         continued_ms = np.full(len(self), np.iinfo(np.int64).max)
         np.minimum.at(continued_ms, self._parents[continuing], created_ms[continuing])
-        branches = np.bincount(parents[created_ms[children] >= continued_ms[parents]], minlength=len(self))
-        is_shared: NDArray[np.bool_] = (branches > 1) | (np.asarray(self._used_ms) - _USE_DELAY_MS > continued_ms)
+
+        # The branches since that time include the continuing conversation itself.
+        is_late_child = created_ms[children] >= continued_ms[parents]
+        branches = np.bincount(parents[is_late_child], minlength=len(self))
+        was_used_later = np.asarray(self._used_ms) - _USE_DELAY_MS > continued_ms
+        is_shared: NDArray[np.bool_] = (branches > 1) | was_used_later
         return is_shared
 
     @cached_property
     def _parents(self) -> NDArray[np.int32]:
         """The index of each chunk's parent, or -1 if it has none."""
-        ids = np.asarray(self._ids)
-        parent_ids = np.asarray(self._parent_ids)
-        by_id = np.argsort(ids, kind="stable").astype(np.int32)
-        parents: NDArray[np.int32] = by_id[np.searchsorted(ids[by_id], parent_ids) % max(1, len(ids))]
-        parents[ids[parents] != parent_ids] = -1
+        hashes = np.asarray(self._hashes)
+        parent_hashes = np.asarray(self._parent_hashes)
+        by_hash = np.argsort(hashes, kind="stable").astype(np.int32)
+        # For a missing parent, the search finds some other chunk. The modulo keeps it from pointing past the end.
+        parents: NDArray[np.int32] = by_hash[np.searchsorted(hashes[by_hash], parent_hashes) % max(1, len(hashes))]
+        parents[hashes[parents] != parent_hashes] = -1
         return parents
 
     @cached_property
     def _deepest_first(self) -> NDArray[np.int32]:
+        """The indices of all chunks by descending start position, which puts children before their parents."""
         return np.argsort(self._starts, kind="stable")[::-1].astype(np.int32)
 
     @cached_property
     def _last_use_ms(self) -> NDArray[np.int64]:
+        """The latest use of each chunk or of any of its descendants, in Unix milliseconds."""
         last_use_ms = np.array(self._used_ms)
         for level, parents in self._upwards():
             np.maximum.at(last_use_ms, parents, last_use_ms[level])
         return last_use_ms
 
     def _upwards(self) -> Iterator[tuple[NDArray[np.int32], NDArray[np.int32]]]:
-        """Yield the indices of the chunks with one start position, and those of their parents, deepest first."""
+        """Walk from the leaves to the roots. For each level, yield the indices of its chunks and of their parents.
+
+        A level is all chunks with the same start position, so one NumPy operation can process it.
+        """
         children = self._deepest_first[self._parents[self._deepest_first] >= 0]
-        for level in np.split(children, np.flatnonzero(np.diff(np.asarray(self._starts)[children])) + 1):
+        starts = np.asarray(self._starts)[children]
+        level_bounds = np.flatnonzero(np.diff(starts)) + 1
+        for level in np.split(children, level_bounds):
             yield level, self._parents[level]
 
     def _with_descendants(self, marked: NDArray[np.bool_]) -> NDArray[np.bool_]:
+        """Extend the mask `marked`, in place, to all descendants of the marked chunks."""
         for level, parents in reversed(list(self._upwards())):
             marked[level] |= marked[parents]
         return marked
 
     def _select(self, marked: NDArray[np.bool_]) -> ShortHashes:
-        return np.asarray(self._ids)[self._deepest_first[marked[self._deepest_first]]]
+        """Return the short hashes of the marked chunks, children first."""
+        return np.asarray(self._hashes)[self._deepest_first[marked[self._deepest_first]]]

@@ -5,6 +5,9 @@ the chunk hash in the key, which exposes misplaced objects. Only the header and 
 
 The bucket is read one page at a time, so a chunk can be recorded before its parent. Recorded objects are not read
 again, so a rebuild continues where an earlier one failed. It can run beside live workers.
+
+An operator starts it with `segue cache rebuild`. With `--adopt`, it also takes over a bucket that this cluster does not
+own (`ownership.py`): it restores the metadata backup first, and takes ownership once every object has been read.
 """
 
 from __future__ import annotations
@@ -13,6 +16,7 @@ from collections import defaultdict
 from collections.abc import AsyncGenerator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
+from typing import NamedTuple
 
 import numpy as np
 
@@ -40,6 +44,13 @@ _Objects = dict[ObjectKey, ListedObject]
 """The objects of one chunk."""
 
 
+class _Rejection(NamedTuple):
+    """Why an object cannot be recorded, as in the message `UnusableObject`."""
+
+    reason: str
+    detail: str
+
+
 class Rebuild:
     """One Rebuild call."""
 
@@ -49,7 +60,7 @@ class Rebuild:
         self._ownership = ownership
         self._models = models
         self._progress = maintenance_pb2.RebuildResponse()
-        self._is_complete = True
+        self._is_complete = True  # False once the store has failed to return an object that may be intact.
         self._failures_in_a_row = 0
 
     async def run(self, *, adopt: bool) -> AsyncGenerator[maintenance_pb2.RebuildResponse]:
@@ -57,7 +68,7 @@ class Rebuild:
 
         Raises:
             BucketNotOwnedError: If the bucket would have to be adopted, and neither `adopt` nor a dry run is asked for.
-            CacheFullError: If etcd has no room for the records.
+            CacheFullError: If etcd has no space for the records.
         """
         dry_run = self._run.dry_run
         is_owned = True
@@ -67,16 +78,20 @@ class Rebuild:
             if not (adopt or dry_run):
                 raise
             is_owned = False
-        if not (is_owned or dry_run):
+        is_adopting = not is_owned and not dry_run
+
+        if is_adopting:  # The models tell which layer groups a chunk must have.
             await self._ownership.restore_metadata()
         async for chunks in self._list_chunks():
             self._run.records.budget.check_etcd()
             await self._record(chunks)
             yield self._take_progress()
-        if not (is_owned or dry_run) and self._is_complete:
+
+        if is_adopting and self._is_complete:
             # Every usable object has a record now, so garbage collection may treat the rest as orphans.
             await self._ownership.adopt()
-            is_owned = self._run.records.budget.owns_bucket = True
+            self._run.records.budget.owns_bucket = True
+            is_owned = True
         self._progress.owns_bucket = is_owned
         self._progress.done = True
         yield self._take_progress()
@@ -98,39 +113,56 @@ class Rebuild:
         yield chunks
 
     async def _record(self, chunks: Mapping[bytes, _Objects]) -> None:
+        """Verify the objects of some chunks that are not recorded yet, and add them to the chunks' records."""
         records = self._run.records
-        found = await records.read(list(chunks))
-        self._progress.already_present += sum(record.published for record in found)
-        unrecorded = [item for record in found for item in _unrecorded(record, chunks[record.key]).items()]
-        headers = await gather(
-            (self._try_read(key, listed.size) for key, listed in unrecorded), limit=CONCURRENT_REQUESTS
-        )
-        usable = {key: header for (key, _), header in zip(unrecorded, headers, strict=True) if header is not None}
-        required = {name: await self._required_groups(name) for name in {key.fingerprint for key in usable}}
-        rejected: dict[str, tuple[str, str]] = {}
-        written = await records.update(
-            list(chunks), partial(self._merge, chunks, usable, required, rejected), dry_run=self._run.dry_run
-        )
-        for text, (reason, detail) in rejected.items():
-            self._reject(text, reason, detail)
-        self._progress.published += sum(record.revision == 0 for record, _ in written)
+        unrecorded: _Objects = {}
+        for record in await records.read(list(chunks)):
+            if record.published:
+                self._progress.already_present += 1
+            unrecorded |= _unrecorded(record, chunks[record.key])
+
+        reads = (self._try_read(key, listed.size) for key, listed in unrecorded.items())
+        headers = await gather(reads, limit=CONCURRENT_REQUESTS)
+        usable = {key: header for key, header in zip(unrecorded, headers, strict=True) if header is not None}
+        fingerprints = {key.fingerprint for key in usable}
+        required = {fingerprint: await self._required_groups(fingerprint) for fingerprint in fingerprints}
+
+        # A merge is repeated after a conflict, so its rejections are collected by key and reported afterwards.
+        rejected: dict[str, _Rejection] = {}
+        merge = partial(self._merge, chunks, usable, required, rejected)
+        written = await records.update(list(chunks), merge, dry_run=self._run.dry_run)
+        for object_key, rejection in rejected.items():
+            self._reject(object_key, rejection.reason, rejection.detail)
+        new_records = [record for record, _ in written if record.revision == 0]
+        self._progress.published += len(new_records)
 
     def _merge(
         self,
         chunks: Mapping[bytes, _Objects],
         usable: Mapping[ObjectKey, ObjectMetadata],
         required: Mapping[str, Sequence[str]],
-        rejected: dict[str, tuple[str, str]],
+        rejected: dict[str, _Rejection],
         record: Record,
     ) -> bool | None:
-        """Add a chunk's usable objects to its record. If a layer group has several, the first one is used."""
+        """Add a chunk's usable objects to its record in memory. Return True to write the record, or None to skip it.
+
+        If a layer group has several objects, the first is used.
+
+        Args:
+            chunks: The listed objects, by the etcd key of their chunk.
+            usable: The verified headers.
+            required: The full-attention groups of each model, by fingerprint.
+            rejected: Receives the objects that cannot be recorded, by object key.
+            record: The record to change.
+        """
         chunk = record.chunk
-        added = dict[str, ObjectKey]()
+        added = dict[str, ObjectKey]()  # By layer group.
         for key, listed in _unrecorded(record, chunks[record.key]).items():
             header = usable.get(key)
             if header is None or key.group in added:
                 continue
-            if not chunk.end:
+
+            if not chunk.end:  # The record is new.
                 chunk.fingerprint = chunk.fingerprint or bytes.fromhex(key.fingerprint)
                 chunk.parent = bytes.fromhex(header.parent)
                 chunk.tail = header.is_tail
@@ -139,22 +171,24 @@ class Rebuild:
                 # The last use is unknown, and a guess that is too early would expire the chunk.
                 chunk.created_ms = listed.modified_ms
                 chunk.used_ms = self._run.now_ms
-            if (chunk.fingerprint.hex(), chunk.parent.hex(), chunk.start) != (
-                key.fingerprint,
-                header.parent,
-                header.start,
-            ):
-                rejected[key.text] = "conflict", "another object of the chunk has a different model, parent or start"
+            recorded_identity = (chunk.fingerprint.hex(), chunk.parent.hex(), chunk.start)
+            if recorded_identity != (key.fingerprint, header.parent, header.start):
+                detail = "another object of the chunk has a different model, parent or start"
+                rejected[key.text] = _Rejection("conflict", detail)
                 continue
+
+            # A recorded object of this group is no longer in the bucket, so the new object replaces it.
             remove_objects(chunk.objects, [stored for stored in chunk.objects if stored.group == key.group])
             chunk.objects.append(stored_object(key, listed.size))
             added[key.group] = key
         if not added:
             return None
+
         missing = set(required[chunk.fingerprint.hex()]).difference(stored.group for stored in chunk.objects)
         if missing:
             detail = f"the chunk lacks full-attention group {', '.join(sorted(missing))}"
-            rejected.update(dict.fromkeys((key.text for key in added.values()), ("incomplete", detail)))
+            for key in added.values():
+                rejected[key.text] = _Rejection("incomplete", detail)
             return None
         return True
 
@@ -164,7 +198,7 @@ class Rebuild:
         return []
 
     async def _try_read(self, key: ObjectKey, size: int) -> ObjectMetadata | None:
-        """`_read_header`, but carry on after a failure unless the whole store seems to be down."""
+        """Call `_read_header`. Report a failed read and return None, unless the whole store seems to be down."""
         try:
             header = await self._read_header(key, size)
         except StoreError as error:
@@ -179,13 +213,14 @@ class Rebuild:
 
     async def _read_header(self, key: ObjectKey, size: int) -> ObjectMetadata | None:
         """Return the verified identity of an object. Report a bad object and return `None`."""
-        if not size:  # A worker has emptied it, and S3 refuses to read a range of an empty object.
+        if not size:  # Workers overwrite a corrupt object with an empty one, of which S3 cannot read a range.
             self._reject(key.text, "truncated", "the object is empty")
             return None
         head = await self._store.read(key.text, 0, _HEADER_READ_BYTES)
         if head is None:
             self._reject(key.text, "missing", "the object was deleted after it was listed")
             return None
+
         try:
             header_bytes = header_size(head)
             if header_bytes > len(head):
@@ -194,6 +229,8 @@ class Rebuild:
             for name in ("fingerprint", "owner", "hash", "group"):
                 if getattr(metadata, name) != getattr(key, name):
                     raise SwappedObjectError(f"its {name} is {getattr(metadata, name)}")
+
+            # The token ids are often within the bytes that have been read already.
             slot = next(slot for slot in layout.slots if slot.name == TOKENS_TENSOR)
             token_bytes = head[slot.offset : slot.offset + slot.nbytes]
             if len(token_bytes) < slot.nbytes:
@@ -221,7 +258,10 @@ class Rebuild:
 
 
 def _unrecorded(record: Record, objects: _Objects) -> _Objects:
-    """Return the objects that are not condemned, and whose layer group has no recorded object that is in the bucket."""
+    """Return the listed objects that the record could gain.
+
+    An object is left out if it is marked for deletion, or if its layer group has a recorded object in the bucket.
+    """
     stored = {key: stored_object(key, listed.size) for key, listed in objects.items()}
     present = {key.group for key in objects if stored[key] in record.chunk.objects}
     return {

@@ -1,4 +1,17 @@
-"""Remove chunks and objects while serving continues: condemn, delete in batches, and erase (`chunks/records.py`)."""
+"""Remove chunks and their objects while workers go on publishing and restoring.
+
+Eviction, expiry, purge, repair and the search for orphans decide what to remove, and all use a `Remover` for it:
+
+1. `scan` bumps the tenant's GC version and reads its chunks, from which the caller builds a `RemovalQueue`. Publish
+   is conditional on that version, so a chunk that is used or gains a child later has a newer etcd revision.
+2. `remove_next` marks the queued objects for deletion in their records, and skips the chunks with a newer revision.
+   The mark comes first, so that no lookup returns an object that is gone.
+3. `flush` deletes the marked objects from the bucket, in large batches.
+4. `flush` then erases them from their records. This comes last, so that after a crash the next scan finds the marks
+   and finishes the work.
+
+`purge` and `discard` need no ranking, so they start at step 2. `chunks/records.py` describes the records.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +26,7 @@ from segue.continuation.hashing import HASH_BYTES
 from segue.continuation.keys import ObjectKey
 from segue.contracts.v1 import chunks_pb2, maintenance_pb2
 from segue_catalog.chunks.budget import Usage
-from segue_catalog.chunks.records import Record, decode_chunk, has_object, remove_objects, stored_object
+from segue_catalog.chunks.records import Record, decode_chunk, has_object, remove_objects, stored_object, total_size
 from segue_catalog.etcd.transaction import MAX_OPERATIONS
 from segue_catalog.gc.ranking import SHORT_HASH_BYTES, ChunkForest, ShortHashes, short_hash, windows_of
 from segue_catalog.gc.run import Phase, Run
@@ -24,25 +37,39 @@ T = TypeVar("T")
 _RECORDS_PER_DELETION = 1_000
 _CONCURRENT_DELETIONS = 4  # The store takes seconds for each.
 _RECORDS_PER_STEP = 200
-# A chunk's use does not protect it from these reasons.
+# For these reasons, a chunk is removed even if it is in use.
 _UNCONDITIONAL = frozenset({maintenance_pb2.COLLECT_REASON_AGE, maintenance_pb2.COLLECT_REASON_OBJECT_MISSING})
 
 
 @dataclass(slots=True)
 class RemovalQueue:
-    """Chunks of one tenant that are to be removed.
+    """Chunks of one tenant that are to be removed, in order.
 
     Attributes:
+        owner: The tenant's owner id.
         revision: etcd's revision when the scan began. A chunk that was written later is kept, with its ancestors.
-        ids: The remaining chunks, children first. With the reason SUPERSEDED, only their windows are removed.
-        has_kept_child: The ids of the chunks that must stay for a child's sake.
+        reason: Why the chunks are removed. With SUPERSEDED, they lose only their windows: the objects of the layer
+            groups with a sliding window or recurrent state.
+        short_hashes: The remaining chunks, children first, each as the first 8 bytes of its hash.
+        has_kept_child: The short hashes of the chunks that must stay because one of their children has stayed.
     """
 
     owner: str
     revision: int
     reason: maintenance_pb2.CollectReason
-    ids: ShortHashes
+    short_hashes: ShortHashes
     has_kept_child: set[int] = field(default_factory=set)
+
+    @property
+    def is_empty(self) -> bool:
+        return len(self.short_hashes) == 0
+
+    @property
+    def only_windows(self) -> bool:
+        return self.reason == maintenance_pb2.COLLECT_REASON_SUPERSEDED
+
+    def objects_to_remove(self, record: Record) -> Sequence[chunks_pb2.StoredObject]:
+        return windows_of(record.chunk) if self.only_windows else record.chunk.objects
 
 
 class Remover:
@@ -51,61 +78,82 @@ class Remover:
     def __init__(self, run: Run) -> None:
         self._run = run
         self._records = run.records
-        self._condemned: dict[bytes, None] = {}  # The keys of the records that need erasing.
-        # By record key, the items to report once their objects are deleted.
+        # The etcd keys of the records that the next `flush` must process. The dict serves as an ordered set.
+        self._to_flush: dict[bytes, None] = {}
+        # By etcd key, the items to report once their objects are deleted.
         self._unreported: defaultdict[bytes, list[maintenance_pb2.Collected]] = defaultdict(list)
 
     async def scan(self, owner: str, decide: Callable[[ChunkForest], T]) -> tuple[int, T]:
-        """Begin a round and read a tenant's chunks. Return the round's revision, and what `decide` makes of them."""
+        """Bump a tenant's GC version, read all its chunks, and call `decide` on them in a thread.
+
+        The scan also corrects the tenant's usage, and picks up the deletions that an earlier run did not finish.
+
+        Returns:
+            The etcd revision for a `RemovalQueue`, and the result of `decide`.
+        """
         run = self._run
         records = self._records
         async with run.scan_lock:
-            revision = await (records.etcd.revision() if run.dry_run else records.bump_gc_version(owner))
+            if run.dry_run:
+                revision = await records.etcd.revision()
+            else:
+                revision = await records.bump_gc_version(owner)
+
             forest = ChunkForest()
-            condemned = Usage()
+            being_deleted = Usage()
             async for page in records.scan(owner):
                 run.totals.chunks_examined += len(page)
                 for kv in page:
                     chunk = decode_chunk(kv.value)
                     if chunk.objects:
                         forest.add(kv.key[-HASH_BYTES:], chunk)
-                    if chunk.deleting or not chunk.objects:  # The run that condemned them may have failed.
-                        self._condemned[kv.key] = None
-                        size = sum(stored.size for stored in chunk.deleting)
-                        condemned += Usage(size, bool(chunk.deleting and not chunk.objects))
+                    if chunk.deleting or not chunk.objects:  # An unfinished deletion, or a corrupt record.
+                        self._to_flush[kv.key] = None
+                    if chunk.deleting:  # A chunk that is still published is already counted in the forest.
+                        being_deleted += Usage(bytes=total_size(chunk.deleting), chunks=0 if chunk.objects else 1)
+
             if not run.dry_run:
-                await records.usage_counter.correct(owner, Usage(forest.size, len(forest)) + condemned, revision)
+                published = Usage(bytes=forest.size, chunks=len(forest))
+                await records.usage_counter.correct(owner, published + being_deleted, revision)
             return revision, await asyncio.to_thread(decide, forest)
 
-    async def carry_out(self, plan: RemovalQueue) -> Phase:
-        """Remove all chunks of a plan."""
-        while len(plan.ids):
-            await self.advance(plan)
+    async def remove_all(self, queue: RemovalQueue) -> Phase:
+        """Remove all chunks of a queue."""
+        while not queue.is_empty:
+            await self.remove_next(queue)
             yield
 
-    async def advance(self, plan: RemovalQueue, enough: Usage | None = None) -> Usage:
-        """Remove the next few chunks of a plan, and return what was freed.
+    async def remove_next(self, queue: RemovalQueue, enough: Usage | None = None) -> Usage:
+        """Mark the next few chunks of a queue for deletion, and return the usage that this will free.
 
-        If `enough` is given, in either bytes or chunks, no more is removed than it takes to free that.
+        If `enough` is given, in either bytes or chunks, no more chunks are taken than are needed to free that much.
         """
         enough = enough or Usage()
-        ids = plan.ids[:_RECORDS_PER_STEP][: enough.chunks or None]
-        keys = [self._records.keys.chunk(plan.owner) + int(number).to_bytes(SHORT_HASH_BYTES) for number in ids]
+        batch = queue.short_hashes[:_RECORDS_PER_STEP]
+        if enough.chunks:
+            batch = batch[: enough.chunks]
+        tenant_prefix = self._records.keys.chunk(queue.owner)
+        keys = [tenant_prefix + int(number).to_bytes(SHORT_HASH_BYTES) for number in batch]
         if enough.bytes:
-            keys = keys[: _count_to_free(enough.bytes, plan, await self._records.read(keys))]
-        # An unconditional plan also removes chunks of the current round, which a publication must not miss.
-        bump_gc_version = plan.reason in _UNCONDITIONAL
+            count = _count_to_free(enough.bytes, queue, await self._records.read(keys))
+            keys = keys[:count]
+
+        # An unconditional removal also takes records that are newer than the GC version. Publish does not rewrite such
+        # a parent, so only another bump makes it notice that the parent is gone.
         written = await self._records.update(
-            keys, partial(self._condemn, plan), bump_gc_version=bump_gc_version, dry_run=self._run.dry_run
+            keys,
+            partial(self._mark_queued, queue),
+            bump_gc_version=queue.reason in _UNCONDITIONAL,
+            dry_run=self._run.dry_run,
         )
-        plan.ids = plan.ids[len(keys) :]
-        return await self._finish(written, plan.reason)
+        queue.short_hashes = queue.short_hashes[len(keys) :]
+        return await self._after_marking(written, queue.reason)
 
     async def purge(self, owner: str) -> Phase:
         """Remove all records of a tenant, in the order of their keys."""
 
-        def condemn(record: Record) -> list[chunks_pb2.StoredObject] | None:
-            return self._take(record, record.chunk.objects)
+        def mark(record: Record) -> list[chunks_pb2.StoredObject] | None:
+            return self._mark(record, record.chunk.objects)
 
         revision = await self._records.etcd.revision()
         is_empty = True
@@ -113,141 +161,156 @@ class Remover:
             is_empty = False
             self._run.totals.chunks_examined += len(page)
             for keys in batched([kv.key for kv in page], _RECORDS_PER_STEP):
-                written = await self._records.update(keys, condemn, bump_gc_version=True, dry_run=self._run.dry_run)
-                await self._finish(written, maintenance_pb2.COLLECT_REASON_PURGED)
+                written = await self._records.update(keys, mark, bump_gc_version=True, dry_run=self._run.dry_run)
+                await self._after_marking(written, maintenance_pb2.COLLECT_REASON_PURGED)
                 yield
         await self.flush()
-        if is_empty and not self._run.dry_run:  # A ledger that had lost entries is negative by now.
+
+        # If the usage counter had lost deltas, an earlier pass of the purge has made it negative.
+        if is_empty and not self._run.dry_run:
             await self._records.usage_counter.correct(owner, Usage(), revision)
 
     async def discard(self, sizes: Mapping[ObjectKey, int], reason: maintenance_pb2.CollectReason) -> None:
-        """Remove those of some objects, given with their sizes in bytes, that no chunk refers to."""
+        """Remove objects unless a chunk refers to them. `sizes` maps the key of each object to its size in bytes."""
+        # An orphan is marked in the record of its chunk, which is created if necessary, so that Publish refuses it.
         by_owner: dict[str, dict[bytes, list[ObjectKey]]] = defaultdict(lambda: defaultdict(list))
         for key in sizes:
             by_owner[key.owner][self._records.keys.chunk(key.owner, key.hash)].append(key)
-        misplaced: set[str] = set()
+        misplaced: set[str] = set()  # Objects under another model than their chunk's. A record cannot name them.
 
-        def condemn(record: Record) -> list[chunks_pb2.StoredObject] | None:
+        def mark(record: Record) -> list[chunks_pb2.StoredObject] | None:
             chunk = record.chunk
             unreferenced = []
             for key in by_owner[record.owner][record.key]:
                 chunk.fingerprint = chunk.fingerprint or bytes.fromhex(key.fingerprint)
                 stored = stored_object(key, sizes[key])
-                if key.fingerprint != chunk.fingerprint.hex():  # A hash has one model, so nothing can publish this.
+                if key.fingerprint != chunk.fingerprint.hex():  # Publish would refuse it too, so it needs no mark.
                     misplaced.add(key.text)
                 elif not has_object([*chunk.objects, *chunk.deleting], stored):
                     unreferenced.append(stored)
-            return self._take(record, unreferenced)
+            return self._mark(record, unreferenced)
 
         for objects in by_owner.values():
-            written = await self._records.update(
-                list(objects), condemn, bump_gc_version=True, dry_run=self._run.dry_run
-            )
-            await self._finish(written, reason, whole_chunks=False)
+            written = await self._records.update(list(objects), mark, bump_gc_version=True, dry_run=self._run.dry_run)
+            await self._after_marking(written, reason, whole_chunks=False)
         await self._run.delete(sorted(misplaced))
 
     async def flush(self) -> None:
-        """Delete the condemned objects and erase them from their records. Any that the store refuses stay condemned."""
-        keys = list(self._condemned)
-        self._condemned = {}
+        """Delete the marked objects and erase them from their records. Objects that the store refuses stay marked."""
+        keys = list(self._to_flush)
+        self._to_flush = {}
         if not self._run.dry_run:
             await gather(map(self._delete, batched(keys, _RECORDS_PER_DELETION)), limit=_CONCURRENT_DELETIONS)
 
     async def _delete(self, keys: Sequence[bytes]) -> None:
-        # The records are read again, because another run may have finished the work, and a worker published them anew.
-        condemned: dict[bytes, dict[str, chunks_pb2.StoredObject]] = {}
+        """Delete the marked objects of the records with these etcd keys, and erase the marks."""
+        # The records are read again. Another run may have deleted the objects, and a worker published them anew.
+        marked: dict[bytes, dict[str, chunks_pb2.StoredObject]] = {}  # By etcd key, and then by object key.
         for batch in batched(keys, MAX_OPERATIONS):
             for record in await self._records.read(batch):
                 if record.needs_erasing:
-                    condemned[record.key] = {record.object_key(stored): stored for stored in record.chunk.deleting}
-        undeleted = await self._run.delete([key for objects in condemned.values() for key in objects])
+                    marked[record.key] = {record.object_key(stored): stored for stored in record.chunk.deleting}
+
+        refused = await self._run.delete([key for objects in marked.values() for key in objects])
+        deleted: dict[bytes, list[chunks_pb2.StoredObject]] = {}
         for record_key in keys:
-            objects = condemned.get(record_key, {})
-            deleted = [stored for key, stored in objects.items() if key not in undeleted]
-            self._report(record_key, deleted, refused=undeleted.intersection(objects))
+            objects = marked.get(record_key, {})
+            deleted[record_key] = [stored for key, stored in objects.items() if key not in refused]
+            self._report(record_key, deleted[record_key], refused=refused.intersection(objects))
 
         def erase(record: Record) -> bool | None:
             if not record.needs_erasing:
                 return None
-            deleted = [stored for key, stored in condemned[record.key].items() if key not in undeleted]
-            remove_objects(record.chunk.deleting, deleted)
+            remove_objects(record.chunk.deleting, deleted[record.key])
             return True
 
-        await self._records.update(list(condemned), erase)
+        await self._records.update(list(marked), erase)
 
     def _report(self, record_key: bytes, deleted: Sequence[chunks_pb2.StoredObject], refused: frozenset[str]) -> None:
-        """Count a record's deleted objects, and report its items except those of which an object remains."""
+        """Count a record's deleted objects, and report its removed items.
+
+        An item is either one object or the whole chunk. It is not reported if the store `refused` to delete any of it.
+        """
         totals = self._run.totals
         totals.objects_removed += len(deleted)
-        totals.bytes_removed += sum(stored.size for stored in deleted)
+        totals.bytes_removed += total_size(deleted)
         for item in self._unreported.pop(record_key, []):
-            is_chunk = not item.key
-            remains = bool(refused) if is_chunk else item.key in refused
-            if not remains:
-                totals.chunks_removed += is_chunk
+            is_whole_chunk = not item.key
+            if is_whole_chunk and not refused:
+                totals.chunks_removed += 1
+                self._run.report(item)
+            elif not is_whole_chunk and item.key not in refused:
                 self._run.report(item)
 
-    def _condemn(self, plan: RemovalQueue, record: Record) -> list[chunks_pb2.StoredObject] | None:
-        if not record.published:
-            return self._take(record, [])
-        is_changed = record.revision > plan.revision
-        has_kept_child = short_hash(record.key[-HASH_BYTES:]) in plan.has_kept_child
-        if (is_changed or has_kept_child) and plan.reason not in _UNCONDITIONAL:
-            self._run.totals.raced += is_changed
-            if plan.reason != maintenance_pb2.COLLECT_REASON_SUPERSEDED:
-                plan.has_kept_child.add(short_hash(record.chunk.parent))
-            return None
-        return self._take(record, _planned_objects(plan, record))
+    def _mark_queued(self, queue: RemovalQueue, record: Record) -> list[chunks_pb2.StoredObject] | None:
+        """Mark a queued chunk's objects as `_mark` does, unless the chunk has been used or continued since the scan."""
+        if not record.published:  # Another run has marked it, and may not finish the deletion.
+            return self._mark(record, [])
 
-    def _take(self, record: Record, objects: Sequence[chunks_pb2.StoredObject]) -> list[chunks_pb2.StoredObject] | None:
-        """Condemn objects in memory and return them, or None if there are none."""
-        taken = list(objects)
-        record.mark_for_deletion(taken)
-        if record.needs_erasing:  # That includes objects of a transaction whose reply was lost.
-            self._condemned[record.key] = None
-        return taken or None
+        is_changed = record.revision > queue.revision
+        has_kept_child = short_hash(record.key[-HASH_BYTES:]) in queue.has_kept_child
+        is_in_use = is_changed or has_kept_child
+        if not is_in_use or queue.reason in _UNCONDITIONAL:
+            return self._mark(record, queue.objects_to_remove(record))
 
-    async def _finish(
+        if is_changed:
+            self._run.totals.raced += 1
+        if not queue.only_windows:  # A child needs its parent, but not its parent's window.
+            queue.has_kept_child.add(short_hash(record.chunk.parent))
+        return None
+
+    def _mark(self, record: Record, objects: Sequence[chunks_pb2.StoredObject]) -> list[chunks_pb2.StoredObject] | None:
+        """Mark objects for deletion in memory and return them. Without any, return None so that nothing is written."""
+        marked = list(objects)
+        record.mark_for_deletion(marked)
+        if record.needs_erasing:  # This includes the marks of an earlier transaction whose reply was lost.
+            self._to_flush[record.key] = None
+        return marked or None
+
+    async def _after_marking(
         self,
         written: Sequence[tuple[Record, list[chunks_pb2.StoredObject]]],
         reason: maintenance_pb2.CollectReason,
         *,
         whole_chunks: bool = True,
     ) -> Usage:
-        """Note what was condemned, delete it once there is enough, and return the usage that it frees."""
+        """Prepare the reports for newly marked objects, flush if enough are pending, and return the freed usage.
+
+        Args:
+            written: The records, each with the objects that were marked in it.
+            reason: The reason to report.
+            whole_chunks: Whether a record without published objects is reported as a removed chunk. This is False for
+                orphans, which never were a chunk.
+        """
         freed = Usage()
         for record, objects in written:
-            size = sum(stored.size for stored in objects)
-            is_chunk = whole_chunks and not record.published
-            freed += Usage(size, is_chunk)
-            item = partial(
+            size = total_size(objects)
+            items = self._unreported[record.key]
+            new_item = partial(
                 maintenance_pb2.Collected,
                 reason=reason,
                 fingerprint=record.chunk.fingerprint.hex(),
                 owner=record.owner,
                 hash=record.hash,
             )
-            if is_chunk:
-                self._unreported[record.key].append(item(bytes=size))
-            for stored in () if is_chunk else objects:
-                self._unreported[record.key].append(item(key=record.object_key(stored), bytes=stored.size))
+            if whole_chunks and not record.published:
+                freed += Usage(bytes=size, chunks=1)
+                items.append(new_item(bytes=size))
+            else:
+                freed += Usage(bytes=size)
+                items.extend(new_item(key=record.object_key(stored), bytes=stored.size) for stored in objects)
             if self._run.dry_run:
                 self._report(record.key, objects, refused=frozenset())
-        if len(self._condemned) >= _CONCURRENT_DELETIONS * _RECORDS_PER_DELETION:
+
+        if len(self._to_flush) >= _CONCURRENT_DELETIONS * _RECORDS_PER_DELETION:
             await self.flush()
         return freed
 
 
-def _planned_objects(plan: RemovalQueue, record: Record) -> Sequence[chunks_pb2.StoredObject]:
-    return (
-        windows_of(record.chunk) if plan.reason == maintenance_pb2.COLLECT_REASON_SUPERSEDED else record.chunk.objects
-    )
-
-
-def _count_to_free(size: int, plan: RemovalQueue, records: Sequence[Record]) -> int:
-    """Return how many of a plan's next records free `size` bytes, or else all."""
+def _count_to_free(size: int, queue: RemovalQueue, records: Sequence[Record]) -> int:
+    """Return how many of a queue's next records it takes to free `size` bytes, or their number if that is too few."""
     for count, record in enumerate(records, start=1):
-        size -= sum(stored.size for stored in _planned_objects(plan, record))
+        size -= total_size(queue.objects_to_remove(record))
         if size <= 0:
             return count
     return len(records)

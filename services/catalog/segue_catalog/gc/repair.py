@@ -1,11 +1,11 @@
 """Remove the published chunks whose objects are missing or corrupt, and those that no lookup can reach.
 
 This happens when objects are deleted by hand, or when etcd is restored from a backup that predates an eviction. An
-object counts as missing if it is not found or has the wrong size, as one does that a worker has found corrupt and
-emptied. Any other failure raises `StoreError` and ends the repair.
+object counts as missing if it is not found or has the wrong size. That includes a corrupt object that a worker has
+overwritten with an empty one. Any other failure raises `StoreError` and ends the repair.
 
-The catalog downloads nothing, so the caller names the corrupt objects. They are deleted at once, because a worker that
-computes the same bytes would otherwise find its object in place and publish it again.
+The catalog downloads nothing, so the caller, `segue cache verify --repair`, names the corrupt objects. They are deleted
+at once, because a worker that computes the same bytes would otherwise find its object in place and publish it again.
 """
 
 from __future__ import annotations
@@ -28,8 +28,9 @@ async def repair_tenant(
 ) -> AsyncIterator[tuple[str, list[maintenance_pb2.MissingObject]]]:
     """Repair one tenant's chunks, of one model if `fingerprint` is set. Yield each step's phase and missing objects."""
     records = run.records
-    suspects = array("Q")
-    lost = array("Q")
+
+    # 1. Check every recorded object in the bucket. Chunks are remembered by short hash, as there can be millions.
+    possibly_lost = array("Q")
     async for page in records.scan(owner):
         for batch in batched(page, _RECORDS_PER_STEP):
             found = [Record.decode(kv.key, kv) for kv in batch]
@@ -38,21 +39,25 @@ async def repair_tenant(
             run.totals.objects_examined += len(keys)
             await run.delete([key for key in keys if key in corrupt_keys])
             missing = await _find_missing(run, found, corrupt_keys)
-            suspects.extend(_ids(missing))
+            possibly_lost.extend(_short_hashes(missing))
             yield "objects", missing
-    # A worker may have uploaded an object again during the search.
-    for ids in batched(suspects, _RECORDS_PER_STEP):
-        found = await records.read([records.keys.chunk(owner) + number.to_bytes(SHORT_HASH_BYTES) for number in ids])
-        lost.extend(_ids(await _find_missing(run, found, corrupt_keys)))
+
+    # 2. Check these chunks again, because a worker may have uploaded an object anew during the search.
+    lost = array("Q")
+    for numbers in batched(possibly_lost, _RECORDS_PER_STEP):
+        record_keys = [records.keys.chunk(owner) + number.to_bytes(SHORT_HASH_BYTES) for number in numbers]
+        missing = await _find_missing(run, await records.read(record_keys), corrupt_keys)
+        lost.extend(_short_hashes(missing))
     # A bucket that disappeared during the search would have answered "not found" for every object.
     await run.require_ownership()
+
+    # 3. Remove the lost chunks with their descendants. The scan covers all models, so chunks that merely lack their
+    #    parent are removed only if the repair is for all models too.
     remover = Remover(run)
-    # The ranking does not know the models, so chunks without a parent are left to a repair of all.
     before_ms = 0 if fingerprint else run.now_ms
     revision, unreachable = await remover.scan(owner, lambda forest: forest.unreachable(lost, before_ms))
-    async for _ in remover.carry_out(
-        RemovalQueue(owner, revision, maintenance_pb2.COLLECT_REASON_OBJECT_MISSING, unreachable)
-    ):
+    queue = RemovalQueue(owner, revision, maintenance_pb2.COLLECT_REASON_OBJECT_MISSING, unreachable)
+    async for _ in remover.remove_all(queue):
         yield "chunks", []
     await remover.flush()
 
@@ -60,16 +65,20 @@ async def repair_tenant(
 async def _find_missing(
     run: Run, records: Sequence[Record], corrupt_keys: frozenset[str]
 ) -> list[maintenance_pb2.MissingObject]:
+    """Return the records' objects that are not in the bucket with their recorded size."""
     objects = [(record, stored, record.object_key(stored)) for record in records for stored in record.chunk.objects]
     stats = await gather((run.store.stat(key) for _, _, key in objects), limit=CONCURRENT_REQUESTS)
-    return [
-        maintenance_pb2.MissingObject(
-            fingerprint=record.chunk.fingerprint.hex(), hash=record.hash, group=stored.group, key=key
-        )
-        for (record, stored, key), stat in zip(objects, stats, strict=True)
-        if stat is None or stat.size != stored.size or (run.dry_run and key in corrupt_keys)
-    ]
+
+    missing = []
+    for (record, stored, key), stat in zip(objects, stats, strict=True):
+        is_present = stat is not None and stat.size == stored.size
+        would_be_deleted = run.dry_run and key in corrupt_keys
+        if not is_present or would_be_deleted:
+            fingerprint = record.chunk.fingerprint.hex()
+            item = maintenance_pb2.MissingObject(fingerprint=fingerprint, hash=record.hash, group=stored.group, key=key)
+            missing.append(item)
+    return missing
 
 
-def _ids(missing: Sequence[maintenance_pb2.MissingObject]) -> set[int]:
+def _short_hashes(missing: Sequence[maintenance_pb2.MissingObject]) -> set[int]:
     return {short_hash(bytes.fromhex(item.hash)) for item in missing}

@@ -1,4 +1,8 @@
-"""The state that all phases of one eviction, garbage collection, purge, repair or rebuild share."""
+"""The state that all phases of one eviction, garbage collection, purge, repair or rebuild share.
+
+`collector.py` creates a `Run` for each job. Phases delete objects through it, so that dry runs, the check of the
+bucket's ownership and objects that the store refuses to delete are handled in one place.
+"""
 
 from __future__ import annotations
 
@@ -46,14 +50,19 @@ class Run:
     """The dependencies and the progress of one run.
 
     Attributes:
-        ownership: Is checked before each deletion. It is None in a purge, which deletes the tenant's data regardless.
+        records: The chunks' records, on an etcd client that retries.
+        store: The bucket.
+        metrics: Counts the removed items.
+        policy: The limits from the catalog's settings.
+        ownership: Confirms before each deletion that etcd describes this bucket. It is None in a purge, which deletes
+            the tenant's data regardless, and in a rebuild, which deletes nothing.
         scan_lock: Limits the process to one scan at a time, because each takes memory for all of a tenant's chunks.
         dry_run: Whether the run changes nothing.
         now_ms: Unix time at the start of the run. All ages are measured against it.
         totals: Running totals for progress messages.
         failure: An error that the run has continued past, and that `raise_failure` raises at its end.
         has_deleted: Whether the store has deleted any object.
-        responses_listed: The number of stored responses, images and pins that the run has come across.
+        responses_listed: The number of stored responses, images and pins that the run has listed.
     """
 
     records: ChunkRecords

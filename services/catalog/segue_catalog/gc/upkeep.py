@@ -1,6 +1,9 @@
-"""The background work of every catalog process: measure, keep the ownership record current, evict and collect.
+"""The periodic tasks of every catalog process. `Upkeep.run` lists them, and is the service's main loop.
 
-Each step repeats in a task of its own, so that a hung object store or a long collection delays no other.
+Every process measures etcd and the cache, checks that the cluster owns the bucket, and deletes the objects that workers
+have abandoned. Only the process with the collection lock (`lock.py`) evicts and collects garbage.
+
+Each step repeats in an asyncio task of its own, so that a hung object store or a long collection delays no other step.
 """
 
 from __future__ import annotations
@@ -10,6 +13,7 @@ import json
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from typing import NamedTuple
 
 from segue.s3.errors import StoreError
 from segue.service.errors import ServiceError
@@ -37,13 +41,29 @@ _COMPACTION_INTERVAL_S = 300.0
 _COMPACTION_GROWTH_RATIO = 0.1
 _LISTED_OBJECTS_PER_COLLECTION = 100_000
 _COLLECTION_RETRY_S = 300.0
+# After the store has refused an eviction, the next one is delayed by this multiple of the time that it took.
 _EVICTION_BACKOFF_FACTOR = 10
 
 
-class Upkeep:
-    """Runs the steps, each of which can also be called alone. `now_ms` returns the Unix time in milliseconds.
+class _Schedule(NamedTuple):
+    """The state of the periodic collection, which all processes share through etcd.
 
-    `records` should retry, because many tenants take hundreds of requests. `etcd` serves the lock and single requests.
+    Attributes:
+        overdue_s: Seconds since the next collection was due. It is negative before then.
+        orphan_cursor: The object key after which the next collection continues the search for orphans.
+    """
+
+    overdue_s: float
+    orphan_cursor: str
+
+
+class Upkeep:
+    """Runs the periodic steps, each of which can also be called alone.
+
+    Args:
+        etcd: A client that does not retry, for the lock and other single requests.
+        records: The chunks' records on a client that retries, because many tenants take hundreds of requests.
+        now_ms: Returns the Unix time in milliseconds.
     """
 
     def __init__(
@@ -68,9 +88,16 @@ class Upkeep:
         self._collector = collector
         self._metrics = metrics
         self._now_ms = now_ms
-        self._marked_commits = 0
+
+        self._commits_at_refresh = 0  # `Publisher.commits` when the ownership record was last refreshed.
         self._unsaved_cursor: str | None = None  # Where a failed collection has left the search for orphans.
-        self._collect_after = self._evict_after = self._evict_images_after = 0.0  # Monotonic, like the next.
+
+        # The monotonic times until which each step backs off after a failure.
+        self._collect_after = 0.0
+        self._evict_after = 0.0
+        self._evict_images_after = 0.0
+
+        # The time and etcd's revision at the last compaction, and the lowest use of etcd's quota since.
         self._compacted_at = time.monotonic()
         self._revision_to_compact = 0
         self._lowest_etcd_ratio = 1.0
@@ -96,11 +123,13 @@ class Upkeep:
         ratio = 1.0 if used_bytes is None else used_bytes / self._settings.etcd_quota_bytes
         self._budget.etcd_ratio = ratio
         self._metrics.etcd_ratio.set(ratio)
+
         self._lowest_etcd_ratio = min(self._lowest_etcd_ratio, ratio)
         has_grown = ratio >= self._lowest_etcd_ratio + _COMPACTION_GROWTH_RATIO
         is_due = time.monotonic() >= self._compacted_at + _COMPACTION_INTERVAL_S
         if self._settings.etcd_compaction and (has_grown or is_due):
             current = await self._etcd.revision()  # It is lower than before if etcd has been restored.
+            # One interval of history normally stays, so that watches can resume. After fast growth, none stays.
             revision = current if has_grown else min(self._revision_to_compact, current)
             if revision:
                 await self._etcd.compact(revision)
@@ -109,20 +138,22 @@ class Upkeep:
             self._revision_to_compact = current
 
     async def measure_cache(self) -> None:
-        """Read what all processes have stored, and how late the next collection is."""
+        """Read the total usage of all tenants, and how late the next collection is."""
         usage = await self._records.usage_counter.read(merge=self.lock.held.is_set())
         self._budget.set_total(sum(usage.values(), Usage()))
         total = self._budget.total
         limit = self._budget.limit
         self._metrics.budget_ratio.labels("bytes").set(total.bytes / limit.bytes)
         self._metrics.budget_ratio.labels("chunks").set(total.chunks / limit.chunks)
-        self._metrics.collection_overdue.set(max(0.0, (await self._read_schedule())[0]))
+
+        schedule = await self._read_schedule()
+        self._metrics.collection_overdue.set(max(0.0, schedule.overdue_s))
 
     async def refresh_ownership(self) -> None:
-        """Check the markers, and advance them if this process has published chunks."""
+        """Check that this cluster owns the bucket. Advance the ownership record if chunks have been published."""
         commits = self._publisher.commits
         try:
-            await self.ownership.refresh(advance=commits != self._marked_commits)
+            await self.ownership.refresh(advance=commits != self._commits_at_refresh)
         except BucketNotOwnedError as error:
             if self._budget.owns_bucket:
                 log.error("uploads and garbage collection have stopped", error=str(error))
@@ -130,11 +161,11 @@ class Upkeep:
             self._collector.evictor.forget_queues()  # Their revisions mean nothing in another etcd.
         else:
             self._budget.owns_bucket = True
-            self._marked_commits = commits
+            self._commits_at_refresh = commits
         self._metrics.bucket_unowned.set(not self._budget.owns_bucket)
 
     async def discard_abandoned(self) -> None:
-        """Delete the objects that workers have uploaded in vain."""
+        """Delete the objects that workers have uploaded but will not publish."""
         keys = frozenset(self._publisher.abandoned)
         if keys:
             await self._collector.discard(keys)
@@ -142,21 +173,22 @@ class Upkeep:
 
     async def collect_if_due(self) -> None:
         """Run the periodic collection if this process has the lock. Its schedule is in etcd, and survives restarts."""
-        if not (self.lock.held.is_set() and self._budget.owns_bucket) or time.monotonic() < self._collect_after:
+        if not self._may_collect or time.monotonic() < self._collect_after:
             return
-        overdue_s, cursor = await self._read_schedule()
-        if overdue_s < 0:
+        schedule = await self._read_schedule()
+        if schedule.overdue_s < 0:
             return
+
         started = time.monotonic()
-        search = OrphanSearch(
-            cursor if self._unsaved_cursor is None else self._unsaved_cursor, _LISTED_OBJECTS_PER_COLLECTION
-        )
+        cursor = schedule.orphan_cursor if self._unsaved_cursor is None else self._unsaved_cursor
+        search = OrphanSearch(cursor, max_objects=_LISTED_OBJECTS_PER_COLLECTION)
         try:
             totals = await self._collector.collect_periodically(search)
         except BaseException:
             self._collect_after = time.monotonic() + min(_COLLECTION_RETRY_S, self._settings.gc_interval_s)
             self._unsaved_cursor = search.cursor
             raise
+
         self._unsaved_cursor = None
         await self._write_schedule(search.cursor)
         log.info(
@@ -174,19 +206,25 @@ class Upkeep:
             await self._budget.exceeded.wait()
             await self.lock.held.wait()
             self._budget.exceeded.clear()
+            if self._budget.ratio <= 1:
+                continue
+            if not self._budget.owns_bucket:
+                return
+
             started = time.monotonic()
             try:
-                if self._budget.ratio > 1 and not (self._budget.owns_bucket and await self._collector.evict()):
-                    return
+                has_deleted = await self._collector.evict()
             except StoreError as error:
-                if not error.is_outage:  # A refusal usually lasts, and each new attempt scans the tenants again.
+                if not error.is_outage:  # A refusal usually persists, and each new attempt scans the tenants again.
                     now = time.monotonic()
                     self._evict_after = now + min(_COLLECTION_RETRY_S, _EVICTION_BACKOFF_FACTOR * (now - started))
                 raise
+            if not has_deleted:
+                return
 
     async def evict_images(self) -> None:
         """Keep each tenant's temporary images below their limit, if this process has the lock."""
-        if self.lock.held.is_set() and self._budget.owns_bucket and time.monotonic() >= self._evict_images_after:
+        if self._may_collect and time.monotonic() >= self._evict_images_after:
             try:
                 await self._collector.evict_images()
             except StoreError as error:
@@ -194,18 +232,24 @@ class Upkeep:
                     self._evict_images_after = time.monotonic() + _COLLECTION_RETRY_S
                 raise
 
-    async def _read_schedule(self) -> tuple[float, str]:
-        """Return the seconds since the next collection was due, and the cursor of its search for orphans."""
+    @property
+    def _may_collect(self) -> bool:
+        return self.lock.held.is_set() and self._budget.owns_bucket
+
+    async def _read_schedule(self) -> _Schedule:
+        """Read the schedule. A new cluster gets its first collection one interval from now."""
         interval_s = self._settings.gc_interval_s
-        if not interval_s:
-            return float("-inf"), ""
+        if not interval_s:  # Periodic collections are disabled.
+            return _Schedule(overdue_s=float("-inf"), orphan_cursor="")
         stored = await self._etcd.get(self._records.keys.last_collection)
         if stored is None:
             await self._write_schedule("")
-            return -interval_s, ""
+            return _Schedule(overdue_s=-interval_s, orphan_cursor="")
+
         last = json.loads(stored.value)
         # A time in the future comes from a wrong clock, which must not suspend retention.
-        return abs(self._now_ms() - last["finished_ms"]) / 1e3 - interval_s, last["orphan_cursor"]
+        elapsed_s = abs(self._now_ms() - last["finished_ms"]) / 1e3
+        return _Schedule(overdue_s=elapsed_s - interval_s, orphan_cursor=last["orphan_cursor"])
 
     async def _write_schedule(self, cursor: str) -> None:
         value = encode_json({"finished_ms": self._now_ms(), "orphan_cursor": cursor})

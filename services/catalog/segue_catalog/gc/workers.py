@@ -1,4 +1,8 @@
-"""Forget the workers and volumes that are gone for good. The id of a Deployment's pod never returns."""
+"""Delete the etcd records of workers and SSD volumes that have been gone for a week.
+
+A Deployment gives every pod a new worker id, so these records would otherwise pile up. There are two kinds: a worker's
+latest epoch (`facts/workers.py`), and its confirmation of the purges that it has carried out (`facts/cleanup.py`).
+"""
 
 from __future__ import annotations
 
@@ -19,8 +23,9 @@ async def remove_old_epochs(run: Run) -> Phase:
     async for page in run.etcd.scan(run.keys.workers):
         for kv in page:
             worker, kind = run.keys.split(kv.key)[-2:]
-            if kind == "epoch" and int(kv.value) + EPOCH_MS <= run.now_ms and not run.dry_run:
-                unregistered = Unchanged(run.keys.endpoint(worker), 0)
+            is_old_epoch = kind == "epoch" and int(kv.value) + EPOCH_MS <= run.now_ms
+            if is_old_epoch and not run.dry_run:
+                unregistered = Unchanged.absent(run.keys.endpoint(worker))
                 await run.write([Unchanged.since_read(kv.key, kv), unregistered], [Delete(kv.key)])
         yield
 

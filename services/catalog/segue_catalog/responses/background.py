@@ -1,7 +1,15 @@
 """The catalog's calls for background responses (docs/decisions/0009-background-responses.md).
 
-A running response's output is its entry in the committed journal of its leaseholder, together with that entry's spill.
-`sync` is the only call that changes either the entry or the leaseholder, and it changes both in one etcd transaction.
+An ingress runs background responses under a lease, and is then their leaseholder (`facts/leaseholders.py`). It calls:
+
+1. `start`, which stores the queued response and records its leaseholder.
+2. `sync`, several times a second, with the new tokens of all its responses. They go into one new object, its journal.
+   Older tokens move to a spill, an object for each response (`journals.py`). The same call claims the responses of
+   ingresses whose lease has ended, which the caller then continues.
+3. `finish`, which stores the result and removes the record.
+
+Any ingress can `read` the tokens. A journal counts only once it is committed, by changing the leaseholder's pointer in
+etcd. One transaction commits the journal and moves the claimed responses, so tokens that were read never change.
 """
 
 from __future__ import annotations
@@ -9,6 +17,7 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from typing import NamedTuple
 
 from segue.contracts.v1 import background_pb2 as pb
 from segue.contracts.v1.responses_pb2 import DeleteResponseRequest
@@ -18,7 +27,7 @@ from segue.supervision import run_to_completion
 from segue.token_ids import TOKEN_BYTES
 from segue_catalog.errors import BackgroundConflictError, BackgroundLeaseLostError
 from segue_catalog.etcd.transaction import KeyValue
-from segue_catalog.facts.leaseholders import MAX_CLAIMS, Leaseholders, LeaseholderState
+from segue_catalog.facts.leaseholders import MAX_CLAIMS, Leaseholders, LeaseholderState, ResponseRef
 from segue_catalog.facts.validation import check_text
 from segue_catalog.parallel import batched, gather
 from segue_catalog.responses import journals
@@ -29,14 +38,22 @@ log = get_logger(__name__)
 
 _MAX_TENANT_BYTES = 1_024
 _MAX_READ_BYTES = 4 << 20  # A reply ends with the output that crosses this size.
-_CANCELLED_BYTES = 16 << 20  # A full leaseholder claims cancelled responses until those that it holds reach this sum.
+# Even an ingress without capacity claims cancelled responses, so that they end, until their memory reaches this sum.
+_CANCELLED_BYTES = 16 << 20
+
+
+class _Claim(NamedTuple):
+    """Responses to take over from a leaseholder whose lease has ended, and the journal that has their tokens."""
+
+    state: LeaseholderState
+    journal: pb.Journal
 
 
 class BackgroundResponses:
     """Implements the calls in background.proto.
 
-    Every method can raise `InvalidRequestError`, `EtcdError` or `StoreError`. Those that take a leaseholder raise
-    `BackgroundLeaseLostError` if its lease has ended.
+    Every method can raise `InvalidRequestError`, `EtcdError` or `StoreError`. A request with a `holder` field fails
+    with `BackgroundLeaseLostError` if that lease has ended.
 
     Args:
         leaseholders: The leases and records in etcd.
@@ -74,17 +91,24 @@ class BackgroundResponses:
         return pb.ReleaseBackgroundLeaseResponse()
 
     async def start(self, request: pb.StartBackgroundRequest) -> pb.StartBackgroundResponse:
-        """Store a response and then record its leaseholder, or raise `QuotaExceededError` or `BackgroundConflictError`."""
+        """Store a response and then record its leaseholder.
+
+        Raises:
+            QuotaExceededError: If the tenant's stored responses have reached its quota.
+            BackgroundConflictError: If another ingress runs a response with this id, or it was deleted.
+        """
         owner = request.response.owner
         response_id = request.response.id
         check_response_id(owner, response_id)
         check_text("tenant", request.tenant, _MAX_TENANT_BYTES)
+
         # etcd is read first, so that a request during an etcd outage leaves no object in the bucket.
         holder = await self._leaseholders.holder_of(owner, response_id, caller=request.holder)
-        if holder == request.holder:
+        if holder == request.holder:  # This call is a repetition.
             return pb.StartBackgroundResponse(stored=True)
         if holder is not None:
             raise BackgroundConflictError
+
         stored = (await self._responses.put(request.response)).stored
         if stored:
             record = pb.RunningResponse(owner=owner, id=response_id, tenant=request.tenant, holder=request.holder)
@@ -98,29 +122,37 @@ class BackgroundResponses:
 
     async def sync(self, request: pb.SyncBackgroundRequest) -> pb.SyncBackgroundResponse:
         """Store a leaseholder's new output and claim responses for it, or raise `BackgroundConflictError`."""
-        holding, expired = await self._leaseholders.read(request.holder)
-        previous = await self._read_own_journal(holding)
-        held = {response.id: response for response in holding.responses}
+        state, expired_pointers = await self._leaseholders.read(request.holder)
+        previous = await self._read_own_journal(state)
+        held = {response.id: response for response in state.responses}
+
+        # The new journal has only the responses that are still running, with their new tokens.
         journal = pb.Journal()
         _copy_entries(previous, list(held), journal)
         for output in request.outputs:
             if output.id in held:
                 journals.append(journal, output, self._now_ms())
                 journal.entries[output.id].owner = held[output.id].owner
+
+        # The whole journal is rewritten by every call, so older tokens are moved out of it.
         await gather(
             self._journals.spill(held[response_id].owner, response_id, journal.entries[response_id], self._now_ms())
             for response_id in journals.due_for_spill(journal, self._now_ms())
         )
-        existing_spills = journals.spill_keys(previous) | journals.spill_keys(journal)
+        # This excludes the spills of claimed responses, which must survive a failed commit.
+        own_spills = journals.spill_keys(previous) | journals.spill_keys(journal)
+
         claimed = None
-        claim = await self._find_claim(expired, request, list(held.values()))
+        claim = await self._find_claim(expired_pointers, request, list(held.values()))
         if claim:
-            claimed, their_journal = claim
+            claimed = claim.state
             held |= {response.id: response for response in claimed.responses}
-            _copy_entries(their_journal, [response.id for response in claimed.responses], journal)
+            _copy_entries(claim.journal, [response.id for response in claimed.responses], journal)
+
         if claimed or journal != previous:
             # The commit outlives the caller's timeout. Otherwise a slow bucket would let no commit succeed.
-            await run_to_completion(self._commit(holding, previous, journal, existing_spills, claimed))
+            await run_to_completion(self._commit(state, previous, journal, own_spills, claimed))
+
         for response in held.values():
             response.ClearField("holder")
         return pb.SyncBackgroundResponse(held=held.values())
@@ -143,23 +175,31 @@ class BackgroundResponses:
         """Return the committed output of running responses."""
         for position in request.positions:
             check_response_id(position.owner, position.id)
-        located = await self._leaseholders.locate([(position.owner, position.id) for position in request.positions])
+        responses = [ResponseRef(position.owner, position.id) for position in request.positions]
+        located = await self._leaseholders.locate(responses)
         keys = list(set(located.journal_keys.values()))
         journal_by_key = dict(zip(keys, await gather(map(self._journals.read, keys)), strict=True))
+
         reply = pb.ReadBackgroundResponse()
-        size = 0
+        reply_bytes = 0
         in_spills: list[tuple[pb.OutputPosition, pb.JournalEntry]] = []
-        for position in request.positions:
-            response = position.owner, position.id
+        for position, response in zip(request.positions, responses, strict=True):
             if response not in located.journal_keys:
-                (reply.deleted_ids if response in located.deleted else reply.ended_ids).append(position.id)
-            elif (journal := journal_by_key[located.journal_keys[response]]) is not None and size < _MAX_READ_BYTES:
-                entry = journal.entries.get(position.id) or pb.JournalEntry()
-                size += max(0, journals.stored_tokens(entry.recent) - position.start) * TOKEN_BYTES
-                if position.start < entry.recent.start:
-                    in_spills.append((position, entry))
-                else:
-                    await self._add_output(reply, position, entry)
+                ids = reply.deleted_ids if response in located.deleted else reply.ended_ids
+                ids.append(position.id)
+                continue
+            journal = journal_by_key[located.journal_keys[response]]
+            if journal is None or reply_bytes >= _MAX_READ_BYTES:
+                continue  # The journal has just been replaced, or the reply is full. The caller retries.
+
+            entry = journal.entries.get(position.id) or pb.JournalEntry()
+            reply_bytes += max(0, journals.stored_tokens(entry.recent) - position.start) * TOKEN_BYTES
+            if position.start < entry.recent.start:
+                in_spills.append((position, entry))
+            else:
+                await self._add_output(reply, position, entry)
+
+        # Only these readers need a further request to the bucket, so they are served concurrently.
         for batch in batched(in_spills, journals.CONCURRENT_REQUESTS):
             await gather(self._add_output(reply, position, entry) for position, entry in batch)
         return reply
@@ -172,50 +212,67 @@ class BackgroundResponses:
             output.id = position.id
             reply.outputs.append(output)
 
-    async def _read_own_journal(self, holding: LeaseholderState) -> pb.Journal:
-        journal = await self._journals.read(holding.journal_key)
+    async def _read_own_journal(self, state: LeaseholderState) -> pb.Journal:
+        """Return a leaseholder's committed journal, or raise `BackgroundConflictError` if its object is gone."""
+        journal = await self._journals.read(state.journal_key)
         if journal is not None:
             return journal
-        current, _ = await self._leaseholders.read(holding.holder)
-        if current.pointer == holding.pointer:  # The object is lost, so nothing can be appended to it.
-            await self._leaseholders.release(holding.holder)
+
+        # If the pointer has changed, another call has replaced the journal. Otherwise the object is lost and nothing
+        # can be appended to it, so the lease is ended.
+        current, _ = await self._leaseholders.read(state.holder)
+        if current.pointer == state.pointer:
+            await self._leaseholders.release(state.holder)
         raise BackgroundConflictError
 
     async def _find_claim(
-        self, expired: Sequence[KeyValue], request: pb.SyncBackgroundRequest, held: Sequence[pb.RunningResponse]
-    ) -> tuple[LeaseholderState, pb.Journal] | None:
-        """Return some responses of a leaseholder without a lease, and its journal. Remove a leaseholder that has none left."""
-        if not expired:
+        self,
+        expired_pointers: Sequence[KeyValue],
+        request: pb.SyncBackgroundRequest,
+        held: Sequence[pb.RunningResponse],
+    ) -> _Claim | None:
+        """Choose responses to take over from one leaseholder whose lease has ended. Clean it up if it has none left."""
+        if not expired_pointers:
             return None
-        holding = await self._leaseholders.read_expired(random.choice(expired))  # noqa: S311
-        if not holding.records:
-            await self._journals.remove_all_of(holding.holder)
-            await self._leaseholders.retire(holding)
-        elif (holding := _choose_claims(holding, request, held)).records:
-            journal = await self._journals.read(holding.journal_key)
-            if journal is not None:
-                return holding, journal
-            # Starting these again could contradict the tokens that their readers have seen.
-            if await self._leaseholders.drop(
-                holding
-            ):  # Otherwise another leaseholder has claimed them and deleted the journal.
-                log.warning("a journal is missing or corrupt, so its responses fail", count=len(holding.records))
+        # A random choice keeps the ingresses from all competing for the same responses.
+        expired = await self._leaseholders.read_expired(random.choice(expired_pointers))  # noqa: S311
+        if not expired.records:
+            await self._journals.remove_all_of(expired.holder)
+            await self._leaseholders.retire(expired)
+            return None
+
+        chosen = _choose_claims(expired, request, held)
+        if not chosen.records:
+            return None
+        journal = await self._journals.read(chosen.journal_key)
+        if journal is not None:
+            return _Claim(chosen, journal)
+
+        # Without their tokens the responses fail, because starting again could contradict what readers have seen.
+        # The drop fails if the journal is gone only because another ingress has claimed the responses.
+        if await self._leaseholders.drop(chosen):
+            log.warning("a journal is missing or corrupt, so its responses fail", count=len(chosen.records))
         return None
 
     async def _commit(
         self,
-        holding: LeaseholderState,
+        state: LeaseholderState,
         previous: pb.Journal,
         journal: pb.Journal,
-        spills: set[str],
+        own_spills: set[str],
         claimed: LeaseholderState | None,
     ) -> None:
-        """Write and commit a journal, and delete what it replaces. `spills` are the leaseholder's old and new ones."""
-        key = await self._journals.write(holding, journal)
-        committed = await self._leaseholders.commit(holding, key, claimed)
-        unused_key, current = (holding.journal_key, journal) if committed else (key, previous)
+        """Write and commit `journal`, or raise `BackgroundConflictError`.
+
+        Afterwards, either `previous` or `journal` is unused. It is deleted, with the `own_spills` that only it needs.
+        """
+        key = await self._journals.write(state, journal)
+        committed = await self._leaseholders.commit(state, key, claimed)
+
+        unused_journal_key = state.journal_key if committed else key
+        unused_spills = own_spills - journals.spill_keys(journal if committed else previous)
         with suppress(StoreError):  # Garbage collection deletes what remains.
-            await self._journals.remove([unused_key, *(spills - journals.spill_keys(current))])
+            await self._journals.remove([unused_journal_key, *unused_spills])
         if not committed:
             raise BackgroundConflictError
 
@@ -225,25 +282,30 @@ class BackgroundResponses:
         if request.response.body:
             await self._responses.replace(request.response)
         await self._leaseholders.remove(request.holder, owner, response_id)
-        if (await self._leaseholders.locate([(owner, response_id)])).deleted:  # The write may have undone a deletion.
+
+        # If the client has deleted the response meanwhile, the write above may have brought its object back.
+        located = await self._leaseholders.locate([ResponseRef(owner, response_id)])
+        if located.deleted:
             await self._responses.delete(DeleteResponseRequest(owner=owner, id=response_id))
 
 
 def _choose_claims(
     expired: LeaseholderState, request: pb.SyncBackgroundRequest, held: Sequence[pb.RunningResponse]
 ) -> LeaseholderState:
-    """Return the part of an expired holding for which the caller has room, cancelled responses first.
+    """Return the responses of an expired leaseholder for which the caller has capacity, cancelled responses first.
 
-    The last claim may cross `full_at_bytes`. New responses would otherwise take all room before a large one fits.
+    The last claim may cross `full_at_bytes`. New responses would otherwise take all capacity before a large one fits.
     The sums come from the records, because the caller may have missed the reply with its previous claims.
     """
     held_bytes = sum(response.memory_bytes for response in held)
     cancelled_bytes = sum(response.memory_bytes for response in held if response.cancelled)
     chosen: list[KeyValue] = []
     candidates = sorted(zip(expired.records, expired.responses, strict=True), key=lambda pair: not pair[1].cancelled)
+
     for stored, response in candidates[:MAX_CLAIMS]:
         has_capacity = len(chosen) < request.max_claims and held_bytes < request.full_at_bytes
-        if not (has_capacity or (response.cancelled and cancelled_bytes < _CANCELLED_BYTES)):
+        is_exempt = response.cancelled and cancelled_bytes < _CANCELLED_BYTES
+        if not has_capacity and not is_exempt:
             break
         chosen.append(stored)
         held_bytes += response.memory_bytes

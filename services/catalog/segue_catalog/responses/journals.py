@@ -1,10 +1,15 @@
 """Keep the tokens of running background responses in the bucket (docs/decisions/0009-background-responses.md).
 
-    journals/<holder>/<revision>-<random>   the recent tokens of all responses of one leaseholder
-    responses/<owner>/<id>.<random>         a spill: one response's tokens up to those in the journal
+Each ingress that runs background responses has a journal, one object with the recent tokens of all its responses.
+`background.py` writes a new journal several times a second. To keep it small, a response's tokens move to a spill, an
+object of its own, every 20 seconds. For a response with 530 tokens:
 
-Both are the BLAKE3-256 hash of their content, followed by that content. No key is written twice. `revision` is that of
-the etcd pointer which the journal is meant to replace, so a journal with an older one can never be committed.
+    responses/<owner>/<id>.<random>              the spill:    tokens 0 to 499
+    journals/<leaseholder>/<revision>-<random>   the journal:  `recent.start` is 500, with tokens 500 to 529
+
+Both objects are the BLAKE3-256 hash of their content, followed by that content. No key is written twice. A journal
+takes effect when the ingress's pointer in etcd is changed to name it (`facts/leaseholders.py`). That commit succeeds
+only while the pointer still has the etcd revision in the journal's key.
 """
 
 from __future__ import annotations
@@ -38,7 +43,7 @@ def stored_tokens(output: Output) -> int:
 
 
 def append(journal: Journal, output: Output, now_ms: int) -> None:
-    """Add what is new in `output` to the journal. Nothing changes an entry after its ending.
+    """Add the tokens of `output` that the journal does not have yet. An entry that has ended is never changed.
 
     Raises:
         InvalidRequestError: If the output does not continue the entry.
@@ -51,8 +56,9 @@ def append(journal: Journal, output: Output, now_ms: int) -> None:
         raise InvalidRequestError("start", output.start, f"expected whole token ids from at most position {known}")
     if recent.HasField("ending") or stored_tokens(output) < known:
         return
+
     recent.tokens += output.tokens[(known - output.start) * TOKEN_BYTES :]
-    if stored_tokens(output) > known:
+    if stored_tokens(output) > known:  # These fields describe the latest token, and `cached_tokens` the first.
         recent.fingerprint = output.fingerprint
         recent.weights_hash = output.weights_hash
     if not known:
@@ -62,7 +68,7 @@ def append(journal: Journal, output: Output, now_ms: int) -> None:
 
 
 def due_for_spill(journal: Journal, now_ms: int) -> list[str]:
-    """Return the ids of the few entries that have waited longest for a spill."""
+    """Return the ids of the few entries whose spill is the most overdue."""
     due = [
         (entry.spilled_ms, response_id)
         for response_id, entry in journal.entries.items()
@@ -90,8 +96,14 @@ class JournalStore:
         if not key:
             return Journal()
         journal = self._cache.get(key)
-        if journal is None and (content := await self._read(key)) is not None:
-            journal = self._cache[key] = Journal.FromString(content)
+        if journal is not None:
+            return journal
+
+        content = await self._read(key)
+        if content is None:
+            return None
+        journal = Journal.FromString(content)
+        self._cache[key] = journal
         return journal
 
     async def write(self, replaced: LeaseholderState, journal: Journal) -> str:
@@ -111,13 +123,17 @@ class JournalStore:
             spilled = await self._read(entry.spill)
             if spilled is None:
                 return None
-            output.start, output.tokens = 0, spilled + output.tokens
+            output.start = 0
+            output.tokens = spilled + output.tokens
+
         start = min(start, stored_tokens(output))
-        output.start, output.tokens = start, output.tokens[(start - output.start) * TOKEN_BYTES :]
+        skipped_tokens = start - output.start
+        output.start = start
+        output.tokens = output.tokens[skipped_tokens * TOKEN_BYTES :]
         return output
 
     async def spill(self, owner: str, response_id: str, entry: JournalEntry, now_ms: int) -> None:
-        """Move an entry's recent tokens to a new spill, which also has those of the previous one."""
+        """Write all of an entry's tokens to a new spill, and empty its recent tokens. This changes `entry`."""
         entry.spilled_ms = now_ms
         whole = await self.read_output(entry, 0)
         if whole is None:
@@ -134,7 +150,7 @@ class JournalStore:
             await gather(self._remove(key) for key in batch)
 
     async def remove_all_of(self, holder: str) -> None:
-        """Delete a leaseholder's journals, including those that were never committed."""
+        """Delete all journals of a leaseholder, whether or not they were ever committed."""
         async for page in self._store.list(f"{JOURNALS_PREFIX}{holder}/"):
             await self.remove(listed.key for listed in page)
 

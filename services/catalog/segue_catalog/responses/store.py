@@ -1,11 +1,16 @@
 """Store the responses of `/v1/responses` in the bucket, so that any ingress can continue a conversation.
 
-Each response is one object, `responses/<owner>/<id>`: the length of its first part as a big-endian uint32, and two
-parts. Each is the BLAKE3-256 hash of a serialized `StoredResponse`, followed by that message. A poll reads only the
-first. The body and the job belong to the ingress and are not interpreted here. Responses never refer to each
-other, and etcd holds only each tenant's total size, so they can be deleted in any order and survive the loss of etcd.
-A background response is written twice, when it is accepted and when it has ended. In between, it has a record in etcd.
-The second write can undo a deletion, since MinIO ignores If-Match on a missing object. A marker in etcd then hides it.
+Each response is one object, `responses/<owner>/<id>`, with two parts. A client that polls needs only the first:
+
+    | length of part 1 (big-endian uint32) | part 1: the body's head | part 2: the rest of the body, and the job |
+
+Each part is a serialized `StoredResponse` after its BLAKE3-256 hash. The body and the job, which describes how to run a
+background response, are the ingress's data and are not interpreted here. Responses never refer to each other, and etcd
+holds only each tenant's total size, so they can be deleted in any order and survive the loss of etcd.
+
+A background response is written twice: when it is accepted, and when it has ended. The second write can undo a
+concurrent deletion, since MinIO ignores If-Match on a missing object. A deletion therefore leaves a tombstone in etcd
+(`facts/leaseholders.py`), which hides the object until it is deleted again.
 """
 
 from __future__ import annotations
@@ -15,7 +20,7 @@ import re
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 from blake3 import blake3
 
@@ -25,7 +30,7 @@ from segue.s3.errors import StoreError
 from segue.service.logs import get_logger
 from segue_catalog.errors import InvalidRequestError, QuotaExceededError, UnknownResponseError
 from segue_catalog.etcd.errors import EtcdError
-from segue_catalog.facts.leaseholders import Leaseholders
+from segue_catalog.facts.leaseholders import Leaseholders, ResponseRef
 from segue_catalog.facts.tenant_bytes import TenantBytes
 from segue_catalog.facts.validation import check_at_most, check_owner
 
@@ -37,15 +42,22 @@ RESPONSES_PREFIX = "responses/"
 RESPONSE_KEY = re.compile(
     rf"{RESPONSES_PREFIX}(?P<owner>[0-9a-f]{{32}})/(?P<id>resp_[0-9a-f]{{32}})(?P<spill>\.[0-9a-f]+)?"
 )
-"""Matches the key of a response, and those of its spills (`journals.py`)."""
+"""Matches the key of a response, or of a spill with a background response's older tokens (`journals.py`)."""
 MAX_BODY_BYTES = 8 << 20
 _MAX_JOB_BYTES = 16 << 20
 _RESPONSE_ID = re.compile(r"resp_[0-9a-f]{32}")
 _HASH_BYTES = 32
 _LENGTH_BYTES = 4
 _USUAL_HEAD_BYTES = 64 << 10  # A longer head takes a second read.
-_MARKER_TIMEOUT_S = 0.5
+_TOMBSTONE_TIMEOUT_S = 0.5
 _MAX_INLINE_BYTES = 1 << 20  # Copying and hashing this much takes about 2 ms.
+
+
+class _Decoded(NamedTuple):
+    """A response as it was read. `replaced` is True if it is the second write of a background response."""
+
+    reply: responses_pb2.GetResponseResponse
+    replaced: bool
 
 
 class ResponseStore:
@@ -84,7 +96,7 @@ class ResponseStore:
         # Counting comes first, so that concurrent calls cannot all claim the same free space.
         used_bytes = await self._bytes.add(request.owner, len(data))
         try:
-            if 0 < request.quota_bytes <= used_bytes:
+            if request.quota_bytes and used_bytes >= request.quota_bytes:
                 raise QuotaExceededError(used_bytes, request.quota_bytes)
             await self._store.put(key, data)
         except (QuotaExceededError, StoreError):
@@ -108,15 +120,22 @@ class ResponseStore:
         """Return a response's body and job, or only its head, or raise `UnknownResponseError`."""
         key = response_key(request.owner, request.id)
         data = await (self._read_head(key) if request.head_only else self._store.read(key))
-        if data is None or (decoded := await self._decode(key, data, head_only=request.head_only)) is None:
+        if data is None:
             raise UnknownResponseError(request.id)
-        reply, replaced = decoded
-        if replaced:
-            with suppress(EtcdError, TimeoutError):  # Finished responses stay readable while etcd is down.
-                async with asyncio.timeout(_MARKER_TIMEOUT_S):
-                    if (await self._leaseholders.locate([(request.owner, request.id)])).deleted:
-                        raise UnknownResponseError(request.id)
-        return reply
+        decoded = await self._decode(key, data, head_only=request.head_only)
+        if decoded is None:
+            raise UnknownResponseError(request.id)
+        if decoded.replaced and await self._has_tombstone(ResponseRef(request.owner, request.id)):
+            raise UnknownResponseError(request.id)
+        return decoded.reply
+
+    async def _has_tombstone(self, response: ResponseRef) -> bool:
+        """Return whether a response was deleted. Without etcd, assume not, so that finished responses stay readable."""
+        with suppress(EtcdError, TimeoutError):
+            async with asyncio.timeout(_TOMBSTONE_TIMEOUT_S):
+                located = await self._leaseholders.locate([response])
+                return bool(located.deleted)
+        return False
 
     async def delete(self, request: responses_pb2.DeleteResponseRequest) -> responses_pb2.DeleteResponseResponse:
         """Delete a response, even an expired or corrupt one. For a background response, this can raise `EtcdError`."""
@@ -125,7 +144,8 @@ class ResponseStore:
         if data is None:
             return responses_pb2.DeleteResponseResponse(removed=False)
         stored = await self._decode(key, data)
-        if stored and stored[0].job:
+
+        if stored and stored.reply.job:  # Only a background response has a job.
             await self._leaseholders.mark_deleted(request.owner, request.id)
             async for spills in self._store.list(spill_prefix(request.owner, request.id)):
                 for spill in spills:
@@ -135,8 +155,9 @@ class ResponseStore:
         return responses_pb2.DeleteResponseResponse(removed=stored is not None)
 
     async def usage(self, request: responses_pb2.GetResponseUsageRequest) -> responses_pb2.GetResponseUsageResponse:
+        """Return the bytes that count against a tenant's quota."""
         check_owner(request.owner)
-        # If nothing is stored, older responses must not get a request refused.
+        # While storing is disabled, leftover responses must not make the ingress refuse requests.
         used_bytes = await self._bytes.add(request.owner, 0) if self._retention_ms else 0
         return responses_pb2.GetResponseUsageResponse(used_bytes=used_bytes)
 
@@ -157,44 +178,51 @@ class ResponseStore:
         return key, await _run(len(body) + len(job), encode)
 
     async def _read_head(self, key: str) -> bytes | None:
-        """Return enough of an object's first bytes to contain its first part."""
+        """Return enough of an object's first bytes to contain its first part, or None if the object is missing."""
         length = _USUAL_HEAD_BYTES
-        # Each read starts at the beginning, because a background response is replaced when it ends.
-        while (data := await self._store.read(key, length=length)) and len(data) == length < _head_end(data):
+        while True:
+            # Each read starts at the beginning, because a background response is replaced when it ends.
+            data = await self._store.read(key, length=length)
+            if data is None:
+                return None
+            is_cut_off = len(data) == length and length < _head_end(data)
+            if not is_cut_off:
+                return data
             length = _head_end(data)
-        return data
 
-    async def _decode(
-        self, key: str, data: bytes, *, head_only: bool = False
-    ) -> tuple[responses_pb2.GetResponseResponse, bool] | None:
-        """Return an object's response and its `StoredResponse.replaced` flag, or None if it is corrupt or expired."""
-        reply = responses_pb2.GetResponseResponse()
-        end = _head_end(data)
-        replaced = False
+    async def _decode(self, key: str, data: bytes, *, head_only: bool = False) -> _Decoded | None:
+        """Return the response in an object, or None if it is corrupt or expired."""
+        head_end = _head_end(data)
+        parts = [slice(_LENGTH_BYTES, head_end)]
+        if not head_only:
+            parts.append(slice(head_end, None))
 
-        def add_part(start: int, end: int) -> bool:
-            nonlocal replaced
-            content = verify_checksum(data[start:end])
-            if content is None or (stored := responses_pb2.StoredResponse.FromString(content)).key != key:
-                log.warning("a stored response is corrupt and counts as missing", key=key)
-                return False
-            reply.body += stored.body
-            reply.job = stored.job
-            replaced = stored.replaced
-            return self._now_ms() < stored.stored_ms + self._retention_ms
+        def decode() -> _Decoded | None:
+            reply = responses_pb2.GetResponseResponse()
+            replaced = False
+            for part in parts:
+                content = verify_checksum(data[part])
+                stored = None if content is None else responses_pb2.StoredResponse.FromString(content)
+                if stored is None or stored.key != key:
+                    log.warning("a stored response is corrupt and counts as missing", key=key)
+                    return None
+                if self._now_ms() >= stored.stored_ms + self._retention_ms:
+                    return None
+                reply.body += stored.body
+                reply.job = stored.job
+                replaced = stored.replaced
+            return _Decoded(reply, replaced)
 
-        is_valid = await _run(
-            len(data), lambda: add_part(_LENGTH_BYTES, end) and (head_only or add_part(end, len(data)))
-        )
-        return (reply, replaced) if is_valid else None
+        return await _run(len(data), decode)
 
 
 def _head_end(data: bytes) -> int:
+    """Return the offset at which an object's first part ends."""
     return _LENGTH_BYTES + int.from_bytes(data[:_LENGTH_BYTES])
 
 
 async def _run(size: int, work: Callable[[], T]) -> T:
-    """Run `work` on `size` bytes, in a thread if they are many, so that lookups are served between its copies."""
+    """Call `work`, which processes `size` bytes. Large work runs in a thread, so that it does not delay lookups."""
     return await asyncio.to_thread(work) if size > _MAX_INLINE_BYTES else work()
 
 
@@ -204,7 +232,7 @@ def add_checksum(content: bytes) -> bytes:
 
 
 def verify_checksum(data: bytes) -> bytes | None:
-    """Return the content of a sealed object, or None if it does not match its hash."""
+    """Return the content that `add_checksum` was given, or None if it does not match its hash."""
     digest = data[:_HASH_BYTES]
     content = data[_HASH_BYTES:]
     return content if blake3(content).digest() == digest else None

@@ -72,7 +72,8 @@ class Race:
     """Two operations on a prepared cluster.
 
     Attributes:
-        interrupting: Returns True if it has used or continued LEAF. If a collection has bumped the GC version by then, LEAF must stay.
+        interrupting: Returns True if it has used or continued LEAF. If a collection has bumped the GC version by then,
+            LEAF must stay.
         guarded_by: The safeguards of which each one is necessary (see `MemoryEtcd`).
     """
 
@@ -196,7 +197,7 @@ async def test_publication_notices_that_an_earlier_collection_has_removed_its_pa
 
 
 async def test_publication_notices_that_its_chunk_was_published_and_removed_for_its_age() -> None:
-    """The record is absent before and after, and a parent that was written since the last GC version is not compared."""
+    """The record is absent before and after, and a parent that is newer than the GC version is not compared."""
     commit = await last_request_of_publishing()
     removals = 0
 

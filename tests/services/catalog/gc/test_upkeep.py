@@ -144,7 +144,7 @@ async def test_only_the_lock_holder_merges_the_usage_counter() -> None:
 async def test_usage_counter_of_many_tenants_is_merged_although_one_call_in_twenty_fails(
     catalog: RunningCatalog, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("segue_catalog.chunks.budget._ENTRIES_PER_PAGE", 2)
+    monkeypatch.setattr("segue_catalog.chunks.budget._DELTAS_PER_PAGE", 2)
     records = catalog.servicer.records
     upkeep = catalog.servicer.upkeep
     for _ in range(2):
