@@ -9,7 +9,7 @@ in rounding, and thus in content id. Any of them is valid for a restore.
 - `cleanup` applies purges and retention.
 - `tiers` implements the tiers and decides where an object is read from. New tiers are added there.
 - `catalog` makes the calls to the catalog service.
-- `settings`, `metrics`, `retry` and `threads` are shared by these parts.
+- `settings`, `metrics`, `retry` (the backoff of failed calls) and `threads` are shared by these parts.
 
 The engine is reached only through `engines.base.KVConnector`.
 """

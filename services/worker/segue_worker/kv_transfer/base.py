@@ -1,6 +1,14 @@
 """The interface through which the worker's endpoint uses KV cache storage.
 
-All methods are called on the event loop and must not block it. `storage.Storage` and `null.NullStorage` implement it.
+`storage.Storage` implements it with real tiers, and `null.NullStorage` without any. Every method is called on the event
+loop and must not block it.
+
+    part of `KVStorage`  called by                when
+    restorer             `restore.manager`        An admitted request has a stored prefix.
+    checkpointer         `endpoint.interpreter`   A request is admitted, or the engine completes a chunk.
+                         `endpoint.drain`         The worker is about to leave.
+    peer_server          `endpoint.fetching`      Another worker asks for an object.
+    journal              `endpoint.observer`      A heartbeat is due. It also reads the disk usage and the costs.
 """
 
 from __future__ import annotations
@@ -28,10 +36,11 @@ class RestorePlan:
         owner: The tenant's id in object keys.
         boundary: Token position at the end of the last chunk.
         chunks: Consecutive chunks, in prompt order.
-        spent_ms: Time that earlier plans for this assignment have used since they last loaded anything.
-        queue_ms: The predicted wait for the device.
-        prefill_weight: See `segue.protocol.restore_costs`.
-        prefetch: Whether the request's stream is still running on another worker.
+        spent_ms: Time that earlier plans for this assignment have used since they last loaded a chunk.
+        queue_ms: The predicted wait until the device could start a prefill.
+        prefill_factor: How many times as long as a prefill the restore may take. It is above 1 if a prefill would
+            slow other requests; see `segue.protocol.restore_costs`.
+        prefetch: Whether the restore prepares a handover, so that the stream is still running on another worker.
     """
 
     assignment: AssignmentId
@@ -41,7 +50,7 @@ class RestorePlan:
     chunks: tuple[ChunkLoad, ...]
     spent_ms: float = 0.0
     queue_ms: float = 0.0
-    prefill_weight: int = 1
+    prefill_factor: int = 1
     prefetch: bool = False
 
     @property
@@ -115,7 +124,7 @@ class Outcome(enum.Enum):
     EVICTED = "evicted"
     """The engine evicted the chunk before its capture."""
     NOT_RESIDENT = "not resident"
-    """When its turn to be uploaded came, the chunk had left the device, RAM and the SSD."""
+    """When its upload began, the chunk had left the device, RAM and the SSD."""
     FAILED = "failed"
     """Capturing or writing raised an unexpected error."""
     MISSING_PARENT = "missing parent"
@@ -123,10 +132,14 @@ class Outcome(enum.Enum):
     REFUSED = "refused"
     """The catalog refused the chunk for another reason."""
     TIMED_OUT = "timed out"
-    ORPHAN = "orphan"
+    """The chunk waited too long for its upload or its publication."""
+    PARENT_DROPPED = "parent dropped"
+    """An earlier chunk of the prefix was dropped, without which this one is useless in S3."""
     QUEUE_FULL = "queue full"
     PURGED = "purged"
+    """The tenant's data is being deleted."""
     CLOSED = "closed"
+    """The worker is shutting down."""
 
     @property
     def durable(self) -> bool:
@@ -141,7 +154,13 @@ class Checkpointer(Protocol):
         ...
 
     def note_prompt(self, fingerprint: str, request: GenerationRequest, chunk_hashes: Sequence[str]) -> None:
-        """Count an admitted request as a use of its chunks. If it is a new one, its unsaved chunks are saved first."""
+        """Count an admitted request as a use of its chunks. A new request also gives priority to unsaved chunks.
+
+        Args:
+            fingerprint: The model variant that runs the request.
+            request: The request, which may be new or resumed.
+            chunk_hashes: The hashes of all full chunks of `request.tokens`, in order.
+        """
         ...
 
     def begin_drain(self) -> None:
@@ -150,7 +169,7 @@ class Checkpointer(Protocol):
 
     @property
     def pending(self) -> int:
-        """The number of ranges that are neither durable nor dropped yet, plus that of objects waiting for the SSD."""
+        """The number of ranges that are neither durable nor dropped yet, plus the objects waiting for the SSD."""
         ...
 
     async def drain(self, timeout_s: float) -> int:
@@ -188,17 +207,19 @@ class ChunkServer(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class JournalCursor:
-    """Marks how much of the tiers' contents one reader has been told.
+    """Marks how much of the tiers' contents one router has received. Only the journal interprets its fields.
+
+    A new router first gets a snapshot of all objects, one page per heartbeat, and from the start also the changes.
 
     Attributes:
-        version: The number of changes that the reader knows.
-        listing: The journal's entries when the reader's listing began, oldest first. Empty once it is complete.
-        unlisted: How many of the first of these entries the reader still lacks.
+        version: The number of changes that the router has received.
+        snapshot: The journal's entries when the snapshot was taken, oldest first. Empty once all have been sent.
+        unsent: The number of entries at the start of `snapshot` that have not been sent yet.
     """
 
     version: int
-    listing: tuple[int, ...] = field(default=(), repr=False)
-    unlisted: int = 0
+    snapshot: tuple[int, ...] = field(default=(), repr=False)
+    unsent: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -206,8 +227,8 @@ class JournalReport:
     """One heartbeat's part of the tiers' contents.
 
     Attributes:
-        held: The objects that were added or removed, or are listed.
-        reset: A listing begins, so the reader must first forget all earlier reports.
+        held: The objects that were added or removed, and those in this page of a snapshot.
+        reset: Whether a new snapshot begins, so that the router must first forget all earlier reports.
         cursor: The cursor to use once the report has been sent.
     """
 
@@ -220,9 +241,9 @@ class TierContents(Protocol):
     """The contents of the RAM and SSD tiers, which heartbeats report to routers."""
 
     def report(self, cursor: JournalCursor | None, *, next_page: bool = True) -> JournalReport:
-        """Return a bounded number of changes after `cursor` and, with `next_page`, the next page of its listing.
+        """Return a bounded number of changes after `cursor` and, with `next_page`, the next page of its snapshot.
 
-        If the cursor is None or too old, return the first page of a new listing.
+        If the cursor is None or too old, return the first page of a new snapshot.
         """
         ...
 

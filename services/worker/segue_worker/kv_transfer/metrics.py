@@ -22,7 +22,7 @@ class RestoreCounts:
     attempts: dict[str, int] = counter_by("outcome", _RESTORE_OUTCOMES, "Restore attempts that have ended")
     bytes: dict[str, int] = counter_by("tier", [kind.value for kind in TierKind], "Bytes restored to the device")
     fetch_bytes: int = gauge("Bytes being fetched or waiting to be copied to the device")
-    waiting: int = gauge("Restores waiting for their turn or for host memory")
+    waiting: int = gauge("Restores waiting for other restores or for host memory")
     corrupt: int = counter("Copies of objects that failed verification")
     hedged: int = counter("Hedged reads started because an earlier source was slow")
     hedging: int = gauge("Reads in progress beyond one per object, including cancelled reads that are still running")

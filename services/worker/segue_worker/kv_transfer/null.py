@@ -76,4 +76,4 @@ class _NullChunkServer:
 
 class _NullTierContents:
     def report(self, cursor: JournalCursor | None, *, next_page: bool = True) -> JournalReport:
-        return JournalReport((), cursor is None, JournalCursor(0))
+        return JournalReport(held=(), reset=cursor is None, cursor=JournalCursor(version=0))

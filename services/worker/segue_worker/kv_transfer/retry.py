@@ -1,4 +1,4 @@
-"""The retry schedule of background calls to the catalog and the object store."""
+"""Exponential backoff for the background loops that call the catalog and the object store."""
 
 from __future__ import annotations
 
@@ -20,7 +20,9 @@ class RetryDelay:
         """Sleep after a failure. A longer `retry_after_s` from the server is honoured up to the maximum delay."""
         self.failures += 1
         delay_s = BACKOFF.delay_s(self.failures, random.random())  # noqa: S311
-        await asyncio.sleep(min(BACKOFF.max_s, max(delay_s, retry_after_s or 0.0)))
+        if retry_after_s is not None:
+            delay_s = max(delay_s, retry_after_s)
+        await asyncio.sleep(min(delay_s, BACKOFF.max_s))
 
     def reset(self) -> None:
         """Return to the shortest delay after a success."""

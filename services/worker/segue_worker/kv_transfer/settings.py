@@ -1,4 +1,8 @@
-"""Limits and timeouts of KV cache transfer, and their defaults for a machine and a model (docs/sizing.md)."""
+"""Limits and timeouts of KV cache transfer, and their defaults for a machine and a model (docs/sizing.md).
+
+At startup, `storage_settings` derives them from the operator's `WorkerSettings`, the number of cores and the size of
+the model's chunks. Most fields here are thus not settings that an operator can change.
+"""
 
 from __future__ import annotations
 
@@ -22,14 +26,17 @@ TOKEN_ID_BYTES = 4
 """Each stored object contains its token ids next to the keys and values."""
 
 _MIN_BUFFER_BYTES = 128 << 20
+_MIN_THREADS = 2
 _MAX_THREADS = 16
+_MIN_COPY_THREADS = 4
+"""Captures and uploads also wait for the device or the network, so even two cores keep this many of each busy."""
 _READS_PER_CORE = 4
 """One read from S3 gets about 0.3 GB/s, which takes a quarter of a core (docs/sizing.md)."""
 _BYTES_PER_THREAD_POOL = 1 << 30
 """Fewer threads are used for chunks so large that they would hold more than this."""
 _BYTES_PER_UPLOAD = 16 << 20
 _MAX_UPLOADS_PER_THREAD = 5
-"""An upload has one slow connection, so a chunk of n times `_BYTES_PER_UPLOAD` gets n times the uploads, up to this."""
+"""The most by which the number of concurrent uploads is multiplied for large chunks; see `_default_uploads`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,15 +60,15 @@ class RestoreSettings:
         read_threads: Threads for reading each of the SSD, peers and S3.
         concurrent_loads: Chunks of one restore that are being copied to the device at once. Each of a vLLM rank's two
             copy threads then has its next chunk waiting.
-        fetch_bytes: Maximum bytes being fetched or, once fetched, waiting to be copied to the device, by the restores
-            from each of the SSD, peers and S3. Host memory has room for one such limit besides the RAM tier, which
-            makes room for the others.
-        read_timeout_s: Time limit for a read of no bytes from one source, counted from when a thread starts it.
-        min_read_bytes_per_s: The time limit grows with the object's size at this rate.
+        fetch_bytes: Maximum bytes that are being fetched or wait to be copied to the device. The SSD, peers and S3
+            each have this limit. Host memory includes space for one of the three, and the RAM tier evicts objects
+            if more is needed.
+        read_timeout_s: The fixed part of the time limit for one read, counted from when a thread starts it.
+        min_read_bytes_per_s: The time limit also includes the time to read the object at this rate.
         cooldown_s: How long a source is avoided after it failed or stalled.
         max_hedges: Maximum reads beyond one per object, including cancelled remote reads that are still running.
         min_hedge_delay_ms: Minimum time before a slow read is also sent to the next source.
-        slack_ms: How far a restore may always fall behind both its prediction and prefill without being abandoned.
+        slack_ms: The minimum margin by which a restore may exceed its time limits; see `restore.budget`.
     """
 
     read_threads: int = 4
@@ -109,7 +116,7 @@ class StorageSettings:
     Attributes:
         s3: The object store and bucket.
         ssd: The SSD tier, or None to run without one.
-        worker_id: The worker's own id, which is no peer.
+        worker_id: The worker's own id, so that it does not treat itself as a peer.
         ram_bytes: Capacity of the RAM tier. With 0, restores and peers do not use it.
         write_buffer_bytes: RAM in which captured objects can wait for the SSD and S3, however low `ram_bytes` is.
         catalog_timeout_s: Time limit for one catalog call.
@@ -127,18 +134,22 @@ class StorageSettings:
     checkpoint: CheckpointSettings = field(default_factory=CheckpointSettings)
 
     def host_memory_bytes(self, layout: Layout) -> int:
-        """Return the size of the engine's host memory: the RAM tier, and room for all transfers in progress."""
+        """Return the size of the engine's host memory: the RAM tier, and space for all transfers in progress."""
         uploads = self.checkpoint.upload_concurrency
-        windows = min(uploads, self.checkpoint.window_uploads)
-        threads = self.checkpoint.capture_threads + windows + self.restore.max_hedges
-        transfers = self.restore.fetch_bytes + self.write_buffer_bytes + threads * max_checkpoint_bytes(layout)
-        transfers += (uploads - windows) * max_chunk_bytes(layout, layout.sparse_groups)
-        return aligned(self.ram_bytes + transfers)
+        window_uploads = min(uploads, self.checkpoint.window_uploads)
+
+        # Any capture or hedged read may be of sparse layer groups, which can be far larger, but only some uploads may.
+        large_transfers = self.checkpoint.capture_threads + window_uploads + self.restore.max_hedges
+        large_bytes = large_transfers * max_checkpoint_bytes(layout)
+        other_upload_bytes = (uploads - window_uploads) * max_chunk_bytes(layout, skip_groups=layout.sparse_groups)
+
+        buffer_bytes = self.restore.fetch_bytes + self.write_buffer_bytes
+        return aligned(self.ram_bytes + buffer_bytes + large_bytes + other_upload_bytes)
 
 
 def max_header_bytes(group: Group) -> int:
     """Return an upper bound on the safetensors header of a layer group's objects."""
-    return 1_024 + 256 * len(group.layers)
+    return 1_024 + 256 * len(group.layers)  # The metadata, and the entries of each layer's tensors.
 
 
 def max_chunk_bytes(layout: Layout, skip_groups: Collection[str] = ()) -> int:
@@ -158,41 +169,43 @@ def max_checkpoint_bytes(layout: Layout) -> int:
 
 
 def storage_settings(settings: WorkerSettings, layout: Layout, worker_id: str = "") -> StorageSettings:
-    """Extract the storage configuration from the worker's settings. Call it once the engine has taken its memory."""
+    """Derive the storage configuration from the worker's settings.
+
+    Call it once the engine has taken its memory, because the RAM tier's default size depends on what is left.
+    """
     cores = machine.usable_cores()
-    chunk_bytes = max_chunk_bytes(layout, layout.sparse_groups)
-    window_bytes = max_chunk_bytes(layout) - chunk_bytes
-    # Few of a restore's chunks have a window, but all captures in progress may be windows.
+    chunk_bytes = max_chunk_bytes(layout, skip_groups=layout.sparse_groups)
+    window_bytes = max_chunk_bytes(layout) - chunk_bytes  # The sparse layer groups of one chunk.
     checkpoint_bytes = max_checkpoint_bytes(layout)
 
-    def threads(wanted: int, size: int) -> int:
-        return max(2, min(wanted, _MAX_THREADS, _BYTES_PER_THREAD_POOL // size))
-
-    # All these threads also wait for devices or the network, so even two cores keep several of them busy.
     restore = RestoreSettings(
-        read_threads=settings.fetch_concurrency or threads(_READS_PER_CORE * cores, chunk_bytes),
+        read_threads=settings.fetch_concurrency or _thread_count(_READS_PER_CORE * cores, chunk_bytes),
         slack_ms=settings.restore_slack_ms,
         min_hedge_delay_ms=settings.min_hedge_delay_ms,
     )
+    # Few of a restore's chunks have sparse layer groups, so space for one chunk's is enough.
     fetch_bytes = (restore.read_threads + restore.concurrent_loads) * chunk_bytes + window_bytes
-    scale = min(max(1, chunk_bytes / _BYTES_PER_UPLOAD), _MAX_UPLOADS_PER_THREAD) if chunk_bytes <= MAX_PUT_BYTES else 1
-    uploads = settings.upload_concurrency or round(scale * threads(max(4, cores // 2), chunk_bytes))
+
+    copy_threads = max(_MIN_COPY_THREADS, cores // 2)
+    uploads = settings.upload_concurrency or _default_uploads(copy_threads, chunk_bytes)
     checkpoint = CheckpointSettings(
-        capture_threads=threads(max(4, cores // 2), checkpoint_bytes),
+        capture_threads=_thread_count(copy_threads, checkpoint_bytes),
         upload_concurrency=uploads,
-        window_uploads=threads(uploads, checkpoint_bytes),
+        window_uploads=_thread_count(uploads, checkpoint_bytes),
         upload_bytes_per_s=int(settings.upload_bytes_per_s),
         upload_only_in_drain=settings.upload == "drain",
         min_tail_prefill_ms=settings.min_tail_prefill_ms,
     )
+
     ssd = None
     if settings.chunk_dir is not None:
         ssd = SsdSettings(
-            settings.chunk_dir.expanduser(),
-            int(settings.chunk_dir_cap),
-            int(settings.chunk_dir_free),
-            settings.chunk_dir_ephemeral,
+            path=settings.chunk_dir.expanduser(),
+            cap_bytes=int(settings.chunk_dir_cap),
+            keep_free_bytes=int(settings.chunk_dir_free),
+            ephemeral=settings.chunk_dir_ephemeral,
         )
+
     without_ram = StorageSettings(
         s3=to_s3_config(settings),
         ssd=ssd,
@@ -204,8 +217,28 @@ def storage_settings(settings: WorkerSettings, layout: Layout, worker_id: str = 
     )
     if settings.ram_bytes is not None:
         return replace(without_ram, ram_bytes=int(settings.ram_bytes))
-    ram_bytes = max(default_host_memory_bytes() - without_ram.host_memory_bytes(layout), chunk_bytes + window_bytes)
-    return replace(without_ram, ram_bytes=ram_bytes)
+
+    # By default, the RAM tier gets the host memory that transfers leave over, but at least that of one whole chunk.
+    spare_bytes = default_host_memory_bytes() - without_ram.host_memory_bytes(layout)
+    return replace(without_ram, ram_bytes=max(spare_bytes, chunk_bytes + window_bytes))
+
+
+def _thread_count(wanted: int, bytes_per_thread: int) -> int:
+    """Limit the size of a thread pool by the memory that its transfers hold."""
+    return max(_MIN_THREADS, min(wanted, _MAX_THREADS, _BYTES_PER_THREAD_POOL // bytes_per_thread))
+
+
+def _default_uploads(wanted_threads: int, chunk_bytes: int) -> int:
+    """Return the default number of concurrent uploads.
+
+    An upload has only one connection, which is slow. Chunks of n times `_BYTES_PER_UPLOAD` therefore get n times as
+    many uploads, unless they are so large that each is sent in parallel parts anyway.
+    """
+    threads = _thread_count(wanted_threads, chunk_bytes)
+    if chunk_bytes > MAX_PUT_BYTES:
+        return threads
+    factor = min(max(1, chunk_bytes / _BYTES_PER_UPLOAD), _MAX_UPLOADS_PER_THREAD)
+    return round(factor * threads)
 
 
 def warn_of_small_ram_tier(ram_bytes: int, info: EngineInfo, stats: EngineStats) -> None:
@@ -214,7 +247,8 @@ def warn_of_small_ram_tier(ram_bytes: int, info: EngineInfo, stats: EngineStats)
     group = next((group for group in info.layout.groups if group.window is None), info.layout.groups[0])
     gpu_tokens = stats.pages[group.name].total * info.page_size
     ram_tokens = ram_bytes // group.bytes_per_token
-    if info.model.variant.startswith("cuda") and 0 < ram_tokens < gpu_tokens:
+    is_gpu = info.model.variant.startswith("cuda")
+    if is_gpu and 0 < ram_tokens < gpu_tokens:
         needed_gib = math.ceil(gpu_tokens * group.bytes_per_token / (1 << 30))
         log.warning(
             "the RAM tier is smaller than the GPU's KV cache, so it will serve few restores",

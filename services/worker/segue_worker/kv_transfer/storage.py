@@ -1,4 +1,7 @@
-"""Builds a worker's KV cache storage: opens the tiers and connects restore, checkpoint and the background tasks."""
+"""Builds a worker's KV cache storage: opens the tiers and connects restore, checkpoint and the background tasks.
+
+The worker calls `open_storage` once, after its engine has started. `base` describes how the endpoint uses the result.
+"""
 
 from __future__ import annotations
 
@@ -73,19 +76,22 @@ class Storage:
         ]
 
     def _on_restored(self, plan: RestorePlan, load: ChunkLoad) -> None:
+        """Have a restored chunk saved if S3 lacks it. The worker that computed it may never upload it."""
         chunk = load.entry.chunk
-        groups = {part.group for part in load.ranges}
+        # A receipt is the catalog's record of an object in S3. A read may have found that object missing or corrupt.
         lost = [receipt for receipt in chunk.receipts if self.tiers.store.take_lost(receipt.key)]
         if lost:
             self.checkpointer.forget_durable(chunk.hash)
-        if lost or not (chunk.receipts and chunk.has_groups(groups)):
-            # It came from a cache, and the worker that computed it may never upload it.
+
+        loaded_groups = {part.group for part in load.ranges}
+        is_recorded = bool(chunk.receipts) and chunk.has_groups(loaded_groups)
+        if lost or not is_recorded:
             self.checkpointer.enqueue_restored(plan, load)
 
     def disk_usage(self) -> DiskUsage:
         """Return the SSD tier's usage, or zeros without one."""
         ssd = self.tiers.local.ssd
-        return DiskUsage(0, 0) if ssd is None else DiskUsage(ssd.used, ssd.cap)
+        return DiskUsage(used=0, cap=0) if ssd is None else DiskUsage(used=ssd.used, cap=ssd.cap)
 
     def tier_costs(self) -> Sequence[TierCost]:
         """Return the restore cost of each measured tier."""

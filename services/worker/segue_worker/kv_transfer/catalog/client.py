@@ -59,7 +59,12 @@ class CatalogClient:
         self._timeout_s = timeout_s
 
     async def stored_groups(self, chain: Sequence[CheckpointRange]) -> dict[str, frozenset[str]] | None:
-        """Return the layer groups in S3 by hash, for the known ones of consecutive chunks. None: the parent is gone."""
+        """Look up consecutive chunks of one prefix.
+
+        Returns:
+            The names of the layer groups that are in S3, by the hash of each chunk that the catalog knows. None if the
+            catalog lacks the first chunk's parent.
+        """
         first = chain[0]
         # Continuing from the parent's hash makes the tenant's salt, which checkpoints do not carry, unnecessary.
         request = chunks_pb2.LookupRequest(
@@ -67,6 +72,7 @@ class CatalogClient:
         )
         for token_range in chain:
             request.tokens.extend(token_range.tokens)
+
         reply: chunks_pb2.LookupResponse = await self._call(self._stub.Lookup, request)
         if reply.parent_missing:
             return None
@@ -111,7 +117,7 @@ def _classified_errors() -> Iterator[None]:
         yield
     except grpc.aio.AioRpcError as error:
         details = read_error(error)
-        # The model becomes known as soon as this worker's registration succeeds.
+        # UNKNOWN_MODEL is temporary: the model becomes known as soon as this worker's registration succeeds.
         if details.code in _PERMANENT_CODES and details.reason != "UNKNOWN_MODEL":
             raise CatalogRefusedError(details.message, reason=details.reason) from error
         raise CatalogUnavailableError(details.message, details.retry_after_s, details.reason) from error

@@ -1,4 +1,8 @@
-"""Reports admitted prompts to the catalog, which keeps the stored prefixes that are in use."""
+"""Reports admitted prompts to the catalog, so that it keeps their chunks in S3 and evicts unused ones first.
+
+The checkpointer calls `record` for each admitted request. A background task sends the prompts in batches, so that no
+request waits for the catalog. Losing a report only makes a chunk look older than it is.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +27,14 @@ class UsageReporter:
         self._pending: dict[str, chunks_pb2.Use] = {}  # By the prompt's last hash, oldest first.
 
     def record(self, owner: str, hashes: Sequence[str], prompt_chunks: int = 0) -> None:
-        """Note a prompt, given the hashes of its chunks and its tail. If too many are pending, forget the oldest."""
+        """Note the use of a prefix. If too many are waiting to be sent, forget the oldest.
+
+        Args:
+            owner: The tenant's id in object keys.
+            hashes: The hashes of the prefix's chunks and its tail, in order.
+            prompt_chunks: For a model with sparse layer groups, how many of these chunks precede the answer. The
+                catalog keeps the window at that boundary. Otherwise 0.
+        """
         if hashes:
             packed = bytes.fromhex("".join([chunk_hash[:SHORT_HASH_DIGITS] for chunk_hash in hashes]))
             self._pending[hashes[-1]] = chunks_pb2.Use(owner=owner, short_hashes=packed, prompt_chunks=prompt_chunks)
@@ -38,7 +49,8 @@ class UsageReporter:
 
     async def flush(self) -> None:
         """Send the collected prompts. If a call fails, the rest stays for the next flush."""
-        pending = list(self._pending.items())  # Later prompts wait, or a busy worker would call without a pause.
+        # Prompts that arrive during this flush wait for the next, or a busy worker would never stop calling.
+        pending = list(self._pending.items())
         for start in range(0, len(pending), _BATCH_SIZE):
             batch = dict(pending[start : start + _BATCH_SIZE])
             try:

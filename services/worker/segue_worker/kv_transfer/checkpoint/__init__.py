@@ -1,6 +1,11 @@
 """Saves newly computed KV cache chunks to the storage tiers, without delaying decode.
 
-`checkpointer` runs the pipeline. `queue` tracks each chunk's stage and holds the write policy, and `pacer` limits the
-bandwidth of uploads; neither does I/O. `capture` copies a chunk from the engine into the RAM tier, and `recent`
-chooses what a drain uploads if nothing was uploaded before.
+Start with `checkpointer`, which runs the pipeline and draws a chunk's way from the device to S3. It uses:
+
+- `queue`: the stage of each chunk, and the choice of which chunk goes next or is dropped.
+- `retries`: the cases in which a chunk that is not durable is enqueued again.
+- `capture`: the copy from the engine into the RAM tier.
+- `pacer`: the limit on upload bandwidth.
+- `recent`: the chunks that a drain uploads, on a worker that uploads only then.
+- `unpublished`: the cleanup of objects that were uploaded but never published.
 """

@@ -1,9 +1,14 @@
-"""Copies a chunk of KV cache from the engine into the RAM tier, as one stored object per layer group."""
+"""Copies a chunk of KV cache from the engine into the RAM tier, as one stored object per layer group.
+
+The checkpointer calls `capture` on its own threads, while decode continues. The engine writes straight into the
+objects' final place in RAM, so the bytes are copied only once.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 from contextlib import ExitStack
+from functools import partial
 
 from segue.continuation.layout import Group
 from segue.continuation.object_format import ObjectMetadata
@@ -28,28 +33,42 @@ def object_metadata(token_range: CheckpointRange, group: Group) -> ObjectMetadat
 
 
 def capture(
-    engine: KVConnector, ram: RamTier, token_range: CheckpointRange, groups: Iterable[Group], held: ExitStack
+    engine: KVConnector, ram: RamTier, token_range: CheckpointRange, groups: Iterable[Group], borrowed: ExitStack
 ) -> list[BorrowedObject]:
-    """Copy and hash those of `groups` that the engine still has. This blocks. Closing `held` releases the result.
+    """Copy some layer groups of a chunk into RAM, and hash them. This blocks.
+
+    Args:
+        engine: The source of the KV cache.
+        ram: The tier that receives the objects.
+        token_range: The chunk.
+        groups: The layer groups to copy.
+        borrowed: Receives the returned objects. Closing it releases them, after which RAM may evict them.
+
+    Returns:
+        The objects of the groups that the engine still had, which may be none.
 
     Raises:
-        TierError: If RAM has no room.
+        TierError: If RAM has no space.
     """
     allocations: dict[str, Allocation] = {}
-    with ExitStack() as uncommitted:
+    with ExitStack() as uncommitted:  # Frees the memory of the groups that the engine does not fill.
 
-        def begin(group: Group) -> ObjectView:
-            def allocate(size: int) -> memoryview:
-                allocations[group.name] = uncommitted.enter_context(ram.allocate(size, timeout_s=_ALLOCATION_TIMEOUT_S))
-                return allocations[group.name].data
+        def allocate(group: Group, size: int) -> memoryview:
+            allocation = uncommitted.enter_context(ram.allocate(size, timeout_s=_ALLOCATION_TIMEOUT_S))
+            allocations[group.name] = allocation
+            return allocation.data
 
-            return begin_object(object_metadata(token_range, group), group, token_range.tokens, allocate)
+        # Write each object's header and token ids, which leaves only its KV tensors to be filled.
+        targets: dict[str, ObjectView] = {}
+        for group in groups:
+            metadata = object_metadata(token_range, group)
+            targets[group.name] = begin_object(metadata, group, token_range.tokens, partial(allocate, group))
 
-        targets = {group.name: begin(group) for group in groups}
+        filled_groups = engine.capture(token_range, targets) or ()
+
         objects = []
-        for name in engine.capture(token_range, targets) or ():
+        for name in filled_groups:
             view = targets[name]
-            objects.append(
-                held.enter_context(allocations[name].commit(object_key(view.metadata, view.content_id()), view))
-            )
+            key = object_key(view.metadata, view.content_id())  # This hashes the whole object.
+            objects.append(borrowed.enter_context(allocations[name].commit(key, view)))
         return objects

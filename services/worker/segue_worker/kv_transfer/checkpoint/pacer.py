@@ -1,4 +1,8 @@
-"""Accounts for the upload bandwidth of checkpoints. This module does no I/O and reads no clock."""
+"""Limits the upload bandwidth of checkpoints. This module does no I/O and reads no clock.
+
+The checkpointer sleeps for `delay_s` before each upload, and then charges the upload's size. At 100 MB/s, an upload of
+30 MB thus delays the start of the next one by about 0.3 s. All times are in seconds on the caller's clock.
+"""
 
 from __future__ import annotations
 

@@ -1,28 +1,35 @@
-"""Tracks each pending KV cache checkpoint through its stages. This module does no I/O and reads no clock.
+"""Tracks each pending KV cache checkpoint through its stages, and decides which goes next and which is dropped.
 
-    AWAITING_CAPTURE → CAPTURING → AWAITING_LOOKUP → LOOKING_UP
-                     → AWAITING_UPLOAD → UPLOADING → UPLOADED → PUBLISHING → SETTLED
+A checkpoint saves one chunk. `checkpointer` performs its four steps, and calls a `start_` method of the queue to get
+the next checkpoint for each. This module does no I/O and reads no clock.
 
-A checkpoint is *settled* when its chunk is durable or dropped, which can happen at any stage. The rules are:
+    step                      waiting stage         running stage
+    1  copy device to RAM     AWAITING_CAPTURE  →   CAPTURING
+    2  ask the catalog        AWAITING_LOOKUP   →   LOOKING_UP
+    3  write to S3            AWAITING_UPLOAD   →   UPLOADING
+    4  record in the catalog  UPLOADED          →   PUBLISHING
 
-- Every enqueued range gets exactly one `Settlement`. Ranges of the same chunk share one checkpoint. Each puts it in
-  line for a capture again, whatever its stage, because RAM may have lost the chunk by then.
-- Nothing that happens after a capture keeps another chunk from its capture, so the local tiers never wait for S3.
-- A chunk is published only after its parent, the preceding chunk of its prefix.
-- In S3, a chunk is useless without its parent, so dropping one also drops its descendants as *orphans*, each once it is
-  captured. That includes descendants enqueued later, until the dropped chunk itself is enqueued again.
-- A chunk's *window*, the objects of its sparse layer groups, is a checkpoint of its own, whose parent is the chunk and
-  which has no children. It can therefore be added at any time, and dropping it affects no other checkpoint.
+From any stage, a checkpoint can go to SETTLED, which means that its chunk is durable or has been dropped. Every
+enqueued range then gets exactly one `Settlement`. Ranges of the same chunk share one checkpoint.
 
-The *write policy* matters when the object store cannot keep up, which is normal beside a GPU. A chunk is *reused* if it
-appears in the prompt of a request that arrives after the chunk was first enqueued.
+**Dependencies.** In S3, a chunk is useless without its parent, the preceding chunk of its prefix. It is therefore
+published after its parent, and dropped with its parent. The sparse layer groups of a chunk (its "window": sliding
+windows or recurrent state) have a checkpoint of their own, which is a child of the chunk and has no children:
 
-- Tenants take turns to capture, to look up and to upload a chunk. In a drain, only those with reused chunks do, if any.
-- A tenant's reused chunks go first. Otherwise its oldest goes first, so parents precede their children.
-- A tenant's windows are captured before all its chunks, because the engine evicts them sooner.
+    chunk 0 ◀── chunk 1 ◀── chunk 2        Dropping chunk 1 also drops chunk 2 and the window.
+                   ▲
+                   └── window of chunk 1   Dropping the window affects nothing else.
+
+A descendant is dropped only after its capture, so that RAM and the SSD still get it. More generally, nothing that
+happens after a capture keeps another chunk from being captured.
+
+**Order.** S3 often cannot keep up with a GPU, so the queue prefers the chunks that have proved useful. A chunk is
+"reused" once it appears in the prompt of a later request.
+
+- Tenants are served round robin. In a drain, tenants without reused chunks wait for those with some.
+- Within a tenant, `Priority` decides, and then the order of arrival, so that parents precede their children.
 - Reused chunks never time out, so they outlast an outage.
-- A full queue makes room at the expense of the tenant with the longest backlog. Before the capture, it drops that
-  tenant's newest chunk. After it, it drops the end of the oldest prefix that was not reused, or else a reused one.
+- A full queue drops a chunk of the tenant with the longest backlog.
 
 The queue is always full when S3 is the bottleneck, so the operations for one chunk do not scan it.
 """
@@ -61,15 +68,31 @@ class Stage(enum.Enum):
 
 
 _WAITING_STAGES = (Stage.AWAITING_CAPTURE, Stage.AWAITING_LOOKUP, Stage.AWAITING_UPLOAD, Stage.UPLOADED)
-_RETRY_STAGE = {
+_REQUEUE_STAGE = {
     Stage.LOOKING_UP: Stage.AWAITING_LOOKUP,
     Stage.UPLOADING: Stage.AWAITING_UPLOAD,
     Stage.PUBLISHING: Stage.UPLOADED,
 }
 
 
+class Priority(enum.IntEnum):
+    """The order in which one tenant's checkpoints leave a waiting stage. Lower values go first.
+
+    Windows go ahead only for their capture, because the engine evicts them sooner. Later they rank like chunks.
+    """
+
+    REUSED_WINDOW = 0
+    WINDOW = 1
+    REUSED = 2
+    NORMAL = 3
+
+
+_ALL_PRIORITIES = tuple(Priority)
+_REUSED_PRIORITIES = (Priority.REUSED_WINDOW, Priority.REUSED)
+
+
 def checkpoint_key(chunk_hash: str, is_window: bool) -> str:
-    """Return the identity of a chunk's checkpoint, or that of its window's."""
+    """Return the key that identifies the checkpoint of a chunk, which is its hash, or of the chunk's window."""
     return f"{chunk_hash}/window" if is_window else chunk_hash
 
 
@@ -92,15 +115,15 @@ class Checkpoint:
 
     Attributes:
         ranges: Every range that was enqueued for this chunk. Any of them can be captured.
-        waiting_since: When its timeout began, in seconds: with its first range, its upload's end or a drain.
-        reused: Whether the write policy prefers this chunk.
+        waiting_since: When its timeout began, in seconds: at its first range, the end of its upload, or a drain.
+        reused: Whether a later request has used the chunk, which gives it priority.
         is_window: Whether it saves the sparse layer groups, rather than all others.
-        stored_groups: Those of its layer groups that the lookup found in S3 already.
-        size: Total bytes of the objects that were copied from the device.
+        stage: Its position in the pipeline.
+        stored_groups: The layer groups that the lookup has found in S3 already.
         upload_failed: Whether an attempt to upload it has failed.
-        lost_uploads: How often garbage collection has taken its objects before their publication.
+        lost_uploads: How often the catalog has deleted its uploaded objects before their publication.
         record: The catalog record to publish. Set after the upload.
-        children: Captured chunks that directly follow this one, and its window.
+        children: The captured checkpoints whose parent this is, as an ordered set.
     """
 
     ranges: list[CheckpointRange]
@@ -109,7 +132,6 @@ class Checkpoint:
     is_window: bool = False
     stage: Stage = Stage.AWAITING_CAPTURE
     stored_groups: frozenset[str] = frozenset()
-    size: int = 0
     upload_failed: bool = False
     lost_uploads: int = 0
     record: Chunk | None = None
@@ -132,65 +154,78 @@ class Checkpoint:
         return self.stage is Stage.SETTLED
 
 
-class _Line:
-    """The checkpoints that wait in one stage. Tenants take turns, and a tenant's most urgent checkpoint goes first."""
+class _WaitingList:
+    """The checkpoints that wait in one stage. Tenants are served round robin, and each tenant's by `Priority`.
+
+    Attributes:
+        lengths: The number of waiting checkpoints, by owner.
+    """
 
     def __init__(self, *, windows_first: bool) -> None:
         self._windows_first = windows_first
-        self._tenants: dict[str, list[dict[Checkpoint, None]]] = {}  # In turn, each by rank and then by arrival.
+        # By owner, in round-robin order. Each has a list indexed by `Priority`, of ordered sets with the oldest first.
+        self._tenants: dict[str, list[dict[Checkpoint, None]]] = {}
         self.lengths: Counter[str] = Counter()
 
     def __iter__(self) -> Iterator[Checkpoint]:
         return chain.from_iterable(chain.from_iterable(self._tenants.values()))
 
     def __contains__(self, checkpoint: Checkpoint) -> bool:
-        ranks = self._tenants.get(checkpoint.range.owner)
-        return ranks is not None and checkpoint in ranks[self._rank(checkpoint)]
+        by_priority = self._tenants.get(checkpoint.range.owner)
+        return by_priority is not None and checkpoint in by_priority[self._priority(checkpoint)]
 
     def add(self, checkpoint: Checkpoint) -> None:
         owner = checkpoint.range.owner
         if owner not in self._tenants:
-            self._tenants[owner] = [{}, {}, {}, {}]
-        self._tenants[owner][self._rank(checkpoint)][checkpoint] = None
+            self._tenants[owner] = [{} for _ in _ALL_PRIORITIES]
+        self._tenants[owner][self._priority(checkpoint)][checkpoint] = None
         self.lengths[owner] += 1
 
     def remove(self, checkpoint: Checkpoint) -> None:
         owner = checkpoint.range.owner
-        del self._tenants[owner][self._rank(checkpoint)][checkpoint]
+        del self._tenants[owner][self._priority(checkpoint)][checkpoint]
         self.lengths[owner] -= 1
         if not self.lengths[owner]:
-            del self._tenants[owner], self.lengths[owner]
+            del self._tenants[owner]
+            del self.lengths[owner]
 
-    def of(self, owner: str, *, reused: bool) -> Iterator[Checkpoint]:
-        """Yield a tenant's checkpoints of one kind, least urgent first. Oldest first, unless they were reused."""
-        for rank in (2, 0) if reused else (3, 1):
-            waiting = self._tenants[owner][rank] if owner in self._tenants else {}
-            yield from reversed(waiting) if reused else waiting
+    def with_priority(self, owner: str, priority: Priority) -> dict[Checkpoint, None]:
+        """Return a tenant's checkpoints of one priority, oldest first. The caller must not change the result."""
+        return self._tenants[owner][priority] if owner in self._tenants else {}
 
-    def newest(self, owner: str) -> Checkpoint:
-        """Return the last checkpoint that a tenant would be served."""
-        return next(chain.from_iterable(map(reversed, reversed(self._tenants[owner]))))
+    def last_of(self, owner: str) -> Checkpoint:
+        """Return the checkpoint that would be served last among those of a tenant, which must have one."""
+        lowest_priority = next(waiting for waiting in reversed(self._tenants[owner]) if waiting)
+        return next(reversed(lowest_priority))
 
-    def take_turn(self, *, reused_only: bool = False) -> Checkpoint | None:
-        """Return the next checkpoint without removing it, and send its tenant to the back."""
-        for owner, ranks in self._tenants.items():
-            for waiting in ranks[::2] if reused_only else ranks:
+    def select_next(self, priorities: Sequence[Priority]) -> Checkpoint | None:
+        """Return the next checkpoint that has one of `priorities`, without removing it. Its tenant goes to the back."""
+        for owner, by_priority in self._tenants.items():
+            for priority in priorities:
+                waiting = by_priority[priority]
                 if waiting:
                     self._tenants[owner] = self._tenants.pop(owner)
                     return next(iter(waiting))
         return None
 
-    def _rank(self, checkpoint: Checkpoint) -> int:
-        return 2 * (self._windows_first and not checkpoint.is_window) + (not checkpoint.reused)
+    def _priority(self, checkpoint: Checkpoint) -> Priority:
+        if self._windows_first and checkpoint.is_window:
+            return Priority.REUSED_WINDOW if checkpoint.reused else Priority.WINDOW
+        return Priority.REUSED if checkpoint.reused else Priority.NORMAL
 
 
 class CheckpointQueue:
-    """Up to `max_pending` checkpoints that wait for their capture, and as many that wait for S3 or the catalog.
+    """All checkpoints that are not settled, and a bounded memory of the chunks that were durable, dropped or reused.
 
-    `groups` names all layer groups of the model, and `sparse_groups` is that of its `Layout`.
+    A method that can end checkpoints returns their settlements, on which the caller must act.
+
+    Args:
+        max_pending: The most checkpoints that wait for their capture. As many again may wait in the later stages.
+        groups: The names of all the model's layer groups.
+        sparse_groups: The names of the sparse groups, each with the number of chunks that its window spans.
 
     Attributes:
-        draining: Whether reused chunks go before those of all tenants.
+        draining: Whether reused chunks go before the other chunks of all tenants. The checkpointer sets it.
     """
 
     def __init__(
@@ -201,9 +236,15 @@ class CheckpointQueue:
         self._groups = frozenset(groups)
         self._sparse_groups = frozenset(sparse_groups or ())
         self._window_chunks = max((sparse_groups or {}).values(), default=0)
-        self._pending: dict[str, Checkpoint] = {}
-        self._lines = {stage: _Line(windows_first=stage is Stage.AWAITING_CAPTURE) for stage in _WAITING_STAGES}
+
+        self._pending: dict[str, Checkpoint] = {}  # By checkpoint key.
+        # A checkpoint in any stage can also be in the list of AWAITING_CAPTURE, to be captured again (see `enqueue`).
+        self._waiting = {
+            stage: _WaitingList(windows_first=stage is Stage.AWAITING_CAPTURE) for stage in _WAITING_STAGES
+        }
         self._uploading: set[Checkpoint] = set()
+
+        # Sets of checkpoint keys. A key leaves the first set when it is enqueued again.
         self._dropped_hashes: LRUCache[str, None] = LRUCache(_MAX_REMEMBERED_HASHES)
         self._durable_hashes: LRUCache[str, None] = LRUCache(_MAX_REMEMBERED_HASHES)
         self._reused_hashes: LRUCache[str, None] = LRUCache(_MAX_REMEMBERED_HASHES)
@@ -223,39 +264,45 @@ class CheckpointQueue:
         return self._sparse_groups if checkpoint.is_window else self._groups - self._sparse_groups
 
     def enqueue(self, token_range: CheckpointRange, now: float, *, is_window: bool = False) -> list[Settlement]:
-        """Queue a chunk or its window, and return what was dropped: itself, or a checkpoint that made room for it."""
-        checkpoint = Checkpoint([token_range], now, is_window=is_window)
-        key = checkpoint.key
-        line = self._lines[Stage.AWAITING_CAPTURE]
+        """Queue a chunk or its window at the time `now`, in seconds. A full queue drops it, or another checkpoint."""
+        key = checkpoint_key(token_range.hash, is_window)
+        awaiting_capture = self._waiting[Stage.AWAITING_CAPTURE]
+
         existing = self._pending.get(key)
         if existing is not None:
             if len(existing.ranges) == _MAX_RANGES:
                 return [Settlement(token_range, Outcome.QUEUE_FULL, is_window)]
             existing.ranges.append(token_range)
-            if existing not in line and line.lengths.total() < self._max_pending:
-                line.add(existing)
+            # RAM may have lost the chunk since its capture, so it is captured again. It keeps its stage meanwhile.
+            if existing not in awaiting_capture and awaiting_capture.lengths.total() < self._max_pending:
+                awaiting_capture.add(existing)
             return []
-        checkpoint.reused = key in self._reused_hashes
+
+        checkpoint = Checkpoint([token_range], waiting_since=now, reused=self.was_reused(key), is_window=is_window)
         self._dropped_hashes.pop(key, None)
         self._pending[key] = checkpoint
-        line.add(checkpoint)
-        if line.lengths.total() <= self._max_pending:
+        awaiting_capture.add(checkpoint)
+        if awaiting_capture.lengths.total() <= self._max_pending:
             return []
-        victim = line.newest(_longest(line.lengths, token_range.owner))
-        line.remove(victim)
-        return self.settle(victim, Outcome.QUEUE_FULL) if victim.stage is Stage.AWAITING_CAPTURE else []
 
-    def needs_saving(self, key: str) -> bool:
-        """Note that a restore has used a chunk, and return whether it is neither pending nor known to be durable."""
-        self.note_reuse(key)
-        return key not in self._pending and key not in self._durable_hashes
+        victim = awaiting_capture.last_of(_longest_backlog(awaiting_capture.lengths, newcomer=token_range.owner))
+        awaiting_capture.remove(victim)
+        if victim.stage is not Stage.AWAITING_CAPTURE:
+            return []  # It loses only its repeated capture.
+        return self.settle(victim, Outcome.QUEUE_FULL)
+
+    # --- Reuse ---
+
+    def is_pending_or_durable(self, key: str) -> bool:
+        """Return whether a checkpoint is in the queue, or is remembered as durable."""
+        return key in self._pending or key in self._durable_hashes
 
     def note_reuse(self, key: str) -> None:
-        """Have the write policy prefer a checkpoint, whether it is pending or is enqueued later."""
+        """Give priority to a checkpoint, whether it is pending or is enqueued later."""
         self._reused_hashes[key] = None
         checkpoint = self._pending.get(key)
         if checkpoint is not None:
-            self._prefer(checkpoint)
+            self._raise_priority(checkpoint)
 
     def was_reused(self, key: str) -> bool:
         return key in self._reused_hashes
@@ -266,66 +313,89 @@ class CheckpointQueue:
         return not self._pending and not self._dropped_hashes
 
     def mark_reused(self, prompt_hashes: Sequence[str]) -> list[str]:
-        """Mark a new prompt's chunks as reused, up to the last pending or dropped one. Return the dropped ones' keys.
+        """Mark a new prompt's chunks as reused, up to the last one that is pending or dropped.
 
-        Of the prompt's unsaved windows, only the last counts, because a restore reads no other.
+        Returns:
+            The keys of the marked checkpoints that have been dropped, parents first.
         """
-        prefix = list(prompt_hashes)
-        while prefix and not self._is_unsaved(prefix[-1]):
-            prefix.pop()
-        if self._sparse_groups:
-            windows = (checkpoint_key(chunk_hash, is_window=True) for chunk_hash in reversed(prompt_hashes))
-            prefix += islice(filter(self._is_unsaved, windows), self._window_chunks)
-        for key in prefix:
-            self.note_reuse(key)
-        return [key for key in prefix if key in self._dropped_hashes]
+        keys = list(prompt_hashes)
+        while keys and not self._is_pending_or_dropped(keys[-1]):
+            keys.pop()
 
-    def _is_unsaved(self, key: str) -> bool:
+        # A restore reads only the last window of a prefix, which may span several chunks.
+        if self._sparse_groups:
+            window_keys = (checkpoint_key(chunk_hash, is_window=True) for chunk_hash in reversed(prompt_hashes))
+            keys += islice(filter(self._is_pending_or_dropped, window_keys), self._window_chunks)
+
+        for key in keys:
+            self.note_reuse(key)
+        return [key for key in keys if key in self._dropped_hashes]
+
+    def _is_pending_or_dropped(self, key: str) -> bool:
         return key in self._pending or key in self._dropped_hashes
 
-    def _prefer(self, checkpoint: Checkpoint) -> None:
-        if not checkpoint.reused:
-            lines = [line for line in self._lines.values() if checkpoint in line]
-            for line in lines:
-                line.remove(checkpoint)
-            checkpoint.reused = True
-            for line in lines:
-                line.add(checkpoint)
+    def _raise_priority(self, checkpoint: Checkpoint) -> None:
+        if checkpoint.reused:
+            return
+        # A list finds a checkpoint by its priority, so the checkpoint must be out of the list while that changes.
+        lists = [waiting for waiting in self._waiting.values() if checkpoint in waiting]
+        for waiting in lists:
+            waiting.remove(checkpoint)
+        checkpoint.reused = True
+        for waiting in lists:
+            waiting.add(checkpoint)
+
+    # --- The four steps ---
 
     def start_capture(self) -> Checkpoint | None:
-        """Take the checkpoint to capture next."""
+        """Take the checkpoint to capture next. If this is a repeated capture, the checkpoint keeps its stage."""
         checkpoint = self._take(Stage.AWAITING_CAPTURE)
         if checkpoint is not None and checkpoint.stage is Stage.AWAITING_CAPTURE:
             self._move(checkpoint, Stage.CAPTURING)
         return checkpoint
 
     def finish_capture(self, checkpoint: Checkpoint) -> list[Settlement]:
-        """Queue a checkpoint for its lookup, and return what was dropped, as `enqueue` does."""
+        """Queue a checkpoint for its lookup. A full queue drops it, or another checkpoint."""
         if checkpoint.stage is not Stage.CAPTURING:
-            return []
+            return []  # It has been settled, or this was a repeated capture.
+
         parent = self._pending.get(checkpoint.parent_key)
         if parent is not None:
             parent.children[checkpoint] = None
         elif checkpoint.parent_key in self._dropped_hashes:
-            return self.settle(checkpoint, Outcome.ORPHAN)
+            return self.settle(checkpoint, Outcome.PARENT_DROPPED)
         self._move(checkpoint, Stage.AWAITING_LOOKUP)
-        lines = [self._lines[stage] for stage in (Stage.AWAITING_UPLOAD, Stage.AWAITING_LOOKUP, Stage.UPLOADED)]
-        if sum(line.lengths.total() for line in lines) <= self._max_pending:
+
+        captured = [self._waiting[stage] for stage in (Stage.AWAITING_UPLOAD, Stage.AWAITING_LOOKUP, Stage.UPLOADED)]
+        if sum(waiting.lengths.total() for waiting in captured) <= self._max_pending:
             return []
-        owner = _longest(sum((line.lengths for line in lines), Counter[str]()), checkpoint.range.owner)
-        waiting = (other for reused in (False, True) for line in lines[:2] for other in line.of(owner, reused=reused))
-        return self.settle(next((other for other in waiting if not other.children), checkpoint), Outcome.QUEUE_FULL)
+
+        backlogs = sum((waiting.lengths for waiting in captured), Counter[str]())
+        owner = _longest_backlog(backlogs, newcomer=checkpoint.range.owner)
+        # Only the end of a prefix is dropped, since any other chunk would take its descendants with it.
+        prefix_ends = (other for other in self._drop_order(owner) if not other.children)
+        return self.settle(next(prefix_ends, checkpoint), Outcome.QUEUE_FULL)
+
+    def _drop_order(self, owner: str) -> Iterator[Checkpoint]:
+        """Yield a tenant's checkpoints that are captured but not uploaded, the least valuable first."""
+        lists = (self._waiting[Stage.AWAITING_UPLOAD], self._waiting[Stage.AWAITING_LOOKUP])
+        for waiting in lists:  # The longer a chunk has gone without a reuse, the less likely one becomes.
+            yield from waiting.with_priority(owner, Priority.NORMAL)
+        for waiting in lists:  # Among reused chunks, drop the one that would be served last.
+            yield from reversed(waiting.with_priority(owner, Priority.REUSED))
 
     def start_lookup(self, max_chunks: int) -> list[Checkpoint]:
         """Take the next captured chunk and a chain of its descendants, which one catalog lookup can cover."""
-        batch = []
         first = self._take(Stage.AWAITING_LOOKUP)
-        if first is not None:
-            self._move(first, Stage.LOOKING_UP)
-            batch.append(first)
-        while 0 < len(batch) < max_chunks:
-            waiting = (child for child in batch[-1].children if child.stage is Stage.AWAITING_LOOKUP)
-            child = min(waiting, key=lambda child: (child.is_window, not child.reused), default=None)
+        if first is None:
+            return []
+        self._move(first, Stage.LOOKING_UP)
+
+        batch = [first]
+        while len(batch) < max_chunks:
+            children = (child for child in batch[-1].children if child.stage is Stage.AWAITING_LOOKUP)
+            # A window would end the chain, so chunks go first. Where a prefix branches, follow the reused branch.
+            child = min(children, key=lambda child: (child.is_window, not child.reused), default=None)
             if child is None:
                 break
             self._move(child, Stage.LOOKING_UP)
@@ -339,7 +409,8 @@ class CheckpointQueue:
         checkpoint.stored_groups = self.groups_of(checkpoint).intersection(stored_groups)
         if checkpoint.stored_groups == self.groups_of(checkpoint):
             return self.settle(checkpoint, Outcome.ALREADY_DURABLE)
-        if not stored_groups:  # The catalog may have evicted it.
+
+        if not stored_groups:  # If the chunk was durable before, the catalog has evicted it.
             self._durable_hashes.pop(checkpoint.key, None)
         self._move(checkpoint, Stage.AWAITING_UPLOAD)
         return []
@@ -350,8 +421,8 @@ class CheckpointQueue:
         In a drain, no other chunk starts while a reused one is uploading, since they would share the bandwidth. That
         holds only for its first attempt, so that a chunk that keeps failing does not block the others.
         """
-        exclusive = self.draining and any(other.reused and not other.upload_failed for other in self._uploading)
-        checkpoint = self._take(Stage.AWAITING_UPLOAD, reused_only=exclusive)
+        reused_only = self.draining and any(other.reused and not other.upload_failed for other in self._uploading)
+        checkpoint = self._take(Stage.AWAITING_UPLOAD, reused_only=reused_only)
         if checkpoint is not None:
             self._move(checkpoint, Stage.UPLOADING)
             self._uploading.add(checkpoint)
@@ -368,24 +439,28 @@ class CheckpointQueue:
         """Take uploaded chunks of one model whose parents have left the queue or come earlier in the batch."""
         batch: dict[str, Checkpoint] = {}
         fingerprint = ""
-        for checkpoint in sorted(self._lines[Stage.UPLOADED], key=lambda other: (other.range.start, other.is_window)):
-            token_range = checkpoint.range
+        parents_first = sorted(self._waiting[Stage.UPLOADED], key=lambda other: (other.range.start, other.is_window))
+        for checkpoint in parents_first:
             waits_for_parent = checkpoint.parent_key in self._pending and checkpoint.parent_key not in batch
-            if waits_for_parent or (batch and token_range.fingerprint != fingerprint):
+            is_of_other_model = bool(batch) and checkpoint.range.fingerprint != fingerprint
+            if waits_for_parent or is_of_other_model:
                 continue
-            fingerprint = token_range.fingerprint
+            fingerprint = checkpoint.range.fingerprint
             self._move(checkpoint, Stage.PUBLISHING)
             batch[checkpoint.key] = checkpoint
             if len(batch) == max_chunks:
                 break
         return list(batch.values())
 
-    def retry(self, checkpoints: Iterable[Checkpoint]) -> None:
-        """Undo the start of a lookup, an upload or a publication that failed."""
+    # --- Failures and the end ---
+
+    def requeue(self, checkpoints: Iterable[Checkpoint]) -> None:
+        """Return checkpoints to their waiting stage, after a lookup, an upload or a publication has failed."""
         for checkpoint in checkpoints:
-            if checkpoint.stage in _RETRY_STAGE:
-                checkpoint.upload_failed |= checkpoint.stage is Stage.UPLOADING
-                self._move(checkpoint, _RETRY_STAGE[checkpoint.stage])
+            if checkpoint.stage is Stage.UPLOADING:
+                checkpoint.upload_failed = True
+            if checkpoint.stage in _REQUEUE_STAGE:
+                self._move(checkpoint, _REQUEUE_STAGE[checkpoint.stage])
 
     def upload_again(self, checkpoint: Checkpoint) -> None:
         """Start over with a checkpoint whose uploaded objects are gone. Its descendants wait for it."""
@@ -404,29 +479,35 @@ class CheckpointQueue:
         ]
 
     def settle(self, checkpoint: Checkpoint, outcome: Outcome) -> list[Settlement]:
-        """End a checkpoint. Return its settlements, then those of its orphans; none if it had already ended."""
+        """End a checkpoint, unless it has ended already.
+
+        Returns:
+            Its settlements, followed by those of the descendants that were dropped with it.
+        """
         settlements: list[Settlement] = []
-        stack = [(checkpoint, outcome)]
-        while stack:
-            checkpoint, outcome = stack.pop()
+        to_settle = [(checkpoint, outcome)]
+        while to_settle:
+            checkpoint, outcome = to_settle.pop()
             if checkpoint.settled:
                 continue
+
             self._move(checkpoint, Stage.SETTLED)
             del self._pending[checkpoint.key]
             parent = self._pending.get(checkpoint.parent_key)
             if parent is not None:
                 parent.children.pop(checkpoint, None)
             settlements += (Settlement(token_range, outcome, checkpoint.is_window) for token_range in checkpoint.ranges)
+
             if outcome.durable:
                 self._durable_hashes[checkpoint.key] = None
-            # Dropping a repeated range of a durable chunk must not orphan its descendants.
-            elif checkpoint.key not in self._durable_hashes and outcome is not Outcome.LOCAL_ONLY:
+            elif outcome is not Outcome.LOCAL_ONLY and checkpoint.key not in self._durable_hashes:
+                # Only now does S3 lack a chunk. Dropping a repeated range of a durable chunk harms no descendant.
                 self._dropped_hashes[checkpoint.key] = None
-                stack += ((child, Outcome.ORPHAN) for child in checkpoint.children)
+                to_settle += ((child, Outcome.PARENT_DROPPED) for child in checkpoint.children)
             checkpoint.children = {}
         return settlements
 
-    def forget_history(self) -> None:
+    def forget_all_durable(self) -> None:
         """Forget which chunks are durable, after some have been deleted from S3."""
         self._durable_hashes.clear()
 
@@ -436,24 +517,31 @@ class CheckpointQueue:
             self._durable_hashes.pop(checkpoint_key(chunk_hash, is_window), None)
 
     def _take(self, stage: Stage, *, reused_only: bool = False) -> Checkpoint | None:
-        line = self._lines[stage]
-        checkpoint = line.take_turn(reused_only=self.draining)
+        """Remove and return the next checkpoint that waits in a stage. `reused_only` applies only in a drain."""
+        waiting = self._waiting[stage]
+        checkpoint = None
+        if self.draining:
+            checkpoint = waiting.select_next(_REUSED_PRIORITIES)
         if checkpoint is None and not reused_only:
-            checkpoint = line.take_turn()
+            checkpoint = waiting.select_next(_ALL_PRIORITIES)
+
         if checkpoint is not None:
-            line.remove(checkpoint)
+            waiting.remove(checkpoint)
         return checkpoint
 
     def _move(self, checkpoint: Checkpoint, stage: Stage) -> None:
-        for waiting, line in self._lines.items():
-            if (waiting is checkpoint.stage or stage is Stage.SETTLED) and checkpoint in line:
-                line.remove(checkpoint)
+        """Change a checkpoint's stage. Only settling also cancels a repeated capture that it is waiting for."""
+        for waiting_stage, waiting in self._waiting.items():
+            must_leave = waiting_stage is checkpoint.stage or stage is Stage.SETTLED
+            if must_leave and checkpoint in waiting:
+                waiting.remove(checkpoint)
         self._uploading.discard(checkpoint)
+
         checkpoint.stage = stage
-        if stage in self._lines:
-            self._lines[stage].add(checkpoint)
+        if stage in self._waiting:
+            self._waiting[stage].add(checkpoint)
 
 
-def _longest(backlogs: Counter[str], newcomer: str) -> str:
+def _longest_backlog(backlogs: Counter[str], *, newcomer: str) -> str:
     """Return the tenant with the longest backlog. A tie goes against the tenant whose chunk has just been added."""
     return max(backlogs, key=lambda owner: (backlogs[owner], owner == newcomer))

@@ -1,4 +1,17 @@
-"""Remembers the recently used chunks of a worker that uploads only during a drain. This module does no I/O."""
+"""Remembers the recently used chunks of a worker that uploads only during a drain. This module does no I/O.
+
+With the setting `upload=drain`, computed chunks stay in RAM and on the SSD, and their ranges are collected here. When
+the drain begins, `take_prefixes` chooses what to upload.
+
+Some models have sparse layer groups, which are saved only with the chunks whose `with_window` is set. A long
+conversation has many such windows, but its next turn can use only two: the last one, or else the one at the end of the
+last prompt, if the client sends the answer back rewritten. The other windows are not uploaded:
+
+    chunk       1    2    3    4    5    6
+    content     |-- prompt --|--- answer --|
+    window      yes       yes  yes       yes
+    uploaded              yes            yes     (The chunks' other layer groups are all uploaded.)
+"""
 
 from __future__ import annotations
 
@@ -21,32 +34,52 @@ class RecentChunks(OrderedDict[str, CheckpointRange]):
         self._window_chunks = window_chunks
 
     def add(self, token_range: CheckpointRange) -> None:
+        """Make a chunk the most recently used one. An earlier range of it is kept if that one has a window."""
         known = self.pop(token_range.hash, token_range)
         self[token_range.hash] = known if known.with_window else token_range
         if len(self) > self._max_chunks:
             self.popitem(last=False)
 
     def take_prefixes(self, prompt_ends: Container[str] = ()) -> list[CheckpointRange]:
-        """Remove and return whole prefixes, the most recent first, without superseded tails and windows.
+        """Remove all ranges, and return those that are worth uploading.
 
-        `prompt_ends` has the hashes of the chunks at which prompts have left their windows.
+        Args:
+            prompt_ends: The hash of the last full chunk of each recent prompt.
+
+        Returns:
+            Whole prefixes with parents first, beginning with the most recently used prefix. `with_window` is cleared
+            where the window is not needed.
         """
         taken: dict[str, CheckpointRange] = {}
-        needed: set[str] = set()
+        needed_windows: set[str] = set()
         while self:
-            prefix = [self.popitem()[1]]
-            if prefix[0].tail and prefix[0].parent in taken:
-                continue
-            while parent := self.pop(prefix[-1].parent, None):
-                prefix.append(parent)
-            taken |= {chunk.hash: chunk for chunk in reversed(prefix)}
-            # The next turn continues from the last window, or from the prompt's if the answer comes back rewritten.
-            # A long answer has left more windows between these two.
-            windows = [chunk.hash for chunk in prefix if chunk.with_window]
-            span = self._window_chunks
-            prompt_end = next((at for at, digest in enumerate(windows) if at and digest in prompt_ends), span)
-            parts = windows[:1] + windows[prompt_end : prompt_end + 1]
-            for _ in range(span):  # A window may reach back into a prefix that was taken earlier.
-                needed.update(parts)
-                parts = [taken[digest].parent for digest in parts if digest in taken]
-        return [chunk if chunk.hash in needed else replace(chunk, with_window=False) for chunk in taken.values()]
+            _, newest = self.popitem()
+            if newest.tail and newest.parent in taken:
+                continue  # A later turn has continued from the same parent, and so has superseded this tail.
+
+            last_to_first = [newest]
+            while parent := self.pop(last_to_first[-1].parent, None):
+                last_to_first.append(parent)
+            taken |= {chunk.hash: chunk for chunk in reversed(last_to_first)}
+
+            # A window spans several chunks, and may reach back into a prefix that was taken earlier.
+            hashes = self._useful_window_ends(last_to_first, prompt_ends)
+            for _ in range(self._window_chunks):
+                needed_windows.update(hashes)
+                hashes = [taken[chunk_hash].parent for chunk_hash in hashes if chunk_hash in taken]
+
+        return [
+            chunk if chunk.hash in needed_windows else replace(chunk, with_window=False) for chunk in taken.values()
+        ]
+
+    def _useful_window_ends(self, last_to_first: list[CheckpointRange], prompt_ends: Container[str]) -> list[str]:
+        """Return the hashes of the chunks that end a prefix's last window and the window of its last prompt."""
+        hashes = [chunk.hash for chunk in last_to_first if chunk.with_window]
+        last_window = hashes[:1]
+        for chunk_hash in hashes[1:]:
+            if chunk_hash in prompt_ends:
+                return [*last_window, chunk_hash]
+
+        # No prompt is known to end here, so take the window before the last one.
+        previous_window = hashes[self._window_chunks : self._window_chunks + 1]
+        return last_window + previous_window

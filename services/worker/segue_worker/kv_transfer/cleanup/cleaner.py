@@ -1,15 +1,17 @@
-"""Follows the catalog's cleanup rules, carries out their purges on this worker, and confirms them.
+"""Carries out purges on this worker, and confirms them to the catalog.
 
-The rules are read when the catalog announces another version (`note_version`), and once an hour to renew the
-confirmation. Every endpoint map and keepalive has the current version, so the next one makes up for a lost one.
+The catalog's cleanup rules list the retention limits and each tenant's latest purge, which has a serial number. The
+worker reads them when the catalog announces a new version (`note_version`), and once an hour to renew its confirmation.
+Every endpoint map and keepalive carries the current version, so a lost announcement is soon repeated.
 
-A purge has three steps (`CacheCleaner._purge`):
+A purge has three steps (`CacheCleaner._purge`), for which `Eraser` does the deleting:
 
-1. Clear the device, the checkpoint queue, RAM and the SSD's index, so that no request gets a cache hit.
-2. Wait for the tenant's running requests and transfers, which can bring chunks back, and clear the tiers again.
-3. Delete the files, and record the purge on the SSD. Only then is it confirmed.
+1. Hide the tenant's chunks: clear the device, the checkpoint queue, RAM and the SSD's index, so that no request gets
+   a cache hit.
+2. Wait for the tenant's running requests and transfers, which can bring chunks back, and hide those too.
+3. Delete the files, and record the purge on the SSD. Only then is the purge confirmed.
 
-A request from before the purge can still reach this worker afterwards, as a later attempt. It starts the purge
+A request from before the purge can still reach this worker afterwards, as a later attempt, and then starts the purge
 again. Such a request is recognized by its age, so no clocks are compared. Later requests are cached as usual.
 """
 
@@ -44,22 +46,37 @@ log = get_logger(__name__)
 _REFRESH_INTERVAL_S = 3_600.0
 _RELEASE_POLL_S = 0.1
 _NEXT_ATTEMPT_S = 2.0
-"""How long a purge stays pending after an assignment, so that the request's next one keeps it pending without a gap."""
+"""A purge stays unconfirmed this long after a request's attempt has ended, in case the next attempt is on its way."""
 _HIDE_TIMEOUT_S = 10.0
 _CATCH_UP_STEP_S = 15.0
 
 
 @dataclass(frozen=True, slots=True)
 class _Purge:
+    """A tenant's latest purge.
+
+    Attributes:
+        serial: The number that identifies it.
+        ordered_by: The latest time at which it can have been ordered, in seconds on the monotonic clock.
+    """
+
     serial: int
-    ordered_by: float  # A `time.monotonic` that is not earlier than the purge.
+    ordered_by: float
 
 
 @dataclass(slots=True)
 class _Progress:
+    """A purge that is running on this worker.
+
+    Attributes:
+        task: Runs the three steps.
+        waiting_for: Why it is not finished, for the report to the catalog.
+        hidden: Set after step 1, when no request can get a cache hit any more.
+    """
+
     task: asyncio.Task[None] = field(init=False)
     waiting_for: maintenance_pb2.PendingReason = maintenance_pb2.PENDING_REASON_IN_USE
-    hidden: asyncio.Event = field(default_factory=asyncio.Event)  # Set after step 1.
+    hidden: asyncio.Event = field(default_factory=asyncio.Event)
 
 
 class CacheCleaner:
@@ -86,16 +103,18 @@ class CacheCleaner:
         self._eraser = eraser
         self._purge_device = purge_device
         self._tenant_salts = tenant_salts
-        self._version = ""
+        self._tasks = asyncio.TaskGroup()
+
         # These three are keyed by owner id.
         self._purges: dict[str, _Purge] = {}  # The latest purge.
         self._handled: dict[str, int] = {}  # The serial of the last purge that was started, or found applied.
         self._running: dict[str, _Progress] = {}
-        self._confirmed: cleanup_pb2.ConfirmPurgesRequest | None = None
-        self._tasks = asyncio.TaskGroup()
-        self._reading = asyncio.Lock()
-        self._refresh_at = 0.0
-        self._sync_due = asyncio.Event()
+
+        self._version = ""  # That of the rules that were last read.
+        self._confirmed: cleanup_pb2.ConfirmPurgesRequest | None = None  # The last report that the catalog accepted.
+        self._reading = asyncio.Lock()  # Held while the rules are being read.
+        self._refresh_at = 0.0  # The monotonic time at which the rules are read even if their version is the same.
+        self._sync_due = asyncio.Event()  # Makes `run` read the rules and report the progress.
 
     async def catch_up(self) -> None:
         """Apply earlier purges to the engine and the SSD. If the SSD fails or hangs, their chunks are hidden.
@@ -106,7 +125,8 @@ class CacheCleaner:
         try:
             self._note_purges(await self._catalog.cleanup_rules(""))
         except CatalogRefusedError:
-            return  # Either the catalog has no purges, or it will refuse the registration too and say why.
+            return  # Either the catalog has no purges, or it will refuse the registration too, with the reason.
+
         serials = {owner: purge.serial for owner, purge in self._purges.items()}
         # A remote engine's server outlives its worker, and can still hold blocks from before any of these purges.
         for owner in serials:
@@ -114,6 +134,8 @@ class CacheCleaner:
         if self._eraser is None or not self._eraser.has_ssd:
             self._handled = serials
             return
+
+        # The SSD records which purges it has applied. It has missed those that were ordered while it had no worker.
         with suppress(TimeoutError):  # All purges then count as missed.
             self._handled = dict(await asyncio.wait_for(self._eraser.load_applied_purges(), _CATCH_UP_STEP_S))
         missed = {owner: serial for owner, serial in serials.items() if self._handled.get(owner) != serial}
@@ -149,7 +171,7 @@ class CacheCleaner:
             self._sync_due.set()
 
     async def refresh(self) -> None:
-        """Put the chunks of all purges so far out of reach, without waiting for the disk. `run` must be running.
+        """Read the rules now, and wait until all purges have passed step 1. `run` must be running.
 
         Raises:
             CatalogUnavailableError: If that cannot be done now. The call may be repeated.
@@ -159,24 +181,29 @@ class CacheCleaner:
         self._sync_due.set()  # New rules must be confirmed.
         try:
             async with asyncio.timeout(_HIDE_TIMEOUT_S):
-                while shown := [running for running in self._running.values() if not running.hidden.is_set()]:
-                    await shown[0].hidden.wait()
+                while not_hidden := [running for running in self._running.values() if not running.hidden.is_set()]:
+                    await not_hidden[0].hidden.wait()
         except TimeoutError:
             raise CatalogUnavailableError("a purge is still being applied", None) from None
 
     def note_request(self, request: GenerationRequest) -> None:
         """Repeat a tenant's purge if a request from before it has just been admitted. `run` must be running."""
-        if not self._purges or (purge := self._purges.get(owner := _owner_of(request.tenant_salt))) is None:
+        if not self._purges:
             return
-        if time.monotonic() - request.age_ms / 1e3 < purge.ordered_by:
+        owner = _owner_of(request.tenant_salt)
+        purge = self._purges.get(owner)
+        request_started = time.monotonic() - request.age_ms / 1e3
+        if purge is not None and request_started < purge.ordered_by:
             self._start_purge(owner, purge.serial)
             self._sync_due.set()
 
     async def _read_rules(self) -> None:
         async with self._reading:  # An older answer must not replace a newer one.
-            rules = await self._catalog.cleanup_rules(self._version if time.monotonic() < self._refresh_at else "")
+            known_version = self._version if time.monotonic() < self._refresh_at else ""
+            rules = await self._catalog.cleanup_rules(known_version)
             if not rules.HasField("retentions"):
-                return
+                return  # The rules have not changed, so the catalog has sent only their version.
+
             self._version = rules.version
             self._refresh_at = time.monotonic() + _REFRESH_INTERVAL_S
             self._confirmed = None  # The catalog forgets a worker that does not renew its confirmation.
@@ -189,10 +216,12 @@ class CacheCleaner:
 
     def _note_purges(self, rules: cleanup_pb2.CleanupRules) -> None:
         for purge in rules.purges:
-            if purge.owner not in self._purges or self._purges[purge.owner].serial != purge.serial:
-                self._purges[purge.owner] = _Purge(purge.serial, time.monotonic() - purge.min_age_s)
+            known = self._purges.get(purge.owner)
+            if known is None or known.serial != purge.serial:
+                self._purges[purge.owner] = _Purge(purge.serial, ordered_by=time.monotonic() - purge.min_age_s)
 
     async def _confirm(self) -> None:
+        """Report that all purges in this version of the rules are done, except the running ones."""
         progress = cleanup_pb2.ConfirmPurgesRequest(
             worker=self._worker_id,
             volume_id=self._eraser.volume_id if self._eraser else "",
@@ -207,14 +236,18 @@ class CacheCleaner:
         older = self._running.get(owner)
         if older:
             older.task.cancel()
-            older.hidden.set()  # `refresh` goes on to wait for its successor.
+            older.hidden.set()  # `refresh` goes on to wait for the new purge.
+
         self._handled[owner] = serial
-        running = self._running[owner] = _Progress()
+        running = _Progress()
+        self._running[owner] = running
         running.task = self._tasks.create_task(self._purge(owner, serial, running), name=f"purge {owner}")
 
     async def _purge(self, owner: str, serial: int, running: _Progress) -> None:
         eraser = self._eraser
         assignments = {assignment for assignment, salt in self._tenant_salts().items() if _owner_of(salt) == owner}
+
+        # Step 1: hide the chunks. The engine returns the tenant's assignments that still hold pages.
         with_pages = set(self._purge_device(owner))
         async with asyncio.TaskGroup() as tasks:
             if eraser is not None:
@@ -223,9 +256,11 @@ class CacheCleaner:
                 await eraser.hide({owner})
             running.hidden.set()
 
-        while not (assignments | with_pages).isdisjoint(self._tenant_salts()):  # noqa: ASYNC110 - too rare for an event
+        # Step 2: wait for the requests from before the purge, and hide the chunks that they have brought back.
+        running_before = assignments | with_pages
+        while not running_before.isdisjoint(self._tenant_salts()):  # noqa: ASYNC110 - too rare for an event
             await asyncio.sleep(_RELEASE_POLL_S)
-        if assignments - with_pages:  # These got their pages later, so the engine has cached them as later requests.
+        if assignments - with_pages:  # These got pages only after step 1, so the engine has kept their KV cache.
             self._purge_device(owner)
         if assignments:
             await asyncio.sleep(_NEXT_ATTEMPT_S)
@@ -233,9 +268,11 @@ class CacheCleaner:
             await eraser.stop_transfers(owner)
             await eraser.hide({owner})
 
+            # Step 3: delete the files.
             running.waiting_for = maintenance_pb2.PENDING_REASON_DISK
             self._sync_due.set()
             await _erase_ssd(eraser, {owner: serial})
+
         del self._running[owner]
         self._sync_due.set()
         log.info("purged a tenant's cache", owner=owner)

@@ -1,4 +1,9 @@
-"""Deletes chunks from a worker's checkpoint queue, RAM and SSD, without letting a hung disk hold up the other two."""
+"""Deletes chunks from a worker's checkpoint queue, RAM and SSD, for purges and for retention.
+
+`CacheCleaner` calls the steps of a purge, and runs the two loops `expire_chunks` and `delete_files`. A hung disk must
+not keep deleted data in use, so deleting has two stages. An object is first hidden: it leaves RAM and the SSD's index,
+which needs no system call. Its file is deleted later, on a separate thread.
+"""
 
 from __future__ import annotations
 
@@ -39,10 +44,10 @@ class Eraser:
         self._checkpointer = checkpointer
         self._reads = reads
         self._disk = DaemonExecutor(1, "ssd-erase")
-        self._applied: dict[str, int] = {}
+        self._applied: dict[str, int] = {}  # The serial number of the last purge applied to the SSD, by owner id.
         self._retentions = maintenance_pb2.RetentionList()
-        self._sweep_due = asyncio.Event()
-        self._files_due = asyncio.Event()
+        self._sweep_due = asyncio.Event()  # Wakes `expire_chunks`.
+        self._files_due = asyncio.Event()  # Wakes `delete_files`.
 
     @property
     def has_ssd(self) -> bool:
@@ -65,7 +70,8 @@ class Eraser:
         return self._applied
 
     def apply_rules(self, retentions: maintenance_pb2.RetentionList) -> None:
-        """Take the catalog's latest limits. Its rules also change after a collection or repair, but not an eviction."""
+        """Take the retention limits from a new version of the catalog's cleanup rules."""
+        # The catalog also issues a new version after a collection or a repair, which may have removed any chunk.
         self._checkpointer.forget_all_durable()
         self._retentions = retentions
         self._sweep_due.set()
@@ -76,17 +82,23 @@ class Eraser:
             self._sweep_due.clear()
             expired = await asyncio.to_thread(self._find_expired, self._retentions, time.time())
             if expired:
-                await asyncio.to_thread(self._cache.remove, lambda key: key.hash in expired)
+                await asyncio.to_thread(self._hide_chunks, expired)
             self._files_due.set()
             await wait_until_set(self._sweep_due, _SWEEP_INTERVAL_S)
 
+    def _hide_chunks(self, chunk_hashes: Container[str]) -> None:
+        self._cache.remove(lambda key: key.hash in chunk_hashes)
+
     async def delete_files(self) -> None:
         """Delete hidden files and old corrupt ones until cancelled. A disk that hangs holds up only this task."""
-        while (ssd := self._cache.ssd) is not None and self._ssd_path is not None:
+        ssd = self._cache.ssd
+        if ssd is None or self._ssd_path is None:
+            return
+        while True:
             await self._files_due.wait()
             self._files_due.clear()
             await self._on_disk(ssd.delete_hidden)
-            # The owner of a corrupt file is uncertain, so the shortest possible limit applies.
+            # The owner of a corrupt file is uncertain, so the shortest possible retention, one hour, applies.
             with suppress(OSError):
                 await self._on_disk(partial(ssd_erasure.erase_corrupt_files, self._ssd_path, time.time() - _HOUR_S))
 
@@ -96,26 +108,36 @@ class Eraser:
         await self._reads.wait_for_owners({owner}, remote=True)
 
     async def hide(self, owners: Container[str]) -> None:
-        """Put some owners' objects out of reach in RAM and on the SSD, even if the disk hangs."""
+        """Remove some owners' objects from RAM and from the SSD's index. This works even if the disk hangs."""
         await asyncio.to_thread(self._cache.remove, lambda key: key.owner in owners)
         self._files_due.set()
 
     async def erase_ssd(self, serials: Mapping[str, int]) -> None:
-        """Delete every file of some owners, and record their purges' serials.
+        """Delete every file of some owners, and record on the SSD that their purges have been applied.
+
+        Args:
+            serials: The serial number of each purge, by owner id.
 
         Raises:
             OSError: If a file may be left.
         """
         ssd = self._cache.ssd
-        if ssd is None or (root := self._ssd_path) is None:
+        root = self._ssd_path
+        if ssd is None or root is None:
             return
+
+        # A read from the SSD can bring an object back into RAM, and a write can bring back its file.
         await self._reads.wait_for_owners(serials, remote=False)
         writes = {key for key in self._cache.keys_being_written() if key.owner in serials}
-        while writes := writes.intersection(self._cache.keys_being_written()):  # noqa: ASYNC110 - threads write
+        while not writes.isdisjoint(self._cache.keys_being_written()):
+            writes &= self._cache.keys_being_written()  # If a key is written again, that is for a later request.
             await asyncio.sleep(_POLL_S)
+
+        # Delete the files that the index knows, and then any others.
         await self.hide(serials)
         await self._on_disk(ssd.delete_hidden)
         await self._on_disk(partial(ssd_erasure.erase_owners, root, serials))
+
         self._applied = {**self._applied, **serials}
         try:
             await self._on_disk(partial(ssd_erasure.write_applied_purges, root, self._applied))
@@ -126,20 +148,30 @@ class Eraser:
         """Return the hashes of the chunks that this worker has held, or not used, for longer than their limits."""
         overrides = {limits.owner: limits for limits in retentions.owners}
         default = retentions.default_retention
-        old: set[str] = set()
+        entries = self._cache.ram.entries()
+        if self._cache.ssd is not None:
+            entries += self._cache.ssd.entries()
+
+        too_old: set[str] = set()
         idle: set[str] = set()
         in_use: set[str] = set()
-        ram = self._cache.ram
-        ssd = self._cache.ssd
-        for entries in (ram.entries(), () if ssd is None else ssd.entries()):
-            for entry in entries:
-                limits = overrides.get(entry.key.owner, default)
-                if 0 < limits.max_age_hours * _HOUR_S <= now - entry.stored_at:
-                    old.add(entry.key.hash)
-                is_idle = 0 < limits.idle_hours * _HOUR_S <= now - entry.used_at
-                (idle if is_idle else in_use).add(entry.key.hash)
-        return old | (idle - in_use)
+        for entry in entries:
+            limits = overrides.get(entry.key.owner, default)
+            if _has_reached(limits.max_age_hours, elapsed_s=now - entry.stored_at):
+                too_old.add(entry.key.hash)
+            if _has_reached(limits.idle_hours, elapsed_s=now - entry.used_at):
+                idle.add(entry.key.hash)
+            else:
+                in_use.add(entry.key.hash)
+
+        # A chunk has several objects, in two tiers. It is idle only if all of them are.
+        return too_old | (idle - in_use)
 
     async def _on_disk(self, work: Callable[[], T]) -> T:
         """Run one piece of disk work at a time, on a daemon thread, which cannot keep the process from exiting."""
         return await asyncio.wrap_future(self._disk.submit(work))
+
+
+def _has_reached(limit_hours: float, *, elapsed_s: float) -> bool:
+    """Return whether a retention limit has been reached. A limit of 0 never is."""
+    return 0 < limit_hours * _HOUR_S <= elapsed_s

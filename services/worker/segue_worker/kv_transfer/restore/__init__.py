@@ -2,10 +2,11 @@
 
 Each module calls the next:
 
-- `manager` owns a request's restore, and plans again for a shorter prefix if a chunk is unavailable.
-- `restorer` runs one plan: it prefetches objects and loads the chunks in order.
-- `fetcher` shares fetches between restores and bounds their memory. It reads through `tiers.hedged_read`.
+    manager            one request: plans again for a shorter prefix if a chunk is unavailable
+    restorer           one plan: fetches chunks ahead, and copies them to the device in order
+    fetcher            one chunk: shares fetches between restores, and bounds their memory
+    tiers.hedged_read  one object: reads it into RAM from the first source that delivers it
 
-`queue` decides which restore may fetch next, and `budget` when prefill has become the better choice. `costs` reports
-the tiers' speeds to the routers.
+`queue` decides which restore may fetch next, and `budget` decides when prefill has become the better choice. `costs`
+reports the tiers' speeds to the routers.
 """

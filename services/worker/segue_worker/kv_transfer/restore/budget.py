@@ -1,27 +1,32 @@
 """Limits how long a KV cache restore may take before the worker prefills instead. This module does no I/O.
 
-Prefill time is weighted as `segue.protocol.restore_costs` explains. There are two limits.
+The restorer makes one `RestoreBudget` for each plan, and consults it whenever it waits for a chunk. A plan restores the
+token positions [`plan.start`, `plan.boundary`) of a prompt. There are two limits, and both include a slack of 300 ms by
+default, so that noise does not end a restore.
 
-The first looks ahead. A restore is skipped or abandoned once the rest of it, with its wait for other restores, is
-predicted to take a *slack* longer than prefilling the rest. The prediction follows the tiers' meters, so a source that
-is slower than its prior is given up within two seconds. One sample may be noise, so a restore that has begun is
-abandoned only after it has been late for a slack.
+**1. Is the rest still worth restoring?** (`max_remaining_ms` and `is_exhausted`.) The rest of the restore, including
+its wait for other restores, may be predicted to take as long as
 
-The second catches a source that stalls, of which a meter learns nothing. It does not count the wait for other restores.
-A restore is abandoned when it is more than a slack behind all of these:
+    slack + wait for the device + prefill factor × time to prefill the rest
+
+The factor is above 1 if a prefill would slow other requests; see `segue.protocol.restore_costs`. The prediction follows
+the tiers' measured speeds, so a source that is slower than assumed is given up within about two seconds.
+
+**2. Has the source stalled?** (`limit_ms`.) A stalled read yields no measurement, so the first limit would miss it.
+The restore's time so far, without its wait for other restores, may be the slack plus the largest of these:
 
 - Its predicted duration. A source that has never been measured is predicted to take no time.
-- Unweighted prefill of the positions that it has loaded, counting only those from which prefill could resume.
-- Its latest bytes, provided that they arrive faster than prefill would compute them.
+- The time to prefill the chunks that it has loaded, as far as prefill could resume after them.
+- The time at which its latest bytes arrived, but no more than prefilling those bytes would count for. This keeps a
+  healthy restore alive when the prediction is too low, as on a fresh worker. Loaded chunks alone would not: they are
+  fetched concurrently and so complete together, and a model with sliding windows can resume only near the end.
 
-The last keeps a healthy restore alive when its prediction is too low, as on a fresh worker. Chunks are fetched
-concurrently and so are complete only together, and a model with sliding windows can resume only near the end.
+For example, a restore is predicted to take 100 ms, and prefill would take 2,048 ms:
 
-A source that delivers nothing therefore wastes at most the prediction and the slack. One that stops halfway is given
-up a slack after the latest of those three. The time that earlier plans spent after their last bytes counts against
-the slack.
-
-Positions are token offsets in the prompt. A plan restores [`plan.start`, `plan.boundary`).
+    progress                                    abandoned after
+    none                                        300 + 100 ms
+    half of the bytes, the last at 600 ms       300 + 600 ms
+    a quarter of the bytes, the last at 800 ms  300 + 512 ms    Prefill would have been faster.
 """
 
 from __future__ import annotations
@@ -41,17 +46,24 @@ _SLACK_FRACTION = 0.1
 
 def predict_prefill_ms(costs: Sequence[PrefillCost], start: int, end: int) -> float:
     """Predict the time to prefill positions [start, end), or return 0 if prefill has not been measured."""
-    return max(0.0, _prompt_ms(costs, end) - _prompt_ms(costs, start)) if costs else 0.0
+    if not costs:
+        return 0.0
+    return max(0.0, _prompt_ms(costs, end) - _prompt_ms(costs, start))
 
 
 def _prompt_ms(costs: Sequence[PrefillCost], tokens: int) -> float:
-    """Interpolate the time of a whole prompt. The table has mean rates, and a long prompt's end costs far more."""
+    """Interpolate the time to prefill a whole prompt.
+
+    The table has the mean rate of whole prompts. The end of a long prompt costs far more than that mean, so the time of
+    a range must be computed as the difference of two prompts.
+    """
     lower_tokens = 0
     lower_ms = 0.0
     for cost in costs:
         upper_ms = cost.up_to_tokens * cost.ms_per_token
         if tokens <= cost.up_to_tokens:
-            return lower_ms + (upper_ms - lower_ms) * (tokens - lower_tokens) / (cost.up_to_tokens - lower_tokens)
+            fraction = (tokens - lower_tokens) / (cost.up_to_tokens - lower_tokens)
+            return lower_ms + fraction * (upper_ms - lower_ms)
         lower_tokens = cost.up_to_tokens
         lower_ms = upper_ms
     return tokens * extrapolate_prefill(costs[-1].ms_per_token, costs[-1].up_to_tokens, tokens)
@@ -63,7 +75,7 @@ def resumable_positions(plan: RestorePlan, layout: Layout) -> frozenset[int]:
     With full attention, that is every chunk end. Sliding-window layers are loaded only for the window before the plan's
     end, so an earlier position usually lacks its own window. Recurrent state is loaded only for the plan's end.
     """
-    first_loaded: dict[str, int] = {}
+    first_loaded: dict[str, int] = {}  # The first position that the plan loads, by layer group.
     for chunk in plan.chunks:
         for group_range in chunk.ranges:
             first_loaded.setdefault(group_range.group, group_range.start)
@@ -79,7 +91,14 @@ def resumable_positions(plan: RestorePlan, layout: Layout) -> frozenset[int]:
 
 
 class RestoreBudget:
-    """The time limits of a plan whose fetches should take `predicted_ms`. There are none until prefill is measured."""
+    """The two time limits of one plan. Both are infinite until the engine has measured its prefill.
+
+    Args:
+        plan: The chunks to restore.
+        predicted_ms: The predicted duration of the plan's fetches, or 0 if a source has never been measured.
+        prefill: The engine's prefill costs.
+        settings: Gives the minimum slack.
+    """
 
     def __init__(
         self, plan: RestorePlan, predicted_ms: float, prefill: Sequence[PrefillCost], settings: RestoreSettings
@@ -92,20 +111,23 @@ class RestoreBudget:
         self._slack_ms = max(settings.slack_ms, _SLACK_FRACTION * self._full_prefill_ms)
 
     def max_remaining_ms(self, position: int, elapsed_ms: float) -> float:
-        """Return how much longer the restore may be predicted to take.
+        """Return the longest predicted time for which the rest of the restore is still preferred to prefill.
 
         Args:
-            position: The last resumable position that it has loaded.
-            elapsed_ms: Its time so far, including its wait for other restores.
+            position: The last loaded position from which prefill could resume.
+            elapsed_ms: The restore's time so far, including its wait for other restores.
         """
         if not self._full_prefill_ms:
             return math.inf
-        plan = self._plan
-        prefill_ms = predict_prefill_ms(self._prefill, position, plan.boundary)
-        return self._slack_ms + max_restore_ms(prefill_ms, max(0.0, plan.queue_ms - elapsed_ms), plan.prefill_weight)
+        prefill_ms = predict_prefill_ms(self._prefill, position, self._plan.boundary)
+        device_wait_ms = max(0.0, self._plan.queue_ms - elapsed_ms)
+        return self._slack_ms + max_restore_ms(prefill_ms, device_wait_ms, self._plan.prefill_factor)
 
     def is_exhausted(self, elapsed_ms: float, *, in_time: bool) -> bool:
-        """Record whether the latest prediction is within `max_remaining_ms`, and return whether to give up."""
+        """Record whether the latest prediction is within `max_remaining_ms`, and return whether to give up.
+
+        One prediction may be noise, so a restore is given up only after it has been late for as long as the slack.
+        """
         if in_time:
             self._late_since_ms = None
             return False
@@ -113,16 +135,17 @@ class RestoreBudget:
             self._late_since_ms = elapsed_ms
         return elapsed_ms - self._late_since_ms >= self._slack_ms
 
-    def limit_ms(self, position: int, arrived: float = 0.0, arrived_ms: float = 0.0) -> float:
-        """Return the total time allowed to the restore, without its wait for other restores.
+    def limit_ms(self, position: int, arrived_fraction: float = 0.0, arrived_ms: float = 0.0) -> float:
+        """Return the total time after which the restore counts as stalled. Its wait for other restores is extra.
 
         Args:
-            position: The last resumable position that it has loaded.
-            arrived: The fraction of its bytes that have arrived, including parts of objects.
-            arrived_ms: Its total time when the last of them did.
+            position: The last loaded position from which prefill could resume.
+            arrived_fraction: The fraction of the plan's bytes that have arrived, including parts of objects.
+            arrived_ms: The restore's total time when the latest bytes arrived.
         """
         if not self._full_prefill_ms:
             return math.inf
-        loaded_ms = predict_prefill_ms(self._prefill, self._plan.start, position)
-        arrived_prefill_ms = self._plan.prefill_weight * arrived * self._full_prefill_ms
-        return self._slack_ms + max(self._predicted_ms, loaded_ms, min(arrived_ms, arrived_prefill_ms))
+        loaded_prefill_ms = predict_prefill_ms(self._prefill, self._plan.start, position)
+        arrived_prefill_ms = self._plan.prefill_factor * arrived_fraction * self._full_prefill_ms
+        progress_ms = min(arrived_ms, arrived_prefill_ms)
+        return self._slack_ms + max(self._predicted_ms, loaded_prefill_ms, progress_ms)

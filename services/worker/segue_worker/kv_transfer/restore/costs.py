@@ -1,8 +1,8 @@
 """Estimates the cost of restoring KV cache from each tier. Heartbeats send it to routers for their TTFT predictions.
 
-A tier's meter times its reads. RAM has none to time, but a restore from it still pays for lookups, thread handoffs and
-competing with decode for the CPU. Its meter therefore gets the time of whole restores, minus the copy to the device,
-which is reported separately.
+Each tier has a `CostMeter`, which estimates its latency and bandwidth by timing its reads. RAM has no reads to time,
+but a restore from RAM still pays for lookups, thread handoffs and competing with decode for the CPU. RAM's meter
+therefore gets the time of whole restores, minus the copy to the device, which is reported separately.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ class RestoreCosts:
         self._load_meter = load_meter
 
     def observe_ram_restore(self, size: int, chunks: int, elapsed_ms: float) -> None:
-        """Record a complete restore of `size` bytes that were all in RAM, beside which no other restore ran."""
+        """Record a complete restore of `size` bytes that came only from RAM, and that ran without other restores."""
         meter = self._read_meters.get(Tier.RAM)
         if meter is not None:
             copy_ms = self._load_meter.estimate().predict_ms(size)

@@ -1,11 +1,12 @@
-"""Brings KV cache objects into RAM for all restores, within byte limits.
+"""Brings KV cache objects into RAM for all restores, within limits on memory.
 
-An object that is in RAM already is borrowed at once. Any other needs a fetch, which concurrent restores of the same
-prefix share, and which counts against a limit until its last user releases it.
+The restorer calls `ObjectFetcher.acquire` for each chunk, and `release` once it has copied the chunk to the device. An
+object that is in RAM already is borrowed at once. Any other needs a fetch, which concurrent restores of the same prefix
+share, and whose bytes count against a limit until its last user releases it.
 
-Each kind of source has its own limit, and a whole restore counts against that of its farthest source. With a single
-limit, slow reads from S3 would soon hold all of it, and restores from the SSD would advance at their pace. The
-restores that share a limit take turns in a `RestoreQueue`.
+The SSD, peers and S3 each have their own limit and their own `RestoreQueue`. With a single limit, slow reads from S3
+would soon hold all of it, and restores from the SSD would advance at their pace. A restore that reads from several of
+them uses the limit and the queue of the farthest, in the order above.
 
 Restores cannot deadlock on a limit. Each reserves all objects of a chunk at once, in prompt order, so the memory it
 holds always belongs to chunks that it can load and release without reserving more.
@@ -45,29 +46,31 @@ _FROM_STORE = frozenset({TierKind.OBJECT})
 
 
 class FetchEstimate:
-    """The bytes that a restore has yet to fetch, by the kinds of source that will deliver them.
+    """Predicts the time of the fetches that one restore has yet to start. It is the queue's `RemainingReads`.
 
     Args:
         tiers: The worker's tiers.
         chunks: The objects of each chunk, in prompt order.
 
     Attributes:
-        farthest: The farthest of those kinds.
-        is_measured: Whether each of them has answered a read before.
+        farthest: The farthest kind of tier that the restore reads from, or the SSD if all objects are in RAM.
+        is_measured: Whether all tiers that it reads from have answered a read before.
     """
 
     def __init__(self, tiers: TierSet, chunks: Iterable[Sequence[ObjectRequest]]) -> None:
         self._meters = tiers.meters()
+        # Bytes by the set of tiers that can deliver them: for each remaining chunk, and in total.
         self._chunks = deque(_sizes_by_sources(tiers, requests) for requests in chunks)
         self._sizes: Counter[frozenset[TierKind]] = Counter()
         for sizes in self._chunks:
             self._sizes.update(sizes)
+
         kinds = {kind for sources in self._sizes for kind in sources}
         self.farthest = max(kinds, key=_NEAREST_FIRST.index, default=TierKind.SSD)
         self.is_measured = all(self._meters[Tier[kind.name]].estimate().samples for kind in kinds)
 
     def predict_ms(self) -> float:
-        """Predict the time to fetch them at the tiers' current speeds."""
+        """Predict the time of the remaining fetches at the tiers' current speeds."""
         sizes = self._sizes
         ssd_ms = self._meters[Tier.SSD].estimate().predict_ms(sizes[_FROM_SSD]) if sizes[_FROM_SSD] else 0.0
         remote_ms = remote_read_ms(
@@ -85,23 +88,31 @@ class FetchEstimate:
 
 
 def _sizes_by_sources(tiers: TierSet, requests: Sequence[ObjectRequest]) -> Counter[frozenset[TierKind]]:
-    """Count each object that is not in RAM for the SSD if that is its best source, or else for its remote tiers."""
+    """Sum the sizes of the objects that are not in RAM, by the set of tiers from which each will be read."""
     sizes: Counter[frozenset[TierKind]] = Counter()
     for request in requests:
         if tiers.local.in_ram(request.id):
             continue
-        kinds = [candidate.source.kind for candidate in tiers.candidates(request)]
-        if kinds:
-            sources = frozenset(filter(is_remote, kinds)) if is_remote(kinds[0]) else _FROM_SSD
-            sizes[sources] += request.size
+        best_first = [candidate.source.kind for candidate in tiers.candidates(request)]
+        if not best_first:
+            continue
+        # Peers and S3 are read together, so an object that both have may come from either.
+        sources = frozenset(filter(is_remote, best_first)) if is_remote(best_first[0]) else _FROM_SSD
+        sizes[sources] += request.size
     return sizes
 
 
 @dataclass(eq=False, slots=True)
 class SharedFetch:
-    """A running or finished fetch, with its share of a byte limit and a count of the restores that use it.
+    """The running or finished fetch of one object.
 
-    `read` is None for an object that was in RAM.
+    Attributes:
+        id: The object.
+        future: The result.
+        read: The read behind the future, or None if the object was in RAM.
+        gate: The memory limit against which the fetch counts, or None if the object was in RAM.
+        reserved_bytes: The fetch's share of that limit.
+        users: The number of restores that have acquired the fetch and not released it.
     """
 
     id: ObjectId
@@ -123,7 +134,11 @@ class SharedFetch:
 
 
 class ObjectFetcher:
-    """Starts, shares and frees fetches. Use it on the event loop only."""
+    """Starts, shares and frees fetches. Use it on the event loop only.
+
+    Attributes:
+        queues: The restores that have fetches left to start, by their farthest kind of source.
+    """
 
     def __init__(self, tiers: TierSet, shared_reads: SharedReads) -> None:
         self._tiers = tiers
@@ -131,7 +146,7 @@ class ObjectFetcher:
         self._shared_reads = shared_reads
         self._gates = {kind: ByteGate(shared_reads.settings.fetch_bytes) for kind in _NEAREST_FIRST}
         self.queues = {kind: RestoreQueue() for kind in _NEAREST_FIRST}
-        self._joinable: dict[ObjectId, SharedFetch] = {}
+        self._joinable: dict[ObjectId, SharedFetch] = {}  # The fetches that are in use and have not failed.
         self._running: set[SharedFetch] = set()
 
     def reserved_bytes(self, farthest: TierKind) -> int:
@@ -141,9 +156,17 @@ class ObjectFetcher:
     async def acquire(
         self, requests: Sequence[ObjectRequest], farthest: TierKind, restore: QueuedRestore
     ) -> list[SharedFetch]:
-        """Start or join the fetches of one chunk's objects. `release` each exactly once.
+        """Start or join the fetches of one chunk's objects.
 
-        A restore that has to start one waits until it is first in the queue of `farthest`, and then for memory.
+        A restore that has to start a fetch waits until it is first in its queue, and then for memory.
+
+        Args:
+            requests: The chunk's objects.
+            farthest: The restore's farthest kind of source, which selects the queue and the memory limit.
+            restore: The restore's entry in that queue.
+
+        Returns:
+            A fetch for each request, in order. The caller must `release` each exactly once.
         """
         queue = self.queues[farthest]
         gate = self._gates[farthest]
@@ -160,17 +183,20 @@ class ObjectFetcher:
             await gate.acquire(sum(request.size for request in requests))
         finally:
             self._counts.waiting -= 1
+
         acquired = []
         for request in requests:
-            joined = self._join(request)
-            if joined is not None:
+            fetch = self._join(request)
+            if fetch is None:
+                fetch = self._start(request, gate)
+            else:
                 gate.release(request.size)
-            acquired.append(joined or self._start(request, gate))
+            acquired.append(fetch)
         self._count_bytes()
         return acquired
 
     def release(self, fetch: SharedFetch) -> None:
-        """Give up one hold on a fetch. The last release cancels it or frees its object."""
+        """End one restore's use of a fetch. The last release cancels the fetch or frees its object."""
         fetch.users -= 1
         if fetch.users:
             return
@@ -186,7 +212,7 @@ class ObjectFetcher:
             await asyncio.wait([fetch.future for fetch in self._running])
 
     def _join_all(self, requests: Sequence[ObjectRequest]) -> list[SharedFetch] | None:
-        """Take a hold on each object if none of them needs a new read, or return None."""
+        """Acquire all the objects if none of them needs a new read. Otherwise acquire nothing and return None."""
         if not all(request.id in self._joinable or self._tiers.local.in_ram(request.id) for request in requests):
             return None
         fetches = list(filter(None, map(self._join, requests)))
@@ -197,20 +223,23 @@ class ObjectFetcher:
         return None
 
     def _join(self, request: ObjectRequest) -> SharedFetch | None:
-        """Take a hold on an object that needs no new read, or return None."""
+        """Acquire an object that is being fetched or is in RAM. Return None if it needs a new read."""
         fetch = self._joinable.get(request.id)
-        if fetch is None and (cached := self._tiers.local.borrow(request.id)) is not None:
+        if fetch is None:
+            cached = self._tiers.local.borrow(request.id)
+            if cached is None:
+                return None
             fetch = SharedFetch(request.id, asyncio.get_running_loop().create_future())
             fetch.future.set_result(FetchedObject(cached, TierKind.RAM))
-        if fetch is not None:
-            fetch.users += 1
+        fetch.users += 1
         return fetch
 
     def _start(self, request: ObjectRequest, gate: ByteGate) -> SharedFetch:
         read = HedgedRead(self._shared_reads, request, self._tiers.candidates(request))
         # An error in this task reaches the restores that await it, which fall back to prefill.
         task = asyncio.create_task(read.run(), name=f"fetch {request.metadata.hash[:12]}")
-        fetch = self._joinable[request.id] = SharedFetch(request.id, task, read, gate, request.size, users=1)
+        fetch = SharedFetch(request.id, task, read, gate, reserved_bytes=request.size, users=1)
+        self._joinable[request.id] = fetch
         self._running.add(fetch)
         task.add_done_callback(partial(self._on_done, fetch))
         return fetch
@@ -239,4 +268,6 @@ class ObjectFetcher:
 
 
 def _result_or_none(task: asyncio.Future[FetchResult]) -> FetchResult | None:
-    return None if task.cancelled() or task.exception() is not None else task.result()
+    if task.cancelled() or task.exception() is not None:
+        return None
+    return task.result()

@@ -1,11 +1,19 @@
-"""Owns every restore from start to finish: its task, its retries and its result.
+"""Runs the restore of each admitted request in a task, and reports the result to the worker's state machine.
 
-The router's offer lists the stored chunks to restore. A failed restore costs time but never fails the request, because
-the engine computes whatever is missing.
+The router's offer lists the stored chunks of the prompt, and the endpoint calls `RestoreManager.start` once it has
+reserved pages for them. A failed restore costs time but never fails the request, because the engine computes whatever
+is missing.
 
-Sliding-window groups load only the chunks near the end of the prefix. When a restore stops early, the window of the
-shorter prefix is therefore still missing. The manager plans again for the position it reached, until a plan succeeds
-or no chunk is left. With sparse layer groups, it goes back to the last chunk whose windows are stored.
+A restore can take several plans, because sliding-window layers are loaded only for the end of the prefix. If a plan
+stops early, the shorter prefix still lacks its own window. With a window of two chunks, and chunk 4 unavailable:
+
+    chunk                      1   2   3   4   5
+    plan 1   full attention    ■   ■   ■   ✗   ·     It stops after chunk 3.
+             sliding window                ✗   ·
+    plan 2   sliding window        ■   ■             Prefill can now resume after chunk 3.
+
+The manager thus plans again for the position that it has reached, until a plan succeeds or no chunk is left. With
+sparse layer groups, it goes back to the last chunk whose windows are stored.
 """
 
 from __future__ import annotations
@@ -36,6 +44,8 @@ RestoreResult = RestoreDone | RestoreFailed | Quiesced
 
 @dataclass(slots=True)
 class _Restore:
+    """The state of one request's restore, across all its plans. Times are in seconds on the monotonic clock."""
+
     offer: Offer
     reservation: Reservation
     stop: asyncio.Event = field(default_factory=asyncio.Event)
@@ -46,7 +56,7 @@ class _Restore:
 
     def record(self, chunk: LoadedChunk) -> None:
         if chunk.tier is Tier.UNSPECIFIED:
-            return  # It lies before every window and was not read, so its tokens count for the next chunk's tier.
+            return  # No object of this chunk was needed, so its tokens count for the next chunk's tier.
         self.last_progress = time.monotonic()
         self.tier_by_chunk_end.setdefault(chunk.end, chunk.tier)
         self.bytes_by_tier[chunk.tier] += chunk.bytes
@@ -63,9 +73,13 @@ class _Restore:
 
 
 class RestoreManager:
-    """Runs one task per restore. `engine` selects the chunks, and `restorer` fetches and loads one plan.
+    """Runs one task per restore. Use it on the event loop only.
 
-    `sparse_groups` is that of the model's `Layout`. `requests` returns the number of requests on the worker.
+    Args:
+        engine: Selects the objects that a plan must load, and makes the loaded prefix usable.
+        restorer: Fetches and loads one plan.
+        sparse_groups: The model's `Layout.sparse_groups`.
+        requests: Returns the number of requests on the worker, including the one that is being restored.
     """
 
     def __init__(
@@ -80,7 +94,8 @@ class RestoreManager:
 
     def start(self, offer: Offer, reservation: Reservation, on_done: Callable[[RestoreResult], None]) -> None:
         """Start a restore. `on_done` is called exactly once, when nothing writes to the reservation any more."""
-        restore = self._running[offer.assignment] = _Restore(offer, reservation)
+        restore = _Restore(offer, reservation)
+        self._running[offer.assignment] = restore
         task = spawn(self._run(restore, on_done), name=f"restore-{offer.assignment.request_id}")
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
@@ -103,8 +118,10 @@ class RestoreManager:
         offer = restore.offer
         assignment = restore.offer.assignment
         parent = telemetry.extract(offer.request.trace.traceparent, offer.request.trace.tracestate)
-        cached = resident = restore.reservation.cached_tokens
+        resident = restore.reservation.cached_tokens  # The prefix that was on the device before the restore.
+        cached = resident  # The prefix that is usable after it.
         outcome = RestoreOutcome(RestoreEnd.GONE, resident, "the offered chunks do not extend the cached prefix")
+
         try:
             with telemetry.span("restore", parent=parent) as span:
                 if restore.reservation.chunks_to_restore:
@@ -116,6 +133,7 @@ class RestoreManager:
         except Exception as error:
             log.error("restore planning failed; recomputing", request=assignment.request_id, exc_info=error)
             outcome = RestoreOutcome(RestoreEnd.UNAVAILABLE, resident, str(error))
+
         del self._running[assignment]
         if restore.stop.is_set():
             on_done(Quiesced(assignment))
@@ -127,28 +145,37 @@ class RestoreManager:
     async def _load_longest_prefix(self, restore: _Restore) -> RestoreOutcome:
         chunks = restore.reservation.chunks_to_restore
         while True:
-            outcome = await self._attempt(restore, chunks)
-            # Always dropping the last chunk guarantees that the loop ends.
-            chunks = self._restorable(tuple(entry for entry in chunks[:-1] if entry.chunk.end <= outcome.boundary))
-            if outcome.end in (RestoreEnd.DONE, RestoreEnd.STOPPED) or not chunks:
+            outcome = await self._run_plan(restore, chunks)
+            if outcome.end in (RestoreEnd.DONE, RestoreEnd.STOPPED):
                 return outcome
 
-    def _restorable(self, chunks: tuple[ChunkEntry, ...]) -> tuple[ChunkEntry, ...]:
-        count = restorable_chunks(self._sparse_groups, len(chunks), lambda at, name: name in _listed_groups(chunks[at]))
-        return chunks[:count]
+            # Always dropping the last chunk guarantees that the loop ends.
+            loaded = tuple(entry for entry in chunks[:-1] if entry.chunk.end <= outcome.boundary)
+            chunks = self._up_to_last_stored_window(loaded)
+            if not chunks:
+                return outcome
 
-    async def _attempt(self, restore: _Restore, chunks: tuple[ChunkEntry, ...]) -> RestoreOutcome:
+    def _up_to_last_stored_window(self, chunks: tuple[ChunkEntry, ...]) -> tuple[ChunkEntry, ...]:
+        """Shorten a prefix until the offer lists the objects of all sparse layer groups at its end."""
+
+        def is_stored(index: int, group: str) -> bool:
+            return group in _listed_groups(chunks[index])
+
+        return chunks[: restorable_chunks(self._sparse_groups, len(chunks), is_stored)]
+
+    async def _run_plan(self, restore: _Restore, chunks: tuple[ChunkEntry, ...]) -> RestoreOutcome:
         offer = restore.offer
         now = time.monotonic()
+        other_requests = self._requests() - 1
         plan = RestorePlan(
-            offer.assignment,
-            offer.fingerprint,
-            owner(offer.request.tenant_salt),
-            chunks[-1].chunk.end,
-            self._engine.plan_load(offer.assignment, chunks),
+            assignment=offer.assignment,
+            fingerprint=offer.fingerprint,
+            owner=owner(offer.request.tenant_salt),
+            boundary=chunks[-1].chunk.end,
+            chunks=self._engine.plan_load(offer.assignment, chunks),
             spent_ms=(now - restore.last_progress) * 1e3,
             queue_ms=max(0.0, offer.candidate.queue_ms - (now - restore.started) * 1e3),
-            prefill_weight=prefill_weight(self._requests() - 1, prefetch=offer.request.prefetch),
+            prefill_factor=prefill_weight(other_requests, prefetch=offer.request.prefetch),
             prefetch=offer.request.prefetch,
         )
         try:

@@ -1,10 +1,16 @@
-"""Orders the restores that share a source, so that a short one does not wait for a long one.
+"""Orders the restores that read from the same kind of source, so that a short one does not wait for a long one.
 
-Only the first restore in the queue may start fetches. One restore fills the link, so sharing it would only make all of
-them finish late. With prefixes of 4, 8 and 13 GB and 2 GB/s, they end after 2, 6 and 12.5 s and not 6, 10 and 12.5 s.
+Only the first restore in the queue may start fetches. One restore fills the link, so sharing the link would only make
+all of them finish late. For example, at 2 GB/s:
 
-The order is by least remaining time, and prefetches come last. Each second in the queue counts as half a second less to
-do, so new short restores cannot starve a long one.
+    prefix               4 GB   8 GB   13 GB
+    shortest first       2 s    6 s    12.5 s
+    all at once          6 s    10 s   12.5 s
+
+The order is by least remaining time, and the prefetches of handovers come last. Each second in the queue counts as half
+a second less of remaining time, so new short restores cannot starve a long one.
+
+`fetcher` owns one queue for each of the SSD, peers and S3, and `restorer` adds each running plan to one of them.
 """
 
 from __future__ import annotations
@@ -15,14 +21,15 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Protocol
 
-_AGE_WEIGHT = 0.5
+_AGING_FACTOR = 0.5
+"""The seconds of remaining time that one second in the queue makes up for."""
 
 
 class RemainingReads(Protocol):
     """The fetches that one restore has yet to start."""
 
     def predict_ms(self) -> float:
-        """Predict their duration if the restore had its sources to itself."""
+        """Predict the duration of these fetches if no other restore used their sources."""
         ...
 
     def skip_chunk(self) -> None:
@@ -34,16 +41,18 @@ class QueuedRestore:
     """One restore's place in a `RestoreQueue`. Times in seconds are on the queue's clock.
 
     Args:
-        reads: Its remaining fetches.
-        chunk_hashes: Its chunks, in prompt order.
-        now_s: The time of its start.
-        prefetch: Whether its stream is still running elsewhere.
+        reads: The restore's remaining fetches.
+        chunk_hashes: The restore's chunks, in prompt order.
+        now_s: The time at which the restore starts.
+        prefetch: Whether it prepares a handover, so that its stream is still running on another worker.
 
     Attributes:
         remaining_ms: The latest prediction of `reads`.
-        max_remaining_ms: The restore gives up if it would need longer than this, including its wait. Its owner sets it.
-        waited_s: The total time that it has waited for its turn.
-        waited_until_s: The end of the latest such wait.
+        max_remaining_ms: The restore gives up if it would need longer than this, including its wait in the queue.
+            The restorer keeps this up to date.
+        is_waiting: Whether it is waiting to become the first in the queue.
+        waited_s: The total time for which it has waited so.
+        waited_until_s: The end of its latest wait.
     """
 
     def __init__(self, reads: RemainingReads, chunk_hashes: Sequence[str], now_s: float, *, prefetch: bool) -> None:
@@ -59,8 +68,8 @@ class QueuedRestore:
 
     @property
     def rank(self) -> tuple[bool, float]:
-        """The lowest goes first. All restores age equally, so it is enough to compare their starts."""
-        return self._prefetch, self.remaining_ms + _AGE_WEIGHT * self._started_s * 1e3
+        """The sort key, of which the lowest goes first. All restores age equally, so their starts stand in for ages."""
+        return self._prefetch, self.remaining_ms + _AGING_FACTOR * self._started_s * 1e3
 
     def skip_chunk(self) -> None:
         """Record that the fetches of the next chunk have started."""
@@ -68,9 +77,10 @@ class QueuedRestore:
         self.reads.skip_chunk()
         self.remaining_ms = self.reads.predict_ms()
 
-    def fetches_for(self, other: QueuedRestore) -> bool:
-        """Return whether the other restore also needs this one's next chunk, and so will share its fetch."""
-        return next(iter(self._unfetched), None) in other._unfetched
+    def shares_next_fetch_with(self, other: QueuedRestore) -> bool:
+        """Return whether the other restore also needs this restore's next chunk."""
+        next_chunk = next(iter(self._unfetched), None)
+        return next_chunk in other._unfetched
 
     def count_wait(self, now_s: float) -> None:
         """Bring `waited_s` and `waited_until_s` up to date."""
@@ -116,18 +126,20 @@ class RestoreQueue:
             restore.is_waiting = False
 
     def is_in_time(self, restore: QueuedRestore) -> bool:
-        """Return whether the restore and those ahead of it are predicted to take at most its `max_remaining_ms`.
-
-        Restores ahead that are about to give up do not count. Otherwise all would give up together when a source turns
-        out to be slow, and leave it unused.
-        """
+        """Return whether a restore, after its wait in the queue, is predicted to meet its `max_remaining_ms`."""
         if not restore.remaining_ms or restore not in self._restores:
-            return True  # It needs no turn.
+            return True  # It has no fetches left to start.
+
+        # The tiers' measured speeds may have changed since the last predictions.
         for queued in self._restores:
             queued.remaining_ms = queued.reads.predict_ms()
         self.reorder()
+
         wait_ms = 0.0
         for ahead in self._restores[: self._restores.index(restore)]:
-            if wait_ms + ahead.remaining_ms <= ahead.max_remaining_ms and not ahead.fetches_for(restore):
+            # A restore that is about to give up causes no wait. If it were counted, all restores would give up
+            # together when a source proves slow, and leave the source unused.
+            will_finish = wait_ms + ahead.remaining_ms <= ahead.max_remaining_ms
+            if will_finish and not ahead.shares_next_fetch_with(restore):
                 wait_ms += ahead.remaining_ms
         return wait_ms + restore.remaining_ms <= restore.max_remaining_ms

@@ -3,6 +3,10 @@
 A chunk is stored as one object per layer group (see `segue.continuation`). Every object passes through RAM, and is
 verified there. The tiers' own reads, writes and allocations block, so they run on threads and never on the event loop.
 
+                     ┌──▶ SSD
+    device ◀──▶ RAM ◀┼──▶ S3
+                     └─── peers (the RAM and SSD of other workers)
+
 The tiers:
 
 - `base` defines the interface of the tiers that are read into RAM, `errors` their failures and `metrics` their counts.
@@ -12,7 +16,7 @@ The tiers:
 Reading from them:
 
 - `tier_set` opens all tiers and ranks them for each read.
-- `hedged_read` gets one object from the first source that delivers it. `hedging` decides when to try a second one.
+- `hedged_read` gets one object from the first source that delivers it. `hedging` decides when to try another.
 - `verification` reads an object into RAM, and checks it there.
 
 To add a tier, implement `base.StorageTier` (or `base.Source` if it is read-only), add a `TierKind`, and add it to the

@@ -1,9 +1,23 @@
-"""The interface of a storage tier for KV cache chunks.
+"""The contract of a storage tier for KV cache objects.
 
-A `Source` can be read into the RAM tier, and a `StorageTier` can also be written. Every implementation guarantees the
-following, which tests/services/worker/kv_transfer/tiers/test_conformance.py checks:
+A `Source` can be read into the RAM tier, and a `StorageTier` can also be written. The SSD and S3 are storage tiers, and
+a peer is only a source. RAM is neither, because its objects are used where they lie.
 
-- Methods are blocking and thread-safe.
+    method     called by                                      on which thread
+    read_into  `verification.read_into_ram`, for a restore    A read thread of `hedged_read.SharedReads`
+               or for an upload that RAM cannot supply
+    reject     `read_into_ram`, after a failed check          The same thread
+    put        SSD: `LocalCache.write_behind`                 An "ssd-write" thread
+               S3: the checkpointer                           An "upload" thread
+    remove     SSD: `LocalCache`, if the object was purged    The thread that wrote it
+               or expired during its `put`
+    close      `TierSet.aclose`, at shutdown                  A thread of asyncio's default executor
+    kind,      `TierSet` and `hedged_read`, to rank the       The event loop and the read threads
+    meter      sources, and `read_into_ram`, to time a read
+
+Every implementation guarantees the following, which tests/services/worker/kv_transfer/tiers/test_conformance.py checks:
+
+- Methods block and are thread-safe. The two properties never block.
 - A call returns or raises a `TierError` within `timeout_s`, plus at most one stalled system call.
 - Writes are atomic: a concurrent read sees the whole object or none of it.
 - A read reports its bytes to its `Transfer` as they arrive.
@@ -48,7 +62,7 @@ class TierKind(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class StoredObject:
-    """The result of `stat` or `put`.
+    """An object in a tier, as `StorageTier.put` and `ObjectStoreTier.stat` describe it.
 
     Attributes:
         size: Size in bytes.
@@ -86,7 +100,12 @@ class ExpectedObject:
 
 
 class Arrived(NamedTuple):
-    """The bytes that have arrived, and when the last of them did, in seconds on the monotonic clock."""
+    """The progress of a read.
+
+    Attributes:
+        size: The bytes that have arrived.
+        at: When the latest of them arrived, in seconds on the monotonic clock, or 0 if none has.
+    """
 
     size: int = 0
     at: float = 0.0
@@ -95,10 +114,11 @@ class Arrived(NamedTuple):
 class Transfer(threading.Event):
     """A handle for following and cancelling a read from another thread.
 
-    Setting the event makes the read raise `AbortedError`.
+    The tier calls `advance` on the reading thread. The event loop reads `progress`, and calls `set` to cancel the read,
+    which then raises `AbortedError`.
 
     Attributes:
-        progress: What the read has received. Bytes that a retry receives again count twice.
+        progress: The bytes received so far. Bytes that a retry receives again count twice.
     """
 
     def __init__(self) -> None:
@@ -141,24 +161,28 @@ class Source(Protocol):
     def kind(self) -> TierKind: ...
 
     def read_into(
-        self, key: ObjectKey, buffer: memoryview, *, timeout_s: float, abort: Transfer | None = None
+        self, key: ObjectKey, buffer: memoryview, *, timeout_s: float, transfer: Transfer | None = None
     ) -> ObjectKey:
-        """Fill a buffer with an object's bytes, and return its key, which differs from `key` only for `ANY_CONTENT`.
+        """Fill a buffer with an object's bytes.
 
         Args:
             key: The object to read.
             buffer: Writable bytes of the object's expected size.
             timeout_s: Time limit for the whole call.
-            abort: Lets another thread follow and cancel the read.
+            transfer: Lets another thread follow and cancel the read.
+
+        Returns:
+            The key of the object that was read. It differs from `key` only if that has the content id `ANY_CONTENT`.
 
         Raises:
             MissingObjectError: If the tier does not have the object.
             SizeMismatchError: If the object has another size.
+            TierError: If the read fails in another way, times out or is cancelled.
         """
         ...
 
     def reject(self, key: ObjectKey, error: ObjectError | SizeMismatchError) -> None:
-        """Report that an object failed verification."""
+        """Report that an object failed verification, so that the tier stops serving this copy. Raises no tier error."""
         ...
 
     @property
@@ -176,7 +200,7 @@ class StorageTier(Source, Protocol):
         An existing object is kept. Keys contain the content hash, so it has the same bytes.
 
         Raises:
-            TierFullError: If eviction cannot make room.
+            TierFullError: If eviction cannot free enough space.
         """
         ...
 

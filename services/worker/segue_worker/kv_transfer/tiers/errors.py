@@ -1,4 +1,6 @@
-"""Exceptions raised by the chunk tiers.
+"""The errors of the KV cache storage tiers: RAM, SSD, peers and S3. None of them fails a request.
+
+A restore that gets one tries its next source, or else falls back to prefill. An upload is repeated.
 
 Corrupt bytes are not a tier error. Verification raises `segue.continuation.errors.ObjectError` for those.
 """

@@ -1,18 +1,19 @@
-"""Reads one KV cache object from the first of several sources that delivers it intact.
+"""Reads one KV cache object into RAM from the first of several sources that delivers it intact.
 
-Sources are tried best first. If one fails, lacks the object or returns corrupt bytes, the next starts at once. If one
-is only unusually slow, the read is *hedged*: the next source starts as well, the first result wins, and the other read
-is cancelled.
+Restores and uploads run a `HedgedRead` on the event loop for each object that is not in RAM. The reads themselves run
+on the threads of `SharedReads`. Sources are tried best first. If one fails, lacks the object or returns corrupt bytes,
+the next starts at once. If one is only unusually slow, the read is hedged: the next source starts as well, the first
+result wins, and the other read is cancelled.
 
-Peers and S3 are separate links. Once reads are running on the better one, each further read goes to the link that is
-predicted to finish it first. A long restore thus gets the sum of their bandwidths, and the faster link carries more.
+    peer  ├──────────────────────────────╳ cancelled, and avoided for a cooldown
+    S3    ·· hedge delay ··├─────────────┤ delivers the object
 
-A source that failed or lost to a hedge is skipped for a cooldown period, so an outage delays one request and not all.
-The SSD is only tried last then. It often has the only copy, loses hedges when it is merely busy, and offers no objects
-once it has stalled.
-
-Each read has its own time limit, which starts when a thread begins it and grows with the object's size. A read that is
-waiting for a thread has not failed, unless the reads ahead of it have overrun their limits.
+- Peers and S3 are separate links. Once reads are running on the better link, each further read goes to the link that is
+  predicted to finish it first. A long restore thus gets the sum of their bandwidths.
+- A remote source that has failed or lost to a hedge is skipped during its cooldown, so an outage delays one request and
+  not all. The SSD is not skipped, but tried last: it often has the only copy, and can lose a hedge by being busy.
+- Each read has its own time limit, which starts when a thread begins the read and grows with the object's size. A read
+  that is waiting for a thread times out only if the reads ahead of it have overrun their limits.
 """
 
 from __future__ import annotations
@@ -45,7 +46,7 @@ from segue_worker.kv_transfer.tiers.peer.client import Peer
 from segue_worker.kv_transfer.tiers.tier_set import ObjectRequest, ReadCandidate, is_remote
 from segue_worker.kv_transfer.tiers.verification import read_into_ram
 
-# How often an overdue hedge checks whether the limit on hedges lets it start.
+# How often a hedge that is due checks whether the limit on hedges lets it start.
 _HEDGE_POLL_S = 0.02
 # How long past the deadline a tier may take to report its own timeout.
 _TIMEOUT_GRACE_S = 0.2
@@ -74,16 +75,32 @@ FetchResult = FetchedObject | FetchFailure
 
 
 class _Readers:
-    """The threads that read from one kind of tier, with the latest start and deadline of their reads."""
+    """The threads that read from one kind of tier.
+
+    Attributes:
+        last_start: When a thread last began a read, in seconds on the monotonic clock.
+        last_deadline: The latest deadline of the reads that have begun.
+    """
 
     def __init__(self, threads: int, name: str) -> None:
         self.executor = DaemonExecutor(threads, f"read-{name}")
-        self.last_start = self.last_deadline = 0.0
+        self.last_start = 0.0
+        self.last_deadline = 0.0
 
 
 @dataclass(eq=False, slots=True)
-class _Attempt:
-    """A read from one source. Times are in seconds on the monotonic clock, and `started` is 0 until a thread has it."""
+class _SourceRead:
+    """A read of the object from one source. Times are in seconds on the monotonic clock.
+
+    Attributes:
+        candidate: The source, and the copy to ask it for.
+        readers: The threads on which the read runs.
+        timeout_s: The time limit, which counts from `started`.
+        predicted_ms: The read's predicted duration.
+        queued: When the read was submitted to the threads.
+        started: When a thread began it, or 0 until then.
+        transfer: Follows and cancels the read.
+    """
 
     candidate: ReadCandidate
     readers: _Readers
@@ -95,21 +112,25 @@ class _Attempt:
 
     @property
     def waiting_since(self) -> float:
-        """When the read began or, while it is queued, when the queue last moved."""
+        """When the read began or, while it waits for a thread, when the last read ahead of it began."""
         return self.started or max(self.queued, self.readers.last_start)
 
     @property
     def deadline(self) -> float:
         deadline = self.waiting_since + self.timeout_s
-        return (deadline if self.started else max(deadline, self.readers.last_deadline)) + _TIMEOUT_GRACE_S
+        if not self.started:  # The reads ahead may be of larger objects, and so have longer limits.
+            deadline = max(deadline, self.readers.last_deadline)
+        return deadline + _TIMEOUT_GRACE_S
 
-    def read(self, ram: RamTier) -> BorrowedObject:
+    def run(self, ram: RamTier) -> BorrowedObject:
+        """Read and verify the object. This runs on one of the `readers`."""
         if self.transfer.is_set():
             raise AbortedError("the read was cancelled before it began")
-        self.started = self.readers.last_start = time.monotonic()
+        self.started = time.monotonic()
+        self.readers.last_start = self.started
         self.readers.last_deadline = max(self.readers.last_deadline, self.deadline)
         source, expected = self.candidate
-        return read_into_ram(source, expected, ram, timeout_s=self.timeout_s, abort=self.transfer)
+        return read_into_ram(source, expected, ram, timeout_s=self.timeout_s, transfer=self.transfer)
 
 
 class SharedReads:
@@ -121,7 +142,7 @@ class SharedReads:
         self.hedge_delays = {kind: HedgeDelay(settings.min_hedge_delay_ms) for kind in TierKind}
         self._ram = ram
         self._hedge_slots_in_use = 0
-        self._cooldown_until: dict[str, float] = {}
+        self._cooldown_until: dict[str, float] = {}  # By `_source_name`.
         # A tier that stalls occupies all its threads, so each kind of tier has its own, and so do remote hedges.
         kinds = (TierKind.SSD, TierKind.PEER, TierKind.OBJECT)
         self._readers = {kind: _Readers(settings.read_threads, kind.value) for kind in kinds}
@@ -134,30 +155,40 @@ class SharedReads:
         return source.meter.estimate().predict_ms(self._running_bytes[source.kind] + size)
 
     def order(self, candidates: Iterable[ReadCandidate], size: int) -> list[ReadCandidate]:
-        """Adjust the order of an idle worker's candidates for the running reads, and put those in cooldown last."""
+        """Reorder the sources for an object of `size` bytes, which were ranked as if no other read were running."""
         ordered = list(candidates)
+
+        # If the best remote link is in use, another may finish sooner. Only the remote sources swap places.
         remote = [candidate for candidate in ordered if is_remote(candidate.source.kind)]
         if remote and self._running_bytes[remote[0].source.kind]:
             soonest = iter(sorted(remote, key=lambda candidate: self.predict_ms(candidate.source, size)))
             ordered = [next(soonest) if is_remote(candidate.source.kind) else candidate for candidate in ordered]
+
+        # Sources in cooldown go last. The sort is stable, so the others keep their order.
         return sorted(ordered, key=lambda candidate: self.in_cooldown(candidate.source))
 
     def submit(
         self, candidate: ReadCandidate, size: int, *, is_hedge: bool
-    ) -> tuple[asyncio.Future[BorrowedObject], _Attempt]:
+    ) -> tuple[asyncio.Future[BorrowedObject], _SourceRead]:
         """Read an object of `size` bytes into RAM on a thread."""
         source = candidate.source
-        readers = self._hedge_readers if is_hedge and is_remote(source.kind) else self._readers[source.kind]
-        timeout_s = self.settings.read_timeout_s + size / self.settings.min_read_bytes_per_s
-        attempt = _Attempt(candidate, readers, timeout_s, self.predict_ms(source, size), time.monotonic())
-        future = asyncio.get_running_loop().run_in_executor(readers.executor, attempt.read, self._ram)
+        uses_hedge_threads = is_hedge and is_remote(source.kind)
+        read = _SourceRead(
+            candidate,
+            readers=self._hedge_readers if uses_hedge_threads else self._readers[source.kind],
+            timeout_s=self.settings.read_timeout_s + size / self.settings.min_read_bytes_per_s,
+            predicted_ms=self.predict_ms(source, size),
+            queued=time.monotonic(),
+        )
+        future = asyncio.get_running_loop().run_in_executor(read.readers.executor, read.run, self._ram)
         self._running[future] = candidate
         self._running_bytes[source.kind] += size
         future.add_done_callback(partial(self._on_read_done, size))
-        return future, attempt
+        return future, read
 
     def _on_read_done(self, size: int, future: asyncio.Future[BorrowedObject]) -> None:
-        self._running_bytes[self._running.pop(future).source.kind] -= size
+        candidate = self._running.pop(future)
+        self._running_bytes[candidate.source.kind] -= size
 
     def can_hedge(self) -> bool:
         return self._hedge_slots_in_use < self.settings.max_hedges
@@ -180,7 +211,12 @@ class SharedReads:
         self._cooldown_until.pop(_source_name(source), None)
 
     async def wait_for_owners(self, owners: Container[str], *, remote: bool) -> None:
-        """Wait for some tenants' current remote reads, or SSD reads. Even a cancelled one can still fill RAM."""
+        """Wait for the running reads of some tenants, for a purge. Even a cancelled read can still fill RAM.
+
+        Args:
+            owners: The tenants' ids in object keys.
+            remote: Whether to wait for the reads from peers and S3, or else for those from the SSD.
+        """
         reads = [
             future
             for future, (source, expected) in self._running.items()
@@ -190,7 +226,7 @@ class SharedReads:
             await asyncio.wait(reads)
 
     async def aclose(self) -> None:
-        """Give cancelled reads a moment to end, which one from a hung disk never does, and stop the threads."""
+        """Wait briefly for cancelled reads, and stop the threads. A read from a hung disk is left behind."""
         if self._running:
             await asyncio.wait(self._running, timeout=_CLOSE_TIMEOUT_S)
         for readers in (*self._readers.values(), self._hedge_readers):
@@ -205,16 +241,16 @@ class HedgedRead:
         self._counts = shared_reads.counts
         self._request = request
         self._untried = deque(candidates)
-        self._attempts: dict[asyncio.Future[BorrowedObject], _Attempt] = {}
-        self._transfers: list[Transfer] = []  # Also those of attempts that have ended.
-        self._hedge_slots = 0
+        self._reads: dict[asyncio.Future[BorrowedObject], _SourceRead] = {}  # The running ones, oldest first.
+        self._transfers: list[Transfer] = []  # Those of all reads, including the ones that have ended.
+        self._hedge_slots = 0  # This object's share of the worker's limit on hedges.
         self._failures: list[FetchFailure] = []
 
     @property
     def progress(self) -> Arrived:
-        """The progress of the attempt that has come furthest."""
-        size, at = max((transfer.progress for transfer in self._transfers), default=Arrived())
-        return Arrived(min(size, self._request.size), at)
+        """The progress of the read that has come furthest."""
+        furthest = max((transfer.progress for transfer in self._transfers), default=Arrived())
+        return Arrived(min(furthest.size, self._request.size), furthest.at)
 
     async def run(self) -> FetchResult:
         """Return the object, which the caller must release. Storage failures are returned, never raised.
@@ -223,15 +259,15 @@ class HedgedRead:
         """
         self._untried = deque(self._shared_reads.order(self._untried, self._request.size))
         try:
-            while self._attempts or self._start_next():
+            while self._reads or self._start_next():
                 fetched = await self._wait_or_hedge()
                 if fetched is not None:
                     return fetched
                 self._abandon_overdue()
-                self._hold_hedge_slots(max(0, len(self._attempts) - 1))
+                self._hold_hedge_slots(max(0, len(self._reads) - 1))
             return self._summarize_failures()
         finally:
-            for future in list(self._attempts):
+            for future in list(self._reads):
                 self._abandon(future)
             self._hold_hedge_slots(0)
 
@@ -242,21 +278,22 @@ class HedgedRead:
             if is_remote(candidate.source.kind) and self._shared_reads.in_cooldown(candidate.source):
                 self._record_failure(RestoreEnd.UNAVAILABLE, candidate.source, "skipped after a recent failure")
                 continue
-            is_hedge = bool(self._attempts)
-            future, attempt = self._shared_reads.submit(candidate, self._request.size, is_hedge=is_hedge)
-            self._attempts[future] = attempt
-            self._transfers.append(attempt.transfer)
-            self._counts.hedged += is_hedge
-            self._hold_hedge_slots(len(self._attempts) - 1)
+            is_hedge = bool(self._reads)
+            future, read = self._shared_reads.submit(candidate, self._request.size, is_hedge=is_hedge)
+            self._reads[future] = read
+            self._transfers.append(read.transfer)
+            if is_hedge:
+                self._counts.hedged += 1
+            self._hold_hedge_slots(len(self._reads) - 1)
             return True
         return False
 
     async def _wait_or_hedge(self) -> FetchedObject | None:
-        """Start a hedge if one is due, or else wait for an attempt to end. Return the object once it has arrived."""
+        """Start a hedge if one is due, or else wait for a read to end. Return the object once it has arrived."""
         now = time.monotonic()
-        wait_s = min(attempt.deadline for attempt in self._attempts.values()) - now
+        wait_s = min(read.deadline for read in self._reads.values()) - now
         if self._untried:
-            newest = next(reversed(self._attempts.values()))
+            newest = next(reversed(self._reads.values()))
             delay_ms = self._shared_reads.hedge_delays[newest.candidate.source.kind].delay_ms(newest.predicted_ms)
             until_hedge_s = newest.waiting_since + delay_ms / 1e3 - now
             if until_hedge_s <= 0 and self._shared_reads.can_hedge():
@@ -264,26 +301,26 @@ class HedgedRead:
                 return None
             wait_s = min(wait_s, until_hedge_s if until_hedge_s > 0 else _HEDGE_POLL_S)
 
-        done, _ = await asyncio.wait(self._attempts, timeout=max(0.0, wait_s), return_when=asyncio.FIRST_COMPLETED)
+        done, _ = await asyncio.wait(self._reads, timeout=max(0.0, wait_s), return_when=asyncio.FIRST_COMPLETED)
         for future in done:
-            attempt = self._attempts.pop(future)
-            cached = self._take_result(future, attempt)
+            read = self._reads.pop(future)
+            cached = self._take_result(future, read)
             if cached is not None:
-                self._cool_down_overtaken(attempt)
-                return FetchedObject(cached, attempt.candidate.source.kind)
+                self._cool_down_overtaken(read)
+                return FetchedObject(cached, read.candidate.source.kind)
         return None
 
     def _abandon_overdue(self) -> None:
         now = time.monotonic()
-        for future, attempt in list(self._attempts.items()):
-            if now >= attempt.deadline and not future.done():
-                self._record_failure(RestoreEnd.UNAVAILABLE, attempt.candidate.source, "timed out")
-                self._shared_reads.start_cooldown(attempt.candidate.source)
+        for future, read in list(self._reads.items()):
+            if now >= read.deadline and not future.done():
+                self._record_failure(RestoreEnd.UNAVAILABLE, read.candidate.source, "timed out")
+                self._shared_reads.start_cooldown(read.candidate.source)
                 self._abandon(future)
 
-    def _take_result(self, future: asyncio.Future[BorrowedObject], attempt: _Attempt) -> BorrowedObject | None:
-        """Update the source's health from a finished attempt, and return its object if it succeeded."""
-        source = attempt.candidate.source
+    def _take_result(self, future: asyncio.Future[BorrowedObject], read: _SourceRead) -> BorrowedObject | None:
+        """Update the source's health from a finished read, and return its object if it succeeded."""
+        source = read.candidate.source
         try:
             cached = future.result()
         except (ObjectError, SizeMismatchError) as error:
@@ -295,15 +332,17 @@ class HedgedRead:
             if not error.absent and not isinstance(error, _NO_COOLDOWN_ERRORS):
                 self._shared_reads.start_cooldown(source)
             return None
+
         self._shared_reads.end_cooldown(source)
-        elapsed_ms = (time.monotonic() - attempt.started) * 1e3
-        self._shared_reads.hedge_delays[source.kind].observe(attempt.predicted_ms, elapsed_ms)
+        elapsed_ms = (time.monotonic() - read.started) * 1e3
+        self._shared_reads.hedge_delays[source.kind].observe(read.predicted_ms, elapsed_ms)
         return cached
 
-    def _cool_down_overtaken(self, winner: _Attempt) -> None:
-        for attempt in self._attempts.values():
-            if attempt.queued < winner.queued:
-                self._shared_reads.start_cooldown(attempt.candidate.source)
+    def _cool_down_overtaken(self, winner: _SourceRead) -> None:
+        """Start the cooldown of the sources that were asked before the winner, and are still reading."""
+        for read in self._reads.values():
+            if read.queued < winner.queued:
+                self._shared_reads.start_cooldown(read.candidate.source)
 
     def _record_failure(self, reason: RestoreEnd, source: Source, detail: str) -> None:
         self._failures.append(FetchFailure(reason, f"{_source_name(source)}: {detail}"))
@@ -312,22 +351,21 @@ class HedgedRead:
         """Combine the failures of all sources under the most serious reason."""
         severity = (RestoreEnd.GONE, RestoreEnd.UNAVAILABLE, RestoreEnd.CORRUPT)
         reason = max((failure.reason for failure in self._failures), key=severity.index, default=RestoreEnd.GONE)
-        detail = "; ".join(failure.detail for failure in self._failures)
-        detail = detail or "no source has it"
+        detail = "; ".join(failure.detail for failure in self._failures) or "no source has it"
         metadata = self._request.metadata
         return FetchFailure(reason, f"group {metadata.group} of chunk {metadata.hash}: {detail}")
 
     def _abandon(self, future: asyncio.Future[BorrowedObject]) -> None:
-        """Cancel an attempt without waiting. A remote one counts against the hedge limit until its thread ends."""
-        attempt = self._attempts.pop(future)
-        attempt.transfer.set()
-        slots = int(is_remote(attempt.candidate.source.kind))
+        """Cancel a read without waiting. A remote read counts against the hedge limit until its thread ends."""
+        read = self._reads.pop(future)
+        read.transfer.set()
+        slots = 1 if is_remote(read.candidate.source.kind) else 0
         self._shared_reads.take_hedge_slots(slots)
-        future.add_done_callback(partial(self._on_abandoned_attempt_done, slots))
+        future.add_done_callback(partial(self._on_abandoned_read_done, slots))
 
-    def _on_abandoned_attempt_done(self, slots: int, future: asyncio.Future[BorrowedObject]) -> None:
+    def _on_abandoned_read_done(self, slots: int, future: asyncio.Future[BorrowedObject]) -> None:
         if not future.cancelled() and future.exception() is None:
-            future.result().release()
+            future.result().release()  # The read finished before it noticed the cancellation.
         self._shared_reads.take_hedge_slots(-slots)
 
     def _hold_hedge_slots(self, count: int) -> None:

@@ -45,5 +45,5 @@ class Occupancy:
     used_bytes: int = gauge("Bytes in a local tier, including writes in progress")
     capacity_bytes: int = gauge("Capacity of a local tier in bytes")
     readers: int = gauge("Reads in progress, each of which protects an object from eviction")
-    evicted_objects: int = counter("Objects evicted to make room")
+    evicted_objects: int = counter("Objects evicted to free space")
     stalled: int = gauge("1 while a tier is bypassed because its disk does not respond")

@@ -1,5 +1,7 @@
 """The durable tier: KV cache chunks in an S3 bucket that all workers share.
 
+The checkpointer's threads write objects, and the threads of restores read them. `base` states the contract.
+
 Objects are read as parallel ranges. Each is written with one PUT, since stores bill every request, unless it is so
 large that one connection would hold up a drain. Reads and writes use separate thread pools, so that checkpoints cannot
 starve restores. Failed requests are retried with backoff within the call's timeout.
@@ -8,8 +10,8 @@ Writes are conditional on the key being absent. Some stores keep an empty object
 object of the wrong size is overwritten. That is safe because a key contains its content hash: concurrent writers send
 the same bytes.
 
-The catalog also takes an object of the wrong size for lost. A corrupt object is therefore emptied, which needs no
-permission to delete, and the next checkpoint of its chunk on any worker replaces it.
+The catalog also treats an object of the wrong size as lost. A worker that finds a corrupt object therefore empties it,
+which needs no permission to delete. The next checkpoint of that chunk, on any worker, replaces the object.
 """
 
 from __future__ import annotations
@@ -75,7 +77,7 @@ class _Operation:
         self.name = name
         self.deadline = time.monotonic() + timeout_s
         self.transfer = transfer or Transfer()
-        self.sibling_failed = threading.Event()
+        self.sibling_failed = threading.Event()  # Set when one of the parallel requests has failed for good.
 
     @property
     def remaining_s(self) -> float:
@@ -100,11 +102,12 @@ class _Operation:
                 errors.append(error)
                 self.sibling_failed.set()
 
-        futures = {}
+        futures = {}  # By the job's index. The first job always runs on this thread.
         with suppress(RuntimeError):  # The executor has been shut down, so all jobs will fail on this thread.
             for index in range(1, len(jobs)):
                 futures[index] = executor.submit(run, index)
-        # Every job must end, even after a failure, because the jobs share the caller's buffer. One that has found no
+
+        # Every job must end, even after a failure, because the jobs share the caller's buffer. A job that has found no
         # thread runs here, so that other calls' stalled requests cannot hold this call beyond its deadline.
         for index in range(len(jobs)):
             if index not in futures or futures[index].cancel():
@@ -112,6 +115,7 @@ class _Operation:
         for future in futures.values():
             if not future.cancelled():
                 future.result()
+
         if errors:
             raise errors[0]
         return [results[index] for index in range(len(jobs))]
@@ -122,8 +126,8 @@ class ObjectStoreTier:
 
     Args:
         config: The bucket and its credentials.
-        connections: Concurrent range reads, besides the one that each caller runs itself.
-        part_threads: The same for the parts of uploads.
+        connections: Threads for the ranges of parallel reads. Each caller also reads one range itself.
+        part_threads: Threads for the parts of uploads. Each caller also sends one part itself.
         range_bytes: Approximate size of each range of a parallel read, up to `MAX_RANGES` of them.
         max_put_bytes: Larger objects are written in parts.
         part_bytes: Size of those parts. S3 requires at least 5 MiB.
@@ -155,7 +159,7 @@ class ObjectStoreTier:
         self._readers = ThreadPoolExecutor(connections, thread_name_prefix="s3-range")
         self._writers = ThreadPoolExecutor(part_threads, thread_name_prefix="s3-part")
         self._closed = False
-        self._lost: LRUCache[str, bool] = LRUCache(_MAX_REMEMBERED_LOSSES)
+        self._lost: LRUCache[str, bool] = LRUCache(_MAX_REMEMBERED_LOSSES)  # Keys found missing or corrupt.
         self._lost_lock = threading.Lock()
 
     def check(self) -> bool:
@@ -182,11 +186,11 @@ class ObjectStoreTier:
             read.bytes = 1
 
     def read_into(
-        self, key: ObjectKey, buffer: memoryview, *, timeout_s: float, abort: Transfer | None = None
+        self, key: ObjectKey, buffer: memoryview, *, timeout_s: float, transfer: Transfer | None = None
     ) -> ObjectKey:
         """Download an object. Raises `SizeMismatchError` unless it is as long as the buffer."""
         try:
-            self._read(key.text, buffer, _Operation(f"read of {key.text}", timeout_s, abort))
+            self._read(key.text, buffer, _Operation(f"read of {key.text}", timeout_s, transfer))
         except MissingObjectError:
             _LOG.warning("object %s is missing from the bucket; its next checkpoint replaces it", key.text)
             self.counts.errors["missing"] += 1
@@ -218,7 +222,8 @@ class ObjectStoreTier:
             operation = _Operation(f"emptying of {key.text}", _EMPTYING_TIMEOUT_S)
             try:
                 # The damage may have happened in transit, or another worker may have replaced the object by now.
-                if self._request(operation, lambda: self._content_id(key.text, operation)) == key.content_id:
+                stored_content_id = self._request(operation, lambda: self._content_id(key.text, operation))
+                if stored_content_id == key.content_id:
                     return
                 self._write(key.text, memoryview(b""), operation, overwrite=True)
             except TierError as failure:
@@ -281,7 +286,8 @@ class ObjectStoreTier:
     def _read_range(self, key: str, buffer: memoryview, start: int, end: int, operation: _Operation) -> None:
         """Fill `buffer[start:end]` with the same range of the object, in one request."""
         ranged = end - start < buffer.nbytes
-        with closing(self._download(key, start, end - start if ranged else 0)) as download:
+        length = end - start if ranged else 0  # 0 asks for the whole object.
+        with closing(self._download(key, start, length)) as download:
             size = download.object_size(ranged=ranged)
             if size != buffer.nbytes:
                 raise SizeMismatchError(
@@ -297,6 +303,8 @@ class ObjectStoreTier:
         operation = _Operation(f"write of {key}", timeout_s)
         if self._write(key, body, operation, overwrite=False):
             return StoredObject(len(body), created=True)
+
+        # The key exists. Its object has the same bytes, unless it was left incomplete or emptied as corrupt.
         existing = self._stat(key, max(_MIN_STAT_TIMEOUT_S, operation.remaining_s))
         if existing is not None and existing.size != len(body):
             self._write(key, body, operation, overwrite=True)
@@ -312,6 +320,9 @@ class ObjectStoreTier:
         """Write an object. Return False if the key exists and `overwrite` is false."""
         if len(body) <= self._max_put_bytes:
             return self._request(operation, lambda: self._client.put(key, body, overwrite=overwrite))
+        return self._write_in_parts(key, body, operation, overwrite=overwrite)
+
+    def _write_in_parts(self, key: str, body: memoryview, operation: _Operation, *, overwrite: bool) -> bool:
         # S3 tests the condition only after all parts are sent, so check first to avoid sending them in vain.
         if not overwrite and self._stat(key, operation.remaining_s) is not None:
             return False

@@ -1,5 +1,8 @@
 """Opens a worker's KV cache storage tiers, and decides in which order they are tried for an object.
 
+`storage` calls `open_tiers` at startup. Restores and uploads then describe each object that they need in an
+`ObjectRequest`, and get its possible sources from `TierSet.candidates`.
+
 To add a tier:
 
 1. Implement it in `segue_worker.kv_transfer.tiers`, with a `TierKind` and a protocol `Tier` of the same name.
@@ -53,7 +56,7 @@ def is_remote(kind: TierKind) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class ObjectRequest:
-    """One layer group of one chunk that a restore needs, with the locations that the router knew of.
+    """One layer group of one chunk that is needed in RAM, with the remote copies that the router's offer lists.
 
     Attributes:
         metadata: The chunk's identity and token range.
@@ -71,6 +74,7 @@ class ObjectRequest:
 
     @property
     def id(self) -> ObjectId:
+        """The identity that all copies of the object share, whatever their content ids."""
         return self.metadata.fingerprint, self.metadata.owner, self.metadata.hash, self.metadata.group
 
     @property
@@ -104,8 +108,10 @@ class TierSet:
         ssd = self.local.ssd
         if ssd is not None:
             candidates += [ReadCandidate(ssd, request.expect(key.content_id)) for key in ssd.find(*request.id)]
-        peers = filter(None, map(self.peers.find, request.holders))
-        candidates += [ReadCandidate(peer, request.expect(ANY_CONTENT)) for peer in peers]
+        for worker in request.holders:
+            peer = self.peers.find(worker)
+            if peer is not None:
+                candidates.append(ReadCandidate(peer, request.expect(ANY_CONTENT)))
         if request.s3_content_id:
             candidates.append(ReadCandidate(self.store, request.expect(request.s3_content_id)))
 
@@ -131,13 +137,16 @@ class TierSet:
         """Register each tier's metrics."""
         counts = {tier.kind: tier.counts for tier in self.local.tiers}
         counts |= {TierKind.PEER: self.peers.client.counts, TierKind.OBJECT: self.store.counts}
-        metrics.export_each("tier", TierCounts, lambda: [((kind.value,), counts[kind]) for kind in counts], ("tier",))
-        metrics.export_each(
-            "tier",
-            Occupancy,
-            lambda: [((kind.value,), state) for kind, state in self.local.occupancy().items()],
-            ("tier",),
-        )
+
+        def labelled_counts() -> list[tuple[tuple[str], TierCounts]]:
+            return [((kind.value,), tier_counts) for kind, tier_counts in counts.items()]
+
+        def labelled_occupancy() -> list[tuple[tuple[str], Occupancy]]:
+            return [((kind.value,), occupancy) for kind, occupancy in self.local.occupancy().items()]
+
+        label_names = ("tier",)
+        metrics.export_each("tier", TierCounts, labelled_counts, label_names)
+        metrics.export_each("tier", Occupancy, labelled_occupancy, label_names)
 
     async def aclose(self) -> None:
         """Finish queued cache writes and close all tiers."""
@@ -155,6 +164,13 @@ async def open_tiers(
 ) -> TierSet:
     """Open the configured tiers and take a first measurement of their latency. The object store may be down.
 
+    Args:
+        settings: The tiers' locations and sizes.
+        memory: The engine's host memory, which becomes the RAM tier.
+        journal: Receives the changes to RAM and the SSD.
+        cache_counts: The metrics of writes to the SSD.
+        open_peer: Opens a channel to another worker's HOST:PORT.
+
     Raises:
         TierError: If the object store's settings are wrong, or the SSD directory is unusable.
     """
@@ -164,14 +180,16 @@ async def open_tiers(
         part_threads=_REQUESTS_PER_OBJECT * settings.checkpoint.upload_concurrency,
     )
     try:
-        if await wait_for_dependency(
+        store_responds = await wait_for_dependency(
             "the object store",
             lambda: asyncio.to_thread(store.check),
             (AccessRefusedError, MissingBucketError),  # A new store may get its users and its bucket later.
             settings.startup_wait_s,
-        ):
+        )
+        if store_responds:
             with suppress(TierError):  # `TierSet.measure_store` tries again.
                 await asyncio.to_thread(store.probe)
+
         with DaemonExecutor(1, "open-cache") as thread:  # A worker that is stopped must not wait for the SSD's scan.
             opening = thread.submit(LocalCache, settings, memory, journal, store.meter, cache_counts)
             local = await asyncio.wrap_future(opening)

@@ -1,4 +1,6 @@
-"""Read a KV cache object from the SSD, a peer or S3 into the RAM tier, and verify it there.
+"""Reads a KV cache object from the SSD, a peer or S3 into the RAM tier, and verifies it there.
+
+`hedged_read` calls `read_into_ram` on its read threads, which is the only way for stored bytes to enter RAM.
 
 The checks cover the header, the BLAKE3 hash of all bytes and the token ids. They run once, when the bytes enter RAM.
 Later readers compare only the token ids with their own prompt.
@@ -20,22 +22,22 @@ _LOG = logging.getLogger(__name__)
 
 
 def read_into_ram(
-    source: Source, expected: ExpectedObject, ram: RamTier, *, timeout_s: float, abort: Transfer | None = None
+    source: Source, expected: ExpectedObject, ram: RamTier, *, timeout_s: float, transfer: Transfer | None = None
 ) -> BorrowedObject:
     """Read an object, check that it is the expected one, and store it in `ram`. The caller must release it.
 
     Raises:
-        TierError: If the source cannot deliver the bytes, or RAM has no room for them.
+        TierError: If the source cannot deliver the bytes, or RAM has no space for them.
         ObjectError: If a check fails. Like a `SizeMismatchError`, this is logged and passed to `Source.reject`.
     """
     key = expected.key
-    transfer = abort or Transfer()
+    transfer = transfer or Transfer()
     with (
         ram.allocate(expected.size, timeout_s=timeout_s) as allocation,
         source.meter.reading(lambda: min(transfer.progress.size, expected.size)) as read,
     ):
         try:
-            key = source.read_into(key, allocation.data, timeout_s=timeout_s, abort=transfer)
+            key = source.read_into(key, allocation.data, timeout_s=timeout_s, transfer=transfer)
             view = open_object(
                 allocation.data,
                 metadata=expected.metadata,
@@ -52,6 +54,6 @@ def read_into_ram(
 
 
 def check_tokens(view: ObjectView, tokens: Tokens) -> None:
-    """Raises TokenMismatchError unless the object holds exactly these token ids."""
+    """Raise `TokenMismatchError` unless the object holds exactly these token ids."""
     if view.raw(TOKENS_TENSOR) != pack_tokens(tokens):
         raise TokenMismatchError(f"object {view.metadata.hash} does not match the prompt's token ids: recompute it")

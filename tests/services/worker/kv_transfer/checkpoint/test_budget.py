@@ -98,7 +98,7 @@ async def test_a_chunk_that_is_dropped_during_its_upload_is_deleted_afterwards(s
         worker.prefill(PROMPT[:256])
         await until(uploading.is_set)
         (checkpoint,) = worker.checkpointer._queue.pending()
-        worker.checkpointer._settle(checkpoint, checkpointer.Outcome.ORPHAN)
+        worker.checkpointer._settle(checkpoint, checkpointer.Outcome.PARENT_DROPPED)
         await worker.checkpointer.report_abandoned()
         assert not catalog.servicer.publisher.abandoned
     await until(lambda: not worker.counts.checkpoint.uploading)

@@ -119,7 +119,7 @@ async def test_a_chunk_that_is_no_longer_resident_orphans_its_descendants(start_
     assert await worker.drain() == 4
     assert len(worker.files()) == 2 * 4, "an orphan is still cached"
     assert worker.engine.outcomes(ranges) == [True, False, False, False, False]
-    assert (worker.counts.checkpoint.dropped["evicted"], worker.counts.checkpoint.dropped["orphan"]) == (1, 3)
+    assert (worker.counts.checkpoint.dropped["evicted"], worker.counts.checkpoint.dropped["parent_dropped"]) == (1, 3)
     assert len(await worker.lookup()) == 1
     await worker.save()
 

@@ -61,7 +61,7 @@ class QueueMachine(RuleBasedStateMachine):
         assert len(chain) <= limit
         assert all(child.range.parent == parent.range.hash for parent, child in pairwise(chain))
         if unavailable:
-            self.queue.retry(chain)
+            self.queue.requeue(chain)
             return
         for index, checkpoint in enumerate(chain):
             # The catalog never has a chunk without its parent.
@@ -103,7 +103,7 @@ class QueueMachine(RuleBasedStateMachine):
             if result == "uploaded":
                 self.queue.finish_upload(checkpoint, RECORD, self.now)
             elif result == "failed":
-                self.queue.retry([checkpoint])
+                self.queue.requeue([checkpoint])
             else:
                 self.settled += self.queue.settle(checkpoint, Outcome.NOT_RESIDENT)
 
@@ -115,7 +115,7 @@ class QueueMachine(RuleBasedStateMachine):
             assert checkpoint.range.parent not in unpublished
             unpublished.remove(checkpoint.range.hash)
         if outcome is None:
-            self.queue.retry(batch)
+            self.queue.requeue(batch)
             return
         for checkpoint in batch:
             self.settled += self.queue.settle(checkpoint, outcome)
@@ -136,11 +136,11 @@ class QueueMachine(RuleBasedStateMachine):
 
     @invariant()
     def only_captured_chunks_are_orphaned(self):
-        assert {each.range.hash for each in self.settled if each.outcome is Outcome.ORPHAN} <= self.captured
+        assert {each.range.hash for each in self.settled if each.outcome is Outcome.PARENT_DROPPED} <= self.captured
 
     @invariant()
     def the_lines_hold_exactly_the_waiting_checkpoints(self):
-        for stage, line in self.queue._lines.items():
+        for stage, line in self.queue._waiting.items():
             waiting = {checkpoint for checkpoint in self.queue.pending() if checkpoint.stage is stage}
             assert waiting <= set(line) <= (set(self.queue.pending()) if stage is Stage.AWAITING_CAPTURE else waiting)
             assert line.lengths.total() == len(list(line))
@@ -172,9 +172,12 @@ def test_descendants_of_a_dropped_chunk_are_orphans_after_their_capture_until_it
     queue = CheckpointQueue(10, GROUPS)
     assert add(queue, "a", "aa") == enqueue(queue, "ab") == []
     settlements = queue.settle(queue.pending()[0], Outcome.REFUSED)
-    assert [(each.range.hash, each.outcome) for each in settlements] == [("a", Outcome.REFUSED), ("aa", Outcome.ORPHAN)]
-    assert queue.finish_capture(queue.start_capture()) == [Settlement(chunk("ab"), Outcome.ORPHAN)]
-    assert add(queue, "abb") == [Settlement(chunk("abb"), Outcome.ORPHAN)]
+    assert [(each.range.hash, each.outcome) for each in settlements] == [
+        ("a", Outcome.REFUSED),
+        ("aa", Outcome.PARENT_DROPPED),
+    ]
+    assert queue.finish_capture(queue.start_capture()) == [Settlement(chunk("ab"), Outcome.PARENT_DROPPED)]
+    assert add(queue, "abb") == [Settlement(chunk("abb"), Outcome.PARENT_DROPPED)]
     assert add(queue, "a", "ab") == []
 
 
@@ -188,7 +191,7 @@ def test_a_child_that_is_uploaded_first_waits_for_its_parent():
     queue.finish_upload(parent, RECORD, 0.0)
     assert queue.start_publish(2) == [parent, child]
     assert queue.start_publish(2) == []
-    queue.retry([parent, child])
+    queue.requeue([parent, child])
     assert queue.start_publish(10) == [parent, child, grandchild]
 
 
@@ -294,7 +297,7 @@ def test_in_a_drain_other_uploads_wait_for_one_attempt_at_a_reused_chunk(end: st
         case "dropped":
             queue.settle(last, Outcome.NOT_RESIDENT)
         case "failed":
-            queue.retry([last])
+            queue.requeue([last])
             assert queue.start_upload() is last
     assert hashes(iter(queue.start_upload, None)) == ["a"]
 

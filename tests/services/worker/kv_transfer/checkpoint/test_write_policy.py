@@ -116,7 +116,7 @@ async def test_a_dropped_prefix_is_stored_from_ssd_when_it_is_reused(start_worke
         await until(lambda: len(worker.ssd.objects()) == 10)
         await expire_all(worker)
     if not remembered:
-        worker.checkpointer._retryable.clear()
+        worker.checkpointer._retrier._retryable.clear()
     worker.engine.resident.clear()
     worker.note_prompt(ranges[0].tokens + ranges[1].tokens + random_tokens(300))
     await worker.wait_idle()

@@ -77,7 +77,7 @@ def test_there_is_no_limit_before_prefill_is_measured():
 
 
 def test_the_rest_of_a_restore_may_take_as_long_as_the_queue_and_the_weighted_prefill_of_the_rest():
-    plan = replace(make_plan(FULL, 4), queue_ms=500.0, prefill_weight=2)
+    plan = replace(make_plan(FULL, 4), queue_ms=500.0, prefill_factor=2)
     budget = RestoreBudget(plan, 0.0, [PrefillCost(1 << 20, 1.0)], SETTINGS)
     assert budget.max_remaining_ms(0, elapsed_ms=0.0) == 500 + 2 * 1_024 + 300
     assert budget.max_remaining_ms(768, elapsed_ms=9_000.0) == 2 * 256 + 300

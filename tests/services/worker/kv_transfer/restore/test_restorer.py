@@ -315,10 +315,10 @@ async def test_a_restore_far_behind_its_prediction_goes_on_while_it_beats_prefil
     read_into = worker.store.read_into
     complete_at = time.monotonic() + 1.3
 
-    def read_slowly(key, buffer, *, timeout_s, abort):
-        while time.monotonic() < complete_at and not abort.wait(0.02):
-            abort.advance(500)
-        return read_into(key, buffer, timeout_s=timeout_s, abort=abort)
+    def read_slowly(key, buffer, *, timeout_s, transfer):
+        while time.monotonic() < complete_at and not transfer.wait(0.02):
+            transfer.advance(500)
+        return read_into(key, buffer, timeout_s=timeout_s, transfer=transfer)
 
     with patch.object(worker.store, "read_into", read_slowly):
         assert await worker.try_restore(stored) == COMPLETE

@@ -31,7 +31,7 @@ TOKENS = random_tokens(2 * 256 + 48)
 OBJECTS = 6
 CALLS = {
     "write": (ssd_files.DirectoryFiles, "write_temporary"),
-    "rename": (ssd_files.DirectoryFiles, "publish"),
+    "rename": (ssd_files.DirectoryFiles, "rename_into_place"),
     "put": (S3Client, "put"),
     "get": (object_store.ObjectStoreTier, "read_into"),
     "publish": (CatalogClient, "publish"),

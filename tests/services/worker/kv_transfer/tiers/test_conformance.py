@@ -244,7 +244,7 @@ def test_writes_are_atomic_for_readers(harness, chunk):
 def test_read_reports_its_progress(harness, chunk):
     encoded, expected = chunk
     put(harness, encoded)
-    read(harness.source, expected, abort=(transfer := Transfer()))
+    read(harness.source, expected, transfer=(transfer := Transfer()))
     assert transfer.progress.size == encoded.size
 
 
@@ -254,7 +254,7 @@ def test_cancelled_read_raises(harness, chunk):
     transfer = Transfer()
     transfer.set()
     with pytest.raises(AbortedError):
-        read(harness.source, expected, abort=transfer)
+        read(harness.source, expected, transfer=transfer)
 
 
 def test_expired_timeout_gives_bytes_or_a_timeout_error(harness, chunk):

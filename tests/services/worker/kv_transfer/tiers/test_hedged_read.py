@@ -47,9 +47,9 @@ class FakeSource:
     deliveries: int = 0
     meter: CostMeter = field(default_factory=lambda: CostMeter(ReadCost(1.0, 1e6)))
 
-    def read_into(self, key, buffer, *, timeout_s, abort):
+    def read_into(self, key, buffer, *, timeout_s, transfer):
         self.reads += 1
-        cancelled = abort.wait(2 * TIMEOUT_S if self.behaviour in ("stalled", "late") else self.delay_s)
+        cancelled = transfer.wait(2 * TIMEOUT_S if self.behaviour in ("stalled", "late") else self.delay_s)
         if cancelled and self.behaviour != "late":
             raise AbortedError("cancelled")
         if self.behaviour == "missing":
@@ -178,12 +178,12 @@ async def test_a_time_limit_starts_with_its_read_and_grows_with_the_size(monkeyp
     read_into = source.read_into
     loop = asyncio.get_running_loop()
 
-    def slow_read(key, buffer, *, timeout_s, abort):
+    def slow_read(key, buffer, *, timeout_s, transfer):
         limits.append(timeout_s)
         # The loop must learn that the previous read has ended before the clock jumps past that read's deadline.
         asyncio.run_coroutine_threadsafe(asyncio.sleep(0), loop).result(TIMEOUT_S)
         clock.monotonic.return_value += 12
-        return read_into(key, buffer, timeout_s=timeout_s, abort=abort)
+        return read_into(key, buffer, timeout_s=timeout_s, transfer=transfer)
 
     source.read_into = slow_read
     monkeypatch.setattr(HedgedRead, "_wait_or_hedge", polling(HedgedRead._wait_or_hedge))

@@ -119,7 +119,7 @@ def test_reset_during_a_read_is_retried(link: FaultyLink, proxied: ObjectStoreTi
             link.apply(lambda proxy: proxy.heal())
             return False
 
-    read(proxied, large[1], abort=HealDuringBackoff())
+    read(proxied, large[1], transfer=HealDuringBackoff())
     assert proxied.counts.errors["retried"] >= 1
 
 
@@ -147,7 +147,7 @@ def test_cancellation_stops_a_running_read(store: ObjectStoreTier, large) -> Non
         return read_into(download, buffer)
 
     with patch.object(Download, "read_into", cancel_after_first_block), pytest.raises(AbortedError):
-        read(store, large[1], timeout_s=NEVER_S, abort=transfer)
+        read(store, large[1], timeout_s=NEVER_S, transfer=transfer)
 
 
 def test_transfers_neither_copy_nor_hash_the_object(store: ObjectStoreTier, huge) -> None:

@@ -1,7 +1,10 @@
 """The worker's RAM and SSD tiers, which depend on no other service.
 
-Objects enter RAM first, from the device or another tier, and background threads write them to the SSD from there. A
-disk that is slow or hung therefore delays nothing: it only misses objects. Neither tier is durable.
+Objects enter RAM first, from the device or another tier. The checkpointer and restores then call `write_behind`, and
+background threads write the objects to the SSD. A slow or hung disk therefore delays nothing, but only misses objects.
+Neither tier is durable.
+
+A reader "borrows" an object in RAM, which protects it from eviction until the reader releases it.
 
 Routers learn the contents of both tiers from heartbeats, through `journal`.
 """
@@ -71,21 +74,31 @@ class LocalCache:
         self._writers = DaemonExecutor(_WRITE_THREADS, "ssd-write", initializer=lower_priority)
         self._lock = threading.Lock()
         self._write_ended = threading.Condition(self._lock)
-        self._writes: dict[ObjectKey, Future[None]] = {}
+        self._writes: dict[ObjectKey, Future[None]] = {}  # The SSD writes that are queued or running.
+        # Each write keeps its object in RAM. Further writes are dropped once they would hold more than this.
+        self._free_write_bytes = max(settings.write_buffer_bytes, settings.ram_bytes // 2)
+        # The hashes of the chunks whose writes have been dropped since the disk last caught up.
+        self._gaps: LRUCache[str, None] = LRUCache(_MAX_REMEMBERED_GAPS)
+
         self.ssd = None if settings.ssd is None else self._open_ssd(settings.ssd, s3_meter)
-        self._ssd_given_up = settings.ssd is not None and self.ssd is None
+        self._ssd_hung_at_startup = settings.ssd is not None and self.ssd is None
         self._ssd_is_ephemeral = settings.ssd is not None and settings.ssd.ephemeral
+
+        # With `ram_bytes` 0, objects still pass through RAM, but restores and peers do not look for them there.
         self._caches_in_ram = settings.ram_bytes > 0
+        reload_meter = s3_meter if self.ssd is None else self.ssd.meter
         self.ram = RamTier(
             memory,
-            settings.ram_bytes or settings.write_buffer_bytes,
-            reload_ms=partial(_predict_ms, s3_meter if self.ssd is None else self.ssd.meter),
+            cap=settings.ram_bytes or settings.write_buffer_bytes,
+            reload_ms=partial(_predict_ms, reload_meter),
             on_changed=self._on_ram_changed,
         )
-        self.tiers: list[RamTier | SsdTier] = [self.ram] if self._caches_in_ram else []
-        self.tiers += [] if self.ssd is None else [self.ssd]
-        self._free_write_bytes = max(settings.write_buffer_bytes, settings.ram_bytes // 2)
-        self._gaps: LRUCache[str, None] = LRUCache(_MAX_REMEMBERED_GAPS)  # Chunks that the SSD had no time for.
+
+        self.tiers: list[RamTier | SsdTier] = []
+        if self._caches_in_ram:
+            self.tiers.append(self.ram)
+        if self.ssd is not None:
+            self.tiers.append(self.ssd)
 
     def _open_ssd(self, settings: SsdSettings, reload_meter: CostMeter) -> SsdTier | None:
         try:
@@ -120,20 +133,29 @@ class LocalCache:
 
     def occupancy(self) -> dict[TierKind, Occupancy]:
         """Return the state of each tier. An SSD that hung at startup counts as stalled."""
-        given_up = {TierKind.SSD: Occupancy(stalled=1)} if self._ssd_given_up else {}
-        return given_up | {tier.kind: tier.occupancy() for tier in self.tiers}
+        states = {tier.kind: tier.occupancy() for tier in self.tiers}
+        if self._ssd_hung_at_startup:
+            states[TierKind.SSD] = Occupancy(stalled=1)
+        return states
 
     def in_ram(self, object_id: ObjectId) -> bool:
         """Return whether a restore would find an object in RAM."""
         return self._caches_in_ram and bool(self.ram.find(*object_id))
 
     def borrow(self, object_id: ObjectId, *, is_use: bool = True) -> BorrowedObject | None:
-        """Return any copy of an object in RAM, or None. With `ram_bytes` 0, none is found for a use."""
-        if self._caches_in_ram or not is_use:
-            for key in self.ram.find(*object_id):
-                borrowed = self.ram.borrow(key, is_use=is_use)
-                if borrowed:
-                    return borrowed
+        """Return any copy of an object in RAM, or None. The caller must release it.
+
+        Args:
+            object_id: The object.
+            is_use: Whether a request needs the object, which counts as a cache hit. It is false for a copy to another
+                tier. With `ram_bytes` 0, only such copies find objects.
+        """
+        if is_use and not self._caches_in_ram:
+            return None
+        for key in self.ram.find(*object_id):
+            borrowed = self.ram.borrow(key, is_use=is_use)
+            if borrowed is not None:
+                return borrowed
         return None
 
     def write_behind(self, cached: BorrowedObject) -> None:
@@ -145,29 +167,36 @@ class LocalCache:
         with self._lock:
             if key in self._writes:
                 return
-            # A chunk is useless without its parent. A disk that falls behind should keep short prefixes, not pieces.
             if not self._writes:
                 self._gaps.clear()  # The disk has caught up, and another tier may have the parents.
-            if self.ssd.stalled or cached.size > self._free_write_bytes or view.metadata.parent in self._gaps:
+
+            # A chunk is useless without its parent, so a disk that falls behind keeps short prefixes and not pieces.
+            follows_gap = view.metadata.parent in self._gaps
+            disk_is_behind = self.ssd.stalled or cached.size > self._free_write_bytes
+            is_full_attention = not view.group.window  # Later chunks do not depend on any other group.
+            if disk_is_behind or follows_gap:
                 self.counts.ssd_writes_dropped += 1
-                if not view.group.window:
+                if is_full_attention:
                     self._gaps[key.hash] = None
                 return
+
             borrowed = self.ram.borrow(key, is_use=False)
             if borrowed is None:
-                return
-            if not view.group.window:
+                return  # `remove` has just taken it.
+            if is_full_attention:
                 self._gaps.pop(key.hash, None)
-            write = self._writes[key] = self._writers.submit(self._write, self.ssd, borrowed)
+            write = self._writers.submit(self._write, self.ssd, borrowed)
+            self._writes[key] = write
             self._free_write_bytes -= borrowed.size
         write.add_done_callback(partial(self._end_write, borrowed))
 
     def _write(self, ssd: SsdTier, borrowed: BorrowedObject) -> None:
         key = borrowed.key
-        if self._is_wanted(key):
-            ssd.put(key, [borrowed.view.data], timeout_s=_IO_TIMEOUT_S)
-            if not self._is_wanted(key):
-                ssd.remove(key, timeout_s=_IO_TIMEOUT_S)
+        if self._was_removed(key):
+            return
+        ssd.put(key, [borrowed.view.data], timeout_s=_IO_TIMEOUT_S)
+        if self._was_removed(key):  # A purge or an expiry during the write could not see the file yet.
+            ssd.remove(key, timeout_s=_IO_TIMEOUT_S)
 
     def _end_write(self, borrowed: BorrowedObject, write: Future[None]) -> None:
         error = None if write.cancelled() else write.exception()
@@ -175,7 +204,8 @@ class LocalCache:
             log.error("writing an object to the SSD failed", exc_info=error)
         borrowed.release()
         with self._lock:
-            self.counts.ssd_writes_dropped += write.cancelled() or error is not None
+            if write.cancelled() or error is not None:
+                self.counts.ssd_writes_dropped += 1
             self._free_write_bytes += borrowed.size
             del self._writes[borrowed.key]
             self._write_ended.notify_all()
@@ -186,9 +216,9 @@ class LocalCache:
         for write in writes:
             write.cancel()
 
-    def _is_wanted(self, key: ObjectKey) -> bool:
-        """Return whether a borrowed object has escaped `remove`, which is the only way for it to leave RAM."""
-        return key in self.ram.find(key.fingerprint, key.owner, key.hash, key.group)
+    def _was_removed(self, key: ObjectKey) -> bool:
+        """Return whether `remove` has taken a borrowed object. Nothing else makes such an object leave RAM."""
+        return key not in self.ram.find(key.fingerprint, key.owner, key.hash, key.group)
 
     def keys_being_written(self) -> set[ObjectKey]:
         """Return the objects that are waiting for the SSD, or being written to it."""

@@ -1,4 +1,6 @@
-"""Capacity accounting for the RAM and SSD tiers. `eviction` decides which object goes first.
+"""The index of the RAM or the SSD tier: which objects it has, and how many bytes they take.
+
+Each of the two tiers owns one `CacheIndex`, and uses it under its own lock. `eviction` decides which object goes first.
 
 Readers borrow objects. A borrowed object is never evicted. If it is removed, lookups stop finding it, but its
 bytes count against the capacity until the last reader releases it.
@@ -17,7 +19,16 @@ from segue_worker.kv_transfer.tiers.metrics import Occupancy
 
 @dataclass(slots=True)
 class Entry:
-    """A cached object, with the Unix times at which this tier stored it and last used it."""
+    """A cached object.
+
+    Attributes:
+        key: The object's identity.
+        size: Its size in bytes.
+        stored_at: The Unix time at which this tier stored it.
+        used_at: The Unix time of its last use.
+        readers: The number of readers that have borrowed it.
+        removed: Whether it has left the index. Its readers can still finish.
+    """
 
     key: ObjectKey
     size: int
@@ -60,7 +71,9 @@ class CacheIndex:
 
     def occupancy(self) -> Occupancy:
         """Return the current metrics. This method needs no lock."""
-        return Occupancy(self.used, self.cap, self._readers, self._evictions)
+        return Occupancy(
+            used_bytes=self.used, capacity_bytes=self.cap, readers=self._readers, evicted_objects=self._evictions
+        )
 
     def get(self, key: ObjectKey) -> Entry | None:
         return self._entries.get(key)
@@ -124,6 +137,7 @@ class CacheIndex:
         self.used -= entry.size
 
     def reserve(self, size: int) -> None:
+        """Count the bytes of a write in progress. Call `unreserve` when it ends, and `add` if it succeeds."""
         self.used += size
         self.reserved += size
 

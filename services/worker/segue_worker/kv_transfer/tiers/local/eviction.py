@@ -1,17 +1,20 @@
 """The eviction order of the RAM and SSD tiers. This module does no I/O and reads no clock.
 
-Each tenant has a *candidate*, the object that it would miss least. GreedyDual-Size-Frequency (Cherkasova, 1998) chooses
-it: an object's priority is `clock + uses * reload cost / size`, computed at its last use. The lowest priority is
-evicted and becomes the tenant's new clock, which ages unused objects. The window of a sparse layer group counts as no
-larger than a chunk's full attention. Otherwise it would go long before the chunks that are useless without it.
+A tier's `CacheIndex` keeps an `EvictionOrder` up to date, and asks it for a victim when the tier is full. The choice
+has two steps.
 
-The victim is the candidate of the tenant that is furthest above its share. Shares are equal, but a tenant's share
-halves with every half-life for which its candidate has been unused:
+**Within each tenant,** GreedyDual-Size-Frequency (Cherkasova, 1998) finds the least valuable object. An object's value
+is `clock + uses * reload cost / size`, computed at its last use. An eviction advances the tenant's clock to the
+victim's value, so objects that stay unused fall behind newer ones.
 
-    excess = bytes that the tenant holds * 2 ** (idle time of its candidate / half-life)
+**Among the tenants,** the one that is furthest above its share loses that object. Shares are equal, but a tenant's
+share halves with every half-life for which its least valuable object has been unused:
 
-A tenant that writes quickly therefore evicts its own objects. One that holds 1/2^k as much keeps each object for at
-least k half-lives after its last use. When a tier turns over slowly, idle time dominates and the oldest go first.
+    excess = bytes that the tenant holds * 2 ** (idle time of that object / half-life)
+
+For example, tenant A floods the tier and holds 64 GB of new objects, while tenant B holds 1 GB. A evicts its own
+objects until B's have been idle for six half-lives, since 1 GB * 2 ** 6 = 64 GB. In a tier that is written slowly, idle
+time dominates and the oldest objects go first.
 
 Time multiplies every tenant's excess by the same factor, so their order is stable and each operation costs O(log n).
 """
@@ -31,35 +34,50 @@ from segue.continuation.layout import window_chunks
 T = TypeVar("T", bound=Hashable)
 
 _MAX_USES = 64
+"""Further uses add no value, so that an object that was once popular can still age out."""
+_MIN_HEAP_TO_COMPACT = 16
 
 
 class _PriorityQueue(Generic[T]):
     """A min-heap whose items can be moved and removed. Among equal priorities, the item that was set first leads."""
 
     def __init__(self) -> None:
+        # A node is (priority, sequence number, item). Moving or removing an item leaves its old node in the heap.
         self._current: dict[T, tuple[float, int, T]] = {}
         self._heap: list[tuple[float, int, T]] = []
         self._sequence = count()
 
     def set(self, item: T, priority: float) -> None:
-        self._current[item] = node = (priority, next(self._sequence), item)
+        node = (priority, next(self._sequence), item)
+        self._current[item] = node
         heapq.heappush(self._heap, node)
-        if len(self._heap) > 16 + 2 * len(self._current):
+
+        if len(self._heap) > _MIN_HEAP_TO_COMPACT + 2 * len(self._current):  # Most nodes are outdated.
             self._heap = list(self._current.values())
             heapq.heapify(self._heap)
 
     def discard(self, item: T) -> None:
         self._current.pop(item, None)
 
-    def first(self) -> tuple[float, T] | None:
-        """Return the lowest priority and its item."""
-        while self._heap and self._current.get(self._heap[0][2]) is not self._heap[0]:
+    def first(self) -> T | None:
+        """Return the item with the lowest priority, or None if there is none."""
+        while self._heap:
+            node = self._heap[0]
+            _, _, item = node
+            if self._current.get(item) is node:
+                return item
             heapq.heappop(self._heap)
-        return (self._heap[0][0], self._heap[0][2]) if self._heap else None
+        return None
+
+    def priority_of(self, item: T) -> float:
+        priority, _, _ = self._current[item]
+        return priority
 
 
 @dataclass(slots=True)
 class _Usage:
+    """One object's size in bytes, the time of its last use, and the number of its uses."""
+
     size: int
     used_at: float
     uses: int = 1
@@ -67,11 +85,21 @@ class _Usage:
 
 @dataclass(slots=True)
 class _Tenant:
+    """One tenant's objects in a tier.
+
+    Attributes:
+        objects: All of them.
+        evictable: Those that no reader has borrowed, the least valuable first.
+        size: The bytes of all objects.
+        clock: The value of the last victim, on which the values of later uses build.
+        chunk_size: The size of the latest object that is not of a sparse layer group.
+    """
+
     objects: dict[ObjectKey, _Usage] = field(default_factory=dict)
     evictable: _PriorityQueue[ObjectKey] = field(default_factory=_PriorityQueue)
     size: int = 0
     clock: float = 0.0
-    chunk_size: int = 0  # That of its latest object other than a sparse window.
+    chunk_size: int = 0
 
 
 class EvictionOrder:
@@ -90,7 +118,10 @@ class EvictionOrder:
 
     def add(self, key: ObjectKey, size: int, used_at: float) -> None:
         """Start ranking an object of `size` bytes."""
-        tenant = self._tenants.get(key.owner) or self._tenants.setdefault(key.owner, _Tenant())
+        tenant = self._tenants.get(key.owner)
+        if tenant is None:
+            tenant = _Tenant()
+            self._tenants[key.owner] = tenant
         tenant.objects[key] = _Usage(size, used_at)
         tenant.size += size
         if not window_chunks(key.group):
@@ -98,10 +129,11 @@ class EvictionOrder:
         self.unprotect(key, used_at)
 
     def protect(self, key: ObjectKey, *, is_use: bool = True) -> None:
-        """Exempt an object from eviction, usually for a use. It still counts against its tenant's share."""
+        """Exempt an object from eviction while it is read. It still counts against its tenant's share."""
         tenant = self._tenants[key.owner]
         usage = tenant.objects[key]
-        usage.uses = min(_MAX_USES, usage.uses + is_use)
+        if is_use:
+            usage.uses = min(_MAX_USES, usage.uses + 1)
         tenant.evictable.discard(key)
         self._rank_tenant(key.owner)
 
@@ -110,8 +142,15 @@ class EvictionOrder:
         tenant = self._tenants[key.owner]
         usage = tenant.objects[key]
         usage.used_at = now
-        size = min(usage.size, tenant.chunk_size or usage.size) if window_chunks(key.group) else usage.size
-        tenant.evictable.set(key, tenant.clock + usage.uses * self._reload_ms(size) / max(1, size))
+
+        # The object of a sparse layer group can be far larger than a chunk's other objects. At its real size, it would
+        # be evicted long before the chunks that are useless without it.
+        size = usage.size
+        if window_chunks(key.group) and tenant.chunk_size:
+            size = min(size, tenant.chunk_size)
+
+        value = tenant.clock + usage.uses * self._reload_ms(size) / max(1, size)
+        tenant.evictable.set(key, value)
         self._rank_tenant(key.owner)
 
     def remove(self, key: ObjectKey) -> None:
@@ -125,15 +164,14 @@ class EvictionOrder:
 
     def choose_victim(self) -> ObjectKey | None:
         """Return the object that the caller must evict and `remove`, or None if all are protected."""
-        first = self._owners_by_excess.first()
-        if first is None:
+        owner = self._owners_by_excess.first()
+        if owner is None:
             return None
-        tenant = self._tenants[first[1]]
-        candidate = tenant.evictable.first()
-        assert candidate is not None, "only tenants with a candidate are ranked"
-        priority, key = candidate
-        tenant.clock = max(tenant.clock, priority)
-        return key
+        tenant = self._tenants[owner]
+        victim = tenant.evictable.first()
+        assert victim is not None, "only tenants with an evictable object are ranked"
+        tenant.clock = max(tenant.clock, tenant.evictable.priority_of(victim))
+        return victim
 
     def large_tenants(self) -> set[str]:
         """Return the owners that hold at least an equal share of all bytes."""
@@ -142,10 +180,10 @@ class EvictionOrder:
 
     def _rank_tenant(self, owner: str) -> None:
         tenant = self._tenants[owner]
-        candidate = tenant.evictable.first()
-        if candidate is None:
+        least_valuable = tenant.evictable.first()
+        if least_valuable is None:
             self._owners_by_excess.discard(owner)
             return
         # The logarithm of the excess, without the term for the present time that all tenants have in common.
-        log_excess = math.log2(max(1, tenant.size)) - tenant.objects[candidate[1]].used_at / self._half_life_s
-        self._owners_by_excess.set(owner, -log_excess)
+        log_excess = math.log2(max(1, tenant.size)) - tenant.objects[least_valuable].used_at / self._half_life_s
+        self._owners_by_excess.set(owner, -log_excess)  # The largest excess must come first.

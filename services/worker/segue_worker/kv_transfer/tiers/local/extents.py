@@ -1,7 +1,15 @@
-"""Divides the RAM tier's memory into contiguous *extents*, one per object. This module does no I/O.
+"""Divides the RAM tier's memory into contiguous ranges (extents), one per object. This module does no I/O.
 
 A model's objects have few sizes, so an evicted object usually leaves a hole that the next one fits exactly. Tails and
-recurrent states do not, and `in_the_way` then finds the neighbours whose eviction makes a hole large enough.
+recurrent states have other sizes. For those, `victims_for` finds the neighbours whose eviction widens a hole enough:
+
+>>> extents = Extents(4 * ALIGNMENT)
+>>> a, b, c, d = (extents.take(ALIGNMENT) for _ in range(4))
+>>> extents.free(b)  # The memory is now | a | hole | c | d |
+>>> extents.take(2 * ALIGNMENT) is None
+True
+>>> extents.victims_for(2 * ALIGNMENT, is_evictable=lambda offset: True) == [c]
+True
 """
 
 from __future__ import annotations
@@ -15,17 +23,18 @@ ALIGNMENT = 4_096
 
 def aligned(size: int) -> int:
     """Return the length of the extent that holds `size` bytes."""
-    return max(1, -(-size // ALIGNMENT)) * ALIGNMENT
+    blocks = (size + ALIGNMENT - 1) // ALIGNMENT
+    return max(1, blocks) * ALIGNMENT
 
 
 class Extents:
     """A best-fit allocator for `size` bytes. Holes and extents are named by their offsets."""
 
     def __init__(self, size: int) -> None:
-        self._lengths: dict[int, int] = {}  # Holes and extents alike, which together cover the memory.
-        self._starts: dict[int, int] = {}  # The same, by their ends.
+        self._lengths: dict[int, int] = {}  # By offset, of all holes and extents. Together they cover the memory.
+        self._starts: dict[int, int] = {}  # The offset of each of those, by its end.
         self._holes: list[tuple[int, int]] = []  # Length and offset, in ascending order.
-        self._taken: set[int] = set()
+        self._taken: set[int] = set()  # The offsets of the extents.
         if size >= ALIGNMENT:
             self._add_hole(0, size // ALIGNMENT * ALIGNMENT)
 
@@ -35,7 +44,7 @@ class Extents:
         index = bisect_left(self._holes, (size, 0))
         if index == len(self._holes):
             return None
-        offset = self._holes[index][1]
+        _, offset = self._holes[index]
         rest = self._remove(offset) - size
         self._add(offset, size)
         self._taken.add(offset)
@@ -48,33 +57,45 @@ class Extents:
         end = offset + self._remove(offset)
         if end in self._lengths and end not in self._taken:
             end += self._remove(end)
+
+        start = offset
         before = self._starts.get(offset)
         if before is not None and before not in self._taken:
-            self._remove(offset := before)
-        self._add_hole(offset, end - offset)
+            self._remove(before)
+            start = before
+        self._add_hole(start, end - start)
 
-    def in_the_way(self, size: int, is_evictable: Callable[[int], bool]) -> list[int]:
-        """Return the extents to free so that the largest possible hole grows to `size` bytes, or none if none can."""
+    def victims_for(self, size: int, is_evictable: Callable[[int], bool]) -> list[int]:
+        """Return the extents to free so that a hole grows to `size` bytes, or an empty list if no hole can.
+
+        The largest holes are tried first, because they need the fewest evictions.
+        """
         for length, hole in reversed(self._holes):
-            extents = []
+            victims = []
             for neighbours in (self._after(hole), self._before(hole)):
                 for offset in neighbours:
-                    if length >= size or (offset in self._taken and not is_evictable(offset)):
+                    is_extent = offset in self._taken
+                    if length >= size or (is_extent and not is_evictable(offset)):
                         break
                     length += self._lengths[offset]
-                    if offset in self._taken:
-                        extents.append(offset)
+                    if is_extent:
+                        victims.append(offset)
             if length >= size:
-                return extents
+                return victims
         return []
 
     def _after(self, offset: int) -> Iterator[int]:
-        while (offset := offset + self._lengths[offset]) in self._lengths:
+        """Yield the holes and extents that follow the one at `offset`, nearest first."""
+        offset += self._lengths[offset]
+        while offset in self._lengths:
             yield offset
+            offset += self._lengths[offset]
 
     def _before(self, offset: int) -> Iterator[int]:
+        """Yield the holes and extents that precede the one at `offset`, nearest first."""
         while offset in self._starts:
-            yield (offset := self._starts[offset])
+            offset = self._starts[offset]
+            yield offset
 
     def _add(self, offset: int, length: int) -> None:
         self._lengths[offset] = length
@@ -85,6 +106,7 @@ class Extents:
         insort(self._holes, (length, offset))
 
     def _remove(self, offset: int) -> int:
+        """Forget a hole or an extent, and return its length."""
         length = self._lengths.pop(offset)
         del self._starts[offset + length]
         if offset in self._taken:

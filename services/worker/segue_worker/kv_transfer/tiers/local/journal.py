@@ -1,8 +1,15 @@
 """Tracks which KV cache objects the RAM and SSD tiers hold, so that heartbeats can report them in bounded pieces.
 
-Each router has a cursor. A new cursor starts a *listing* of all objects, newest first, which takes one page per report.
-Every report also carries the changes since the previous one. Both describe an object as it is when the report is made,
-so an object may change, or be reported twice, during a listing.
+The tiers call `record` from any thread. For each heartbeat, the endpoint calls `report` with that router's cursor. A
+new router gets a snapshot of all objects, newest first and one page per report. Every report also carries the changes
+since the previous report. With 5,000 objects:
+
+    report 1   reset, the newest 2,048 objects
+    report 2   the next 2,048 objects, and the changes since report 1
+    report 3   the oldest 904 objects, and the changes since report 2
+    report 4   only the changes since report 3
+
+A report always gives an object's present state, so it does no harm if an object changes or appears twice on the way.
 """
 
 from __future__ import annotations
@@ -11,6 +18,7 @@ import threading
 from collections import deque
 from collections.abc import Iterable
 from itertools import islice
+from typing import NamedTuple
 
 from segue.continuation.keys import ObjectKey
 from segue.continuation.layout import Layout
@@ -21,33 +29,43 @@ from segue_worker.kv_transfer.tiers.base import TierKind
 _TIERS = {TierKind.RAM: Tier.RAM, TierKind.SSD: Tier.SSD}
 
 
+class _Location(NamedTuple):
+    """A tier and a layer group. A report has one `HeldObjects` for each."""
+
+    tier: Tier
+    group: str
+
+
 class TierJournal:
     """A thread-safe `TierContents`.
 
     Args:
         layout: The model's layer groups.
         fingerprint: The model variant. Objects of other variants, which an SSD may still hold, are ignored.
-        page_size: Maximum objects of a listing in one report. A report has at most twice as many changes.
-        max_changes: A reader that falls further behind starts a new listing.
+        page_size: Maximum objects of a snapshot in one report. A report has at most twice as many changes.
+        max_changes: A router that falls further behind gets a new snapshot.
     """
 
     def __init__(self, layout: Layout, fingerprint: str, page_size: int = 2_048, max_changes: int = 65_536) -> None:
         self._fingerprint = fingerprint
         self._page_size = page_size
-        self._places = [(tier, group.name) for tier in _TIERS.values() for group in layout.groups]
-        self._place_numbers = {place: number for number, place in enumerate(self._places)}
+        self._locations = [_Location(tier, group.name) for tier in _TIERS.values() for group in layout.groups]
+        self._location_numbers: dict[tuple[Tier, str], int] = {
+            location: number for number, location in enumerate(self._locations)
+        }
         self._lock = threading.Lock()
-        # An entry packs a chunk's short hash and the number of a place into one integer.
-        self._content_ids: dict[int, tuple[str, ...]] = {}  # By entry, oldest first.
-        self._changed: deque[int] = deque(maxlen=max_changes)  # One entry per version, newest first.
+        # To save memory, an entry is one integer: a chunk's short hash * the number of locations + a location's number.
+        self._content_ids: dict[int, tuple[str, ...]] = {}  # The copies that are present, by entry and oldest first.
+        self._changed: deque[int] = deque(maxlen=max_changes)  # The entry that each version changed, newest first.
         self._version = 0
 
     def record(self, kind: TierKind, key: ObjectKey, present: bool) -> None:
         """Record that an object has entered or left a tier. The calls for one tier must be in the order of events."""
-        place = self._place_numbers.get((_TIERS[kind], key.group))
-        if place is None or key.fingerprint != self._fingerprint:
+        location = self._location_numbers.get((_TIERS[kind], key.group))
+        if location is None or key.fingerprint != self._fingerprint:
             return
-        entry = short_hash(key.hash) * len(self._places) + place
+        entry = short_hash(key.hash) * len(self._locations) + location
+
         with self._lock:
             before = self._content_ids.get(entry, ())
             after = tuple(content_id for content_id in before if content_id != key.content_id)
@@ -57,32 +75,47 @@ class TierJournal:
                 self._content_ids[entry] = after
             else:
                 self._content_ids.pop(entry, None)
-            if bool(before) == bool(after):
-                return
-            self._version += 1
-            self._changed.appendleft(entry)
+
+            # Routers only need to know whether there is any copy.
+            if bool(before) != bool(after):
+                self._version += 1
+                self._changed.appendleft(entry)
 
     def report(self, cursor: JournalCursor | None, *, next_page: bool = True) -> JournalReport:
-        """Return what a reader at `cursor` should learn next. See `TierContents.report`."""
+        """Return the next report for the router that has `cursor`. See `TierContents.report`."""
         with self._lock:
-            reset = cursor is None or self._version - cursor.version > len(self._changed)
-            if cursor is None or reset:
-                cursor = JournalCursor(self._version, tuple(self._content_ids), len(self._content_ids))
+            reset = False
+            if cursor is None or self._version - cursor.version > len(self._changed):
+                reset = True
+                cursor = JournalCursor(self._version, snapshot=tuple(self._content_ids), unsent=len(self._content_ids))
+
+            # Send the oldest changes that the router lacks, and postpone the newest if there are too many.
             behind = self._version - cursor.version
             postponed = max(0, behind - 2 * self._page_size)
-            unlisted = max(0, cursor.unlisted - self._page_size) if next_page or reset else cursor.unlisted
-            entries = {*islice(self._changed, postponed, behind), *cursor.listing[unlisted : cursor.unlisted]}
-            after = JournalCursor(self._version - postponed, cursor.listing if unlisted else (), unlisted)
-            return JournalReport(self._describe(entries), reset, after)
+            entries = set(islice(self._changed, postponed, behind))
+
+            # Pages come from the end of the snapshot, where the newest objects are.
+            unsent = cursor.unsent
+            if next_page or reset:
+                unsent = max(0, cursor.unsent - self._page_size)
+                entries.update(cursor.snapshot[unsent : cursor.unsent])
+
+            snapshot = cursor.snapshot if unsent else ()
+            next_cursor = JournalCursor(self._version - postponed, snapshot, unsent)
+            return JournalReport(self._describe(entries), reset, next_cursor)
 
     def _describe(self, entries: Iterable[int]) -> tuple[HeldObjects, ...]:
-        changes: list[tuple[list[int], list[int]]] = [([], []) for _ in self._places]
+        """Sort entries by location, and by whether they are present now."""
+        added: list[list[int]] = [[] for _ in self._locations]
+        removed: list[list[int]] = [[] for _ in self._locations]
         for entry in entries:
-            chunk, place = divmod(entry, len(self._places))
-            added, removed = changes[place]
-            (added if entry in self._content_ids else removed).append(chunk)
+            chunk, location = divmod(entry, len(self._locations))
+            if entry in self._content_ids:
+                added[location].append(chunk)
+            else:
+                removed[location].append(chunk)
         return tuple(
-            HeldObjects(tier, group, tuple(added), tuple(removed))
-            for (tier, group), (added, removed) in zip(self._places, changes, strict=True)
-            if added or removed
+            HeldObjects(tier, group, tuple(added[number]), tuple(removed[number]))
+            for number, (tier, group) in enumerate(self._locations)
+            if added[number] or removed[number]
         )

@@ -1,10 +1,16 @@
 """The RAM tier: KV cache objects in the host memory that the engine copies from and to.
 
-Every object passes through this tier. A writer takes an `Allocation`, fills it from the device or another tier, hashes
-it and commits it. Readers then borrow the object where it lies, and trust it: bytes are verified only on their way in.
+Every object passes through this tier. A writer fills an allocation from the device or another tier, hashes it and
+commits it. Readers then borrow the object where it lies, and trust it: bytes are verified only on their way in.
+
+    allocate ──▶ Allocation ──commit──▶ BorrowedObject ──release──▶ cached, and evictable
+                                              ▲                        │
+                                              └──────── borrow ────────┘
 
 The memory is larger than the tier's capacity. The surplus lets transfers go on while everything else is borrowed, and
 leaves holes for objects of unusual size. Objects beyond the capacity are evicted as soon as they are released.
+
+`Extents` finds a place for each object, and `CacheIndex` counts the bytes and chooses the victims of eviction.
 """
 
 from __future__ import annotations
@@ -29,12 +35,14 @@ from segue_worker.read_cost import CostMeter, ReadCost
 # Borrowing moves no bytes, so there is nothing to measure.
 _BORROW_COST = ReadCost(latency_ms=0.05, bytes_per_ms=1e9, samples=1)
 _DEFAULT_RELOAD_COST = ReadCost(latency_ms=1.0, bytes_per_ms=500_000)
-# RAM holds few prompts, so the tenants that are active now must not have to share it with all of today's.
+# RAM holds few prompts, so an idle tenant's share must shrink within minutes (see `eviction`).
 _SHARE_HALF_LIFE_S = 600.0
 
 
 @dataclass(frozen=True, slots=True)
 class _Object:
+    """A stored object: its index entry, its offset in the memory, and its tensors."""
+
     entry: Entry
     offset: int
     view: ObjectView
@@ -47,7 +55,7 @@ class RamTier:
         memory: Page-aligned, writable bytes, which the tier alone divides.
         cap: Bytes to keep of the objects that are not borrowed.
         reload_ms: Predicts the time to fetch an evicted object of a given size again. It sets the eviction order.
-        on_changed: Told whether an object is present, after it has come or gone. It runs under the tier's lock.
+        on_changed: Called with a key and True when an object is added, or False when it leaves, under the tier's lock.
     """
 
     kind = TierKind.RAM
@@ -66,7 +74,8 @@ class RamTier:
         self._extents = Extents(memory.nbytes)
         self._order = EvictionOrder(reload_ms, _SHARE_HALF_LIFE_S)
         self._index = CacheIndex(cap, self._order)
-        self._oversized: dict[int, int] = {}  # The sizes of extents above the capacity, by offset.
+        # The sizes of objects that are larger than the whole capacity, by offset. They only pass through the tier.
+        self._oversized: dict[int, int] = {}
         self._by_key: dict[ObjectKey, _Object] = {}
         self._by_offset: dict[int, _Object] = {}
         self._on_changed = on_changed
@@ -120,16 +129,16 @@ class RamTier:
         """Set aside `size` contiguous bytes, evicting objects as necessary.
 
         Raises:
-            TierFullError: If borrowed objects and other allocations leave no room within `timeout_s`.
+            TierFullError: If borrowed objects and other allocations leave no space within `timeout_s`.
             TierClosedError: If the tier is closed.
         """
         deadline = time.monotonic() + timeout_s
         with self._lock:
-            while (offset := self._make_room(size)) is None:
+            while (offset := self._take_extent(size)) is None:
                 if not self._released.wait(deadline - time.monotonic()):
                     self.counts.errors["full"] += 1
                     raise TierFullError(
-                        f"transfers leave no room for {size} bytes in {self._memory.nbytes} bytes of host memory",
+                        f"transfers leave no space for {size} bytes in {self._memory.nbytes} bytes of host memory",
                         remedy="raise the setting ram_bytes",
                     )
             self._index.reserve(size)
@@ -151,7 +160,8 @@ class RamTier:
             self._closed = True
             self._released.notify_all()
 
-    def _make_room(self, size: int) -> int | None:
+    def _take_extent(self, size: int) -> int | None:
+        """Evict objects until `size` contiguous bytes are free, and return their offset, or None if that fails."""
         if self._closed:
             raise TierClosedError("the RAM tier is closed")
         if size <= self.cap:  # A larger object only passes through, and must not empty the tier.
@@ -159,18 +169,28 @@ class RamTier:
         offset = self._extents.take(size)
         if offset is not None:
             return offset
-        # Neighbours are evicted whatever their priority, so spare the small tenants if that is possible.
-        neighbours = self._extents.in_the_way(size, partial(self._is_evictable, self._order.large_tenants()))
-        for neighbour in neighbours or self._extents.in_the_way(size, partial(self._is_evictable, None)):
-            self._evict(self._by_offset[neighbour])
+
+        # No hole is large enough. Widening one evicts its neighbours however valuable they are, so spare the small
+        # tenants if that is possible.
+        victims = self._extents.victims_for(size, partial(self._is_evictable, self._order.large_tenants()))
+        if not victims:
+            victims = self._extents.victims_for(size, partial(self._is_evictable, None))
+        for victim in victims:
+            self._evict(self._by_offset[victim])
         return self._extents.take(size)
 
     def _is_evictable(self, owners: set[str] | None, offset: int) -> bool:
+        """Return whether an extent holds an object without readers that belongs to `owners`, or with None to anyone."""
         stored = self._by_offset.get(offset)
-        return stored is not None and not stored.entry.readers and (owners is None or stored.entry.key.owner in owners)
+        if stored is None or stored.entry.readers:  # An allocation has no object yet.
+            return False
+        return owners is None or stored.entry.key.owner in owners
 
     def _evict_down_to(self, limit: int) -> None:
-        while self.used - sum(self._oversized.values()) > limit and (victim := self._index.pop_victim()) is not None:
+        while self.used - sum(self._oversized.values()) > limit:
+            victim = self._index.pop_victim()
+            if victim is None:
+                return
             self._forget(self._by_key[victim.key])
 
     def _evict(self, stored: _Object) -> None:
@@ -201,9 +221,9 @@ class RamTier:
     def _release(self, stored: _Object) -> None:
         entry = stored.entry
         with self._lock:
-            if self._index.release(entry):
+            if self._index.release(entry):  # The object was removed while it was borrowed.
                 self._free(stored)
-            elif not entry.readers:
+            elif not entry.readers:  # It is evictable again, and the tier may be above its capacity.
                 if entry.size > self.cap:
                     self._evict(stored)
                 self._evict_down_to(self.cap)
@@ -216,10 +236,11 @@ class RamTier:
             stored = self._by_key.get(key)
             if stored is None:
                 stored = _Object(self._index.add(key, size), offset, view)
-                self._by_key[key] = self._by_offset[offset] = stored
+                self._by_key[key] = stored
+                self._by_offset[offset] = stored
                 self.counts.record_write(size)
                 self._on_changed(key, True)
-            else:
+            else:  # Another thread has stored the same bytes meanwhile.
                 self._free_extent(offset)
             return self._borrow(stored, is_use=False)
 
@@ -240,7 +261,12 @@ class Allocation:
         self._committed = False
 
     def commit(self, key: ObjectKey, view: ObjectView) -> BorrowedObject:
-        """Store the object that `view` shows in `data`, whose hash is `key.content_id`, unless it is stored already."""
+        """Add the filled object to the tier, unless it has the same key already, and borrow it for the caller.
+
+        Args:
+            key: The object's key, whose content id must be the hash of `data`.
+            view: The object's tensors in `data`.
+        """
         self._committed = True
         return self._tier._commit(self._offset, key, view)
 
@@ -264,7 +290,7 @@ class BorrowedObject:
         self.view = stored.view
         self._tier = tier
         self._stored = stored
-        self._released = threading.Lock()
+        self._released = threading.Lock()  # Used as an atomic flag, which only the first `release` acquires.
 
     @property
     def size(self) -> int:

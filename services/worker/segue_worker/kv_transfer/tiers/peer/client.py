@@ -1,4 +1,4 @@
-"""The peer tier: read KV cache chunks from another worker's RAM or SSD through its `FetchChunk` RPC.
+"""The peer tier: reads KV cache chunks from another worker's RAM or SSD through its `FetchChunk` RPC.
 
 `PeerClient` runs the gRPC calls on the event loop and shares channels among all peers. `Peer` is the blocking `Source`
 for one worker, which restore threads use like any other tier. The event loop only receives the pieces. The reading
@@ -44,12 +44,14 @@ from segue_worker.kv_transfer.tiers.peer.pieces import PIECE_BYTES, decode_piece
 from segue_worker.read_cost import CostMeter, ReadCost
 
 SILENCE_S = 5.0
+"""A read fails if no piece arrives for this long."""
 _METHOD = "/segue.v1.Worker/FetchChunk"
 _INITIAL_COST = ReadCost(latency_ms=2.0, bytes_per_ms=3_000_000)  # A link of 25 Gbit/s.
 _MAX_CONNECTIONS = 64
 _MAX_UNCOPIED_PIECES = 8
 _VERIFY_TIMEOUT_S = 30.0
-_PROBE_KEY = ObjectKey("00" * 32, "00" * 16, "00" * 32, "none", "00" * 32)
+_PROBE_KEY = ObjectKey(fingerprint="00" * 32, owner="00" * 16, hash="00" * 32, group="none", content_id="00" * 32)
+"""An object that no worker has."""
 
 
 class _Connection:
@@ -95,31 +97,39 @@ class PeerClient:
             async with self._call(peer, _PROBE_KEY, timeout_s) as call:
                 await call.read()
 
-    def responses(self, peer: Peer, key: ObjectKey, timeout_s: float, abort: Transfer) -> Generator[bytes, None, None]:
-        """Yield an object's serialized pieces to another thread than the loop's. May raise `TierError`."""
+    def responses(
+        self, peer: Peer, key: ObjectKey, timeout_s: float, transfer: Transfer
+    ) -> Generator[bytes, None, None]:
+        """Yield an object's serialized pieces. This blocks, so it must not run on the event loop.
+
+        Raises:
+            TierError: If the call fails, times out or is cancelled.
+        """
         operation = f"read of {key.text} from {peer.address}"
         deadline = time.monotonic() + timeout_s
+        # The event loop passes each piece to this thread, and at the end the call's future with its result.
         arrived: SimpleQueue[bytes | Future[None]] = SimpleQueue()
-        room = asyncio.Semaphore(_MAX_UNCOPIED_PIECES)
+        free_slots = asyncio.Semaphore(_MAX_UNCOPIED_PIECES)  # This bounds that queue.
 
         async def receive() -> None:
             async with self._call(peer, key, timeout_s) as call:
                 async for response in call:
                     arrived.put(response)
-                    await room.acquire()
+                    await free_slots.acquire()
 
         self._check_open()
         receiving = asyncio.run_coroutine_threadsafe(receive(), self._loop)
         receiving.add_done_callback(arrived.put)
         try:
-            with abort.on_cancel(receiving.cancel):
+            with transfer.on_cancel(receiving.cancel):
                 while True:
-                    response = arrived.get(timeout=max(0.0, min(self._silence_s, deadline - time.monotonic())))
-                    if abort.is_set() or receiving.cancelled():
+                    wait_s = min(self._silence_s, deadline - time.monotonic())
+                    response = arrived.get(timeout=max(0.0, wait_s))
+                    if transfer.is_set() or receiving.cancelled():
                         raise AbortedError(f"{operation} was cancelled")
                     if not isinstance(response, bytes):
-                        return response.result()
-                    self._loop.call_soon_threadsafe(room.release)
+                        return response.result()  # The call has ended. If it has failed, this raises its error.
+                    self._loop.call_soon_threadsafe(free_slots.release)
                     yield response
         except Empty:
             raise TierTimeoutError(f"{operation} timed out", remedy="check the peer and the network") from None
@@ -143,6 +153,7 @@ class PeerClient:
     ) -> AsyncIterator[grpc.aio.UnaryStreamCall[pb.FetchChunkRequest, bytes]]:
         """Start a call, whose channel stays open for the duration of the block. Its errors become `TierError`."""
         self._check_open()
+        # Removing and adding the connection makes it the most recently used.
         connection = self._connections.pop(peer.address, None) or _Connection(self._open_channel(peer.address))
         self._connections[peer.address] = connection
         call = connection.fetch_chunk(_request(peer, key, verify), timeout=timeout_s)
@@ -162,14 +173,16 @@ class PeerClient:
 
     def _close_excess_connections(self) -> None:
         idle = [address for address, connection in self._connections.items() if not connection.active_calls]
-        for address in idle[: max(0, len(self._connections) - _MAX_CONNECTIONS)]:
+        excess = max(0, len(self._connections) - _MAX_CONNECTIONS)
+        for address in idle[:excess]:
             spawn(self._connections.pop(address).channel.close(None), name=f"close channel to {address}")
 
     def _translate_error(self, error: grpc.aio.AioRpcError, peer: Peer, key: ObjectKey) -> TierError:
         message = f"{key.text} from {peer.address}: {error.details() or error.code().name}"
         match error.code():
             case grpc.StatusCode.NOT_FOUND:
-                self.counts.errors["missing"] += key is not _PROBE_KEY
+                if key is not _PROBE_KEY:
+                    self.counts.errors["missing"] += 1
                 return MissingObjectError(message, remedy="try another tier")
             case grpc.StatusCode.FAILED_PRECONDITION:
                 self.counts.errors["stale_epoch"] += 1
@@ -211,12 +224,12 @@ class Peer:
         return self._client.meter
 
     def read_into(
-        self, key: ObjectKey, buffer: memoryview, *, timeout_s: float, abort: Transfer | None = None
+        self, key: ObjectKey, buffer: memoryview, *, timeout_s: float, transfer: Transfer | None = None
     ) -> ObjectKey:
         """Download an object, or with `ANY_CONTENT` any copy of it."""
         target = np.frombuffer(buffer, np.uint8)
         offset = 0
-        transfer = abort or Transfer()
+        transfer = transfer or Transfer()
         try:
             with closing(self._client.responses(self, key, timeout_s, transfer)) as responses:
                 for response in responses:
@@ -239,7 +252,7 @@ class Peer:
         """Return the key of the copy that the peer is sending, and the bytes that belong at `offset`."""
         try:
             piece, data = decode_piece(response)
-            if not offset and key.content_id == ANY_CONTENT:
+            if offset == 0 and key.content_id == ANY_CONTENT:  # The first piece decides which copy is read.
                 key = replace(key, content_id=piece.content_id)
         except (DecodeError, IdentityError) as error:
             raise self._malformed(key, str(error)) from error
@@ -249,7 +262,8 @@ class Peer:
             raise SizeMismatchError(
                 f"{self.address} has {piece.size} bytes of {key.text}, expected {size}", remedy="try another tier"
             )
-        if piece.offset != offset or not 0 < data.nbytes <= min(PIECE_BYTES, size - offset):
+        has_valid_length = 0 < data.nbytes <= min(PIECE_BYTES, size - offset)
+        if piece.offset != offset or not has_valid_length:
             raise self._malformed(key, f"{data.nbytes} bytes at offset {piece.offset}, expected offset {offset}")
         return key, data
 

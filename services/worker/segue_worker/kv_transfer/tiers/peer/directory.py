@@ -1,9 +1,11 @@
 """Finds the peer worker from which a cached KV cache object can be read.
 
-An offer names the workers that hold each object. This module follows the catalog's list of workers to map each id to
-its current process. During a catalog outage the last list stays in use. That is safe, since a restarted worker refuses
-requests that name its old epoch. For the same reason a worker that has left the list can stay known for as long as
-routers may use it. It may only have lost its lease.
+An offer names the workers that hold each object. This module follows the catalog's endpoint map, to translate each
+worker's id into the address and epoch of its current process.
+
+An outdated entry is harmless, because a restarted worker refuses requests that name its old epoch. The last map
+therefore stays in use during a catalog outage. A worker that leaves the map may only have lost its lease, so it stays
+known here for as long as routers may still use it (`MAX_UNLISTED_S`).
 """
 
 from __future__ import annotations
@@ -45,7 +47,9 @@ class PeerDirectory:
 
     def find(self, worker: str) -> Peer | None:
         """Return a worker by its id, or None if it is unknown or is this worker."""
-        return self._peers.get(worker) if self._clock() < self._forget_at.get(worker, math.inf) else None
+        if self._clock() >= self._forget_at.get(worker, math.inf):
+            return None
+        return self._peers.get(worker)
 
     async def run(self, catalog: CatalogClient) -> None:
         """Follow the catalog's list of workers, and measure the latency to one of them, until cancelled."""
@@ -62,9 +66,12 @@ class PeerDirectory:
             if peer is None or (peer.address, peer.epoch) != (endpoint.address, endpoint.epoch):
                 peer = self.client.peer(endpoint.address, endpoint.epoch)
             peers[endpoint.worker] = peer
+
+        # Keep the workers that have left the map, each until the time that was set when it first went missing.
         vanished = {worker: peer for worker, peer in self._peers.items() if worker not in peers and self.find(worker)}
         self._forget_at = {worker: self._forget_at.get(worker, self._clock() + MAX_UNLISTED_S) for worker in vanished}
         self._peers = peers | vanished
+
         if peers:
             self._peer_found.set()
         self.on_map(endpoint_map)

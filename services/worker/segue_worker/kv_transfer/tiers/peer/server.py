@@ -1,8 +1,11 @@
 """Streams KV cache objects from this worker's RAM and SSD to other workers, for the `FetchChunk` RPC.
 
-An object is borrowed for the whole stream. One in RAM is sent from the event loop, because copying a piece takes no
-longer than handing it to a thread. Files are read on threads, for which a cancelled stream does not wait, so a hung
-disk holds up nothing else. The receiver verifies the bytes, and asks this side to do so only if they were corrupt.
+An object is protected from eviction for the whole stream. An object in RAM is sent from the event loop, because copying
+a piece takes no longer than handing it to a thread. Files are read on threads, for which a cancelled stream does not
+wait, so a hung disk holds up nothing else.
+
+This side does not verify what it sends. A receiver that gets corrupt bytes calls again with `verify` set, and this side
+then checks its file and drops it if necessary.
 """
 
 from __future__ import annotations
@@ -10,6 +13,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Generator, Sequence
 from contextlib import aclosing, asynccontextmanager, suppress
+from typing import NamedTuple
 
 from segue.continuation.keys import ObjectKey
 from segue.contracts.v1 import worker_pb2 as pb
@@ -26,12 +30,29 @@ _MAX_STREAMS = 64
 """Lets four peers restore at the highest default `fetch_concurrency`."""
 _MAX_WAITING_PER_STREAM = 4
 _WAIT_S = 3.0
-"""This worker may be a peer's only source. The wait must end before the peer takes its silence for a failure."""
+"""How long a request may wait for a stream. It must be less than `client.SILENCE_S`, after which the peer gives up."""
 _THREADS = 8
 
 
+class _Piece(NamedTuple):
+    """A serialized `FetchChunkResponse`, and the number of the object's bytes in it."""
+
+    response: bytes
+    data_bytes: int
+
+
 class PeerServer:
-    """A `ChunkServer` that searches `tiers` in order. Requests beyond `max_streams` wait for up to `wait_s` seconds."""
+    """The `ChunkServer` for real tiers. Use it on the event loop only.
+
+    Args:
+        tiers: The tiers to search, in order.
+        counts: The metrics to update.
+        max_streams: The most objects that are sent at once.
+        wait_s: How long further requests wait before they are refused. This worker may be their only source.
+
+    Attributes:
+        waiting: The number of requests that are waiting for a stream.
+    """
 
     def __init__(
         self,
@@ -63,15 +84,16 @@ class PeerServer:
             tier, key = self._find(request)[0]
             pieces = _from_ram(tier, key) if isinstance(tier, RamTier) else self._from_ssd(tier, key)
             async with aclosing(pieces):
-                async for response, data_bytes in pieces:
-                    yield response
-                    self.counts.served_bytes += data_bytes
+                async for piece in pieces:
+                    yield piece.response
+                    self.counts.served_bytes += piece.data_bytes
 
     async def aclose(self) -> None:
         """Stop the threads."""
         self._executor.shutdown()
 
     def _find(self, request: pb.FetchChunkRequest) -> list[tuple[RamTier | SsdTier, ObjectKey]]:
+        """Return each copy of the requested object with its tier, best first. Raise `KeyError` if there is none."""
         copies = [
             (tier, key)
             for tier in self._tiers
@@ -84,16 +106,17 @@ class PeerServer:
 
     @asynccontextmanager
     async def _slot(self) -> AsyncIterator[None]:
+        """Hold one of the `max_streams` slots. Raise `StreamLimitError` if none becomes free in time."""
         self.waiting += 1
+        may_wait = self.waiting <= _MAX_WAITING_PER_STREAM * self._max_streams
         try:
-            async with asyncio.timeout(
-                self._wait_s if self.waiting <= _MAX_WAITING_PER_STREAM * self._max_streams else 0
-            ):
+            async with asyncio.timeout(self._wait_s if may_wait else 0):
                 await self._slots.acquire()
         except TimeoutError:
             raise StreamLimitError(f"this worker is already sending {self._max_streams} objects to peers") from None
         finally:
             self.waiting -= 1
+
         self.counts.streams += 1
         try:
             yield
@@ -107,37 +130,37 @@ class PeerServer:
                 with suppress(TierError):
                     await asyncio.wrap_future(self._executor.submit(tier.verify, key))
 
-    async def _from_ssd(self, ssd: SsdTier, key: ObjectKey) -> AsyncGenerator[tuple[bytes, int], None]:
+    async def _from_ssd(self, ssd: SsdTier, key: ObjectKey) -> AsyncGenerator[_Piece, None]:
         pieces = _read_file(ssd, key)
-        step = self._executor.submit(next, pieces, None)
+        next_read = self._executor.submit(next, pieces, None)
         try:
-            while (piece := await asyncio.wrap_future(step)) is not None:
-                step = self._executor.submit(next, pieces, None)  # The disk works while this piece is sent.
+            while (piece := await asyncio.wrap_future(next_read)) is not None:
+                next_read = self._executor.submit(next, pieces, None)  # The disk works while this piece is sent.
                 yield piece
         except TierError as error:
             raise KeyError(str(error)) from error
         finally:
-            # Closing the file is a system call too.
-            step.add_done_callback(lambda _: self._executor.submit(pieces.close))
+            # Closing the file can hang too, so a thread does it, once the running read has ended.
+            next_read.add_done_callback(lambda _: self._executor.submit(pieces.close))
 
 
-async def _from_ram(ram: RamTier, key: ObjectKey) -> AsyncGenerator[tuple[bytes, int], None]:
+async def _from_ram(ram: RamTier, key: ObjectKey) -> AsyncGenerator[_Piece, None]:
     borrowed = ram.borrow(key)
     if borrowed is None:
         raise KeyError(key.text)
     with borrowed:
         for offset in range(0, borrowed.size, PIECE_BYTES):
             data = borrowed.view.data[offset : offset + PIECE_BYTES]
-            yield encode_piece(data, offset, borrowed.size, key.content_id), data.nbytes
+            yield _Piece(encode_piece(data, offset, borrowed.size, key.content_id), data.nbytes)
 
 
-def _read_file(ssd: SsdTier, key: ObjectKey) -> Generator[tuple[bytes, int], None, None]:
+def _read_file(ssd: SsdTier, key: ObjectKey) -> Generator[_Piece, None, None]:
     buffer = aligned_buffer(PIECE_BYTES)
     offset = 0
     with ssd.open(key) as (file, size):
         while True:  # Even an empty file has a piece, from which the peer learns that it is corrupt.
             count = file.read(buffer)
-            yield encode_piece(buffer[:count], offset, size, key.content_id), count
+            yield _Piece(encode_piece(buffer[:count], offset, size, key.content_id), count)
             offset += count
             if offset >= size or not count:
                 break

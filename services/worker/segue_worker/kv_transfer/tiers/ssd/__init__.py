@@ -1,5 +1,5 @@
-"""The SSD tier.
+"""The SSD tier: KV cache objects as files in a local directory, which survive a restart of the worker.
 
-`tier` implements the storage interface. `files`, `direct_io` and `erasure` make its system calls, and `stall_watch`
-notices those that hang.
+`tier` implements `StorageTier`, with its index and eviction. `files` manages the directory, `direct_io` reads and
+writes single files, and `erasure` deletes a purged tenant's files. `stall_watch` notices system calls that hang.
 """

@@ -2,7 +2,8 @@
 
 The page cache would copy every byte once more, hold a second copy of what the RAM tier has, and count against the
 container's memory limit. `O_DIRECT` needs aligned memory, offsets and lengths, so the last bytes of a file go through
-the page cache anyway. If the file system or the memory does not allow it, all bytes do, and are then dropped from it.
+the page cache anyway. If the file system or the memory does not allow `O_DIRECT`, all bytes go through the page cache,
+and are dropped from it afterwards.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from segue_worker.kv_transfer.tiers.ssd.stall_watch import StallWatch
 PIECE_BYTES = 8 << 20
 """The most that one system call moves, so that a slow disk can be told from a hung one."""
 
-_REFUSALS = frozenset({errno.EINVAL, errno.EFAULT})
+_DIRECT_UNSUPPORTED_ERRORS = frozenset({errno.EINVAL, errno.EFAULT})
 
 
 def aligned_buffer(size: int) -> memoryview:
@@ -35,8 +36,8 @@ class DirectFile:
         self._fd = fd
         self._watch = watch
         self._offset = 0
-        self._direct = bool(portability.O_DIRECT)
-        self._cached_bytes = 0
+        self._direct = bool(portability.O_DIRECT)  # Once false, the rest of the file goes through the page cache.
+        self._cached_bytes = 0  # The bytes that have entered the page cache since it was last dropped.
         self._is_written = False
 
     def read(self, buffer: memoryview) -> int:
@@ -47,11 +48,14 @@ class DirectFile:
         """Append bytes."""
         self._is_written = True
         while data:
-            data = data[self._transfer(os.pwritev, data) :]
+            written = self._transfer(os.pwritev, data)
+            data = data[written:]
 
     def _transfer(self, call: Callable[[int, list[memoryview], int], int], buffer: memoryview) -> int:
+        """Move the next piece with `os.preadv` or `os.pwritev`, and return its length."""
+        aligned_bytes = buffer.nbytes // ALIGNMENT * ALIGNMENT
         with self._watch.call():
-            count = self._try_direct(call, buffer[: min(PIECE_BYTES, buffer.nbytes // ALIGNMENT * ALIGNMENT)])
+            count = self._try_direct(call, buffer[: min(PIECE_BYTES, aligned_bytes)])
             if count is None:
                 count = call(self._fd, [buffer[:PIECE_BYTES]], self._offset)
                 self._cached_bytes += count
@@ -61,6 +65,7 @@ class DirectFile:
         return count
 
     def _try_direct(self, call: Callable[[int, list[memoryview], int], int], blocks: memoryview) -> int | None:
+        """Move whole blocks with `O_DIRECT`. If there are none or it is refused, turn it off and return None."""
         if not self._direct:
             return None
         if blocks:
@@ -69,7 +74,7 @@ class DirectFile:
                     fcntl.fcntl(self._fd, fcntl.F_SETFL, portability.O_DIRECT)
                 return call(self._fd, [blocks], self._offset)
             except OSError as error:
-                if error.errno not in _REFUSALS:
+                if error.errno not in _DIRECT_UNSUPPORTED_ERRORS:
                     raise
         self._direct = False
         fcntl.fcntl(self._fd, fcntl.F_SETFL, 0)

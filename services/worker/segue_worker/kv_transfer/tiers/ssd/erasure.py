@@ -1,5 +1,9 @@
 """Erases tenants' files from a chunk directory, including those that the SSD tier's index does not know.
 
+`cleanup.eraser` calls these functions on its disk thread, to carry out purges. Each purge has a serial number, and the
+file `purges` records the last one applied for each owner, so that a restarted worker can tell which ones it has missed.
+`files` describes the directory's layout.
+
 The caller must hold the directory's lock. All functions block, and may raise `OSError` unless they say otherwise.
 """
 
@@ -42,12 +46,9 @@ def erase_owners(root: Path, owners: Collection[str]) -> None:
 
     Temporary and corrupt files do not reliably show their owner, so all of them go. Writes get time to finish first.
     """
-    temporaries = _entries(root / "tmp")
-    deadline = time.monotonic() + _WRITE_WAIT_S
-    while (temporaries := [path for path in temporaries if path.exists()]) and time.monotonic() < deadline:
-        time.sleep(_POLL_S)
-    for path in temporaries:
+    for path in _wait_for_writes(root):
         _delete_tree(path)
+
     for model in _entries(root / KEY_VERSION):
         for folder in _entries(model):
             if folder.name in owners:
@@ -57,7 +58,19 @@ def erase_owners(root: Path, owners: Collection[str]) -> None:
                 with suppress(OSError):  # A later request may have written to it already.
                     folder.rmdir()
         sync_to_disk(model)
+
     erase_corrupt_files(root, before=float("inf"))
+
+
+def _wait_for_writes(root: Path) -> list[Path]:
+    """Wait a while for the present temporary files to be renamed into place, and return those that remain."""
+    temporaries = _entries(root / "tmp")
+    deadline = time.monotonic() + _WRITE_WAIT_S
+    while True:
+        temporaries = [path for path in temporaries if path.exists()]
+        if not temporaries or time.monotonic() >= deadline:
+            return temporaries
+        time.sleep(_POLL_S)
 
 
 def erase_corrupt_files(root: Path, before: float) -> None:

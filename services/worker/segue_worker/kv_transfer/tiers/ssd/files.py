@@ -1,4 +1,4 @@
-"""File system operations of the SSD tier. Capacity and eviction decisions are in `ssd`.
+"""File system operations of the SSD tier. `tier` calls them, and decides about capacity and eviction.
 
     <directory>/node         the volume id, a UUID that identifies this directory in the catalog
     <directory>/lock         locked with flock by the process that uses the directory
@@ -34,7 +34,7 @@ from segue_worker.kv_transfer.tiers.ssd.direct_io import DirectFile
 from segue_worker.kv_transfer.tiers.ssd.stall_watch import StallWatch
 
 _MAX_CORRUPT_FILES = 16
-_PUBLISH_ATTEMPTS = 8
+_RENAME_ATTEMPTS = 8
 _SCAN_THREADS = 4
 _SCAN_BATCH = 256
 
@@ -51,7 +51,7 @@ class ScannedFile(NamedTuple):
 class DirectoryFiles:
     """An exclusively locked chunk directory, created if necessary.
 
-    Operations on different keys may overlap. All are watched by `watch`.
+    Operations on different keys may overlap. All block, and `watch` times their system calls to detect a hung disk.
 
     Raises:
         DirectoryInUseError: If another process holds the lock.
@@ -80,7 +80,8 @@ class DirectoryFiles:
     def intact(self) -> bool:
         """Whether the lock, the UUID and the working folders are still in place."""
         with self._watch.call():
-            return self._holds_lock() and all(map(os.path.exists, (self._tmp, self._corrupt, self.root / "node")))
+            required = (self._tmp, self._corrupt, self.root / "node")
+            return self._holds_lock() and all(map(os.path.exists, required))
 
     def recreate(self) -> None:
         """Restore what `intact` checks. The UUID stays the same, because the worker is registered under it.
@@ -94,6 +95,7 @@ class DirectoryFiles:
             self._write_volume_id(self.volume_id)
 
     def _holds_lock(self) -> bool:
+        """Return whether the file that this process has locked is still the directory's lock file."""
         try:
             return os.path.samestat(os.fstat(self._lock_fd), (self.root / "lock").stat())
         except OSError:
@@ -113,7 +115,7 @@ class DirectoryFiles:
                 f"chunk directory {self.root} is used by another process",
                 remedy="give each worker its own directory",
             ) from None
-        self.close()
+        self.close()  # This releases the lock on a file that has been deleted.
         self._lock_fd = lock
 
     def close(self) -> None:
@@ -148,7 +150,7 @@ class DirectoryFiles:
         return self.root / key.text
 
     def scan(self) -> list[ScannedFile]:
-        """Return all objects, and set aside the other files among them."""
+        """Return all objects, whose paths are v1/MODEL/OWNER/CHUNK/GROUP/FILE. Any other file there is set aside."""
         files: list[ScannedFile] = []
         batches: deque[Future[list[ScannedFile]]] = deque()
         # After a reboot each object costs several reads from the disk, which threads overlap.
@@ -164,19 +166,26 @@ class DirectoryFiles:
 
     def _scan_chunks(self, chunks: list[str]) -> list[ScannedFile]:
         files = []
-        for group_folder in (folder for chunk in chunks for folder in self._folders(chunk)):
-            fingerprint, owner, chunk_hash, group = group_folder.rsplit("/", 4)[1:]
-            fingerprint, owner, group = map(sys.intern, (fingerprint, owner, group))  # Most keys share these.
-            for file in self._list(group_folder):
-                try:
-                    content_id = file.name.removesuffix(SUFFIX) if file.name.endswith(SUFFIX) else ""
-                    key = ObjectKey(fingerprint, owner, chunk_hash, group, content_id)
-                    with self._watch.call():
-                        stat = file.stat()
-                except (IdentityError, OSError):
-                    self.set_aside(Path(file.path), "unknown")
-                else:
-                    files.append(ScannedFile(key, stat.st_size, max(stat.st_atime, stat.st_mtime), stat.st_mtime))
+        for chunk in chunks:
+            for group_folder in self._folders(chunk):
+                files += self._scan_group(group_folder)
+        return files
+
+    def _scan_group(self, folder: str) -> list[ScannedFile]:
+        _, fingerprint, owner, chunk_hash, group = folder.rsplit("/", 4)
+        fingerprint, owner, group = map(sys.intern, (fingerprint, owner, group))  # Most keys share these strings.
+        files = []
+        for file in self._list(folder):
+            try:
+                content_id = file.name.removesuffix(SUFFIX) if file.name.endswith(SUFFIX) else ""
+                key = ObjectKey(fingerprint, owner, chunk_hash, group, content_id)  # This validates the names.
+                with self._watch.call():
+                    stat = file.stat()
+            except (IdentityError, OSError):
+                self.set_aside(Path(file.path), "unknown")
+            else:
+                used_at = max(stat.st_atime, stat.st_mtime)
+                files.append(ScannedFile(key, stat.st_size, used_at, written_at=stat.st_mtime))
         return files
 
     def _folders(self, parent: str) -> list[str]:
@@ -217,11 +226,11 @@ class DirectoryFiles:
         with self._watch.call(), suppress(OSError):
             temporary.unlink()
 
-    def publish(self, temporary: Path, key: ObjectKey) -> None:
-        """Rename a temporary file into place. May raise `OSError`."""
+    def rename_into_place(self, temporary: Path, key: ObjectKey) -> None:
+        """Make a temporary file the object's file. May raise `OSError`."""
         target = self.path(key)
         with self._watch.call():
-            for attempts_left in reversed(range(_PUBLISH_ATTEMPTS)):
+            for attempts_left in reversed(range(_RENAME_ATTEMPTS)):
                 try:
                     target.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
                     temporary.rename(target)
@@ -251,6 +260,7 @@ class DirectoryFiles:
             self._prune(path.parent)
 
     def _prune(self, folder: Path) -> None:
+        """Delete a folder and its parents, up to the first that is not empty."""
         with suppress(OSError):
             while folder != self.root:
                 folder.rmdir()

@@ -1,4 +1,8 @@
-"""Notices system calls that do not return. A thread in such a call cannot be interrupted, so another one must tell."""
+"""Detects a hung disk for the SSD tier, by noticing system calls that do not return.
+
+A thread in such a call can neither be interrupted nor report it. Each call is therefore wrapped in `StallWatch.call`,
+and a separate thread checks how long the oldest one has been running.
+"""
 
 from __future__ import annotations
 
@@ -9,23 +13,24 @@ from contextlib import contextmanager
 from typing import Any
 
 _TICKS = 5
+"""A call that has been running for more than this many ticks is a stall."""
 
 
 class StallWatch:
     """Reports a stall while any watched call has been running for `stall_s` seconds. Thread-safe.
 
-    Time is counted in ticks of the watching thread, so a pause of the whole process is not a stall.
+    Time is counted in ticks of the watching thread, so a freeze of the whole process is not a stall.
     """
 
     def __init__(self, stall_s: float) -> None:
         self.stalled = False
         self._tick_s = stall_s / _TICKS
         self._tick = 0
-        self._start_ticks: dict[object, int] = {}
+        self._start_ticks: dict[object, int] = {}  # The tick at which each running call began.
         self._closed = threading.Event()
 
     def wait_for(self, work: Future[Any], stall_s: float) -> bool:
-        """Watch from this thread, before `start`. Return True when `work` is done, or False at a stall this long."""
+        """Wait for startup work, before `start` is called. Return False if one of its calls hangs for `stall_s`."""
         while not wait([work], stall_s / _TICKS).done:
             if self._advance():
                 return False
@@ -57,8 +62,11 @@ class StallWatch:
             on_change()
 
     def _advance(self) -> bool:
+        """Count one tick, and return whether any call is stalled."""
         self._tick += 1
-        return self._tick - min(self._start_ticks.copy().values(), default=self._tick) > _TICKS
+        start_ticks = self._start_ticks.copy()  # Other threads change the original without a lock.
+        oldest_start = min(start_ticks.values(), default=self._tick)
+        return self._tick - oldest_start > _TICKS
 
     def close(self) -> None:
         self._closed.set()

@@ -1,14 +1,17 @@
-"""The SSD tier: KV cache chunks as files in the worker's chunk directory.
+"""The SSD tier: KV cache objects as files in the worker's chunk directory.
 
-A read borrows the file, which protects it from eviction. A write evicts other files until
-it fits both the tier's capacity and the file system's free space. If it cannot fit, it is refused. Files that fail
-verification are set aside for inspection.
+`LocalCache` writes objects from RAM, and restores and peers read them, all on threads. A read borrows the file, which
+protects it from eviction. A write evicts other files until it fits both the tier's capacity and the file system's free
+space, or else is refused. Files that fail verification are set aside for inspection.
 
-The directory may be emptied or deleted while in use: the next write or failed read recreates it and forgets the lost
-files. Tier methods report disk errors as `TierError`, never as `OSError`, so callers carry on with other tiers.
+No system call runs under the tier's lock, so a hung disk blocks only the threads that use it. Instead, a key is marked
+as busy while one thread changes its file:
 
-The disk may also hang. No system call runs under the tier's lock, so that blocks only the threads that are using it.
-After a few seconds the tier is *stalled*: it appears empty and refuses new work, until those threads have returned.
+    absent ──put──▶ busy ──written──▶ in the index ──evict, remove or hide──▶ busy ──deleted──▶ absent
+
+If a system call hangs for a few seconds, the tier is stalled: it appears empty and refuses new work until the call
+returns. The directory may also be emptied or deleted while in use. The next write or failed read then recreates it and
+forgets the lost files. Disk errors are raised as `TierError`, so that callers carry on with other tiers.
 """
 
 from __future__ import annotations
@@ -49,7 +52,7 @@ from segue_worker.read_cost import CostMeter, ReadCost
 _LOG = logging.getLogger(__name__)
 
 _WARNING_INTERVAL_S = 300.0
-_SHARE_HALF_LIFE_S = 7_200.0
+_SHARE_HALF_LIFE_S = 7_200.0  # The idle time that halves a tenant's share; see `local.eviction`.
 _FULL_ERRORS = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 _INITIAL_COST = ReadCost(latency_ms=0.5, bytes_per_ms=7_000_000)  # An NVMe drive on PCIe 4.
 _DEFAULT_RELOAD_COST = ReadCost(latency_ms=5.0, bytes_per_ms=200_000)
@@ -69,8 +72,8 @@ class SsdTier:
         cap: Capacity in bytes, including writes in progress.
         keep_free: Bytes of the file system to leave free for other users.
         reload_ms: Predicts the time to fetch an evicted object of a given size again. It sets the eviction order.
-        on_changed: Told whether a file can be read: for each file at the start, after one has come or gone, and for
-            each file when a stall begins or ends. It runs under the tier's lock.
+        on_changed: Called with a key and whether its file can be read, under the tier's lock. That happens when a file
+            is added or removed, and for all files at the start and when a stall begins or ends.
         on_stalled: Called on another thread when a stall begins.
         full_cooldown_s: How long writes are refused after one fails on a full disk.
         stall_s: How long a system call may take before the tier counts as stalled.
@@ -102,14 +105,16 @@ class SsdTier:
         self._on_stalled = on_stalled
         self.meter = CostMeter(_INITIAL_COST)
         self.counts = TierCounts()
+
         self._lock = threading.Lock()
         self._busy: set[ObjectKey] = set()  # Keys outside the index whose file one thread is writing or deleting.
         self._hidden: deque[ObjectKey] = deque()  # Busy keys whose files wait for `delete_hidden`.
         self._key_freed = threading.Condition(self._lock)
-        self._recovering = threading.Lock()
-        self._cooldown_until = 0.0
-        self._next_warning = 0.0
+        self._recovering = threading.Lock()  # Held by the thread that is in `_recover`.
+        self._cooldown_until = 0.0  # After a full disk, writes are refused until this monotonic time.
+        self._next_warning = 0.0  # Disk errors are not logged again before this monotonic time.
         self._closed = False
+
         self._files, found = _open_directory(root, self._watch)
         self._index_existing_files(found)
         if self.used > self.cap:
@@ -136,7 +141,7 @@ class SsdTier:
         return self._index.cap
 
     def occupancy(self) -> Occupancy:
-        return replace(self._index.occupancy(), stalled=int(self.stalled))
+        return replace(self._index.occupancy(), stalled=1 if self.stalled else 0)
 
     def objects(self) -> tuple[ObjectKey, ...]:
         """Return the keys of all stored objects, also during a stall."""
@@ -158,12 +163,15 @@ class SsdTier:
             self._index.touch(chunk_hashes)
 
     def _index_existing_files(self, files: list[ScannedFile]) -> None:
+        """Index the files, least recently used first. This empties the list as it goes, to save memory."""
         files.sort(key=lambda file: file.used_at, reverse=True)
         now = time.time()
         while files:
-            key, size, used_at, written_at = files.pop()
-            self._index.add(key, size, max(0.0, now - used_at), max(0.0, now - written_at))
-            self._on_changed(key, True)
+            file = files.pop()
+            idle_s = max(0.0, now - file.used_at)
+            age_s = max(0.0, now - file.written_at)
+            self._index.add(file.key, file.size, idle_s, age_s)
+            self._on_changed(file.key, True)
 
     def probe(self) -> None:
         """Measure the disk's read latency on a temporary file. May raise `OSError`."""
@@ -178,11 +186,11 @@ class SsdTier:
     # --- Reading ---
 
     def read_into(
-        self, key: ObjectKey, buffer: memoryview, *, timeout_s: float, abort: Transfer | None = None
+        self, key: ObjectKey, buffer: memoryview, *, timeout_s: float, transfer: Transfer | None = None
     ) -> ObjectKey:
         """Read an object's file. Raises `SizeMismatchError` unless it is as long as the buffer."""
         deadline = time.monotonic() + timeout_s
-        transfer = abort or Transfer()
+        transfer = transfer or Transfer()
         with self.open(key) as (file, size):
             done = 0
             while size == buffer.nbytes and done < size:
@@ -192,7 +200,7 @@ class SsdTier:
                     self.counts.errors["timeout"] += 1
                     raise TierTimeoutError(f"read of {key.text} timed out", remedy="check the disk")
                 count = file.read(buffer[done:])
-                if not count:
+                if not count:  # The file has been truncated since it was opened.
                     size = done
                 done += count
                 transfer.advance(count)
@@ -230,13 +238,14 @@ class SsdTier:
                     self._index.free(entry)
 
     def _on_unreadable(self, entry: Entry, error: OSError) -> None:
+        """Drop an object whose file cannot be read."""
         with suppress(DirectoryError):
-            if isinstance(error, FileNotFoundError):
-                self._recover(0.0)
+            if isinstance(error, FileNotFoundError):  # The whole directory may have been deleted.
+                self._recover(wait_s=0.0)
             else:
                 self._note_io_error(error)
         with suppress(DirectoryError):
-            if self._take(entry):
+            if self._try_claim(entry):
                 self.counts.errors["missing"] += 1
                 self._delete(entry.key)
 
@@ -244,7 +253,8 @@ class SsdTier:
         """Hash an object's file, and reject it if it is corrupt. May raise `TierError`."""
         buffer = aligned_buffer(PIECE_BYTES)
         with self.open(key) as (file, _):
-            actual = content_id_of(buffer[:count] for count in iter(lambda: file.read(buffer), 0))
+            piece_lengths = iter(lambda: file.read(buffer), 0)  # Each read refills the buffer, until the file ends.
+            actual = content_id_of(buffer[:length] for length in piece_lengths)
         if actual != key.content_id:
             _LOG.warning("corrupt object %s in the ssd tier: its content id is %s", key.text, actual)
             self.reject(key, ContentMismatchError(actual))
@@ -255,8 +265,9 @@ class SsdTier:
         """Write an object unless it is already stored. One page-aligned part is the cheapest to write."""
         size = size_of(parts)
         self._check_usable()
-        if not self._files.intact() or (key in self._index and not self._files.exists(key)):
+        if self._was_deleted_from_outside(key):
             self._recover(timeout_s)
+
         with self._lock:
             self._check_usable()
             self._wait_for_key(key, timeout_s)
@@ -264,6 +275,7 @@ class SsdTier:
             if entry is not None:
                 return StoredObject(entry.size)
             self._busy.add(key)
+
         try:
             self._reserve(key, size)
             self._write(key, parts, size)
@@ -274,41 +286,54 @@ class SsdTier:
             raise
         return StoredObject(size, created=True)
 
+    def _was_deleted_from_outside(self, key: ObjectKey) -> bool:
+        """Return whether another program has deleted the directory's working files, or an indexed object's file."""
+        if not self._files.intact():
+            return True
+        return key in self._index and not self._files.exists(key)
+
     def _reserve(self, key: ObjectKey, size: int) -> None:
-        """Reserve space for a write, evicting files as needed."""
+        """Reserve space for a write, or raise `TierFullError`."""
         if size > self.cap:
             reason = "it exceeds the cap"
         elif time.monotonic() < self._cooldown_until:
-            reason = "writes are paused after a full disk"
-        else:
+            reason = "writes are suspended after a full disk"
+        elif not self._evict_and_reserve(size):
             reason = "nothing more can be evicted"
-            while True:
-                spare_bytes = self._files.free_bytes() - self._keep_free
-                with self._lock:
-                    if self.used + size <= self.cap and self._index.reserved + size <= spare_bytes:
-                        self._index.reserve(size)
-                        return
-                if not self._evict_one():
-                    break
+        else:
+            return
         self.counts.errors["full"] += 1
         raise self._full_error(key, size, reason)
 
+    def _evict_and_reserve(self, size: int) -> bool:
+        """Evict files until `size` bytes fit, and reserve those. Return False if nothing is left to evict."""
+        while True:
+            spare_bytes = self._files.free_bytes() - self._keep_free
+            with self._lock:
+                fits_tier = self.used + size <= self.cap
+                fits_disk = self._index.reserved + size <= spare_bytes
+                if fits_tier and fits_disk:
+                    self._index.reserve(size)
+                    return True
+            if not self._evict_one():
+                return False
+
     def _write(self, key: ObjectKey, parts: Parts, size: int) -> None:
-        """Turn a reservation into an object, or give it up."""
-        published = False
+        """Write and index an object's file. The reserved space is released whether or not that succeeds."""
+        written = False
         try:
             temporary = self._files.write_temporary(parts)
             try:
                 self._check_open()
-                self._files.publish(temporary, key)
+                self._files.rename_into_place(temporary, key)
             except BaseException:
                 self._files.discard(temporary)
                 raise
-            published = True
+            written = True
         finally:
             with self._lock:
                 self._index.unreserve(size)
-                if published:
+                if written:
                     self._index.add(key, size)
                     self._busy.remove(key)
                     self._key_freed.notify_all()
@@ -317,7 +342,7 @@ class SsdTier:
 
     def _full_error(self, key: ObjectKey, size: int, reason: str) -> TierFullError:
         return TierFullError(
-            f"chunk directory has no room for {size} bytes of {key.text} ({self.used} of {self.cap} used): {reason}",
+            f"chunk directory has no space for {size} bytes of {key.text} ({self.used} of {self.cap} used): {reason}",
             remedy="raise the directory's cap, or free disk space",
         )
 
@@ -344,13 +369,13 @@ class SsdTier:
             entry = self._index.get(key)
             if entry is None:
                 return
-            self._hide(entry)
+            self._claim(entry)
         self._delete(key)
 
     def hide(self, matches: Callable[[ObjectKey], bool]) -> None:
         """Make objects unreadable without touching the disk. Their files stay until `delete_hidden` is called."""
         for entry in self.entries():
-            if matches(entry.key) and self._take(entry):
+            if matches(entry.key) and self._try_claim(entry):
                 self._hidden.append(entry.key)
 
     def delete_hidden(self) -> None:
@@ -362,7 +387,7 @@ class SsdTier:
     def reject(self, key: ObjectKey, error: ObjectError | SizeMismatchError) -> None:
         """Set a corrupt file aside."""
         entry = self._index.get(key)
-        if entry is not None and self._take(entry):
+        if entry is not None and self._try_claim(entry):
             self.counts.errors["corrupt"] += 1
             try:
                 self._files.set_aside(self._files.path(key), error.reason)
@@ -375,23 +400,24 @@ class SsdTier:
 
     def _evict_one(self) -> bool:
         with self._lock:
-            if self._closed or (entry := self._index.pop_victim()) is None:
+            entry = None if self._closed else self._index.pop_victim()
+            if entry is None:
                 return False
-            self._hide(entry)
+            self._claim(entry)
         with suppress(DirectoryError):
             self._delete(entry.key)
         return True
 
-    def _take(self, entry: Entry) -> bool:
-        """Hide an entry and return True, unless another thread has removed it or the tier is closed."""
+    def _try_claim(self, entry: Entry) -> bool:
+        """Take the lock and `_claim` an entry. Return False if another thread has removed it or the tier is closed."""
         with self._lock:
             if entry.removed or self._closed:
                 return False
-            self._hide(entry)
+            self._claim(entry)
             return True
 
-    def _hide(self, entry: Entry) -> None:
-        """Remove an entry from the index, under the lock. The caller then has its file to itself until `_free_key`."""
+    def _claim(self, entry: Entry) -> None:
+        """Move an entry from the index to the busy keys, under the lock. The caller must later call `_free_key`."""
         if self._index.remove(entry):
             self._index.free(entry)
         self._busy.add(entry.key)
@@ -407,6 +433,8 @@ class SsdTier:
             self._free_key(key)
 
     def _wait_for_key(self, key: ObjectKey, timeout_s: float) -> None:
+        """Wait, under the lock, until a key is not busy and the disk is not stalled."""
+
         def is_free() -> bool:
             return self._closed or not (self.stalled or key in self._busy)
 
@@ -435,7 +463,7 @@ class SsdTier:
         lost = 0
         try:
             for entry in self.entries():
-                if not self._files.exists(entry.key) and self._take(entry):
+                if not self._files.exists(entry.key) and self._try_claim(entry):
                     self._free_key(entry.key)
                     lost += 1
             self.counts.errors["missing"] += lost
@@ -469,6 +497,8 @@ class SsdTier:
             _LOG.warning("chunk directory %s responds again", self._files.root)
             with self._lock:
                 self._key_freed.notify_all()
+
+        # Routers must learn that all files have become unreadable, or readable again.
         entries = self.entries()
         for start in range(0, len(entries), _REPORT_BATCH):
             with self._lock:

@@ -31,7 +31,7 @@ def test_extents_never_overlap_and_all_holes_coalesce(steps: list[tuple[int, int
         assert (offset is not None) == fits
         if offset is None:
             pinned = {other: length for other, length in taken.items() if (other // ALIGNMENT + choice) % 3 == 0}
-            for victim in extents.in_the_way(size, set(taken).difference(pinned).__contains__):
+            for victim in extents.victims_for(size, set(taken).difference(pinned).__contains__):
                 assert victim not in pinned
                 extents.free(victim)
                 del taken[victim]

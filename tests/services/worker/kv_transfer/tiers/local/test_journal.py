@@ -45,7 +45,7 @@ def test_the_router_catches_up_with_changes_before_and_during_a_listing(batches,
     hashes = [key_of(number).hash for number in range(4)]
     known = {(tier, digest, group) for digest in hashes for tier, group in index.holders(index.find(digest))}
     assert known == {(Tier[kind.name], key.hash, key.group) for kind, key in objects}
-    assert index.count("w") == len(known) and not cursor.listing
+    assert index.count("w") == len(known) and not cursor.snapshot
 
 
 def test_objects_of_other_models_are_not_reported():

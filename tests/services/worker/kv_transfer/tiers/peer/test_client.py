@@ -186,7 +186,7 @@ def test_only_the_reading_thread_writes_and_cancelling_frees_the_server(served: 
         patch.object(served.peer, "_check_piece", cancel_once_the_next_piece_has_arrived),
         pytest.raises(AbortedError),
     ):
-        served.peer.read_into(key, buffer, timeout_s=NEVER_S, abort=transfer)
+        served.peer.read_into(key, buffer, timeout_s=NEVER_S, transfer=transfer)
     assert chunks.ended.wait(TIMEOUT_S) and bytes(buffer[:2]) == b"x\0"
 
 

@@ -24,10 +24,10 @@ def commit(ram: RamTier, encoded: EncodedObject, timeout_s: float = 0.0) -> Borr
 
 
 def read(
-    source: Source, expected: ExpectedObject, timeout_s: float = TIMEOUT_S, abort: Transfer | None = None
+    source: Source, expected: ExpectedObject, timeout_s: float = TIMEOUT_S, transfer: Transfer | None = None
 ) -> bytes:
     """Return an object's verified bytes."""
-    with read_into_ram(source, expected, new_ram(expected.size), timeout_s=timeout_s, abort=abort) as borrowed:
+    with read_into_ram(source, expected, new_ram(expected.size), timeout_s=timeout_s, transfer=transfer) as borrowed:
         return bytes(borrowed.view.data)
 
 
