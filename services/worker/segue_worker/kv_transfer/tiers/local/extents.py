@@ -66,7 +66,7 @@ class Extents:
         self._add_hole(start, end - start)
 
     def victims_for(self, size: int, is_evictable: Callable[[int], bool]) -> list[int]:
-        """Return the extents to free so that a hole grows to `size` bytes, or an empty list if no hole can.
+        """Return the extents to free for a hole of `size` bytes, or an empty list if that is impossible.
 
         The largest holes are tried first, because they need the fewest evictions.
         """
@@ -82,6 +82,23 @@ class Extents:
                         victims.append(offset)
             if length >= size:
                 return victims
+        return self._first_evictable_run(size, is_evictable)
+
+    def _first_evictable_run(self, size: int, is_evictable: Callable[[int], bool]) -> list[int]:
+        """Return adjacent evictable extents that cover `size` bytes. This is for when no hole can be widened."""
+        victims: list[int] = []
+        length = 0
+        offset = 0
+        while offset in self._lengths:
+            if offset in self._taken and is_evictable(offset):
+                victims.append(offset)
+                length += self._lengths[offset]
+                if length >= size:
+                    return victims
+            else:
+                victims = []
+                length = 0
+            offset += self._lengths[offset]
         return []
 
     def _after(self, offset: int) -> Iterator[int]:

@@ -44,3 +44,9 @@ def test_extents_never_overlap_and_all_holes_coalesce(steps: list[tuple[int, int
     for offset in taken:
         extents.free(offset)
     assert extents.take(SIZE) == 0 and extents.take(1) is None
+
+
+def test_victims_are_found_where_there_is_no_hole_to_widen() -> None:
+    extents = Extents(4 * ALIGNMENT)
+    first, second, borrowed = (extents.take(ALIGNMENT) for _ in range(3))  # The only hole is behind `borrowed`.
+    assert extents.victims_for(2 * ALIGNMENT, is_evictable=lambda offset: offset != borrowed) == [first, second]
