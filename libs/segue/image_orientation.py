@@ -11,8 +11,9 @@ from PIL.Image import Transpose
 from segue.images import FORMATS
 
 _UPRIGHT = 1
-_MIRRORS = {2: Transpose.FLIP_LEFT_RIGHT, 3: Transpose.ROTATE_180, 4: Transpose.FLIP_TOP_BOTTOM}
-_QUARTER_TURNS = {5: Transpose.TRANSPOSE, 6: Transpose.ROTATE_270, 7: Transpose.TRANSVERSE, 8: Transpose.ROTATE_90}
+# The correction for each other EXIF orientation, by whether it exchanges the width and the height.
+_KEEP_SIDES = {2: Transpose.FLIP_LEFT_RIGHT, 3: Transpose.ROTATE_180, 4: Transpose.FLIP_TOP_BOTTOM}
+_SWAP_SIDES = {5: Transpose.TRANSPOSE, 6: Transpose.ROTATE_270, 7: Transpose.TRANSVERSE, 8: Transpose.ROTATE_90}
 
 
 def open_image(file: bytes, reader: type[io.BytesIO] = io.BytesIO) -> PIL.Image.Image:
@@ -27,13 +28,13 @@ def open_image(file: bytes, reader: type[io.BytesIO] = io.BytesIO) -> PIL.Image.
 
 def upright(image: PIL.Image.Image) -> PIL.Image.Image:
     """Return a loaded image as it is meant to be seen."""
-    method = (_MIRRORS | _QUARTER_TURNS).get(_orientation(image))
+    method = (_KEEP_SIDES | _SWAP_SIDES).get(_orientation(image))
     return image if method is None else image.transpose(method)
 
 
 def upright_size(image: PIL.Image.Image) -> tuple[int, int]:
     """Return the width and the height of `upright(image)`, without decoding the pixels."""
-    return (image.height, image.width) if _orientation(image) in _QUARTER_TURNS else image.size
+    return (image.height, image.width) if _orientation(image) in _SWAP_SIDES else image.size
 
 
 def _orientation(image: PIL.Image.Image) -> int:

@@ -23,7 +23,7 @@ FORMATS = ("PNG", "JPEG", "WEBP", "GIF")
 """The formats that are accepted, by their names in Pillow."""
 MAX_IMAGE_BYTES = 20 << 20
 MAX_PIXELS = 51_200_000
-"""It admits the cameras that are sold as 50 megapixels, whose photos have up to 8,256 by 6,192."""
+"""This admits the cameras that are sold as 50 megapixels, whose photos have up to 8,256 by 6,192."""
 MAX_SIDE = 16_384
 MAX_ASPECT_RATIO = 200  # Qwen's processor refuses more.
 MAX_IMAGES = 100
@@ -35,6 +35,7 @@ KEEP_IMAGES_INTERVAL_S = 3_600
 
 # Six ids of 28 bits hold the digest, and 16 bits each for the width and the height. The top four bits mark the ids.
 _ID_BITS = 28
+_ID_MASK = (1 << _ID_BITS) - 1
 _SPELLING_IDS = 6
 _FIRST_ID = 0x5000_0000
 _LATER_ID = 0x4000_0000
@@ -58,9 +59,11 @@ class Image(NamedTuple):
         """Return the `length` ids that stand for the image. Raises `ValueError` if they are too few to spell it."""
         if length < _SPELLING_IDS:
             raise ValueError(f"an image needs at least {_SPELLING_IDS} tokens, but the model gives it {length}")
-        value = int(self.digest, 16) << 32 | self.width << 16 | self.height
-        first, *later = (value >> _ID_BITS * i & (1 << _ID_BITS) - 1 for i in reversed(range(_SPELLING_IDS)))
-        return [_FIRST_ID | first, *(_LATER_ID | bits for bits in later), *[_LATER_ID] * (length - _SPELLING_IDS)]
+        value = (int(self.digest, 16) << 32) | (self.width << 16) | self.height
+        shifts = [_ID_BITS * position for position in reversed(range(_SPELLING_IDS))]
+        first, *later = ((value >> shift) & _ID_MASK for shift in shifts)
+        padding = [_LATER_ID] * (length - _SPELLING_IDS)
+        return [_FIRST_ID | first, *(_LATER_ID | bits for bits in later), *padding]
 
 
 class Run(NamedTuple):
@@ -77,8 +80,9 @@ def find_runs(tokens: TokenIds) -> list[Run]:
     for match in _RUN.finditer(tokens.data[3::4]):
         value = 0
         for token in tokens[match.start() : match.start() + _SPELLING_IDS]:
-            value = value << _ID_BITS | token & (1 << _ID_BITS) - 1
-        image = Image((value >> 32).to_bytes(DIGEST_BYTES).hex(), value >> 16 & 0xFFFF, value & 0xFFFF)
+            value = (value << _ID_BITS) | (token & _ID_MASK)
+        digest = (value >> 32).to_bytes(DIGEST_BYTES).hex()
+        image = Image(digest, width=(value >> 16) & 0xFFFF, height=value & 0xFFFF)
         runs.append(Run(*match.span(), image))
     return runs
 
@@ -173,15 +177,19 @@ def _gemma4(width: int, height: int, *, cell: int, max_cells: int) -> Layout:
 def _smolvlm(width: int, height: int, *, longest_edge: int, tile: int, tile_tokens: int) -> Layout:
     """The image is scaled to `longest_edge` and cut into rows of tiles, which a tile of the whole image follows."""
     short = int(longest_edge / (width / height) if width >= height else longest_edge * (width / height))
-    many, few = (math.ceil(max(1, side) / tile) for side in (longest_edge, short))
-    columns, rows = (many, few) if width >= height else (few, many)
+    long_tiles = math.ceil(max(1, longest_edge) / tile)
+    short_tiles = math.ceil(max(1, short) / tile)
+    columns = long_tiles if width >= height else short_tiles
+    rows = short_tiles if width >= height else long_tiles
+
     delimiter = ("<fake_token_around_image>", 1)
     embeddings = ("<image>", tile_tokens)
     tokens = []
-    for row in range(1, rows + 1) if many > 1 else ():
-        for column in range(1, columns + 1):
-            tokens += [delimiter, (f"<row_{row}_col_{column}>", 1), embeddings]
-        tokens.append(("\n" if row < rows else "\n\n", 1))
+    if long_tiles > 1:  # An image of one tile has only the tile of the whole image.
+        for row in range(1, rows + 1):
+            for column in range(1, columns + 1):
+                tokens += [delimiter, (f"<row_{row}_col_{column}>", 1), embeddings]
+            tokens.append(("\n" if row < rows else "\n\n", 1))
     return Layout(columns, rows, [*tokens, delimiter, ("<global-img>", 1), embeddings, delimiter])
 
 

@@ -87,9 +87,10 @@ def limit_unsent_bytes(tcp_socket: socket.socket, limit: int) -> None:
 def process_memory() -> tuple[int, int]:
     """Return the resident bytes, and the bytes that `limit_memory` counts. Outside Linux, both are the peak."""
     if not _LINUX:
-        return (resource.getrusage(resource.RUSAGE_SELF).ru_maxrss,) * 2
-    pages = Path("/proc/self/statm").read_text().split()
-    return int(pages[1]) * mmap.PAGESIZE, int(pages[5]) * mmap.PAGESIZE
+        peak_bytes = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+        return peak_bytes, peak_bytes
+    _size, resident_pages, _shared, _text, _library, data_pages, *_ = Path("/proc/self/statm").read_text().split()
+    return int(resident_pages) * mmap.PAGESIZE, int(data_pages) * mmap.PAGESIZE
 
 
 def limit_memory(max_bytes: int) -> None:

@@ -1,15 +1,16 @@
-"""Measure a peer's silence in *listening time*, which leaves out the delays of the process that measures it.
+"""Timeouts for a silent peer, which do not count the time for which this process itself was stalled.
 
-A timeout on the wall clock expires just as well when this process is paused, or so busy that the peer's answer is still
-unread. Listening time therefore passes in steps. A step takes one timer and thus at least one turn of the event loop,
-and it counts for its nominal length however late that timer fires. This has three consequences:
+A timeout on the wall clock also expires when this process is frozen, or so busy that the peer's answer is still unread.
+It would then blame a healthy peer. The clocks here therefore advance in steps. Each step is one timer, and thus at
+least one iteration of the event loop. It counts for its nominal length, however late that timer fires.
 
-- While turns are shorter than a step, listening time is wall-clock time.
-- A pause of any length costs the peer at most two steps.
-- A slower loop gets `STEPS` turns in which to read its input, and detects a dead peer after that many.
+For example, a timeout of 5 s has 50 steps of 0.1 s:
 
-Use it wherever silence leads to a verdict on a peer. A request's deadline and the expiry of an etcd lease are facts of
-the wall clock.
+- While the loop's iterations are shorter than 0.1 s, it expires after 5 s, as on the wall clock.
+- If the process is frozen for a minute, that costs the peer at most two steps.
+- If each iteration takes 0.5 s, it expires after 50 iterations, in which the loop could have read the peer's answer.
+
+Use these timeouts wherever silence marks a peer as lost. A request's deadline and an etcd lease use the wall clock.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 
 STEPS = 50
-"""Steps per timeout. A round trip through gRPC takes about ten turns, and a tunnel's full send window up to 30 more."""
+"""Steps per timeout. A gRPC round trip takes about ten iterations of the loop, and a full send window up to 30 more."""
 
 
 class ListeningClock:
@@ -31,28 +32,28 @@ class ListeningClock:
         clock: Returns monotonic seconds.
     """
 
-    __slots__ = ("_clock", "_listened_s", "_step_s", "_stepped_at")
+    __slots__ = ("_clock", "_counted_s", "_step_s", "_stepped_at")
 
     def __init__(self, step_s: float, clock: Callable[[], float] = time.monotonic) -> None:
         self._step_s = step_s
         self._clock = clock
         # Clocks with equal steps share their wake-ups, which cuts the cost of 400 idle tunnels to a quarter.
-        self._listened_s = self._stepped_at = clock() // step_s * step_s
+        self._counted_s = self._stepped_at = clock() // step_s * step_s
 
     def now(self) -> float:
-        """Return the listening time in seconds. It is comparable only with other readings of this clock."""
-        return self._listened_s + min(max(0.0, self._clock() - self._stepped_at), self._step_s)
+        """Return the seconds that the steps have counted. The value is comparable only with other readings of this clock."""
+        return self._counted_s + min(max(0.0, self._clock() - self._stepped_at), self._step_s)
 
     async def step(self) -> None:
         """Sleep until the next check is due."""
         due = self._stepped_at + self._step_s
         await asyncio.sleep(due - self._clock())
-        self._listened_s += self._step_s
+        self._counted_s += self._step_s
         self._stepped_at = max(due, self._clock() - self._step_s)
 
 
 class SilenceTimer:
-    """Call `callback` after `timeout_s` seconds of listening time, unless the timer is cancelled first."""
+    """Call `callback` after `timeout_s` seconds, not counting stalls, unless the timer is cancelled first."""
 
     __slots__ = ("_callback", "_due", "_handle", "_step_s", "_steps_left")
 
@@ -82,7 +83,7 @@ class SilenceTimer:
 
 @asynccontextmanager
 async def silence_timeout(timeout_s: float) -> AsyncIterator[SilenceTimer]:
-    """Like `asyncio.timeout`, in listening time. Cancelling the timer lifts the limit for the rest of the block.
+    """Like `asyncio.timeout`, but stalls do not count. Cancelling the timer lifts the limit for the rest of a block.
 
     Raises:
         TimeoutError: If the block is still running after `timeout_s`.

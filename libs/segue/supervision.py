@@ -122,7 +122,10 @@ def handle_crashes(on_crash: Callable[[str, BaseException], None]) -> Iterator[N
 
 def _on_task_done(task: asyncio.Task[Any]) -> None:
     _running.discard(task)
-    if not task.cancelled() and (error := task.exception()) is not None:
+    if task.cancelled():
+        return
+    error = task.exception()
+    if error is not None:
         report_crash(f"background task {task.get_name()!r} crashed", error)
 
 

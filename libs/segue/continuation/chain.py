@@ -10,6 +10,31 @@ A node of the chain is a full chunk or a tail, which covers the first tokens aft
 same way. Their lengths belong to the model (`Chunking`). On the native engine, a chunk has 256 tokens and a tail has
 16, 32, ... or 240, so finding the longest stored tail takes at most 15 lookups.
 
+A prompt of 600 tokens has two full chunks and a tail. Its last 8 tokens are too few to store:
+
+    tokens   0          256        512    592   600
+    nodes    | chunk 0  | chunk 1  | tail | none |
+    parent     root       chunk 0    chunk 1
+
+    >>> first_parent = root(fingerprint="ab" * 32, salt="cd" * 32, chunking=NATIVE_CHUNKING)
+    >>> prompt = list(range(600))
+    >>> chain = plan(first_parent, prompt)
+    >>> [(node.start, node.end, node.is_tail) for node in chain.nodes]
+    [(0, 256, False), (256, 512, False), (512, 592, True)]
+
+The conversation's next turn extends the prompt, so it finds the same full chunks:
+
+    >>> next_turn = chain.extend([7] * 200)
+    >>> len(next_turn.chunks), next_turn.chunks[:2] == chain.chunks
+    (3, True)
+
+A different token at position 300 changes chunk 1 and every later node, although the tail's own tokens are the same:
+
+    >>> prompt[300] = 7
+    >>> edited = plan(first_parent, prompt)
+    >>> [old.hash == new.hash for old, new in zip(chain.nodes, edited.nodes)]
+    [True, False, False]
+
 Frozen (stored caches depend on it): both formulas.
 """
 
@@ -90,7 +115,7 @@ def _chunks(parent: str, packed: bytes, start: int, chunking: Chunking) -> Itera
         chunk_hash = digest.hex()
         yield Node(chunk_hash, parent, start, start + length)
         parent = chunk_hash
-        start = start + length
+        start += length
 
 
 def _tails(parent: str, packed: bytes, start: int, chunking: Chunking) -> tuple[Node, ...]:

@@ -65,9 +65,7 @@ def parse_key(text: str) -> ObjectKey:
     Raises:
         IdentityError: If the text is not a valid version 1 key.
     """
-    parts = text.split("/")
-    if len(parts) != 6 or parts[0] != KEY_VERSION or not parts[5].endswith(SUFFIX):
-        raise IdentityError(
-            f"{text!r} is not an object key: expected v1/<fingerprint>/<owner>/<hash>/<group>/<id>{SUFFIX}"
-        )
-    return ObjectKey(parts[1], parts[2], parts[3], parts[4], parts[5].removesuffix(SUFFIX))
+    match text.split("/"):
+        case [version, fingerprint, owner, chunk_hash, group, file] if version == KEY_VERSION and file.endswith(SUFFIX):
+            return ObjectKey(fingerprint, owner, chunk_hash, group, file.removesuffix(SUFFIX))
+    raise IdentityError(f"{text!r} is not an object key: expected v1/<fingerprint>/<owner>/<hash>/<group>/<id>{SUFFIX}")

@@ -11,6 +11,12 @@ The state of a recurrent layer sums up all earlier tokens, so it counts as a win
 Beside full attention, an opaque group with a window is *sparse*: only the chunks before a few boundaries have its
 objects (docs/vllm.md, "Windows and recurrent state"). Every chunk has the other groups, which link it into its prefix.
 
+For example, with chunks of 256 tokens and a window of 512, a restore of 1,024 tokens reads six objects:
+
+    tokens           0      256      512      768      1024
+    full attention   | read | read   | read   | read   |
+    window of 512    |      |        | read   | read   |
+
 The boundary may fall inside a chunk, for example because the last prompt token must be recomputed for its logits. The
 whole chunk is then fetched and its extra rows are ignored.
 
@@ -21,6 +27,7 @@ import re
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
 from functools import lru_cache
+from itertools import pairwise
 from typing import TYPE_CHECKING, ClassVar, Generic, TypeVar
 
 from segue.continuation.canonical import canonical_json
@@ -62,13 +69,10 @@ class LayerGroup:
     def __post_init__(self) -> None:
         if self.dtype not in DTYPES:
             raise IdentityError(f"dtype {self.dtype!r} cannot be stored: use one of {', '.join(DTYPES)}")
-        if (self.window is not None and self.window < 1) or self.kv_heads < 1 or self.head_dim < 1:
+        if _has_size_below_one(self.window, self.kv_heads, self.head_dim):
             raise IdentityError(f"layer group {self.name} has a size below 1: check the model's descriptor")
-        if (
-            not self.layers
-            or self.layers[0] < 0
-            or any(a >= b for a, b in zip(self.layers, self.layers[1:], strict=False))
-        ):
+        is_ascending = all(earlier < later for earlier, later in pairwise(self.layers))
+        if not self.layers or self.layers[0] < 0 or not is_ascending:
             raise IdentityError(f"layer group {self.name} has layers {self.layers}: expected ascending indices from 0")
 
     @property
@@ -114,7 +118,7 @@ class OpaqueGroup:
     layers: ClassVar[tuple[int, ...]] = ()
 
     def __post_init__(self) -> None:
-        if (self.window is not None and self.window < 1) or self.page_tokens < 1 or self.page_bytes < 1:
+        if _has_size_below_one(self.window, self.page_tokens, self.page_bytes):
             raise IdentityError(f"layer group {self.name} has a size below 1: check the engine's cache groups")
 
     @property
@@ -125,7 +129,12 @@ class OpaqueGroup:
     @property
     def name(self) -> str:
         """The name used in object keys, such as `full-raw-p784-b51380224` or `state-raw-p784-b153944064`."""
-        scope = "full" if self.window is None else "state" if self.recurrent else f"w{self.window}"
+        if self.window is None:
+            scope = "full"
+        elif self.recurrent:
+            scope = "state"
+        else:
+            scope = f"w{self.window}"
         return f"{scope}-raw-p{self.page_tokens}-b{self.page_bytes}"
 
     @property
@@ -144,7 +153,14 @@ class OpaqueGroup:
 
     def first_needed(self, boundary: int) -> int:
         """Return the start of the first page that this group needs to continue after `boundary` tokens."""
-        return 0 if self.window is None else max(0, boundary - self.window) // self.page_tokens * self.page_tokens
+        if self.window is None:
+            return 0
+        window_start = max(0, boundary - self.window)
+        return window_start - window_start % self.page_tokens
+
+
+def _has_size_below_one(*sizes: int | None) -> bool:
+    return any(size is not None and size < 1 for size in sizes)
 
 
 Group = LayerGroup | OpaqueGroup
@@ -165,9 +181,9 @@ def parse_group_name(name: str, layers: tuple[int, ...]) -> Group:
     match = _OPAQUE_NAME.fullmatch(name)
     if match:
         state, window, page_tokens, page_bytes = match.groups()
-        return OpaqueGroup(
-            STATE_WINDOW if state else int(window) if window else None, int(page_tokens), int(page_bytes)
-        )
+        window_tokens = int(window) if window else None
+        return OpaqueGroup(STATE_WINDOW if state else window_tokens, int(page_tokens), int(page_bytes))
+
     match = _GROUP_NAME.fullmatch(name)
     if match is None:
         raise IdentityError(
@@ -185,14 +201,20 @@ def group_chunking(name: str) -> Chunking:
 @lru_cache(256)
 def window_chunks(name: str) -> int:
     """Return how many chunks the window of the opaque group with this name spans, or 0 for any other group."""
-    group = parse_group_name(name, ()) if _OPAQUE_NAME.fullmatch(name) else None
-    return -(-(group.window or 0) // group.chunking.chunk_tokens) if group else 0
+    if not _OPAQUE_NAME.fullmatch(name):
+        return 0
+    group = parse_group_name(name, ())
+    if group.window is None:
+        return 0
+    return -(-group.window // group.chunking.chunk_tokens)  # Rounded up.
 
 
 def sparse_groups(names: Collection[str]) -> dict[str, int]:
-    """Return the sparse ones among a model's group names, each with the number of chunks that its window spans."""
-    spans = {name: span for name in names if (span := window_chunks(name))}
-    return spans if len(spans) < len(names) else {}
+    """Return the names of a model's sparse groups, each with the number of chunks that its window spans."""
+    spans = {name: window_chunks(name) for name in names if window_chunks(name)}
+    # Without a full-attention group, nothing else would link the chunks, so every chunk stores every window.
+    has_full_attention = len(spans) < len(names)
+    return spans if has_full_attention else {}
 
 
 def restorable_chunks(spans: Mapping[str, int], count: int, is_stored: Callable[[int, str], bool]) -> int:
@@ -203,7 +225,15 @@ def restorable_chunks(spans: Mapping[str, int], count: int, is_stored: Callable[
         count: The number of chunks. The prefix before the first is taken to have its windows.
         is_stored: Tells whether the chunk with an index has the object of a group.
     """
-    while not all(is_stored(count - back, name) for name in spans for back in range(1, min(spans[name], count) + 1)):
+
+    def windows_are_whole(end: int) -> bool:
+        for name, span in spans.items():
+            window = range(max(0, end - span), end)
+            if not all(is_stored(index, name) for index in reversed(window)):
+                return False
+        return True
+
+    while not windows_are_whole(count):
         count -= 1
     return count
 
@@ -228,7 +258,8 @@ class Layout(Generic[GroupT_co]):
         if not self.groups or len(set(layers)) != len(layers):
             raise IdentityError(f"layout has layers {sorted(layers)}: expected each layer once, and at least one")
         first_layers = [group.layers[:1] for group in self.groups]
-        if first_layers != sorted(first_layers) or len({group.name for group in self.groups}) != len(self.groups):
+        are_distinct = len({group.name for group in self.groups}) == len(self.groups)
+        if first_layers != sorted(first_layers) or not are_distinct:
             raise IdentityError(
                 "layout's groups must be distinct and ordered by first layer: build it with from_layers"
             )

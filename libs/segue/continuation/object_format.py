@@ -21,7 +21,7 @@ import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field, fields
 from functools import lru_cache
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from segue.continuation.canonical import canonical_json
 from segue.continuation.chunking import Chunking
@@ -122,6 +122,23 @@ class ObjectFormat:
     slots_by_name: Mapping[str, TensorSlot] = field(repr=False, compare=False)
 
 
+class ParsedHeader(NamedTuple):
+    """The identity, the layers and the tensor locations that a valid header describes."""
+
+    metadata: ObjectMetadata
+    group: Group
+    format: ObjectFormat
+
+
+class _Tensor(NamedTuple):
+    """A tensor that has no location yet."""
+
+    name: str
+    dtype: str
+    shape: tuple[int, ...]
+    nbytes: int
+
+
 def layer_tensors(group: LayerGroup) -> list[str]:
     """Return the names of a group's key and value tensors in their stored order. They are adjacent in an object."""
     return sorted(f"{kind}.{layer}" for kind in "kv" for layer in group.layers)
@@ -147,15 +164,16 @@ def object_format(metadata: ObjectMetadata, group: Group) -> ObjectFormat:
 @lru_cache(_CACHED_SHAPES)
 def _slots(group: Group, tokens: int, offset: int) -> Mapping[str, TensorSlot]:
     """Place an object's tensors in their stored order, beginning at `offset`."""
-    tensors: list[tuple[str, str, tuple[int, ...], int]] = [(TOKENS_TENSOR, "int32", (tokens,), 4 * tokens)]
+    tensors = [_Tensor(TOKENS_TENSOR, "int32", (tokens,), 4 * tokens)]
     if isinstance(group, OpaqueGroup):
         size = group.stored_bytes(tokens)
-        tensors.append((PAGES_TENSOR, "uint8", (size // group.page_bytes, group.page_bytes), size))
+        tensors.append(_Tensor(PAGES_TENSOR, "uint8", (size // group.page_bytes, group.page_bytes), size))
     else:
         shape = (tokens, group.kv_heads, group.head_dim)
         size = tokens * group.tensor_bytes_per_token
-        tensors += ((name, group.dtype, shape, size) for name in layer_tensors(group))
-    tensors.sort(key=lambda tensor: (_STORED_ORDER.index(_stored_dtype(tensor[1])), tensor[0]))
+        tensors += (_Tensor(name, group.dtype, shape, size) for name in layer_tensors(group))
+    tensors.sort(key=lambda tensor: (_STORED_ORDER.index(_stored_dtype(tensor.dtype)), tensor.name))
+
     slots = {}
     for name, dtype, dims, nbytes in tensors:
         slots[name] = TensorSlot(name, dtype, dims, offset, nbytes)
@@ -181,7 +199,7 @@ def _stored_dtype(dtype: str) -> str:
     return _OTHER_DTYPES.get(dtype) or DTYPES[dtype][0]
 
 
-def read_format(data: "Buffer") -> tuple[ObjectMetadata, Group, ObjectFormat]:
+def read_format(data: "Buffer") -> ParsedHeader:
     """Parse and validate the header of a complete object, without reading the tensors.
 
     Raises:
@@ -195,7 +213,7 @@ def read_format(data: "Buffer") -> tuple[ObjectMetadata, Group, ObjectFormat]:
         view.release()
 
 
-def _read_format(view: memoryview) -> tuple[ObjectMetadata, Group, ObjectFormat]:
+def _read_format(view: memoryview) -> ParsedHeader:
     if len(view) < _LENGTH_BYTES:
         raise TruncatedObjectError(f"object has {len(view)} bytes, too few for a header length: fetch it again")
     header_end = header_size(view)
@@ -216,7 +234,7 @@ def header_size(start: "Buffer") -> int:
     return header_end
 
 
-def read_header(header: bytes, size: int) -> tuple[ObjectMetadata, Group, ObjectFormat]:
+def read_header(header: bytes, size: int) -> ParsedHeader:
     """Like `read_format`, but given only the header bytes and the object's total size."""
     try:
         text = header[_LENGTH_BYTES:].decode("ascii")
@@ -235,12 +253,13 @@ def read_header(header: bytes, size: int) -> tuple[ObjectMetadata, Group, Object
         raise TruncatedObjectError(f"object has {size} of {expected.size} bytes: fetch it again")
     if size > expected.size:
         raise MalformedObjectError(f"object has {size} bytes but declares {expected.size}: discard it")
-    return metadata, group, expected
+    return ParsedHeader(metadata, group, expected)
 
 
 @lru_cache(_CACHED_SHAPES)
 def _parse_group(name: str, tensor_entries: str) -> Group:
-    return parse_group_name(name, tuple(sorted(set(map(int, _LAYER_TENSOR.findall(tensor_entries))))))
+    layers = {int(index) for index in _LAYER_TENSOR.findall(tensor_entries)}
+    return parse_group_name(name, tuple(sorted(layers)))
 
 
 def _parse_metadata(values: dict[str, object]) -> ObjectMetadata:
@@ -250,6 +269,7 @@ def _parse_metadata(values: dict[str, object]) -> ObjectMetadata:
     text = {name: values[name] for name in ("fingerprint", "parent", "hash", "owner", "group")}
     start = values["start"]
     end = values["end"]
-    if not all(isinstance(value, str) for value in text.values()) or type(start) is not int or type(end) is not int:
+    are_strings = all(isinstance(value, str) for value in text.values())
+    if not are_strings or type(start) is not int or type(end) is not int:
         raise IdentityError(f"metadata has a value of the wrong type: {values!r}")
     return ObjectMetadata(**{name: str(value) for name, value in text.items()}, start=start, end=end)

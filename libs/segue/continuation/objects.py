@@ -63,9 +63,13 @@ class ObjectView:
         """Return all tensors but the token ids as one flat array that shares the buffer."""
         first = self.format.slots[0]
         tokens = self.format.slots_by_name[TOKENS_TENSOR]
-        start, end = (
-            (first.offset + first.nbytes, self.format.size) if first is tokens else (first.offset, tokens.offset)
-        )
+        # Tensors are ordered by dtype, so the token ids come either first or last.
+        if first is tokens:
+            start = tokens.offset + tokens.nbytes
+            end = self.format.size
+        else:
+            start = first.offset
+            end = tokens.offset
         return np.frombuffer(self.data, np.uint8, end - start, start)
 
     def token_ids(self) -> npt.NDArray[np.int32]:

@@ -44,12 +44,14 @@ class LayerGroup:
         """Bytes that each token adds. Recurrent state does not grow."""
         if self.page_tokens:
             return self._opaque().bytes_per_token
-        return 2 * len(self.layers) * self.kv_heads * self.head_dim * DTYPES.get(self.dtype, DTYPES["float32"])[1]
+        _, dtype_bytes = DTYPES.get(self.dtype, DTYPES["float32"])
+        return 2 * len(self.layers) * self.kv_heads * self.head_dim * dtype_bytes  # Keys and values.
 
     def stored_bytes(self, tokens: int) -> int:
         """Return the KV cache bytes in an object of `tokens` tokens."""
         if self.page_tokens:
-            return self._opaque().stored_bytes(tokens + -tokens % self.page_tokens)
+            padding = -tokens % self.page_tokens  # A page is stored whole.
+            return self._opaque().stored_bytes(tokens + padding)
         return tokens * self.bytes_per_token
 
     def _opaque(self) -> OpaqueGroup:
@@ -61,7 +63,7 @@ class Model:
     """A model variant.
 
     Workers can exchange KV cache only if their variants have the same `fingerprint`. They can continue each other's
-    streams if they have the same `weights`, which is a hash of the tensors, config.json and its overrides.
+    streams if they have the same `weights_hash`, which covers the tensors, config.json and its overrides.
     """
 
     fingerprint: str

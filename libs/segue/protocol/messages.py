@@ -18,7 +18,7 @@ from segue.protocol.catalog_facts import ChunkEntry
 from segue.token_ids import TokenIds
 
 CRASH_RESET_TOKENS = 256
-"""Output after which the workers or routers that a request has lost no longer count against it."""
+"""Output tokens after which a request's count of lost workers or routers is reset, because it is making progress."""
 MAX_PROMPT_LOGPROBS = 1 << 19
 """Limit on prompt tokens times `Sampling.prompt_logprobs`. At up to 7 bytes each, the values fit one tunnel frame."""
 GROWTH_TOKENS = 64
@@ -26,7 +26,7 @@ GROWTH_TOKENS = 64
 LONG_CONVERSATION_TOKENS = 2_048
 """The length from which a conversation's next turn is worth keeping on a draining worker, or preparing on another."""
 QUANTUM_TOKENS = 1_024
-"""Output after which an attempt has had its *turn*, and yields to requests that have waited too long."""
+"""Tokens that an attempt generates before it may be preempted for a request that has waited too long."""
 
 
 class Tier(IntEnum):
@@ -151,11 +151,11 @@ class GenerationRequest:
     stop_token_ids: tuple[int, ...] = ()
     choice_index: int = 0
     deadline_ms: int = 0  # Time remaining until the next token; 0 selects the router's default.
-    priority: int = 0
+    priority: int = 0  # Lower values go first, as in the HTTP API.
     trace: TraceContext = TraceContext()
-    preferred_worker: str = ""
-    interrupted: bool = False
-    tokenizer: str = ""
+    preferred_worker: str = ""  # A worker that has just computed this input. It gets the first offer.
+    interrupted: bool = False  # The stream was preempted, or lost its worker or router.
+    tokenizer: str = ""  # The digest of the tokenizer that made `tokens`. Empty allows any.
     non_preemptible: bool = False
     age_ms: int = 0  # Time since the ingress received the request, when this message was sent.
     prefetch: bool = False  # It only brings a stream's context onto the worker that will take the stream over.
@@ -182,13 +182,14 @@ class GenerationRequest:
     def first_step(self, growth_tokens: int = GROWTH_TOKENS) -> int:
         """Return the output tokens that a worker reserves at first."""
         if self.prefetch:
-            return growth_tokens  # Its worker must have room for the stream that follows.
+            return growth_tokens  # Its worker must have capacity for the stream that follows.
         return min(self.max_new_tokens, growth_tokens)
 
     def predicted_tokens(self, generated: int = 0) -> int:
         """Return the output to expect after `generated` tokens, for predicting waits.
 
-        `max_new_tokens` is often the rest of the context, and unused. So this counts at most to the end of a turn.
+        `max_new_tokens` is often the rest of the context, and unused. So this counts at most to the end of the
+        current quantum (`QUANTUM_TOKENS`), after which the request may be preempted.
         """
         return min(self.max_new_tokens - generated, QUANTUM_TOKENS - generated % QUANTUM_TOKENS)
 
@@ -348,7 +349,7 @@ class Offer:
     tenant_weight: float = 0.0  # 0 means 1.
     suspect: bool = False  # The prompt may have crashed a worker; see `segue_router.controller.quarantine`.
     shared_tokens: int = 0  # Where to store sliding windows or recurrent state; see worker.proto.
-    starved_ms: int = 0
+    starved_ms: int = 0  # For how long a starved request has waited at the router. It is 0 for all others.
     reserve_if_declined: bool = False  # See `segue_worker.controller.starvation`.
     prompt_key: int = 0  # The router's hash of the prompt, by which a `CrashReport` names it.
 
@@ -376,7 +377,15 @@ class Pages:
 
 @dataclass(frozen=True, slots=True)
 class StarvationReservation:
-    """Room that a worker keeps for a starved request (see its `starvation`). `tenant` is a `tenant_tag`."""
+    """KV cache that a worker keeps free for a request that smaller ones have overtaken for too long.
+
+    Attributes:
+        request_id: The starved request.
+        tenant: Its `tenant_tag`.
+        priority: Its priority. The tenant's requests with a lower value may still overtake it.
+        all_tenants: Whether other tenants' requests must wait too.
+        spare_tokens: The KV cache that is available beyond the reservation.
+    """
 
     request_id: str
     tenant: str
@@ -385,10 +394,12 @@ class StarvationReservation:
     spare_tokens: int = 0
 
     def holds_back(self, request: GenerationRequest, tokens: int) -> bool:
-        """Return whether the worker refuses a request this many tokens of KV cache in order to keep this room."""
+        """Return whether the worker refuses `request` this many tokens of KV cache because of the reservation."""
         if request.request_id == self.request_id or tokens <= self.spare_tokens:
             return False
-        return request.priority >= self.priority if request.tenant_tag == self.tenant else self.all_tenants
+        if request.tenant_tag == self.tenant:
+            return request.priority >= self.priority
+        return self.all_tenants
 
 
 @dataclass(frozen=True, slots=True)
@@ -400,7 +411,7 @@ class Load:
     decoding: int = 0
     waiting: int = 0
     pages: Pages = Pages()
-    dominant_tenant: str = ""  # The `tenant_tag` of the tenant that holds the most for its weight.
+    dominant_tenant: str = ""  # The `tenant_tag` of the tenant that holds the most, relative to its tenant weight.
     queue_full: bool = False
     starvation_reservations: tuple[StarvationReservation, ...] = ()
     background_tenants: tuple[
@@ -529,8 +540,8 @@ class Heartbeat:
 
     `resident` and `gone` are changes on the device since the previous heartbeat, unless `snapshot` is set. `held` has
     changes to the RAM and SSD tiers, whose contents are listed over several heartbeats after `held_reset`. `sequence`
-    counts from 1 for each router, so that the router can detect a missed change. After an election, a heartbeat also
-    `repeats` the changes of the preceding ones that were lost with the old tunnel.
+    counts from 1 for each router, so that the router can detect a missed change. If heartbeats were lost with a tunnel,
+    the first one on the next tunnel (see `ElectTunnel`) includes their changes, and `repeats` is their number.
     """
 
     worker: str

@@ -1,16 +1,18 @@
 """The choice between restoring KV cache and prefilling it. Routers and workers share it, so that they agree.
 
 A restore runs beside the device, but a prefill slows every other stream on it. On a busy worker, prefill time therefore
-counts twice. It counts no more than that, however large the batch is, because the request itself pays for the choice:
-what is left of a restore may take at most twice as long as prefilling it would.
+counts twice. The factor does not grow with the batch, because the request itself has to wait for a slow restore.
+
+For example, 50,000 tokens take 2 s to prefill. An idle worker restores them if that takes at most 2 s. A busy worker
+whose queue is 0.5 s long accepts a restore of up to 0.5 + 2 * 2 = 4.5 s.
 """
 
 from __future__ import annotations
 
 from typing import Protocol
 
-_BUSY_WORKER_WEIGHT = 2
-_PREFETCH_WEIGHT = 10
+_BUSY_WORKER_FACTOR = 2
+_PREFETCH_FACTOR = 10
 _ATTENTION_DOUBLING_TOKENS = 131_072
 """The prompt length at which attention is assumed to double the time per token. It is 60,000 for an 8B model."""
 
@@ -28,22 +30,23 @@ class LinearCost(Protocol):
 def prefill_weight(other_requests: int, *, prefetch: bool) -> int:
     """Return how many times the duration of a prefill counts against that of a restore.
 
-    A prefetch's stream is usually still running elsewhere, so it spares even a worker that is idle just now.
+    No client waits for a prefetch, because its stream usually still runs elsewhere. It therefore prefers a restore
+    strongly, even on a worker that is idle just now.
     """
     if prefetch:
-        return _PREFETCH_WEIGHT
-    return _BUSY_WORKER_WEIGHT if other_requests else 1
+        return _PREFETCH_FACTOR
+    return _BUSY_WORKER_FACTOR if other_requests else 1
 
 
-def max_restore_ms(prefill_ms: float, queue_ms: float, weight: int) -> float:
+def max_restore_ms(prefill_ms: float, queue_ms: float, factor: int) -> float:
     """Return the longest restore that is preferred to a prefill of the same tokens.
 
     Args:
         prefill_ms: The time to prefill them.
         queue_ms: The wait before that prefill could start. A restore overlaps with it.
-        weight: The result of `prefill_weight`.
+        factor: The result of `prefill_weight`.
     """
-    return queue_ms + weight * prefill_ms
+    return queue_ms + factor * prefill_ms
 
 
 def extrapolate_prefill(ms_per_token: float, measured_tokens: int, prompt_tokens: int) -> float:

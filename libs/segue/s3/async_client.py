@@ -47,7 +47,7 @@ class AsyncS3Client:
         self.config = config
         self._observe = observe
         self._timeout_s = timeout_s
-        self._uploads_seen_ms: dict[str, int] = {}
+        self._uploads_seen_ms: dict[str, int] = {}  # The Unix time at which `uploads` first listed each upload id.
         self._removals = asyncio.Semaphore(_CONCURRENT_REMOVALS)
         self._executor = ThreadPoolExecutor(threads, thread_name_prefix="s3")
         self._client = S3Client(config, connections=threads, timeout_s=timeout_s)
@@ -127,6 +127,7 @@ class AsyncS3Client:
             page, has_more = await self._run("uploads", partial(self._client.list_uploads, "", after), self._timeout_s)
             for upload in page:
                 seen_ms[upload.upload_id] = self._uploads_seen_ms.get(upload.upload_id, int(time.time() * 1_000))
+
             confirmed_ids: set[str] = set()
             for key in {upload.key for upload in page if upload.key.startswith(prefix)}:
                 uploads_of_key, _ = await self._run("uploads", partial(self._client.list_uploads, key))
@@ -135,6 +136,7 @@ class AsyncS3Client:
             matching = tuple(upload for upload in dated if upload.upload_id in confirmed_ids)
             if matching:
                 yield matching
+
             if not has_more or not page or page[-1] == after:
                 self._uploads_seen_ms = seen_ms
                 return
@@ -154,8 +156,10 @@ class AsyncS3Client:
         started = time.monotonic()
         failures = 0
         while True:
-            # Two stalled connections are replaced early. The third attempt leaves a slow store the whole timeout.
-            timeout_s = self._timeout_s / (4 if time.monotonic() - started < self._timeout_s / 2 else 1)
+            # Two attempts get a quarter of the timeout each, so that a stalled connection is replaced soon.
+            # Later attempts get all of it, in case the store is only slow.
+            is_early = time.monotonic() - started < self._timeout_s / 2
+            timeout_s = self._timeout_s / 4 if is_early else self._timeout_s
             try:
                 return await self._attempt(operation, request, timeout_s + extra_s)
             except StoreError as error:

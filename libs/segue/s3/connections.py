@@ -22,7 +22,7 @@ class DeadlineConnections(urllib3.PoolManager):
 
     def __init__(self, connections: int, timeout_s: float, ca_file: str | None) -> None:
         super().__init__(maxsize=connections, retries=False, cert_reqs="CERT_REQUIRED", ca_certs=ca_file)
-        self.thread_state = threading.local()
+        self.thread_state = threading.local()  # `S3Client` sets `deadline` or `timeout_s` here around a request.
         self._timeout_s = timeout_s
         self._lock = threading.Lock()
         self._sockets: weakref.WeakSet[socket.socket] = weakref.WeakSet()

@@ -51,7 +51,8 @@ class AwsCredentialChain(Provider):
         """
         with self._lock:
             now = time.monotonic()
-            if self._lookup is None or (self._lookup.done() and now - self._lookup_started_at >= _LOOKUP_INTERVAL_S):
+            is_due = now - self._lookup_started_at >= _LOOKUP_INTERVAL_S
+            if self._lookup is None or (is_due and self._lookup.done()):
                 self._lookup = Future()
                 self._lookup_started_at = now
                 # Unlike an executor's thread, a daemon thread cannot delay the process's exit.

@@ -60,7 +60,7 @@ class Authority:
 
     @classmethod
     def create(cls, name: str = "Segue CA", lifetime: timedelta = AUTHORITY_LIFETIME) -> Authority:
-        """Create a self-signed authority. A random suffix tells it from its successor in a CA bundle."""
+        """Create a self-signed authority. A random suffix tells it from its replacement in a CA bundle."""
         key = ec.generate_private_key(ec.SECP256R1())
         subject = _subject(f"{name} {secrets.token_hex(4)}")
         certificate = _builder(subject, key, lifetime, is_ca=True).issuer_name(subject).sign(key, hashes.SHA256())

@@ -51,6 +51,7 @@ ETCD_CLIENT = "segue-etcd-client-tls"
 
 # The bundled MinIO accepts writes from anyone who knows an access key, so these are secret too (SECURITY.md).
 # MinIO documents limits of 20 and 40 characters.
+# Each value is a number of random bytes.
 S3_USERS = {f"segue-{user}-s3": {"access-key": 10, "secret-key": 20} for user in ("root", "catalog", "worker")}
 RANDOM_SECRETS = {TENANT: {TENANT_FILE: SECRET_BYTES}, **S3_USERS}
 """The number of random bytes under each key of these Secrets. They are stored in hex."""

@@ -2,9 +2,9 @@
 
 grpc.aio has a poller thread that queues each completed operation and then writes one byte to a socket pair. The event
 loop's handler for that socket empties the whole queue, but reads only one byte (`PollerCompletionQueue` in gRPC's
-completion_queue.pyx.pxi). A loop that sees more than one event per turn therefore falls behind. On Linux the socket is
-full at about 280 bytes, and the poller then blocks until three quarters of them have been read. For those 200 turns the
-process receives nothing over gRPC, and all its peers appear dead.
+completion_queue.pyx.pxi). A loop that sees more than one event per iteration therefore falls behind. On Linux the
+socket is full at about 280 bytes, and the poller then blocks until three quarters of them have been read. For those 200
+iterations the process receives nothing over gRPC, and all its peers appear dead.
 
 The workaround discards the surplus bytes before it calls the handler. No event is lost, because an event is queued
 before its byte is written. `check_grpc_poller` verifies at startup what this relies on.

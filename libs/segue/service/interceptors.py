@@ -45,11 +45,9 @@ class ErrorInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc, type-a
 
 def wrap_handler(handler: Any, wrap: Callable[[Behavior], Behavior]) -> Any:
     """Return a copy of a unary or streaming RPC handler whose function is wrapped by `wrap`."""
-    kind = (
-        ("stream" if handler.request_streaming else "unary")
-        + "_"
-        + ("stream" if handler.response_streaming else "unary")
-    )
+    request_kind = "stream" if handler.request_streaming else "unary"
+    response_kind = "stream" if handler.response_streaming else "unary"
+    kind = f"{request_kind}_{response_kind}"
     make_handler = getattr(grpc, f"{kind}_rpc_method_handler")
     return make_handler(wrap(getattr(handler, kind)), handler.request_deserializer, handler.response_serializer)
 

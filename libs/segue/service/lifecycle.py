@@ -191,6 +191,7 @@ class Service:
             self.stop(f"background task {name!r} crashed", error)
 
     async def _run(self, build: Callable[[Service], Awaitable[None]]) -> None:
+        """Start the service, serve until it is asked to stop, and shut it down."""
         try:
             loop = asyncio.get_running_loop()
             if isinstance(loop, EventLoop):  # `serve` also runs on a caller's loop.
@@ -240,6 +241,7 @@ class Service:
                 await asyncio.wait({work_task}, timeout=_CLOSE_TIMEOUT_S)
 
     async def _shut_down(self) -> None:
+        """Run the five steps that the module's docstring lists, under a watchdog."""
         now = asyncio.get_running_loop().time
         grace = self.settings.shutdown_grace_s
         delay = self.settings.shutdown_delay_s
@@ -250,14 +252,17 @@ class Service:
             _exit_after(delay + grace - min(_EXIT_MARGIN_S, grace / 50), EXIT_OK)
         else:
             _exit_after(delay + grace + _WATCHDOG_SLACK_S, EXIT_FAILED)
+
         self.metrics.set_ready("stopping")
         await self._grpc.begin_shutdown()
         if self._started:
             await asyncio.sleep(delay)
+
         deadline = now() + grace
         await self._drain(deadline)
         if self._started:
             await self._grpc.stop(max(0.0, deadline - now()))
+
         await self._cancel_background()
         for name, close in reversed(self._closers):
             try:
@@ -386,7 +391,7 @@ def _rare_collections() -> Iterator[None]:
 def _freeze_heap() -> None:
     """Exclude the objects created at startup from garbage collection.
 
-    A full collection pauses all threads, for about 0.2 s with the 400,000 objects of torch and transformers.
+    A full collection stalls all threads, for about 0.2 s with the 400,000 objects of torch and transformers.
     """
     gc.collect()
     gc.freeze()

@@ -153,10 +153,11 @@ class _BackgroundHandler(logging.Handler):
 
 def _redacted_fields(record: logging.LogRecord) -> dict[str, object]:
     fields: Mapping[str, object] = getattr(record, "segue_fields", {})
-    return {
-        (f"{key}_" if key in _RESERVED else key): "[withheld]" if key.lower() in _REDACTED_FIELDS else _to_scalar(value)
-        for key, value in fields.items()
-    }
+    redacted: dict[str, object] = {}
+    for key, value in fields.items():
+        name = f"{key}_" if key in _RESERVED else key  # A field must not replace a part of the line itself.
+        redacted[name] = "[withheld]" if key.lower() in _REDACTED_FIELDS else _to_scalar(value)
+    return redacted
 
 
 def _to_scalar(value: object) -> object:
@@ -174,6 +175,10 @@ def _format_exception(record: logging.LogRecord) -> str | None:
     if not record.exc_info or record.exc_info[1] is None:
         return None
     return redact("".join(traceback.format_exception(record.exc_info[1])).rstrip())
+
+
+def _quote_if_spaced(value: object) -> object:
+    return json.dumps(value, ensure_ascii=False) if isinstance(value, str) and " " in value else value
 
 
 class _JsonFormatter(logging.Formatter):
@@ -202,10 +207,7 @@ class _ConsoleFormatter(logging.Formatter):
     def format(self, record: logging.LogRecord) -> str:
         timestamp = datetime.datetime.fromtimestamp(record.created).astimezone().strftime("%H:%M:%S.%f")[:-3]
         pairs = {**_redacted_fields(record), **_trace_ids()}
-        suffix = "".join(
-            f" {key}={json.dumps(value, ensure_ascii=False) if isinstance(value, str) and ' ' in value else value}"
-            for key, value in pairs.items()
-            if value is not None
-        )
+        suffix = "".join(f" {key}={_quote_if_spaced(value)}" for key, value in pairs.items() if value is not None)
         line = f"{timestamp} {record.levelname.lower():<7} {redact(record.getMessage())}{suffix}"
-        return f"{line}\n{error}" if (error := _format_exception(record)) is not None else line
+        error = _format_exception(record)
+        return line if error is None else f"{line}\n{error}"

@@ -22,9 +22,11 @@ def usable_cores(root: Path = _ROOT) -> int:
     """Return the cores that the process may run on, or its CPU limit rounded up if that is lower."""
     cores = [portability.schedulable_cores()]
     for folder in _control_groups("cpu", root):
-        words = _read(folder / "cpu.max") or _read(folder / "cpu.cfs_quota_us") + _read(folder / "cpu.cfs_period_us")
-        if len(words) == 2 and words[0].isdecimal():
-            cores.append(math.ceil(int(words[0]) / int(words[1])))
+        # Version 2 has the quota and its period in one file, and version 1 in two.
+        words = _read(folder / "cpu.max") or (_read(folder / "cpu.cfs_quota_us") + _read(folder / "cpu.cfs_period_us"))
+        match words:
+            case [quota_us, period_us] if quota_us.isdecimal():  # Without a limit, the quota is "max" or -1.
+                cores.append(math.ceil(int(quota_us) / int(period_us)))
     return min(cores)
 
 
@@ -39,14 +41,17 @@ def memory_below_limit(root: Path = _ROOT) -> int | None:
         if limit.isdecimal() and int(limit) < physical_memory():
             words = _read(folder / "memory.stat")
             stat = dict(zip(words[::2], map(int, words[1::2]), strict=True))
-            names = ("anon", "shmem") if "anon" in stat else ("total_rss", "total_shmem")
-            left.append(max(0, int(limit) - sum(stat.get(name, 0) for name in names)))
+            is_version_2 = "anon" in stat
+            names = ("anon", "shmem") if is_version_2 else ("total_rss", "total_shmem")
+            used = sum(stat.get(name, 0) for name in names)
+            left.append(max(0, int(limit) - used))
     return min(left, default=None)
 
 
 def _control_groups(controller: str, root: Path) -> Iterator[Path]:
     """Yield the process's control group and its ancestors. A container may see only the last of them."""
     for line in _read(root / "proc/self/cgroup"):
+        # A line is "ID:CONTROLLERS:PATH". Version 2 has one group for all controllers, and names none.
         controllers, _, path = line.partition(":")[2].partition(":")
         if not controllers or controller in controllers.split(","):
             group = Path(path.lstrip("/"))

@@ -12,7 +12,11 @@ PROMPT_BUFFER_BYTES = 2 << 20
 TRANSFER_BUFFER_BYTES = 32 << 20
 """The largest threshold that glibc accepts."""
 _MIN_KEPT_BYTES = 8 << 20
-_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -3, -8  # The parameter numbers for mallopt(3).
+
+# The parameter numbers for mallopt(3).
+_M_TRIM_THRESHOLD = -1
+_M_MMAP_THRESHOLD = -3
+_M_ARENA_MAX = -8
 
 
 def limit_arenas() -> bool:

@@ -100,7 +100,8 @@ def refuse_login(address: str) -> str:
 def _check_address(value: str) -> str:
     refuse_login(value)
     host, _, port = value.rpartition(":")
-    if not host or not port.isascii() or not port.isdigit() or int(port) > 65_535:
+    is_port = port.isascii() and port.isdigit() and int(port) <= 65_535
+    if not host or not is_port:
         raise ValueError("expected HOST:PORT, such as 127.0.0.1:7000 or [::1]:7000")
     return value
 
@@ -114,7 +115,8 @@ def _check_addresses(value: str) -> str:
 def _check_http_endpoint(value: str) -> str:
     refuse_login(value)
     parts = urlsplit(value)
-    if parts.scheme not in ("http", "https") or not parts.hostname or parts.path.strip("/") or parts.query:
+    has_path = parts.path.strip("/") or parts.query
+    if parts.scheme not in ("http", "https") or not parts.hostname or has_path:
         raise ValueError("expected http://HOST:PORT or https://HOST:PORT, without a path")
     return value
 
@@ -230,7 +232,8 @@ class ServiceSettings(BaseSettings):
     def _check_tls(self) -> Self:
         files = ("tls_cert_file", "tls_key_file", "tls_ca_file")
         given = [name for name in files if getattr(self, name)]
-        if given and (missing := [name for name in files if name not in given]):
+        missing = [name for name in files if name not in given]
+        if given and missing:
             raise ValueError(f"{given[0]} is set without {' and '.join(missing)}: set all three for mutual TLS")
         if self.needs_tls() and not (given or self.insecure):
             raise ValueError(

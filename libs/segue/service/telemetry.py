@@ -233,7 +233,8 @@ class _UnaryOnly(grpc.aio.ServerInterceptor):  # type: ignore[misc, type-arg, un
     ) -> Any:
         handler = await continuation(handler_call_details)
         traced = any(key == "traceparent" for key, _ in handler_call_details.invocation_metadata or ())
-        if handler is None or handler.request_streaming or handler.response_streaming or not traced:
+        is_unary = handler is not None and not (handler.request_streaming or handler.response_streaming)
+        if not (is_unary and traced):
             return handler
 
         async def resolved_handler(_details: Any) -> Any:

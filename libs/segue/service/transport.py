@@ -1,8 +1,8 @@
 """The gRPC options that clients and servers must agree on: TLS, keepalive and message size.
 
 A server closes the connection (GOAWAY too_many_pings) if a client pings more often than it allows. Both sides therefore
-derive their options from one `Transport`. Servers allow twice the configured ping rate, which leaves room for changing
-`keepalive_s` in a rolling update.
+derive their options from one `Transport`. Servers allow twice the configured ping rate, so that `keepalive_s` can
+change in a rolling update.
 """
 
 from __future__ import annotations

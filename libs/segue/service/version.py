@@ -95,7 +95,8 @@ async def _check_client(method: str, context: Any) -> None:
     version = match[1] if match else ""
     own = str(PROTOCOL_VERSION)
     await context.send_initial_metadata(((_KEY, own),))  # A refused client logs the mismatch too.
-    if version != own and (version or Role.OPERATOR not in ALLOWED_ROLES[method]):
+    is_operators_tool = not version and Role.OPERATOR in ALLOWED_ROLES[method]
+    if version != own and not is_operators_tool:
         error = ProtocolVersionError(version, own)
         _log_refusal(method, error, client=context.peer(), method=method.removeprefix("/"))
         raise error

@@ -1,6 +1,6 @@
 """The bounded FIFO buffer of one tunnel route, which merges payloads when its consumer falls behind.
 
-Below the high watermark, `put` appends. Above it, the channel is *congested* and merges adjacent payloads (for example,
+Below the high watermark, `put` appends. Above it, the channel is congested and merges adjacent payloads (for example,
 two token runs into one), which preserves order and content. Congestion ends only when the consumer brings the channel
 down to half the watermark. If merging could end it, a stalled consumer would never be detected.
 
@@ -27,7 +27,7 @@ class PutResult(enum.Enum):
 
     STORED = enum.auto()
     MERGED = enum.auto()
-    # The payload was refused because there is no room, even after merging.
+    # The payload was refused because the channel is full, even after merging.
     OVERFLOW = enum.auto()
     # The payload was refused because the channel has been congested for too long.
     EXPIRED = enum.auto()

@@ -54,10 +54,10 @@ class TunnelConfig:
     Attributes:
         max_frame_bytes: Maximum frame size. The default is below gRPC's 4 MiB message limit.
         max_items: Maximum payloads per frame.
-        command_items: Maximum payloads in the command channel, the send queue that all routes share.
-        command_bytes: Maximum bytes in the command channel.
-        window_frames: Maximum unacknowledged frames. A receiver reads at most one frame per turn of its event loop,
-            so this bounds the delay at a busy one. A full window makes frames larger and costs no throughput.
+        command_items: Maximum payloads in the send queue, which all routes share.
+        command_bytes: Maximum bytes in the send queue.
+        window_frames: Maximum unacknowledged frames. A receiver reads at most one frame per iteration of its event
+            loop, so this bounds the delay at a busy receiver. A full window makes frames larger, not slower.
         window_bytes: Maximum unacknowledged bytes.
         ack_every: Data frames per acknowledgement. An acknowledgement costs as much as any frame and only frees the
             window, so no timer sends one earlier.

@@ -42,7 +42,13 @@ class Frame(NamedTuple):
     kind: FrameKind
     seq: int
     items: list[Item]
-    closes: list[tuple[int, Closed]]
+    closes: list[tuple[int, Closed]]  # By conn_id.
+
+    @property
+    def control_payload(self) -> bytes:
+        """The only payload of an acknowledgement, a ping or a pong."""
+        _, payload = self.items[0]
+        return payload
 
 
 def checksum(items: Sequence[Item], closes: Sequence[Item] = ()) -> int:
@@ -95,9 +101,17 @@ def decode(data: bytes, max_frame_bytes: int, max_items: int) -> Frame:
     if kind is _DATA:
         if not items and not closes:
             raise CorruptFrameError("shape", "data frame without items")
-    elif closes or len(items) != 1 or items[0][0] != CONTROL or len(items[0][1]) != NONCE_BYTES:
+    elif closes or not _is_one_control_item(items):
         raise CorruptFrameError("shape", f"{kind.name.lower()} frame needs one control item of {NONCE_BYTES} bytes")
     return Frame(kind, message.seq, items, [(conn_id, decode_close(payload)) for conn_id, payload in closes])
+
+
+def _is_one_control_item(items: Sequence[Item]) -> bool:
+    """Return whether the items are those of an acknowledgement, a ping or a pong."""
+    if len(items) != 1:
+        return False
+    conn_id, payload = items[0]
+    return conn_id == CONTROL and len(payload) == NONCE_BYTES
 
 
 def encode_close(reason: CloseReason, detail: str = "") -> bytes:

@@ -1,8 +1,10 @@
-"""Track whether a tunnel is healthy, degraded or lost. Times are the caller's listening time (`segue.silence`).
+"""Track whether a tunnel is healthy, degraded or lost.
 
 A slow ping, a blocked write or a full send queue marks the tunnel as degraded, and the pool then prefers other tunnels.
 Several consecutive good pings clear the mark. The peer is lost if neither the pong nor any other frame follows a ping,
 which detects a network that drops packets without resetting the connection.
+
+Times are seconds on the tunnel's clock, which does not count this process's own stalls (`segue.silence`).
 """
 
 import enum

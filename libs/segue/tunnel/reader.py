@@ -102,7 +102,8 @@ class Reader:
                 return Closed(CloseReason.PEER_LOST, "the stream ended without a close")
             frame = decode(data, config.max_frame_bytes, config.max_items)
             self.sequence.accept(frame.seq)
-            now = self._health.last_frame_at = self._tunnel.now()
+            now = self._tunnel.now()
+            self._health.last_frame_at = now
             if self.on_first_frame is not None:
                 self.on_first_frame()
                 self.on_first_frame = None
@@ -111,11 +112,11 @@ class Reader:
                 if end is not None:
                     return end
             elif frame.kind is _ACK:
-                self._writer.on_ack(decode_u64(frame.items[0][1]))
+                self._writer.on_ack(decode_u64(frame.control_payload))
             elif frame.kind is _PING:
-                self._writer.pong(frame.items[0][1])
+                self._writer.pong(frame.control_payload)
             else:
-                self._health.pong(frame.items[0][1], now)
+                self._health.pong(frame.control_payload, now)
 
     def _on_data(self, frame: Frame, now: float) -> Closed | None:
         """Dispatch the items and then the closes. Return the reason if the peer closed the tunnel."""

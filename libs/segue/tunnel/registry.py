@@ -1,7 +1,7 @@
 """Track which routes (requests) are bound to which tunnels, and clean up after every route exactly once.
 
 A route ends in two steps. `Registry.drop` synchronously stops delivery and wakes the consumer. A background task then
-removes the binding, calls `on_closed` and releases the route's *permit*. Each route reserves its permit before it
+removes the binding, calls `on_closed` and releases the route's `Permit`. Each route reserves its permit before it
 opens, so the permits bound the cleanup queue and cleanup can never be refused.
 
 The binding lock orders new bindings against the pool's changes to the set of tunnels. It is never held across an await,
@@ -69,11 +69,11 @@ class Registry:
         self.counters = Counters()
         self.binding_lock = asyncio.Lock()
         self.tunnels: dict[int, TunnelEntry] = {}
-        self.bindings: dict[tuple[int, int], Route] = {}
+        self.bindings: dict[tuple[int, int], Route] = {}  # By tunnel id and conn_id.
         self._conn_ids = count(1)
         self._tunnel_ids = count(1)
-        self._permits = 0
-        self._routes = 0
+        self._permits = 0  # Open routes, and closed routes that wait for their cleanup.
+        self._routes = 0  # Open routes.
         self._cleanups: deque[tuple[Route, Closed]] = deque()
         self._wake = asyncio.Event()
         self._cleaner: asyncio.Task[None] | None = None

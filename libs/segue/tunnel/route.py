@@ -67,7 +67,7 @@ class Route:
         self.conn_id = conn_id
         self._owner = owner
         self._waiter: asyncio.Future[None] | None = None
-        self._intercept: Interceptor | None = None  # of the call that `_waiter` belongs to
+        self._intercept: Interceptor | None = None  # Set only while `receive` waits.
         self.inbound = Channel(limits, merge, max_payload)
         self.outbound = Channel(limits, merge, max_payload)
         self.permit = permit
@@ -107,7 +107,7 @@ class Route:
             if put is PutResult.OVERFLOW or put is PutResult.EXPIRED:
                 self.close(CloseReason.RESOURCE_EXHAUSTED, f"outbound channel: {put.name.lower()}")
             else:
-                self._owner.writer.add_backlog(self)
+                self._owner.writer.add_blocked_route(self)
 
     async def receive(self, *, intercept: Interceptor | None = None) -> bytes:
         """Return the next payload. The wait ends if the tunnel loses its peer.
@@ -138,7 +138,8 @@ class Route:
 
     def deliver(self, payload: bytes, now: float) -> PutResult:
         """Pass a received payload to the interceptor, or else buffer it. Called only by the tunnel's reader."""
-        if self._intercept is not None and (waiter := self._waiter) is not None and not waiter.done():
+        waiter = self._waiter
+        if self._intercept is not None and waiter is not None and not waiter.done():
             try:
                 if self._intercept(payload):
                     return _STORED

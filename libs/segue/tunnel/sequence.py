@@ -19,7 +19,7 @@ class SendWindow:
         self._max_frames = max_frames
         self._max_bytes = max_bytes
         self._next_seq = 1
-        self._unacked: deque[tuple[int, int]] = deque()
+        self._unacked: deque[tuple[int, int]] = deque()  # The number and the size of each data frame.
         self.acked = 0
         self.unacked_bytes = 0
 
@@ -45,7 +45,8 @@ class SendWindow:
         self.acked = seq
         unacked = self._unacked
         while unacked and unacked[0][0] <= seq:
-            self.unacked_bytes -= unacked.popleft()[1]
+            _, size = unacked.popleft()
+            self.unacked_bytes -= size
 
 
 class ReceiveSequence:

@@ -79,7 +79,7 @@ class Tunnel:
     """One end of a tunnel. It is inactive until `run` is awaited. `clock` returns monotonic seconds.
 
     Attributes:
-        now: Returns the listening time (`segue.silence`), by which the peer and congested routes are judged.
+        now: Returns seconds without this process's own stalls (`segue.silence`), for the timeouts of peer and routes.
     """
 
     def __init__(
@@ -214,12 +214,9 @@ class Tunnel:
     def accept(self, conn_id: int, payload: bytes) -> bool:
         """Create a route for a payload with a new conn_id. Return False if the id is not acceptable here."""
         handler = self._handlers.accept
-        if (
-            handler is None
-            or self.side is not Side.ACCEPTING
-            or conn_id <= self._highest_conn_id
-            or self._closed is not None
-        ):
+        if handler is None or self.side is not Side.ACCEPTING or self._closed is not None:
+            return False
+        if conn_id <= self._highest_conn_id:  # Ids increase, so this is a late payload of a route that has ended.
             return False
         self._highest_conn_id = conn_id
         try:
@@ -241,11 +238,11 @@ class Tunnel:
         if route.closed is not None:
             return
         if closed.by_peer or closed.reason is not CloseReason.DONE:
-            self.writer.drop_backlog(route)
+            self.writer.forget_blocked_route(route)
         if not closed.by_peer:
             self.writer.send_close(route.conn_id, encode_close(closed.reason, closed.detail), route)
         self._reader.tombstones.add(route.conn_id, CloseReason.CHANNEL_CLOSED)
-        self._registry.drop(self.entry, route, closed, closed.by_peer, self.now())
+        self._registry.drop(self.entry, route, closed, keep_inbound=closed.by_peer, now=self.now())
 
     # --- Internals ---
 

@@ -1,16 +1,16 @@
-"""The writer task of a tunnel and its bounded send queue, the *command channel*.
+"""The writer task of a tunnel and its bounded send queue, which Telemt's runtime model calls the command channel.
 
 Senders enqueue payloads without waiting. The task packs all queued payloads and closes into one frame, so batches grow
 with load. Data frames wait for the send window; acknowledgements, pings and pongs do not.
 
-If the queue is full, `Route.post` leaves payloads in the route's own buffer, its *backlog*. Once the queue is empty,
-the task drains the backlogs round-robin. A route's close is always sent after its queued data.
+If the queue is full, `Route.post` leaves payloads in the route's own buffer. Once the queue is empty, the task
+empties the buffers of these blocked routes in round robin. A route's close is always sent after its queued data.
 """
 
 import asyncio
 from collections import deque
 from collections.abc import Callable
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from .carrier import Carrier
 from .channel import Channel
@@ -26,11 +26,19 @@ _MAX_PONGS = 8
 _DATA = FrameKind.DATA
 
 
-class Backlogged(Protocol):
-    """A route with payloads that did not fit in the command channel."""
+class BlockedRoute(Protocol):
+    """A route with payloads that did not fit in the send queue."""
 
     conn_id: int
     outbound: Channel
+
+
+class _QueuedClose(NamedTuple):
+    """A close that may be sent once the tunnel has dequeued `after_payloads` payloads in all."""
+
+    after_payloads: int
+    conn_id: int
+    payload: bytes
 
 
 class WriterTask:
@@ -52,12 +60,15 @@ class WriterTask:
         # Running totals of payloads. A close is sent once all payloads enqueued before it are dequeued.
         self._enqueued = 0
         self._dequeued = 0
-        self._closes: deque[tuple[int, int, bytes]] = deque()  # (position, conn_id, payload)
-        self._backlog: dict[Backlogged, None] = {}  # Used as an ordered set.
-        self._room_bytes = self._room_items = 0  # What still fits in the frame that is being built.
+        self._closes: deque[_QueuedClose] = deque()
+        self._blocked_routes: dict[BlockedRoute, None] = {}  # Used as an ordered set.
+        # The space that is left in the frame that is being built.
+        self._free_bytes = 0
+        self._free_items = 0
         self._pongs: deque[bytes] = deque()
         self._ping: bytes | None = None
         self._ack: Callable[[], int] | None = None
+        # These three are set by `end`.
         self._ending: Closed | None = None
         self._flush = False
         self._notify_peer = False
@@ -67,7 +78,7 @@ class WriterTask:
 
     @property
     def waiting_items(self) -> int:
-        """The number of payloads in the command channel."""
+        """The number of payloads in the send queue."""
         return len(self._data)
 
     def try_send(self, conn_id: int, payload: bytes) -> None:
@@ -79,7 +90,8 @@ class WriterTask:
             raise PayloadTooLargeError(size, self._max_payload)
         if self._ending is not None:
             raise TunnelClosedError(self._ending)
-        if self._backlog or len(data) >= config.command_items or self._data_bytes + size > config.command_bytes:
+        is_full = len(data) >= config.command_items or self._data_bytes + size > config.command_bytes
+        if is_full or self._blocked_routes:  # A new payload must not overtake those in the routes' buffers.
             self._counters.dropped["channel_full"] += 1
             self._health.mark(Degraded.CHANNEL_FULL)
             raise ChannelFullError(len(data), self._data_bytes)
@@ -95,25 +107,25 @@ class WriterTask:
         if self._ending is None:
             self._append(conn_id, payload)
 
-    def add_backlog(self, route: Backlogged) -> None:
-        """Schedule a route's outbound buffer to be drained when there is room."""
-        self._backlog[route] = None
+    def add_blocked_route(self, route: BlockedRoute) -> None:
+        """Schedule a route's outbound buffer to be sent once the send queue is empty."""
+        self._blocked_routes[route] = None
         self._wake()
 
-    def send_close(self, conn_id: int, payload: bytes, route: Backlogged | None = None) -> None:
-        """Queue a close behind the route's data, including its backlog. The caller limits the number of closes."""
+    def send_close(self, conn_id: int, payload: bytes, route: BlockedRoute | None = None) -> None:
+        """Queue a close behind the route's data, including its buffer. The caller limits the number of closes."""
         if self._ending is not None:
             return
-        if route is not None and route in self._backlog:
-            del self._backlog[route]
+        if route is not None and route in self._blocked_routes:
+            del self._blocked_routes[route]
             for waiting in route.outbound.take_all():
                 self._append(conn_id, waiting)
-        self._closes.append((self._enqueued, conn_id, payload))
+        self._closes.append(_QueuedClose(self._enqueued, conn_id, payload))
         self._wake()
 
-    def drop_backlog(self, route: Backlogged) -> None:
+    def forget_blocked_route(self, route: BlockedRoute) -> None:
         """Stop draining a route's outbound buffer."""
-        self._backlog.pop(route, None)
+        self._blocked_routes.pop(route, None)
 
     @property
     def waiting_closes(self) -> int:
@@ -193,49 +205,67 @@ class WriterTask:
             self._ack = None
             return FrameKind.ACK, [(CONTROL, encode_u64(take()))], []
         # The final flush ignores the window, or a busy peer would miss the close and take the end for a crash.
-        if not (self.window.has_capacity() if self._ending is None else self._flush):
+        may_send_data = self.window.has_capacity() if self._ending is None else self._flush
+        has_data = self._data or self._blocked_routes or self._closes
+        if not (may_send_data and has_data):
             return None
-        if not (self._data or self._backlog or self._closes):
-            return None
+
         items: list[Item] = []
         closes: list[Item] = []
-        self._room_bytes, self._room_items = self._config.max_frame_bytes - FRAME_OVERHEAD, self._config.max_items
+        self._free_bytes = self._config.max_frame_bytes - FRAME_OVERHEAD
+        self._free_items = self._config.max_items
         self._take_closes(closes)  # Those left over from a full frame go first, so that data cannot starve them.
         self._take_data(items)
         self._take_closes(closes)
         return _DATA, items, closes
 
     def _reserve(self, size: int, count: int = 1) -> bool:
-        """Reserve room in the next frame for `count` payloads of `size` bytes in all, and return whether they fit."""
+        """Reserve space in the next frame for `count` payloads of `size` bytes in all, and return whether they fit."""
         size += count * ITEM_OVERHEAD
-        if size > self._room_bytes or count > self._room_items:
+        if size > self._free_bytes or count > self._free_items:
             return False
-        self._room_bytes -= size
-        self._room_items -= count
+        self._free_bytes -= size
+        self._free_items -= count
         return True
 
     def _take_closes(self, taken: list[Item]) -> None:
         closes = self._closes
-        while closes and closes[0][0] <= self._dequeued and self._reserve(len(closes[0][2])):
-            taken.append(closes.popleft()[1:])
+        while closes:
+            close = closes[0]
+            if close.after_payloads > self._dequeued or not self._reserve(len(close.payload)):
+                return
+            closes.popleft()
+            taken.append((close.conn_id, close.payload))
 
     def _take_data(self, taken: list[Item]) -> None:
         data = self._data
-        backlog = self._backlog
-        if self._reserve(self._data_bytes, len(data)):
+        if self._reserve(self._data_bytes, len(data)):  # Usually the whole queue fits.
             taken += data
             data.clear()
             self._data_bytes = 0
-        while data and self._reserve(len(data[0][1])):
-            self._data_bytes -= len(data[0][1])
+        while data:
+            _, payload = data[0]
+            if not self._reserve(len(payload)):
+                break
+            self._data_bytes -= len(payload)
             taken.append(data.popleft())
         self._dequeued += len(taken)
-        while backlog and not data and self._reserve((route := next(iter(backlog))).outbound.peek_size()):
+
+        # A route's buffer is newer than its payloads in the queue, so it may be sent only after them.
+        if self._blocked_routes and not data:
+            self._take_from_blocked_routes(taken)
+
+    def _take_from_blocked_routes(self, taken: list[Item]) -> None:
+        routes = self._blocked_routes
+        while routes:
+            route = next(iter(routes))
+            if not self._reserve(route.outbound.peek_size()):
+                return
             taken.append((route.conn_id, route.outbound.take()))
-            # Move the route to the back, so that routes take turns.
-            del backlog[route]
+            # Moving the route to the back gives round robin.
+            del routes[route]
             if len(route.outbound):
-                backlog[route] = None
+                routes[route] = None
 
     def _wake(self) -> None:
         idle = self._idle

@@ -117,15 +117,11 @@ class TunnelCodec:
             self.counts["unknown-type"] += 1
             return messages.UnknownMessage(bytes(data))
         body: Any = from_proto(_TUNNEL_TYPES[name], getattr(message, name))
-        if hasattr(body, "assignment") and not (body.assignment.request_id and body.assignment.attempt):
+        assignment = getattr(body, "assignment", None)
+        if assignment is not None and not (assignment.request_id and assignment.attempt):
             raise WireError("no-assignment", name)
         if name == "offer":
-            if not body.request.tokens:
-                raise WireError("no-tokens", body.assignment.request_id)
-            if body.request.request_id != body.assignment.request_id:
-                raise WireError("other-request", body.assignment.request_id)
-            if not 1 <= body.request.output_start <= len(body.request.tokens):
-                raise WireError("output-start", str(body.request.output_start))
+            _check_offer(body)
             unknown = unknown_field(message)
             if unknown:
                 raise UnknownFieldError(unknown, body)
@@ -185,6 +181,16 @@ class AttachCodec:
             case _:
                 self.counts["unknown-type"] += 1
                 return messages.UnknownMessage(bytes(data))
+
+
+def _check_offer(offer: messages.Offer) -> None:
+    request = offer.request
+    if not request.tokens:
+        raise WireError("no-tokens", offer.assignment.request_id)
+    if request.request_id != offer.assignment.request_id:
+        raise WireError("other-request", offer.assignment.request_id)
+    if not 1 <= request.output_start <= len(request.tokens):
+        raise WireError("output-start", str(request.output_start))
 
 
 def _parse(message: Message, data: bytes) -> None:

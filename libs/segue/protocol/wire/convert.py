@@ -78,6 +78,7 @@ PROTOS: dict[type, type[Message]] = {
 }
 
 _Layout = Literal["scalar", "enum", "message", "scalars", "messages", "map", "packed"]
+"""How a field is converted. The plurals are repeated fields, "map" is `logit_bias`, and "packed" is `TokenIds`."""
 
 
 def to_proto(value: object) -> Message:
@@ -123,7 +124,11 @@ def from_proto(kind: type[T], message: Message, **envelope: Any) -> T:
 
 
 def _from_protos(kind: Any, protos: list[Message]) -> tuple[Any, ...]:
-    """Convert the items of a repeated field. A snapshot has thousands of flat ones, which are read field by field."""
+    """Convert the items of a repeated field.
+
+    A heartbeat can list thousands of small items. If they have only scalar fields, reading one field of all the items
+    at a time is faster.
+    """
     if kind not in _FLAT_KINDS:
         return tuple([from_proto(kind, message) for message in protos])
     columns: list[Iterable[Any]] = []
@@ -248,9 +253,11 @@ def _unset_values(kind: type) -> dict[str, Any]:
     return values
 
 
+# These tables are computed once, because inspecting the types for every message would be slow.
 _ACCEPTED_TYPES: dict[type, tuple[type, ...]] = {float: (float, int)}
 _FIELDS = {kind: _describe_fields(kind) for kind in PROTOS}
 _UNSET = {kind: _unset_values(kind) for kind in PROTOS}
+# The dataclasses without nested or repeated fields.
 _FLAT_KINDS = {kind for kind in PROTOS if all(layout in ("scalar", "enum") for layout, _ in _FIELDS[kind].values())}
 _FIELDS_BY_DESCRIPTOR = {
     descriptor: (descriptor.name, *_FIELDS[kind][descriptor.name])

@@ -16,8 +16,10 @@ def merge_runs(first: bytes, second: bytes) -> bytes | None:
 
 
 def extend_run(into: common_pb2.TokenRun | router_pb2.TokensDelivery, later: common_pb2.TokenRun) -> bool:
-    """Append `later` to `into` if it starts where `into` ends and both or neither have logprobs. Return whether so."""
-    if into.index + len(into.tokens) != later.index or bool(into.logprobs) != bool(later.logprobs):
+    """Append the tokens of `later` to `into`, or return False and change nothing if the two cannot be joined."""
+    are_consecutive = into.index + len(into.tokens) == later.index
+    agree_on_logprobs = bool(into.logprobs) == bool(later.logprobs)
+    if not (are_consecutive and agree_on_logprobs):
         return False
     into.tokens.extend(later.tokens)
     into.logprobs.extend(later.logprobs)

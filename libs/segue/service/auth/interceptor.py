@@ -72,12 +72,8 @@ class AccessInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc, type-
         role = name if name in set(Role) else "unknown"  # Label values must be bounded.
         self.counters[method, role].denied += 1
         log.warning("call denied", method=method, role=role, common_name=repr(name), peer=context.peer())
-        raise AccessDeniedError(
-            f"a certificate for {name!r} may not call {method}",
-            remedy=f"use one for {' or '.join(sorted(allowed))}"
-            if allowed
-            else "list it in libs/segue/service/access.py",
-        )
+        remedy = f"use one for {' or '.join(sorted(allowed))}" if allowed else "list it in libs/segue/service/access.py"
+        raise AccessDeniedError(f"a certificate for {name!r} may not call {method}", remedy=remedy)
 
 
 def _visible_part(response: Any, role: Role) -> Any:
