@@ -1,7 +1,14 @@
 """The ingress's clients of other Segue services.
 
-`router_client` runs a generation over the connections in `router_tunnels`, and uses `progress` to resume it after the
-loss of a router. `model_directory` polls the catalog for the served models, `model_names` matches a request's name to
-one of them, and `tokenizer_cache` fetches and loads their bundles. `response_store` keeps the responses of
-`/v1/responses` in the catalog, and `background_store` those that run in the background.
+Clients of the routers:
+
+- `router_client` runs one answer, with failover. Start here.
+- `progress` tracks that answer's tokens, and builds the submission that continues it.
+- `router_tunnels` keeps a tunnel open to every router.
+
+Clients of the catalog:
+
+- `model_directory` polls for the served models, and `model_names` matches a request's name to a model.
+- `tokenizer_cache` fetches and loads the models' bundles.
+- `response_store` stores the responses of `/v1/responses`, and `background_store` the tokens of running ones.
 """

@@ -1,4 +1,9 @@
-"""The client of the catalog's calls for background responses (protos/segue/v1/background.proto)."""
+"""The client of the catalog's calls for background responses (protos/segue/v1/background.proto).
+
+A background response is generated without a client. The ingress that generates it is its holder, and keeps it under a
+lease, whose id is the `holder` in these calls. The holder stores new tokens with `sync`, and any ingress can `read`
+them. Only `responses/background` uses this module.
+"""
 
 from __future__ import annotations
 
@@ -37,27 +42,39 @@ class StoreCallError(Exception):
 
 
 class BackgroundStoreClient:
-    """Calls on behalf of a client raise `ApiError`, as those of `responses` do. The others raise `StoreCallError`."""
+    """The calls, in two groups.
+
+    `start`, `cancel` and `read_one` serve an HTTP request, and raise `ApiError`. The others serve the ingress's own
+    loops, which retry, and raise `StoreCallError`.
+    """
 
     def __init__(self, catalog: grpc.aio.Channel, responses: ResponseStoreClient) -> None:
         self._stub = CatalogStub(catalog)  # type: ignore[no-untyped-call, unused-ignore]
         self._responses = responses
 
     async def renew_lease(self, holder: str) -> pb.RenewBackgroundLeaseResponse:
-        """Extend a holder's lease, or get a new holder if `holder` is empty."""
+        """Extend a holder's lease, or get a new lease if `holder` is empty."""
         request = pb.RenewBackgroundLeaseRequest(holder=holder)
         call = self._stub.RenewBackgroundLease(request, timeout=_LEASE_TIMEOUT_S)
         reply: pb.RenewBackgroundLeaseResponse = await _reply(call)
         return reply
 
     async def release_lease(self, holder: str) -> None:
+        """End a lease, so that other ingresses can take over its responses at once."""
         request = pb.ReleaseBackgroundLeaseRequest(holder=holder)
         await _reply(self._stub.ReleaseBackgroundLease(request, timeout=_LEASE_TIMEOUT_S))
 
     async def sync(
         self, holder: str, outputs: Sequence[pb.Output], max_claims: int, full_at_bytes: int
     ) -> Sequence[pb.RunningResponse]:
-        """Store new output, and return all the responses that the holder has afterwards."""
+        """Store new output, take over responses that have no holder, and return all that the holder has afterwards.
+
+        Args:
+            holder: The id of the lease.
+            outputs: The new tokens of each response that has any.
+            max_claims: The most responses to take over.
+            full_at_bytes: No more are taken over once the holder's responses need this much memory.
+        """
         request = pb.SyncBackgroundRequest(
             holder=holder, outputs=outputs, max_claims=max_claims, full_at_bytes=full_at_bytes
         )
@@ -65,10 +82,12 @@ class BackgroundStoreClient:
         return reply.held
 
     async def finish(self, holder: str, response: PutResponseRequest) -> None:
+        """Store a response's result, which ends the holder's work on it."""
         request = pb.FinishBackgroundRequest(holder=holder, response=response)
         await _reply(self._stub.FinishBackground(request, timeout=TIMEOUT_S))
 
     async def read(self, positions: Sequence[pb.OutputPosition]) -> pb.ReadBackgroundResponse:
+        """Return each response's stored tokens from the given position on, or report it as ended or deleted."""
         request = pb.ReadBackgroundRequest(positions=positions)
         reply: pb.ReadBackgroundResponse = await _reply(self._stub.ReadBackground(request, timeout=TIMEOUT_S))
         return reply
@@ -95,7 +114,7 @@ class BackgroundStoreClient:
             raise self.failure("cancel", str(error)) from None
 
     async def read_one(self, position: pb.OutputPosition) -> pb.ReadBackgroundResponse:
-        """Read one response for a client. The reply never leaves it out."""
+        """Read one response for a client. The call is repeated if the catalog's reply leaves the response out."""
         try:
             for _attempt in range(_READ_ATTEMPTS):
                 reply = await self.read([position])

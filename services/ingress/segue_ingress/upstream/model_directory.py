@@ -1,4 +1,8 @@
-"""The models that the ingress serves: the names in the catalog whose workers have published a bundle."""
+"""The models that the ingress serves: the names in the catalog whose workers have published a bundle.
+
+`ModelDirectory` polls the catalog for that list. Request handlers call `find` to get a model together with its
+tokenizer, which `tokenizer_cache` loads from the bundle. Bundles are identified by their digest.
+"""
 
 from __future__ import annotations
 
@@ -47,9 +51,9 @@ class ListedModel:
     bundles: tuple[BundleRef, ...]
     """In order of preference. There are several while a rollout changes the tokenizer or the chat template."""
     aliases: tuple[str, ...]
-    """Those of all its bundles, so that an alias works from the first worker that has it to the last."""
+    """The aliases in all its bundles, so that an alias works for as long as any worker has it."""
     non_preemptible_features: frozenset[str]
-    """The `SamplingFeature`s that one of its workers resumes only approximately or slowly."""
+    """The `SamplingFeature`s that make an answer non-preemptible on at least one of its workers."""
     has_workers: bool
     first_seen_s: int
     """The Unix time at which this ingress first saw the model."""
@@ -120,7 +124,8 @@ class ModelDirectory:
     async def text_only_reasons(self, models: Sequence[ListedModel]) -> list[str | None]:
         """Return why each model takes no images: an empty string if it does, or None until its bundle is loaded."""
         digests = [model.bundles[0].digest for model in models]
-        return list(map((await self._tokenizers.text_only_reasons(digests)).get, digests))
+        reasons = await self._tokenizers.text_only_reasons(digests)
+        return [reasons.get(digest) for digest in digests]
 
     async def find(self, name: str) -> ServedModel:
         """Return the model that has this name or alias, with the first of its bundles that can be used.
@@ -130,9 +135,11 @@ class ModelDirectory:
         """
         model = await self.find_listed(name)
         self._tokenizers.start_loading(model.bundles[0].digest)
+
+        # While the preferred bundle loads, requests keep using a bundle that is loaded.
+        loaded_first = sorted(model.bundles, key=lambda bundle: not self._tokenizers.is_loaded(bundle.digest))
         failures = []
-        # While the preferred bundle loads, requests keep using one that is loaded.
-        for bundle in sorted(model.bundles, key=lambda bundle: not self._tokenizers.is_loaded(bundle.digest)):
+        for bundle in loaded_first:
             try:
                 tokenizer = await self._tokenizers.get(bundle.digest)
             except LoadError as error:
@@ -152,7 +159,7 @@ class ModelDirectory:
             model = await self.find_listed(name)
             if any(tokenizers.is_loaded(bundle.digest) for bundle in model.bundles):
                 return
-            # This also outlasts the memory of a fetch that failed before the worker had published its bundle.
+            # The sleep precedes the check, so that a fetch that failed before the worker came may be retried by then.
             await asyncio.sleep(RETRY_FETCH_S)
             if model.has_workers:
                 return
@@ -173,7 +180,9 @@ class ModelDirectory:
         if self._names.resolve(name) is None:
             async with self._on_demand_lock:
                 now = asyncio.get_running_loop().time()
-                if self._names.resolve(name) is None and now - self._last_refresh_at > _MIN_ON_DEMAND_INTERVAL_S:
+                may_refresh = now - self._last_refresh_at > _MIN_ON_DEMAND_INTERVAL_S
+                # Another request may have refreshed the list while this one waited for the lock.
+                if may_refresh and self._names.resolve(name) is None:
                     await self._refresh()
         served_name = self._names.resolve(name)
         if served_name is None:
@@ -198,6 +207,7 @@ class ModelDirectory:
         self._update(response)
 
     def _update(self, response: ListModelsResponse) -> None:
+        """Replace the model list, and bring the aliases, the loaded tokenizers and the gauges in line with it."""
         by_fingerprint = {model.fingerprint: model for model in response.models}
         served = {}
         for name in response.names:
@@ -218,14 +228,19 @@ class ModelDirectory:
                 has_workers=name.has_workers,
                 first_seen_s=previous.first_seen_s if previous is not None else int(time.time()),
             )
+
         without_workers = {name.name for name in response.names if not name.has_workers}
         names = ModelNames({model.name: model.aliases for model in served.values()}, without_workers)
         for conflict in sorted(names.conflicts - self._names.conflicts):
             log.warning("a model's alias is ignored, because another model has that name", **conflict._asdict())
+
         self._models = served
         self._names = names
         self.on_models(served.keys())
-        digests = [[bundle.digest for bundle in model.bundles] for model in served.values()]
-        self._tokenizers.follow({bundle.digest: model.name for model in served.values() for bundle in model.bundles})
+        model_by_digest = {bundle.digest: model.name for model in served.values() for bundle in model.bundles}
+        self._tokenizers.follow(model_by_digest)
         self.counters.served = len(served)
-        self.counters.broken = sum(any(map(self._tokenizers.has_failed, of_model)) for of_model in digests)
+        self.counters.broken = sum(1 for model in served.values() if self._has_broken_bundle(model))
+
+    def _has_broken_bundle(self, model: ListedModel) -> bool:
+        return any(self._tokenizers.has_failed(bundle.digest) for bundle in model.bundles)

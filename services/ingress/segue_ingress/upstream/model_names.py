@@ -1,8 +1,13 @@
-"""Decide which model a request's name means. Ingresses with the same model list decide alike.
+"""Decide which model a request's name means. `model_directory` builds this index from each model list that it fetches.
 
-A model's own name comes first, then an alias that equals the name, then the longest alias of the form `PREFIX*`. An
-alias that several models have belongs to the first of them in alphabetical order, preferring those with workers: the
-catalog keeps listing a model that was replaced, and its aliases must pass to its successor.
+A model's own name comes first, then an alias that equals the name, then the longest alias of the form `PREFIX*`:
+
+>>> names = ModelNames({"small": ["gpt-*"], "large": ["gpt-5*", "best"]})
+>>> [names.resolve(name) for name in ("small", "best", "gpt-5-mini", "gpt-4", "claude")]
+['small', 'large', 'large', 'small', None]
+
+An alias that several models have belongs to the first of them in alphabetical order, so all ingresses decide alike.
+Models with workers go first: the catalog keeps listing a replaced model, whose aliases must pass to the new one.
 """
 
 from __future__ import annotations
@@ -25,6 +30,9 @@ class ModelNames:
     Args:
         aliases: The aliases of each served model, by its name.
         without_workers: The names of the models that have no worker now.
+
+    Attributes:
+        conflicts: The aliases that are ignored, because they select another model.
     """
 
     def __init__(self, aliases: Mapping[str, Iterable[str]], without_workers: Collection[str] = ()) -> None:
@@ -34,14 +42,16 @@ class ModelNames:
         for model in sorted(aliases, key=lambda model: (model in without_workers, model)):
             for alias in aliases[model]:
                 index = self._prefixes if alias.endswith("*") else self._exact
-                owner = index.setdefault(alias.removesuffix("*"), model)
-                if owner != model:
-                    self.conflicts.add(AliasConflict(alias, model, owner))
+                selected = index.setdefault(alias.removesuffix("*"), model)
+                if selected != model:
+                    self.conflicts.add(AliasConflict(alias, model, selected))
         self._prefix_lengths = sorted({len(prefix) for prefix in self._prefixes}, reverse=True)
 
     def resolve(self, name: str) -> str | None:
         """Return the served name that `name` means, or None."""
         if name in self._exact:
             return self._exact[name]
-        prefixes = (name[:length] for length in self._prefix_lengths)
-        return next((self._prefixes[prefix] for prefix in prefixes if prefix in self._prefixes), None)
+        for length in self._prefix_lengths:  # Longest first.
+            if name[:length] in self._prefixes:
+                return self._prefixes[name[:length]]
+        return None

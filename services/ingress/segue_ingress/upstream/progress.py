@@ -1,7 +1,29 @@
-"""Track the tokens that a request has received, so that it can be resumed. This module does no I/O.
+"""Track how far one answer has got, and build the message that continues it on a router. This module does no I/O.
 
-A request is resumed after the loss of its router, and after each *slice*. A whole answer is normally one slice. The
-ingress ends a slice earlier only to close a thought that is over its budget, or to wait for the tenant's allowance.
+`router_client` sends each `Progress.submission` to a router, and passes the tokens that come back to `Progress.add`.
+Most answers need one submission. There are two reasons for another:
+
+- The router was lost, or refused the request. The rest of the same slice goes to another router.
+- The ingress ended a slice early, to close reasoning that is over its thinking budget or to throttle the answer to the
+  tenant's token limit. The next slice follows.
+
+Either way, the new submission's input is the prompt plus the tokens so far. Here a stream loses its router:
+
+>>> progress = Progress(GenerationRequest(output_start=2, max_new_tokens=5), prompt=TokenIds([10, 11]))
+>>> progress.add(TokensDelivery(index=0, tokens=[20, 21], started=[AttemptReport(attempt=1, worker="a")]))
+([20, 21], [])
+>>> progress.router_lost()
+>>> request = progress.submission().submit.request
+>>> list(request.tokens), request.output_start, request.max_new_tokens
+([10, 11, 20, 21], 2, 3)
+
+The next router knows nothing of the first attempt, and calls its own attempt 1 too. The client sees attempts 1 and 2:
+
+>>> resumed = AttemptReport(attempt=1, worker="b", resumed_at=2)
+>>> progress.add(TokensDelivery(index=2, tokens=[22, 23, 24], started=[resumed]))
+([22, 23, 24], [])
+>>> [(report.attempt, report.worker) for report in progress.attempts], progress.finished
+([(1, 'a'), (2, 'b')], True)
 """
 
 from __future__ import annotations
@@ -20,42 +42,104 @@ class DeliveryGapError(Exception):
     """A router skipped token indices, so the rest of its stream cannot be used."""
 
 
-class Progress:
-    """The state of one request across slices and router failovers.
+class _AttemptLog:
+    """The attempts that delivered an answer's tokens, numbered from 1 across all of its submissions.
+
+    A router numbers only the attempts of one submission, starting after the `last_attempt` that the submission gives
+    it. It reports only attempts that deliver tokens, so a declined offer leaves a gap. The log therefore keeps its own
+    count, which grows by as much as the router's number has grown.
 
     Attributes:
-        request: The original request without its tokens, because copying them between messages is slow.
+        reports: One for each attempt, in order. Their `attempt` is the log's count.
+        last_attempt: The router's number at the end of the previous slice. Every submission of this slice carries it,
+            because a worker declines a number that it has already run.
+    """
+
+    def __init__(self) -> None:
+        self.reports: list[AttemptReport] = []
+        self.last_attempt = 0
+        self._router_number = 0  # The number that the current submission's router has reached.
+
+    def add(self, report: AttemptReport, *, starts_later_slice: bool) -> None:
+        """Record a router's report of an attempt that has delivered its first tokens."""
+        new_attempts = report.attempt - self._router_number
+        self._router_number = report.attempt
+
+        previous = self.reports[-1] if self.reports else AttemptReport()
+        is_same_process = bool(self.reports) and (previous.worker, previous.epoch) == (report.worker, report.epoch)
+        if starts_later_slice and is_same_process:
+            return  # Nothing has failed or moved, so the client sees one attempt that goes on.
+
+        counted = AttemptReport()
+        counted.CopyFrom(report)
+        counted.attempt = previous.attempt + new_attempts
+        self.reports.append(counted)
+
+    def resubmit_slice(self) -> None:
+        """Expect a router that numbers this slice's attempts from the start again."""
+        self._router_number = self.last_attempt
+
+    def next_slice(self) -> None:
+        """Make the next slice's router continue the numbering."""
+        self.last_attempt = self._router_number
+
+
+class Progress:
+    """The state of one answer across slices and router failovers.
+
+    Args:
+        request: The request without its `tokens`, which are slow to copy between messages.
+        prompt: Those tokens.
+        admitted: Whether this is a later choice of a client's request, which routers must not shed.
+
+    Attributes:
         received_at: When the ingress received the request, by `time.monotonic`.
         delivered: The generated tokens received so far.
-        attempts: The runs on workers that delivered them, numbered across all routers. Consecutive slices on one
-            worker count as one run.
         usage: The cache hits of the submission that delivered the first token, and the tokens generated by all.
-        fingerprint: The model variant that generated the latest of them, which routers prefer for the next.
-        weights_hash: That variant's `Model.weights_hash`. Only a variant with these may continue.
+        fingerprint: The model variant that generated the latest token. Routers prefer it for the next submission.
+        weights_hash: That variant's weights hash. Only a variant with the same hash may continue the answer.
         routers_used: One plus the number of failovers.
         stopped: Whether the output has ended for a reason that its tokens do not show, such as a stop string.
         submitted: Whether the request was sent to a router.
-        shed: Whether a router refused it because the workers are full or the model has none.
+        shed: Whether a router refused the request because the workers are full or the model has no worker.
     """
 
     def __init__(self, request: GenerationRequest, prompt: TokenIds, *, admitted: bool = False) -> None:
         self.request = request
-        self.received_at = time.monotonic()
         self.prompt = prompt
-        self._admitted = admitted  # A later choice of a client's request, which routers must not shed.
+        self.received_at = time.monotonic()
         self.delivered: list[int] = []
-        self.attempts: list[AttemptReport] = []
         self.usage = Usage()
-        self.routers_used = 1
-        self.stopped = self.submitted = self.shed = False
-        self._slice_start, self._slice_end = 0, request.max_new_tokens  # Both are lengths of the output.
-        self._abandoned = 0  # The submissions that `take_back` or `retry` has ended.
-        self._last_attempt = 0  # The router's number for the last attempt of the previous slice.
-        self._attempt_offset = 0  # Converts the current router's attempt numbers to those in `attempts`.
-        self._usage_is_final = False
-        self._interrupted = False  # Whether the current slice lost its router in the middle of the stream.
         self.fingerprint = ""
         self.weights_hash = ""
+        self.routers_used = 1
+        self.stopped = False
+        self.submitted = False
+        self.shed = False
+
+        self._admitted = admitted
+        self._attempts = _AttemptLog()
+        # The current slice generates `delivered[_slice_start:_slice_end]`.
+        self._slice_start = 0
+        self._slice_end = request.max_new_tokens
+        self._interrupted = False  # Whether the current slice has lost a router in the middle of the stream.
+        self._abandoned_submissions = 0  # Counted by `take_back` and `retry`.
+        # Set once the input includes generated tokens. From then on, a router's cache hits are not the prompt's.
+        self._cache_hits_are_final = False
+
+    @property
+    def attempts(self) -> list[AttemptReport]:
+        """The attempts that delivered tokens. Consecutive slices on one worker count as one attempt."""
+        return self._attempts.reports
+
+    @property
+    def finished(self) -> bool:
+        """Whether the answer needs no more tokens."""
+        if self.stopped:
+            return True
+        if self.delivered and self.delivered[-1] in self.request.stop_token_ids:
+            return True
+        return len(self.delivered) >= self.request.max_new_tokens
 
     @property
     def slice_finished(self) -> bool:
@@ -68,71 +152,98 @@ class Progress:
         return self._slice_end - len(self.delivered)
 
     @property
-    def finished(self) -> bool:
-        """Whether no more tokens are expected."""
-        if self.stopped or (self.delivered and self.delivered[-1] in self.request.stop_token_ids):
-            return True
-        return len(self.delivered) >= self.request.max_new_tokens
-
-    @property
     def cached_tokens(self) -> int:
         """The prompt tokens whose KV cache was reused."""
         return min(self.usage.cached_tokens, len(self.prompt))
 
-    def resume(self, tokens: Sequence[int], fingerprint: str, weights_hash: str) -> None:
-        """Start after the tokens of an earlier `Progress`, which may have been in another process.
-
-        It queues like a later slice. As interrupted streams, all responses of a takeover would go before the
-        tenant's interactive requests.
-        """
-        self.delivered = list(tokens)
-        self.fingerprint = fingerprint
-        self.weights_hash = weights_hash
-        self._slice_start = len(tokens)
+    # Submitting, and receiving tokens
 
     def submission(self) -> AttachMessage:
-        """Build the message that starts or resumes the request on a router.
-
-        Delivered tokens are appended to the input. `output_start` stays the same, so sampling, penalties and token
-        indices continue unchanged. The request is pinned to the weights that started it.
-        """
+        """Build the message that starts or continues the answer on a router."""
         message = AttachMessage()
-        submit, request = message.submit, message.submit.request  # Filled in place, so that the prompt is copied once.
+        submit = message.submit
+        submit.delivered = len(self.delivered)
+        submit.fingerprint = self.fingerprint
+        submit.last_attempt = self._attempts.last_attempt
+        submit.admitted = self._admitted
+
+        # The request is filled in place, so that the prompt is copied once. Its `output_start` stays at the prompt's
+        # end, so sampling, penalties and token indices continue unchanged.
+        request = submit.request
         request.CopyFrom(self.request)
-        if self._abandoned:  # A router refuses the id of a submission whose cancellation it has not yet read.
-            request.request_id += f"-r{self._abandoned}"
         append_tokens(request, self.prompt + self.delivered)
         request.max_new_tokens = self.slice_remaining
         request.age_ms = math.ceil((time.monotonic() - self.received_at) * 1_000)
         request.interrupted = self._interrupted
         request.weights_hash = self.weights_hash
-        if self._slice_start and self.attempts:
+        if self._abandoned_submissions:
+            # A router refuses the id of a submission whose cancellation it has not yet read.
+            request.request_id += f"-r{self._abandoned_submissions}"
+        if self._slice_start > 0 and self.attempts:
+            # The previous slice's worker has the answer's KV cache.
             request.preferred_worker = self.attempts[-1].worker
-        submit.delivered = len(self.delivered)
-        submit.fingerprint = self.fingerprint
-        submit.last_attempt = self._last_attempt
-        submit.admitted = self._admitted
         return message
 
     def add(self, batch: TokensDelivery | TokenRun) -> tuple[list[int], Sequence[TokenLogprobs]]:
         """Record a batch, and return the tokens that were not received before, with their log probabilities.
 
+        A `TokensDelivery` has the first tokens of an attempt, and describes that attempt. A `TokenRun` has later ones.
+        This runs for every token, so the result is a plain tuple.
+
         Raises:
             DeliveryGapError: If the batch starts after the next expected index, or is a run that follows no delivery.
         """
-        overlap = len(self.delivered) - batch.index
+        duplicates = len(self.delivered) - batch.index
         is_run = isinstance(batch, TokenRun)
-        if overlap < 0 or (is_run and not self.delivered):
+        if duplicates < 0 or (is_run and not self.delivered):
             raise DeliveryGapError(f"expected token index {len(self.delivered)}, received {batch.index}")
-        tokens = batch.tokens[overlap:]
+
+        tokens = batch.tokens[duplicates:]
         self.delivered += tokens
         if tokens and isinstance(batch, TokensDelivery):
-            self.fingerprint = batch.fingerprint
-            self.weights_hash = batch.weights_hash
-            self.update_usage(batch.usage)
-            for report in batch.started:
-                self._add_attempt(report)
-        return tokens, batch.logprobs[overlap:]
+            self._record_attempts(batch)
+        return tokens, batch.logprobs[duplicates:]
+
+    def update_usage(self, usage: Usage) -> None:
+        """Record a router's usage, except for cache hits that describe a resumed input rather than the prompt."""
+        if self._cache_hits_are_final:
+            self.usage.generated_tokens = usage.generated_tokens
+        else:
+            self.usage = usage
+
+    def _record_attempts(self, delivery: TokensDelivery) -> None:
+        self.fingerprint = delivery.fingerprint
+        self.weights_hash = delivery.weights_hash
+        self.update_usage(delivery.usage)
+        for report in delivery.started:
+            starts_later_slice = self._slice_start > 0 and report.resumed_at == self._slice_start
+            self._attempts.add(report, starts_later_slice=starts_later_slice)
+
+    # Submitting the same slice again
+
+    def router_lost(self) -> None:
+        """Count a failover, and prepare for deliveries from the next router."""
+        if not self.finished:
+            self.routers_used += 1
+        self._interrupted = bool(self.delivered)
+        self._prepare_resubmission()
+
+    def router_refused(self) -> None:
+        """Prepare for deliveries from the next router. A refusal does not count as a failover."""
+        self._prepare_resubmission()
+
+    def retry(self, prompt: TokenIds) -> None:
+        """Prepare to submit the slice again after a router has failed it, with a prompt that may have changed."""
+        self.prompt = prompt
+        self.request.output_start = len(prompt)
+        self._abandoned_submissions += 1
+        self._prepare_resubmission()
+
+    def _prepare_resubmission(self) -> None:
+        self._cache_hits_are_final = bool(self.delivered)
+        self._attempts.resubmit_slice()
+
+    # Ending one slice and beginning the next
 
     def limit_slice(self, tokens: int) -> None:
         """End the slice that is about to begin after at most this many tokens. 0 sets no limit."""
@@ -140,13 +251,21 @@ class Progress:
             self._slice_end = min(self._slice_end, len(self.delivered) + tokens)
 
     def take_back(self, tokens: int) -> None:
-        """Forget the last tokens, and end the slice before them. The caller must cancel its submission."""
+        """Forget this many of the last tokens, and end the slice before them. The caller cancels the submission."""
         self._slice_end = len(self.delivered) - tokens
         del self.delivered[self._slice_end :]
-        self._abandoned += 1
+        self._abandoned_submissions += 1
+
+    def next_slice(self) -> None:
+        """Begin the slice that follows a finished one. It reaches to the answer's end, unless it is limited."""
+        self._slice_start = len(self.delivered)
+        self._slice_end = self.request.max_new_tokens
+        self._interrupted = False
+        self._cache_hits_are_final = True
+        self._attempts.next_slice()
 
     def insert(self, tokens: Sequence[int]) -> list[int]:
-        """Append tokens between two slices as if they had been generated, and return those before the output's end."""
+        """Append tokens between two slices as if the model had generated them. Return as many as the answer took."""
         start = len(self.delivered)
         for token in tokens:
             if not self.finished:
@@ -154,48 +273,13 @@ class Progress:
         self._slice_start = len(self.delivered)
         return self.delivered[start:]
 
-    def update_usage(self, usage: Usage) -> None:
-        """Record a router's usage, except for cache hits that describe a resumed input rather than the prompt."""
-        if self._usage_is_final:
-            self.usage.generated_tokens = usage.generated_tokens
-        else:
-            self.usage = usage
+    def resume(self, tokens: Sequence[int], fingerprint: str, weights_hash: str) -> None:
+        """Continue a background response after the tokens that it already has, perhaps from another ingress.
 
-    def router_lost(self) -> None:
-        """Count a failover, and prepare for deliveries from the next router."""
-        if not self.finished:
-            self.routers_used += 1
-        self._interrupted = bool(self.delivered)
-        self.router_refused()
-
-    def router_refused(self) -> None:
-        """Prepare for deliveries from the next router, which repeats this slice's attempt numbers."""
-        self._usage_is_final = bool(self.delivered)
-        if self.attempts:
-            self._attempt_offset = self.attempts[-1].attempt - self._last_attempt
-
-    def retry(self, prompt: TokenIds) -> None:
-        """Prepare to submit the slice again after a router has failed it, with a prompt that may have changed."""
-        self.prompt = prompt
-        self.request.output_start = len(prompt)
-        self._abandoned += 1
-        self.router_refused()
-
-    def next_slice(self) -> None:
-        """Begin the slice that follows a finished one."""
-        self._slice_start, self._slice_end = len(self.delivered), self.request.max_new_tokens
-        self._usage_is_final = True
-        self._interrupted = False
-        if self.attempts:
-            self._last_attempt = self.attempts[-1].attempt - self._attempt_offset
-
-    def _add_attempt(self, report: AttemptReport) -> None:
-        if self.attempts and report.resumed_at == self._slice_start > 0:
-            previous = self.attempts[-1]
-            if (previous.worker, previous.epoch) == (report.worker, report.epoch):
-                self._attempt_offset = previous.attempt - report.attempt
-                return
-        renumbered = AttemptReport()
-        renumbered.CopyFrom(report)
-        renumbered.attempt += self._attempt_offset
-        self.attempts.append(renumbered)
+        The submission is a later slice and not an interrupted stream. Routers serve interrupted streams first, so all
+        the responses that an ingress takes over would otherwise go before the tenant's interactive requests.
+        """
+        self.delivered = list(tokens)
+        self.fingerprint = fingerprint
+        self.weights_hash = weights_hash
+        self._slice_start = len(tokens)

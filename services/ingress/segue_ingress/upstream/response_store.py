@@ -1,4 +1,8 @@
-"""The client of the catalog's response store. `responses/records.py` defines the bytes that are stored."""
+"""The client of the catalog's store for the responses of `/v1/responses`, which it keeps in the bucket.
+
+This module moves bytes and turns the catalog's errors into HTTP errors. Its caller, `responses/records.py`, defines
+what the bytes mean.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +24,7 @@ from segue_ingress.sharing import FairSemaphore
 TIMEOUT_S = 5.0
 # The check delays the first token, and storing the response enforces the quota anyway.
 _QUOTA_TIMEOUT_S = 1.0
-# A record's memory can be reserved only after it has arrived, so few may be on their way at once.
+# A response's memory can be reserved only after it has arrived, so few may be on their way at once.
 _CONCURRENT_READS = 8
 _NEAR_QUOTA_RATIO = 0.75  # The alert SegueResponseQuotaFilling states this number.
 _LOG_INTERVAL_S = 600
@@ -84,10 +88,13 @@ class ResponseStoreClient:
     async def get(
         self, owner: str, response_id: str, *, head_only: bool = False
     ) -> responses_pb2.GetResponseResponse | None:
-        """Return a response or its head, or None if the tenant has none with this id."""
+        """Return a response, or None if the tenant has none with this id.
+
+        With `head_only`, the body is only its first line, which holds the response object without the conversation.
+        """
         request = responses_pb2.GetResponseRequest(owner=owner, id=response_id, head_only=head_only)
         try:
-            async with asyncio.timeout(TIMEOUT_S), self._reads.turn(request.owner):
+            async with asyncio.timeout(TIMEOUT_S), self._reads.hold(request.owner):
                 result: responses_pb2.GetResponseResponse = await self._stub.GetResponse(request)
         except TimeoutError:
             raise self.failure("get", f"no answer within {TIMEOUT_S:g} s") from None

@@ -1,12 +1,17 @@
-"""Run a generation request on a router, and fail over to another router without breaking the token stream.
+"""Run one answer on a router, and fail over to another router without breaking its token stream.
 
-Each request is one route on a tunnel to a router. If the route or tunnel breaks, the
-request is resubmitted together with the tokens received so far. A later slice (see `progress`) continues the same way.
-A router that cannot serve a request refuses it, and the next one is tried (see `_run_with_failover`).
-Every submission has a `generate` span, which links to the span of the submission before it.
+`inference/generation.py` and background responses call `RouterClient.generate` for each choice. It has three loops:
 
-The request's task handles the first tokens of each attempt and the end. The token runs in between go from the tunnel's
-reader straight to the `TokenSink`, unless the sink is blocked. They then wait in the route's bounded buffer.
+    generate                  for each slice of the answer, of which there is normally one
+      _run_with_failover        for each router that is tried, until the slice is finished
+        _receive_deliveries       for each message from that router
+
+Each submission is one route on a tunnel, and includes the tokens received so far (`progress` has an example). It has a
+`generate` span, which links to the span of the submission before it.
+
+The request's task handles only the first tokens of each attempt, and the end. The token runs in between are the hot
+path: the tunnel's reader passes them straight to the caller's `TokenSink`, through `_Answer.take_run`. While the sink
+is blocked, they wait in the route's bounded buffer.
 """
 
 from __future__ import annotations
@@ -46,7 +51,8 @@ from segue_ingress.upstream.router_tunnels import NoRouterError, RouterTunnels
 # The router enforces the deadline too. The slack lets its more specific error arrive first.
 _DEADLINE_SLACK_S = 0.5
 _MAX_ROUTER_LOSSES = 5  # Stops a request that crashes routers. Output resets the count, so rollouts do not add up.
-_MAX_CLOSINGS = 8  # Each costs a submission, so a model that keeps reopening its reasoning is stopped.
+# Closing reasoning that is over its budget costs a submission, so a model that keeps reopening it is stopped.
+_MAX_CLOSINGS = 8
 _FULL_RETRY_RANGE_S = (0.05, 0.45)
 _REFUSED_RETRY_RANGE_S = (0.5, 1.5)
 _STATUS_CODES = {code.value[0]: code for code in grpc.StatusCode}
@@ -65,10 +71,13 @@ class TokenSink(Protocol):
         """Wait until the sink is not blocked. Returning while it is blocked would lose the next token run."""
 
     def slice(self, max_tokens: int) -> AbstractAsyncContextManager[None]:
-        """Enclose a slice. Entering may wait, and the slice's deadline starts afterwards."""
+        """Return the context in which a slice runs. Entering may wait for the tenant's token limit.
+
+        The slice's deadline starts after that wait.
+        """
 
     def allowed_tokens(self) -> int:
-        """Return how many more tokens `add` may receive now. 0 ends the slice, but never at its start."""
+        """Return how many more tokens the tenant's limit allows now. 0 ends the slice, but never at its start."""
 
     async def start(self, prompt_logprobs: PromptLogprobs) -> None:
         """Prepare for the first tokens. The prompt's log probabilities are empty unless they were requested."""
@@ -81,15 +90,15 @@ class TokenSink(Protocol):
 
 
 class Thinking(Protocol):
-    """A thinking budget, as it stands after the tokens that the sink has received."""
+    """A thinking budget (`inference/thinking.py`), as it stands after the tokens that the sink has received."""
 
     @property
     def tokens_left(self) -> int:
-        """The tokens after which `closing` is expected, or 0 if that is unknown."""
+        """The tokens after which the reasoning will be over its budget, or 0 if that is unknown."""
 
     @property
     def closing(self) -> Sequence[int]:
-        """The tokens that must come next in place of the model's, if any."""
+        """The tokens that end the reasoning, such as `</think>`, if they must come next in place of the model's."""
 
 
 @dataclass
@@ -98,6 +107,13 @@ class SharedPrompt:
 
     The first choice computes the prompt. The others wait for its first token, and then ask for the same worker.
     All use one router, which can then limit how many workers they reach if the prompt crashes them.
+
+    Attributes:
+        claimed: Whether the first choice has started.
+        computed: Set when that choice has its first token, or has ended.
+        worker: The worker that computed the prompt.
+        tunnel: The tunnel of the latest submission of any choice.
+        logprobs: The prompt's log probabilities, which only the first choice requests.
     """
 
     claimed: bool = False
@@ -136,8 +152,17 @@ class _StoppedError(Exception):
 
 
 @dataclass
-class _Call:
-    """One request on its way through slices and routers."""
+class _Answer:
+    """One call of `RouterClient.generate`. It passes the tokens of all its submissions to the sink.
+
+    Attributes:
+        closings: How often a thinking budget has closed the reasoning.
+        router_losses: The routers lost since one of them last delivered `CRASH_RESET_TOKENS` tokens.
+        lost_images: The digests of the images that have been recovered once.
+        timeout: The current slice's deadline for its next token.
+        renewed_at: When that deadline was last moved, by the event loop's clock.
+        previous_span: The span of the latest submission, or empty before the first.
+    """
 
     progress: Progress
     sink: TokenSink
@@ -151,12 +176,14 @@ class _Call:
     previous_span: tuple[Span, ...] = ()
 
     async def take_delivery(self, delivery: TokensDelivery) -> None:
-        """Pass on the first tokens of an attempt. The request's very first ones also start the sink."""
+        """Pass on the first tokens of an attempt. The answer's very first tokens also start the sink."""
         progress = self.progress
         shared = self.shared
         tokens, logprobs = progress.add(delivery)
-        if 0 < len(tokens) == len(progress.delivered):
-            if not shared.computed.is_set():
+
+        is_first_output = bool(tokens) and len(tokens) == len(progress.delivered)
+        if is_first_output:
+            if not shared.computed.is_set():  # The prompt's other choices can start now.
                 shared.worker = progress.attempts[-1].worker if progress.attempts else ""
                 shared.logprobs = delivery.prompt_logprobs
                 shared.computed.set()
@@ -171,19 +198,42 @@ class _Call:
         self._pass_on(*self.progress.add(run))
         return True
 
-    def apply_budget(self) -> None:
-        """Before a slice, close reasoning that is over its budget, and end the slice where that is next expected."""
+    def apply_thinking_budget(self) -> None:
+        """Before a slice, close reasoning that is over its budget, and end the slice where the budget will run out."""
         progress = self.progress
         if self.thinking is None or progress.finished:
             return
+
         # Even with a budget of 0, the first delivery must have started the sink and chosen the model variant.
-        if (progress.delivered or progress.submitted) and (closing := self.thinking.closing):
+        has_begun = bool(progress.delivered) or progress.submitted
+        if has_begun and self.thinking.closing:
             self.closings += 1
-            tokens = progress.insert(closing)
-            width = progress.request.sampling.logprobs
-            certain = [TokenLogprobs(top_ids=[token][: width - 1], top_logprobs=[0][: width - 1]) for token in tokens]
-            progress.stopped = not self.sink.add(tokens, certain if width else ()) or self.closings >= _MAX_CLOSINGS
+            tokens = progress.insert(self.thinking.closing)
+            wants_more = self.sink.add(tokens, _certain_logprobs(tokens, progress.request.sampling.logprobs))
+            progress.stopped = not wants_more or self.closings >= _MAX_CLOSINGS
         progress.limit_slice(self.thinking.tokens_left)
+
+    def record_router_loss(self, reason: str, *, new_tokens: int) -> None:
+        """Log and count the loss of a router whose submission had delivered `new_tokens`."""
+        progress = self.progress
+        log.warning(
+            "request lost its router",
+            request_id=progress.request.request_id,
+            delivered=len(progress.delivered),
+            reason=reason,
+        )
+        progress.router_lost()
+        if new_tokens >= CRASH_RESET_TOKENS:
+            self.router_losses = 0  # The request ran well, so it is unlikely to have crashed the earlier routers.
+        self.router_losses += 1
+
+    async def recover_images(self, digests: set[str]) -> None:
+        """Have the sink replace lost images. Raises `ApiError` (503) if they have all been replaced before."""
+        if digests <= self.lost_images:
+            raise errors.unavailable("Workers cannot read the images that were just stored; retry.") from None
+        self.lost_images |= digests
+        prompt = await self.sink.recover_images(self.progress.prompt, digests)
+        self.progress.retry(prompt)
 
     def renew_deadline(self) -> None:
         """Give the next token the request's whole deadline. The slack spares most tokens the cost of a new timer."""
@@ -193,24 +243,44 @@ class _Call:
             self.renewed_at = now
 
     def _pass_on(self, tokens: Sequence[int], logprobs: Sequence[TokenLogprobs]) -> None:
-        """Give the sink new tokens, and end the slice where the allowance or a thinking budget runs out."""
+        """Give the sink new tokens, and end the slice where the tenant's limit or a thinking budget runs out."""
         while tokens:
             count = self.sink.allowed_tokens()
             if self.thinking is not None:
-                # A closing can be due before the slice's end, for example because the model has begun another thought.
+                # Any token can exhaust the budget, for example by reopening the reasoning, so they go one at a time.
                 count = 0 if self.thinking.closing else min(count, 1)
             if not count:
                 self.progress.take_back(len(tokens))
                 raise _StoppedError
+
             self.renew_deadline()
-            self._add(tokens[:count], logprobs[:count])
+            if not self.sink.add(tokens[:count], logprobs[:count]):
+                self.progress.stopped = True
+                raise _StoppedError
             tokens = tokens[count:]
             logprobs = logprobs[count:]
 
-    def _add(self, tokens: Sequence[int], logprobs: Sequence[TokenLogprobs]) -> None:
-        if not self.sink.add(tokens, logprobs):
-            self.progress.stopped = True
-            raise _StoppedError
+
+@dataclass
+class _Failover:
+    """The search for a router that finishes one slice.
+
+    The routers are asked in up to two rounds. In the first, a router also refuses if it reaches no worker of the model.
+    If all refuse, the second round finds a router that holds the request until a worker is ready.
+
+    Attributes:
+        last_tunnel: The tunnel of the slice's latest submission.
+        refused: The tunnels whose routers have refused in this round.
+        second_round: Whether this is the second round.
+        lost_router: Whether the slice has lost a router.
+        backoff_s: The total delay so far between searches in which every router refused.
+    """
+
+    last_tunnel: Tunnel | None = None
+    refused: set[Tunnel] = field(default_factory=set)
+    second_round: bool = False
+    lost_router: bool = False
+    backoff_s: float = 0.0
 
 
 @dataclass
@@ -244,110 +314,107 @@ class RouterClient:
             if shared.logprobs is not None:
                 progress.request.sampling.prompt_logprobs = 0
         shared.claimed = True
-        call = _Call(progress, sink, shared, thinking)
+
+        answer = _Answer(progress, sink, shared, thinking)
         try:
-            call.apply_budget()
+            answer.apply_thinking_budget()
             while not progress.finished:
                 async with sink.slice(progress.slice_remaining):
-                    await self._run_slice(call)
+                    await self._run_slice(answer)
                 progress.next_slice()
-                call.apply_budget()
+                answer.apply_thinking_budget()
         finally:
-            shared.computed.set()
+            shared.computed.set()  # The other choices must not wait for a choice that has failed.
 
-    async def _run_slice(self, call: _Call) -> None:
-        timeout_s = call.progress.request.deadline_ms / 1_000
+    async def _run_slice(self, answer: _Answer) -> None:
+        timeout_s = answer.progress.request.deadline_ms / 1_000
         try:
-            async with asyncio.timeout(timeout_s + _DEADLINE_SLACK_S) as call.timeout:
-                await self._run_with_failover(call)
+            async with asyncio.timeout(timeout_s + _DEADLINE_SLACK_S) as answer.timeout:
+                await self._run_with_failover(answer)
         except TimeoutError:
-            if call.timeout.expired():
+            if answer.timeout.expired():
                 raise errors.deadline_exceeded(timeout_s) from None
             raise
 
-    async def _run_with_failover(self, call: _Call) -> None:
-        """Submit the slice until a router has finished it.
-
-        The routers are asked in up to two rounds. In the first, a router also refuses if it reaches no worker of the
-        model. If none reaches one, the second round finds a router that holds the request until a worker is ready.
-        """
-        progress = call.progress
-        shared = call.shared
-        tunnel: Tunnel | None = None
-        refused: set[Tunnel] = set()
-        lost_router = False
-        second_round = False
-        refused_for_s = 0.0
+    async def _run_with_failover(self, answer: _Answer) -> None:
+        """Submit the slice until a router has finished it."""
+        progress = answer.progress
+        failover = _Failover()
         while not progress.slice_finished:
-            losses = call.router_losses
-            if losses > _MAX_ROUTER_LOSSES:
-                raise errors.unavailable(f"The request lost its router {losses} times; it may be tried again.")
-            try:
-                tunnel = await self.tunnels.pick(self.router_wait_s, tunnel, refused, prefer=shared.tunnel)
-                shared.tunnel = tunnel
-            except NoRouterError as error:
-                raise errors.unavailable(f"No router is connected: {error}.") from None
-            if lost_router:
+            tunnel = await self._pick_router(answer, failover)
+            if failover.lost_router:
                 self.counters.resubmissions += 1
-            has_alternative = not second_round and self.tunnels.has_other({tunnel})
+            has_alternative = not failover.second_round and self.tunnels.has_other({tunnel})
             delivered_before = len(progress.delivered)
+
             try:
-                await self._submit(tunnel, call, has_alternative=has_alternative)
+                await self._submit(tunnel, answer, has_alternative=has_alternative)
             except (_RouterLostError, TunnelClosedError) as error:
-                log.warning(
-                    "request lost its router",
-                    request_id=progress.request.request_id,
-                    delivered=len(progress.delivered),
-                    reason=str(error),
-                )
-                progress.router_lost()
-                has_advanced = len(progress.delivered) - delivered_before >= CRASH_RESET_TOKENS
-                call.router_losses = 1 if has_advanced else call.router_losses + 1
-                lost_router = True
+                answer.record_router_loss(str(error), new_tokens=len(progress.delivered) - delivered_before)
+                failover.lost_router = True
             except _RouterRefusedError as error:
                 log.debug("router refused a request", router=tunnel.peer, reason=str(error))
                 progress.router_refused()
-                refused.add(tunnel)
-                if self.tunnels.has_other(refused):
-                    continue
-                refused = set()
-                second_round = has_alternative
-                if second_round:
-                    continue
-                # An interrupted request waits for a usable router as long as it would for a connected one.
-                if not (progress.delivered or lost_router) or refused_for_s >= self.router_wait_s:
-                    raise errors.unavailable(f"No router can serve the request: {error}.") from None
-                delay_s = random.uniform(*_REFUSED_RETRY_RANGE_S)  # noqa: S311
-                refused_for_s += delay_s
-                await asyncio.sleep(delay_s)
+                failover.refused.add(tunnel)
+                if not self.tunnels.has_other(failover.refused):
+                    await self._start_next_round(progress, failover, str(error), had_alternative=has_alternative)
             except _ImagesLostError as error:
-                digests = set(error.args)
-                if digests <= call.lost_images:
-                    raise errors.unavailable("Workers cannot read the images that were just stored; retry.") from None
-                call.lost_images |= digests
-                progress.retry(await call.sink.recover_images(progress.prompt, digests))
+                await answer.recover_images(set(error.args))
             except _RouterFullError as error:
                 if not progress.delivered:
                     progress.shed = True
-                    raise errors.overloaded(str(error), 1.0) from None
+                    raise errors.overloaded(str(error), retry_after_s=1.0) from None
                 # All streams of a lost router reach the others at once. They retry, with jitter, until their deadline.
                 await asyncio.sleep(random.uniform(*_FULL_RETRY_RANGE_S))  # noqa: S311
 
-    async def _submit(self, tunnel: Tunnel, call: _Call, *, has_alternative: bool) -> None:
+    async def _pick_router(self, answer: _Answer, failover: _Failover) -> Tunnel:
+        """Return the tunnel for the next submission, or raise `ApiError` (503)."""
+        losses = answer.router_losses
+        if losses > _MAX_ROUTER_LOSSES:
+            raise errors.unavailable(f"The request lost its router {losses} times; it may be tried again.")
+        try:
+            tunnel = await self.tunnels.pick(
+                self.router_wait_s, avoid=failover.last_tunnel, refused=failover.refused, prefer=answer.shared.tunnel
+            )
+        except NoRouterError as error:
+            raise errors.unavailable(f"No router is connected: {error}.") from None
+        failover.last_tunnel = tunnel
+        answer.shared.tunnel = tunnel
+        return tunnel
+
+    async def _start_next_round(
+        self, progress: Progress, failover: _Failover, reason: str, *, had_alternative: bool
+    ) -> None:
+        """After every router has refused, go on to the second round, start over after a delay, or raise `ApiError`."""
+        failover.refused = set()
+        # A submission without an alternative has already asked its router to hold the request.
+        failover.second_round = had_alternative
+        if failover.second_round:
+            return
+
+        # A new request fails at once. An interrupted one waits for a usable router as long as for a connected one.
+        was_interrupted = bool(progress.delivered) or failover.lost_router
+        if not was_interrupted or failover.backoff_s >= self.router_wait_s:
+            raise errors.unavailable(f"No router can serve the request: {reason}.") from None
+        delay_s = random.uniform(*_REFUSED_RETRY_RANGE_S)  # noqa: S311
+        failover.backoff_s += delay_s
+        await asyncio.sleep(delay_s)
+
+    async def _submit(self, tunnel: Tunnel, answer: _Answer, *, has_alternative: bool) -> None:
         """Submit the rest of the slice to one router, and receive its tokens."""
-        progress = call.progress
+        progress = answer.progress
         attributes: telemetry.Attributes = {
             "segue.request_id": progress.request.request_id,
             "segue.resumed_at": len(progress.delivered),
         }
-        with telemetry.span("generate", attributes, links=call.previous_span) as span:
-            call.previous_span = (span,)
+        with telemetry.span("generate", attributes, links=answer.previous_span) as span:
+            answer.previous_span = (span,)
             route = await self._open_route(tunnel, progress, has_alternative=has_alternative)
             progress.submitted = True
-            await self._receive_deliveries(route, call)
+            await self._receive_deliveries(route, answer)
 
     async def _open_route(self, tunnel: Tunnel, progress: Progress, *, has_alternative: bool) -> Route:
-        """Send the submission, waiting briefly for room in the send queue, which a burst of prompts can fill."""
+        """Send the submission, waiting briefly for capacity in the send queue, which a burst of prompts can fill."""
         now = asyncio.get_running_loop().time
         message = progress.submission()
         message.submit.has_alternative = has_alternative
@@ -365,19 +432,20 @@ class RouterClient:
                     raise _RouterFullError(f"The router's tunnel is full: {error}.") from None
             await asyncio.sleep(random.uniform(*_FULL_RETRY_RANGE_S))  # noqa: S311
 
-    async def _receive_deliveries(self, route: Route, call: _Call) -> None:
+    async def _receive_deliveries(self, route: Route, answer: _Answer) -> None:
         """Read the route until the router or the sink ends the submission, then close the route."""
-        progress = call.progress
-        delivered_before = len(call.progress.delivered)
+        progress = answer.progress
+        delivered_before = len(progress.delivered)
         try:
             while True:
-                payload = await route.receive(intercept=call.take_run)
-                await call.sink.drain()
-                if call.take_run(payload):
+                # The tunnel's reader offers each message to `take_run`. Only those that it declines arrive here.
+                payload = await route.receive(intercept=answer.take_run)
+                await answer.sink.drain()
+                if answer.take_run(payload):  # The run arrived while the sink was blocked.
                     continue
                 delivery = AttachMessage.FromString(payload).delivery
                 if delivery.HasField("tokens"):
-                    await call.take_delivery(delivery.tokens)
+                    await answer.take_delivery(delivery.tokens)
                 elif delivery.WhichOneof("event"):  # Unknown message types from a newer router are ignored.
                     route.close(CloseReason.DONE)
                     return _end_submission(progress, delivery)
@@ -393,13 +461,23 @@ class RouterClient:
             route.close(CloseReason.CANCELLED)
 
     def _classify_close(self, error: RouteClosedError, *, received_tokens: bool) -> Exception:
+        """Return the exception to raise for a route that closed before the submission's last delivery."""
         if error.closed.reason is not CloseReason.RESOURCE_EXHAUSTED:
             return _RouterLostError(str(error))
         if not received_tokens and error.closed.by_peer:
-            return _RouterFullError("The router has no room for another request.")
+            return _RouterFullError("The router has no capacity for another request.")
         # The route's buffer overflowed because the HTTP client did not keep up.
         self.counters.slow_clients += 1
         return errors.slow_client()
+
+
+def _certain_logprobs(tokens: Sequence[int], entries_per_token: int) -> list[TokenLogprobs]:
+    """Return the log probabilities of inserted tokens, which are all 0. `entries_per_token` is `Sampling.logprobs`."""
+    if entries_per_token == 0:
+        return []
+    if entries_per_token == 1:  # The client asked for no alternatives.
+        return [TokenLogprobs() for _ in tokens]
+    return [TokenLogprobs(top_ids=[token], top_logprobs=[0]) for token in tokens]
 
 
 def _end_submission(progress: Progress, delivery: Delivery) -> None:
@@ -407,6 +485,7 @@ def _end_submission(progress: Progress, delivery: Delivery) -> None:
     error = delivery.error
     if delivery.HasField("completed"):
         progress.update_usage(delivery.completed.usage)
+        # A router completes a slice early if the answer has outgrown every worker's KV cache.
         progress.stopped = not progress.slice_finished
     elif delivery.HasField("cancelled"):
         raise errors.cancelled_by_operator()
@@ -422,8 +501,10 @@ def _end_submission(progress: Progress, delivery: Delivery) -> None:
 def _is_shed(error: ErrorDelivery) -> bool:
     """Return whether a request failed for lack of workers, rather than on a worker."""
     code = _STATUS_CODES.get(error.code)
-    no_worker = code is grpc.StatusCode.UNAVAILABLE and not (error.served.attempts or error.usage.generated_tokens)
-    return no_worker or code is grpc.StatusCode.RESOURCE_EXHAUSTED
+    if code is grpc.StatusCode.UNAVAILABLE:
+        reached_a_worker = error.served.attempts > 0 or error.usage.generated_tokens > 0
+        return not reached_a_worker
+    return code is grpc.StatusCode.RESOURCE_EXHAUSTED
 
 
 def _to_api_error(error: ErrorDelivery, request: GenerationRequest) -> errors.ApiError:
@@ -433,7 +514,7 @@ def _to_api_error(error: ErrorDelivery, request: GenerationRequest) -> errors.Ap
         case grpc.StatusCode.INVALID_ARGUMENT:
             return errors.bad_request(error.message)
         case grpc.StatusCode.FAILED_PRECONDITION:
-            # The prompt may be innocent, and clients never retry a 400. A retry that comes too early costs no worker.
+            # The prompt is quarantined. It may not have caused the crashes, and clients would never retry a 400.
             return errors.unavailable(error.message, retry_after_s, code="prompt_quarantined")
         case grpc.StatusCode.OUT_OF_RANGE:
             return errors.bad_request(error.message, code="context_length_exceeded")

@@ -59,9 +59,9 @@ class RouterTunnels:
         self._handlers = Handlers(merge=merge_runs)
         self._hostnames: dict[str, str] = {}
         """The hostname from which each address was resolved."""
-        self._tasks: dict[str, asyncio.Task[None]] = {}
-        self._up: list[Tunnel] = []
-        self._changed = asyncio.Event()
+        self._tasks: dict[str, asyncio.Task[None]] = {}  # By address, the task that dials and redials it.
+        self._up: list[Tunnel] = []  # A tunnel stays here for a moment after it has closed.
+        self._changed = asyncio.Event()  # Set and replaced whenever `_up` changes.
         self._round_robin = 0
 
     async def run(self) -> None:
@@ -95,9 +95,13 @@ class RouterTunnels:
         refused: Collection[Tunnel] = (),
         prefer: Tunnel | None = None,
     ) -> Tunnel:
-        """Return `prefer` if it is as good as any, or else the next tunnel in round-robin order.
+        """Choose the tunnel for a submission, in round-robin order among the best candidates.
 
-        `avoid` is returned only if all others are in `refused`, and one of those only if there is no other.
+        Args:
+            timeout_s: The longest wait for a router to connect.
+            avoid: The tunnel of the request's previous submission.
+            refused: The tunnels whose routers have refused the request. They are even worse than `avoid`.
+            prefer: Returned if it is among the best candidates.
 
         Raises:
             NoRouterError: If no router is connected within `timeout_s`.
@@ -109,14 +113,15 @@ class RouterTunnels:
         live = [tunnel for tunnel in self._up if tunnel.closed is None]
         if not live:
             raise NoRouterError(f"none of the routers {', '.join(self._routers)} was connected within {timeout_s:g} s")
-        live = [tunnel for tunnel in live if tunnel not in refused] or live
-        preferred = [tunnel for tunnel in live if tunnel is not avoid] or live
-        # Use a degraded tunnel only if there is no healthy one.
-        preferred = [tunnel for tunnel in preferred if not tunnel.health.reasons] or preferred
-        if prefer is not None and prefer in preferred:
+
+        # Each filter is skipped if it would leave no tunnel. The last one removes degraded tunnels.
+        candidates = [tunnel for tunnel in live if tunnel not in refused] or live
+        candidates = [tunnel for tunnel in candidates if tunnel is not avoid] or candidates
+        candidates = [tunnel for tunnel in candidates if not tunnel.health.reasons] or candidates
+        if prefer is not None and prefer in candidates:
             return prefer
         self._round_robin += 1
-        return preferred[self._round_robin % len(preferred)]
+        return candidates[self._round_robin % len(candidates)]
 
     async def _resolve(self) -> dict[str, str]:
         """Map every router address to its hostname. A hostname whose lookup fails keeps its previous addresses."""
@@ -129,11 +134,12 @@ class RouterTunnels:
                     records = await asyncio.get_running_loop().getaddrinfo(host, int(port), type=socket.SOCK_STREAM)
             except (OSError, TimeoutError) as error:
                 log.warning("router name cannot be resolved", router=router, reason=str(error) or "timed out")
-                resolved = {known: name for known, name in self._hostnames.items() if name == host} | resolved
+                previous = {known: name for known, name in self._hostnames.items() if name == host}
+                resolved = previous | resolved
                 continue
-            for family, _, _, _, address in records:
-                literal = f"[{address[0]!s}]" if family == socket.AF_INET6 else str(address[0])
-                resolved.setdefault(f"{literal}:{address[1]!s}", host)
+            for family, _, _, _, (ip, resolved_port, *_) in records:
+                literal = f"[{ip!s}]" if family == socket.AF_INET6 else str(ip)
+                resolved.setdefault(f"{literal}:{resolved_port!s}", host)
         return resolved
 
     async def _maintain_tunnel(self, address: str) -> None:
@@ -157,19 +163,19 @@ class RouterTunnels:
         running = asyncio.create_task(tunnel.run(), name=f"tunnel to router {address}")
         try:
             await tunnel.ready(_CONNECT_TIMEOUT_S)
-            self._set_connected(tunnel, True)
+            self._set_connected(tunnel, up=True)
             log.info("router connected", router=address)
             closed = await running
             log.warning("router lost", router=address, reason=closed.reason.label, detail=closed.detail)
         except (TimeoutError, TunnelClosedError) as error:
             log.debug("router cannot be reached", router=address, reason=str(error) or "timed out")
         finally:
-            self._set_connected(tunnel, False)
+            self._set_connected(tunnel, up=False)
             running.cancel()
             await asyncio.gather(running, return_exceptions=True)
             await channel.close(None)
 
-    def _set_connected(self, tunnel: Tunnel, up: bool) -> None:
+    def _set_connected(self, tunnel: Tunnel, *, up: bool) -> None:
         if up == (tunnel in self._up):
             return
         if up:

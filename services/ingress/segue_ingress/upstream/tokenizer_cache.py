@@ -1,4 +1,9 @@
-"""Fetch the bundles that workers have published, and keep the most recently used ones loaded."""
+"""Fetch the bundles that workers have published, and keep the most recently used ones loaded.
+
+A loaded bundle is a set of child processes (`IsolatedTokenizer`), because its tokenizer and chat template are not
+trusted. `model_directory` calls `get` for each request, and receives a `ModelTokenizer`. That object sends each step of
+work, such as rendering a template or encoding a text, through `TokenizerCache._run` to those processes.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +12,7 @@ import time
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import grpc
 
@@ -26,7 +31,7 @@ _LOAD_TIMEOUT_S = 300.0
 _STEP_TIMEOUT_S = 120.0
 _CONCURRENT_LOADS = 2  # Loading takes several times the memory that a tokenizer keeps.
 RETRY_FETCH_S = 1.0
-_RETRY_BROKEN_S = 300.0  # The verdict may have come from a shortage of memory.
+_RETRY_BROKEN_S = 300.0  # A bundle may only have seemed broken, because memory was short.
 _DESCRIBE_TIMEOUT_S = 2.0
 _KEEP_UNLISTED_S = 600.0  # A stream that began with a replaced bundle uses it once more when it ends.
 
@@ -39,10 +44,19 @@ class LoadError(Exception):
 
 @dataclass
 class _Loaded:
+    """A loaded bundle. It is not evicted while it has `running_steps`. `used_at` is by `time.monotonic`."""
+
     processes: IsolatedTokenizer
     tokenizer: ModelTokenizer
     used_at: float = field(default_factory=time.monotonic)
-    steps: int = 0
+    running_steps: int = 0
+
+
+class _Failure(NamedTuple):
+    """Why a bundle could not be loaded, and when it may be tried again, by `time.monotonic`."""
+
+    reason: str
+    retry_at: float
 
 
 class TokenizerCache:
@@ -62,13 +76,14 @@ class TokenizerCache:
         self.has_reached_bucket = False
         self._stub = CatalogStub(catalog)  # type: ignore[no-untyped-call, unused-ignore]
         self._capacity_bytes = capacity_bytes
+        # The keys of the dictionaries below are the bundles' digests.
         self._loaded: dict[str, _Loaded] = {}
         self._loads: dict[str, asyncio.Task[None]] = {}
-        self._failures: dict[str, tuple[str, float]] = {}  # The reason, and the time of the next attempt.
-        self._model_names: Mapping[str, str] = {}
-        self._text_only_reasons: dict[str, str] = {}  # They outlast an eviction.
-        self._evicted: set[str] = set()  # While any is listed, loading ahead would only evict another.
-        self._closing: set[asyncio.Task[None]] = set()
+        self._failures: dict[str, _Failure] = {}
+        self._model_names: Mapping[str, str] = {}  # For the log.
+        self._text_only_reasons: dict[str, str] = {}  # Why a bundle takes no images. This outlasts its eviction.
+        self._evicted: set[str] = set()  # Listed bundles that were unloaded for lack of memory.
+        self._closing: set[asyncio.Task[None]] = set()  # The tasks that stop the processes of unloaded bundles.
         self._load_slots = asyncio.Semaphore(_CONCURRENT_LOADS)
 
     @property
@@ -87,17 +102,22 @@ class TokenizerCache:
         return (await self._get(digest)).tokenizer
 
     async def text_only_reasons(self, digests: Collection[str]) -> Mapping[str, str]:
-        """Return the `text_only_reason` of each bundle that has been loaded. Wait briefly for those of `digests`."""
-        first = set(digests) - self._text_only_reasons.keys() - self._failures.keys()
-        loads = [task for digest, task in self._loads.items() if digest in first]
+        """Return the `text_only_reason` of each bundle that has ever been loaded, by its digest.
+
+        This waits briefly for any of `digests` that is being loaded for the first time.
+        """
+        unknown = set(digests) - self._text_only_reasons.keys() - self._failures.keys()
+        loads = [task for digest, task in self._loads.items() if digest in unknown]
         if loads:
             await asyncio.wait(loads, timeout=_DESCRIBE_TIMEOUT_S)
         return self._text_only_reasons
 
     def start_loading(self, digest: str) -> None:
         """Load a bundle in the background, unless it is loaded or has failed recently."""
-        _, retry_at = self._failures.get(digest, ("", 0.0))
-        if digest not in self._loaded and digest not in self._loads and time.monotonic() >= retry_at:
+        if digest in self._loaded or digest in self._loads:
+            return
+        failure = self._failures.get(digest)
+        if failure is None or time.monotonic() >= failure.retry_at:
             self._loads[digest] = spawn(self._load(digest), "load a tokenizer")
 
     def follow(self, listed: Mapping[str, str]) -> None:
@@ -107,19 +127,13 @@ class TokenizerCache:
             listed: The name of a model that has each bundle, by the bundle's digest.
         """
         self._model_names = listed
-        kept = set(listed)
-        now = time.monotonic()
-        self._failures = {digest: failure for digest, failure in self._failures.items() if digest in kept}
-        for digest in self._text_only_reasons.keys() - kept - self._loaded.keys():
-            del self._text_only_reasons[digest]
-        self._evicted &= kept
-        for digest, loaded in list(self._loaded.items()):
-            if digest not in kept and not loaded.steps and now - loaded.used_at > _KEEP_UNLISTED_S:
-                self._unload(digest)
+        self._forget_unlisted(set(listed))
         self._evict()
+
+        if self._evicted:
+            return  # The listed bundles do not all fit, so loading one ahead would only evict another.
         for digest in listed:
-            has_capacity = self.memory_bytes < self._capacity_bytes and len(self._loads) < _CONCURRENT_LOADS
-            if has_capacity and not self._evicted:
+            if self.memory_bytes < self._capacity_bytes and len(self._loads) < _CONCURRENT_LOADS:
                 self.start_loading(digest)
 
     async def aclose(self) -> None:
@@ -132,6 +146,18 @@ class TokenizerCache:
             self._unload(digest)
         await asyncio.gather(*self._closing)
 
+    def _forget_unlisted(self, listed: set[str]) -> None:
+        self._failures = {digest: failure for digest, failure in self._failures.items() if digest in listed}
+        self._evicted &= listed
+        for digest in self._text_only_reasons.keys() - listed - self._loaded.keys():
+            del self._text_only_reasons[digest]
+
+        now = time.monotonic()
+        for digest, loaded in list(self._loaded.items()):
+            is_idle = not loaded.running_steps and now - loaded.used_at > _KEEP_UNLISTED_S
+            if is_idle and digest not in listed:
+                self._unload(digest)
+
     async def _get(self, digest: str) -> _Loaded:
         if digest in self._loaded and self._loaded[digest].processes.is_lost:
             log.warning("a tokenizer's process has ended; loading it again", bundle=digest[:16])
@@ -141,23 +167,28 @@ class TokenizerCache:
             if digest in self._loads:
                 await asyncio.wait({self._loads[digest]})  # The shared task outlives a cancelled caller.
             if digest in self._failures:
-                raise LoadError(self._failures[digest][0])
+                raise LoadError(self._failures[digest].reason)
         loaded = self._loaded[digest]
         loaded.used_at = time.monotonic()
         return loaded
 
     async def _run(self, digest: str, step: Callable[..., Any], arguments: tuple[object, ...], small: bool) -> Any:
+        """Run one step of a `ModelTokenizer` in the bundle's processes, which are started again if they are gone.
+
+        Raises:
+            ApiError: 400 if the step fails on its input, 503 if the bundle cannot be loaded or the step takes too long.
+        """
         try:
             async with asyncio.timeout(_STEP_TIMEOUT_S):
                 while True:
                     loaded = await self._get(digest)
-                    loaded.steps += 1
+                    loaded.running_steps += 1
                     try:
                         return await loaded.processes.run(step, arguments, small)
                     except ProcessLostError:
                         continue
                     finally:
-                        loaded.steps -= 1
+                        loaded.running_steps -= 1
         except BundleError as error:
             message = f"The model's tokenizer or chat template failed on this input: {error}. Shorten or change it."
             raise bad_request(message, code="invalid_value") from None
@@ -173,13 +204,14 @@ class TokenizerCache:
         except BundleError as error:
             self._record_failure(digest, str(error), _RETRY_BROKEN_S)
         except grpc.aio.AioRpcError as error:
-            self.has_reached_bucket |= error.code() is grpc.StatusCode.NOT_FOUND
+            if error.code() is grpc.StatusCode.NOT_FOUND:
+                self.has_reached_bucket = True
             reason = f"the catalog did not supply them ({error.code().name}: {error.details()})"
             self._record_failure(digest, reason, RETRY_FETCH_S)
         except OSError as error:  # This includes the timeout.
             self._record_failure(digest, repr(error), RETRY_FETCH_S)
         else:
-            tokenizer = ModelTokenizer(**processes.facts, runner=partial(self._run, digest))
+            tokenizer = ModelTokenizer(**processes.metadata, run_step=partial(self._run, digest))
             self._loaded[digest] = _Loaded(processes, tokenizer)
             self._text_only_reasons[digest] = tokenizer.text_only_reason
             self._failures.pop(digest, None)
@@ -208,11 +240,13 @@ class TokenizerCache:
     def _record_failure(self, digest: str, reason: str, retry_s: float) -> None:
         if digest not in self._failures:
             log.warning("a model's tokenizer and chat template cannot be loaded", bundle=digest[:16], reason=reason)
-        self._failures[digest] = (reason, time.monotonic() + retry_s)
+        self._failures[digest] = _Failure(reason, retry_at=time.monotonic() + retry_s)
 
     def _evict(self) -> None:
-        for digest in sorted(self._loaded, key=lambda digest: self._loaded[digest].used_at)[:-1]:
-            if self.memory_bytes > self._capacity_bytes and not self._loaded[digest].steps:
+        """Unload idle bundles until the rest fit, but never the most recently used."""
+        oldest_first = sorted(self._loaded, key=lambda digest: self._loaded[digest].used_at)
+        for digest in oldest_first[:-1]:
+            if self.memory_bytes > self._capacity_bytes and not self._loaded[digest].running_steps:
                 log.info("tokenizer evicted; if this repeats, raise `tokenizer_memory_bytes`", bundle=digest[:16])
                 self._evicted.add(digest)
                 self._unload(digest)

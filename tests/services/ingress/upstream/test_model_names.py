@@ -56,7 +56,8 @@ async def test_every_route_accepts_an_alias(folder: Path) -> None:
         await publish(harness, m=[read_bundle(folder, aliases=["claude-*"]), read_bundle(folder, aliases=["old"])])
         for path, (body, reported) in routes.items():
             answer = (await harness.http.post(path, json=body | {"model": "claude-opus-5-6"})).raise_for_status().json()
-            assert reported is None or answer["model"] == reported, path
+            if reported is not None:  # The routes that only count or convert tokens name no model.
+                assert answer["model"] == reported, path
         assert [call.submit.request.model for call in harness.router.calls] == ["m"] * 4
 
         (listed,) = (await harness.http.get("/v1/models")).json()["data"]

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from segue.contracts.v1.common_pb2 import GenerationRequest, Sampling, TokenRun, Usage
-from segue.contracts.v1.router_pb2 import TokensDelivery
+from segue.contracts.v1.router_pb2 import AttemptReport, TokensDelivery
 from segue.token_ids import TokenIds
 from segue_ingress.upstream.progress import DeliveryGapError, Progress
 
@@ -80,7 +80,7 @@ def test_resubmission_pins_the_model_variant() -> None:
     assert progress.submission().submit.fingerprint == "f1"
 
 
-def test_resubmission_names_the_weights_and_the_latest_variant() -> None:
+def test_resubmission_names_the_weights_hash_and_the_latest_variant() -> None:
     progress = Progress(REQUEST, PROMPT)
     progress.add(TokensDelivery(index=0, tokens=[20], fingerprint="old", weights_hash="w"))
     progress.add(TokensDelivery(index=1, tokens=[21], fingerprint="new", weights_hash="w"))
@@ -92,3 +92,13 @@ def test_a_submission_carries_the_time_since_the_request_was_received() -> None:
     progress = Progress(REQUEST, PROMPT)
     progress.received_at -= 600
     assert progress.submission().submit.request.age_ms >= 600_000
+
+
+def test_declined_offers_count_as_attempts_across_routers() -> None:
+    progress = Progress(REQUEST, PROMPT)
+    after_two_declines = AttemptReport(attempt=3, worker="a")
+    progress.add(TokensDelivery(index=0, tokens=[20], started=[after_two_declines]))
+    progress.router_lost()
+    after_one_decline = AttemptReport(attempt=2, worker="b", resumed_at=1)
+    progress.add(TokensDelivery(index=1, tokens=[21], started=[after_one_decline]))
+    assert [report.attempt for report in progress.attempts] == [3, 3 + 2]

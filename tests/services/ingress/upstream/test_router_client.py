@@ -104,6 +104,7 @@ async def test_failovers_are_limited(folder: Path, stream: bool) -> None:
 
     async with running(folder, script) as harness:
         response = await harness.chat(stream=stream)
+        # The first submission and five failovers deliver one token each.
         assert [call.submit.delivered for call in harness.router.calls] == [0, 1, 2, 3, 4, 5]
         if stream:
             events = parse_events(response.text)
@@ -256,7 +257,7 @@ async def test_a_router_holds_the_request_if_none_reaches_a_worker(folder: Path)
     async with running(folder, refuses, holds, refuses) as harness:
         for _ in range(3):
             assert (await harness.chat(max_tokens=len(TOKENS))).status_code == 200
-        assert len(harness.routers[1].calls) == 6
+        assert len(harness.routers[1].calls) == 3 * 2  # Each request asks it in both rounds.
 
 
 async def test_a_held_request_outlasts_the_start_of_its_next_router(
@@ -284,5 +285,7 @@ async def test_a_stream_outlasts_refusals_for_router_wait_s(
     async with running(folder, script, router_wait_s=0.1) as harness:
         response = await harness.chat(max_tokens=len(TOKENS))
         assert response.status_code == status
-        assert status == 503 or response.json()["choices"][0]["message"]["content"] == TEXT
+        if status == 200:
+            assert response.json()["choices"][0]["message"]["content"] == TEXT
+        # A delay of 0.01 s follows each refusal, so about ten of them fill `router_wait_s`.
         assert 3 < len(harness.router.calls) < 20

@@ -63,6 +63,7 @@ async def test_each_token_renews_the_deadline(folder: Path, monkeypatch: pytest.
     monkeypatch.setattr(router_client, "_DEADLINE_SLACK_S", 0)
     async with running(folder, generates(TOKENS), request_deadline_s=5_000) as harness:
         await harness.chat(max_tokens=20)
+        # The deadline is set once for the slice, and once for each token.
         assert len(deadlines) == 1 + 20 and harness.router.calls[0].submit.request.deadline_ms == 5_000_000
 
 
@@ -76,7 +77,9 @@ async def test_an_answer_that_a_router_ends_early_has_reached_its_length(folder:
 def test_only_moves_and_failures_count_as_attempts() -> None:
     progress = Progress(GenerationRequest(max_new_tokens=20), TokenIds())
     progress.limit_slice(2)
-    for worker, tokens in (("a", 2), ("a", 2), ("a", 1), ("a", 1), ("a", 2), ("b", 2)):
+
+    def submit(worker: str, *, tokens: int) -> None:
+        """Run one submission of a slice of two tokens. A router that delivers fewer is lost."""
         sent = progress.submission().submit
         report = AttemptReport(attempt=sent.last_attempt + 1, worker=worker, resumed_at=sent.delivered)
         progress.add(TokensDelivery(index=sent.delivered, tokens=[7] * tokens, started=[report]))
@@ -85,8 +88,15 @@ def test_only_moves_and_failures_count_as_attempts() -> None:
             progress.limit_slice(2)
         else:
             progress.router_lost()
+
+    submit("a", tokens=2)  # Attempt 1.
+    submit("a", tokens=2)
+    submit("a", tokens=1)  # The third slice loses its router.
+    submit("a", tokens=1)  # Attempt 2, after 5 tokens.
+    submit("a", tokens=2)
+    submit("b", tokens=2)  # Attempt 3, after 8 tokens.
     assert [(report.attempt, report.resumed_at) for report in progress.attempts] == [(1, 0), (2, 5), (3, 8)]
-    assert progress.submission().submit.last_attempt == 5
+    assert progress.submission().submit.last_attempt == 5  # The routers have used one number for each slice.
 
 
 def test_logprobs_are_passed_on_once_across_a_failover() -> None:

@@ -137,12 +137,12 @@ async def test_a_large_step_does_not_delay_a_small_one_and_killed_processes_are_
         cache = harness.ingress.tokenizers
         tokenizer = await cache.get(bundle.digest)
         assert await tokenizer.run(os_pid, small=True) != os.getpid()
-        large_runner = await tokenizer.run(os_pid, small=False)
-        os.kill(large_runner, signal.SIGSTOP)
+        large_step_pid = await tokenizer.run(os_pid, small=False)
+        os.kill(large_step_pid, signal.SIGSTOP)
         large = asyncio.create_task(harness.http.post("/tokenize", json={"model": "m", "prompt": "the " * 9_000}))
         assert (await harness.chat()).status_code == 200
         assert not large.done()
-        os.kill(large_runner, signal.SIGCONT)
+        os.kill(large_step_pid, signal.SIGCONT)
         assert (await large).json()["count"] == 18_001
 
         processes = cache._loaded[bundle.digest].processes
@@ -153,19 +153,19 @@ async def test_a_large_step_does_not_delay_a_small_one_and_killed_processes_are_
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("frozen", ["runner", "loader"])
+@pytest.mark.parametrize("frozen", ["step process", "fork server"])
 async def test_a_frozen_process_is_replaced(folder: Path, monkeypatch: pytest.MonkeyPatch, frozen: str) -> None:
     async with running(folder, generates([50]), isolated=True) as harness:
         cache = harness.ingress.tokenizers
         ((digest, loaded),) = cache._loaded.items()
-        loader = loaded.processes._process
-        pid = await loaded.tokenizer.run(os_pid, small=False) if frozen == "runner" else loader.pid
+        fork_server = loaded.processes._process
+        pid = await loaded.tokenizer.run(os_pid, small=False) if frozen == "step process" else fork_server.pid
         os.kill(pid, signal.SIGSTOP)
         with monkeypatch.context() as patched:
             patched.setattr(isolated_tokenizer, "_FROZEN_S", 0.05)
             steps = asyncio.gather(*(loaded.tokenizer.run(os_pid, small=False) for _ in range(6)))
             await until(lambda: loaded.processes.is_lost, "the freeze is noticed")
-        assert pid not in await steps and await loader.wait() == -signal.SIGKILL
+        assert pid not in await steps and await fork_server.wait() == -signal.SIGKILL
         assert harness.catalog.fetched.count(digest) == 2
 
 
