@@ -1,4 +1,8 @@
-"""Resolve the images in a conversation's items, which are stored with references in place of the files."""
+"""Resolve the images in a conversation's items, which are stored with references in place of the files.
+
+`RequestImages` uploads each image or replaces it with a text note. This subclass finds the images in the items of the
+Responses API, and writes the outcome back into those items before they are rendered and stored.
+"""
 
 from __future__ import annotations
 
@@ -16,14 +20,15 @@ from segue_ingress.tenants import Tenant
 
 
 class ItemImages(RequestImages):
-    """The stored and new images of some items. `resolve` and `renew` write into the items what the model gets for each.
+    """The stored and new images of some items. `resolve` and `renew` change the items in place.
 
-    An image that has been found lost is therefore a note in all later turns.
+    An image that has been found lost is therefore a note in all later turns. `stored` says whether the response will be
+    stored, in which case the catalog must keep its images at least until then.
     """
 
     def __init__(self, api: ApiContext, tenant: Tenant, items: Iterable[Json], *, stored: bool) -> None:
         self._entries = [entry for item in items for entry in image_entries(item)]
-        parts = [e.get("pending") or ImagePart(e["type"], None, 0, shown=image_of(e)) for e in self._entries]
+        parts = [_part_of(entry) for entry in self._entries]
         stored_within_s = math.ceil(api.settings.background_deadline_s) if stored else 0
         super().__init__(api, tenant, parts, stored_within_s, quota_bytes(api, tenant))
 
@@ -41,3 +46,9 @@ class ItemImages(RequestImages):
         for entry, part in zip(self._entries, self.parts, strict=True):
             entry.clear()
             entry |= image_entry(part.shown)
+
+
+def _part_of(entry: Json) -> ImagePart:
+    """Return the part that the parser made for a new image, or a part without data for a stored image."""
+    pending: ImagePart | None = entry.get("pending")
+    return pending or ImagePart(entry["type"], name=None, characters=0, shown=image_of(entry))

@@ -1,8 +1,13 @@
 """The items of a request's `input`, and the conversion of items to chat messages.
 
-Clients may abbreviate items. `to_json` gives the full form, which output items have too. That form is stored, listed
-by `input_items` and read by `to_messages`. An image appears in it as a `file_id` that spells its identity. The
-parser reads no `file_id`, so a client cannot refer to an image that way.
+In the Responses API, a conversation is a list of items: messages, reasoning, tool calls and tool outputs. The classes
+here parse them, and `to_json` gives their full form, which output items have too:
+
+>>> MessageItem(role="user", content="Hi").to_json()
+{'status': 'completed', 'type': 'message', 'role': 'user', 'content': [{'type': 'input_text', 'text': 'Hi'}]}
+
+That form is stored, listed by `input_items` and read by `to_messages`. An image appears in it as a `file_id` that holds
+its digest and size. The parser reads no `file_id`, so a client cannot refer to an image that way.
 """
 
 from __future__ import annotations
@@ -83,8 +88,10 @@ class ReasoningItem(_Item):
 
     def to_json(self) -> Json:
         texts = [part.text for part in self.content]
-        if not any(texts) and (unpacked := unpack_reasoning(self.encrypted_content)):
-            texts = [unpacked]
+        if not any(texts):  # Some clients send back only `encrypted_content`.
+            unpacked = unpack_reasoning(self.encrypted_content)
+            if unpacked:
+                texts = [unpacked]
         return self._fields() | {
             "content": [{"type": "reasoning_text", "text": text} for text in texts],
             "summary": [{"type": "summary_text", "text": part.text} for part in self.summary],
@@ -146,7 +153,8 @@ class ItemReference(Body):
 def _default_type(item: object) -> object:
     if not isinstance(item, dict) or item.get("type") is not None:
         return item
-    return item | {"type": "item_reference" if item.keys() - {"type"} == {"id"} else "message"}
+    has_only_id = item.keys() - {"type"} == {"id"}
+    return item | {"type": "item_reference" if has_only_id else "message"}
 
 
 def _agent_message_as_user(item: object) -> object:
@@ -199,7 +207,9 @@ def role_and_content(item: AnyItem) -> tuple[str, object]:
         return item.role, item.content
     if item.type.endswith("_output"):
         return "tool", None
-    return "system" if isinstance(item, Omitted | AdditionalToolsItem) else "assistant", None
+    if isinstance(item, Omitted | AdditionalToolsItem):
+        return "system", None
+    return "assistant", None
 
 
 def output_text(text: str, logprobs: Sequence[Json] = ()) -> Json:
@@ -216,13 +226,13 @@ def _content(part: ItemText | ItemRefusal | Omitted, make_text: Callable[[str], 
 
 
 def image_entries(item: Json) -> list[Json]:
-    """Return an item's images. A new one holds its `ImagePart` as `pending`, until `ItemImages` resolves it."""
+    """Return an item's images. A new image holds its `ImagePart` as `pending`, until `ItemImages` resolves it."""
     content = item.get("content") or item.get("output")
     return [part for part in content if part["type"] == "input_image"] if isinstance(content, list) else []
 
 
 def image_entry(shown: Image | str) -> Json:
-    """Return the content part for what the model gets of an image, which is a reference to it or a note."""
+    """Return the content part for an image, which is a reference to it, or for the note that replaces an image."""
     if isinstance(shown, str):
         return _input_text(shown)
     return {"type": "input_image", "detail": "auto", "file_id": "image-{}-{}-{}".format(*shown)}
@@ -244,7 +254,8 @@ def role_of(item: Json) -> Role:
 
 def text_of(item: Json) -> str:
     """Return the text that an item adds to a prompt."""
-    content = item.get("content") or item.get("output") or item.get("arguments") or item.get("input") or ""
+    values = map(item.get, ("content", "output", "arguments", "input"))  # Each type of item has one of these.
+    content = next(filter(None, values), "")
     return "".join((item.get("name", ""), item.get("call_id", ""), _text(content)))
 
 
@@ -278,7 +289,8 @@ def _assistant_message(items: Iterable[Json]) -> Message:
             arguments = item["arguments"] if item["type"] == "function_call" else custom_arguments(item["input"])
             calls.append(ToolCall(item["call_id"], function_name(item["name"], item.get("namespace")), arguments))
         # Text that a tool call or the token limit interrupted is rejoined exactly as it was generated.
-        separator = "\n\n" if (item["type"], item["status"]) == ("message", "completed") else ""
+        is_complete_message = item["type"] == "message" and item["status"] == "completed"
+        separator = "\n\n" if is_complete_message else ""
     return Message("assistant", "".join(content), tuple(calls), reasoning="".join(reasoning) or None)
 
 
@@ -289,4 +301,5 @@ def _text(content: str | Sequence[Json]) -> str:
 def _parts(content: str | Sequence[Json]) -> list[Part]:
     if isinstance(content, str):
         return [content]
-    return join_parts([part["text"] if "text" in part else image_of(part) for part in content], "\n") or [""]
+    parts: list[Part] = [part["text"] if "text" in part else image_of(part) for part in content]
+    return join_parts(parts, "\n") or [""]

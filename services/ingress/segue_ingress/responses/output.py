@@ -1,5 +1,8 @@
 """Turn a generation's events into the Responses API's stream events and response object, without I/O.
 
+The output is a list of items: reasoning, messages and tool calls. `routes` and background responses feed each event of
+`inference.events` to a `ResponseBuilder`, which returns stream events in this order:
+
     response.created, response.queued if in the background, response.in_progress
     for each item: response.output_item.added, its content events, response.output_item.done
     response.completed, response.incomplete, or error and response.failed
@@ -93,7 +96,14 @@ def _unfinished(status: str) -> Json:
 
 @dataclass
 class _OpenItem:
-    """The item that is being generated. `announced` is its form without content."""
+    """The item that is being generated.
+
+    Attributes:
+        announced: The item without its content, as `response.output_item.added` has sent it.
+        pieces: Its text or its arguments so far.
+        logprobs: The log probabilities of a message's tokens, if requested.
+        custom_input: Extracts the free text of a custom tool's call from its arguments.
+    """
 
     announced: Json
     pieces: list[str] = field(default_factory=list)
@@ -127,10 +137,10 @@ class ResponseBuilder:
         self._style = style
         self._sequence = count()
         self._started = False
-        self._output: list[Json] = []
+        self._output: list[Json] = []  # The closed items.
         self._item: _OpenItem | None = None
         self._logprobs = logprobs
-        self._reported_logprobs = 0
+        self._reported_logprobs = 0  # How many of them belong to earlier deltas.
 
     def queued_events(self) -> list[Json]:
         """Return the events with which a background response begins."""
@@ -148,12 +158,15 @@ class ResponseBuilder:
         if has_output and self._item is None:  # An empty answer is still a turn of the conversation.
             yield from self._ensure_open("message", role="assistant")
         yield from self._close(status)
+
+        # A doubtful call may have the wrong arguments, so no client must run it. The parser has left its JSON open.
         if finished.doubtful and "input" in self._output[-1]:
-            self._output[-1]["input"] = ""  # Free text has no syntax that could be left open.
+            self._output[-1]["input"] = ""  # A custom tool's free text has no syntax that could be left open.
         elif finished.doubtful and cut_short:
             # Codex ends its run at an incomplete response, but answers invalid arguments with an error.
             cut_short = False
             status = "completed"
+
         self.response = self.response | {
             "status": "cancelled" if cancelled else status,
             "completed_at": now_s if status == "completed" else None,
@@ -241,7 +254,9 @@ class ResponseBuilder:
         self._reported_logprobs = len(self._logprobs)
         if item.type != "custom_tool_call":
             yield self._delta(text, tokens)
-        elif unwrapped := item.custom_input.feed(text):
+            return
+        unwrapped = item.custom_input.feed(text)
+        if unwrapped:
             yield self._delta(unwrapped)
 
     def _delta(self, text: str, tokens: Sequence[Logprob] = ()) -> Json:
@@ -254,46 +269,65 @@ class ResponseBuilder:
         return self._item_event("output_text.delta", delta=text, logprobs=logprobs)
 
     def _close(self, status: str) -> Iterator[Json]:
+        """Yield the events that end the open item, if there is one, and add the item to the output."""
         item = self._item
         if item is None:
             return
+
         done = item.announced | {"status": status}
-        text = "".join(item.pieces)
-        # Codex runs every call that is reported as done, whatever its status. Truncated JSON fails there, but missing
-        # arguments or truncated free text would run, so such a call appears only in the final response.
-        withheld = False
         if item.type == "function_call":
-            done["arguments"] = text
-            withheld = status == "incomplete" and not text.strip()
-            if not withheld:
-                yield self._item_event("function_call_arguments.done", name=done["name"], arguments=text)
+            yield from self._close_function_call(item, done)
         elif item.type == "custom_tool_call":
-            withheld = status == "incomplete" and not is_json(text)
-            streamed = item.custom_input.text
-            done["input"] = streamed if withheld else custom_input(text)
-            if done["input"] != streamed and done["input"].startswith(streamed):
-                yield self._delta(done["input"].removeprefix(streamed))
-            if not withheld:
-                yield self._item_event("custom_tool_call_input.done", input=done["input"])
+            yield from self._close_custom_call(item, done)
         else:
-            part = item.part()
-            done["content"] = [part]
-            if self._summarizes(item):
-                done["summary"] = [_summary_part(item)]
-            if item.type == "reasoning" and self._style.packs_reasoning:
-                done["encrypted_content"] = pack_reasoning(text)
-            logprobs = {"logprobs": item.logprobs} if item.type == "message" else {}
-            yield self._item_event(f"{part['type']}.done", text=text, **logprobs)
-            yield self._item_event("content_part.done", part=part)
-        if not withheld:
-            yield self._event("output_item.done", output_index=len(self._output), item=done)
+            yield from self._close_text(item, done)
         self._output.append(done)
         self._item = None
+
+    def _close_function_call(self, item: _OpenItem, done: Json) -> Iterator[Json]:
+        arguments = "".join(item.pieces)
+        done["arguments"] = arguments
+        # Codex runs every call that is reported as done, whatever its status. Truncated JSON fails there, but a call
+        # without arguments would run, so it appears only in the final response.
+        if done["status"] == "incomplete" and not arguments.strip():
+            return
+        yield self._item_event("function_call_arguments.done", name=done["name"], arguments=arguments)
+        yield self._done_event(done)
+
+    def _close_custom_call(self, item: _OpenItem, done: Json) -> Iterator[Json]:
+        arguments = "".join(item.pieces)
+        streamed = item.custom_input.text
+        if done["status"] == "incomplete" and not is_json(arguments):
+            done["input"] = streamed
+            return  # Codex would run the truncated text, so this call too appears only in the final response.
+
+        done["input"] = custom_input(arguments)
+        if done["input"] != streamed and done["input"].startswith(streamed):
+            yield self._delta(done["input"].removeprefix(streamed))  # Arguments of an unusual shape were not streamed.
+        yield self._item_event("custom_tool_call_input.done", input=done["input"])
+        yield self._done_event(done)
+
+    def _close_text(self, item: _OpenItem, done: Json) -> Iterator[Json]:
+        part = item.part()
+        done["content"] = [part]
+        if self._summarizes(item):
+            done["summary"] = [_summary_part(item)]
+        if item.type == "reasoning" and self._style.packs_reasoning:
+            done["encrypted_content"] = pack_reasoning(part["text"])
+
+        logprobs = {"logprobs": item.logprobs} if item.type == "message" else {}
+        yield self._item_event(f"{part['type']}.done", text=part["text"], **logprobs)
+        yield self._item_event("content_part.done", part=part)
+        yield self._done_event(done)
+
+    def _done_event(self, done: Json) -> Json:
+        return self._event("output_item.done", output_index=len(self._output), item=done)
 
     def _summarizes(self, item: _OpenItem) -> bool:
         return item.type == "reasoning" and self._style.summarizes_reasoning
 
     def _item_event(self, kind: str, /, **fields: object) -> Json:
+        """Return an event about the open item. For summarized reasoning, it is the summary's event of that kind."""
         assert self._item is not None
         if self._summarizes(self._item):
             kind = _SUMMARY_EVENTS[kind]

@@ -1,12 +1,15 @@
 """Name responses and their items, and keep them in the catalog's response store.
 
-A record holds the whole conversation and not only the last turn. A continuation therefore needs one read, and does not
-depend on the earlier responses. The repeated text is small beside the KV cache of the same tokens.
-Rate limits count tokens, so a record's size is bounded by its tokens. Otherwise a tiny request could copy megabytes
-that never reach the prompt.
+A `Record` is a stored response with the whole conversation, and not only the last turn. Continuing it therefore needs
+one read, and does not depend on the earlier responses. The repeated text is small beside the KV cache of the same
+tokens. Handlers read and write records through `TenantRecords`. The stored form has three parts:
 
-The stored form is two lines of JSON, followed by the token ids as little-endian uint32. The first line, the *head*, is
-the response object, which is all that a poll reads. Records outlive releases, so keys may be added but not changed.
+    the response object, as one line of JSON      A poll reads only this line, which the catalog calls the head.
+    the conversation, as one line of JSON
+    the token ids, as little-endian uint32
+
+Records outlive releases, so keys may be added but not changed. Rate limits count tokens, so a record's size is bounded
+by its tokens. Otherwise a tiny request could copy megabytes that never reach the prompt.
 """
 
 from __future__ import annotations
@@ -55,7 +58,7 @@ def new_item_id(item_type: str, response_id: str) -> str:
 
 
 def output_item_id(item_type: str, response_id: str, index: int) -> str:
-    """Return such an id for an item of the output. Every reader of a background response must get the same one."""
+    """Return such an id for an item of the output. All readers of a background response derive the same id."""
     return f"{ID_PREFIXES[item_type]}_{response_id.removeprefix('resp_')}{index:016x}"
 
 
@@ -78,7 +81,7 @@ class Record:
         response: The response object that the client received.
         input: All items before the response's output, including those of earlier turns.
         turn: The token ids of the input and the output.
-        job: Set if this is a background response.
+        job: For a background response, everything that an ingress needs to generate it or to stream it again.
     """
 
     response: Json
@@ -122,7 +125,7 @@ class TenantRecords:
         return request
 
     async def check_quota(self) -> None:
-        """Raise `ApiError` (429) if the tenant has no room for another response."""
+        """Raise `ApiError` (429) if the tenant has no space for another response."""
         await self.store.check_quota(self.owner, self.quota_bytes)
 
     async def save(self, record: Record) -> str | None:
@@ -148,7 +151,7 @@ class TenantRecords:
         """
         stored = await self._get(response_id, param)
         if self.memory:
-            self.memory.add(2 * stored.ByteSize())
+            self.memory.add(2 * stored.ByteSize())  # gRPC keeps a copy.
             self.memory.add(await offload(lambda: parsed_bytes(stored.body), inline=self.is_small))
         return await offload(lambda: _decode(stored.body, stored.job), inline=self.is_small)
 
@@ -193,33 +196,44 @@ def not_found(response_id: str, param: str | None = None) -> ApiError:
 
 
 def encode_record(record: Record, tokens: int) -> bytes | None:
-    """Serialize a record without its job. Return None if it is too large to read back, or for its `tokens`."""
-    max_header_bytes = _BASE_BYTES + _BYTES_PER_USED_TOKEN * tokens
+    """Serialize a record without its job.
+
+    Args:
+        record: The record.
+        tokens: The tokens of its prompt and output, which determine how large it may be.
+
+    Returns:
+        The stored form, or None if that is too large for `tokens`, for the catalog or to be read back.
+    """
+    max_json_bytes = _BASE_BYTES + _BYTES_PER_USED_TOKEN * tokens
     turn = record.turn
     response = record.response | {"output": [_without_logprobs(item) for item in record.response["output"]]}
     conversation = {
-        "input": _without_old_reasoning(record.input, max_header_bytes // 2),
+        "input": _without_old_reasoning(record.input, max_json_bytes // 2),
         "turn": turn and {"digest": turn.digest.hex(), "text_length": turn.text_length, "answer": turn.answer_tokens},
     }
-    header = to_json(response) + b"\n" + to_json(conversation)
-    if len(header) > max_header_bytes:
+    json_lines = to_json(response) + b"\n" + to_json(conversation)
+    if len(json_lines) > max_json_bytes:
         return None
-    data = header + b"\n" + (turn.ids.data if turn else b"")
     try:
-        measure_json(header)
+        measure_json(json_lines)  # `TenantRecords.load` applies the same limits.
     except ApiError:
         return None
+
+    data = json_lines + b"\n" + (turn.ids.data if turn else b"")
     return data if len(data) <= _MAX_RECORD_BYTES else None
 
 
 def parsed_bytes(body: bytes) -> int:
     """Return the memory that the JSON of an encoded record needs once it is parsed."""
-    return measure_json(body[: body.index(b"\n", body.index(b"\n") + 1)]).kept()
+    first_line_end = body.index(b"\n")
+    second_line_end = body.index(b"\n", first_line_end + 1)
+    return measure_json(body[:second_line_end]).kept()
 
 
 def _decode(body: bytes, job: bytes) -> Record:
     head, conversation, packed_ids = body.split(b"\n", 2)
-    # A schema at the nesting limit of the request parser can be one level deeper here.
+    # This is not the parser of requests, because a schema at that parser's nesting limit is one level deeper here.
     response = json.loads(head)
     fields = json.loads(conversation)
     turn = fields["turn"]

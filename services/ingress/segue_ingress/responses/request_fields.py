@@ -1,5 +1,8 @@
 """The body of POST /v1/responses. It has the same sampling fields and vLLM extensions as a chat.
 
+`routes` parses a `ResponsesBody`, and calls `to_request` once it has assembled the conversation. `http.fields` explains
+the markers `Metadata`, `Ignored` and `unsupported`.
+
 The hints `text.verbosity` and `reasoning.context` are left undeclared, so that the response names them as ignored.
 Refusing them would lock out Codex, which sends them for each of its built-in model names.
 """
@@ -51,7 +54,7 @@ _ECHOED_FIELDS = (
     "background", "instructions", "max_output_tokens", "max_tool_calls", "metadata", "parallel_tool_calls",
     "previous_response_id", "prompt_cache_key", "safety_identifier", "store", "top_logprobs", "truncation", "user",
 )  # fmt: skip
-_NEUTRAL_SAMPLING = {"temperature": 1.0, "top_p": 1.0, "presence_penalty": 0.0, "frequency_penalty": 0.0}
+_ECHOED_SAMPLING = {"temperature": 1.0, "top_p": 1.0, "presence_penalty": 0.0, "frequency_penalty": 0.0}
 _NO_HARMONY = "the Harmony format is not served"
 # OpenAI's documented limits
 _MAX_METADATA_PAIRS = 16
@@ -61,7 +64,7 @@ _MAX_SAFETY_IDENTIFIER = 128
 
 
 def _check_length(value: object, max_characters: int, subject: str = "it") -> object:
-    """Refuse a long value. One that is not a string is measured as JSON."""
+    """Refuse a long value. A value that is not a string is measured as JSON."""
     length = len(value if isinstance(value, str) else to_json(value))
     if length > max_characters:
         raise invalid(f"{subject} has {length} characters; shorten it to {max_characters}")
@@ -218,6 +221,7 @@ class ResponsesBody(GenerationBody):
         )
 
     def constraint(self) -> tuple[str, Constraint | None]:
+        """Return the name of the field that constrains the output, and its constraint. This adds `text.format`."""
         other_param, other = super().constraint()
         text_format = self.text.format
         if text_format.type == "text":
@@ -262,12 +266,13 @@ class ResponsesBody(GenerationBody):
             previous_turn=history.turn,
         )
         tool_choice, allowed_tools = translate_choice(self.tool_choice)
+        priority = self.priority
+        if self.background and "priority" not in self.model_fields_set:
+            priority = _BACKGROUND_PRIORITY
         return replace(
             self.shared_request(conversation),
             input_param="input",
-            priority=_BACKGROUND_PRIORITY
-            if self.background and "priority" not in self.model_fields_set
-            else self.priority,
+            priority=priority,
             max_tokens=0 if self.prompt_cache_options.prewarm else self.max_output_tokens,
             logprobs=self.top_logprobs if self._wants_logprobs else None,
             tool_choice=tool_choice,
@@ -277,11 +282,12 @@ class ResponsesBody(GenerationBody):
 
     def echoed_fields(self, model: ServedModel) -> Json:
         """Return the parameters that a response object repeats. Open Responses requires them all, even if null."""
-        defaults = _NEUTRAL_SAMPLING | dict(model.tokenizer.sampling_defaults)
+        defaults = _ECHOED_SAMPLING | dict(model.tokenizer.sampling_defaults)
+        # Each `model_dump` overwrites the defaults on the line before it with the values that the client has set.
         return {
             "model": model.name,
-            **{name: defaults[name] for name in _NEUTRAL_SAMPLING},
-            **self.model_dump(include=set(_NEUTRAL_SAMPLING), exclude_none=True),
+            **{name: defaults[name] for name in _ECHOED_SAMPLING},
+            **self.model_dump(include=set(_ECHOED_SAMPLING), exclude_none=True),
             "reasoning": {"effort": self.reasoning.effort, "summary": self.reasoning.requested_summary},
             "text": {"format": self.text.format.describe(), "verbosity": "medium"},
             "service_tier": "default",

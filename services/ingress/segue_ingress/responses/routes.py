@@ -1,13 +1,13 @@
-"""The handlers of /v1/responses."""
+"""The handlers of /v1/responses. `ROUTES` at the end lists them, and `_create` is the outline of a request.
+
+A response is stored as a `Record` with its whole conversation, so that a later request can continue it by its id.
+A request with `background` is only stored and started here. A `Reader` then streams it to any client that asks.
+"""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import TypeVar
-
-from pydantic_core import to_json
 
 from segue_ingress.errors import ApiError, abbreviate, bad_request
 from segue_ingress.http.endpoint import ErrorFormat, Exchange, JsonResponse
@@ -15,8 +15,7 @@ from segue_ingress.http.routes import HttpRoute
 from segue_ingress.inference.context import ApiContext
 from segue_ingress.inference.events import Event, Finished, Json
 from segue_ingress.inference.generation import Generation, prepare
-from segue_ingress.inference.prompts import Prompt, tokenize_input
-from segue_ingress.inference.request import InferenceRequest
+from segue_ingress.inference.prompts import tokenize_input
 from segue_ingress.limits import offload
 from segue_ingress.responses.background import handlers as background
 from segue_ingress.responses.background.handlers import Reader, ResponsesContext
@@ -25,15 +24,11 @@ from segue_ingress.responses.images import ItemImages
 from segue_ingress.responses.output import DONE, ResponseBuilder, new_response
 from segue_ingress.responses.records import Record, TenantRecords, new_response_id
 from segue_ingress.responses.request_fields import INCLUDE_LOGPROBS, ResponsesBody
-from segue_ingress.responses.tools import ToolSet
+from segue_ingress.responses.truncation import fit_context
 from segue_ingress.tenants import Tenant
-from segue_ingress.upstream.model_directory import ServedModel
-
-T = TypeVar("T")
 
 _PAGE_SIZE = re.compile(r"[1-9][0-9]?|100")
 _SEQUENCE_NUMBER = re.compile(r"-1|[0-9]{1,18}")
-_TYPICAL_TEXT = 'The tool returned {"path": "src/main.py", "lines": 120}, so the next step is to read that file.'
 
 
 async def create_response(api: ResponsesContext, exchange: Exchange) -> JsonResponse | None:
@@ -42,7 +37,7 @@ async def create_response(api: ResponsesContext, exchange: Exchange) -> JsonResp
 
 
 async def _deliver(result: JsonResponse | Reader | None) -> JsonResponse | None:
-    """Run a reader, now that the function that held the request's body and conversation has returned."""
+    """Run a reader, which can take hours. The function that made it has returned, which frees the body and history."""
     if not isinstance(result, Reader):
         return result
     await result.stream()
@@ -54,6 +49,8 @@ async def _create(api: ResponsesContext, exchange: Exchange) -> JsonResponse | R
     body = await exchange.admit(ResponsesBody)
     records = TenantRecords.of(api, tenant, exchange.memory)
     response_id = new_response_id()
+
+    # Assemble the conversation. Over the storage quota, a client that does not need its response stored is answered.
     not_stored_reason = None
     try:
         history, images = await _load_input(api, exchange, tenant, records, body, response_id)
@@ -63,35 +60,35 @@ async def _create(api: ResponsesContext, exchange: Exchange) -> JsonResponse | R
         not_stored_reason = error.message
         body = body.model_copy(update={"store": False})
         history, images = await _load_input(api, exchange, tenant, records, body, response_id)
+
+    # Tokenize it, and prepare the generation.
     if body.truncation == "auto":  # Truncating needs the tokenizer before `prepare` could wait for it.
         await exchange.run_while_connected(api.wait_for_model(body.model, exchange))
     tokenize = partial(prepare, api, exchange, tenant, images=images)
-    generation, history, tools = await _fit_context(
-        api, exchange, body, history, tokenize, lambda generation: generation.prompts[0]
-    )
+    fitted = await fit_context(api, exchange, body, history, tokenize=tokenize, prompt_of=lambda made: made.prompts[0])
+    generation = fitted.tokenized
+    history = fitted.history
     parameters = await offload(partial(body.echoed_fields, generation.model), inline=exchange.memory.is_small)
     response = new_response(response_id, parameters)
-    style = body.output_style(tools)
+    style = body.output_style(fitted.tools)
+
     if body.background:
         exchange.drop_images()
-        record = await background.accept(api, records, generation, Record(response, history.items, None), style)
+        record = await background.accept(api, records, generation, Record(response, history.items, turn=None), style)
         if body.stream:
             return await Reader.of(api, exchange, records, record)
         return JsonResponse(record.response)
+
     builder = ResponseBuilder(response, style, generation.choices[0].output.logprobs)
     finished = await _generate(exchange, body, generation, builder)
+
+    # The client may continue on another replica as soon as it sees the end, so the response is stored first.
     if body.store:
         await images.renew()
-        # The client may continue on another replica as soon as it sees the end, so the response is stored first.
         not_stored_reason = await records.save(Record(builder.response, history.items, finished.turn_tokens))
     if not_stored_reason:
         builder.mark_not_stored(not_stored_reason)
-    if not body.stream:
-        return JsonResponse(builder.response)
-    _send(exchange, builder.final_event())
-    exchange.response.add_event(DONE)
-    await exchange.response.end_stream()
-    return None
+    return await _end(exchange, builder, stream=body.stream)
 
 
 async def _load_input(
@@ -112,58 +109,6 @@ async def _load_input(
     return history, images
 
 
-async def _fit_context(
-    api: ApiContext,
-    exchange: Exchange,
-    body: ResponsesBody,
-    history: History,
-    tokenize: Callable[[InferenceRequest], Awaitable[T]],
-    prompt_of: Callable[[T], Prompt],
-) -> tuple[T, History, ToolSet]:
-    """Translate the request and pass it to `tokenize`. If the client allows it, drop old turns until the rest fits."""
-    small = exchange.memory.is_small
-    tools = await offload(partial(body.tool_set, history), inline=small)
-    if body.truncation != "auto":
-        return await tokenize(await offload(partial(body.to_request, history, tools), inline=small)), history, tools
-    model = await api.find_model(body.model, exchange)
-    bytes_per_token = len(_TYPICAL_TEXT) / len(await model.tokenizer.encode(_TYPICAL_TEXT))
-    preamble = await offload(partial(to_json, [body.instructions, tools.functions]), inline=small)
-    room_bytes = model.max_context * bytes_per_token - len(preamble)
-    fixed_bytes = len(preamble) + await offload(history.leading_system_bytes, inline=small)
-    max_prompt_tokens = model.max_context - _room_for_answer(body, model, int(fixed_bytes / bytes_per_token))
-    cuts = await offload(partial(history.cuts, room_bytes, bytes_per_token, model.tokenizer.image_rule), inline=small)
-    best = None
-    low = 0
-    high = len(cuts)
-    while low < high:  # A binary search for the first cut that fits. Most requests need none, so that is tried first.
-        middle = (low + high) // 2 if low else 0
-        is_last = middle == len(cuts) - 1
-        reserved = exchange.memory.size
-        shorter = await offload(partial(history.cut_at, cuts[middle]), inline=small)
-        try:
-            result = await tokenize(await offload(partial(body.to_request, shorter, tools), inline=small))
-            if is_last or len(prompt_of(result).ids) <= max_prompt_tokens:
-                best = (result, shorter, tools)
-                high = middle
-                continue
-        except ApiError as error:
-            if is_last or error.code != "context_length_exceeded":
-                raise
-        exchange.memory.shrink_to(reserved)
-        low = middle + 1
-    assert best is not None
-    return best
-
-
-def _room_for_answer(body: ResponsesBody, model: ServedModel, fixed_tokens: int) -> int:
-    """Return the tokens that truncation keeps free, given an estimate for the instructions and tools."""
-    context = model.max_context
-    if body.max_output_tokens:
-        return min(body.max_output_tokens, context // 4)  # A huge limit must not cost every turn.
-    # No cut drops the fixed tokens, so the answer gets a share of the rest. The floor covers too high an estimate.
-    return max((context - fixed_tokens) // 4, context // 32)
-
-
 async def _generate(
     exchange: Exchange, body: ResponsesBody, generation: Generation, builder: ResponseBuilder
 ) -> Finished:
@@ -175,6 +120,15 @@ async def _generate(
     exchange.errors = ErrorFormat(ApiError.body, builder.error_events, last_data=DONE)
     (finished,) = await generation.run(builder.response["id"], on_event, stream=bool(body.stream))
     return finished
+
+
+async def _end(exchange: Exchange, builder: ResponseBuilder, *, stream: bool) -> JsonResponse | None:
+    if not stream:
+        return JsonResponse(builder.response)
+    _send(exchange, builder.final_event())
+    exchange.response.add_event(DONE)
+    await exchange.response.end_stream()
+    return None
 
 
 def _send(exchange: Exchange, event: Json) -> None:
@@ -190,8 +144,10 @@ async def count_input_tokens(api: ApiContext, exchange: Exchange) -> JsonRespons
     records = TenantRecords.of(api, tenant, exchange.memory)
     history = await load_history(records, body.previous_response_id, body.input_items, new_response_id())
     await ItemImages(api, tenant, history.items, stored=False).resolve(exchange, body.model, counting=True)
-    fitting = _fit_context(api, exchange, body, history, tokenize, lambda prompts: prompts[0])
-    (prompt,), _, _ = await exchange.run_while_connected(fitting)
+
+    fitting = fit_context(api, exchange, body, history, tokenize=tokenize, prompt_of=lambda prompts: prompts[0])
+    fitted = await exchange.run_while_connected(fitting)
+    (prompt,) = fitted.tokenized
     return JsonResponse({"object": "response.input_tokens", "input_tokens": len(prompt.ids)})
 
 
@@ -209,16 +165,18 @@ async def _retrieve(api: ResponsesContext, exchange: Exchange) -> JsonResponse |
         raise _refusal("include", "log probabilities are not stored")
     if polls:
         return JsonResponse(await exchange.run_while_connected(background.current_response(api, records, response_id)))
+
     record = await records.load(response_id)
     if record.job is None:
         raise _refusal("stream", "only a background response can be streamed again")
-    if not _SEQUENCE_NUMBER.fullmatch(after := query.get("starting_after") or "-1"):
+    after = query.get("starting_after") or "-1"
+    if not _SEQUENCE_NUMBER.fullmatch(after):
         raise _invalid_query("starting_after", after, "the sequence number of an event")
     return await Reader.of(api, exchange, records, record, int(after))
 
 
 async def cancel_response(api: ResponsesContext, exchange: Exchange) -> JsonResponse:
-    """Cancel a background response. One that has ended is returned as it is."""
+    """Cancel a background response. A response that has ended is returned as it is."""
     records = TenantRecords.of(api, api.authenticate(exchange, polls=True), exchange.memory)
     response_id = exchange.request.path_params["response_id"]
     return JsonResponse(await exchange.run_while_connected(background.cancel(api, records, response_id)))
@@ -236,6 +194,7 @@ async def list_input_items(api: ApiContext, exchange: Exchange) -> JsonResponse:
         raise _invalid_query("order", order, "asc or desc")
     if not _PAGE_SIZE.fullmatch(limit):
         raise _invalid_query("limit", limit, "a number from 1 to 100")
+
     items = record.input if order == "asc" else record.input[::-1]
     if after:
         ids = [item["id"] for item in items]
@@ -243,7 +202,8 @@ async def list_input_items(api: ApiContext, exchange: Exchange) -> JsonResponse:
             raise _invalid_query("after", after, "the id of one of this response's input items")
         items = items[ids.index(after) + 1 :]
     page = items[: int(limit)]
-    first_id, last_id = (page[0]["id"], page[-1]["id"]) if page else ("", "")
+    first_id = page[0]["id"] if page else ""
+    last_id = page[-1]["id"] if page else ""
     return JsonResponse(
         {"object": "list", "data": page, "first_id": first_id, "last_id": last_id, "has_more": len(items) > len(page)}
     )

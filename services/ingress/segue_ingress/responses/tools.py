@@ -40,7 +40,7 @@ _REQUIRED_KEYS: dict[str, Json] = {
     "function": {"description": None, "parameters": None},
     "namespace": {"description": ""},
 }
-"""What a response must say of a tool, even if the request did not."""
+"""By a tool's type, the keys that a response must give for the tool even if the request left them out."""
 
 
 class _CallableTool(Body):
@@ -129,13 +129,19 @@ class CallTarget:
 
 
 class ToolSet:
-    """The tools of one request. A later definition replaces an earlier one of the same name."""
+    """The tools of one request. A later definition replaces an earlier one of the same name.
+
+    Attributes:
+        functions: The tools as the chat template receives them.
+        targets: The client's tool for each function's name, with which the model's calls are translated back.
+    """
 
     def __init__(self, tools: Iterable[AnyTool]) -> None:
         functions: dict[str, Tool] = {}
         self.targets: dict[str, CallTarget] = {}
         for entry in _client_tools(tools):
-            namespace, members = (entry.name, entry.tools) if isinstance(entry, NamespaceTool) else (None, [entry])
+            namespace = entry.name if isinstance(entry, NamespaceTool) else None
+            members = entry.tools if isinstance(entry, NamespaceTool) else [entry]
             for tool in members:
                 name = function_name(tool.name, namespace)
                 functions[name] = tool.as_function(name)
@@ -190,7 +196,12 @@ def custom_input(arguments: str) -> str:
 
 
 class CustomInputStream:
-    """Unwrap a custom tool's input while its arguments arrive. Arguments of another shape give no text."""
+    """Unwrap a custom tool's input while its arguments arrive. Arguments of another shape give no text.
+
+    >>> stream = CustomInputStream()
+    >>> [stream.feed(piece) for piece in ('{"inp', 'ut": "ls', ' -l"}')]
+    ['', 'ls', ' -l']
+    """
 
     def __init__(self) -> None:
         self._pieces: list[str] = []
@@ -205,14 +216,19 @@ class CustomInputStream:
     def feed(self, arguments: str) -> str:
         """Take more of the arguments, and return the input that they add."""
         text = self._pending + arguments
+        if not self._in_string:
+            opening = _INPUT_OPENING.match(text)
+            if opening:
+                text = text[opening.end() :]
+                self._in_string = True
+
         piece = ""
-        if not self._in_string and (opening := _INPUT_OPENING.match(text)):
-            text = text[opening.end() :]
-            self._in_string = True
-        if self._in_string and (characters := _STRING_CHARACTERS.match(text)):
+        characters = _STRING_CHARACTERS.match(text) if self._in_string else None
+        if characters:
             text = text[characters.end() :]
             piece = json.loads(f'"{characters[0]}"', strict=False)
             self._pieces.append(piece)
-        # What is left is either short and unfinished, or begins with something that never matches, such as the end.
+
+        # The rest is either a short unfinished escape or opening, or can never match, such as the closing quote.
         self._pending = text[:_MAX_PENDING_CHARACTERS]
         return piece

@@ -107,8 +107,8 @@ async def test_truncation_keeps_its_cut_while_a_conversation_grows(api: Api, sto
         items, parent = ([new], response["id"]) if store else ([*items, *response["output"], new], None)
     cuts = [new for old, new in pairwise(prompts) if new[: len(old)] != old]
     step = len(prompts[2]) - len(prompts[1])
-    room = CONTEXT - len(prompts[0])
-    assert 1 <= len(cuts) <= 1 + (60 * step - room) / (room / 4) < 13
+    capacity = CONTEXT - len(prompts[0])
+    assert 1 <= len(cuts) <= 1 + (60 * step - capacity) / (capacity / 4) < 13
     assert min(map(len, cuts)) >= CONTEXT / 2
 
 
@@ -154,14 +154,16 @@ async def test_truncating_a_long_history_takes_few_attempts(api: Api, monkeypatc
 
 
 @pytest.mark.parametrize(("budget", "turns"), [(100, 4), (900, 2), (32_000, 2)])
-async def test_truncation_makes_room_for_the_answer(api: Api, budget: int, turns: int) -> None:
+async def test_truncation_makes_space_for_the_answer(api: Api, budget: int, turns: int) -> None:
     exchanges = [{"role": "user", "content": "a" * 800}, {"role": "assistant", "content": "ok"}] * 4
     await api.create(input=exchanges[:-1], truncation="auto", max_output_tokens=budget)
     assert sum(turn.startswith("user") for turn in api.turns) == turns
 
 
 @pytest.mark.parametrize("budget", [None, 900])
-async def test_a_growing_conversation_keeps_room_for_answers_and_is_counted_alike(api: Api, budget: int | None) -> None:
+async def test_a_growing_conversation_keeps_space_for_answers_and_is_counted_alike(
+    api: Api, budget: int | None
+) -> None:
     items: list[Any] = []
     for _ in range(8):
         items.append({"role": "user", "content": "x" * 600})

@@ -1,4 +1,9 @@
-"""Accept, poll, stream and cancel background responses, on any ingress."""
+"""Accept, poll, stream and cancel background responses, for the handlers in `responses/routes.py`.
+
+`accept` stores a response together with its job, which is the tokenized request, and gives it to this ingress's
+`Holder` to generate. The other functions work on any ingress, because they read only from the catalog: `Feeds` polls
+for a response's stored tokens, and a `Transcript` turns those into stream events.
+"""
 
 from __future__ import annotations
 
@@ -7,6 +12,7 @@ import time
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from functools import partial
+from typing import NamedTuple
 
 from pydantic_core import to_json
 
@@ -27,10 +33,10 @@ from segue_ingress.responses.background.transcript import LOST, Transcript, make
 from segue_ingress.responses.output import DONE, OutputStyle, as_failed, as_queued
 from segue_ingress.responses.records import Record, TenantRecords, encode_record, is_running, not_found, parsed_bytes
 
-_MAX_JOB_BYTES = 8 << 20  # The catalog allows twice as much, which leaves room for the output.
+_MAX_JOB_BYTES = 8 << 20  # The catalog allows twice as much, which leaves space for the output.
 _CANCEL_WAIT_S = 30.0
 _LATE_ENDING_S = 60.0  # How long after a response's deadline its readers go on waiting.
-_ALL_TOKENS = 2**32 - 1
+_AFTER_ALL_TOKENS = 2**32 - 1  # A read from this position returns no tokens, and their number as its `start`.
 
 
 @dataclass(kw_only=True)
@@ -43,6 +49,14 @@ class ResponsesContext(ApiContext):
     def __post_init__(self) -> None:
         self.feeds = Feeds(self.background_store)
         self.holder = Holder(self, self.feeds)
+
+
+class _Encoded(NamedTuple):
+    """A new response, the request that stores it, and the memory that its holder needs to generate it."""
+
+    record: Record
+    request: PutResponseRequest
+    run_bytes: int
 
 
 async def accept(
@@ -58,7 +72,7 @@ async def accept(
     (prompt,) = generation.prompts
     deadline_ms = unix_ms() + round(1_000 * api.settings.background_deadline_s)
 
-    def encode() -> tuple[Record, PutResponseRequest, int]:
+    def encode() -> _Encoded:
         try:
             job = make_job(generation, style, deadline_ms)
         except ValueError:
@@ -68,7 +82,9 @@ async def accept(
         if body is None or job.ByteSize() > _MAX_JOB_BYTES:
             raise _not_storable("it is too large, or most of it is not part of the prompt")
         request = records.put_request(record.response["id"], body, job.SerializeToString())
-        return record, request, 2 * request.ByteSize() + parsed_bytes(body) + choice_bytes(job.request)
+        # A run holds the stored bytes and gRPC's copy of them, the parsed record, and one choice.
+        run_bytes = 2 * request.ByteSize() + parsed_bytes(body) + choice_bytes(job.request)
+        return _Encoded(record, request, run_bytes)
 
     record, request, run_bytes = await offload(encode, inline=exchange.memory.is_small)
     exchange.memory.add(2 * request.ByteSize())  # gRPC keeps a copy.
@@ -93,11 +109,17 @@ async def current_response(api: ResponsesContext, records: TenantRecords, respon
     response = await records.load_response(response_id)
     if not is_running(response):
         return response
-    reply = await api.background_store.read_one(OutputPosition(owner=records.owner, id=response_id, start=_ALL_TOKENS))
+
+    # The stored object does not change while the response runs, so the status follows from its stored tokens.
+    position = OutputPosition(owner=records.owner, id=response_id, start=_AFTER_ALL_TOKENS)
+    reply = await api.background_store.read_one(position)
     if reply.deleted_ids:
         raise not_found(response_id)
     if reply.outputs:
-        return response | {"status": "in_progress" if reply.outputs[0].start else "queued"}
+        has_tokens = reply.outputs[0].start > 0
+        return response | {"status": "in_progress" if has_tokens else "queued"}
+
+    # It is not running. Either it has ended since the first read, or the catalog has lost track of it.
     response = await records.load_response(response_id)
     return as_failed(response, LOST) if is_running(response) else response
 
@@ -113,14 +135,17 @@ async def cancel(api: ResponsesContext, records: TenantRecords, response_id: str
         raise bad_request("Only a background response can be cancelled: close the connection to cancel any other.")
     if not is_running(response):
         return response
-    del response  # Many cancellations may wait at once.
+
+    del response  # Many cancellations may wait at once, so they hold no memory.
     if records.memory:
         records.memory.release()
+
+    # The catalog passes the cancellation to the response's holder, which then stores the end.
     give_up_at = time.monotonic() + _CANCEL_WAIT_S
     await api.background_store.cancel(records.owner, response_id)
     with api.feeds.follow(records.owner, response_id) as feed:
-        while feed.state is FeedState.RUNNING and (remaining_s := give_up_at - time.monotonic()) > 0:
-            await feed.wait(remaining_s)
+        while feed.state is FeedState.RUNNING and time.monotonic() < give_up_at:
+            await feed.wait(give_up_at - time.monotonic())
         if feed.state in (FeedState.RUNNING, FeedState.CLOSED):
             raise unavailable("The cancellation is recorded, but the response has not ended yet: ask again.")
     return await current_response(api, records, response_id)
@@ -137,7 +162,7 @@ class Reader:
         self._records = records
         self._transcript = transcript
         self._after = after
-        self._tokens = 0
+        self._sent_tokens = 0
 
     @classmethod
     async def of(
@@ -160,10 +185,12 @@ class Reader:
         """
         exchange = self._exchange
         transcript = self._transcript
+
+        # A reader can last for hours, so it gives up its slots and most of its memory to interactive requests.
         size = await offload(lambda: measure_json(to_json(transcript.response)), inline=exchange.memory.is_small)
         exchange.memory.shrink_to(size.kept() + transcript.job.ByteSize())
         exchange.tenant_slot.close()
-        exchange.release_slot()  # Readers must not keep out interactive requests.
+        exchange.release_slot()
         await exchange.response.open_stream()
         wait_s = max(0.0, (transcript.job.deadline_ms - unix_ms()) / 1_000) + _LATE_ENDING_S
         try:
@@ -178,13 +205,14 @@ class Reader:
         transcript = self._transcript
         job = self._transcript.job
         self._send(transcript.begin())
-        if not job.HasField("output"):
+        if not job.HasField("output"):  # A job gets its output when the response ends.
             async with asyncio.timeout(wait_s):
                 job = await self._follow(transcript.response["id"])
         if job.HasField("output"):
             await self._send_tokens(TokenIds.from_bytes(job.output.tokens))
             self._send(transcript.end(job.output))
-        else:  # The client may have seen the events of tokens that are now lost.
+        else:
+            # The client may have seen the events of tokens that are now lost, so the error is numbered after `_after`.
             events = transcript.fail(LOST)
             offset = max(0, self._after + 1 - events[0]["sequence_number"])
             self._send(event | {"sequence_number": event["sequence_number"] + offset} for event in events)
@@ -193,7 +221,7 @@ class Reader:
         """Send the events of tokens as they are stored, and return the job once the response has ended."""
         with self._api.feeds.follow(self._records.owner, response_id) as feed:
             while feed.state is FeedState.RUNNING:
-                if self._tokens < len(feed.tokens):
+                if self._sent_tokens < len(feed.tokens):
                     await self._send_tokens(feed.tokens)
                 else:
                     await self._wait(feed)
@@ -203,21 +231,21 @@ class Reader:
 
     async def _wait(self, feed: Feed) -> None:
         response = self._exchange.response
-        silence_s = response.flushed_at + self._api.settings.stream_keep_alive_s - time.monotonic()
-        if silence_s > 0:
-            await feed.wait(silence_s)
+        keep_alive_in_s = response.flushed_at + self._api.settings.stream_keep_alive_s - time.monotonic()
+        if keep_alive_in_s > 0:
+            await feed.wait(keep_alive_in_s)
         else:
             response.add_comment("keep-alive")
             response.flush()
             await response.drain()
 
     async def _send_tokens(self, tokens: TokenIds) -> None:
-        while self._tokens < len(tokens):
-            batch = tokens[self._tokens : self._tokens + REPLAY_TOKENS]
-            self._tokens += len(batch)
+        while self._sent_tokens < len(tokens):
+            batch = tokens[self._sent_tokens : self._sent_tokens + REPLAY_TOKENS]
+            self._sent_tokens += len(batch)
             self._send(self._transcript.feed(batch))
             await self._exchange.response.drain()
-            await asyncio.sleep(0)
+            await asyncio.sleep(0)  # A long replay must not stall the other streams.
 
     def _send(self, events: Iterable[Json]) -> None:
         response = self._exchange.response

@@ -1,10 +1,17 @@
-"""Hold background responses under a lease, store their new tokens, and take over those of other ingresses.
+"""Hold background responses under a lease, store their new tokens, and take over the responses of other ingresses.
+
+The ingress that generates a background response is its holder. `Holder` starts a `Run` for each such response, and has
+three loops, which `server.build` starts:
+
+- `keep_lease` renews the lease. When a lease ends, any ingress may claim its responses.
+- `sync_periodically` writes the new tokens of all runs in one call to the catalog.
+- `delete_refused` cleans up after responses whose creation seemed to fail.
 
 The catalog decides which responses this ingress holds. Each write returns that list, and runs are started and stopped
 to match it. A reply that is lost therefore does no harm.
 
 A response has at most one run under one lease. Two runs could generate different tokens for the same position, and a
-delayed write of the first would then mix with those of the second.
+delayed write of the first would then mix with the writes of the second.
 
 Background responses may fill half of the memory for requests, so that interactive requests find the other half.
 A response's memory is known from its record, and is reserved before it is loaded, so a run never waits for memory.
@@ -14,9 +21,11 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
+from typing import NamedTuple
 
 from cachetools import LRUCache
 
@@ -53,6 +62,13 @@ class BackgroundCounters:
     write_failures: int = counter("Failed attempts to store the new tokens of background responses")
 
 
+class _RunTask(NamedTuple):
+    """A response's run, and the task that executes it."""
+
+    run: Run
+    task: asyncio.Task[None]
+
+
 class Holder:
     """This ingress's background responses. `keep_lease`, `sync_periodically` and `delete_refused` must be running."""
 
@@ -61,19 +77,23 @@ class Holder:
         self._api = api
         self._store = api.background_store
         self._feeds = feeds
+
+        # The limits of background responses. Their memory also counts in the ingress's budget, `api.memory`.
         self._slots = Budget(api.settings.max_requests, api.tenants.are_several)
         self._memory = Budget(api.memory.capacity // 2, api.tenants.are_several)
         self._max_response_bytes = api.memory.capacity // 4
-        self._id = ""  # Empty without a lease.
+
+        self._lease_id = ""  # The `holder` in the catalog's calls. It is empty without a lease.
         self._has_lease = asyncio.Event()
-        self._has_work = asyncio.Event()
-        self._runs: dict[str, tuple[Run, asyncio.Task[None]]] = {}
-        self._accepting: set[str] = set()  # A write may list these, but `accept` starts them or has them deleted.
+        self._has_work = asyncio.Event()  # Set when a run starts, to end the idle wait between writes.
+        self._runs: dict[str, _RunTask] = {}  # By response id.
+        # The responses that `accept` is storing. If a write lists one, it is left to `accept` or `delete_refused`.
+        self._accepting: set[str] = set()
         self._refused: asyncio.Queue[RunningResponse] = asyncio.Queue(_MAX_REFUSED)
-        # These outlast a lease, because a request that crashes every router also ends the lease.
+        # By response id. The counts outlast a lease, because a request that crashes every router also ends the lease.
         self._router_losses: LRUCache[str, int] = LRUCache(api.settings.max_requests)
-        self._released = False
-        self._writes_fail = False
+        self._released = False  # Whether the ingress is stopping.
+        self._writes_fail = False  # Whether the current outage has been logged.
 
     async def accept(self, tenant: Tenant, response: PutResponseRequest, memory_bytes: int) -> bool:
         """Store a new response and start it. Return False if the operator has disabled storing.
@@ -84,28 +104,32 @@ class Holder:
         """
         if self._released:
             raise unavailable("The server is shutting down; the request may be tried again.")
-        self._check_room(tenant, memory_bytes)
+        self._check_capacity(tenant, memory_bytes)
+
+        # The response counts against the limits during the call, so that concurrent requests cannot exceed them.
         running = RunningResponse(owner=response.owner, id=response.id, tenant=tenant.id, memory_bytes=memory_bytes)
         self._count(tenant, running, 1)
         self._accepting.add(response.id)
         holder = ""
-        is_refused = False
+        needs_deletion = False
         try:
             await wait_until_set(self._has_lease, _LEASE_WAIT_S)
-            holder = self._id
+            holder = self._lease_id
             if not holder:
                 raise self._store.failure("start", "this ingress has no lease for background responses")
             stored = await self._store.start(holder, tenant.id, response, memory_bytes)
         except ApiError as error:
-            is_refused = bool(holder) and error.status == 503 and not self._refused.full()
-            if is_refused:
+            may_be_stored = bool(holder) and error.status == 503
+            needs_deletion = may_be_stored and not self._refused.full()
+            if needs_deletion:
                 self._refused.put_nowait(running)
             raise
         finally:
             self._count(tenant, running, -1)
-            if not is_refused:
+            if not needs_deletion:
                 self._accepting.remove(response.id)
-        if stored and holder == self._id:
+
+        if stored and holder == self._lease_id:  # If the lease has ended meanwhile, the response will be claimed.
             self._start(running)
         return stored
 
@@ -121,29 +145,29 @@ class Holder:
                     await until_available(partial(self._api.response_store.delete, response.owner, response.id))
             self._accepting.remove(response.id)
 
-    def _check_room(self, tenant: Tenant, memory_bytes: int) -> None:
+    def _check_capacity(self, tenant: Tenant, memory_bytes: int) -> None:
         if memory_bytes > self._max_response_bytes:
             message = (
                 f"The background response needs {memory_bytes} bytes of memory and may use {self._max_response_bytes}: "
                 "shorten it, send it without 'background', or raise the setting `request_memory_bytes`."
             )
             raise ApiError(413, message, code="body_too_large")
-        slots = self._slots
-        memory = self._memory
-        max_bytes = min(memory.share_of(memory.room_for(tenant.id)), self._api.memory.room_for(tenant.id) // 2)
-        count = slots.held_by(tenant.id)
-        if count >= slots.share_of(slots.room_for(tenant.id)):
+
+        count = self._slots.held_by(tenant.id)
+        if count >= self._slots.limit_of(tenant.id):
             raise overloaded(
                 f"This tenant has {count} background responses running, which is its share of the ingress now: "
                 "retry later, or raise the setting `max_requests`.",
-                1.0,
+                retry_after_s=1.0,
             )
-        held = memory.held_by(tenant.id)
+
+        held = self._memory.held_by(tenant.id)
+        max_bytes = min(self._memory.limit_of(tenant.id), self._api.memory.available_to(tenant.id) // 2)
         if held + memory_bytes > max_bytes:
             raise overloaded(
                 f"This tenant's background responses hold {held} of the {max_bytes} bytes of memory that they may use "
                 f"now, and this one needs {memory_bytes}: retry later, or raise the setting `request_memory_bytes`.",
-                1.0,
+                retry_after_s=1.0,
             )
 
     async def keep_lease(self) -> None:
@@ -155,26 +179,28 @@ class Holder:
         no_router_since = time.monotonic()
         while not self._released:
             sent_at = time.monotonic()
-            pause_s = _LEASE_RETRY_S
+            delay_s = _LEASE_RETRY_S
             if self._api.router_client.tunnels.any_up or not self._runs:
                 no_router_since = sent_at
             elif sent_at - no_router_since > self._api.settings.router_wait_s + _NO_ROUTER_S:
                 log.warning("no router is connected; releasing the background responses", count=len(self._runs))
                 await self._end_lease()
                 continue
+
             try:
-                lease = await self._store.renew_lease(self._id)
+                lease = await self._store.renew_lease(self._lease_id)
             except StoreCallError as error:
                 # After the expiry, another ingress may be generating the same responses.
-                if self._id and (error.lease_lost or time.monotonic() > expires_at):
+                has_ended = error.lease_lost or time.monotonic() > expires_at
+                if self._lease_id and has_ended:
                     self._lose_lease(str(error))
             else:
                 if not self._released:
-                    self._id = lease.holder
+                    self._lease_id = lease.holder
                     expires_at = sent_at + lease.ttl_s
                     self._has_lease.set()
-                    pause_s = lease.ttl_s / _RENEWALS_PER_LEASE
-            await asyncio.sleep(pause_s)
+                    delay_s = lease.ttl_s / _RENEWALS_PER_LEASE
+            await asyncio.sleep(delay_s)
 
     async def release(self) -> None:
         """Stop all runs for good, and let other ingresses claim their responses at once."""
@@ -182,7 +208,7 @@ class Holder:
         await self._end_lease()
 
     async def _end_lease(self) -> None:
-        holder = self._id
+        holder = self._lease_id
         self._stop_all()
         if holder:
             with suppress(StoreCallError):  # The lease then expires.
@@ -192,60 +218,76 @@ class Holder:
         """Write at most once in each `BATCH_INTERVAL_S`, until cancelled."""
         while True:
             next_at = time.monotonic() + BATCH_INTERVAL_S
-            if self._id:
-                await self._sync(self._id)
+            if self._lease_id:
+                await self._sync(self._lease_id)
             await asyncio.sleep(next_at - time.monotonic())
             if not self._runs:
                 self._has_work.clear()
                 await wait_until_set(self._has_work, _IDLE_SYNC_S)
 
     async def _sync(self, holder: str) -> None:
-        runs = {response_id: run for response_id, (run, _) in self._runs.items()}
-        outputs = [output for run in runs.values() if (output := run.unstored_output()) is not None]
-        # An ingress without a router connection claims nothing, so that another ingress can.
-        room = self._slots.capacity - self._slots.reserved if self._api.router_client.tunnels.any_up else 0
-        # The last claim may cross this mark, so the largest response must still fit beyond it.
-        interactive_bytes = self._api.memory.reserved - self._memory.reserved
-        full_at = min(self._memory.capacity, self._api.memory.capacity - interactive_bytes - self._max_response_bytes)
+        """Store the runs' new tokens, claim responses that have no holder, and make the runs match the reply."""
+        runs = {response_id: entry.run for response_id, entry in self._runs.items()}
+        unstored = [run.unstored_output() for run in runs.values()]
+        outputs = [output for output in unstored if output is not None]
         try:
-            reply = await self._store.sync(holder, outputs, max(0, room), max(0, full_at))
+            reply = await self._store.sync(holder, outputs, self._max_claims(), self._full_at_bytes())
         except StoreCallError as error:
             self._report_failure(error, had_outputs=bool(outputs))
             return
         self._writes_fail = False
-        if holder != self._id:
-            return
+        if holder != self._lease_id:
+            return  # The lease ended during the call, and its runs were stopped.
+
         held = {response.id: response for response in reply}
         for output in outputs:
             if output.id in held:
                 runs[output.id].mark_stored(output)
         if outputs:
             self._feeds.refresh()
-        # Runs that began or ended during the call are newer than its reply.
-        for response_id in (runs.keys() - held.keys()) & self._runs.keys():
-            run, task = self._runs[response_id]
-            run.mark_removed()
-            task.cancel()
+        self._reconcile(held, runs_before=runs)
+
+    def _max_claims(self) -> int:
+        if not self._api.router_client.tunnels.any_up:
+            return 0  # Another ingress may be able to generate them.
+        return max(0, self._slots.capacity - self._slots.reserved)
+
+    def _full_at_bytes(self) -> int:
+        """Return the memory of background responses at which this ingress claims no more."""
+        interactive_bytes = self._api.memory.reserved - self._memory.reserved
+        # The last claim may cross the mark, so the largest response must still fit beyond it.
+        claimable_bytes = self._api.memory.capacity - interactive_bytes - self._max_response_bytes
+        return max(0, min(self._memory.capacity, claimable_bytes))
+
+    def _reconcile(self, held: Mapping[str, RunningResponse], runs_before: Mapping[str, Run]) -> None:
+        """Start and stop runs to match `held`. Runs that began or ended during the call are newer than that list."""
+        for response_id in runs_before.keys() & self._runs.keys():
+            if response_id not in held:
+                self._runs[response_id].run.mark_removed()
+                self._runs[response_id].task.cancel()
+
         for response_id, response in held.items():
-            if response_id not in runs and response_id not in self._runs and response_id not in self._accepting:
+            if response_id in self._runs:
+                if response.cancelled:
+                    self._runs[response_id].run.cancel_response()
+            elif response_id not in runs_before and response_id not in self._accepting:
                 self.counters.claims += 1
                 self._start(response)
-            elif response.cancelled and response_id in self._runs:
-                self._runs[response_id][0].cancel_response()
 
     def _start(self, response: RunningResponse) -> None:
         tenant = self._api.tenants.by_id(response.tenant)
-        response.holder = self._id
+        response.holder = self._lease_id
         run = Run(self._api, tenant, response, self._router_losses)
         task = spawn(run.run(), "background response")
-        self._runs[response.id] = run, task
+        entry = _RunTask(run, task)
+        self._runs[response.id] = entry
 
         def count(change: int) -> None:
             self._count(tenant, response, change)
             self.counters.running += change
 
         def on_done(_: asyncio.Task[None]) -> None:
-            if self._runs.get(response.id) == (run, task):
+            if self._runs.get(response.id) is entry:  # A later lease may have started another run.
                 del self._runs[response.id]
             count(-1)
             self._feeds.refresh()
@@ -255,6 +297,7 @@ class Holder:
         self._has_work.set()
 
     def _count(self, tenant: Tenant, response: RunningResponse, change: int) -> None:
+        """Add a response to all limits if `change` is 1, or remove it if `change` is -1."""
         self._slots.add(tenant.id, change)
         self._api.tenants.quota(tenant).background += change
         for budget in (self._memory, self._api.memory):
@@ -267,7 +310,7 @@ class Holder:
         self._stop_all()
 
     def _stop_all(self) -> None:
-        self._id = ""
+        self._lease_id = ""
         self._has_lease.clear()
         for _, task in self._runs.values():
             task.cancel()

@@ -1,7 +1,14 @@
-"""Run one background response on its holder: load it, generate what is missing, and store the result.
+"""Run one background response: load it, generate the tokens that it lacks, and store the result.
 
-A new response and one that is taken over take the same path. The run never writes tokens itself. It offers them in
-`unstored_output`, and the holder confirms them with `mark_stored`.
+The `Holder`, which has this ingress's lease on the response, starts a `Run` both for a new response and for one that it
+has taken over. Both take the same path, `Run._produce`:
+
+1. Load the response, its job (the tokenized request) and its stored tokens.
+2. Replay those tokens into a `Transcript`, which parses them into the response object.
+3. Let a `_Generator` add the remaining tokens, and then an `Ending`, which says how the output ended.
+4. Store the finished response.
+
+A run never writes tokens itself. The holder collects them from `unstored_output`, and confirms them with `mark_stored`.
 
 The run that stores a response's ending logs the usage of the whole response. The catalog accepts only one ending, so a
 takeover cannot count the tokens twice.
@@ -17,7 +24,7 @@ from collections.abc import Awaitable, Callable, MutableMapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from dataclasses import replace
 from functools import partial
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 from segue.backoff import Backoff
 from segue.continuation import tenancy
@@ -51,7 +58,7 @@ T = TypeVar("T")
 _Recover = Callable[[TokenIds, set[str]], Awaitable[TokenIds]]  # as `TokenSink.recover_images`
 
 REPLAY_TOKENS = 128
-"""The stored tokens that are parsed in one turn of the event loop, in about 4 ms."""
+"""The stored tokens that are parsed in one iteration of the event loop, in about 4 ms."""
 
 _RETRY = Backoff(initial_s=0.2, max_s=3.0)
 _MAX_TOKENS_PER_WRITE = 4_096  # This bounds the write that follows an outage.
@@ -59,6 +66,7 @@ _MAX_TOKENS_PER_WRITE = 4_096  # This bounds the write that follows an outage.
 _FINAL_CODES = ("cancelled", "prompt_quarantined")
 # A model can be unlisted or without workers for a while, such as after a restart of the cluster.
 _TEMPORARY_STATUSES = (404, 429, 503, 504)
+_ONLY_CHOICE = 0  # A response has one choice, and this is its index.
 _MAX_ROUTER_LOSSES = 16  # Without a new token. A request that crashes routers must not do so until its deadline.
 
 log = get_logger(__name__)
@@ -82,13 +90,28 @@ async def until_available(step: Callable[[], Awaitable[T]]) -> T:
     raise AssertionError
 
 
+class _Loaded(NamedTuple):
+    """A running response as it is stored, with the tokenizer of its job."""
+
+    record: Record
+    tokenizer: ModelTokenizer
+    output: Output
+
+
+class _Result(NamedTuple):
+    """A finished response's encoded record and job. Both are empty if there is nothing to store."""
+
+    body: bytes = b""
+    job: bytes = b""
+
+
 class Run:
     """One holder's work on one response. Cancelling `run` leaves the response to the next holder.
 
     Args:
         api: The ingress's components.
         tenant: The response's tenant.
-        running: The response's record, which names this holder.
+        running: The catalog's entry for the response, which names this ingress's lease as its holder.
         router_losses: By response id, the routers that were lost since its last token.
     """
 
@@ -101,9 +124,9 @@ class Run:
         self._router_losses = router_losses
         self._held_at = time.monotonic()
         self._records = TenantRecords.of(api, tenant, owner=running.owner)  # The holder has reserved the memory.
-        self._generator: _Generator | None = None
+        self._generator: _Generator | None = None  # Set once the response is loaded, if it has not ended.
         self._stored_tokens = 0
-        self._ending: Ending | None = None
+        self._ending: Ending | None = None  # Set when the generator has stopped.
         self._ending_stored = asyncio.Event()
         self._logged = False
 
@@ -118,7 +141,8 @@ class Run:
         if self._generator is None or self._ending_stored.is_set():
             return None
         output = self._generator.output(self._stored_tokens, _MAX_TOKENS_PER_WRITE)
-        # The stored output can be longer than the generator's, if an earlier release's parser stopped later.
+        # The ending goes with the last tokens. The stored output can be longer than the generator's, if an earlier
+        # release's parser stopped later.
         if self._ending is not None and _end_of(output) >= self._generator.tokens:
             output.ending.CopyFrom(self._ending)
         return output if output.tokens or output.HasField("ending") else None
@@ -151,36 +175,37 @@ class Run:
         """Bring the response to its end. Writes are retried for as long as the holder keeps its lease."""
         CURRENT_TENANT.set(self._tenant.id)
         running = self._running
-        body = b""
-        job = b""
+        result = _Result()
         try:
-            body, job = await self._produce()
+            result = await self._produce()
         except Exception as error:
             # Another holder would most likely fail too. Without a result, readers report the response as lost.
-            if not (isinstance(error, ApiError) and error.status == 404):  # It was deleted, or has expired.
+            is_deleted_or_expired = isinstance(error, ApiError) and error.status == 404
+            if not is_deleted_or_expired:
                 log.error("background response cannot be continued", response_id=running.id, exc_info=error)
                 record = self._request_record()
                 record.set_error(ApiError(500, "The response cannot be continued.", code="response_lost"))
                 self._log_end(record)
-        result = self._records.put_request(running.id, body, job)
-        await until_available(partial(self._api.background_store.finish, running.holder, result))
 
-    async def _produce(self) -> tuple[bytes, bytes]:
-        """Return the finished response's body and job. Both are empty if there is nothing to store."""
+        request = self._records.put_request(running.id, result.body, result.job)
+        await until_available(partial(self._api.background_store.finish, running.holder, request))
+
+    async def _produce(self) -> _Result:
         async with asyncio.timeout(self._api.settings.background_deadline_s):
             loaded = await until_available(self._load)
         if loaded is None:
-            return b"", b""
+            return _Result()
         record, tokenizer, output = loaded
         assert record.job is not None
-        start = partial(Transcript, record.response, record.job, tokenizer.token_bytes)
-        transcript = await offload(start)
+
+        transcript = await offload(partial(Transcript, record.response, record.job, tokenizer.token_bytes))
         tokens = TokenIds.from_bytes(output.tokens)
         for position in range(0, len(tokens), REPLAY_TOKENS):
             transcript.feed(tokens[position : position + REPLAY_TOKENS])
             await asyncio.sleep(0)
         self._stored_tokens = len(tokens)
-        request = replace(transcript.request, input=Conversation(()))
+
+        request = replace(transcript.request, input=Conversation(()))  # This makes the span a chat's.
         model = record.job.request.model
         images = ItemImages(self._api, self._tenant, record.input, stored=True)
         with inference_span(request, model, self._running.id, stream=False) as span:
@@ -188,13 +213,14 @@ class Run:
                 output = await self._generate(transcript, output, partial(images.recover, tokenizer))
             transcript.end(output)
             if transcript.finished is not None:
-                record_response(span, [transcript.finished], 1, stream=False)
+                record_response(span, [transcript.finished], choices_per_prompt=1, stream=False)
                 count_finished(self._api.metrics, model, transcript.finished)
-        await images.renew()  # After an outage, this write can come long after the deadline.
+
+        await images.renew()  # After an outage, the response may be stored long after its deadline.
         finished = Record(transcript.response, record.input, self._cache_turn(record, transcript, tokenizer))
         return await offload(partial(_encode, finished, transcript, output))
 
-    async def _load(self) -> tuple[Record, ModelTokenizer, Output] | None:
+    async def _load(self) -> _Loaded | None:
         """Return the response and its stored output, or None if it needs no more work."""
         api = self._api
         running = self._running
@@ -208,24 +234,26 @@ class Run:
         with api.demand.in_background(model):  # If the bundle is lost, only a worker can replace it.
             tokenizer = await until_available(partial(api.directory.find_tokenizer, model, record.job.bundle))
         reply = await api.background_store.read_one(OutputPosition(owner=running.owner, id=running.id))
-        return (record, tokenizer, reply.outputs[0]) if reply.outputs else None
+        return _Loaded(record, tokenizer, reply.outputs[0]) if reply.outputs else None
 
     async def _generate(self, transcript: Transcript, stored: Output, recover: _Recover) -> Output:
         """Generate the rest, and return the whole output once it is stored."""
-        generator = self._generator = _Generator(self._api, self._tenant, transcript, stored, recover, self._held_at)
+        generator = _Generator(self._api, self._tenant, transcript, stored, recover, self._held_at)
+        self._generator = generator
         if self._running.cancelled:
             generator.cancel()
         demand = self._api.demand
         model = transcript.job.request.model
         with demand.in_background(model):
             self._ending = await generator.run(self._router_losses)
-        demand.count_ended(model, shed=False)  # It retries instead, and stays in flight meanwhile.
+        demand.count_ended(model, shed=False)  # A background response is never shed, because it retries.
         await self._ending_stored.wait()
-        output = generator.output(0, generator.tokens)
+        output = generator.output(start=0, max_tokens=generator.tokens)
         output.ending.CopyFrom(self._ending)
         return output
 
     def _cache_turn(self, record: Record, transcript: Transcript, tokenizer: ModelTokenizer) -> TurnTokens | None:
+        """Keep the conversation's exact token ids, which its next turn must repeat to hit the prefix cache."""
         turn = transcript.format.turn
         output = transcript.output
         job = transcript.job
@@ -239,9 +267,18 @@ class Run:
 
 
 class _Generator:
-    """Generates the tokens that follow the `stored` ones into a transcript. It is the router client's `TokenSink`."""
+    """Generates the tokens that follow the stored ones into a transcript. It is the router client's `TokenSink`.
 
-    blocked = False
+    Args:
+        api: The ingress's components.
+        tenant: The response's tenant.
+        transcript: Has been fed the stored tokens, and receives the new ones.
+        stored: The stored output, which names the model variant that must continue it.
+        recover: Replaces the images that a worker has found lost.
+        held_at: When this ingress got the response, by `time.monotonic`.
+    """
+
+    blocked = False  # No client reads from this sink.
 
     def __init__(
         self, api: ApiContext, tenant: Tenant, transcript: Transcript, stored: Output, recover: _Recover, held_at: float
@@ -257,10 +294,11 @@ class _Generator:
         self._progress = self._new_progress(stored.fingerprint, stored.weights_hash)
         self._cancelled = False
         self._timeout: asyncio.Timeout | None = None
-        self._last_error: ApiError | None = None
+        self._last_error: ApiError | None = None  # The error that is being retried, to report at the deadline.
         self._started_at = time.monotonic()
         self._ttft_s = 0.0
-        # The job has only its deadline, from which follows when an ingress accepted it.
+
+        # The job does not record when it was accepted, but that follows from its deadline.
         age_s = api.settings.background_deadline_s - (transcript.job.deadline_ms - unix_ms()) / 1_000
         self._record = RequestRecord(
             request_id=transcript.job.request.request_id,
@@ -312,7 +350,7 @@ class _Generator:
         try:
             async with asyncio.timeout(remaining_s) as self._timeout:
                 await self._generate(router_losses)
-        except TimeoutError:
+        except TimeoutError:  # `cancel` expires the same timeout.
             cancelled = self._cancelled
             error = None if self._cancelled else _deadline_exceeded(self._last_error)
         except ApiError as failure:
@@ -322,6 +360,7 @@ class _Generator:
             error = internal_error(self._progress.request.request_id)
         finally:
             self._timeout = None
+
         if error is not None:
             self._record.set_error(error)
         elif cancelled:
@@ -343,19 +382,23 @@ class _Generator:
             except ApiError as error:
                 if error.status not in _TEMPORARY_STATUSES or error.code in _FINAL_CODES:
                     raise
-                if self.tokens > tokens_before:
+
+                if self.tokens > tokens_before:  # The response is advancing, so both counts start again.
                     failures = 1
                     losses = 0
                 else:
-                    failures = failures + 1
-                    losses = router_losses.get(self._id, 0) + self._progress.routers_used - 1
+                    failures += 1
+                    new_losses = self._progress.routers_used - 1
+                    losses = router_losses.get(self._id, 0) + new_losses
                 router_losses[self._id] = losses
                 if losses >= _MAX_ROUTER_LOSSES:
                     raise unavailable(f"The response lost its router {losses} times; send it again.") from None
+
                 self._last_error = error
                 self._record.workers += self._workers_of_submission()
                 self._progress = self._new_progress(self._progress.fingerprint, self._progress.weights_hash)
-                await asyncio.sleep(max(error.retry_after_s or 0, _RETRY.delay_s(failures, random.random())))  # noqa: S311
+                backoff_s = _RETRY.delay_s(failures, random.random())  # noqa: S311
+                await asyncio.sleep(max(error.retry_after_s or 0, backoff_s))
 
     def _new_progress(self, fingerprint: str, weights_hash: str) -> Progress:
         job = self._transcript.job
@@ -367,9 +410,13 @@ class _Generator:
         request.tenant = tenant.id
         request.tenant_salt = tenant.salt
         progress = Progress(request, TokenIds.from_bytes(job.prompt))
-        progress.received_at = self._held_at  # A purge before that would have stopped the response.
+        # Workers compare a request's age with the time of its tenant's last purge. The age counts from the takeover,
+        # because a purge before that would have stopped the response.
+        progress.received_at = self._held_at
         progress.resume(self._transcript.output.ids, fingerprint, weights_hash)
         return progress
+
+    # The methods of `TokenSink`, which documents them
 
     async def drain(self) -> None:
         pass
@@ -377,10 +424,10 @@ class _Generator:
     def slice(self, max_tokens: int) -> AbstractAsyncContextManager[None]:
         timeout_s = self._api.settings.request_deadline_s
         whole = self._progress.request.non_preemptible
-        return self._allowance.slice(0, max_tokens, timeout_s, whole=whole)
+        return self._allowance.slice(_ONLY_CHOICE, max_tokens, timeout_s, whole=whole)
 
     def allowed_tokens(self) -> int:
-        return self._allowance.allowed_tokens(0)
+        return self._allowance.allowed_tokens(_ONLY_CHOICE)
 
     async def start(self, prompt_logprobs: PromptLogprobs) -> None:
         self._cached_tokens = self._progress.cached_tokens
@@ -392,7 +439,7 @@ class _Generator:
         if not tokens_before:
             self._record.first_token_at = time.monotonic()
         self._transcript.feed(tokens)
-        self._allowance.charge(0, self.tokens - tokens_before)
+        self._allowance.charge(_ONLY_CHOICE, self.tokens - tokens_before)
         return not self._transcript.output.ended_by_text
 
     async def recover_images(self, prompt: TokenIds, digests: set[str]) -> TokenIds:
@@ -409,23 +456,22 @@ def _deadline_exceeded(last_error: ApiError | None) -> ApiError:
     return ApiError(504, message + cause, "timeout_error", code="deadline_exceeded")
 
 
-def _encode(record: Record, transcript: Transcript, output: Output) -> tuple[bytes, bytes]:
-    """Return a finished response's body and job.
-
-    A body that is too large loses its input, and if need be its output, which the stream still builds from the job.
-    """
+def _encode(record: Record, transcript: Transcript, output: Output) -> _Result:
+    """Encode a finished response. Its job keeps only the parts that are needed to stream it again."""
     job = BackgroundJob()
     job.CopyFrom(transcript.job)
     job.output.CopyFrom(output)
     job.request.sampling.grammar = ""
     if not transcript.format.reports_ids:
         job.prompt = b""
+
+    # A record that is too large loses its input, and if need be its output, which a stream still builds from the job.
     tokens = job.request.output_start + _end_of(output)
     marked = record.response | {"segue": record.response.get("segue", {}) | {"not_stored": TOO_LARGE}}
-    body = (
-        encode_record(record, tokens)
-        or encode_record(Record(marked, [], None), tokens)
-        or encode_record(Record(marked | {"output": []}, [], None), tokens)
-        or b""
-    )
-    return body, job.SerializeToString()
+    without_input = Record(marked, input=[], turn=None)
+    without_output = Record(marked | {"output": []}, input=[], turn=None)
+    for candidate in (record, without_input, without_output):
+        body = encode_record(candidate, tokens)
+        if body is not None:
+            break
+    return _Result(body or b"", job.SerializeToString())

@@ -1,6 +1,11 @@
-"""Describe a background response as a job, and build its events from that job and its output. This does no I/O.
+"""Describe a background response as a job, and build its events from that job and its tokens. This does no I/O.
 
-The holder and every reader build the same events, so nothing here may depend on time, randomness or batching.
+A job (`BackgroundJob`) holds everything that any ingress needs to generate the response or to parse its tokens: the
+request for the routers, the prompt's ids and a `JobFormat`. `handlers.accept` stores the result of `make_job`.
+
+Only tokens are stored, and not events. The ingress that generates the response and every ingress that streams it each
+feed those tokens to their own `Transcript`. All must get the same events, so nothing here may depend on time,
+randomness or batching.
 """
 
 from __future__ import annotations
@@ -43,7 +48,7 @@ class JobFormat:
         budget: The limits of the reasoning, if there are any.
         style: How the parts become items.
         turn: The prompt as the next turn will find it, if its ids can be reused.
-        spliced_tokens: As in `Prompt`.
+        spliced_tokens: The prompt's tokens up to the last earlier answer whose generated ids were reused.
         key_id: The id of the API key that created the response, for the request log.
         reports_ids: Whether the `segue` object lists the token ids. The other fields are those of `InferenceRequest`.
     """
@@ -76,11 +81,12 @@ def make_job(generation: Generation, style: OutputStyle, deadline_ms: int) -> Ba
     """
     request = generation.request
     (choice,) = generation.choices
+    chat = choice.prompt.whole_chat
     job_format = JobFormat(
         plan=generation.plan,
         budget=choice.output.thinking.budget if choice.output.thinking else None,
         style=style,
-        turn=chat.open_turn(generation.model.tokenizer) if (chat := choice.prompt.whole_chat) else None,
+        turn=chat.open_turn(generation.model.tokenizer) if chat else None,
         spliced_tokens=choice.prompt.spliced_tokens,
         key_id=generation.tenant.key_id,
         reports_ids=choice.reported_prompt_ids is not None,
@@ -98,12 +104,15 @@ def make_job(generation: Generation, style: OutputStyle, deadline_ms: int) -> Ba
         deadline_ms=deadline_ms,
         format=_FORMAT.dump_json(job_format),
     )
-    job.request.tenant = job.request.tenant_salt = ""
-    _FORMAT.validate_json(job.format)
+    # The salt is a secret, and must not be stored. Each run fills in both fields again.
+    job.request.tenant = ""
+    job.request.tenant_salt = ""
+    _FORMAT.validate_json(job.format)  # Writing allows deeper nesting than reading.
     return job
 
 
 def make_ending(ended_ms: int, details: Json, *, cancelled: bool, error: ApiError | None) -> Ending:
+    """Describe how an output ended. `ended_ms` is a Unix time, and `details` is the response's `segue` object."""
     encoded_error = b"" if error is None else to_json(asdict(error))
     return Ending(ended_ms=ended_ms, cancelled=cancelled, error=encoded_error, details=to_json(details))
 
@@ -167,9 +176,10 @@ class Transcript:
         return self._builder.error_events(error)
 
     def _start(self) -> list[Json]:
-        was_started = self._started
+        if self._started:
+            return []
         self._started = True
-        return [] if was_started else self._builder.feed(Started(self.job.request.output_start, cached_tokens=0))
+        return self._builder.feed(Started(self.job.request.output_start, cached_tokens=0))
 
     def _finish(self, output: Output) -> Iterator[Json]:
         ending = output.ending

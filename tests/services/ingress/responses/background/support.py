@@ -125,7 +125,7 @@ class BackgroundApi(Api):
         return response["id"]
 
     async def fill(self, text: str) -> list[str]:
-        """Start responses that stall until the ingress has no room for another, and return their ids."""
+        """Start responses that stall until the ingress has no capacity for another, and return their ids."""
         self.stall_after("")
         ids = []
         while (response := await self.post(background=True, input=text)).status_code == 200:
@@ -175,7 +175,7 @@ class BackgroundApi(Api):
         assert not api.holder._memory.reserved
         assert not api.holder._slots.reserved and not api.holder._runs and not api.feeds._feeds
         for quota in api.tenants._quotas.values():
-            assert quota.running == quota.background == quota._promised_tokens == 0
+            assert quota.running == quota.background == quota.grants.unused_tokens == 0
 
 
 def _checked(response: httpx2.Response) -> Any:

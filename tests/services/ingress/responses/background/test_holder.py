@@ -11,7 +11,7 @@ import pytest
 
 from segue.contracts.v1.common_pb2 import FinishReason
 from segue_ingress.responses.background import holder, transcript
-from tests.services.ingress.inference.test_demand import demand
+from tests.services.ingress.inference.test_demand import Demand, demand
 from tests.services.ingress.responses.background.support import (
     LEASE_S,
     LONG_INPUT,
@@ -115,10 +115,10 @@ async def test_a_response_whose_bundle_is_lost_counts_as_demand(cluster: Cluster
     await drain(first, stream)
     catalog.without_workers, catalog.lost_bundles = {"m"}, {catalog.bundles["m"][0].digest}
     second = await cluster.add_ingress("hello")
-    await until(lambda: demand(second.harness) == (1, 0, 0), "the response counts")
+    await until(lambda: demand(second.harness) == Demand(in_flight=1), "the response counts")
     assert not second.harness.router.calls
     catalog.lost_bundles = set()
-    await until(lambda: demand(second.harness) == (0, 1, 0), "the response has ended")
+    await until(lambda: demand(second.harness) == Demand(admitted=1), "the response has ended")
     assert text_of(await second.result(stream.id)) == "hello"
 
 
@@ -126,16 +126,16 @@ async def test_a_response_counts_as_demand_once_and_only_at_its_holder(cluster: 
     first = await cluster.add_ingress()
     stream, _ = await first.start_stalled("hel")
     await first.poll(stream.id)
-    assert demand(first.harness) == (1, 0, 0)
+    assert demand(first.harness) == Demand(in_flight=1)
     second = await cluster.add_ingress()
     second.harness.router.script = stalls_after([])
     await drain(first, stream)
     call = await second.harness.router.next()
-    assert (demand(first.harness), demand(second.harness)) == ((0, 0, 0), (1, 0, 0))
+    assert (demand(first.harness), demand(second.harness)) == (Demand(), Demand(in_flight=1))
     call.tokens([END], 3)
     call.complete(FinishReason.FINISH_REASON_STOP, 4)
     await second.result(stream.id)
-    assert demand(second.harness) == (0, 1, 0)
+    assert demand(second.harness) == Demand(admitted=1)
 
 
 async def test_a_response_whose_ending_is_stored_is_finished_without_a_router(cluster: Cluster) -> None:

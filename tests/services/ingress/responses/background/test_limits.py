@@ -122,7 +122,7 @@ async def test_polls_and_cancellations_need_neither_free_memory_nor_the_prompt(c
         assert cluster.catalog.calls["whole GetResponse"] == whole_reads > 0
 
 
-async def test_held_responses_leave_room_to_hold_interactive_requests(cluster: Cluster) -> None:
+async def test_held_responses_leave_capacity_to_hold_interactive_requests(cluster: Cluster) -> None:
     cluster.catalog.bundles["other"] = cluster.catalog.bundles["m"]
     cluster.catalog.without_workers = {"m"}
     api = await cluster.add_ingress(max_requests=4)
@@ -152,10 +152,10 @@ async def test_output_waits_for_the_tokens_per_minute(start: Start, clock: Clock
     api.reply_with("a" * 150)
     response_id = await api.start()
     tenants = api.harness.ingress.api.tenants
-    await until(lambda: bool(tenants.quota(tenants.authenticate("Bearer alice"))._yielding), "a paused answer")
-    assert (
-        25 <= tenants.quota(tenants.authenticate("Bearer alice"))._tokens._used <= 50 + 25
-    )  # Half, and an installment.
+    await until(
+        lambda: bool(tenants.quota(tenants.authenticate("Bearer alice")).grants._background), "a throttled answer"
+    )
+    assert 25 <= tenants.quota(tenants.authenticate("Bearer alice"))._tokens._used <= 50 + 25  # Half, and a grant.
     assert "tokens per minute" in (await api.error(429, background=True))["message"]
     api.reply_with("ok")
     await api.create(input="", max_output_tokens=5)  # An interactive request still finds allowance.

@@ -1,0 +1,227 @@
+"""Implement `truncation: "auto"`, which drops a conversation's oldest turns until the prompt fits the context.
+
+`routes` passes every request through `fit_context`. A cut is an index into the history's items. The items before it are
+dropped, apart from a few that the model needs (`cut_history`).
+
+Each new cut changes the start of the prompt, and so costs a full prefill. Dropping just enough would do that on every
+turn. Cuts are therefore allowed only near the lines of a grid, which is measured from the history's start in thirds of
+the context. The first allowed cut that fits is used, and it stays the same while the history grows:
+
+    grid            0           1           2           3           4        (thirds of the context)
+    turns           |A  |B    |C   |D   |E    |F  |G      |H  |I      |J
+    allowed cuts    ^              ^          ^           ^           ^
+
+The prompt begins with A until the context is full, then with D for the next few turns, and then with F.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass
+from functools import partial
+from itertools import accumulate, pairwise, takewhile
+from typing import Generic, TypeVar
+
+from pydantic_core import to_json
+
+from segue.images import ImageRule
+from segue_ingress.errors import ApiError
+from segue_ingress.http.endpoint import Exchange
+from segue_ingress.inference.context import ApiContext
+from segue_ingress.inference.events import Json
+from segue_ingress.inference.prompts import Prompt
+from segue_ingress.inference.request import InferenceRequest
+from segue_ingress.limits import offload
+from segue_ingress.responses.history import History
+from segue_ingress.responses.items import image_entries, image_of, role_of, text_of
+from segue_ingress.responses.request_fields import ResponsesBody
+from segue_ingress.responses.tools import ToolSet
+
+T = TypeVar("T")
+
+_GRID_LINES_PER_CONTEXT = 3
+_MARKUP_TOKENS = 12  # A chat template adds about this many tokens to an item.
+# Tokenizing this gives the model's bytes per token, with which sizes are estimated.
+_TYPICAL_TEXT = 'The tool returned {"path": "src/main.py", "lines": 120}, so the next step is to read that file.'
+
+
+@dataclass(frozen=True)
+class Fitted(Generic[T]):
+    """The result of `tokenize` for the request that fits, with the history and the tools of that request."""
+
+    tokenized: T
+    history: History
+    tools: ToolSet
+
+
+async def fit_context(
+    api: ApiContext,
+    exchange: Exchange,
+    body: ResponsesBody,
+    history: History,
+    *,
+    tokenize: Callable[[InferenceRequest], Awaitable[T]],
+    prompt_of: Callable[[T], Prompt],
+) -> Fitted[T]:
+    """Translate the request and tokenize it. If the client allows it, drop old turns until the rest fits.
+
+    Args:
+        api: The ingress's components.
+        exchange: The HTTP request, which is charged for the memory.
+        body: Its body.
+        history: The whole conversation.
+        tokenize: Tokenizes a request, and raises `context_length_exceeded` if it is too long.
+        prompt_of: Returns the prompt in a result of `tokenize`.
+
+    Raises:
+        ApiError: As `tokenize` does. For the length, that happens only if even the last turn alone is too long.
+    """
+    inline = exchange.memory.is_small
+    tools = await offload(partial(body.tool_set, history), inline=inline)
+
+    async def tokenize_history(candidate: History) -> Fitted[T]:
+        request = await offload(partial(body.to_request, candidate, tools), inline=inline)
+        return Fitted(await tokenize(request), candidate, tools)
+
+    if body.truncation != "auto":
+        return await tokenize_history(history)
+
+    # Estimate sizes in bytes, which needs no tokenizing. No cut drops the instructions, tools or leading system items.
+    model = await api.find_model(body.model, exchange)
+    bytes_per_token = len(_TYPICAL_TEXT) / len(await model.tokenizer.encode(_TYPICAL_TEXT))
+    preamble = await offload(partial(to_json, [body.instructions, tools.functions]), inline=inline)
+    capacity_bytes = model.max_context * bytes_per_token - len(preamble)
+    fixed_bytes = len(preamble) + await offload(partial(_leading_system_bytes, history.items), inline=inline)
+    answer_tokens = _tokens_for_answer(body, model.max_context, fixed_tokens=int(fixed_bytes / bytes_per_token))
+    find_cuts = partial(allowed_cuts, history.items, capacity_bytes, bytes_per_token, model.tokenizer.image_rule)
+    cuts = await offload(find_cuts, inline=inline)
+
+    async def try_cut(cut: int) -> Fitted[T] | None:
+        """Return None if the prompt is too long. The last cut need not leave any tokens for the answer."""
+        is_last = cut == cuts[-1]
+        reserved_bytes = exchange.memory.size
+        shorter = await offload(partial(cut_history, history, cut), inline=inline)
+        try:
+            fitted = await tokenize_history(shorter)
+        except ApiError as error:
+            if is_last or error.code != "context_length_exceeded":
+                raise
+        else:
+            if is_last or len(prompt_of(fitted.tokenized).ids) + answer_tokens <= model.max_context:
+                return fitted
+        exchange.memory.shrink_to(reserved_bytes)
+        return None
+
+    return await _first_that_fits(cuts, try_cut)
+
+
+async def _first_that_fits(cuts: Sequence[int], try_cut: Callable[[int], Awaitable[Fitted[T] | None]]) -> Fitted[T]:
+    """Run a binary search. Most requests need no truncation, so the first cut, which drops nothing, is tried first."""
+    best = None
+    low = 0
+    high = len(cuts)
+    while low < high:
+        middle = (low + high) // 2 if low else 0
+        fitted = await try_cut(cuts[middle])
+        if fitted is None:
+            low = middle + 1
+        else:
+            best = fitted
+            high = middle
+    assert best is not None  # The last cut fits, or raises.
+    return best
+
+
+def _tokens_for_answer(body: ResponsesBody, context: int, *, fixed_tokens: int) -> int:
+    """Return the tokens that truncation keeps free. `fixed_tokens` estimates the part of the prompt that must stay."""
+    if body.max_output_tokens:
+        return min(body.max_output_tokens, context // 4)  # A huge limit must not cost every turn.
+    # The answer gets a quarter of the rest. The minimum applies if the estimate is too high.
+    return max((context - fixed_tokens) // 4, context // 32)
+
+
+def _leading_system_bytes(items: Sequence[Json]) -> int:
+    leading = takewhile(lambda item: role_of(item) == "system", items)
+    return sum(len(text_of(item).encode()) for item in leading)
+
+
+def allowed_cuts(
+    items: Sequence[Json], capacity_bytes: float, bytes_per_token: float, image_rule: ImageRule | None
+) -> list[int]:
+    """Return the indexes at which the items may be cut, in order and beginning with 0.
+
+    Args:
+        items: The history.
+        capacity_bytes: The estimated size of the items that would fill the context.
+        bytes_per_token: Converts the tokens of images and markup to that unit.
+        image_rule: Gives an image's tokens, or None if the model takes only text.
+    """
+    sizes = [_estimate_bytes(item, bytes_per_token, image_rule) for item in items]
+    offsets = [0, *accumulate(sizes)]  # Item `i` begins at `offsets[i]`, and the last entry is the history's end.
+    roles = [role_of(item) for item in items]
+    starts = _turn_starts(roles)
+
+    first_non_system = next((index for index, role in enumerate(roles) if role != "system"), 0)
+    spacing = max(1, (capacity_bytes - offsets[first_non_system]) / _GRID_LINES_PER_CONTEXT)
+    # Where each turn begins and where the last turn ends, in a unit in which the grid's lines are the whole numbers.
+    positions = [offsets[index] / spacing for index in (0, *starts, len(items))]
+
+    cuts = {0}
+    for turn, start in enumerate(starts, 1):
+        is_first_after_line = int(positions[turn - 1]) < int(positions[turn])
+        # A turn that is longer than the spacing gets a cut before it too, or it would drag earlier turns along.
+        is_long = positions[turn + 1] - positions[turn] >= 1
+        if is_first_after_line or is_long:
+            cuts.add(start)
+    if starts:
+        cuts.add(starts[-1])  # As a last resort, only the last turn is kept.
+    return sorted(cuts)
+
+
+def _estimate_bytes(item: Json, bytes_per_token: float, image_rule: ImageRule | None) -> float:
+    if item["type"] == "reasoning":
+        return 0  # Templates, clients and the response store all drop old reasoning, so it must not shift the grid.
+    tokens = _MARKUP_TOKENS
+    if image_rule:
+        images = map(image_of, image_entries(item))
+        tokens += sum(image_rule.tokens(image.width, image.height) for image in images)
+    return len(text_of(item).encode()) + tokens * bytes_per_token
+
+
+def _turn_starts(roles: Sequence[str]) -> list[int]:
+    """Return where each turn but the first begins: at a user's message, or at the next step of a tool loop."""
+    non_system = [index for index, role in enumerate(roles) if role != "system"]
+    starts = []
+    for previous, index in pairwise(non_system):
+        follows_tool_result = roles[previous] == "tool" and roles[index] == "assistant"
+        if roles[index] == "user" or follows_tool_result:
+            starts.append(previous + 1)  # System items in between belong to the turn that follows them.
+    return starts
+
+
+def cut_history(history: History, cut: int) -> History:
+    """Drop the items before `cut`, except leading system items, added tools, and the task of a running tool loop."""
+    items = history.items
+    roles = [role_of(item) for item in items]
+
+    kept = set(takewhile(lambda index: roles[index] == "system", range(cut)))
+    kept.update(index for index in range(cut) if items[index]["type"] == "additional_tools")
+    role_after_cut = next((role for role in roles[cut:] if role != "system"), "user")
+    if role_after_cut != "user":  # The cut is inside a tool loop, so the model still needs the user's task.
+        kept.update(_last_user_turn(roles[:cut]))
+
+    return History([items[index] for index in sorted(kept)] + items[cut:], history.turn)
+
+
+def _last_user_turn(roles: Sequence[str]) -> range:
+    """Return the indexes of the last user message, and of the user and system items that adjoin it."""
+    user_indexes = [index for index, role in enumerate(roles) if role == "user"]
+    if not user_indexes:
+        return range(0)
+    start = user_indexes[-1]
+    end = start + 1
+    while start > 0 and roles[start - 1] in ("user", "system"):
+        start -= 1
+    while end < len(roles) and roles[end] == "system":
+        end += 1
+    return range(start, end)
