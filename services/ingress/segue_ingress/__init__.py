@@ -1,6 +1,19 @@
 """The ingress service: Segue's OpenAI-compatible HTTP API.
 
 The ingress turns text into token ids, submits them to a router and streams the generated tokens back as text.
+A chat takes this path, of which `openai.chat.create_chat_completion` is the outline:
+
+    http.endpoint.Endpoint                 gives the request an id, a span and a log line, and calls the handler
+      ApiContext.authenticate              checks the API key and the tenant's limits
+      Exchange.admit                       reads and validates the body
+      ChatBody.to_request                  translates it to an `InferenceRequest`
+      inference.generation.prepare         tokenizes the prompt, and builds the request for the routers
+      Generation.run                       for each choice:
+        RouterClient.generate                submits the request, with failover, and for each batch of tokens:
+          ChoiceOutput.feed                    turns the tokens into text and tool calls
+          openai.envelope.ChunkStream          writes those to the client as events
+
+The packages:
 
 - `app` routes each URL to an API adapter: `openai`, `responses` or `anthropic`. Adapters only translate.
 - `inference` runs the requests of all adapters. It uses the packages below.

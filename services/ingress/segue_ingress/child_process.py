@@ -1,6 +1,7 @@
 """Work on untrusted input in a child process, so that the input can neither stall nor crash the ingress.
 
-A thread would not do: it cannot be interrupted or limited in memory, and its stack overflow ends the whole process.
+The grammar compiler and the image decoder use this. A thread is not enough, because it cannot be interrupted or limited
+in memory, and its stack overflow ends the whole process.
 
 The child reads pickled requests on stdin, and answers each with one line of text. It ends with stdin, or when a request
 exceeds its limits. `ChildProcess` is the ingress's end, and the child runs `serve`.
@@ -36,7 +37,7 @@ class ChildProcess:
         """Return the reply, or None if the request has ended the process. The caller sets the deadline.
 
         Raises:
-            ApiError: 503 if the process cannot start, or was killed from outside, which says nothing about the request.
+            ApiError: 503 if the process cannot start, or was killed from outside and not by the request's limits.
         """
         data = pickle.dumps(request)
         line = b""
@@ -104,6 +105,6 @@ def serve(answer: Callable[[Any], str], max_memory_bytes: int) -> None:
 def limit_cpu(seconds: float) -> None:
     """End this process after so much further CPU time, even inside native code. 0 lifts the limit.
 
-    The limit is not on elapsed time, so load does not change the verdict.
+    The limit is not on elapsed time, so an input that passes on an idle machine also passes under load.
     """
     signal.setitimer(signal.ITIMER_PROF, seconds)

@@ -1,7 +1,11 @@
-"""Bounds on the memory and CPU time that requests may use (README.md, "Limits").
+"""Bounds on the memory and CPU time that requests may use (the service's README.md, "Limits").
 
-Memory that a request keeps is reserved from one `Budget`. Scratch memory is bounded by running large steps, such as
-parsing, one at a time (`offload`). Tokenizers, templates, grammars and image decoders run in child processes.
+- Memory that a request keeps is counted in its `Reservation`, against one `Budget` for the whole ingress.
+- Scratch memory is bounded by running large steps, such as parsing a body, one at a time. `offload` runs them on a
+  single thread, which the code calls the prompt thread.
+- `PromptMeter` stops tokenizing as soon as a prompt is too long.
+
+Tokenizers, templates, grammars and image decoders run in child processes, which have limits of their own.
 """
 
 from __future__ import annotations
@@ -19,17 +23,18 @@ from segue_ingress.sharing import Budget, FairSemaphore
 
 T = TypeVar("T")
 
-BYTES_PER_TOKEN = 64  # a Python int, its list slot and its JSON text
-_BYTES_PER_PROMPT_TOKEN = 16  # packed: in pieces, joined, followed by the answer, and in the router request
+BYTES_PER_TOKEN = 64  # A Python int, its list slot and its JSON text.
+# Four packed copies of 4 bytes: in pieces, joined, followed by the answer, and in the request to the router.
+_BYTES_PER_PROMPT_TOKEN = 16
 PIPELINED_STEPS = 4
 """Large steps that are handed to the prompt thread, or to a tokenizer, at once. One at a time would leave it idle for
-several turns of a busy event loop after each step. Another tenant's step waits for at most this many."""
+several iterations of a busy event loop after each step. Another tenant's step waits for at most this many."""
 _SMALL_REQUEST_BYTES = 1 << 20
 
 # The prompt thread. The default executor has many threads, and its DNS lookups must not queue behind prompts.
 # A request queues one step at a time, so `max_requests` bounds the steps that wait.
 _PROMPT_THREAD = ThreadPoolExecutor(max_workers=1, thread_name_prefix="prompt")
-_PROMPT_TURNS = FairSemaphore(PIPELINED_STEPS)
+_PROMPT_THREAD_PERMITS = FairSemaphore(PIPELINED_STEPS)
 
 CURRENT_TENANT = ContextVar("tenant", default="")
 """The id of the tenant that is charged for this task's steps on the prompt thread and in tokenizer processes."""
@@ -44,7 +49,7 @@ async def offload(step: Callable[[], T], *, inline: bool = False) -> T:
     """
     if inline:
         return step()
-    async with _PROMPT_TURNS.turn(CURRENT_TENANT.get()):
+    async with _PROMPT_THREAD_PERMITS.hold(CURRENT_TENANT.get()):
         running = asyncio.get_running_loop().run_in_executor(_PROMPT_THREAD, step)
         # A client that disconnects still holds its slot and pays for the step.
         return await run_to_completion(running)
@@ -74,40 +79,47 @@ class Reservation:
     def add(self, size: int, *, uploading: bool = False, overdraw: bool = False) -> None:
         """Reserve `size` more bytes. This never waits, because requests that each hold a part would deadlock.
 
-        A tenant's requests are also kept from locking out each other. Large ones may fill three quarters of what other
-        tenants leave. Those that are still `uploading` may stall, so they cannot use the last eighth of the share.
-        A poll may `overdraw` the budget by an eighth, so that it works on a full ingress.
+        Args:
+            size: The bytes to add.
+            uploading: Whether the request's body is still arriving.
+            overdraw: Whether the request is a poll, which must work on a full ingress.
 
         Raises:
             ApiError: 429 if other requests hold the memory, 413 if this request would not fit even alone.
         """
         budget = self._budget
         total = self._bytes + size
-
-        def limit_in(room: int) -> int:
-            return budget.share_of(room) if total <= _SMALL_REQUEST_BYTES else room * 3 // 4
-
-        limit = limit_in(budget.capacity)
-        if total > limit:
+        limit_if_alone = self._tenant_limit(budget.capacity, request_bytes=total)
+        if total > limit_if_alone:
             raise ApiError(
                 413,
-                f"The request needs at least {total} bytes of memory and may use {limit}: "
+                f"The request needs at least {total} bytes of memory and may use {limit_if_alone}: "
                 "send fewer or shorter prompts, or raise the setting `request_memory_bytes`.",
                 code="body_too_large",
             )
-        room = budget.room_for(self.tenant)
-        held = budget.held_by(self.tenant)
-        limit = min(limit_in(room), budget.share_of(room) * 7 // 8) if uploading else limit_in(room)
+
+        available = budget.available_to(self.tenant)
+        limit = self._tenant_limit(available, request_bytes=total)
+        if uploading:  # Uploads can stall, so they leave an eighth of the tenant's share to its other requests.
+            limit = min(limit, budget.share_of(available) * 7 // 8)
         if overdraw:
-            limit = max(limit, budget.share_of(room) + budget.capacity // 8)
+            limit = max(limit, budget.share_of(available) + budget.capacity // 8)
+
+        held = budget.held_by(self.tenant)
         if held + size > limit:
             raise overloaded(
                 f"This tenant's requests hold {held} of the {limit} bytes of memory that they may use now, and this "
                 f"one needs {size} more: retry later, or raise the setting `request_memory_bytes`.",
-                1.0,
+                retry_after_s=1.0,
             )
         self._bytes = total
         budget.add(self.tenant, size)
+
+    def _tenant_limit(self, available: int, *, request_bytes: int) -> int:
+        """Return the total up to which a request of this size may fill its tenant's memory."""
+        if request_bytes <= _SMALL_REQUEST_BYTES:
+            return self._budget.share_of(available)
+        return available * 3 // 4  # Large requests must not lock out the same tenant's small ones.
 
     def shrink_to(self, size: int) -> None:
         """Give back the bytes beyond `size`."""

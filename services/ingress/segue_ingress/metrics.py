@@ -105,9 +105,10 @@ class RequestMetrics:
         self._generation_tokens.labels(self._label(model)).inc(generated)
 
     def count_cache_hits(self, model: str, cached_tokens: int, restored_by_tier: Mapping[str, int]) -> None:
-        """Count a request's cached tokens. Those that were not restored were already on the device."""
+        """Count a request's cached tokens by tier. Tokens that were not restored were already on the device."""
         label = self._label(model)
-        self._cached_tokens.labels(label, "gpu").inc(max(0, cached_tokens - sum(restored_by_tier.values())))
+        resident_tokens = max(0, cached_tokens - sum(restored_by_tier.values()))
+        self._cached_tokens.labels(label, "gpu").inc(resident_tokens)
         for tier, tokens in restored_by_tier.items():
             self._cached_tokens.labels(label, tier).inc(tokens)
 

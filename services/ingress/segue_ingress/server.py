@@ -1,4 +1,8 @@
-"""Build the ingress from its components, keep its readiness current and shut it down gracefully."""
+"""Build the ingress from its components, keep its readiness current and shut it down gracefully.
+
+`segue.service.lifecycle` calls `build` once at startup. The ingress has no main loop of its own: uvicorn starts a task
+for each request, whose path the package's docstring shows.
+"""
 
 from __future__ import annotations
 
@@ -51,12 +55,7 @@ class Ingress:
         """Update readiness and the memory gauge until cancelled."""
         api = self.api
         while True:
-            reason = None
-            if not self.tunnels.any_up:
-                reason = "no router is connected"
-            elif api.not_ready_reason and api.directory.list_models() and not self.tokenizers.has_reached_bucket:
-                # Older replicas serve better until then. A cluster's first model makes no ready ingress unready.
-                reason = "no tokenizer has been fetched"
+            reason = self._not_ready_reason()
             if api.not_ready_reason not in (reason, "stopping"):
                 api.not_ready_reason = reason
                 await service.set_ready(reason)
@@ -64,6 +63,15 @@ class Ingress:
             with suppress(TimeoutError):
                 async with asyncio.timeout(_STATUS_INTERVAL_S):
                     await self.tunnels.wait_for_change()
+
+    def _not_ready_reason(self) -> str | None:
+        if not self.tunnels.any_up:
+            return "no router is connected"
+        if not self.api.not_ready_reason:
+            return None  # A ready ingress stays ready while it fetches the tokenizer of the cluster's first model.
+        if self.api.directory.list_models() and not self.tokenizers.has_reached_bucket:
+            return "no tokenizer has been fetched"  # The older replicas, which have theirs, must keep the traffic.
+        return None
 
     async def drain(self, grace_s: float) -> None:
         """Stop accepting connections and let running requests finish. Fail those that outlast `grace_s`.
@@ -78,7 +86,9 @@ class Ingress:
         self.server.stop()
         self.api.feeds.close()
         await self.api.holder.release()
-        if not await self.server.wait_stopped(max(0.0, deadline - loop.time() - _ABORT_MARGIN_S)):
+
+        all_finished = await self.server.wait_stopped(max(0.0, deadline - loop.time() - _ABORT_MARGIN_S))
+        if not all_finished:
             unfinished = self.api.metrics.counters.requests_in_flight
             log.warning("shutdown grace period is over; aborting requests", requests=unfinished)
             self.api.abort_requests()

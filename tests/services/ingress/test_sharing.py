@@ -37,7 +37,7 @@ def stuck_compiler() -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("stuck_compiler")
-@pytest.mark.parametrize(("limits", "held"), [({"concurrent_requests": 1}, 1), ({}, 28)])
+@pytest.mark.parametrize(("limits", "held"), [({"concurrent_requests": 1}, 1), ({}, 32 * 7 // 8)])
 async def test_slow_schemas_leave_slots_to_others(folder: Path, limits: dict[str, int], held: int) -> None:
     async with two_tenants(folder, generates([80]), limits, max_requests=32) as tenants:
         for _ in range(40):
@@ -57,6 +57,7 @@ async def test_stalled_uploads_leave_memory_to_others(folder: Path, limits: dict
             await until(lambda sent=sent: tenants.responses(429) or memory.reserved == sent * size, "uploaded")
             if tenants.responses(429):
                 break
+        # Without a limit, her uploads stop at about three quarters of the memory.
         assert memory.held_by("alice") == (size if limits else 12 << 20)
         assert (await tenants.post("bob", TOKENIZE, prompt="a " * 10_000)).json()["count"] >= 20_000
 
@@ -110,13 +111,13 @@ async def test_the_only_tenant_gets_every_slot_and_then_a_readable_refusal(folde
 @pytest.mark.parametrize("shared", [False, True])
 def test_sharing_does_not_shrink_the_largest_request(shared: bool) -> None:
     memory = Reservation(Budget(192 << 20, lambda: shared))
-    memory.add(144 << 20, uploading=True)
+    memory.add(144 << 20, uploading=True)  # Three quarters of the budget.
     with pytest.raises(ApiError) as error:
         memory.add(1)
     assert error.value.status == 413
 
 
-def test_busy_tenants_approach_equal_shares_and_leave_room() -> None:
+def test_busy_tenants_approach_equal_shares_and_leave_capacity_for_another() -> None:
     budget = Budget(1_024, lambda: True)
     for _ in range(1_000):
         for tenant in "abcd":
@@ -177,31 +178,33 @@ async def test_short_steps_get_as_much_time_as_long_ones() -> None:
     async def work(tenant: str, steps: int, step_s: float) -> None:
         nonlocal now
         for _ in range(steps):
-            async with queue.turn(tenant):
+            async with queue.hold(tenant):
                 order.append(tenant)
                 await asyncio.sleep(0)
                 now += step_s
 
-    await asyncio.gather(*(work("a", 1, 4.5) for _ in range(4)), work("b", 9, 1))
-    assert "".join(order) == "abbbbbabbbbaa"
+    long_requests = (work("long", steps=1, step_s=4.5) for _ in range(4))
+    await asyncio.gather(*long_requests, work("short", steps=9, step_s=1))
+    # Five short steps catch up with the first long step's 4.5 s, and four more with the second's total of 9 s.
+    assert order == ["long", *5 * ["short"], "long", *4 * ["short"], "long", "long"]
 
 
-@pytest.mark.parametrize("loop_turns", range(5))
-async def test_a_cancelled_waiter_loses_no_turn(loop_turns: int) -> None:
+@pytest.mark.parametrize("loop_iterations", range(5))
+async def test_a_cancelled_waiter_loses_no_permit(loop_iterations: int) -> None:
     queue = FairSemaphore()
 
     async def work() -> None:
-        async with queue.turn("a"):
+        async with queue.hold("a"):
             await asyncio.sleep(0)
 
     first, cancelled, last = (asyncio.create_task(work()) for _ in range(3))
-    for _ in range(loop_turns):
+    for _ in range(loop_iterations):
         await asyncio.sleep(0)
     cancelled.cancel()
     await asyncio.wait_for(asyncio.gather(first, last), 60)
 
 
-async def test_a_request_waits_for_room_in_the_send_queue(folder: Path) -> None:
+async def test_a_request_waits_for_capacity_in_the_send_queue(folder: Path) -> None:
     real_open = Tunnel.open
     refusals = [ChannelFullError(1, 1)]
 

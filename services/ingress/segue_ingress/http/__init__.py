@@ -1,7 +1,10 @@
 """HTTP transport of the ingress, independent of any particular route.
 
-`server` runs uvicorn with the limits of `connection`. `endpoint` wraps each route's handler with admission, tracing
-and error handling. It reads requests through `request_body`, `json_limits`, `fields` and `omissions`, and writes
-through `responses`. `request_log` has each request's log line. `routes` declares operations and derives the OpenAPI
-document.
+- `endpoint` wraps each route's handler with tracing, error handling and the request's resources. Start here.
+- `server` runs uvicorn, with the limits of `connection`.
+- `request_body` reads a body, and `json_limits` measures it before it is parsed.
+- `fields` validates the body, and `omissions` leaves out the parts that the model cannot use.
+- `responses` writes JSON and server-sent events.
+- `request_log` writes each request's log line.
+- `routes` declares an API's operations, and derives the OpenAPI document.
 """

@@ -1,4 +1,12 @@
-"""Connection limits that uvicorn lacks. They cover what a client can consume outside a request handler."""
+"""Connection limits that uvicorn lacks. They cover the resources that a client can consume outside a request handler.
+
+`server` makes uvicorn create a `BoundedProtocol` for each connection. A handler sees only that protocol's `Connection`,
+through `connection_of`. All protocols of a server share one `ConnectionTable`, which chooses the connection to close
+when there are too many.
+
+A request slot is one of the ingress's `max_requests`. A request holds it from authentication to its end, except while
+it uploads its body (`endpoint.Exchange`). Connections without a slot are evicted first.
+"""
 
 from __future__ import annotations
 
@@ -45,12 +53,14 @@ class _BoundedParser(h11.Connection):
             closes = any(name == b"connection" and b"close" in value.lower() for name, value in event.headers)
             self.takes_chunks = event.http_version >= b"1.1"
             self.keep_alive = self.takes_chunks and not closes
+
             if len(event.headers) > _MAX_HEADERS:
                 raise h11.RemoteProtocolError("too many headers")
-            if len(event.target) + sum(len(name) + len(value) for name, value in event.headers) > _MAX_HEAD_BYTES:
+            header_bytes = sum(len(name) + len(value) for name, value in event.headers)
+            if len(event.target) + header_bytes > _MAX_HEAD_BYTES:
                 raise h11.RemoteProtocolError("request head too large")
-        elif isinstance(event, h11.Data):
-            self._chunks += event.chunk_end
+        elif isinstance(event, h11.Data) and event.chunk_end:
+            self._chunks += 1
             if self._chunks > _MAX_BODY_CHUNKS:
                 raise h11.RemoteProtocolError("too many chunks")
         return event
@@ -91,7 +101,9 @@ class Connection(FlowControl):
 
     def mark_lost(self) -> None:
         self.lost = True
-        self._on_change = self.drop = lambda: None  # The reference cycle would keep the connection's buffers alive.
+        # Both callbacks refer to the protocol, and that reference cycle would keep the connection's buffers alive.
+        self._on_change = lambda: None
+        self.drop = lambda: None
         if self.on_lost is not None:
             self.on_lost()
 
@@ -121,7 +133,7 @@ def connection_of(scope: Scope) -> Connection:
 
 
 class _EvictionOrder:
-    """Connections by tenant, longest unchanged first. Clients without a key count as one tenant."""
+    """A set of connections to evict from, with a queue for each tenant. Clients without a key count as one tenant."""
 
     def __init__(self) -> None:
         self._tenants: dict[BoundedProtocol, str] = {}
@@ -131,20 +143,21 @@ class _EvictionOrder:
         return len(self._tenants)
 
     def update(self, protocol: BoundedProtocol, *, member: bool) -> None:
-        """Move a connection to the end of its tenant's line if it is a `member`, and otherwise remove it."""
+        """Move a connection to the end of its tenant's queue if it is a `member`, and otherwise remove it."""
         previous = self._tenants.pop(protocol, None)
         if previous is not None:
             del self._by_tenant[previous][protocol]
             if not self._by_tenant[previous]:
                 del self._by_tenant[previous]
         if member:
-            tenant = self._tenants[protocol] = protocol.flow.tenant
+            tenant = protocol.flow.tenant
+            self._tenants[protocol] = tenant
             self._by_tenant.setdefault(tenant, OrderedDict())[protocol] = None
 
     def victim(self) -> BoundedProtocol:
-        """Return the first connection of the tenant with the most."""
-        longest_line = max(self._by_tenant.values(), key=len)
-        return next(iter(longest_line))
+        """Return the connection that has been unchanged for longest, of the tenant with the most connections."""
+        longest_queue = max(self._by_tenant.values(), key=len)
+        return next(iter(longest_queue))
 
 
 @dataclass
@@ -154,7 +167,7 @@ class ConnectionTable:
     Attributes:
         max_connections: The most connections of any kind.
         without_slot: Connections that are idle, uploading, or receiving a response that needs no request slot.
-        buffering: Those of them that hold unread output or pipelined requests.
+        buffering: Connections without a slot that hold unread output or pipelined requests.
         blocked: Connections with a request slot whose client is behind with reading.
     """
 
@@ -167,8 +180,11 @@ class ConnectionTable:
 class BoundedProtocol(H11Protocol):
     """An HTTP/1.1 connection with timeouts, and limits on the number of connections and on their buffers.
 
-    At the limit, a new connection evicts one without a request slot, or a blocked one if there is none.
+    At the limit, a new connection evicts a connection without a request slot, or else a blocked connection.
     The idle timer is needed because uvicorn's starts only after a response, and any received byte cancels it.
+
+    uvicorn's base class provides `conn` (the parser), `flow`, `cycle` (the current request, if there has been any) and
+    `connections` (all protocols of the server).
     """
 
     conn: _BoundedParser
@@ -192,13 +208,14 @@ class BoundedProtocol(H11Protocol):
         self._start_idle_timer()
         if len(self.connections) > self._table.max_connections:
             candidates = self._table.without_slot or self._table.blocked
-            (candidates.victim() if candidates else self)._evict()
+            victim = candidates.victim() if candidates else self
+            victim._evict()
         self._update_table()
 
     def data_received(self, data: bytes) -> None:
         previous_request = self.cycle
         super().data_received(data)
-        # A client that trickles a head or a body must not gain a place by it.
+        # A client that trickles a head or a body must not move to the end of the eviction order.
         if self.cycle is not previous_request or self.conn.has_backlog:
             self._update_table()
 
@@ -252,7 +269,8 @@ class BoundedProtocol(H11Protocol):
         flow = self.flow
         without_slot = not flow.lost and not flow.serving
         table.without_slot.update(self, member=without_slot)
-        table.buffering.update(self, member=without_slot and (flow.write_paused or self.conn.has_backlog))
+        is_buffering = flow.write_paused or self.conn.has_backlog
+        table.buffering.update(self, member=without_slot and is_buffering)
         table.blocked.update(self, member=not flow.lost and flow.serving and flow.write_paused)
         if not flow.lost and len(table.buffering) > _MAX_BUFFERING_CONNECTIONS:
             self.loop.call_soon(self._trim_buffering)  # uvicorn may be in the middle of a write.

@@ -1,4 +1,10 @@
-"""The life cycle that every HTTP request shares: request id, tracing, admission, cancellation, errors and logging."""
+"""The life cycle that every HTTP request shares: request id, tracing, admission, cancellation, errors and logging.
+
+`app` wraps each route's handler in an `Endpoint`. For each request, the endpoint creates an `Exchange` and calls the
+handler with it. The handler authenticates (`ApiContext.authenticate`), reads its body with `Exchange.admit`, and either
+returns a `JsonResponse` or streams through `Exchange.response`. Whatever it raises, the endpoint reports the error in
+the API's format and releases the exchange's resources.
+"""
 
 from __future__ import annotations
 
@@ -21,12 +27,13 @@ from segue_ingress.http.connection import connection_of
 from segue_ingress.http.fields import (
     IGNORED_FIELDS_HEADER,
     BodyT,
+    IgnoredFields,
     ImagePart,
     ignored_fields,
     parse_object,
     validate_body,
 )
-from segue_ingress.http.json_limits import count_characters, measure_json
+from segue_ingress.http.json_limits import JsonSize, count_characters, measure_json
 from segue_ingress.http.request_body import read_body
 from segue_ingress.http.request_log import RequestLog, RequestRecord
 from segue_ingress.http.responses import ResponseWriter
@@ -50,19 +57,22 @@ def new_request_id() -> str:
 
 @dataclass(kw_only=True)
 class HttpContext(ABC):
-    """State shared by all endpoints."""
+    """State shared by all endpoints. `inference.context.ApiContext` adds the components that handlers need."""
 
     settings: IngressSettings
     metrics: RequestMetrics
     memory: Budget
+    """The setting `request_memory_bytes`, divided among tenants."""
     request_slots: Budget
+    """The setting `max_requests`, divided among tenants."""
     request_log: RequestLog = field(default_factory=RequestLog)
     pacer: Pacer = field(default_factory=Pacer)
     parsing: FairSemaphore = field(default_factory=FairSemaphore)
     """A large body needs twice its size while it is parsed, so only one at a time reserves that."""
     interrupts: set[Callable[[], None]] = field(default_factory=set)
-    """One function for each running operation, which cancels it."""
+    """One function for each running call of `Exchange.run_while_connected`, which cancels it."""
     aborted: bool = False
+    """Whether `abort_requests` has been called."""
 
     def abort_requests(self) -> None:
         """Fail the requests that are still running near the end of the shutdown grace period, and any later ones."""
@@ -106,9 +116,10 @@ class Exchange:
 
     Attributes:
         record: The facts for the request's log line.
+        memory: The request's part of the ingress's memory budget.
         errors: The route's error format. A handler may replace it, if its error event depends on the stream so far.
         resources: Closed when the request ends, however it ends.
-        tenant_slot: One of them, which counts the request against its tenant's concurrency limit.
+        tenant_slot: One of those resources, which counts the request against its tenant's concurrency limit.
         images: The images in the body. Their data counts towards `memory` until `drop_images`.
     """
 
@@ -134,7 +145,8 @@ class Exchange:
 
     def assign_to(self, tenant: str) -> None:
         """Count the request's slot, memory, connection and time on the prompt thread as this tenant's."""
-        self._tenant = self.memory.tenant = tenant
+        self._tenant = tenant
+        self.memory.tenant = tenant
         self._connection.assign(tenant, serving=False)
         CURRENT_TENANT.set(tenant)
 
@@ -145,7 +157,7 @@ class Exchange:
             raise overloaded(
                 f"This tenant has {slots.held_by(self._tenant)} requests in flight, which is its share of the ingress "
                 "now: retry later, or raise the setting `max_requests`.",
-                1.0,
+                retry_after_s=1.0,
             )
         self._has_slot = True
         self._connection.assign(self._tenant, serving=True)
@@ -164,24 +176,22 @@ class Exchange:
         self.release_slot()
         raw = await read_body(self.request, int(self._context.settings.max_body_bytes), self.memory)
         self.take_slot()
+
+        # Parsing can multiply a body's size, so that memory is estimated and reserved first.
         self._small_body = len(raw) <= _INLINE_BODY_BYTES
         size = await self.offload(lambda: measure_json(raw))
-
-        def parse() -> tuple[BodyT, str, int, list[ImagePart]]:
-            body = validate_body(schema, content := parse_object(raw))
-            ignored, omitted, images = ignored_fields(body)
-            if omitted > len(raw) // 2:  # Escapes in base64 would otherwise count as megabytes of text.
-                omitted += size.text - count_characters(content)
-            return body, ignored, omitted, images
-
-        async with nullcontext() if self.memory.is_small else self._context.parsing.turn(self._tenant):
+        async with nullcontext() if self.memory.is_small else self._context.parsing.hold(self._tenant):
             self.memory.add(size.parsed)
-            body, ignored, omitted, self.images = await self.offload(parse)
+            body, ignored = await self.offload(lambda: _parse_body(schema, raw, size))
+        self.images = ignored.images
         # Media can be most of an agent's request. From here on, only the data of images takes memory, and only once.
+        text_bytes = len(raw) - ignored.omitted_characters + size.kept(ignored.omitted_characters)
+        image_bytes = sum(len(image.data) for image in self.images)
         self.memory.release()
-        self.memory.add(len(raw) - omitted + size.kept(omitted) + sum(len(image.data) for image in self.images))
-        if ignored:
-            self.response.headers[IGNORED_FIELDS_HEADER] = ignored
+        self.memory.add(text_bytes + image_bytes)
+
+        if ignored.header:
+            self.response.headers[IGNORED_FIELDS_HEADER] = ignored.header
         return body
 
     def drop_images(self) -> None:
@@ -191,10 +201,12 @@ class Exchange:
             image.data = ""
 
     def name_ignored(self, *paths: str) -> None:
-        """Add to the header of ignored fields what turns out to be ignored after parsing."""
+        """Add fields to the header of ignored fields, if they turn out to be ignored only after parsing."""
+        if not paths:
+            return
         named = self.response.headers.get(IGNORED_FIELDS_HEADER, "").split(", ")
-        if paths:
-            self.response.headers[IGNORED_FIELDS_HEADER] = ", ".join(dict.fromkeys(filter(None, [*named, *paths])))
+        distinct = dict.fromkeys(path for path in (*named, *paths) if path)
+        self.response.headers[IGNORED_FIELDS_HEADER] = ", ".join(distinct)
 
     async def offload(self, step: Callable[[], T]) -> T:
         """Run a step whose cost grows with the request body, off the event loop unless the body is small."""
@@ -210,6 +222,7 @@ class Exchange:
         connection = self._connection
         context = self._context
 
+        # A timeout without a deadline serves as a cancel scope, which needs no second task. `interrupt` expires it.
         def interrupt() -> None:
             if scope.when() is None:
                 scope.reschedule(0)
@@ -234,7 +247,7 @@ class Exchange:
             context.interrupts.discard(interrupt)
 
     def release_slot(self) -> None:
-        """Give back the `max_requests` slot. At the limit on connections, this one may then be evicted."""
+        """Give back the `max_requests` slot. At the limit on connections, this connection may then be evicted."""
         if self._has_slot:
             self._has_slot = False
             self._connection.assign(self._tenant, serving=False)
@@ -306,17 +319,34 @@ class Endpoint:
             if response.streaming:
                 # Status 200 is already sent. A chat's client sees the failure also by the lack of `[DONE]`.
                 self._context.metrics.counters.errors_after_start += 1
-                late = error.with_retry_hint()
-                for event in errors.events(late) if errors.events else [errors.body(late)]:
-                    response.add_event(event, str(event["type"]) if errors.events else None)
-                if errors.last_data:
-                    response.add_event(errors.last_data)
+                _add_error_events(response, errors, error.with_retry_hint())
                 await response.end_stream()
             else:
                 exchange.resources.close()  # The response may have to wait for the rest of a refused upload.
                 await response.send_json(errors.body(error), error.status, error.headers())
         except ClientDisconnectedError:
             _record_disconnect(exchange, span)
+
+
+def _parse_body(schema: type[BodyT], raw: bytes, size: JsonSize) -> tuple[BodyT, IgnoredFields]:
+    content = parse_object(raw)
+    body = validate_body(schema, content)
+    ignored = ignored_fields(body)
+    if ignored.omitted_characters > len(raw) // 2:
+        # The body is mostly media. Some encoders write escapes in base64, which would count as megabytes of text.
+        escape_bytes = size.text - count_characters(content)
+        ignored = ignored._replace(omitted_characters=ignored.omitted_characters + escape_bytes)
+    return body, ignored
+
+
+def _add_error_events(response: ResponseWriter, errors: ErrorFormat, error: ApiError) -> None:
+    if errors.events:
+        for event in errors.events(error):
+            response.add_event(event, name=str(event["type"]))
+    else:
+        response.add_event(errors.body(error))
+    if errors.last_data:
+        response.add_event(errors.last_data)
 
 
 def _record_disconnect(exchange: Exchange, span: Span) -> None:

@@ -7,6 +7,7 @@
 - A field that is not declared is ignored, and `ignored_fields` names it for a response header.
 - Hosted tools, media and unknown types in a history are left out and named in the same way (see `omissions`).
 
+Each API declares its bodies as subclasses of `Body`, and `Exchange.admit` parses them with this module's functions.
 Declare lists as `Items[T]`, and raise `invalid` or `refusal` in validators.
 """
 
@@ -17,8 +18,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import cache
 from itertools import islice
-from operator import itemgetter
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any, NamedTuple, TypeVar
 from urllib.parse import quote
 
 from pydantic import (
@@ -60,15 +60,17 @@ class Body(BaseModel):
     @model_validator(mode="before")
     @classmethod
     def _normalize(cls, data: object) -> object:
-        """Drop blanks, and let 40.0 pass as an integer, as JSON Schema does. Sliders and `context / 2` produce such."""
+        """Drop the blank values that mean an omitted field, and let 40.0 pass as an integer, as JSON Schema does."""
         if not isinstance(data, dict):
             return data
         known = cls._fields_by_key()
-        return {
-            key: int(value) if isinstance(value, float) and value.is_integer() else value
-            for key, value in data.items()
-            if not (value in _BLANKS and key in known and _means_omitted(known[key], _BLANKS.index(value)))
-        }
+        normalized = {}
+        for key, value in data.items():
+            if value in _BLANKS and key in known and _means_omitted(known[key], _BLANKS.index(value)):
+                continue
+            # Clients get such numbers from sliders, or from arithmetic such as `context / 2`.
+            normalized[key] = int(value) if isinstance(value, float) and value.is_integer() else value
+        return normalized
 
     @classmethod
     @cache
@@ -78,7 +80,10 @@ class Body(BaseModel):
 
 @cache
 def _means_omitted(field: FieldInfo, blank: int) -> bool:
-    """Whether `_BLANKS[blank]` is null, or is invalid for an optional field. Empty contents and schemas are valid."""
+    """Whether `_BLANKS[blank]` is null, or is invalid for an optional field. An empty content or schema is valid.
+
+    The value is given by its index, because the cache cannot hash lists and dictionaries.
+    """
     if _BLANKS[blank] is None:
         return True
     try:
@@ -90,7 +95,7 @@ def _means_omitted(field: FieldInfo, blank: int) -> bool:
 
 @dataclass
 class Omitted:
-    """What is kept of an object that the model does not see.
+    """The placeholder in a parsed body for an object that the model does not see, such as a hosted tool or a file.
 
     Attributes:
         type: The object's `type`, such as `web_search` or `input_image`.
@@ -110,15 +115,15 @@ class Omitted:
 
 @dataclass
 class ImagePart(Omitted):
-    """An image from a user or a tool. It stays omitted unless `images.intake` finds that the model can see it.
+    """An image from a user or a tool. It stays omitted unless `inference.image_intake` can show it to the model.
 
     Attributes:
         data: Its URL or its base64 text, or the file once that has been read, for as long as the request keeps it.
-        shown: What the model gets, which is the image or a note.
+        shown: The image, or the text note that the model gets in its place.
         path: Its name in the header of ignored fields.
         options: The names of the options for the model's processor that came with it, which are ignored.
         is_new: Whether it is in the user's new message.
-        param: Its field, if leaving it out is an error (`omissions.check_new_message`).
+        param: Its path in the body, if leaving it out is an error (`omissions.check_new_message`).
     """
 
     data: str | bytes = ""
@@ -198,31 +203,52 @@ def validate_body(schema: type[BodyT], content: dict[str, Any]) -> BodyT:
         raise _to_api_error(error, content) from None
 
 
-def ignored_fields(body: Body) -> tuple[str, int, list[ImagePart]]:
-    """Return the paths of unknown fields and omitted objects, the length of the omitted strings, and the images.
+class IgnoredFields(NamedTuple):
+    """The parts of a body that do not reach the model as text.
 
-    The paths are joined for a header, such as `colour, tools[].web_search`. Images count only towards the length.
+    Attributes:
+        header: The paths of unknown fields and omitted objects, such as `colour, tools[].web_search`.
+        omitted_characters: The length of the strings in omitted objects and images.
+        images: The images. They are not in the header, because the model may yet see them.
     """
-    ignored = list(_ignored(body, ""))
+
+    header: str
+    omitted_characters: int
+    images: list[ImagePart]
+
+
+def ignored_fields(body: Body) -> IgnoredFields:
+    """Collect the unknown fields, omitted objects and images at any depth of a validated body."""
+    ignored = list(_ignored(body, prefix=""))
     paths = dict.fromkeys(path for path, item in ignored if not isinstance(item, ImagePart))
-    names = [quote(path, safe="[]")[:_MAX_IGNORED_FIELD_CHARACTERS] for path in islice(paths, _MAX_IGNORED_FIELDS)]
-    header = ", ".join([name or '""' for name in names] + ["..."] * (len(paths) > len(names)))
-    images = [item for _, item in ignored if isinstance(item, ImagePart)]
-    return header, sum(item.characters for _, item in ignored if item), images
+    names = []
+    for path in islice(paths, _MAX_IGNORED_FIELDS):
+        name = quote(path, safe="[]")[:_MAX_IGNORED_FIELD_CHARACTERS]
+        names.append(name or '""')
+    if len(paths) > _MAX_IGNORED_FIELDS:
+        names.append("...")
+
+    return IgnoredFields(
+        header=", ".join(names),
+        omitted_characters=sum(item.characters for _, item in ignored if item),
+        images=[item for _, item in ignored if isinstance(item, ImagePart)],
+    )
 
 
 def _ignored(body: Body, prefix: str) -> Iterator[tuple[str, Omitted | None]]:
-    """Yield the path of everything that is ignored, and what is kept of it if it is an omitted object."""
+    """Yield the path of everything that is ignored, with its placeholder if it is an omitted item of a list."""
     for key in body.model_extra or ():
         yield prefix + key[:_MAX_IGNORED_FIELD_CHARACTERS], None
-    for name, value in filter(itemgetter(1), vars(body).items()):
-        if type(value) is str:  # Most values are empty or strings, and checking for a pydantic class is slow.
+    for name, value in vars(body).items():
+        if (
+            not value or type(value) is str
+        ):  # Most values are empty or strings, and checking for a pydantic class is slow.
             continue
         if isinstance(value, Body):
             yield from _ignored(value, f"{prefix}{name}.")
         elif isinstance(value, Omitted):
             yield prefix + name, None
-        elif isinstance(value, list) and value and not isinstance(value[0], int):  # Token ids can be many.
+        elif isinstance(value, list) and not isinstance(value[0], int):  # Token ids can be many.
             for item in value:
                 if isinstance(item, Body):
                     yield from _ignored(item, f"{prefix}{name}[].")
@@ -237,12 +263,13 @@ def _ignored(body: Body, prefix: str) -> Iterator[tuple[str, Omitted | None]]:
 def _to_api_error(error: ValidationError, content: dict[str, Any]) -> ApiError:
     """Describe the first refusal or, if there is none, the first other problem."""
     details = error.errors(include_url=False, include_input=False)
-    # `Omitted` is no alternative that a client could have meant.
+    # A value that fails also fails to be an `Omitted`, which no client could have meant.
     problems = [(_json_path(item, content), item) for item in details if item["type"] != "is_instance_of"]
     for path, problem in problems:
         if problem["type"] == "unsupported":
             return bad_request(f"Unsupported parameter '{path}': {problem['msg']}.", path, "unsupported_parameter")
-    # A union has one problem per alternative. The one that got deepest into the value is the one that was meant.
+
+    # A union has one problem per alternative. The client meant the alternative that got deepest into the value.
     path, first = problems[0]
     for other_path, problem in problems:
         if other_path.startswith((f"{path}.", f"{path}[")):
@@ -250,6 +277,8 @@ def _to_api_error(error: ValidationError, content: dict[str, Any]) -> ApiError:
             first = problem
     if first["type"] == "missing":
         return bad_request(f"Missing required parameter: '{path}'.", path, "missing_required_parameter")
+
+    # Likewise, if the value has the type of some alternatives, the complaints of the others would only mislead.
     at_path = [problem for other, problem in problems if other == path]
     of_right_type = [problem for problem in at_path if not problem["type"].endswith("_type")]
     reasons = sorted({_reason(problem) for problem in of_right_type or at_path})
@@ -276,10 +305,13 @@ def _json_path(problem: ErrorDetails, content: object) -> str:
         if isinstance(step, int) and isinstance(value, list):
             path += f"[{step}]"
             value = value[step] if step < len(value) else None
-        elif isinstance(step, str) and isinstance(value, dict) and (step in value or is_missing_field):
-            path += f".{abbreviate(step)}"
-            value = value.get(step)
-    field = problem.get("ctx", {}).get("field")
+        elif isinstance(step, str) and isinstance(value, dict):
+            is_union_label = step not in value and not is_missing_field
+            if not is_union_label:
+                path += f".{abbreviate(step)}"
+                value = value.get(step)
+
+    field = problem.get("ctx", {}).get("field")  # Set by `invalid` and `refusal`.
     if field:
         path += f".{field}"
     return path.removeprefix(".")

@@ -1,4 +1,8 @@
-"""Estimate a JSON body's memory use before parsing it, since tiny values expand more than twentyfold when parsed."""
+"""Estimate a JSON body's memory use before parsing it, since tiny values expand more than twentyfold when parsed.
+
+`Exchange.admit` calls `measure_json` on every body, and reserves the result. The measurement splits the bytes at their
+quotes, and counts brackets and commas outside the strings. It uses only methods of `bytes`, which run at C speed.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +49,7 @@ class JsonSize:
         return self.parsed_text + self.structure
 
     def kept(self, omitted_characters: int = 0) -> int:
-        """Return what a request keeps, apart from the token ids of its text, if the parser dropped some strings."""
+        """Return the bytes that a request keeps, apart from token ids, if the parser dropped so many characters."""
         return (self.text - omitted_characters) * self.width * _TEXT_COPIES + self.structure
 
 
@@ -65,20 +69,26 @@ def measure_json(raw: bytes) -> JsonSize:
     unescaped = scanned.replace(b"\\\\", b"__").replace(b'\\"', b"__")
     strings = unescaped.count(b'"') // 2
     _check_count(strings, MAX_NODES, "keys and strings")
-    pieces = unescaped.split(b'"')
+
+    pieces = unescaped.split(b'"')  # The pieces at odd indexes are the contents of strings.
     structure = b"".join(pieces[::2])
     nodes = strings + structure.count(b"[") + structure.count(b"{")
     _check_count(nodes, MAX_NODES, "strings, arrays and objects")
     values = structure.count(b",") + 1
     _check_count(values, MAX_VALUES, "values")
+    # With every digit turned into a zero, a long number is a long run of zeros.
     if b"0" * (_MAX_DIGITS + 1) in structure.translate(_DIGITS_TO_ZERO):
         raise bad_request(f"The body has a number of more than {_MAX_DIGITS} digits: shorten it.", code="invalid_json")
+
     text = len(raw) - len(structure)
     width = _width(unescaped)
+    parsed_text = text
+    if width > 1:  # A wide string takes four bytes per character, of which `text` has counted one.
+        parsed_text += 3 * sum(len(string) for string in pieces[1::2] if _width(string) > 1)
     return JsonSize(
         text=text,
         width=width,
-        parsed_text=text + (3 * sum(len(string) for string in pieces[1::2] if _width(string) > 1) if width > 1 else 0),
+        parsed_text=parsed_text,
         structure=nodes * _BYTES_PER_NODE + values * BYTES_PER_TOKEN,
     )
 
@@ -97,23 +107,35 @@ def _empty_long_strings(raw: bytes) -> bytes:
 
     They add only their length to the measurement. Searching for a quote is ten times faster than the other passes.
     """
-    rest = []
-    rest_start = 0
-    end = 0
-    while (end := raw.find(b'"', end + _LONG_STRING_BYTES)) >= 0:
-        start = raw.rfind(b'"', 0, end) + 1
-        is_between_quotes = start and b"\\" not in (raw[start - 2 : start - 1], raw[end - 1 : end])
-        # Unless it can follow a string, this text is in one, or the parser stops at its first byte.
-        is_string = is_between_quotes and raw[start] not in b",:]} \t\r\n"
-        if is_string and end - start >= _LONG_STRING_BYTES and _width(raw[start:end]) == 1:
-            rest.append(raw[rest_start:start])
-            rest_start = end
-    return b"".join([*rest, raw[rest_start:]])
+    kept = []
+    kept_start = 0
+    end = raw.find(b'"', _LONG_STRING_BYTES)
+    while end >= 0:
+        start = raw.rfind(b'"', 0, end) + 1  # `raw[start:end]` has no quote.
+        is_long = end - start >= _LONG_STRING_BYTES
+        if is_long and _is_whole_string(raw, start, end) and _width(raw[start:end]) == 1:
+            kept.append(raw[kept_start:start])
+            kept_start = end
+        end = raw.find(b'"', end + _LONG_STRING_BYTES)  # No long string can end sooner.
+    return b"".join([*kept, raw[kept_start:]])
+
+
+def _is_whole_string(raw: bytes, start: int, end: int) -> bool:
+    """Return whether the bytes between two adjacent quotes are a string's content, and not the JSON between strings."""
+    if start == 0:
+        return False  # There is no quote before them.
+    if b"\\" in (raw[start - 2 : start - 1], raw[end - 1 : end]):
+        return False  # One of the quotes may be escaped.
+    # Only these bytes can follow a string. Any other byte is inside a string, or is an error at which the parser stops.
+    return raw[start] not in b",:]} \t\r\n"
 
 
 def _width(text: bytes) -> int:
-    """One emoji makes Python store a whole string with four bytes per character."""
-    return 1 if text.isascii() and not (text.find(b"\\") >= 0 and _WIDE_ESCAPE.search(text)) else 4
+    """Return the most bytes per character that Python needs for this text. One emoji widens a whole string to four."""
+    if not text.isascii():
+        return 4
+    has_wide_escape = text.find(b"\\") >= 0 and _WIDE_ESCAPE.search(text)  # `find` is the faster test.
+    return 4 if has_wide_escape else 1
 
 
 def _check_count(count: int, limit: int, kind: str) -> None:

@@ -1,16 +1,17 @@
-"""Leave out of a request what the model cannot use, where a refusal would end a conversation (docs/api.md).
+"""Leave out the parts of a request that the model cannot use, where a refusal would end a conversation (docs/api.md).
 
-Agents offer hosted tools by default, and clients repeat their history in every later request. The parser puts an
-`Omitted` in the place of a hosted tool, of media and of any type in a history that it does not know.
-`fields.ignored_fields` names it for the response header. Whether the model can see an image is known only after
-parsing, so the parser makes it an `ImagePart`, and `leave_out` applies the same rule later.
+Agents offer hosted tools by default. These are tools that the API's provider runs, such as web search. Clients also
+repeat their history in every later request, so a 400 for one old attachment would recur forever.
+
+The APIs' bodies therefore use this module's validators. They put an `Omitted` in the place of a hosted tool, of media
+and of any unknown type in a history, and `fields.ignored_fields` names it in a response header. Whether the model can
+see an image is known only after parsing, so an image becomes an `ImagePart`, and `leave_out` may omit it later.
 """
 
 from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterable, Sequence
-from itertools import takewhile
 from typing import Annotated, Any, TypeVar
 
 from pydantic import BeforeValidator, GetPydanticSchema
@@ -50,10 +51,11 @@ def omit_other_types(*served: str) -> BeforeValidator:
 
 
 def omit_hosted_tools(*served: str) -> BeforeValidator:
-    """Omit a tool of any other `type`. One that the client has defined is left to fail, since its type is mistyped."""
+    """Omit a tool of any other `type`. A tool with its own definition stays, so that its mistyped type gets a 400."""
 
     def is_hosted(tool: dict[str, Any]) -> bool:
-        is_defined = "function" in tool or ("name" in tool and ("parameters" in tool or "input_schema" in tool))
+        has_schema = "parameters" in tool or "input_schema" in tool
+        is_defined = "function" in tool or ("name" in tool and has_schema)
         return tool["type"] not in served and not is_defined
 
     return omit_if(is_hosted)
@@ -67,14 +69,15 @@ def keep_images(content: object) -> object:
 def _keep_image(part: object) -> object:
     if not isinstance(part, dict):
         return part
-    kind = part.get("type") or next(iter(part), None)
+    kind = part.get("type") or next(iter(part), None)  # Without a type, the first key names the kind.
     if kind not in ("image_url", "input_image", "image"):
         return part
-    match part:
+
+    match part:  # OpenAI's two forms, and Anthropic's.
         case {"image_url": {"url": str(data)} | str(data)} | {"source": {"data": str(data)}} if data.isascii():
             options = tuple(name for name in _PROCESSOR_OPTIONS if part.get(name))
-            return ImagePart(kind, None, count_characters(part), data, options=options)
-    return ImagePart(kind, None, count_characters(part))
+            return ImagePart(kind, name=None, characters=count_characters(part), data=data, options=options)
+    return ImagePart(kind, name=None, characters=count_characters(part))  # Without data, it is left out later.
 
 
 def leave_out(image: ImagePart, reason: str, *, text_only: bool = False) -> None:
@@ -93,7 +96,7 @@ def image_note(reason: str) -> str:
 
 
 def part_of(block: Any) -> Part:
-    """Return what the model gets for a content block, which is an image or has a `text`."""
+    """Return the image or the text that the model gets for a content block."""
     return block.shown if isinstance(block, ImagePart) else str(block.text)
 
 
@@ -120,9 +123,9 @@ def kept(entries: Iterable[T | Omitted]) -> list[T]:
 def check_new_message(field: str, messages: Iterable[tuple[str, object]]) -> None:
     """Refuse the last user message if it has media, which its sender expects the model to see, or no content.
 
-    This ends no conversation, because the user's next message makes this one history. A message that has been answered
-    is history too. One that follows a tool result is also accepted, because many clients put a tool's images there.
-    An image is only marked here, for `leave_out`.
+    This refusal ends no conversation, because the user's next message turns the refused one into history. Nothing is
+    refused if the assistant has answered the message. Nor is it refused in a tool loop, because many clients put a
+    tool's images into a user message. An image is only marked here, and `leave_out` refuses it if need be.
 
     Args:
         field: The name of the request's list of messages.
@@ -131,12 +134,12 @@ def check_new_message(field: str, messages: Iterable[tuple[str, object]]) -> Non
     Raises:
         PydanticCustomError: It names the content or its part.
     """
-    entries = [(index, role, content) for index, (role, content) in enumerate(messages)]
-    unanswered = list(takewhile(lambda entry: entry[1] != "assistant", reversed(entries)))
-    from_user = [(index, content) for index, role, content in unanswered if role == "user"]
-    if not from_user or any(role == "tool" for _, role, _ in unanswered):
+    entries = list(messages)
+    index = _new_message_index([role for role, _ in entries])
+    if index is None:
         return
-    index, content = from_user[0]
+
+    _, content = entries[index]
     if content is None:
         raise invalid("a user message needs content", f"{field}[{index}].content")
     for position, part in enumerate(content if isinstance(content, list) else ()):
@@ -149,9 +152,23 @@ def check_new_message(field: str, messages: Iterable[tuple[str, object]]) -> Non
             raise refusal(reason, f"{param}.type")
 
 
+def _new_message_index(roles: Sequence[str]) -> int | None:
+    """Return the index of the last user message, if it is unanswered and no tool result is unanswered too."""
+    found = None
+    for index in reversed(range(len(roles))):
+        if roles[index] == "assistant":
+            break
+        if roles[index] == "tool":
+            return None
+        if roles[index] == "user" and found is None:
+            found = index
+    return found
+
+
 def check_forced_call(candidates: Sequence[object]) -> None:
     """Raise `ApiError` (400) if the tools among which `tool_choice` demands a call are all hosted."""
-    if candidates and isinstance(first := candidates[0], Omitted) and not kept(candidates):
+    first = candidates[0] if candidates else None
+    if isinstance(first, Omitted) and not kept(candidates):
         message = (
             f"Unsupported parameter 'tool_choice': it demands the hosted tool '{first.type}', which this server cannot "
             "run; use auto, or define a tool that the client runs."

@@ -13,7 +13,7 @@ from segue_ingress.limits import Reservation
 
 _UPLOAD_TIMEOUT_S = 60.0
 _MIN_BYTES_PER_S = 256 << 10  # Each byte extends that time, so that 100 screenshots can cross a slow link.
-_LINGER_S = 2.0
+_LINGER_S = 2.0  # The longest wait for the next part of a body that is being discarded.
 
 
 async def read_body(request: Request, max_bytes: int, memory: Reservation) -> bytes:
@@ -30,6 +30,7 @@ async def read_body(request: Request, max_bytes: int, memory: Reservation) -> by
     content_length = request.headers.get("content-length", "")
     if content_length.isdigit() and int(content_length) > max_bytes:
         raise _too_large(max_bytes)
+
     body = io.BytesIO()  # Unlike a bytearray, it becomes `bytes` without a copy.
     more_body = True
     started = asyncio.get_running_loop().time()
@@ -53,7 +54,7 @@ async def read_body(request: Request, max_bytes: int, memory: Reservation) -> by
 
 
 async def discard_body(request: Request) -> None:
-    """Read the rest of an unfinished upload without keeping it, until it ends, pauses or takes too long."""
+    """Read the rest of an unfinished upload without keeping it, until it ends, stalls or takes too long."""
     with suppress(TimeoutError):
         async with asyncio.timeout(_UPLOAD_TIMEOUT_S):
             while (await asyncio.wait_for(request.receive(), _LINGER_S)).get("more_body", False):

@@ -1,5 +1,7 @@
 """The log line of each API request and of each background response (docs/monitor.md, "The request log").
 
+`Endpoint` creates a `RequestRecord` for each request, handlers fill it in, and `RequestLog.write` logs it at the end.
+
 A line has no text that the client chose, because a prompt or a key of any format could be in it. It gives the route's
 template instead of the path, and the served model's name instead of the requested one.
 """
@@ -17,7 +19,7 @@ from segue_ingress.tenants import Tenant
 STATUS_CLIENT_CLOSED = 499
 """nginx's status for a request that its client ended early. It is never sent."""
 
-_MAX_KEYLESS_LINES = 30  # In each window.
+_MAX_KEYLESS_LINES = 30  # In each window, for requests without a valid key, which anyone could send to flood the log.
 _WINDOW_S = 60.0
 
 log = get_logger(__name__)
@@ -66,7 +68,7 @@ class RequestRecord:
 
 
 class RequestLog:
-    """Writes the lines of one ingress, and limits the rate of those for requests without a valid key."""
+    """Writes the lines of one ingress, and limits the rate of lines for requests without a valid key."""
 
     def __init__(self) -> None:
         self._keyless_requests = 0  # In the current window, which starts with its first request.

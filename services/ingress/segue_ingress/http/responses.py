@@ -1,4 +1,8 @@
-"""Write an HTTP response, either one JSON document or a stream of server-sent events (SSE)."""
+"""Write an HTTP response, either one JSON document or a stream of server-sent events (SSE).
+
+Handlers reach the `ResponseWriter` as `exchange.response`. A stream adds the events of a batch of tokens and then calls
+`flush`, which writes them straight to the socket. Those steps run for every token, so none of them is a coroutine.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +18,7 @@ from segue_ingress.errors import ClientDisconnectedError
 from segue_ingress.http.connection import connection_of
 from segue_ingress.http.request_body import discard_body
 
-_SLICE_BYTES = 16 << 10
+_BODY_PIECE_BYTES = 16 << 10
 _EVENT_STREAM_HEADERS = {
     "content-type": "text/event-stream; charset=utf-8",
     "cache-control": "no-cache",
@@ -34,7 +38,7 @@ class EventTemplate:
 class ResponseWriter:
     """The response to one request: either `send_json`, or `open_stream`, events and `end_stream`.
 
-    Adding and flushing events never waits, so their producer must pause while `connection.write_paused` is set.
+    Adding and flushing events never waits, so their producer must wait while `connection.write_paused` is set.
     Every coroutine raises `ClientDisconnectedError` if the connection is lost or evicted while it waits for the client.
 
     Attributes:
@@ -56,12 +60,14 @@ class ResponseWriter:
     async def send_json(self, content: object, status: int = 200, headers: Mapping[str, str] | None = None) -> None:
         """Send a complete JSON response. Bytes are taken to be encoded already."""
         body = content if isinstance(content, bytes) else _encode_json(content)
+        # Closing a socket with unread data resets it, and the client would not see the response. In that case, the
+        # response stays open until the rest of the upload has been read.
         lingers = self.connection.closes_in_mid_upload()
         await self._send_head(
             status, {"content-type": "application/json", "content-length": str(len(body)), **(headers or {})}
         )
         await self._send_body(body, more_body=lingers)
-        if lingers:  # Closing a socket with unread data resets it, and the client would not see the response.
+        if lingers:
             await discard_body(self._request)
             await self._send_body(b"", more_body=False)
 
@@ -110,9 +116,9 @@ class ResponseWriter:
         await self._send({"type": "http.response.start", "status": status, "headers": encoded})
 
     async def _send_body(self, body: bytes, *, more_body: bool) -> None:
-        # Slices keep an unread response from outliving its request in the connection's write buffer.
-        for start in range(0, len(body) or 1, _SLICE_BYTES):
-            end = start + _SLICE_BYTES
+        # Small pieces keep an unread response from outliving its request in the connection's write buffer.
+        for start in range(0, len(body) or 1, _BODY_PIECE_BYTES):
+            end = start + _BODY_PIECE_BYTES
             more = more_body or end < len(body)
             await self._send({"type": "http.response.body", "body": body[start:end], "more_body": more})
 

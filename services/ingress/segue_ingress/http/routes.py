@@ -49,7 +49,8 @@ def openapi_document(routes: Sequence[HttpRoute[Any]], version: str) -> dict[str
     )
     paths: dict[str, dict[str, Any]] = {}
     for route in routes:
-        operation = paths.setdefault(route.template, {})[route.method.lower()] = _operation(route)
+        operation = _operation(route)
+        paths.setdefault(route.template, {})[route.method.lower()] = operation
         if route.body:
             content = {"application/json": {"schema": references[route.body, "validation"]}}
             operation["requestBody"] = {"required": True, "content": content}
@@ -64,7 +65,8 @@ def openapi_document(routes: Sequence[HttpRoute[Any]], version: str) -> dict[str
 
 def _operation(route: HttpRoute[Any]) -> dict[str, Any]:
     document = {"application/json": {"schema": {"type": "object"}}}
-    events: dict[str, Any] = {"text/event-stream": {}} if route.body and "stream" in route.body.model_fields else {}
+    can_stream = route.body is not None and "stream" in route.body.model_fields
+    events: dict[str, Any] = {"text/event-stream": {}} if can_stream else {}
     return {
         "summary": re.split(r"\.(?:\s|$)", route.handler.__doc__ or "")[0],
         "parameters": [

@@ -70,12 +70,14 @@ class HttpServer:
                 f"cannot listen on {listen} ({error.strerror})",
                 remedy="stop the process that uses the port, or choose another with the setting `listen`",
             ) from None
+
         # Connections inherit these sizes. By default the kernel would buffer megabytes for each slow reader.
         self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _SEND_BUFFER_BYTES)
         # The rest of the send buffer is for bytes on their way, which a client that does not read cannot fill.
         portability.limit_unsent_bytes(self._socket, _UNSENT_BYTES)
         # This bounds the bytes read per connection and loop iteration, before any handler can reject them.
         self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _RECEIVE_BUFFER_BYTES)
+
         self.port = int(self._socket.getsockname()[1])
         self.target = f"{listen.rpartition(':')[0]}:{self.port}"
         max_connections = min(max_requests + _SPARE_CONNECTIONS, descriptors_for_connections())

@@ -1,4 +1,4 @@
-"""Parse the keys file, which is TOML or, if its name ends in `.json`, the equivalent JSON.
+"""Parse the file of API keys and limits, which is TOML or, if its name ends in `.json`, the equivalent JSON.
 
     [keys]
     "sha256:9f86d081..." = "alice"
@@ -18,6 +18,7 @@ import tomllib
 from collections.abc import Mapping
 from dataclasses import dataclass, fields
 from pathlib import Path
+from typing import TypeGuard
 
 from segue.secrets.api_keys import DIGEST_PREFIX, key_digest
 
@@ -84,12 +85,13 @@ def parse(path: Path, text: str) -> KeysFile:
     """
     content = _decode(path, text)
     limits = _parse_limits(path, content.pop("limits", {}))
-    entries = content.get("keys", content)
+    entries = content.get("keys", content)  # Without a table `keys`, the keys stand at the top level.
     if not content or not isinstance(entries, dict):
         raise KeysFileError(path, "has no table `keys`")
     if "keys" in content and len(content) > 1:
         raise KeysFileError(path, "has an entry outside the tables `keys` and `limits`")
-    return KeysFile(_parse_keys(path, entries), limits, sum(not _is_digest(entry) for entry in entries))
+    plaintext_keys = sum(1 for entry in entries if not _is_digest(entry))
+    return KeysFile(_parse_keys(path, entries), limits, plaintext_keys)
 
 
 def _decode(path: Path, text: str) -> dict[str, object]:
@@ -107,14 +109,14 @@ def _decode(path: Path, text: str) -> dict[str, object]:
 def _parse_keys(path: Path, entries: Mapping[str, object]) -> dict[str, str]:
     keys: dict[str, str] = {}
     for entry, tenant in entries.items():
-        if not (entry and isinstance(tenant, str) and tenant and tenant.isprintable()):
+        if not entry or not _is_tenant_id(tenant):
             raise KeysFileError(path, 'has an entry that is not of the form "sha256:DIGEST" = "TENANT"')
         digest = entry[len(DIGEST_PREFIX) :].lower() if _is_digest(entry) else key_digest(entry)
         if not re.fullmatch("[0-9a-f]{64}", digest):
             raise KeysFileError(path, f"has a digest of tenant {tenant!r} that is not 64 hex digits")
-        owner = keys.setdefault(digest, tenant)
-        if owner != tenant:
-            raise KeysFileError(path, f"lets tenants {owner!r} and {tenant!r} share a key")
+        first_tenant = keys.setdefault(digest, tenant)
+        if first_tenant != tenant:
+            raise KeysFileError(path, f"lets tenants {first_tenant!r} and {tenant!r} share a key")
     return keys
 
 
@@ -133,3 +135,7 @@ def _parse_limits(path: Path, tables: object) -> dict[str, Limits]:
 
 def _is_digest(entry: str) -> bool:
     return entry.lower().startswith(DIGEST_PREFIX)
+
+
+def _is_tenant_id(value: object) -> TypeGuard[str]:
+    return isinstance(value, str) and value != "" and value.isprintable()

@@ -1,14 +1,20 @@
-"""Count one tenant's requests and tokens against its limits.
+"""Count one tenant's requests and tokens against its limits. Handlers call `Quota.admit` before they generate.
 
 Each per-minute limit is a token bucket that holds one minute's allowance and refills continuously. A request pays for
 its prompt at admission and for its output as it is generated. Nothing is charged for `max_tokens`, which is often the
 whole context.
 
-Output is set aside in *installments*, and an answer gets one only if the bucket holds more than the running answers'
-installments may still use. Any number of requests and choices therefore overdraw the bucket by at most one installment,
-plus the prompts that were admitted meanwhile. An answer that gets its next installment at once is not disturbed.
-Otherwise its slice ends, and it holds nothing on a worker while it waits. A non-preemptible answer must not be
-interrupted, so all of it is one installment.
+Many answers that run at once could then overdraw the bucket without bound. An answer therefore needs a grant of up to
+1,024 tokens before it may generate them, and gets it only if the bucket covers the unused part of all earlier grants.
+With a limit of 2,000 tokens per minute, a grant is 500 tokens:
+
+    answer             1       2       3       4       5       6
+    earlier grants     0       500     1,000   1,500   2,000   2,500
+    1,990 in bucket    runs    runs    runs    runs    waits   waits
+
+So the bucket is overdrawn by at most one grant, plus the prompts that were admitted meanwhile. An answer that has used
+up its grant takes the next without interruption if it can. Otherwise it is throttled: its slice ends, and it holds
+nothing on a worker while it waits. A non-preemptible answer must not be interrupted, so it gets one grant for all.
 
 Background responses yield to the tenant's other requests. They use only the upper half of each bucket, which shortens
 their bursts and leaves their steady rate as it is, and they have `concurrent_requests` of their own.
@@ -31,8 +37,8 @@ from segue_ingress.tenants.keys_file import Limits
 
 _MINUTE_S = 60.0
 _CONCURRENCY_RETRY_S = 1.0  # The end of a running request cannot be predicted.
-_MAX_INSTALLMENT_TOKENS = 1_024
-_INSTALLMENTS_PER_MINUTE = 4  # Under a low limit, smaller ones keep the overdraft and a stream's pauses to about 15 s.
+_MAX_GRANT_TOKENS = 1_024
+_GRANTS_PER_MINUTE = 4  # Under a low limit, smaller grants keep the overdraft and a stream's gaps to about 15 s.
 _RECHECK_S = 1.0  # The longest time for which a waiting answer overlooks a changed limit.
 
 
@@ -69,11 +75,16 @@ class _Bucket:
         """Return the seconds until `units` are available, if nothing else is charged meanwhile."""
         if self.limit is None:
             return 0.0
-        return max(0.0, self._refill() + (units - self.limit)) * _MINUTE_S / self.limit
+        shortfall = max(0.0, self._refill() + (units - self.limit))
+        return shortfall * _MINUTE_S / self.limit
 
-    def with_reserve(self, units: int) -> int:
-        """Return what must be available before a background response may take `units`."""
-        return max(units, min(self.limit, units + self.limit // 2)) if self.limit else units
+    def needed_in_background(self, units: int) -> int:
+        """Return how many units must be available before a background response may take `units`."""
+        if not self.limit:
+            return units
+        with_half_left = units + self.limit // 2
+        # A request for more than half of the bucket can never leave half, so a full bucket is enough for it.
+        return max(units, min(with_half_left, self.limit))
 
     def headers(self, unit: str) -> dict[str, str]:
         """Return OpenAI's rate limit headers. The reset time is the time until the bucket is full."""
@@ -88,9 +99,81 @@ class _Bucket:
     def _refill(self) -> float:
         """Account for the elapsed time, and return the units that are still used."""
         now = self._clock()
-        self._used = max(0.0, self._used - (now - self._updated_at) * (self.limit or 0) / _MINUTE_S)
+        refilled = (now - self._updated_at) * (self.limit or 0) / _MINUTE_S
+        self._used = max(0.0, self._used - refilled)
         self._updated_at = now
         return self._used
+
+
+class _Grants:
+    """One tenant's grants of output tokens, and the requests that wait for a grant.
+
+    Attributes:
+        bucket: The tenant's tokens per minute.
+        unused_tokens: The tokens that running answers have been granted, and have not generated yet.
+    """
+
+    def __init__(self, bucket: _Bucket) -> None:
+        self.bucket = bucket
+        self.unused_tokens = 0
+        # The waiting requests, each with an event that wakes it. The queues are served in this order.
+        self._continuing: deque[asyncio.Event] = deque()  # Answers that have begun.
+        self._starting: deque[asyncio.Event] = deque()
+        self._background: deque[asyncio.Event] = deque()
+
+    @property
+    def has_throttled_answers(self) -> bool:
+        """Whether an interactive answer that has begun is waiting for its next grant."""
+        return bool(self._continuing)
+
+    def size(self) -> int:
+        """Return the number of tokens in one grant."""
+        if not self.bucket.limit:
+            return _MAX_GRANT_TOKENS
+        return max(1, min(self.bucket.limit // _GRANTS_PER_MINUTE, _MAX_GRANT_TOKENS))
+
+    def can_continue(self, *, background: bool) -> bool:
+        """Return whether a running answer may have another grant now, without overtaking a request that waits."""
+        waiting_ahead = self._first_queue() if background else self._continuing
+        return not waiting_ahead and self.wait_s(background=background) == 0
+
+    def wait_s(self, *, background: bool) -> float:
+        """Return the seconds until the bucket covers the earlier grants. A background response needs a margin."""
+        margin = self.bucket.needed_in_background(0) if background else 0
+        return self.bucket.wait_s(self.unused_tokens + margin)
+
+    async def wait(self, *, begun: bool, background: bool) -> None:
+        """Wait in line until a grant is available. The caller must take it before it yields to the event loop."""
+        if background:
+            queue = self._background
+        elif begun:
+            queue = self._continuing
+        else:
+            queue = self._starting
+        wake = asyncio.Event()
+        queue.append(wake)
+
+        try:
+            while True:
+                is_next = wake is self._first_queue()[0]
+                wait_s = self.wait_s(background=background)
+                if is_next and wait_s == 0:
+                    return
+                # Only the next request watches the clock. It wakes the following request when it leaves.
+                wake.clear()
+                await wait_until_set(wake, min(wait_s, _RECHECK_S) if is_next else None)
+        finally:
+            queue.remove(wake)
+            self.wake_next()
+
+    def wake_next(self) -> None:
+        queue = self._first_queue()
+        if queue:
+            queue[0].set()
+
+    def _first_queue(self) -> deque[asyncio.Event]:
+        """Return the queue that is served next, which is empty only if all are."""
+        return self._continuing or self._starting or self._background
 
 
 class Quota:
@@ -98,7 +181,8 @@ class Quota:
 
     Attributes:
         running: The tenant's slots in use: one for each request, and one for each further choice that is running.
-        background: Its background responses on this ingress.
+        background: The number of its background responses on this ingress.
+        grants: The output that its answers have been granted.
     """
 
     def __init__(self, counters: RateLimitCounters, clock: Callable[[], float] = time.monotonic) -> None:
@@ -108,11 +192,7 @@ class Quota:
         self._max_running: int | None = None
         self._requests = _Bucket(clock)
         self._tokens = _Bucket(clock)
-        self._promised_tokens = 0  # What is left of the running answers' installments.
-        # The requests that wait for allowance, each with one entry. Answers that have begun go first.
-        self._continuing: deque[asyncio.Event] = deque()
-        self._starting: deque[asyncio.Event] = deque()
-        self._yielding: deque[asyncio.Event] = deque()  # Background responses go last.
+        self.grants = _Grants(self._tokens)
 
     def set_limits(self, limits: Limits) -> None:
         """Apply new limits without forgetting recent usage or running requests."""
@@ -179,6 +259,7 @@ class Quota:
                 "reached: try again when one has ended."
             )
             raise self._refusal("concurrency", message, _CONCURRENCY_RETRY_S)
+
         self._requests.charge(1)
         self._tokens.charge(prompt_tokens)
         headers.update(self._headers())
@@ -193,6 +274,18 @@ class Quota:
         finally:
             headers.update(self._headers())
 
+    async def wait_for_grant(self, timeout_s: float, *, begun: bool, background: bool) -> None:
+        """Wait as `_Grants.wait` does, or raise `ApiError` (429) after `timeout_s`."""
+        try:
+            async with asyncio.timeout(timeout_s):
+                await self.grants.wait(begun=begun, background=background)
+        except TimeoutError:
+            message = (
+                f"The answer waited {timeout_s:g} s for the limit of {self._tokens.limit} tokens per minute: "
+                "run fewer requests at once, or ask the operator for a higher limit."
+            )
+            raise self._refusal("tokens", message, self.grants.wait_s(background=False)) from None
+
     def _rate_refusal(self, prompt_tokens: int, background: bool) -> ApiError | None:
         """Return the error of the limit with the longest wait, so that a retry after that wait passes both limits."""
         if self._tokens.limit is not None and prompt_tokens > self._tokens.limit:
@@ -201,12 +294,16 @@ class Quota:
                 f"The prompt has {prompt_tokens} tokens, more than the limit of {self._tokens.limit} tokens per "
                 "minute: shorten it, or ask the operator for a higher limit.",
             )
-        # A new request would wait behind the answers that have run out of allowance, possibly until its deadline.
+
         requests = 1
-        tokens = prompt_tokens + (self._promised_tokens if self._continuing else 0)
+        tokens = prompt_tokens
+        if self.grants.has_throttled_answers:
+            # A new request would wait behind those answers, possibly until its deadline, so it is refused instead.
+            tokens += self.grants.unused_tokens
         if background:
-            requests = self._requests.with_reserve(requests)
-            tokens = self._tokens.with_reserve(tokens)
+            requests = self._requests.needed_in_background(requests)
+            tokens = self._tokens.needed_in_background(tokens)
+
         requests_wait_s = self._requests.wait_s(requests)
         tokens_wait_s = self._tokens.wait_s(tokens)
         if tokens_wait_s > requests_wait_s:
@@ -223,51 +320,6 @@ class Quota:
         message = f"The limit of {limit} {unit} per minute{note} is reached: try again in {_format_duration(wait_s)}."
         return self._refusal(unit, message, wait_s)
 
-    def _installment_tokens(self) -> int:
-        limit = self._tokens.limit
-        return (
-            max(1, min(limit // _INSTALLMENTS_PER_MINUTE, _MAX_INSTALLMENT_TOKENS))
-            if limit
-            else _MAX_INSTALLMENT_TOKENS
-        )
-
-    def _installment_wait_s(self, background: bool) -> float:
-        return self._tokens.wait_s(self._promised_tokens + (self._tokens.with_reserve(0) if background else 0))
-
-    def _can_continue(self, background: bool) -> bool:
-        """Return whether a running answer may have another installment now, without overtaking one that waits."""
-        ahead = self._continuing or (background and (self._starting or self._yielding))
-        return not (ahead or self._installment_wait_s(background))
-
-    async def _wait_for_allowance(self, timeout_s: float, *, begun: bool, background: bool) -> None:
-        """Wait until an installment is available. The caller must promise it before it yields to the loop."""
-        queue = self._yielding if background else self._continuing if begun else self._starting
-        wake = asyncio.Event()
-        queue.append(wake)
-        try:
-            async with asyncio.timeout(timeout_s):
-                while True:
-                    is_next = wake is (self._continuing or self._starting or self._yielding)[0]
-                    wait_s = self._installment_wait_s(background)
-                    if is_next and not wait_s:
-                        return
-                    wake.clear()
-                    await wait_until_set(wake, min(wait_s, _RECHECK_S) if is_next else None)
-        except TimeoutError:
-            message = (
-                f"The answer waited {timeout_s:g} s for the limit of {self._tokens.limit} tokens per minute: "
-                "run fewer requests at once, or ask the operator for a higher limit."
-            )
-            raise self._refusal("tokens", message, self._tokens.wait_s(self._promised_tokens)) from None
-        finally:
-            queue.remove(wake)
-            self._wake_next()
-
-    def _wake_next(self) -> None:
-        queue = self._continuing or self._starting or self._yielding
-        if queue:
-            queue[0].set()
-
     def _refusal(self, limit: str, message: str, retry_after_s: float | None = None) -> ApiError:
         self._counters.rate_limited[limit] += 1
         return ApiError(429, message, "rate_limit_error", code="rate_limit_exceeded", retry_after_s=retry_after_s)
@@ -277,7 +329,9 @@ class Quota:
 
 
 class Allowance:
-    """One admitted request's access to its tenant's tokens per minute.
+    """One admitted request's access to its tenant's tokens per minute. Each running choice holds one grant.
+
+    A choice runs each slice inside `slice`. For each batch of tokens, it calls `allowed_tokens` and then `charge`.
 
     Attributes:
         output_tokens: The output that has been charged.
@@ -286,56 +340,56 @@ class Allowance:
     def __init__(self, quota: Quota, *, background: bool = False) -> None:
         self.output_tokens = 0
         self._quota = quota
+        self._grants = quota.grants
         self._background = background
         self._begun = False
-        self._promised_by_choice: dict[int, int] = {}
-        # One choice waits at a time, so that requests take turns and the timeout does not depend on `n`.
+        self._unused_by_choice: dict[int, int] = {}  # The rest of each running choice's grant.
+        # One choice waits at a time, so that requests are served in round robin and the timeout does not depend on `n`.
         self._waiting = asyncio.Lock()
 
     @asynccontextmanager
     async def slice(self, choice: int, tokens: int, timeout_s: float, *, whole: bool = False) -> AsyncIterator[None]:
-        """Wait for a choice's first installment of a slice, and return what is left of its last one after the block.
+        """Wait for the first grant of a choice's slice. After the block, give back the rest of its last grant.
 
         Args:
             choice: The index of the choice.
             tokens: The most that the slice can generate.
-            timeout_s: The longest wait while no choice of the request gets an installment.
-            whole: Whether all `tokens` are one installment.
+            timeout_s: The longest wait while no choice of the request gets a grant.
+            whole: Whether to grant all `tokens` at once, for a non-preemptible answer.
 
         Raises:
             ApiError: 429 after `timeout_s`.
         """
-        quota = self._quota
-        if quota._tokens.limit is not None:
+        grants = self._grants
+        if grants.bucket.limit is not None:
             async with self._waiting:
-                await quota._wait_for_allowance(timeout_s, begun=self._begun, background=self._background)
+                await self._quota.wait_for_grant(timeout_s, begun=self._begun, background=self._background)
         self._begun = True
-        self._promise(choice, tokens if whole else min(tokens, quota._installment_tokens()))
+        self._take_grant(choice, tokens if whole else min(tokens, grants.size()))
         try:
             yield
         finally:
-            quota._promised_tokens -= self._promised_by_choice.pop(choice)
-            quota._wake_next()
+            grants.unused_tokens -= self._unused_by_choice.pop(choice)
+            grants.wake_next()
 
     def allowed_tokens(self, choice: int) -> int:
-        """Return what is left of a running choice's installment, after taking another if it can. 0 means to wait."""
-        quota = self._quota
-        if not self._promised_by_choice[choice] and quota._can_continue(self._background):
-            self._promise(choice, quota._installment_tokens())
-        return self._promised_by_choice[choice]
-
-    def _promise(self, choice: int, tokens: int) -> None:
-        self._promised_by_choice[choice] = tokens
-        self._quota._promised_tokens += tokens
+        """Return the rest of a running choice's grant, after taking another if need be. 0 means that it must wait."""
+        if not self._unused_by_choice[choice] and self._grants.can_continue(background=self._background):
+            self._take_grant(choice, self._grants.size())
+        return self._unused_by_choice[choice]
 
     def charge(self, choice: int, tokens: int) -> None:
-        """Charge tokens that a choice has generated."""
+        """Charge tokens that a choice has generated. Tokens that are inserted between slices come from no grant."""
         self.output_tokens += tokens
-        self._quota._tokens.charge(tokens)
-        promised = min(tokens, self._promised_by_choice.get(choice, 0))
-        if promised:
-            self._promised_by_choice[choice] -= promised
-            self._quota._promised_tokens -= promised
+        self._grants.bucket.charge(tokens)
+        from_grant = min(tokens, self._unused_by_choice.get(choice, 0))
+        if from_grant:
+            self._unused_by_choice[choice] -= from_grant
+            self._grants.unused_tokens -= from_grant
+
+    def _take_grant(self, choice: int, tokens: int) -> None:
+        self._unused_by_choice[choice] = tokens
+        self._grants.unused_tokens += tokens
 
 
 def _format_duration(seconds: float) -> str:

@@ -48,8 +48,8 @@ class Tenants:
 
     Args:
         secret: The cluster's secret.
-        path: The keys file. None disables authentication and assigns every request to tenant `default`. No content
-            of a file has that effect.
+        path: The keys file. None disables authentication and assigns every request to tenant `default`. A file
+            without keys admits no request.
         clock: Returns monotonic seconds for the rate limits.
 
     Raises:
@@ -69,8 +69,8 @@ class Tenants:
         self._quotas: dict[str, Quota] = defaultdict(lambda: Quota(self.rate_limit_counters, clock))
         self._tenant_count = 1
         self._limits: Mapping[str, Limits] = {}
-        self._applied_text = ""
-        self._reported_problem = ""
+        self._applied_text = ""  # The content of the file whose keys are in use.
+        self._reported_problem = ""  # Why the latest reload failed, so that it is logged only once.
         if path is not None:
             self._applied_text = read_text(path)
             self._apply(parse(path, self._applied_text))
@@ -88,10 +88,13 @@ class Tenants:
             return self._default
         scheme, _, token = (authorization or "").partition(" ")
         bearer = token.strip() if scheme.lower() == "bearer" else None
-        for key in (bearer, x_api_key):
-            if key and (tenant := self._by_key_digest.get(key_digest(key))):
+        keys = [key for key in (bearer, x_api_key) if key]
+        for key in keys:
+            tenant = self._by_key_digest.get(key_digest(key))
+            if tenant is not None:
                 return tenant
-        problem = "is unknown or revoked" if bearer or x_api_key else "is missing"
+
+        problem = "is unknown or revoked" if keys else "is missing"
         message = f"The API key {problem}: send a valid one as `Authorization: Bearer KEY` or `x-api-key: KEY`."
         raise ApiError(401, message, code="invalid_api_key")
 
@@ -134,7 +137,7 @@ class Tenants:
             if problem != self._reported_problem:
                 log.error("the last valid API keys stay in use", reason=problem, remedy="correct the keys file")
         self._reported_problem = problem
-        self.key_counters.stale = int(bool(problem))
+        self.key_counters.stale = 1 if problem else 0
 
     def _apply(self, file: KeysFile) -> None:
         tenants = {name: Tenant(name, salt(name, self._secret)) for name in set(file.keys.values())}

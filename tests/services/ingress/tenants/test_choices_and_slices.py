@@ -1,4 +1,4 @@
-"""Each choice and each installment of an answer counts against its tenant's limits, and waits instead of failing."""
+"""Each choice and each grant of an answer counts against its tenant's limits, and waits instead of failing."""
 
 from __future__ import annotations
 
@@ -33,17 +33,17 @@ def received(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     return sizes
 
 
-async def wait_until_paused(tenants: TwoTenants) -> None:
+async def wait_until_throttled(tenants: TwoTenants) -> None:
     """Wait until alice has used up her allowance, and no router works for her."""
     quota = tenants.alice
     calls = tenants.harness.router.calls
     await until(
         lambda: (
-            bool(quota._continuing and quota._tokens.wait_s(0))
-            and not quota._promised_tokens
+            bool(quota.grants._continuing and quota._tokens.wait_s(0))
+            and not quota.grants.unused_tokens
             and all(call.ended.is_set() for call in calls)
         ),
-        "alice's answers paused",
+        "alice's answers throttled",
     )
 
 
@@ -55,7 +55,7 @@ async def wait_until_paused(tenants: TwoTenants) -> None:
         pytest.param({}, 40, 1, id="many requests"),
     ],
 )
-async def test_output_overdraws_the_allowance_by_at_most_one_installment(
+async def test_output_overdraws_the_allowance_by_at_most_one_grant(
     folder: Path, received: list[int], limits: dict[str, int], requests: int, n: int
 ) -> None:
     admitted = asyncio.Event()
@@ -70,24 +70,25 @@ async def test_output_overdraws_the_allowance_by_at_most_one_installment(
         await until(lambda: tenants.alice._tokens._used == 3 * requests, "all prompts charged")
         admitted.set()
         for allowance in (2_000, 4_000, 6_000):
-            await wait_until_paused(tenants)
+            await wait_until_throttled(tenants)
+            # Each prompt has 3 tokens, and a grant is a quarter of the limit.
             assert allowance < sum(received) + 3 * requests <= allowance + 500
             assert (await tenants.post("bob", max_tokens=4)).status_code == 200
             assert (await tenants.post("alice")).status_code == 429
             tenants.now += 60
 
 
-async def test_an_answer_with_allowance_takes_its_installments_without_a_pause(folder: Path) -> None:
+async def test_an_answer_with_allowance_takes_its_grants_without_interruption(folder: Path) -> None:
     async with two_tenants(folder, ENDLESS, {"tokens_per_minute": 2_000}) as tenants:
         answer = await tenants.post("alice", max_tokens=1_900)
         assert answer.headers["x-ratelimit-remaining-tokens"] == str(2_000 - 1 - 1_900)
         assert len(tenants.harness.router.calls) == 1
 
 
-async def test_a_paused_answer_continues_on_its_worker_as_the_same_attempt(folder: Path) -> None:
+async def test_a_throttled_answer_continues_on_its_worker_as_the_same_attempt(folder: Path) -> None:
     async with two_tenants(folder, generates([80] * 150), {"tokens_per_minute": 100}) as tenants:
         posted = asyncio.create_task(tenants.post("alice", max_tokens=150))
-        await wait_until_paused(tenants)
+        await wait_until_throttled(tenants)
         tenants.now += 60
         answer = (await posted).json()
         first, second = (call.submit.request for call in tenants.harness.router.calls)
@@ -98,10 +99,10 @@ async def test_a_paused_answer_continues_on_its_worker_as_the_same_attempt(folde
         assert tenants.harness.metric("upstream_resubmissions_total") == 0
 
 
-async def test_a_paused_stream_is_completed(folder: Path, received: list[int]) -> None:
+async def test_a_throttled_stream_is_completed(folder: Path, received: list[int]) -> None:
     async with two_tenants(folder, ENDLESS, {"tokens_per_minute": 100}) as tenants:
         answer = asyncio.create_task(tenants.post("alice", n=2, max_tokens=75, stream=True, return_token_ids=True))
-        await wait_until_paused(tenants)
+        await wait_until_throttled(tenants)
         assert sum(received) == 100
         tenants.now += 60
         *chunks, done = parse_events((await answer).text)
@@ -111,7 +112,7 @@ async def test_a_paused_stream_is_completed(folder: Path, received: list[int]) -
             assert [token for choice in choices for token in choice["token_ids"]] == [80] * 75
 
 
-async def test_short_answers_return_the_rest_of_their_installments(folder: Path) -> None:
+async def test_short_answers_return_the_rest_of_their_grants(folder: Path) -> None:
     async with two_tenants(folder, generates([80, 81]), {"tokens_per_minute": 2_000}) as tenants:
         answer = await tenants.post("alice", n=32, max_tokens=4_000, stop_token_ids=[81])
         assert answer.headers["x-ratelimit-remaining-tokens"] == str(2_000 - 1 - 32 * 2)
@@ -119,9 +120,9 @@ async def test_short_answers_return_the_rest_of_their_installments(folder: Path)
 
 async def test_the_wait_for_allowance_has_a_deadline(folder: Path) -> None:
     async with two_tenants(folder, ENDLESS, {"tokens_per_minute": 100}) as tenants:
-        # A whole allowance is set aside, so the request is admitted but it gets no installment.
-        with tenants.alice.admit(0, {}) as other:
-            async with other.slice(0, 100, 1, whole=True):
+        # A whole allowance is set aside, so the request is admitted but it gets no grant.
+        with tenants.alice.admit(prompt_tokens=0, headers={}) as other:
+            async with other.slice(choice=0, tokens=100, timeout_s=1, whole=True):
                 api = tenants.harness.ingress.api
                 api.settings = api.settings.model_copy(update={"request_deadline_s": 0.05})
                 refused = await tenants.post("alice", n=3)
@@ -156,6 +157,7 @@ async def test_one_tenant_cannot_take_all_routes_with_its_choices(folder: Path) 
     async with two_tenants(folder, stalls_after([80]), max_requests=16) as tenants:
         calls = tenants.harness.router.calls
         await tenants.connect(raw_post("/v1/completions", GREEDY, "alice"))
+        # Her first choice has the request's own slot. The others may take seven eighths of the 16 slots for choices.
         await until(lambda: len(calls) >= 1 + 14, "alice's choices running")
         tenants.harness.router.script = generates([80])
         assert (await tenants.post("bob", n=8)).status_code == 200

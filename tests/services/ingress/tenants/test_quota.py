@@ -53,12 +53,12 @@ def test_a_background_prompt_of_more_than_half_the_limit_needs_the_whole_allowan
 
 def test_an_unlimited_tenant_gets_no_headers() -> None:
     client = Client()
-    assert client.send(10**9, 10**9) and client.send() and client.headers == {}
+    assert client.send(prompt_tokens=10**9, output_tokens=10**9) and client.send() and client.headers == {}
 
 
 def test_headers_have_the_format_of_openai() -> None:
     client = Client(requests_per_minute=500, tokens_per_minute=1_000)
-    assert client.send(100, 25)
+    assert client.send(prompt_tokens=100, output_tokens=25)
     assert client.headers == {
         "x-ratelimit-limit-requests": "500",
         "x-ratelimit-remaining-requests": "499",
@@ -73,15 +73,16 @@ def test_idling_earns_at_most_one_minute_and_refusals_are_free() -> None:
     client = Client(requests_per_minute=3)
     client.now += 3_600
     assert [client.send() for _ in range(10)] == [True] * 3 + [False] * 7
-    assert client.headers["retry-after"] == "20"
+    assert client.headers["retry-after"] == "20"  # One of three requests a minute.
     assert client.counters.rate_limited == {"requests": 7, "tokens": 0, "concurrency": 0}
 
 
 def test_a_long_answer_becomes_debt_that_a_reload_keeps() -> None:
     client = Client(tokens_per_minute=60)
-    assert client.send(10, 170)
+    assert client.send(prompt_tokens=10, output_tokens=170)
     client.quota.set_limits(Limits(tokens_per_minute=60, requests_per_minute=5))
     assert not client.send(10)
+    # The bucket refills one token a second. It is 120 in debt, so 10 tokens take 130 s and all 60 take three minutes.
     assert (client.headers["retry-after"], client.headers["x-ratelimit-reset-tokens"]) == ("130", "3m0s")
     assert client.headers["x-ratelimit-remaining-tokens"] == "0"
 
