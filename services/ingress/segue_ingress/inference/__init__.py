@@ -3,9 +3,9 @@
 An API adapter translates its body to a `request`, passes it to `generation`, and translates the `events` back.
 
 - `generation` prepares and runs a request with the dependencies in `context`. It uses the modules below.
-- `image_intake` decides what the model gets for each image, and `prompts` tokenizes the input.
+- `image_intake` stores each image or replaces it with a note, and `prompts` tokenizes the input.
 - `output_plan` derives the answer's expected shape from the request and the chat template.
-- `router_request` applies the defaults and builds what routers and workers receive.
+- `router_request` applies the defaults and builds the request that routers and workers receive.
 - `choice_slots` limits how many choices run at once.
 - `choice_output` turns the tokens of one choice into events, whatever their source and batching.
 - `thinking` decides when a thinking budget ends the reasoning.

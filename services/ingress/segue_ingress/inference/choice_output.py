@@ -1,4 +1,10 @@
-"""Turn the tokens of one choice into events, and sum those up into the assistant's message. This does no I/O."""
+"""Turn the tokens of one choice into events, and sum those up into the assistant's message. This does no I/O.
+
+    token ids -> Detokenizer -> text -> OutputParser -> deltas -> StopMatcher -> deltas up to a stop string
+
+A delta is a piece of content, of reasoning or of a tool call. `generation` feeds each batch of tokens as it arrives,
+and a background response replays its stored tokens in the same way.
+"""
 
 from __future__ import annotations
 
@@ -28,17 +34,25 @@ _MIN_LOGPROB = -9_999.0  # OpenAI's stand-in for minus infinity, which JSON lack
 
 
 class ChoiceOutput:
-    """The output of one choice so far: tokens become text, the parser splits it, and stop strings end the content.
+    """The output of one choice so far. Call `feed` for each batch of tokens, then `finish` and `summarize`.
 
     Tokens are processed one at a time, so neither the events nor the token count depend on how they were batched.
-    The ids of tool calls are derived from `id_seed`, which must be unique to the choice.
+
+    Args:
+        request: Its stop strings and output options apply.
+        plan: The formats of reasoning and tool calls that the parser expects.
+        token_bytes: The model's vocabulary.
+        stop_ids: The tokens that end the output.
+        id_seed: The ids of tool calls are derived from this, so it must be unique to the choice.
+        budget: The limit on reasoning, if there is one.
 
     Attributes:
-        ids: The generated ids, up to and including the one that triggered a stop.
+        ids: The generated ids, up to and including the token that triggered a stop.
         logprobs: One entry for each of them, if requested.
         reasoning_tokens: The number of tokens up to the end of the reasoning.
-        ended_by_text: Whether a stop string or a surplus or doubtful call has ended it, which workers cannot know.
-        thinking: The use of the thinking `budget`, if there is one.
+        ended_by_text: Whether a stop string or the parser has ended the output. The parser stops at a tool call that
+            is one too many or is ambiguous. Workers see neither, so the caller must cancel the request.
+        thinking: The use of the thinking budget, if there is one.
     """
 
     def __init__(
@@ -65,28 +79,32 @@ class ChoiceOutput:
         self._ended_by_token = False
         self._content: list[str] = []
         self._reasoning: list[str] = []
-        self._calls: list[tuple[ToolCallStart, list[str]]] = []
+        self._calls: list[tuple[ToolCallStart, list[str]]] = []  # Each with the pieces of its arguments.
+        # For `turn_ids`: the length of `ids` when a block of tool calls ended, by the number of calls until then.
         self._tokens_by_call_count: dict[int, int] = {}
 
     def feed(self, tokens: Sequence[int], logprobs: Sequence[TokenLogprobs] = ()) -> Iterator[Delta]:
-        """Yield the deltas of each token in turn, up to a stop. If requested, `logprobs` has an entry for each."""
+        """Yield the deltas of each token in order, up to a stop. If requested, `logprobs` has an entry for each."""
         request = self._request
         parser = self._parser
         for position, token in enumerate(tokens):
             if self._ended_by_token or self.ended_by_text or request.max_tokens == 0:
                 return
+
             self.ids.append(token)
             if position < len(logprobs):
                 item = logprobs[position]
                 self.logprobs.append(_logprob(self._token_bytes, token, item.logprob, item.top_ids, item.top_logprobs))
             self._ended_by_token = token in self._stop_ids
-            if self.thinking and self.thinking.closing:
+
+            if self.thinking and self.thinking.closing:  # This token is the budget's, and not the model's.
                 parser.expect_reasoning_end()
             deltas = [] if self._ended_by_token else self._parse(token)
             if self.thinking:
                 self.thinking.count(token, in_reasoning=parser.in_reasoning)
             if request.stop:
                 deltas = self._apply_stop_strings(deltas)
+
             self._record(deltas)
             if parser.after_block:
                 self._tokens_by_call_count.setdefault(len(self._calls), len(self.ids))
@@ -99,14 +117,17 @@ class ChoiceOutput:
             return []
         request = self._request
         parser = self._parser
-        stop = self.ids[-1] if self._ended_by_token else None
-        is_special = stop in self._token_bytes.special_ids
+        stop_token = self.ids[-1] if self._ended_by_token else None
+        is_special = stop_token in self._token_bytes.special_ids
         # An ordinary token at which the client stops does not show that the model had finished.
-        cut_short = stop is None or (stop in request.stop_token_ids and not is_special)
+        stopped_by_client = stop_token in request.stop_token_ids and not is_special
+        cut_short = stop_token is None or stopped_by_client
         rest = parser.feed(self._detokenizer.finish()) + parser.finish(cut_short=cut_short)
-        is_shown = request.include_stop_str_in_output and not (is_special and request.skip_special_tokens)
-        if stop is not None and is_shown and not parser.call_incomplete:
-            rest += _as_deltas(self._token_bytes.spelling(stop).decode(errors="replace"))
+
+        is_skipped = is_special and request.skip_special_tokens
+        is_shown = request.include_stop_str_in_output and not is_skipped
+        if stop_token is not None and is_shown and not parser.call_incomplete:
+            rest += _as_deltas(self._token_bytes.spelling(stop_token).decode(errors="replace"))
         deltas = self._apply_stop_strings(rest) + _as_deltas(self._stop_strings.finish())
         self._record(deltas)
         return deltas
@@ -127,7 +148,10 @@ class ChoiceOutput:
         )
 
     def turn_ids(self, stop_ids: Sequence[int]) -> list[int]:
-        """Return the ids that stand for `message` in later prompts. A stop token replaces a surplus tool call."""
+        """Return the ids that stand for `message` in later prompts.
+
+        If the parser stopped at a tool call that is not in the message, a stop token takes the place of that call.
+        """
         end = self._tokens_by_call_count.get(len(self._calls))
         if self._parser.stopped and end and not self._content:
             return [*self.ids[:end], *stop_ids[:1]]
@@ -144,7 +168,8 @@ class ChoiceOutput:
         """OpenAI's `finish_reason`, valid after `finish`. An incomplete call gives "length", whatever ended it."""
         if self._stop_strings.matched is not None:
             return "stop"
-        if self._parser.call_incomplete or not (self._ended_by_token or self._parser.stopped):
+        reached_limit = not self._ended_by_token and not self._parser.stopped
+        if reached_limit or self._parser.call_incomplete:
             return "length"
         return "tool_calls" if self._calls else "stop"
 
@@ -156,6 +181,7 @@ class ChoiceOutput:
         return self._stop_strings.matched
 
     def _parse(self, token: int) -> list[Delta]:
+        """Pass a token to the parser: as a control token if it is a marker such as `<think>`, and otherwise as text."""
         parser = self._parser
         detokenizer = self._detokenizer
         token_bytes = self._token_bytes
@@ -175,7 +201,7 @@ class ChoiceOutput:
             if isinstance(delta, TextDelta):
                 may_stop = len(self.ids) > self._request.min_tokens
                 passed += _as_deltas(self._stop_strings.feed(delta.text, may_stop=may_stop))
-            else:
+            else:  # The content is interrupted, so the text that the matcher has held back can begin no stop string.
                 passed += [*_as_deltas(self._stop_strings.finish()), delta]
         return passed
 
@@ -198,7 +224,10 @@ def _as_deltas(text: str) -> list[Delta]:
 
 
 def decode_prompt_logprobs(token_bytes: TokenBytes, prompt: Sequence[int], flat: PromptLogprobs) -> list[Logprob]:
-    """Return an entry for each token of the prompt but the first. `flat` must not be empty."""
+    """Return an entry for each token of the prompt but the first.
+
+    `flat` must not be empty. Its `top_ids` and `top_logprobs` are row-major, of shape [tokens, alternatives].
+    """
     width = len(flat.top_ids) // len(flat.logprobs)
     entries = []
     for row, (token, logprob) in enumerate(zip(prompt[1:], flat.logprobs, strict=False)):
@@ -210,5 +239,8 @@ def decode_prompt_logprobs(token_bytes: TokenBytes, prompt: Sequence[int], flat:
 def _logprob(
     token_bytes: TokenBytes, token: int, logprob: float, top_ids: Sequence[int] = (), top_logprobs: Sequence[float] = ()
 ) -> Logprob:
-    top = tuple(_logprob(token_bytes, *pair) for pair in zip(top_ids, top_logprobs, strict=False)) if top_ids else ()
+    top: tuple[Logprob, ...] = ()
+    if top_ids:
+        alternatives = zip(top_ids, top_logprobs, strict=False)
+        top = tuple(_logprob(token_bytes, top_id, top_logprob) for top_id, top_logprob in alternatives)
     return Logprob(token, token_bytes.spelling(token), max(_MIN_LOGPROB, logprob), top)

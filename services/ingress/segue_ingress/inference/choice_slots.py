@@ -1,4 +1,4 @@
-"""Limit how many choices of one request run at once."""
+"""Limit how many choices of one request run at once. `Generation.run` acquires a slot before it starts each choice."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ _RETRY_S = 0.25
 class ChoiceSlots:
     """The slots of one request's running choices.
 
-    One choice runs in the slot that the request took at authentication. Each further one borrows one of the tenant's
-    `concurrent_requests` and one of the ingress's `choice_slots`. A request thus advances without any other request's
-    help, so requests cannot deadlock, and the deadlines of its running choices bound the wait for a slot.
+    One choice runs in the slot that the request took at authentication. Each further choice borrows a slot from both
+    the tenant's `quota` and the ingress's `budget`. A request thus advances without any other request's help, so
+    requests cannot deadlock, and the deadlines of its running choices bound the wait for a slot.
     """
 
     def __init__(self, tenant: str, quota: Quota, budget: Budget) -> None:
@@ -37,7 +37,7 @@ class ChoiceSlots:
     def release(self) -> None:
         """Record that a choice has ended."""
         self._running -= 1
-        if self._running:
+        if self._running:  # The last running choice has the request's own slot, and all others have a borrowed slot.
             self._quota.release_slot()
             self._budget.add(self._tenant, -1)
         self._released.set()

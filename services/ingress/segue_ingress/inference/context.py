@@ -1,4 +1,7 @@
-"""The process-wide dependencies of the API's request handlers."""
+"""The components that all request handlers share, and the first steps of a handler: authentication and the model.
+
+`server.build` creates the one `ApiContext`. An `Exchange` is a single HTTP request, with the resources that it holds.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +39,7 @@ class ApiContext(HttpContext):
     grammars: GrammarCompiler
     tenants: Tenants
     choice_slots: Budget
-    """Counts the choices that run beside another choice of their request, each on its own route to a router."""
+    """Limits the running choices beyond the first of each request, because each needs its own route to a router."""
     not_ready_reason: str | None = "starting"
     """The reason that `/readyz` reports, or None while the ingress is ready."""
 
@@ -52,8 +55,8 @@ class ApiContext(HttpContext):
     async def wait_for_model(self, name: str | None, exchange: Exchange) -> ServedModel:
         """Like `find_model`, but hold the request if a model without workers has no usable bundle.
 
-        No router can hold a request without token ids. It counts as demand here instead, so that an autoscaler starts
-        a worker, which publishes its bundle.
+        Routers normally hold the requests for such a model, but this request cannot be tokenized. It waits here and
+        counts as demand, so that an autoscaler starts a worker, which publishes its bundle.
         """
         name = self._model_name(name)
         listed = await self._find_listed(name, exchange)
@@ -62,8 +65,9 @@ class ApiContext(HttpContext):
         except ApiError:
             if listed.has_workers:
                 raise
+
         memory = exchange.memory
-        self.demand.check_room(memory.tenant, listed.name)
+        self.demand.check_capacity(memory.tenant, listed.name)
         with self.demand.in_flight(memory.tenant, listed.name, memory.size):
             await self.directory.wait_for_worker(name, self.settings.request_deadline_s)
         try:
@@ -89,8 +93,13 @@ class ApiContext(HttpContext):
     def authenticate(self, exchange: Exchange, *, generates: bool = False, polls: bool = False) -> Tenant:
         """Return the tenant that owns the request's API key, and count the request against its limits until it ends.
 
-        A handler calls this once, before it does any work. Per-minute limits apply only if the route `generates`.
-        One that only `polls` takes none of the ingress's slots, so that it works when they are all in use.
+        A handler calls this once, before it does any work.
+
+        Args:
+            exchange: The request.
+            generates: Whether the route generates tokens. Only then do the per-minute limits apply.
+            polls: Whether the route only polls or cancels a response. It then takes none of the `max_requests` slots,
+                so that it works when they are all in use.
 
         Raises:
             ApiError: 401 if keys are configured and this one is missing or unknown, 429 if the tenant is at a limit
@@ -99,9 +108,10 @@ class ApiContext(HttpContext):
         tenant = self._tenant_of(exchange.request)
         exchange.record.tenant = tenant  # The keys file may have changed since the request arrived.
         exchange.assign_to(tenant.id)
+
         quota = self.tenants.quota(tenant)
-        if generates:
-            quota.check_rates(0, exchange.response.headers)
+        if generates:  # The prompt is not known yet, but a tenant that is over a limit need not upload it.
+            quota.check_rates(prompt_tokens=0, headers=exchange.response.headers)
         exchange.tenant_slot.enter_context(quota.request_slot(exchange.response.headers))
         if not polls:
             exchange.take_slot()

@@ -1,8 +1,8 @@
-"""Count the requests for each model, from which an autoscaler sizes its workers, and limit those that are held.
+"""Count the requests for each model, from which an autoscaler sizes its workers, and limit the requests that are held.
 
-A request for a model without workers keeps its slot and memory for the minutes that a worker needs to start. If several
-models are served, such requests may therefore take only half of either. Each flow, which is one tenant's requests for
-one model, gets a `fair_share` of that half. Background responses have limits of their own, and take no part of it.
+A request for a model without workers is held for the minutes that a worker needs to start, and keeps its slot and its
+memory meanwhile. If several models are served, held requests may therefore take only half of the slots and half of the
+memory. Each pair of a tenant and a model gets a `fair_share` of that half. Background responses have their own limits.
 """
 
 from __future__ import annotations
@@ -45,23 +45,26 @@ class ModelDemand:
         self._counters: defaultdict[str, DemandCounters] = defaultdict(DemandCounters)
         self._requests: _Usage = defaultdict(Counter)
         self._bytes: _Usage = defaultdict(Counter)
-        self._background: Counter[str] = Counter()
+        self._background: Counter[str] = Counter()  # By model.
 
     def read(self) -> list[tuple[Sequence[str], DemandCounters]]:
-        """Return the counters of exactly the models that are listed now."""
-        in_flight = {
-            model.name: self._requests[model.name].total() + self._background[model.name]
-            for model in self._directory.list_models()
-        }
-        return [((name,), replace(self._counters[name], requests_in_flight=count)) for name, count in in_flight.items()]
+        """Return the label values and the counters of each model that is listed now, for a scrape of the metrics."""
+        series: list[tuple[Sequence[str], DemandCounters]] = []
+        for model in self._directory.list_models():
+            in_flight = self._requests[model.name].total() + self._background[model.name]
+            series.append(((model.name,), replace(self._counters[model.name], requests_in_flight=in_flight)))
+        return series
 
-    def check_room(self, tenant: str, model: str) -> None:
-        """Shed a new request with `ApiError` (503) if it would be held, and its flow has used up its share."""
+    def check_capacity(self, tenant: str, model: str) -> None:
+        """Shed a new request with `ApiError` (503) if it would be held, and its share of held requests is full."""
         listed = self._directory.list_models()
         without_workers = [other.name for other in listed if not other.has_workers]
-        # A model's first request is always held, because it makes the autoscaler start a worker.
-        if len(listed) == 1 or model not in without_workers or not self._requests[model].total():
+        if model not in without_workers:
             return
+        if len(listed) == 1:
+            return  # There is no other model whose requests could be locked out.
+        if self._requests[model].total() == 0:
+            return  # A model's first request is always held, because it makes the autoscaler start a worker.
 
         def is_full(usage: _Usage, capacity: int) -> bool:
             # Usage is summed here, because running requests become held when their model loses its workers.
@@ -72,7 +75,7 @@ class ModelDemand:
         if is_full(self._requests, self._max_held_requests) or is_full(self._bytes, self._max_held_bytes):
             self.count_ended(model, shed=True)
             raise unavailable(
-                f"The model `{model}` has no worker yet, and the ingress has no room to hold another request: "
+                f"The model `{model}` has no worker yet, and the ingress has no capacity to hold another request: "
                 "retry later, or raise the settings `max_requests` and `request_memory_bytes`.",
                 _RETRY_AFTER_S,
             )

@@ -51,7 +51,7 @@ class Started:
 class KeepAlive:
     """The client of a stream has received nothing for `stream_keep_alive_s`, and the choice is not finished.
 
-    The API must send an event that changes nothing. An SSE comment would not do: many clients time only parsed events.
+    The API must send an event that changes nothing. Many clients do not reset their timeout for an SSE comment.
     """
 
 
@@ -62,7 +62,8 @@ class Finished:
     Attributes:
         message: The assistant's content, reasoning and tool calls.
         finish_reason: Why generation ended. A tool call that was cut short gives "length".
-        doubtful: Whether that call was cut short because its split is doubtful, and not by a limit.
+        doubtful: Whether the parser cut that call short, and not a limit. It does so if it cannot tell where an
+            argument ends, so that no client runs a call with the wrong arguments.
         stop_reason: The client's stop string or stop token id that ended it, if any.
         token_ids: The generated tokens, up to and including the one that triggered a stop.
         logprobs: One entry per generated token, if requested.
@@ -70,7 +71,7 @@ class Finished:
         prompt_tokens: The length of the prompt.
         cached_tokens: Prompt tokens whose KV cache was reused.
         reasoning_tokens: The generated tokens that were spent on reasoning.
-        details: The response's `segue` object.
+        details: The response's `segue` object, which reports workers, cache hits and timings.
         turn_tokens: The ids with which a chat's next turn should begin, if the template allows that.
     """
 

@@ -1,4 +1,16 @@
-"""The entry point of inference: `prepare` checks and tokenizes a request, and `Generation.run` generates its output."""
+"""The entry point of inference, which every API's handler calls in two steps:
+
+    generation = await prepare(api, exchange, tenant, request)    # Check and tokenize the request.
+    finished = await generation.run(response_id, on_event)        # Generate its choices, and report their events.
+
+`api` holds the ingress's components, and `exchange` is the HTTP request with its response writer and its memory.
+
+Each choice is a separate request to the routers, and runs in its own task. Its tokens take this path:
+
+    RouterClient.generate -> _ChoiceRun.add -> ChoiceOutput.feed -> on_event -> the client's socket
+
+That path runs for every token, and never waits.
+"""
 
 from __future__ import annotations
 
@@ -7,6 +19,7 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass, field, replace
+from functools import partial
 
 from prometheus_client import Histogram
 
@@ -38,9 +51,9 @@ from segue_ingress.upstream.progress import Progress
 from segue_ingress.upstream.router_client import SharedPrompt
 
 _IDS_HEADER = "x-segue-token-ids"
-_BYTES_PER_CHOICE = 16 << 10  # its task, route and output state
+_BYTES_PER_CHOICE = 16 << 10  # Its task, route and output state.
 _REQUEST_COPIES = 6  # A choice's router request is kept, submitted and queued, and it is larger than on the wire.
-_BYTES_PER_LOGPROB = 512  # a `Logprob`, its JSON object and the encoded text
+_BYTES_PER_LOGPROB = 512  # A `Logprob`, its JSON object and the encoded text.
 
 StartCallback = Callable[[int, Started], Awaitable[None]]
 
@@ -65,46 +78,55 @@ async def _prepare(
 ) -> Generation:
     model = await api.wait_for_model(request.model, exchange)
     prompts = await tokenize_input(api, exchange.memory, tenant, model, request)
-    quota = api.tenants.quota(tenant)
-    quota.check_rates(sum(len(prompt.ids) for prompt in prompts), exchange.response.headers)
-    chat = prompts[0].chat
-    scans_prefill = chat is not None and chat.conversation.continue_final_message
-    plan = await offload(
-        lambda: _plan_output(request, model, chat), inline=exchange.memory.is_small or not scans_prefill
-    )
+    # `Generation.run` charges the prompt. Checking it now spares a refused request the cost of its grammar.
+    api.tenants.quota(tenant).check_rates(sum(len(prompt.ids) for prompt in prompts), exchange.response.headers)
+
+    plan = await _plan_output(exchange, request, model, prompts[0].chat)
     grammar = await api.grammars.compile(plan, tenant.id, request.constraint_param)
+
     choices: list[Choice] = []
     for prompt in prompts:
         if prompt.chat:
             _count_cache_lookup(api.metrics.counters, prompt.chat)
-        shared = build_router_request(request, prompt.ids, plan, grammar, model, tenant, api.settings)
-        exchange.memory.add(request.n * choice_bytes(shared))
-        budget = await _plan_thinking(exchange, request, model, plan, shared)
-        prefill = SharedPrompt()
-        reported_ids = prompt.unpack(exchange.memory) if exchange.request.headers.get(_IDS_HEADER) == "1" else None
+        common = build_router_request(request, prompt.ids, plan, grammar, model, tenant, api.settings)
+        exchange.memory.add(request.n * choice_bytes(common))
+        budget = await _plan_thinking(exchange, request, model, plan, common)
+        wants_ids = exchange.request.headers.get(_IDS_HEADER) == "1"
+        reported_ids = prompt.unpack(exchange.memory) if wants_ids else None
+
+        shared_prompt = SharedPrompt()
         for choice_index in range(request.n):
-            index = len(choices)
+            index = len(choices)  # Unlike `choice_index`, this counts across all prompts.
             request_id = f"{exchange.request_id}-{index}" if index else exchange.request_id
             routed = GenerationRequest(request_id=request_id, choice_index=choice_index)
-            routed.MergeFrom(shared)
+            routed.MergeFrom(common)
             progress = Progress(routed, prompt.ids, admitted=index > 0)
-            progress.received_at = exchange.response.flushed_at  # Nothing has been written yet.
-            output = ChoiceOutput(request, plan, model.tokenizer.token_bytes, shared.stop_token_ids, request_id, budget)
-            choices.append(Choice(index, prompt, progress, output, prefill, reported_ids))
-    api.demand.check_room(tenant.id, model.name)
+            progress.received_at = exchange.response.flushed_at  # Until the first write, that is the time of arrival.
+            output = ChoiceOutput(request, plan, model.tokenizer.token_bytes, common.stop_token_ids, request_id, budget)
+            choices.append(Choice(index, prompt, progress, output, shared_prompt, reported_ids))
+
+    api.demand.check_capacity(tenant.id, model.name)
     return Generation(api, exchange, tenant, request, model, plan, choices, images)
 
 
 @dataclass(frozen=True)
 class Choice:
-    """One sequence to generate. `progress` tracks its tokens across routers, and `output` turns them into events."""
+    """One sequence to generate.
+
+    Attributes:
+        index: Its position among the choices of all the request's prompts.
+        progress: Tracks its tokens across routers.
+        output: Turns those tokens into events. During an event, it ends with the token that caused the event.
+        shared_prompt: Coordinates the choices of one prompt, so that the prompt is prefilled once.
+        reported_prompt_ids: The prompt's ids for the `segue` object, if the client asked for them.
+    """
 
     index: int
     prompt: Prompt
     progress: Progress
-    output: ChoiceOutput  # During an event, it ends with the token that caused the event.
-    prefill: SharedPrompt
-    reported_prompt_ids: list[int] | None  # For the `segue` object, if the client asked for ids there.
+    output: ChoiceOutput
+    shared_prompt: SharedPrompt
+    reported_prompt_ids: list[int] | None
 
 
 @dataclass(frozen=True)
@@ -135,7 +157,7 @@ class Generation:
     ) -> list[Finished]:
         """Generate all choices and return them in order. The first failure cancels the others.
 
-        Choices run concurrently as far as the tenant has free slots, and pause while it has no token allowance.
+        Choices run concurrently as far as the tenant has free slots, and are throttled to its token limit.
 
         Args:
             response_id: The id that the client receives, for the trace and the log.
@@ -148,7 +170,8 @@ class Generation:
             ApiError: 429 if the tenant is over a limit, or any status if the cluster rejects or fails a choice.
             ClientDisconnectedError: If the client disconnects first.
         """
-        prompt_tokens = sum(len(prompt.ids) for prompt in self.prompts[:: self.request.n])
+        distinct_prompts = self.prompts[:: self.request.n]
+        prompt_tokens = sum(len(prompt.ids) for prompt in distinct_prompts)
         with (
             self.api.tenants.quota(self.tenant).admit(prompt_tokens, self.exchange.response.headers) as allowance,
             inference_span(self.request, self.model.name, response_id, stream=stream) as span,
@@ -168,6 +191,8 @@ class Generation:
         choices_per_prompt = self.request.n
         record.response_id = response_id
         record.first_token_at = min((run.first_token_at for run in runs if run.first_token_at), default=None)
+
+        # Each prompt counts once. Its later choices reuse the KV cache of its first, so the smallest hit is its own.
         for start in range(0, len(runs), choices_per_prompt):
             group = runs[start : start + choices_per_prompt]
             answered = [run.choice.progress for run in group if run.first_token_at or run.finished]
@@ -180,6 +205,7 @@ class Generation:
 
     @contextmanager
     def _count_demand(self) -> Iterator[None]:
+        """Count the request for the autoscaler during the block, and afterwards as shed or admitted."""
         try:
             with self.api.demand.in_flight(self.tenant.id, self.model.name, self.exchange.memory.size):
                 yield
@@ -194,7 +220,7 @@ class Generation:
         try:
             async with asyncio.TaskGroup() as group:
                 keep_alive = group.create_task(self._keep_alive(runs)) if stream else None
-                # Choices start in order, so the one that computes a shared prompt never waits for its followers' slots.
+                # Choices start in order. A prompt's first choice thus gets a slot before the choices that wait for it.
                 for run in runs:
                     await slots.acquire()
                     tasks.append(group.create_task(run.generate()))
@@ -203,27 +229,40 @@ class Generation:
                 if keep_alive:
                     keep_alive.cancel()
         except BaseExceptionGroup as failures:
+            # The client gets one error, and an `ApiError` explains more than any other.
             api_errors = (error for error in failures.exceptions if isinstance(error, ApiError))
             raise next(api_errors, failures.exceptions[0]) from None
         return [task.result() for task in tasks]
 
     async def _keep_alive(self, runs: Sequence[_ChoiceRun]) -> None:
         """Send `KeepAlive` after each silent interval. Writes only record their time, so no token touches a timer."""
-        interval_s = wait_s = self.api.settings.stream_keep_alive_s
+        response = self.exchange.response
+        interval_s = self.api.settings.stream_keep_alive_s
+        await asyncio.sleep(interval_s)
         while True:
-            await asyncio.sleep(wait_s)
-            wait_s = self.exchange.response.flushed_at + interval_s - time.monotonic()
-            if wait_s <= 0:
-                wait_s = interval_s
-                await self.exchange.response.open_stream()
-                run = next((run for run in runs if not run.finished), None)
-                if run:
-                    run.emit([KeepAlive()])
+            due_in_s = response.flushed_at + interval_s - time.monotonic()
+            if due_in_s > 0:
+                await asyncio.sleep(due_in_s)
+                continue
+
+            await response.open_stream()
+            unfinished = next((run for run in runs if not run.finished), None)
+            if unfinished:
+                unfinished.emit([KeepAlive()])
+            await asyncio.sleep(interval_s)
 
 
 @dataclass
 class _ChoiceRun:
-    """Runs one choice. As its `TokenSink`, it meters the tokens and sends their events. Times are monotonic seconds."""
+    """Runs one choice. As the router client's `TokenSink`, it charges for the tokens and sends their events.
+
+    Attributes:
+        allowance: The request's access to its tenant's token limit.
+        finished: Whether the choice's output is complete.
+        submitted_at: When the choice began, plus its wait for the tenant's limit. Times are `time.monotonic` seconds.
+        first_token_at: When its first token arrived, or 0 until then.
+        last_token_at: When its latest token arrived, plus its wait for the tenant's limit since.
+    """
 
     generation: Generation
     choice: Choice
@@ -245,20 +284,23 @@ class _ChoiceRun:
         api = self.generation.api
         choice = self.choice
         self.submitted_at = time.monotonic()
-        await api.router_client.generate(choice.progress, self, choice.prefill, choice.output.thinking)
-        rest = choice.output.finish()
+        await api.router_client.generate(choice.progress, self, choice.shared_prompt, choice.output.thinking)
+
+        last_deltas = choice.output.finish()
         finished = self._summarize()
         count_finished(api.metrics, self.generation.model.name, finished)
         self.finished = True
         if self.stream:
             await self.generation.exchange.response.open_stream()
-        self.emit([*rest, finished])
+        self.emit([*last_deltas, finished])
         return finished
 
     def emit(self, events: Iterable[Event]) -> None:
         for event in events:
             self.on_event(self.choice.index, event)
         self.generation.exchange.response.flush()
+
+    # The methods of `TokenSink`, which documents them
 
     @property
     def blocked(self) -> bool:
@@ -288,10 +330,12 @@ class _ChoiceRun:
         choice = self.choice
         self.first_token_at = time.monotonic()
         generation.api.metrics.ttft(generation.model.name).observe(self.first_token_at - self.submitted_at)
+
         if prompt_logprobs.logprobs:
             token_bytes = generation.model.tokenizer.token_bytes
             ids = choice.progress.prompt
             self.prompt_logprobs = await offload(lambda: decode_prompt_logprobs(token_bytes, ids, prompt_logprobs))
+
         started = Started(len(choice.progress.prompt), choice.progress.cached_tokens, self.prompt_logprobs)
         if self.stream:
             await generation.exchange.response.open_stream()
@@ -301,16 +345,18 @@ class _ChoiceRun:
 
     def add(self, tokens: Sequence[int], logprobs: Sequence[TokenLogprobs]) -> bool:
         choice = self.choice
-        charged = len(self.choice.output.ids)
+        tokens_before = len(choice.output.ids)
         now = time.monotonic()
-        if charged:
+        if tokens_before:
             self.inter_token.observe((now - self.last_token_at) / len(tokens))
         self.last_token_at = now
+
         if logprobs:
             entries = len(logprobs) * choice.progress.request.sampling.logprobs
             self.generation.exchange.memory.add(entries * _BYTES_PER_LOGPROB)
         self.emit(choice.output.feed(tokens, logprobs))
-        self.allowance.charge(choice.index, len(choice.output.ids) - charged)  # Tokens after a stop string are free.
+        # The output drops the tokens after a stop string, so they are not charged.
+        self.allowance.charge(choice.index, len(choice.output.ids) - tokens_before)
         return not choice.output.ended_by_text
 
     async def recover_images(self, prompt: TokenIds, digests: set[str]) -> TokenIds:
@@ -325,7 +371,7 @@ class _ChoiceRun:
         details = serving_details(progress, prompt.spliced_tokens, ttft_s, total_s)
         prompt_ids = self.choice.reported_prompt_ids
         if prompt_ids is not None:
-            if progress.prompt != prompt.ids:  # A lost image has become a note.
+            if progress.prompt != prompt.ids:  # `recover_images` has replaced a lost image with a text note.
                 prompt_ids = progress.prompt.tolist()
             details |= {"prompt_token_ids": prompt_ids, "token_ids": output.ids}
         finished = output.summarize(len(progress.prompt), progress.cached_tokens, details)
@@ -344,10 +390,13 @@ class _ChoiceRun:
         return cache_turn(tokenizer, generation.api.token_cache, scope, chat, output.message, ids)
 
 
-def _plan_output(request: InferenceRequest, model: ServedModel, chat: ChatPrompt | None) -> OutputPlan:
+async def _plan_output(
+    exchange: Exchange, request: InferenceRequest, model: ServedModel, chat: ChatPrompt | None
+) -> OutputPlan:
     if chat is None:
         return OutputPlan(constraint=request.constraint)
-    return plan_output(
+    plan = partial(
+        plan_output,
         model.tokenizer,
         chat,
         tool_choice=request.tool_choice,
@@ -355,6 +404,9 @@ def _plan_output(request: InferenceRequest, model: ServedModel, chat: ChatPrompt
         parallel=request.parallel_tool_calls,
         constraint=request.constraint,
     )
+    # Planning is cheap, unless it has to scan a long message that the answer continues.
+    may_be_slow = chat.conversation.continue_final_message and not exchange.memory.is_small
+    return await offload(plan, inline=not may_be_slow)
 
 
 async def _plan_thinking(

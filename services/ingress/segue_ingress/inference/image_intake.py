@@ -1,6 +1,15 @@
-"""Decide what the model gets for each image of a request, and see to it that workers find the files.
+"""Store the images of a request where workers find them, or replace those that the model cannot see with text notes.
 
-Clients send every earlier screenshot again with each step. Such an image costs one hash of its text and two lookups.
+A prompt holds only an image's digest and size (`segue.images.Image`), and workers read the file from the bucket. The
+body's parser makes an `ImagePart` of each image. Before the prompt is rendered, the handler calls
+`RequestImages.resolve`, which sets each part's `shown` to an `Image` or a note:
+
+1. It leaves out the oldest images if there are too many.
+2. It identifies each image: it decodes the base64 text, and finds the file's digest and size.
+3. It asks the catalog to keep the files, and uploads any that the bucket lacks.
+
+Clients send every earlier screenshot again with each step. `ImageStore` remembers the results of steps 2 and 3, so such
+an image costs only one hash of its text and two lookups.
 """
 
 from __future__ import annotations
@@ -23,16 +32,17 @@ from segue_ingress.http.endpoint import Exchange
 from segue_ingress.http.fields import ImagePart
 from segue_ingress.http.omissions import image_note, leave_out
 from segue_ingress.images.decoding import BadImageError, read_file
-from segue_ingress.images.store import Kept, Lost
+from segue_ingress.images.store import Kept, Lost, Rejected
 from segue_ingress.inference.context import ApiContext
 from segue_ingress.limits import offload
 from segue_ingress.tenants import Tenant
 from segue_ingress.tokenizing.tokenizer import ModelTokenizer
 
-_CUT_STEP = MAX_IMAGES // 2  # Each new cut costs a prefill of nearly the whole prompt.
+# Leaving out another old image costs a prefill of nearly the whole prompt, so this many are left out at a time.
+_DROP_STEP = MAX_IMAGES // 2
 _TOO_OLD = f"a conversation shows at most its last {MAX_IMAGES} images"
 _LOST = "it is no longer stored"
-_TIMEOUT_S = 120.0  # For all images of a request. A retry keeps what has been done.
+_TIMEOUT_S = 120.0  # For all images of a request. A retry of the request skips the finished images.
 _UPLOAD_TIMEOUT_S = 30.0
 _RENEWAL_TIMEOUT_S = 5.0  # A request whose images are all known goes on without the catalog after this.
 
@@ -42,7 +52,7 @@ class RequestImages:
     """The images of one request.
 
     Attributes:
-        parts: The images in the conversation's order. One from a stored response has an `Image` but no data.
+        parts: The images in the conversation's order. A part from a stored response has an `Image` but no data.
         stored_within_s: The longest time until a stored response that names them is written, or 0 if there is none.
         quota_bytes: The tenant's quota for stored responses.
     """
@@ -76,31 +86,35 @@ class RequestImages:
             return
         find = self.api.find_model(model, exchange) if counting else self.api.wait_for_model(model, exchange)
         served = await exchange.run_while_connected(find)
+
         if served.tokenizer.image_rule is None:
             reason = f"the model `{served.name}` takes only text ({served.tokenizer.text_only_reason})"
             for part in self.parts:
                 leave_out(part, reason, text_only=True)
         else:
-            cut = self._leave_out_oldest()
+            dropped = self._leave_out_oldest()
             try:
                 async with asyncio.timeout(_TIMEOUT_S):
-                    await exchange.run_while_connected(self._identify(exchange, self.parts[cut:], decode=counting))
+                    # An upload checks that the pixels decode. Counting uploads nothing, so it has to check that here.
+                    await exchange.run_while_connected(self._identify(exchange, self.parts[dropped:], decode=counting))
                     if not counting:
                         await exchange.run_while_connected(self._keep(ask=ask))
             except TimeoutError:
                 raise unavailable(f"The images were not stored within {_TIMEOUT_S:g} s: retry later.") from None
         exchange.name_ignored(*(part.path for part in self.parts if isinstance(part.shown, str)))
-        # The request keeps the data only against a rare loss, which is no reason to refuse other requests.
-        if not self._shown() or self.api.memory.reserved > self.api.memory.capacity // 4:
+
+        # The data is needed again only if the bucket loses a file, which is too rare to refuse other requests for.
+        is_memory_scarce = self.api.memory.reserved > self.api.memory.capacity // 4
+        if is_memory_scarce or not self._shown():
             exchange.drop_images()
 
     async def renew(self) -> None:
-        """Before a response is stored, ask for its images again if that is due or has failed."""
+        """Before a response is stored, ask the catalog to keep those of its images that it has not just confirmed."""
         with suppress(ApiError):
             await self._keep()
 
     async def recover(self, tokenizer: ModelTokenizer, prompt: TokenIds, digests: set[str]) -> TokenIds:
-        """Upload the images that a worker has found lost. Those of stored responses become notes instead.
+        """Upload the images that a worker has found lost. Images of stored responses become notes instead.
 
         Returns:
             The prompt with these notes.
@@ -111,9 +125,11 @@ class RequestImages:
         for digest in digests:
             self.api.image_store.remember(self._owner, digest, Lost())
         lost = {digest: part for digest, part in self._shown().items() if digest in digests}
+        # A part with `characters` came in this request, so the client can send it again.
         if any(part.characters and not part.data for part in lost.values()):
             raise unavailable("An image was lost from the bucket: retry the request, which stores it again.")
         await self._replace(lost)
+
         note = await tokenizer.encode(image_note(_LOST))
         gone = digests - self._shown().keys()
         for start, end, image in reversed(find_runs(prompt)):
@@ -125,67 +141,79 @@ class RequestImages:
         """Leave out the oldest images if there are too many, and return their number. Raises as `leave_out` does."""
         excess = max(0, len(self.parts) - MAX_IMAGES)
         new = sum(part.is_new for part in self.parts)
-        rounded_up = math.ceil(excess / _CUT_STEP) * _CUT_STEP
-        cut = max(excess, min(rounded_up, len(self.parts) - new))  # Rounding never takes images of the new message.
+        rounded_up = math.ceil(excess / _DROP_STEP) * _DROP_STEP
+        old = len(self.parts) - new
+        dropped = max(excess, min(rounded_up, old))  # Rounding up never takes images of the new message.
         too_many = f"its message has {new} images, and the limit is {MAX_IMAGES}"
-        for part in self.parts[:cut]:
+        for part in self.parts[:dropped]:
             leave_out(part, too_many if part.is_new else _TOO_OLD)
-        return cut
+        return dropped
 
     def _shown(self) -> dict[str, ImagePart]:
-        """Return a part for each digest, and if possible one that came with its data."""
+        """Return a part for each image that the model sees, by digest. A part that came with its data is preferred."""
         parts = sorted(self.parts, key=lambda part: part.characters)
         return {part.shown.digest: part for part in parts if isinstance(part.shown, Image)}
 
     async def _identify(self, exchange: Exchange, parts: Sequence[ImagePart], *, decode: bool) -> None:
+        """Set each part's `shown` to its `Image`, or leave the part out if its file is known to be bad."""
         store = self.api.image_store
         hash_key = bytes.fromhex(self.tenant.salt)
         sent = [part for part in parts if not isinstance(part.shown, Image)]
-        keys = await exchange.offload(lambda: [blake3(str(part.data).encode(), key=hash_key).digest() for part in sent])
-        for part, key in zip(sent, keys, strict=True):
+
+        def hash_texts() -> list[bytes]:
+            return [blake3(str(part.data).encode(), key=hash_key).digest() for part in sent]
+
+        for part, key in zip(sent, await exchange.offload(hash_texts), strict=True):
             found = store.recall(self._owner, key)
-            if not isinstance(found, Image | str):
+            if not isinstance(found, Image | Rejected):
                 found = await self._read(exchange, part, decode=decode)
                 store.remember(self._owner, key, found)
-            if isinstance(found, str):
-                leave_out(part, found)
-            elif isinstance(reason := store.recall(self._owner, found.digest), str):
-                leave_out(part, reason)
+            if isinstance(found, Rejected):
+                leave_out(part, found.reason)
+                continue
+
+            # A file whose header was fine may have failed to decode during an earlier upload.
+            state = store.recall(self._owner, found.digest)
+            if isinstance(state, Rejected):
+                leave_out(part, state.reason)
             else:
                 part.shown = found
 
-    async def _read(self, exchange: Exchange, part: ImagePart, *, decode: bool) -> Image | str:
+    async def _read(self, exchange: Exchange, part: ImagePart, *, decode: bool) -> Image | Rejected:
         """Return the identity of the image in a part's text, or why it is bad. The part keeps the file instead."""
         try:
             file = await _file_of(part)
             size = await self.api.image_decoder.measure(file, self.tenant.id, decode=decode)
         except BadImageError as error:
-            return str(error)
+            return Rejected(str(error))
         exchange.memory.shrink_to(exchange.memory.size - len(part.data) + len(file))
         part.data = file
         return Image(await offload(partial(tenancy.image_digest, self.tenant.salt, file)), *size)
 
     async def _keep(self, *, ask: bool = False) -> None:
+        """Have the catalog keep all shown images, and upload the files that it lacks. `ask` is as in `resolve`."""
         store = self.api.image_store
         parts = self._shown()
-        missing = set[str]()
-        new = set[str]()
-        due = set[str]()
+        missing = set[str]()  # Known to be absent from the bucket.
+        new = set[str]()  # Sent with this request, and never confirmed by the catalog.
+        due = set[str]()  # Probably stored, but in need of a fresh confirmation.
         for digest, part in parts.items():
             state = store.recall(self._owner, digest)
             if isinstance(state, Kept):
                 if ask or not state.covers(self.stored_within_s):
                     due.add(digest)
-            elif part.data:
-                (missing if isinstance(state, Lost) else new).add(digest)
-            else:
+            elif not part.data:
                 due.add(digest)
+            elif isinstance(state, Lost):
+                missing.add(digest)
+            else:
+                new.add(digest)
         if new or due:
             request = self._request([ImageFile(digest=digest) for digest in new | due])
             try:
                 missing |= await store.keep(request, _UPLOAD_TIMEOUT_S if new else _RENEWAL_TIMEOUT_S)
             except ApiError as error:
-                if new or error.status != 503:
+                if new or error.status != 503:  # An outage is harmless if all files are probably stored.
                     raise
         await self._replace({digest: part for digest, part in parts.items() if digest in missing})
 
@@ -203,12 +231,12 @@ class RequestImages:
 
     async def _upload(self, digest: str, part: ImagePart) -> None:
         store = self.api.image_store
-        async with store.uploads.turn(self.tenant.id):
+        async with store.uploads.hold(self.tenant.id):
             try:
                 file = await _file_of(part)
                 await self.api.image_decoder.measure(file, self.tenant.id, decode=True)
             except BadImageError as error:
-                store.remember(self._owner, digest, str(error))
+                store.remember(self._owner, digest, Rejected(str(error)))
                 self._leave_out(digest, str(error))
             else:
                 await store.keep(self._request([ImageFile(digest=digest, data=file)]), _UPLOAD_TIMEOUT_S)

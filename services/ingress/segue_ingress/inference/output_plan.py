@@ -1,4 +1,9 @@
-"""Derive the expected shape of a chat answer from the request, the chat template and the end of the prompt."""
+"""Derive the expected shape of a chat answer from the request, the chat template and the end of the prompt.
+
+`generation.prepare` calls `plan_output` once for each chat. The resulting `OutputPlan` says whether the answer may
+reason, which tools it may call, and which markers, such as `<think>` and `<tool_call>`, delimit those parts. Both the
+grammar that workers enforce and the parser of the output are built from it.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +26,7 @@ _TOOL_NAME = re.compile(r"(?! )[\w .:/@$-]{1,256}(?<! )")
 _PROMPT_END_CHARACTERS = 64
 _RESULT_MARKERS = ("<tool_response>", "</tool_response>")  # Qwen's are not special, so nothing else would drop them.
 
-_ReasoningState = Literal["unbegun", "open", "closed"]
+_ReasoningState = Literal["not_begun", "open", "closed"]
 
 
 def plan_output(
@@ -38,32 +43,43 @@ def plan_output(
     Raises:
         ApiError: 400 if a tool's name is invalid, or the tool choice demands a tool that is not there.
     """
-    tools = _callable_tools(prompt.conversation.tools, tool_choice, allowed_tools)
-    call_format = CALL_FORMATS[tokenizer.call_format]
     conversation = prompt.conversation
-    if conversation.continue_final_message:
-        call_format = replace(call_format, content_opening="")
+    tools = _callable_tools(conversation.tools, tool_choice, allowed_tools)
     forced = tool_choice not in ("auto", "none")
+
+    call_format = CALL_FORMATS[tokenizer.call_format]
+    continued_text = ""
+    if conversation.continue_final_message:  # The prompt ends inside the answer's content.
+        call_format = replace(call_format, content_opening="")
+        continued_text = conversation.messages[-1].content
     reasoning = tokenizer.reasoning_format
     state = reasoning and _reasoning_state(reasoning, call_format, prompt)
-    markers = [*call_format.markers, *_RESULT_MARKERS] if conversation.tools or call_format.channels else []
-    markers += find_markers(reasoning.start, reasoning.end) if reasoning else []
+
+    markers: list[str] = []
+    if conversation.tools or call_format.channels:
+        markers += [*call_format.markers, *_RESULT_MARKERS]
+    if reasoning:
+        markers += find_markers(reasoning.start, reasoning.end)
     ids = {marker: tokenizer.tag_ids[marker] for marker in markers if marker in tokenizer.tag_ids}
     special_ids = tokenizer.token_bytes.special_ids
-    begun = conversation.messages[-1].content if conversation.continue_final_message else ""
-    # A grammar keeps closed reasoning closed. Without one, only the format can.
-    if state == "closed" and (forced or constraint is not None or not call_format.reasoning_recurs):
+
+    # Some formats let the model reason again after its reasoning has closed, unless a grammar prevents that.
+    has_grammar = forced or constraint is not None
+    may_reopen = call_format.reasoning_recurs and not has_grammar
+    if state == "closed" and not may_reopen:
         reasoning = None
+
+    restricts_tools = tool_choice == "none" or allowed_tools is not None
     return OutputPlan(
         constraint=constraint,
         tools=tools,
-        exclusive=bool(conversation.tools) and (tool_choice == "none" or allowed_tools is not None),
+        exclusive=bool(conversation.tools) and restricts_tools,
         forced=forced,
         parallel=parallel and not isinstance(tool_choice, NamedTool),
         call_format=call_format,
         reasoning=reasoning,
         reasoning_open=state == "open",
-        open_quotation=Quotation(begun).opening(),
+        open_quotation=Quotation(continued_text).opening(),
         marker_ids=ids,
         # llguidance also takes added tokens in angle brackets for special ones.
         textual_markers=tuple(marker for marker in ids if marker[0] != "<" and ids[marker] not in special_ids),
@@ -71,11 +87,13 @@ def plan_output(
 
 
 def _callable_tools(tools: Sequence[Tool], choice: ToolChoice, allowed: Sequence[str] | None) -> dict[str, JsonSchema]:
+    """Return the parameters of each tool that the model may call, by name. Raises as `plan_output` does."""
     schemas = {tool.name: JsonSchema(tool.parameters or {}, tool.strict) for tool in tools}
     for name in schemas:
         if not _TOOL_NAME.fullmatch(name):
             message = f"The tool name {abbreviate(name)!r} is invalid: use up to 256 letters, digits, '_' or '-'."
             raise bad_request(message, "tools", "invalid_value")
+
     if isinstance(choice, NamedTool):
         allowed = [choice.name]
     if allowed is not None:
@@ -92,11 +110,14 @@ def _callable_tools(tools: Sequence[Tool], choice: ToolChoice, allowed: Sequence
 def _reasoning_state(markers: ReasoningFormat, call_format: CallFormat, prompt: ChatPrompt) -> _ReasoningState:
     """Return where the prompt leaves the answer's reasoning. Markers in earlier messages do not count."""
     conversation = prompt.conversation
-    if conversation.continue_final_message and (begun := conversation.messages[-1].content.lstrip()):
-        return "open" if begun.startswith(markers.start) and markers.end not in begun else "closed"
+    continued_text = conversation.messages[-1].content.lstrip() if conversation.continue_final_message else ""
+    if continued_text:
+        is_open = continued_text.startswith(markers.start) and markers.end not in continued_text
+        return "open" if is_open else "closed"
     if call_format.channels:  # The prompt ends before a message's header, unless it continues the final message.
-        return "unbegun" if call_format.content_opening else "closed"
+        return "not_begun" if call_format.content_opening else "closed"
+
     prompt_end = prompt.text[-_PROMPT_END_CHARACTERS:].rstrip()
     if prompt_end.endswith(markers.end):
         return "closed"  # Templates switch thinking off by writing an empty block.
-    return "open" if prompt_end.endswith(markers.start.rstrip()) else "unbegun"
+    return "open" if prompt_end.endswith(markers.start.rstrip()) else "not_begun"

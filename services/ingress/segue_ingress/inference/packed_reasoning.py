@@ -12,6 +12,13 @@ _PREFIX = "segue:"
 
 
 def pack_reasoning(reasoning: str) -> str:
+    """Return the field's value.
+
+    >>> pack_reasoning("Hm.")
+    'segue:SG0u'
+    >>> unpack_reasoning("segue:SG0u")
+    'Hm.'
+    """
     return _PREFIX + base64.b64encode(reasoning.encode()).decode()
 
 

@@ -1,4 +1,7 @@
-"""Tokenize a request's input within the limits of the model's context and the ingress's memory."""
+"""Tokenize a request's input within the limits of the model's context and the ingress's memory.
+
+`generation.prepare` calls `tokenize_input` for every request, and so do the routes that only count tokens.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +45,7 @@ class Prompt:
 
     @property
     def spliced_tokens(self) -> int:
-        """The leading ids that end with the model's own ids for an earlier answer."""
+        """The prompt's tokens up to the last earlier answer whose generated ids were reused, and not retokenized."""
         return self.chat.spliced_tokens if self.chat else 0
 
 
@@ -66,6 +69,7 @@ async def tokenize_input(
     param = request.input_param
     tokenizer = model.tokenizer
     limit = model.max_context if must_fit and request.truncate_prompt_tokens is None else MAX_TOKENIZED
+
     if isinstance(request.input, Conversation):
         scope = model.cache_scope(tenant.id)
         meter = PromptMeter(limit, param, memory)
@@ -102,15 +106,19 @@ def check_token_ids(ids: Iterable[int], model: ServedModel, param: str) -> None:
 
 
 def _truncate(ids: TokenIds, request: InferenceRequest, max_context: int) -> TokenIds:
+    """Apply vLLM's `truncate_prompt_tokens`."""
     keep = request.truncate_prompt_tokens
-    if keep == -1:
-        budget = request.max_tokens or 1
-        keep = max_context - (budget if budget < max_context else 1)  # No cut would make room for a larger budget.
+    if keep == -1:  # Keep as much as fits beside the output.
+        output_tokens = request.max_tokens or 1
+        if output_tokens >= max_context:
+            output_tokens = 1  # No prompt would be short enough for that limit.
+        keep = max_context - output_tokens
     if keep is None or len(ids) <= keep:
         return ids
+
     from_left = request.truncation_side == "left"
     cut = len(ids) - keep if from_left else keep
-    for run in find_runs(ids):
-        if run.start < cut < run.end:  # An image is dropped whole.
-            cut = run.end if from_left else run.start
+    for image_run in find_runs(ids):
+        if image_run.start < cut < image_run.end:  # An image is dropped whole.
+            cut = image_run.end if from_left else image_run.start
     return ids[cut:] if from_left else ids[:cut]

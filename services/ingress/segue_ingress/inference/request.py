@@ -1,4 +1,8 @@
-"""A request for text generation, independent of the API that it came through."""
+"""A request for text generation, independent of the API that it came through.
+
+Each API adapter translates its body to an `InferenceRequest`, and passes that to `generation.prepare`.
+To add a field, see "Add a request field" in the service's README.md.
+"""
 
 from __future__ import annotations
 
@@ -13,6 +17,18 @@ MAX_CHOICES = 128
 MAX_TOP_LOGPROBS = 20
 MAX_STOP_STRINGS = 32
 MAX_STOP_CHARACTERS = 1_000
+
+SAMPLING_DEFAULTS: Mapping[str, float] = {
+    "temperature": 1,
+    "top_p": 1,
+    "top_k": 0,
+    "min_p": 0,
+    "repetition_penalty": 1,
+    "presence_penalty": 0,
+    "frequency_penalty": 0,
+}
+"""The numbers that are copied by name from an OpenAI request's body to the `Sampling` message that workers receive.
+Each has the value that applies if neither the client nor the model's generation_config.json sets it."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -34,17 +50,12 @@ class InferenceRequest:
 
     n: int = 1
     """Choices per prompt. Choice `i` of prompt `p` has the index `p * n + i`."""
-    temperature: float | None = None
-    top_p: float | None = None
-    top_k: int | None = None
-    min_p: float | None = None
-    repetition_penalty: float | None = None
-    presence_penalty: float | None = None
-    frequency_penalty: float | None = None
+    sampling: Mapping[str, float | None] = field(default_factory=dict)
+    """The client's values for the keys of `SAMPLING_DEFAULTS`. A missing key is the same as None."""
     logit_bias: Mapping[int, float] = field(default_factory=dict)
     seed: int | None = None
     priority: int = 0
-    """Among a tenant's queued requests, lower values are served first."""
+    """Among a tenant's requests, lower values are served first. Above 0 is background work."""
 
     max_tokens: int | None = None
     """0 only reads the prompt."""
@@ -70,7 +81,7 @@ class InferenceRequest:
     include_stop_str_in_output: bool = False
     skip_special_tokens: bool = True
 
-    # The API's names for these fields, for errors.
+    # The API's own names for `input`, `constraint` and `thinking_token_budget`, which its errors must use.
     input_param: str = "messages"
     constraint_param: str = "response_format"
     budget_param: str = "thinking_token_budget"

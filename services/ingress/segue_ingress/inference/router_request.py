@@ -1,9 +1,14 @@
-"""Convert an `InferenceRequest` to the `GenerationRequest` that routers and workers receive, applying the defaults."""
+"""Convert an `InferenceRequest` to the `GenerationRequest` that routers and workers receive, applying the defaults.
+
+`generation.prepare` calls `build_router_request` once for each prompt. protos/segue/v1/common.proto explains the
+fields of the result.
+"""
 
 from __future__ import annotations
 
 import math
 import secrets
+from typing import Any
 
 from segue.contracts.v1.common_pb2 import GenerationRequest, Sampling
 from segue.protocol.messages import SamplingFeature
@@ -12,7 +17,7 @@ from segue_ingress.conversation.messages import Conversation
 from segue_ingress.conversation.plan import OutputPlan
 from segue_ingress.errors import bad_request, context_exceeded
 from segue_ingress.inference.prompts import check_token_ids
-from segue_ingress.inference.request import InferenceRequest
+from segue_ingress.inference.request import SAMPLING_DEFAULTS, InferenceRequest
 from segue_ingress.settings import IngressSettings
 from segue_ingress.tenants import Tenant
 from segue_ingress.upstream.model_directory import ServedModel
@@ -20,6 +25,7 @@ from segue_ingress.upstream.model_directory import ServedModel
 # In the API, top_p = 0 keeps only the most likely token. In the proto, 0 disables the filter.
 _MIN_TOP_P = 1e-6
 _MAX_INT32 = 2**31 - 1
+_UINT64_MASK = 2**64 - 1
 
 
 def build_router_request(
@@ -31,7 +37,7 @@ def build_router_request(
     tenant: Tenant,
     settings: IngressSettings,
 ) -> GenerationRequest:
-    """Build what all choices of one prompt share, which is everything but `tokens`, `request_id` and `choice_index`.
+    """Build the fields that the choices of one prompt share: all but `tokens`, `request_id` and `choice_index`.
 
     Raises:
         ApiError: 400 if the prompt is empty, a token id is unknown, or the output does not fit in the context.
@@ -58,6 +64,7 @@ def build_router_request(
 
 
 def _is_non_preemptible(request: InferenceRequest, plan: OutputPlan, sampling: Sampling, model: ServedModel) -> bool:
+    """Return whether the request uses a feature that one of the model's workers cannot resume exactly and quickly."""
     used = {
         SamplingFeature.GRAMMAR: plan.fully_constrained,  # A resume does not slow the grammar of strict tools.
         SamplingFeature.PENALTIES: bool(sampling.presence_penalty or sampling.frequency_penalty),
@@ -67,31 +74,30 @@ def _is_non_preemptible(request: InferenceRequest, plan: OutputPlan, sampling: S
 
 
 def _sampling(request: InferenceRequest, grammar: str, model: ServedModel) -> Sampling:
-    def value(name: str, neutral: float) -> float:
-        requested: float | None = getattr(request, name)
-        return model.tokenizer.sampling_defaults.get(name, neutral) if requested is None else requested
+    values: dict[str, Any] = {}
+    for name, default in SAMPLING_DEFAULTS.items():
+        requested = request.sampling.get(name)
+        values[name] = model.tokenizer.sampling_defaults.get(name, default) if requested is None else requested
 
-    top_k = int(value("top_k", 0))
+    values["top_p"] = max(values["top_p"], _MIN_TOP_P)
+    if not 0 < values["top_k"] < model.vocab_size:
+        values["top_k"] = 0  # Such a value removes no token.
+
     return Sampling(
-        temperature=value("temperature", 1),
-        top_p=max(value("top_p", 1), _MIN_TOP_P),
-        top_k=top_k if 0 < top_k < model.vocab_size else 0,
-        min_p=value("min_p", 0),
-        repetition_penalty=value("repetition_penalty", 1),
-        presence_penalty=value("presence_penalty", 0),
-        frequency_penalty=value("frequency_penalty", 0),
+        **values,
         logit_bias=request.logit_bias,
+        # The API counts only the alternatives. The proto also counts the chosen token, so that 0 can mean none.
         logprobs=0 if request.logprobs is None else request.logprobs + 1,
         prompt_logprobs=0 if request.prompt_logprobs is None else request.prompt_logprobs + 1,
         grammar=grammar,
         min_tokens=request.min_tokens,
         # The seed is chosen here so that a stream resumed on another worker samples the same tokens.
-        seed=secrets.randbits(64) if request.seed is None else request.seed & 0xFFFF_FFFF_FFFF_FFFF,
+        seed=secrets.randbits(64) if request.seed is None else request.seed & _UINT64_MASK,
     )
 
 
 def _stop_token_ids(request: InferenceRequest, grammar: str, model: ServedModel) -> list[int]:
-    # Once a grammar is complete, a stop token is all that may follow.
+    # A grammar overrides `ignore_eos`, because only a stop token may follow once the grammar is complete.
     if request.ignore_eos and not grammar:
         return sorted(request.stop_token_ids)
     eos = model.tokenizer.chat_stop_ids if isinstance(request.input, Conversation) else model.tokenizer.stop_ids
@@ -102,13 +108,14 @@ def _max_new_tokens(request: InferenceRequest, prompt_tokens: int, model: Served
     """Return the client's output limit, or else the model's default, within the remaining context."""
     remaining = model.max_context - prompt_tokens
     limit = request.max_tokens
-    param = "max_tokens"
+    param = "max_tokens"  # The field that an error blames.
     if limit is None:
         limit = int(model.tokenizer.sampling_defaults.get("max_new_tokens") or remaining)
     if request.clip_max_tokens:
         limit = min(limit, remaining)
         param = request.input_param
     limit = max(limit, 1)  # Reading a prompt always yields a token. With `max_tokens` 0 it is dropped.
+
     if limit > remaining:
         raise context_exceeded(model.max_context, prompt_tokens, limit, param)
     if request.min_tokens > limit:

@@ -15,7 +15,14 @@ from segue_ingress.upstream.progress import Progress
 
 
 def serving_details(progress: Progress, spliced_tokens: int, ttft_s: float, total_s: float) -> Json:
-    """Return the `segue` object of one choice. Times are measured from its submission to a router."""
+    """Return the `segue` object of one choice.
+
+    Args:
+        progress: The choice's attempts and cache hits.
+        spliced_tokens: As in `Prompt.spliced_tokens`.
+        ttft_s: The time from the choice's submission to its first token.
+        total_s: The time from its submission to its end.
+    """
     attempts = progress.attempts
     usage = progress.usage
     details: Json = {

@@ -1,7 +1,14 @@
 """Decide when a choice has used up its thinking budget, and which tokens then close its reasoning.
 
-The router client appends those tokens as if the model had generated them, so routers, workers and the readers of a
-background response need not know about budgets (docs/api/tools.md, "Thinking budgets"). This module does no I/O.
+With a budget of four tokens:
+
+    the model generates    <think> Let me see
+    the ingress inserts                       </think>
+    the model continues                                The answer is ...
+
+`ChoiceOutput` counts each token in a `ThinkingMeter`. Once the meter's `closing` is not empty, the router client ends
+the slice and appends those tokens as if the model had generated them. Routers and workers thus need not know about
+budgets (docs/api/tools.md, "Thinking budgets"). This module does no I/O.
 """
 
 from __future__ import annotations
@@ -15,18 +22,18 @@ from segue_ingress.tokenizing.detokenizer import TokenBytes
 from segue_ingress.tokenizing.tokenizer import ModelTokenizer
 
 _ANSWER_DIVISOR = 8  # An eighth of the output limit is kept for the answer.
-_MAX_OVERRUN_TOKENS = 32  # to finish a character or a marker
-_TAIL_BYTES = 64  # longer than any marker
+_MAX_OVERRUN_TOKENS = 32  # The reasoning may exceed its budget by this much, to finish a character or a marker.
+_RECENT_BYTES = 64  # This is longer than any marker, such as `</think>`.
 
 
 @dataclass(frozen=True)
 class ThinkingBudget:
-    """The limits of a request's reasoning.
+    """The limits of a request's reasoning. Background responses store this, so its fields keep their names.
 
     Attributes:
-        tokens: The most tokens of all its thoughts together.
-        last_position: The length of the output from which on the rest is kept for the answer.
-        closing: The tokens that end a thought.
+        tokens: The most tokens of all blocks of reasoning together.
+        last_position: The length of the output at which reasoning must end, to leave tokens for the answer.
+        closing: The tokens that end a block of reasoning.
         final_closing: Replaces `closing` if the model reasons again. It also begins the content, if the format can.
     """
 
@@ -47,7 +54,8 @@ async def plan_budget(tokenizer: ModelTokenizer, plan: OutputPlan, tokens: int, 
     opening = "" if plan.forced else plan.call_format.content_opening
     closing = await encode(end)
     last_position = output_limit - output_limit // _ANSWER_DIVISOR - len(closing)
-    return ThinkingBudget(tokens, last_position, closing, await encode(end + opening) if opening else closing)
+    final_closing = await encode(end + opening) if opening else closing
+    return ThinkingBudget(tokens, last_position, closing, final_closing)
 
 
 class ThinkingMeter:
@@ -57,48 +65,62 @@ class ThinkingMeter:
         assert plan.reasoning is not None
         self.budget = budget
         self._token_bytes = token_bytes
+        self._partial_markers = (*_prefixes(plan.reasoning.start, plan), *_prefixes(plan.reasoning.end, plan))
         self._in_reasoning = plan.reasoning_open
-        self._position = self._spent = self._overrun = 0
-        self._was_closed = False
-        self._tail = b""
-        self._cut_markers = (*_prefixes(plan.reasoning.start, plan), *_prefixes(plan.reasoning.end, plan))
+        self._position = 0  # The length of the output.
+        self._reasoning_tokens = 0
+        self._overrun = 0  # The tokens since the current reasoning went over the budget.
+        self._was_closed = False  # Whether earlier reasoning has ended over the budget.
+        self._recent_bytes = b""  # The end of the output's text.
 
     def count(self, token: int, *, in_reasoning: bool) -> None:
         """Record the next token, and whether the output is inside its reasoning after it."""
-        self._overrun = self._overrun + 1 if self._is_over else 0
-        self._was_closed |= self._is_over and not in_reasoning
+        if self._is_over_budget:
+            self._overrun += 1
+            if not in_reasoning:
+                self._was_closed = True
+        else:
+            self._overrun = 0
+
         self._in_reasoning = in_reasoning
         self._position += 1
-        self._spent += in_reasoning
-        self._tail = (self._tail + self._token_bytes.spelling(token))[-_TAIL_BYTES:]
+        if in_reasoning:
+            self._reasoning_tokens += 1
+        self._recent_bytes = (self._recent_bytes + self._token_bytes.spelling(token))[-_RECENT_BYTES:]
 
     @property
     def tokens_left(self) -> int:
-        """The tokens after which the current or first thought will be over the budget, or 0 if there is no such end."""
-        return max(0, self._remaining) if self._in_reasoning or not self._position else 0
+        """The tokens after which the reasoning will be over the budget, or 0 if no reasoning is expected now."""
+        expects_reasoning = self._in_reasoning or self._position == 0
+        return max(0, self._remaining) if expects_reasoning else 0
 
     @property
     def closing(self) -> tuple[int, ...]:
-        """The tokens that must come next, if any. They wait for the end of a character or marker, as grammars do."""
-        if not self._is_over:
+        """The tokens that must come next, if any."""
+        if not self._is_over_budget:
             return ()
-        is_cut = self._tail.endswith(self._cut_markers) or codecs.utf_8_decode(self._tail, "ignore")[1] < len(
-            self._tail
-        )
-        if is_cut and self._overrun < _MAX_OVERRUN_TOKENS:
+        # A grammar would reject the closing tokens in the middle of a character or a marker.
+        if self._is_inside_character_or_marker() and self._overrun < _MAX_OVERRUN_TOKENS:
             return ()
         return self.budget.final_closing if self._was_closed else self.budget.closing
 
     @property
     def _remaining(self) -> int:
-        return min(self.budget.tokens - self._spent, self.budget.last_position - self._position)
+        return min(self.budget.tokens - self._reasoning_tokens, self.budget.last_position - self._position)
 
     @property
-    def _is_over(self) -> bool:
+    def _is_over_budget(self) -> bool:
         return self._in_reasoning and self._remaining <= 0
+
+    def _is_inside_character_or_marker(self) -> bool:
+        if self._recent_bytes.endswith(self._partial_markers):
+            return True
+        _, decoded_bytes = codecs.utf_8_decode(self._recent_bytes, "ignore")  # It stops at an unfinished character.
+        return decoded_bytes < len(self._recent_bytes)
 
 
 def _prefixes(marker: str, plan: OutputPlan) -> list[bytes]:
     """Return the texts with which an output can end in the middle of a marker."""
     first = find_markers(marker)[0]
-    return [marker[:end].encode() for end in range(len(first) if first in plan.marker_ids else 1, len(marker))]
+    shortest = len(first) if first in plan.marker_ids else 1  # An output cannot end inside a single token.
+    return [marker[:end].encode() for end in range(shortest, len(marker))]

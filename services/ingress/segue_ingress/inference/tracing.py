@@ -17,7 +17,7 @@ from segue_ingress.errors import ApiError
 from segue_ingress.inference.events import Finished
 from segue_ingress.inference.request import InferenceRequest
 
-_PARAMETERS = ("max_tokens", "temperature", "top_p", "top_k", "presence_penalty", "frequency_penalty", "seed")
+_SAMPLING_PARAMETERS = ("temperature", "top_p", "top_k", "presence_penalty", "frequency_penalty")
 
 
 @contextmanager
@@ -34,11 +34,13 @@ def inference_span(request: InferenceRequest, model: str, response_id: str, *, s
         "gen_ai.response.model": model,
         "gen_ai.response.id": response_id,
     }
-    parameters = {name: getattr(request, name) for name in _PARAMETERS}
+    parameters = {name: request.sampling.get(name) for name in _SAMPLING_PARAMETERS}
+    parameters |= {"max_tokens": request.max_tokens, "seed": request.seed}
     for name, value in parameters.items():
         # A seed can exceed OTLP's signed 64-bit integers, and the exporter would log an error.
         if value is not None and -(2**63) <= value < 2**63:
             attributes[f"gen_ai.request.{name}"] = value
+
     with telemetry.span(f"{operation} {model}", attributes, kind=SpanKind.CLIENT) as span:
         try:
             yield span
@@ -50,16 +52,18 @@ def inference_span(request: InferenceRequest, model: str, response_id: str, *, s
 
 def record_response(span: Span, finished: Sequence[Finished], choices_per_prompt: int, *, stream: bool) -> None:
     """Add the finish reasons and token counts. As in a response's `usage`, each prompt counts once."""
-    groups = [finished[start : start + choices_per_prompt] for start in range(0, len(finished), choices_per_prompt)]
+    by_prompt = [finished[start : start + choices_per_prompt] for start in range(0, len(finished), choices_per_prompt)]
+    # A prompt's later choices reuse the KV cache of its first, so the smallest hit is the prompt's own.
+    cached_tokens = sum(min(choice.cached_tokens for choice in choices) for choices in by_prompt)
     span.set_attributes(
         {
-            "gen_ai.response.finish_reasons": [item.finish_reason for item in finished],
-            "gen_ai.usage.input_tokens": sum(group[0].prompt_tokens for group in groups),
-            "gen_ai.usage.cache_read.input_tokens": sum(min(item.cached_tokens for item in group) for group in groups),
-            "gen_ai.usage.output_tokens": sum(item.completion_tokens for item in finished),
-            "gen_ai.usage.reasoning.output_tokens": sum(item.reasoning_tokens for item in finished),
+            "gen_ai.response.finish_reasons": [choice.finish_reason for choice in finished],
+            "gen_ai.usage.input_tokens": sum(choices[0].prompt_tokens for choices in by_prompt),
+            "gen_ai.usage.cache_read.input_tokens": cached_tokens,
+            "gen_ai.usage.output_tokens": sum(choice.completion_tokens for choice in finished),
+            "gen_ai.usage.reasoning.output_tokens": sum(choice.reasoning_tokens for choice in finished),
         }
     )
     if stream:
-        first_token_ms = min(item.details["ttft_ms"] for item in finished)
+        first_token_ms = min(choice.details["ttft_ms"] for choice in finished)
         span.set_attribute("gen_ai.response.time_to_first_chunk", first_token_ms / 1_000)

@@ -7,7 +7,7 @@ from contextlib import ExitStack, suppress
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, NamedTuple
 from unittest.mock import Mock
 
 import grpc
@@ -24,12 +24,25 @@ from tests.services.ingress.support.models import END
 from tests.support.polling import until
 
 
-def demand(harness: Harness, model: str = "m") -> tuple[float | None, ...]:
-    """Return the requests that are in flight, were admitted and were shed. A missing series is None."""
+class Demand(NamedTuple):
+    """A model's requests, as its metrics count them. A missing series is None."""
+
+    in_flight: float | None = 0
+    admitted: float | None = 0
+    shed: float | None = 0
+
+
+NO_SERIES = Demand(in_flight=None, admitted=None, shed=None)
+
+
+def demand(harness: Harness, model: str = "m") -> Demand:
     read = harness.service.metrics.registry.get_sample_value
     labels = {"model_name": model}
-    ended = (read("segue_ingress_model_requests_total", labels | {"outcome": name}) for name in ("admitted", "shed"))
-    return read("segue_ingress_model_requests_in_flight", labels), *ended
+    return Demand(
+        in_flight=read("segue_ingress_model_requests_in_flight", labels),
+        admitted=read("segue_ingress_model_requests_total", labels | {"outcome": "admitted"}),
+        shed=read("segue_ingress_model_requests_total", labels | {"outcome": "shed"}),
+    )
 
 
 async def test_an_ingress_is_ready_without_models_and_its_series_follow_the_catalog(folder: Path) -> None:
@@ -40,14 +53,14 @@ async def test_an_ingress_is_ready_without_models_and_its_series_follow_the_cata
             assert (await harness.http.get("/readyz")).status_code == 200
             catalog.bundles = {"m": [replace(bundle, aliases=("gpt-*",))]}
             catalog.without_workers = {"m"}
-            await until(lambda: demand(harness) == (0, 0, 0), "the series exist")
+            await until(lambda: demand(harness) == Demand(), "the series exist")
             assert (await harness.chat(model="gpt-x", n=2)).status_code == 200
             assert (await harness.chat(model="unknown")).status_code == 404
             assert (await harness.chat(max_tokens=-5)).status_code == 400
-            assert demand(harness) == (0, 1, 0)
-            assert demand(harness, "gpt-x") == demand(harness, "unknown") == (None, None, None)
+            assert demand(harness) == Demand(admitted=1)
+            assert demand(harness, "gpt-x") == demand(harness, "unknown") == NO_SERIES
             catalog.bundles = {}
-            await until(lambda: demand(harness) == (None, None, None), "the series are gone")
+            await until(lambda: demand(harness) == NO_SERIES, "the series are gone")
 
 
 @pytest.mark.parametrize(
@@ -64,13 +77,13 @@ async def test_a_request_wakes_a_model_whose_bundle_is_lost(
         catalog.without_workers, catalog.lost_bundles = {"m"}, {catalog.bundles["m"][0].digest}
         async with running(folder, generates([END]), shared_catalog=catalog) as harness:
             abandoned, held = (asyncio.create_task(harness.http.post(path, json=body)) for _ in range(2))
-            await until(lambda: demand(harness) == (2, 0, 0), "both are held")
+            await until(lambda: demand(harness) == Demand(in_flight=2), "both are held")
             abandoned.cancel()
-            await until(lambda: demand(harness) == (1, 0, 0), "one client has left")
+            await until(lambda: demand(harness) == Demand(in_flight=1), "one client has left")
             assert not harness.router.calls
             catalog.without_workers = set()
             catalog.lost_bundles = set()
-            assert (await held).status_code == 200 and demand(harness) == (0, 1, 0)
+            assert (await held).status_code == 200 and demand(harness) == Demand(admitted=1)
 
 
 async def test_a_request_is_shed_if_no_worker_replaces_the_lost_bundle(folder: Path) -> None:
@@ -78,15 +91,15 @@ async def test_a_request_is_shed_if_no_worker_replaces_the_lost_bundle(folder: P
         catalog.without_workers, catalog.lost_bundles = {"m"}, {catalog.bundles["m"][0].digest}
         async with running(folder, generates([END]), shared_catalog=catalog, request_deadline_s=1e-9) as harness:
             assert (await harness.chat()).json()["error"]["code"] == "model_unusable"
-            assert demand(harness) == (0, 0, 1)
+            assert demand(harness) == Demand(shed=1)
 
 
 @every_api
 async def test_a_held_request_counts_until_its_client_leaves(folder: Path, api: Api) -> None:
     async with running(folder, stalls_after([]), stream_keep_alive_s=0.005) as harness:
         async with opened(harness, api):
-            assert demand(harness) == (1, 0, 0)
-        assert demand(harness) == (0, 1, 0)
+            assert demand(harness) == Demand(in_flight=1)
+        assert demand(harness) == Demand(admitted=1)
 
 
 @pytest.mark.parametrize(
@@ -107,11 +120,11 @@ async def test_only_a_lack_of_workers_counts_as_shed(
 
     async with running(folder, fails) as harness:
         assert (await harness.chat(stream=True)).status_code == status
-        assert demand(harness) == (0, 1 - shed, shed)
+        assert demand(harness) == Demand(admitted=1 - shed, shed=shed)
 
 
 @pytest.mark.parametrize("limit", [{"max_requests": 6}, {"request_memory_bytes": 1 << 20}], ids=str)
-async def test_held_requests_leave_room_for_other_models(folder: Path, limit: dict[str, Any]) -> None:
+async def test_held_requests_leave_capacity_for_other_models(folder: Path, limit: dict[str, Any]) -> None:
     started = asyncio.Event()
 
     async def script(call: RouterCall) -> None:
@@ -125,17 +138,17 @@ async def test_held_requests_leave_room_for_other_models(folder: Path, limit: di
         async with running(folder, script, shared_catalog=catalog, **limit) as harness:
             # With 16 choices, a request reserves just over a quarter of the memory.
             held = [asyncio.create_task(harness.chat(model="cold", n=16)) for _ in range(2)]
-            await until(lambda: demand(harness, "cold") == (2, 0, 0), "held")
+            await until(lambda: demand(harness, "cold") == Demand(in_flight=2), "held")
             statuses = [(await harness.chat(model=name)).status_code for name in ("cold", "m", "other")]
             assert statuses == [503, 200, 200]
             started.set()
             assert [(await task).status_code for task in held] == [200, 200]
-            assert demand(harness, "cold") == (0, 2, 1)
+            assert demand(harness, "cold") == Demand(admitted=2, shed=1)
 
 
 @pytest.mark.parametrize("second", [("alice", "b"), ("bob", "a")], ids=str)
 @pytest.mark.parametrize(("max_requests", "memory_bytes"), [(128, 1 << 20), (1_024, 128_000)])
-def test_tenants_and_models_share_the_room_for_held_requests(
+def test_tenants_and_models_share_the_capacity_for_held_requests(
     second: tuple[str, str], max_requests: int, memory_bytes: int
 ) -> None:
     directory = Mock(list_models=lambda: [SimpleNamespace(name=name, has_workers=False) for name in "ab"])
@@ -145,11 +158,12 @@ def test_tenants_and_models_share_the_room_for_held_requests(
         held = 0
         with suppress(ApiError):
             while held < max_requests:
-                models.check_room(tenant, model)
+                models.check_capacity(tenant, model)
                 stack.enter_context(models.in_flight(tenant, model, 1_000))
                 held += 1
         return held
 
-    for _ in range(2):  # Ended requests return their room.
+    for _ in range(2):  # Ended requests free their capacity.
         with ExitStack() as stack:
+            # Half of either limit is 64 requests. The first pair gets 7/8 of that, and the second 7/8 of the rest.
             assert (fill(stack, "alice", "a"), fill(stack, *second)) == (56, 7)

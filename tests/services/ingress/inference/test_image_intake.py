@@ -527,9 +527,11 @@ async def test_a_stored_image_that_is_lost_becomes_a_note(served: Served, found_
         served.age(lost)
     second = (await served.post(RESPONSES, previous_response_id=first["id"], background=background)).json()
     second = await served.api.result(second["id"]) if background else second
+    # A loss that only the worker finds costs the second response another submission.
     assert second["status"] == "completed" and len(served.calls) == (3 if found_by == "worker" else 2)
     assert served.images == [kept.image] and "no longer stored" in served.text
-    assert background or second["usage"]["input_tokens"] == len(served.calls[-1].prompt)
+    if not background:  # A background response reports the length of its stored prompt, which has no note.
+        assert second["usage"]["input_tokens"] == len(served.calls[-1].prompt)
     served.calls.clear()
     await served.post(RESPONSES, previous_response_id=second["id"])
     assert len(served.calls) == 1 and served.images == [kept.image]
@@ -571,7 +573,7 @@ async def test_a_tenant_with_many_images_evicts_only_its_own(served: Served, mon
     monkeypatch.setattr(store, "_MAX_ENTRIES", 10)
     async with grpc.aio.insecure_channel(served.cluster.catalog.address) as channel:
         images = store.ImageStore(channel, served.api.harness.ingress.api.response_store)
-    images.remember("quiet", "a", "bad")
+    images.remember("quiet", "a", store.Rejected("bad"))
     for number in range(100):
-        images.remember("busy", str(number), "bad")
+        images.remember("busy", str(number), store.Rejected("bad"))
     assert images.recall("quiet", "a") and 0 < sum(bool(images.recall("busy", str(n))) for n in range(100)) < 10

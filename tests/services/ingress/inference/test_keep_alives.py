@@ -278,7 +278,7 @@ async def test_a_stream_moves_while_its_tenant_waits_for_allowance(harness: Harn
     allowed = asyncio.Event()
 
     @asynccontextmanager
-    async def pause(*arguments: Any, **options: Any) -> AsyncIterator[None]:
+    async def throttle(*arguments: Any, **options: Any) -> AsyncIterator[None]:
         await allowed.wait()
         async with original(*arguments, **options):
             yield
@@ -286,7 +286,7 @@ async def test_a_stream_moves_while_its_tenant_waits_for_allowance(harness: Harn
     original = Allowance.slice
     api = APIS["chat"]
     submitted = len(harness.router.calls)
-    with patch.object(Allowance, "slice", pause):
+    with patch.object(Allowance, "slice", throttle):
         async with harness.http.stream("POST", api.path, json={"stream": True, **api.body}) as response:
             stream = Stream(api, response)
             await stream.keep_alives()

@@ -1,4 +1,4 @@
-"""A thinking budget closes the reasoning with the model's own marker tokens, and leaves room for the answer."""
+"""A thinking budget closes the reasoning with the model's own marker tokens, and leaves tokens for the answer."""
 
 from __future__ import annotations
 
