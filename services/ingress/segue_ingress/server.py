@@ -83,6 +83,7 @@ class Ingress:
         deadline = loop.time() + grace_s
         # Load balancers keep sending requests until they notice that the ingress is not ready.
         await asyncio.sleep(min(self.api.settings.shutdown_delay_s, grace_s / 2))
+
         self.server.stop()
         self.api.feeds.close()
         await self.api.holder.release()

@@ -184,6 +184,7 @@ class Exchange:
             self.memory.add(size.parsed)
             body, ignored = await self.offload(lambda: _parse_body(schema, raw, size))
         self.images = ignored.images
+
         # Media can be most of an agent's request. From here on, only the data of images takes memory, and only once.
         text_bytes = len(raw) - ignored.omitted_characters + size.kept(ignored.omitted_characters)
         image_bytes = sum(len(image.data) for image in self.images)
@@ -277,6 +278,7 @@ class Endpoint:
         tenant = self._context.find_tenant(request)
         record = RequestRecord(request_id=new_request_id(), tenant=tenant, endpoint=endpoint)
         await self._context.pacer.wait(tenant.id if tenant else "")
+
         exchange = Exchange(self._context, request, send, record, self._errors)
         parent = telemetry.extract(request.headers.get("traceparent", ""), request.headers.get("tracestate", ""))
         attributes = {"http.route": self._route, "segue.request_id": exchange.request_id}

@@ -128,6 +128,7 @@ class ChoiceOutput:
         is_shown = request.include_stop_str_in_output and not is_skipped
         if stop_token is not None and is_shown and not parser.call_incomplete:
             rest += _as_deltas(self._token_bytes.spelling(stop_token).decode(errors="replace"))
+
         deltas = self._apply_stop_strings(rest) + _as_deltas(self._stop_strings.finish())
         self._record(deltas)
         return deltas

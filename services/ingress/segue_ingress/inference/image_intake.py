@@ -144,6 +144,7 @@ class RequestImages:
         rounded_up = math.ceil(excess / _DROP_STEP) * _DROP_STEP
         old = len(self.parts) - new
         dropped = max(excess, min(rounded_up, old))  # Rounding up never takes images of the new message.
+
         too_many = f"its message has {new} images, and the limit is {MAX_IMAGES}"
         for part in self.parts[:dropped]:
             leave_out(part, too_many if part.is_new else _TOO_OLD)
@@ -208,6 +209,7 @@ class RequestImages:
                 missing.add(digest)
             else:
                 new.add(digest)
+
         if new or due:
             request = self._request([ImageFile(digest=digest) for digest in new | due])
             try:

@@ -52,6 +52,7 @@ def plan_output(
     if conversation.continue_final_message:  # The prompt ends inside the answer's content.
         call_format = replace(call_format, content_opening="")
         continued_text = conversation.messages[-1].content
+
     reasoning = tokenizer.reasoning_format
     state = reasoning and _reasoning_state(reasoning, call_format, prompt)
 
@@ -114,6 +115,7 @@ def _reasoning_state(markers: ReasoningFormat, call_format: CallFormat, prompt: 
     if continued_text:
         is_open = continued_text.startswith(markers.start) and markers.end not in continued_text
         return "open" if is_open else "closed"
+
     if call_format.channels:  # The prompt ends before a message's header, unless it continues the final message.
         return "not_begun" if call_format.content_opening else "closed"
 

@@ -421,6 +421,7 @@ class RouterClient:
         trace = message.submit.request.trace
         trace.traceparent, trace.tracestate = telemetry.inject()
         payload = message.SerializeToString()
+
         give_up_at = now() + self.router_wait_s
         while True:
             try:

@@ -191,6 +191,7 @@ class Reader:
         exchange.memory.shrink_to(size.kept() + transcript.job.ByteSize())
         exchange.tenant_slot.close()
         exchange.release_slot()
+
         await exchange.response.open_stream()
         wait_s = max(0.0, (transcript.job.deadline_ms - unix_ms()) / 1_000) + _LATE_ENDING_S
         try:
