@@ -25,7 +25,7 @@ from segue_worker.controller.state import Phase as WorkerPhase
 HANDOVER_PATHS = {
     "prefetch-completed": "A prefetch ran to its end.",
     "prefetch-declined": "A worker declined a prefetch.",
-    "prefetch-paused": "A worker paused a prefetch for a request.",
+    "prefetch-preempted": "A worker preempted a prefetch for a request.",
     "too-many-prefetches": "A worker declined a prefetch because of its limit on them.",
     "left-draining": "A stream switched from a draining worker.",
     "left-unresponsive": "A stream switched from an unresponsive worker.",
@@ -86,7 +86,8 @@ def coverage_targets() -> list[str]:
     names += [f"discovery rejection/{rejection.value}" for rejection in Rejection]
     names += [f"router fence/{fence.value}" for fence in RouterFence]
     names += [f"worker fence/{fence.value}" for fence in WorkerFence]
-    names += ["pause/GrowthRefused", "pause/TokensSampled"]  # For lack of room, and at the end of a turn or a worker.
+    # A preemption for lack of KV cache, and one after a quantum or at the end of the worker's context.
+    names += ["preemption/GrowthRefused", "preemption/TokensSampled"]
     names += [f"handover/{name}" for name in HANDOVER_PATHS]
     names += [f"crash/{name}" for name in CRASH_PATHS]
     for category, union in (

@@ -1,10 +1,14 @@
 """Checks the worker machine against an independent model that is built only from its events and effects.
 
-Every offer must get one justified answer, and every cancel must stop its assignment. An assignment that has ended or
-been cancelled must not send or start anything. An attempt sends one delta and then token runs, and its result
-counts them. Lanes must be shared evenly, since simulated tenants have equal weights. A reservation must cover
-its output and grow before it runs out, and every preempt needs a reason, which a prefetch never is.
-Suspects run one at a time until their first token, and a crash report names the prompts in their first step.
+`nodes.worker.WorkerNode` passes every event, with the machine's effects, to `WorkerChecker.check`. The rules are:
+
+- Every offer gets one justified reply, and every cancel stops its assignment.
+- An assignment that has ended or been cancelled sends and starts nothing.
+- An attempt sends one delta and then token runs, and its result counts their tokens.
+- Lanes are shared evenly, since simulated tenants have equal tenant weights.
+- A reservation covers its output, and grows before it runs out.
+- Every preemption has a reason, and a prefetch is never that reason.
+- Suspects run one at a time until their first token, and a crash report names the prompts in their first step.
 """
 
 from __future__ import annotations
@@ -40,25 +44,28 @@ from segue_worker.controller.effects import (
     WorkerEffect,
 )
 from segue_worker.controller.shares import PREFILL_STEPS_AHEAD
-from segue_worker.controller.starvation import TICKET_MS
+from segue_worker.controller.starvation import RESERVATION_TTL_MS
 from segue_worker.controller.state import ACCOUNTING_TOKENS
 from tests.simulator.checks.invariants import Invariant, ViolationError
 from tests.simulator.core import workload
 from tests.simulator.core.schedule import WorkerSpec
 
 _QUEUE_MARGIN_RATIO = 0.5
-_SETTLE_MS = 200.0
+_RELEASE_DELAY_MS = 200.0  # For this long after a preemption, the machine counts the victim's pages as available.
+_LOCAL_TIERS = (Tier.GPU, Tier.INFLIGHT, Tier.RAM, Tier.SSD)
 _EVENTS_THAT_FREE_PAGES = (events.OfferReceived, events.ReservationRefused, events.TokensSampled, events.GrowthRefused)
 
 
 @dataclass(slots=True)
 class _TrackedAssignment:
+    """The model's record of one assignment. The flags follow the effects, and not the machine's phase."""
+
     tunnel: int
     request: GenerationRequest
     received_ms: float
     prompt_key: int
     suspect: bool
-    starved: bool = False
+    starved: bool = False  # Its offer was for a starved request.
     reserved: int = 0  # Output tokens, counting the last `Grow` unless it was refused.
     reserved_before: int = 0
     growth_refused: bool = False  # Its last `Grow` was refused.
@@ -79,6 +86,11 @@ class _TrackedAssignment:
         return len(self.request.tokens)
 
     @property
+    def is_claiming(self) -> bool:
+        """Whether its offer waits for the release of preempted assignments."""
+        return not (self.accepted or self.reserving)
+
+    @property
     def awaits_first_token(self) -> bool:
         return self.submitted and not self.generated
 
@@ -96,25 +108,60 @@ class WorkerChecker:
         self._epoch = 0
         self._draining = False
         self._drain_expired = False
-        self._may_save_until_ms: dict[
-            str, float
-        ] = {}  # By the id of a request that was declined with `reserve_if_declined`.
-        self._asked_to_save: set[AssignmentId] = set()
-        self._asked_tokens: dict[str, int] = {}  # The input lengths of those requests.
-        self._saved: dict[
-            str, tuple[StarvationReservation, int]
-        ] = {}  # By request id: the last report, and the request's input.
         self._has_growth_timer = False
-        self._now_ms = self._preempted_ms = 0.0
+        self._now_ms = 0.0
+        self._last_preemption_ms = 0.0
+
+        # The offers that had `reserve_if_declined`, and their input lengths by request id.
+        self._starved_offers: set[AssignmentId] = set()
+        self._starved_input_tokens: dict[str, int] = {}
+        # By the id of a request whose starved offer was declined: until when it may have a starvation reservation.
+        self._may_reserve_until_ms: dict[str, float] = {}
+        # The starvation reservations in the last reply, without their spare tokens.
+        self._reported_reservations: list[StarvationReservation] = []
 
     def check(self, event: events.WorkerEvent, effects: list[WorkerEffect], now_ms: float) -> None:
         """Check the machine's reaction to `event` and update the model. Raises `ViolationError`."""
         self._now_ms = now_ms
-        self._record_saved_room(event, effects, now_ms)
+        self._record_starvation_reservations(event, effects)
         cancelled = [key for key, state in self.assignments.items() if self._cancels(event, key, state)]
+        preempted = _preempted(effects)
+
+        # Update the model, first for the event and then for its effects.
+        if isinstance(event, events.OfferReceived):
+            effects = self._check_admission(event, effects)
+        else:
+            self._record_event(event, effects, cancelled)
+        before = dict(self.assignments)
+        for effect in effects:
+            self._record_effect(effect)
+        if preempted:
+            self._last_preemption_ms = now_ms
+
+        if isinstance(event, events.ReservationRefused) and not preempted:
+            refused = self.assignments.pop(event.assignment)
+            if not refused.closed and not any(isinstance(effect, Reply) for effect in effects):
+                raise self._violation(f"{event} did not decline the offer")
+        for key in (*cancelled, *preempted):
+            self._check_stopped(event, effects, key, before[key])
+
+        self._check_prefetches(event, effects, before)
+        self._check_shares()
+        self._check_growth(event, effects)
+        for key in preempted:
+            if key not in cancelled:
+                self._check_preemption(event, before[key])
+
+    def check_report(self, report: CrashReport) -> None:
+        """Check that a report names exactly the prompts that the engine has begun and that have no token."""
+        prompts = {state.prompt_key for state in self.assignments.values() if state.started and not state.generated}
+        if set(report.prompts) != prompts:
+            raise Invariant.CRASH_LIMIT.violated(f"{self._spec.name} sent {report} instead of naming {prompts}")
+
+    def _record_event(
+        self, event: events.WorkerEvent, effects: list[WorkerEffect], cancelled: list[AssignmentId]
+    ) -> None:
         match event:
-            case events.OfferReceived():
-                effects = self._check_admission(event, effects)
             case events.RestoreDone() | events.RestoreFailed() if not self.assignments[event.assignment].closed:
                 self.assignments[event.assignment].restoring = False
             case events.LaneGranted() if not self.assignments[event.assignment].closed:
@@ -123,74 +170,57 @@ class WorkerChecker:
                 self.assignments[event.assignment].reserving = False
             case events.CancelReceived() | events.DrainRequested() | events.DrainExpired() if effects and not cancelled:
                 raise self._violation(f"{event} applies to no assignment but caused {effects}")
+            case events.TunnelLost():  # These assignments end without a result.
+                for key in cancelled:
+                    self.assignments[key].closed = True
+            case events.DrainRequested():
+                self._draining = True
             case events.DrainExpired():
                 self._drain_expired = self._draining
             case events.GrowthRefused():
                 state = self.assignments[event.assignment]
                 state.reserved = state.reserved_before
-                state.starved = True
+                state.growth_refused = True
             case events.GrowthDue():
                 self._has_growth_timer = False
-            case events.DrainRequested():
-                self._draining = True
             case events.Restarted():
                 self._epoch = event.epoch
                 self._draining = False
+                self._drain_expired = False
                 self._has_growth_timer = False
                 self.assignments.clear()
-                self._saved.clear()
-                self._drain_expired = False
-        before = dict(self.assignments)
-        if isinstance(event, events.TunnelLost):
-            for key in cancelled:
-                before[key].closed = True
-        for effect in effects:
-            self._record_effect(effect)
-        if isinstance(event, events.ReservationRefused) and not _preempts(effects):
-            refused = self.assignments.pop(event.assignment)
-            if not refused.closed and not any(isinstance(effect, Reply) for effect in effects):
-                raise self._violation(f"{event} did not decline the offer")
-        for key in (*cancelled, *_preempts(effects)):
-            state = before[key]
-            if not state.closed:
-                raise self._violation(f"{event} sent no result for {key}")
-            if (state.restoring or state.submitted) and Stop(key) not in effects:
-                raise self._violation(f"{event} did not stop {key}")
-            if not state.accepted and not state.reserving:  # It was waiting for room, and had no pages.
-                del self.assignments[key]
-        if _preempts(effects):
-            self._preempted_ms = now_ms
-        self._check_prefetches(event, effects, before)
-        self._check_shares()
-        self._check_growth(event, effects)
-        for key in _preempts(effects):
-            if key not in cancelled:
-                self._check_preempt(event, before[key])
+                self._reported_reservations = []
 
-    def check_report(self, report: CrashReport) -> None:
-        """Check that a report names exactly the prompts that the engine has begun and that have no token."""
-        prompts = {state.prompt_key for state in self.assignments.values() if state.started and not state.generated}
-        if set(report.prompts) != prompts:
-            raise Invariant.CRASH_LIMIT.violated(f"{self._spec.name} sent {report} instead of naming {prompts}")
+    def _check_stopped(
+        self, event: events.WorkerEvent, effects: list[WorkerEffect], key: AssignmentId, state: _TrackedAssignment
+    ) -> None:
+        """Check that a cancelled or preempted assignment has ended, and that its restore or run is being stopped."""
+        if not state.closed:
+            raise self._violation(f"{event} sent no result for {key}")
+        if (state.restoring or state.submitted) and Stop(key) not in effects:
+            raise self._violation(f"{event} did not stop {key}")
+        if state.is_claiming:  # It has no pages, so no release will follow.
+            del self.assignments[key]
 
-    def _record_saved_room(self, event: events.WorkerEvent, effects: list[WorkerEffect], now_ms: float) -> None:
-        """Note for which requests the worker may be saving room, and check that its replies list no others."""
+    def _record_starvation_reservations(self, event: events.WorkerEvent, effects: list[WorkerEffect]) -> None:
+        """Note which requests may have a starvation reservation, and check that the replies list no others."""
+        now_ms = self._now_ms
         if isinstance(event, events.OfferReceived) and event.offer.reserve_if_declined:
-            self._asked_to_save.add(event.offer.assignment)
-            self._asked_tokens.setdefault(event.offer.request.request_id, len(event.offer.request.tokens))
-        self._may_save_until_ms = {key: until for key, until in self._may_save_until_ms.items() if now_ms < until}
+            request = event.offer.request
+            self._starved_offers.add(event.offer.assignment)
+            self._starved_input_tokens.setdefault(request.request_id, len(request.tokens))
+        self._may_reserve_until_ms = {key: until for key, until in self._may_reserve_until_ms.items() if now_ms < until}
+
         for reply in (effect.reply for effect in effects if isinstance(effect, Reply)):
             if reply.accepted:
-                self._may_save_until_ms.pop(reply.assignment.request_id, None)
-            elif reply.assignment in self._asked_to_save:
-                self._may_save_until_ms[reply.assignment.request_id] = now_ms + TICKET_MS
-            self._saved = {
-                room.request_id: (replace(room, spare_tokens=0), self._asked_tokens[room.request_id])
-                for room in reply.load.starvation_reservations
-                if room.request_id in self._asked_tokens
-            }
-            if any(room.request_id not in self._may_save_until_ms for room in reply.load.starvation_reservations):
-                raise Invariant.FAIRNESS.violated(f"{self._spec.name} saves room that no router needs: {reply}")
+                self._may_reserve_until_ms.pop(reply.assignment.request_id, None)
+            elif reply.assignment in self._starved_offers:
+                self._may_reserve_until_ms[reply.assignment.request_id] = now_ms + RESERVATION_TTL_MS
+
+            reservations = reply.load.starvation_reservations
+            if any(reservation.request_id not in self._may_reserve_until_ms for reservation in reservations):
+                raise Invariant.FAIRNESS.violated(f"{self._spec.name} reserves capacity that no router needs: {reply}")
+            self._reported_reservations = [replace(reservation, spare_tokens=0) for reservation in reservations]
 
     def _live(self) -> list[_TrackedAssignment]:
         return [state for state in self.assignments.values() if not state.closed]
@@ -209,14 +239,17 @@ class WorkerChecker:
         name = self._spec.name
         if self._loading_prefetches() > self._spec.max_prefetches:
             raise violated(f"{name} loads {self._loading_prefetches()} prefetches at once")
+
         prefetches = [state for state in self._live() if state.request.prefetch]
         if prefetches and self._draining:
             raise violated(f"{name} is draining, but runs {prefetches[0].request.request_id}")
-        if any(not (state.accepted or state.reserving) for state in prefetches):
-            raise violated(f"a prefetch claims room on {name} after {event}")
-        preempted = [key for key in _preempts(effects) if not before[key].request.prefetch]
+        if any(state.is_claiming for state in prefetches):
+            raise violated(f"a prefetch claims capacity on {name} after {event}")
+
+        preempted = [key for key in _preempted(effects) if not before[key].request.prefetch]
         if preempted and isinstance(event, events.GrowthRefused) and any(state.accepted for state in prefetches):
-            raise violated(f"{name} preempted {preempted} for lack of room, although a prefetch holds some")
+            raise violated(f"{name} preempted {preempted} for lack of KV cache, although a prefetch holds some")
+
         # Only these events preempt an answer for its pages. After any other, the reason is its lane.
         if preempted and not isinstance(event, _EVENTS_THAT_FREE_PAGES):
             started = [before[effect.assignment] for effect in effects if isinstance(effect, StartRun)]
@@ -228,66 +261,83 @@ class WorkerChecker:
         lanes = Counter(state.tenant for state in live if state.submitted)
         if lanes.total() > self._spec.lanes:
             raise Invariant.FAIRNESS.violated(f"{self._spec.name} submitted more requests than it has lanes: {lanes}")
-        most = max((lanes[state.tenant] for state in live if state.submitted and state.preemptible), default=0)
-        on_trial = [state.request.request_id for state in live if state.suspect and state.awaits_first_token]
-        if len(on_trial) > 1:
-            raise Invariant.CRASH_LIMIT.violated(f"{self._spec.name} runs the suspects {on_trial} at once")
+
+        most_lanes = max((lanes[state.tenant] for state in live if state.submitted and state.preemptible), default=0)
+        running_suspects = [state.request.request_id for state in live if state.suspect and state.awaits_first_token]
+        if len(running_suspects) > 1:
+            raise Invariant.CRASH_LIMIT.violated(f"{self._spec.name} runs the suspects {running_suspects} at once")
         # A suspect that is being stopped holds back the others until it has been released.
         is_stopping = any(state.suspect and not state.generated for state in self.assignments.values() if state.closed)
         for state in live:
-            if state.suspect and (on_trial or is_stopping):
+            if state.suspect and (running_suspects or is_stopping):
                 continue
-            waits = state.accepted and not (state.restoring or state.submitted or _may_await_prefills(state, live))
-            may_claim = lanes[state.tenant] + 1 < most and not state.request.prefetch
+            is_ready = state.accepted and not (state.restoring or state.submitted)
+            waits = is_ready and not _may_await_prefills(state, live)
+            may_claim = lanes[state.tenant] + 1 < most_lanes and not state.request.prefetch
             if waits and (lanes.total() < self._spec.lanes or may_claim):
                 raise Invariant.FAIRNESS.violated(f"{state.tenant} waits on {self._spec.name}, whose lanes are {lanes}")
 
     def _check_growth(self, event: events.WorkerEvent, effects: list[WorkerEffect]) -> None:
         violated = Invariant.RESERVATION.violated
-        spec = self._spec
         for state in self._live():
             name = state.request.request_id
-            whole = state.request.max_new_tokens
-            if state.accepted and state.generated == state.reserved < whole:
-                if not (state.starved and self._has_growth_timer):
+            max_new_tokens = state.request.max_new_tokens
+            if state.accepted and state.generated == state.reserved < max_new_tokens:
+                if not (state.growth_refused and self._has_growth_timer):
                     raise violated(f"{name} has used up its reservation, and nothing will extend it")
             elif state.generated > state.reserved:
-                raise violated(f"{name} has {state.generated} of {whole} tokens, but {state.reserved} are reserved")
-        if not isinstance(event, events.TokensSampled) or self._draining:
-            return
-        if not any(isinstance(effect, Grow) and effect.assignment == event.assignment for effect in effects):
-            return
-        # The machine also counts on the pages of recent preempts, so only a worker without any is checked.
-        state = self.assignments[event.assignment]
-        available = event.pages.free + event.pages.evictable
-        has_had_turn = state.preemptible and state.generated >= spec.quantum_tokens
-        if has_had_turn and not state.closed and self._now_ms > self._preempted_ms + _SETTLE_MS:
-            for room, tokens in self._saved.values() if len(self._live()) == len(self.assignments) else ():
-                is_unmet = room.request_id in self._may_save_until_ms and available * spec.page_tokens < tokens
-                if is_unmet and room.tenant == state.request.tenant_tag and room.holds_back(state.request, 1):
-                    raise Invariant.FAIRNESS.violated(f"{event.assignment} grew into {room}")
+                raise violated(
+                    f"{name} has {state.generated} of {max_new_tokens} tokens, but {state.reserved} are reserved"
+                )
 
-    def _check_preempt(self, event: events.WorkerEvent, victim: _TrackedAssignment) -> None:
+        if isinstance(event, events.TokensSampled) and not self._draining:
+            grew = any(isinstance(effect, Grow) and effect.assignment == event.assignment for effect in effects)
+            if grew:
+                self._check_growth_spares_starved_requests(event)
+
+    def _check_growth_spares_starved_requests(self, event: events.TokensSampled) -> None:
+        """Check that an answer past its quantum did not grow while a starved request of its tenant lacks KV cache."""
+        state = self.assignments[event.assignment]
+        has_used_quantum = state.preemptible and state.generated >= self._spec.quantum_tokens
+        if state.closed or not has_used_quantum:
+            return
+        # The machine also counts on the pages that are being freed, so only a worker without any is checked.
+        has_recent_preemption = self._now_ms <= self._last_preemption_ms + _RELEASE_DELAY_MS
+        if has_recent_preemption or any(other.closed for other in self.assignments.values()):
+            return
+
+        available_tokens = (event.pages.free + event.pages.evictable) * self._spec.page_tokens
+        for reservation in self._reported_reservations:
+            is_current = reservation.request_id in self._may_reserve_until_ms
+            is_unmet = is_current and available_tokens < self._starved_input_tokens[reservation.request_id]
+            is_own = reservation.tenant == state.request.tenant_tag
+            if is_unmet and is_own and reservation.holds_back(state.request, 1):
+                raise Invariant.FAIRNESS.violated(f"{event.assignment} grew into {reservation}")
+
+    def _check_preemption(self, event: events.WorkerEvent, victim: _TrackedAssignment) -> None:
         request = victim.request
         live = [state for state in self._live() if not state.request.prefetch]
         own = [state for state in live if state.tenant == victim.tenant]
-        is_ordinary = not request.prefetch and request.priority <= 0
-        if isinstance(event, events.GrowthRefused) and is_ordinary:
-            peers = (one for one in own if one.request.priority == request.priority and not one.starved)
-            younger = (one for one in peers if one.received_ms > victim.received_ms and one.accepted)
-            if victim.submitted and len(own) == len(live) and any(younger):
-                raise Invariant.FAIRNESS.violated(f"{request.request_id} lost its room before a younger answer")
+        has_other_tenants = len(own) < len(live)
+        lacks_kv_cache = isinstance(event, events.GrowthRefused)
+
+        # Among equal answers of a tenant that is alone, the youngest must lose its KV cache.
+        is_ordinary = victim.submitted and not request.prefetch and request.priority <= 0
+        if lacks_kv_cache and is_ordinary and not has_other_tenants:
+            equals = (state for state in own if state.request.priority == request.priority and not state.starved)
+            if any(state.accepted and state.received_ms > victim.received_ms for state in equals):
+                raise Invariant.FAIRNESS.violated(f"{request.request_id} lost its KV cache before a younger answer")
+
         is_too_long = victim.input_tokens + victim.generated >= self._spec.longest_sequence
-        is_unavoidable = is_too_long or isinstance(event, events.GrowthRefused)
-        if not (victim.preemptible or is_unavoidable):
+        if is_too_long or lacks_kv_cache:  # The preemption was unavoidable.
+            return
+        if not victim.preemptible:
             raise Invariant.NON_PREEMPTIBLE.violated(f"{event} preempted {request.request_id}, which could have run on")
-        has_reason = (
-            len(own) < len(live)
-            or (request.is_background and not all(state.request.is_background for state in own))
-            or is_unavoidable
-            or (victim.generated >= self._spec.quantum_tokens and bool(own or self._may_save_until_ms))
-        )
-        if not has_reason:
+
+        yields_as_background = request.is_background and not all(state.request.is_background for state in own)
+        has_competitor = bool(own or self._may_reserve_until_ms)
+        yields_after_quantum = victim.generated >= self._spec.quantum_tokens and has_competitor
+        if not (has_other_tenants or yields_as_background or yields_after_quantum):
             raise Invariant.FAIRNESS.violated(f"{self._spec.name} preempted {victim.tenant} although it is alone")
 
     def _cancels(self, event: events.WorkerEvent, key: AssignmentId, state: _TrackedAssignment) -> bool:
@@ -315,21 +365,57 @@ class WorkerChecker:
             The effects without the decline, which concerns no assignment.
         """
         offer = event.offer
-        spec = self._spec
-        answers = [
-            one for one in effects if isinstance(one, Reply) or (isinstance(one, Reserve) and one.offer is offer)
+        reasons = self._decline_reasons(event)
+        responses = [
+            effect
+            for effect in effects
+            if isinstance(effect, Reply) or (isinstance(effect, Reserve) and effect.offer is offer)
         ]
-        # Growing answers get headroom. An offer that would take it is declined or claims room, without a reservation.
+
+        # Growing answers get headroom. An offer that would take it is declined or claims pages, without a reservation.
         may_grow = any(state.accepted and state.reserved < state.request.max_new_tokens for state in self._live())
-        margin_ms = max(_QUEUE_MARGIN_RATIO * offer.candidate.queue_ms, spec.queue_margin_ms)
-        if offer.candidate.tier in (Tier.GPU, Tier.INFLIGHT, Tier.RAM, Tier.SSD):
-            margin_ms = max(margin_ms, offer.candidate.cached_tokens * offer.candidate.prefill_ms_per_token)
+        may_claim = reasons[0] is DeclineReason.QUEUE_FULL if reasons else may_grow
+        claims = may_claim and bool(_preempted(effects))
+        match responses:
+            case [] | [Reserve()] if claims or (responses and not reasons):
+                self.assignments[offer.assignment] = _TrackedAssignment(
+                    event.tunnel,
+                    offer.request,
+                    received_ms=self._now_ms - offer.request.age_ms,
+                    prompt_key=offer.prompt_key,
+                    suspect=offer.suspect,
+                    starved=bool(offer.starved_ms),
+                )
+                return effects
+            case [Reply(reply=reply) as decline] if reply.assignment == offer.assignment and not reply.accepted:
+                # An attempt that has already ended is a duplicate too, but this model does not remember such attempts.
+                reasons.append(DeclineReason.DUPLICATE)
+                is_claimed = any(other.is_claiming for other in self.assignments.values())
+                is_reserved = bool(self._may_reserve_until_ms.keys() - {offer.request.request_id})
+                if is_claimed or is_reserved or may_grow:  # The capacity may be meant for another request.
+                    reasons.append(DeclineReason.INSUFFICIENT_PAGES)
+                if reply.reason in reasons:
+                    return [effect for effect in effects if effect is not decline]
+        raise self._violation(f"{event} has decline reasons {reasons} but was answered with {responses}")
+
+    def _decline_reasons(self, event: events.OfferReceived) -> list[DeclineReason]:
+        """Return every reason for which the offer must be declined, in the order of the machine's checks."""
+        offer = event.offer
+        candidate = offer.candidate
+        spec = self._spec
+
+        margin_ms = max(_QUEUE_MARGIN_RATIO * candidate.queue_ms, spec.queue_margin_ms)
+        if candidate.tier in _LOCAL_TIERS:
+            margin_ms = max(margin_ms, candidate.cached_tokens * candidate.prefill_ms_per_token)
         has_begun = len(offer.request.tokens) > offer.request.output_start or offer.request.prefetch
-        is_new = not (has_begun or self._draining or offer.starved_ms or offer.suspect)
+        has_no_alternative = offer.starved_ms or offer.suspect
+        can_go_elsewhere = not (has_begun or self._draining or has_no_alternative)
+
+        is_full = len(self.assignments) >= spec.max_requests
         has_too_many_prefetches = (
             self._loads_context(offer.request) and self._loading_prefetches() >= spec.max_prefetches
         )
-        is_full = len(self.assignments) >= spec.max_requests
+
         conditions = {
             DeclineReason.WRONG_EPOCH: offer.epoch != self._epoch,
             DeclineReason.MODEL_NOT_LOADED: offer.fingerprint != workload.FINGERPRINT,
@@ -338,27 +424,9 @@ class WorkerChecker:
             DeclineReason.DUPLICATE: offer.assignment in self.assignments,
             DeclineReason.DRAINING: self._draining and (self._drain_expired or not _is_continuation(offer)),
             DeclineReason.QUEUE_FULL: is_full or has_too_many_prefetches,
-            DeclineReason.QUEUE_LONGER: is_new and event.queue_ms > offer.candidate.queue_ms + margin_ms,
+            DeclineReason.QUEUE_LONGER: can_go_elsewhere and event.queue_ms > candidate.queue_ms + margin_ms,
         }
-        reasons = [reason for reason, applies in conditions.items() if applies]
-        may_claim = reasons[0] is DeclineReason.QUEUE_FULL if reasons else may_grow
-        claims = may_claim and bool(_preempts(effects))
-        match answers:
-            case [] | [Reserve()] if claims or (answers and not reasons):
-                received_ms = self._now_ms - offer.request.age_ms
-                self.assignments[offer.assignment] = _TrackedAssignment(
-                    event.tunnel, offer.request, received_ms, offer.prompt_key, offer.suspect, bool(offer.starved_ms)
-                )
-                return effects
-            case [Reply(reply=reply) as decline] if reply.assignment == offer.assignment and not reply.accepted:
-                # An attempt that has already ended is a duplicate too, but this model does not remember those.
-                reasons.append(DeclineReason.DUPLICATE)
-                is_claimed = any(not (other.accepted or other.reserving) for other in self.assignments.values())
-                if is_claimed or may_grow or self._may_save_until_ms.keys() - {offer.request.request_id}:
-                    reasons.append(DeclineReason.INSUFFICIENT_PAGES)  # Room is being made or saved for another offer.
-                if reply.reason in reasons:
-                    return [effect for effect in effects if effect is not decline]
-        raise self._violation(f"{event} has decline reasons {reasons} but was answered with {answers}")
+        return [reason for reason, applies in conditions.items() if applies]
 
     def _record_effect(self, effect: WorkerEffect) -> None:
         match effect:
@@ -373,12 +441,16 @@ class WorkerChecker:
                 state.reserved = effect.output_tokens
             case Grow():
                 state = self._open_assignment(effect.assignment, effect)
-                most = min(state.request.max_new_tokens, self._spec.longest_sequence - state.input_tokens)
-                if not state.reserved < effect.output_tokens <= min(most, state.generated + self._spec.growth_tokens):
+                max_output = min(state.request.max_new_tokens, self._spec.longest_sequence - state.input_tokens)
+                if (
+                    not state.reserved
+                    < effect.output_tokens
+                    <= min(max_output, state.generated + self._spec.growth_tokens)
+                ):
                     raise Invariant.RESERVATION.violated(f"{effect} follows {state}")
                 state.reserved_before = state.reserved
                 state.reserved = effect.output_tokens
-                state.starved = False
+                state.growth_refused = False
             case SetGrowthTimer():
                 self._has_growth_timer = True
             case StartRestore():
@@ -425,14 +497,14 @@ def _is_continuation(offer: Offer) -> bool:
     candidate = offer.candidate
     if request.prefetch:
         return False
-    is_local = candidate.tier in (Tier.GPU, Tier.INFLIGHT, Tier.RAM, Tier.SSD)
+    is_local = candidate.tier in _LOCAL_TIERS
     has_begun = len(request.tokens) > request.output_start
     return has_begun or (is_local and candidate.cached_tokens >= LONG_CONVERSATION_TOKENS)
 
 
 def _may_await_prefills(state: _TrackedAssignment, live: list[_TrackedAssignment]) -> bool:
     """Return whether a long prompt may leave a lane idle, because the engine has enough of its tenant's prompts."""
-    prompts = [one.input_tokens for one in live if one.tenant == state.tenant and one.submitted and not one.generated]
+    prompts = [other.input_tokens for other in live if other.tenant == state.tenant and other.awaits_first_token]
     ahead = sum(prompts) - max(prompts, default=0)
     return state.input_tokens > ACCOUNTING_TOKENS and ahead >= PREFILL_STEPS_AHEAD * WORKER_CONFIG.step_tokens
 
@@ -441,5 +513,5 @@ def is_preemption(effect: WorkerEffect) -> bool:
     return isinstance(effect, EmitResult) and effect.result.status is ResultStatus.PREEMPTED
 
 
-def _preempts(effects: list[WorkerEffect]) -> list[AssignmentId]:
+def _preempted(effects: list[WorkerEffect]) -> list[AssignmentId]:
     return [effect.result.assignment for effect in effects if isinstance(effect, EmitResult) and is_preemption(effect)]

@@ -1,4 +1,8 @@
-"""A simulated worker. It interprets the production worker machine, sends heartbeats and checkpoints KV cache chunks."""
+"""A simulated worker. It interprets the production worker machine, sends heartbeats and checkpoints KV cache chunks.
+
+It takes the place of `segue_worker.endpoint.interpreter`, in simulated time. `nodes.engine` stands in for the model,
+and `nodes.kv_cache` wraps the production page pool. `checks.worker` checks every event with its effects.
+"""
 
 from __future__ import annotations
 
@@ -59,8 +63,8 @@ _SSD_WRITE_MS = 3.0
 _UPLOAD_MS = 8.0
 _PUBLISH_RETRY_MS = 200.0
 _PUBLISH_ATTEMPTS = 3
-_LINGER_MS = 50.0
-_NEXT_TURN_MS = 400.0
+_LINGER_MS = 50.0  # A draining worker exits after it has been idle for this long.
+_NEXT_TURN_MS = 400.0  # It waits this long for the next turn of a long conversation.
 _DOWNTIME_AFTER_DRAIN_MS = 500.0
 
 
@@ -71,8 +75,8 @@ class WorkerNode(SimulatedProcess):
         super().__init__(env, spec.name)
         self.spec = spec
         config = WorkerConfig(
-            spec.max_requests,
-            spec.lanes,
+            max_requests=spec.max_requests,
+            lanes=spec.lanes,
             page_tokens=spec.page_tokens,
             queue_margin_ms=spec.queue_margin_ms,
             growth_tokens=spec.growth_tokens,
@@ -83,7 +87,7 @@ class WorkerNode(SimulatedProcess):
         self.machine = WorkerMachine(0, {workload.FINGERPRINT: spec.context}, config, env.coverage.fence)
         self.machine.reached = env.coverage.worker_transitions
         self.machine.declines = env.coverage.declines
-        self.interrupt_next_claim = False  # Set by fault injection.
+        self.interrupt_next_claim = False  # Fault injection sets it, to break the tunnel of the next CLAIMING offer.
         self._frozen_until_ms = 0.0
         self._checker = WorkerChecker(spec)
         self._inbox = Inbox(self._handle)
@@ -96,7 +100,7 @@ class WorkerNode(SimulatedProcess):
         self._streams: dict[tuple[str, int], HeartbeatStream] = {}  # By router name and incarnation.
         self._stream_by_tunnel: dict[int, HeartbeatStream] = {}
         self._routes: dict[AssignmentId, int] = {}  # The tunnel id of each assignment that has sent tokens.
-        self._prefetches: set[AssignmentId] = set()  # Those that have pages.
+        self._prefetches: set[AssignmentId] = set()  # The prefetches that have pages.
         self._stopped_prefetches: dict[AssignmentId, EmitResult] = {}  # Their results are sent at their release.
         self._expects_next_turn_until_ms = 0.0
         self._early_heartbeat_pending = False
@@ -216,19 +220,23 @@ class WorkerNode(SimulatedProcess):
         self._inbox.feed(event)
 
     def _handle(self, event: events.WorkerEvent) -> None:
-        effects: list[WorkerEffect]
-        if isinstance(event, events.TokensSampled) and (run := self.machine.next_run(event.assignment, event.tokens)):
-            effects = [EmitRun(self._routes[event.assignment], event.assignment, run)]
-        else:
-            effects = self.machine.handle(event, self.env.queue.now)
+        effects = self._decide(event)
         self.env.record("worker", self.name, event, effects)
         self._checker.check(event, effects, self.env.queue.now)
         if isinstance(event, events.TokensSampled | events.GrowthRefused) and any(map(is_preemption, effects)):
-            self.env.coverage.add("pause", type(event).__name__)
+            self.env.coverage.add("preemption", type(event).__name__)
         for effect in effects:
             self._apply(effect)
         if self.interrupt_next_claim:
             self._interrupt_claim()
+
+    def _decide(self, event: events.WorkerEvent) -> list[WorkerEffect]:
+        """Return the machine's effects. As in production, tokens try the fast path first."""
+        if isinstance(event, events.TokensSampled):
+            run = self.machine.next_run(event.assignment, event.tokens)
+            if run:
+                return [EmitRun(self._routes[event.assignment], event.assignment, run)]
+        return self.machine.handle(event, self.env.queue.now)
 
     def _interrupt_claim(self) -> None:
         for key, state in self._checker.assignments.items():
@@ -280,10 +288,10 @@ class WorkerNode(SimulatedProcess):
 
     def _send_result(self, effect: EmitResult) -> None:
         result = effect.result
-        is_turn = result.status is ResultStatus.COMPLETED and result.assignment not in self._prefetches
-        if is_turn and result.usage.prompt_tokens + result.usage.generated_tokens >= LONG_CONVERSATION_TOKENS:
+        ends_turn = result.status is ResultStatus.COMPLETED and result.assignment not in self._prefetches
+        if ends_turn and result.usage.prompt_tokens + result.usage.generated_tokens >= LONG_CONVERSATION_TOKENS:
             self._expects_next_turn_until_ms = self.env.queue.now + _NEXT_TURN_MS
-        # The router must know the newly cached prefix before it plans the next turn, or the stream of a prefetch.
+        # The router must know the newly cached prefix before it plans the next turn or a prefetched stream.
         self._send_heartbeats([self._stream_by_tunnel[effect.tunnel]])
         self.send(effect.tunnel, result)
 
@@ -331,6 +339,7 @@ class WorkerNode(SimulatedProcess):
         for prefix_hash, progress in self.engine.inflight_prefixes().items():
             if prefix_hash not in on_device:
                 prefixes[prefix_hash, Tier.INFLIGHT] = progress
+
         load = self.machine.load(self.engine.queue_ms(), self.cache.pages(), self.env.queue.now)
         routers = sum(stream.tunnel_id in self.tunnels for stream in self._streams.values())
         for stream in streams:
@@ -352,7 +361,9 @@ class WorkerNode(SimulatedProcess):
             already_stored = token_range.hash in self._ram
             if already_stored or not self.env.settings.checkpoints:
                 self.cache.end_checkpoint(token_range, already_stored)
-            elif end_capture := self.cache.begin_capture(token_range):
+                continue
+            end_capture = self.cache.begin_capture(token_range)
+            if end_capture:  # Otherwise the range was evicted meanwhile.
                 self._capturing = True
                 self.call_later(_CAPTURE_MS, self._on_captured, token_range, end_capture)
 

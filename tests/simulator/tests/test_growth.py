@@ -58,7 +58,7 @@ def test_a_small_cache_pauses_all_but_the_oldest_answer() -> None:
     simulation = crowd()
     results = outcomes(simulation)
     assert {result[:2] for result in results.values()} == {("completed", 300)} and results["a0"][2] == 1
-    assert 3 <= simulation.env.coverage.counts()["pause/GrowthRefused"] <= 6
+    assert 3 <= simulation.env.coverage.counts()["preemption/GrowthRefused"] <= 6
 
 
 def test_an_answer_moves_to_a_larger_worker_and_ends_when_it_fills_that() -> None:
@@ -74,7 +74,7 @@ def test_non_preemptible_answers_complete_in_a_cache_that_is_too_small_for_all()
     answers = (replace(answer(f"a{number}", 300, 500 + number), non_preemptible=True) for number in range(2))
     simulation = world(*answers, starved_ms=60_000)
     assert {result[:2] for result in outcomes(simulation).values()} == {("completed", 300)}
-    assert simulation.env.coverage.counts()["pause/GrowthRefused"] > 0
+    assert simulation.env.coverage.counts()["preemption/GrowthRefused"] > 0
 
 
 def test_the_checks_notice_if_a_non_preemptible_answer_gives_up_its_lane(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -87,7 +87,7 @@ def test_the_checks_notice_if_a_non_preemptible_answer_gives_up_its_lane(monkeyp
 
 
 def test_the_checks_notice_growth_into_saved_room(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(WorkerMachine, "_yield_saved_room", lambda *_: None)
+    monkeypatch.setattr(WorkerMachine, "_preempt_for_starved", lambda *_: None)
     failure = starved().run()
     assert failure is not None and failure.invariant is Invariant.FAIRNESS and "grew into" in failure.detail
 

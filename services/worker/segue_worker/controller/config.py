@@ -12,7 +12,7 @@ class WorkerConfig:
     """Parameters of the worker state machine.
 
     Attributes:
-        max_requests: Concurrent assignments. Further offers are declined with QUEUE_FULL.
+        max_requests: The maximum number of assignments. Further offers are declined with QUEUE_FULL.
         lanes: The engine's maximum sequences in one batch.
         step_tokens: The engine's maximum tokens in one step.
         page_tokens: The engine's tokens per KV cache page.
@@ -20,11 +20,13 @@ class WorkerConfig:
             by more than this fraction, by more than `queue_margin_ms`, and by more than the prefill time that
             the worker's own copy of the prefix saves.
         queue_margin_ms: The absolute part of that margin.
-        attempts_remembered: Finished requests whose last attempt number is kept to detect duplicate offers.
+        attempts_remembered: The number of requests whose last attempt number is kept, to detect duplicate offers.
         growth_tokens: Output tokens that are reserved ahead of an answer, again whenever half of them are used.
-        quantum_tokens: Output after which an attempt yields to requests that have waited too long.
-        max_lane_wait_ms: The wait for a lane after which a request gets one from its own tenant's long answers.
-        max_prefetches: Prefetches, from all routers, that may load a whole context at the same time.
+        quantum_tokens: Tokens that an attempt generates before it may be preempted for a request that waits.
+        max_lane_wait_ms: After waiting this long for a lane, a request may preempt an answer of its own tenant that has
+            the same priority and has generated its quantum.
+        max_prefetches: Prefetches, from all routers, that may load a whole context at the same time. A prefetch brings
+            a stream's KV cache onto this worker ahead of a handover.
     """
 
     max_requests: int = 64

@@ -1,4 +1,8 @@
-"""Outputs of `WorkerMachine`: commands for the engine and messages for routers, to be applied in order."""
+"""Outputs of `WorkerMachine`: commands for the engine and messages for routers.
+
+`endpoint.interpreter` applies them in order, and reports their outcomes to the machine as `events`. A `tunnel` is the
+interpreter's id of the tunnel or direct call that delivered the assignment's offer.
+"""
 
 from __future__ import annotations
 
@@ -32,14 +36,14 @@ class Grow:
 
 @dataclass(frozen=True, slots=True)
 class SetGrowthTimer:
-    """Answer with `GrowthDue` after this time."""
+    """Start a timer, and report `GrowthDue` when it fires, so that refused growths are tried again."""
 
     after_ms: float
 
 
 @dataclass(frozen=True, slots=True)
 class Reply:
-    """Send the answer to an offer on the tunnel that delivered the offer."""
+    """Send the acceptance or decline of an offer on the tunnel that delivered the offer."""
 
     tunnel: int
     reply: OfferReply

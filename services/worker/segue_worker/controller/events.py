@@ -1,7 +1,9 @@
-"""Inputs of `WorkerMachine`.
+"""Inputs of `WorkerMachine`, which `endpoint.interpreter` creates.
 
-Offers, cancels and lost tunnels come from the network and may be late or duplicated. The other events come from the
-worker's own engine and restore code, and must follow the transition table in `machine`.
+Offers, cancels and lost tunnels come from the network and may be late or duplicated. A `LocalEvent` comes from the
+worker's own engine or restore code, and must follow the transition table in `machine`. Many events answer an effect,
+such as `Reserve` or `Grow`; see `effects`. Wherever an event has `queue_ms` and `pages`, they mean the same as in
+`OfferReceived`.
 """
 
 from __future__ import annotations
@@ -70,14 +72,14 @@ class ReservationRefused:
 
 @dataclass(frozen=True, slots=True)
 class GrowthRefused:
-    """`Grow` found no room, and the reservation is unchanged."""
+    """`Grow` found too few free pages, and the reservation is unchanged."""
 
     assignment: AssignmentId
 
 
 @dataclass(frozen=True, slots=True)
 class GrowthDue:
-    """The timer of `SetGrowthTimer` fired. An engine can gain room without any event, for example when a copy ends."""
+    """The timer of `SetGrowthTimer` fired. Pages can come free without an event, for example when a copy ends."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,7 +134,7 @@ class PrefillDone:
 
 @dataclass(frozen=True, slots=True)
 class TokensSampled:
-    """One engine step generated these tokens, and `WorkerMachine.next_run` did not take them. `pages` are current."""
+    """One engine step generated these tokens, and the fast path, `WorkerMachine.next_run`, did not handle them."""
 
     assignment: AssignmentId
     tokens: tuple[int, ...]
@@ -143,7 +145,10 @@ class TokensSampled:
 
 @dataclass(frozen=True, slots=True)
 class Finished:
-    """Generation ended normally. `Quiesced` follows. `cached_tokens`, if given, corrects `PrefillDone`."""
+    """Generation ended normally, and `Quiesced` follows.
+
+    An engine that learns the cached prefix's length only now gives it as `cached_tokens`, to correct `PrefillDone`.
+    """
 
     assignment: AssignmentId
     finish_reason: FinishReason
@@ -157,7 +162,7 @@ class RunFailed:
     assignment: AssignmentId
     error: str
     invalid: bool = False  # The request itself is at fault, so no other worker should try it.
-    lost_images: tuple[str, ...] = ()
+    lost_images: tuple[str, ...] = ()  # Digests of the prompt's images that are missing or corrupt in the bucket.
 
 
 @dataclass(frozen=True, slots=True)
@@ -191,13 +196,10 @@ class Restarted:
     epoch: int
 
 
-WorkerEvent = (
-    OfferReceived
-    | CancelReceived
-    | ReservationMade
+LocalEvent = (
+    ReservationMade
     | ReservationRefused
     | GrowthRefused
-    | GrowthDue
     | FetchStarted
     | RestoreDone
     | RestoreFailed
@@ -207,8 +209,9 @@ WorkerEvent = (
     | Finished
     | RunFailed
     | Quiesced
-    | TunnelLost
-    | DrainRequested
-    | DrainExpired
-    | Restarted
+)
+"""The events that the worker's own engine or restore code reports about one assignment."""
+
+WorkerEvent = (
+    OfferReceived | CancelReceived | TunnelLost | DrainRequested | DrainExpired | GrowthDue | Restarted | LocalEvent
 )

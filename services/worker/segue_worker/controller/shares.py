@@ -1,29 +1,42 @@
-"""Divide one worker among its tenants: choose the next assignment to run, and those to preempt for another tenant.
+"""Divide one worker fairly among its tenants: choose which assignment runs next, and which ones are preempted.
 
-Shares are weighted max-min fair. A tenant's *usage* of a resource is what it holds, divided by its weight. A free lane
-goes to the waiting tenant with the lowest usage, so a tenant that is alone may use everything. When a resource runs
-out, a tenant may claim it from another under either of two rules:
+`WorkerMachine` registers every accepted assignment with `TenantShares`, asks it for these choices, and carries them
+out. Only the worker can make them, because a tenant's requests reach it through several routers.
 
-1. The claimant's usage afterwards is lower than the other's usage before, and the other keeps an assignment. Each such
-   claim makes usage more even, so two tenants never take the same lane back and forth.
-2. The claimant holds nothing, and the other holds more than half of what is in use. Every tenant can thus run one
-   answer, whatever its size and the weights. Only a request without output may take the other's last assignment,
-   and only after that has generated `MIN_RUN_TOKENS`, so two answers do not keep displacing each other.
+Tenants compete for three resources: lanes, KV cache, and places among `max_requests`. The shares are weighted max-min
+fair. A tenant's usage of a resource is the amount that it holds, divided by its tenant weight. A free lane goes to the
+waiting tenant with the lowest usage, so a tenant that is alone may use everything. When a resource has run out, a
+tenant may claim some, which means that another tenant's assignments (the victims) are preempted. Either of two rules
+allows that:
 
-Within a tenant, background work, such as a background response, gives up its lane, KV cache and place
-among `max_requests` to any other. KV cache and places are claimed from other tenants only after that.
+1. Lower usage: the claimant's usage afterwards is lower than the other tenant's usage now, and the other tenant
+   keeps an assignment. Each such claim makes usage more even, so two tenants never take a lane back and forth.
+2. Majority: the claimant holds nothing, and the other tenant holds more than half of what is in use. Every
+   tenant can thus run one answer, whatever its size and the tenant weights.
 
-A reservation that cannot grow takes room from the tenant with the highest usage, which may be its own, and there from
-the youngest answer. An answer that has had its *turn* of `quantum_tokens` also yields to requests that could otherwise
-wait for its end: see `successor` and `saved_room_victim`.
+For example, with 4 lanes, and tenant weights of 1 for A, 3 for B and 1 for C:
 
-Once a `non_preemptible` answer has a token, it is preempted neither for a claim nor after its turn, so others may have to
-wait for its end. A reservation that cannot grow does not spare it, because such answers could then deadlock.
+    requests      lanes of A, B, C   reason
+    A sends 4     4  0  0            A is alone.
+    B sends 1     3  1  0            Rule 1: B's usage becomes 1/3, and A's was 4.
+    B sends 2     1  3  0            Rule 1 twice: 2/3 is below 3, and 3/3 is below 2.
+    B sends 1     1  3  0            It waits, because 4/3 is not below A's usage of 1.
+    C sends 1     1  2  1            Rule 2: C has no lane, and B has 3 of 4.
 
-A prefetch waits for a lane in its tenant's order, but claims nothing. It is preempted in place of an answer wherever that
-is enough, and it gives up its KV cache to an interrupted stream, whose client is waiting.
+Assignments are also preempted in three cases that are not claims:
 
-Only the worker can decide this, because a tenant's requests reach it through several routers.
+- A reservation cannot grow, because the KV cache is full (`growth_victim`).
+- An answer has generated its quantum (`quantum_tokens`), and another request waits for a lane (`reassign_lane`).
+- An answer has generated its quantum, and a starved request needs its KV cache (`starvation_victim`).
+
+Three kinds of request are special:
+
+- Background work gives up every resource to its own tenant's other requests. KV cache and places are claimed from other
+  tenants only after that.
+- A non-preemptible answer that has a token is preempted only if a reservation cannot grow. Sparing it then could
+  deadlock several such answers.
+- A prefetch, which loads a stream's KV cache ahead of a handover, waits for a free lane and claims nothing. It is
+  preempted in place of an answer wherever that frees enough.
 """
 
 from __future__ import annotations
@@ -34,36 +47,104 @@ from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from itertools import count
+from typing import NamedTuple
 
 from segue.protocol.messages import StarvationReservation
 from segue_worker.controller.config import WorkerConfig
 from segue_worker.controller.state import ACCOUNTING_TOKENS, AssignmentState, Phase
 
 MIN_RUN_TOKENS = 32
-"""Tokens that a tenant's only assignment generates before it may be preempted."""
-PREFILL_STEPS_AHEAD = 4  # Enough that the engine never waits for the next prompt.
+"""Tokens that a tenant's only assignment generates before another tenant may claim its resources."""
+PREFILL_STEPS_AHEAD = 4
+"""Engine steps of prefill that one tenant may have queued in the engine. This is enough to keep the engine busy."""
 _OUTPUT_PER_HEADROOM_TOKEN = 16
 _IN_ENGINE = (Phase.QUEUED, Phase.PREFILLING, Phase.DECODING, Phase.FENCED)
 
 
 class Resource(Enum):
-    """What tenants compete for."""
+    """A resource for which tenants compete."""
 
     LANES = auto()
-    KV_TOKENS = auto()
-    ASSIGNMENTS = auto()  # Limited by `max_requests`.
+    KV_TOKENS = auto()  # KV cache, in tokens.
+    ASSIGNMENTS = auto()  # Places among `max_requests`.
+
+
+class LaneGrant(NamedTuple):
+    """An assignment to submit to the engine, and the assignments to preempt first so that its lane is free."""
+
+    state: AssignmentState
+    victims: list[AssignmentState]
+
+
+class _QueueOrder(NamedTuple):
+    """The sort key of one tenant's waiting assignments. The smallest runs first, and False sorts before True."""
+
+    is_background: bool
+    is_uninterrupted: bool  # An interrupted stream goes first, because its client is in the middle of an answer.
+    is_prefetch: bool
+    priority: int
+    arrival: int
+
+
+class _PreemptionOrder(NamedTuple):
+    """The sort key of possible victims. The greatest is preempted first, and True sorts after False."""
+
+    is_prefetch: bool
+    is_unprotected: bool  # A starved request is protected at first, or it would lose at once what it waited for.
+    lacks_lane: bool
+    priority: int  # A higher value is less urgent.
+    received_at_ms: float  # The youngest request goes first.
+    arrival: int
+
+
+def _queue_order(state: AssignmentState) -> _QueueOrder:
+    request = state.offer.request
+    return _QueueOrder(
+        is_background=request.is_background,
+        is_uninterrupted=not request.interrupted,
+        is_prefetch=request.prefetch,
+        priority=request.priority,
+        arrival=state.arrival,
+    )
+
+
+def _preemption_order(state: AssignmentState) -> _PreemptionOrder:
+    request = state.offer.request
+    return _PreemptionOrder(
+        is_prefetch=request.prefetch,
+        is_unprotected=not state.offer.starved_ms or state.generated_tokens >= MIN_RUN_TOKENS,
+        lacks_lane=state.phase in (Phase.RESTORING, Phase.WAITING),
+        priority=request.priority,
+        received_at_ms=state.received_at_ms,
+        arrival=state.arrival,
+    )
 
 
 @dataclass(slots=True)
 class _Tenant:
-    """A tenant's accepted assignments that have not ended. A prefix that several of them share counts once."""
+    """A tenant's accepted assignments that have not ended, and the resources that they hold.
+
+    A prefix that several assignments share takes KV cache only once. Inputs are therefore counted in chunks of
+    `ACCOUNTING_TOKENS`, which have equal keys if their prefixes are equal.
+
+    Attributes:
+        weight: The tenant weight.
+        last_served: A sequence number from when the tenant arrived or last got a lane. The lowest wins a tie, so that
+            tenants with equal usage are served in round robin.
+        assignments: All of them, in order of acceptance.
+        chunks: For each chunk key, the number of assignments whose input has that chunk.
+        unshared_tokens: The tokens outside those chunks: the rest of each input, and the reserved output.
+        submitted: The assignments that have a lane, each with its estimated tokens to prefill.
+        submitted_chunks: Like `chunks`, for the submitted assignments only.
+        unsubmitted: The assignments that have no lane yet.
+    """
 
     weight: float
-    turn: int  # When it last got a lane. This breaks ties, so that tenants with equal usage alternate.
+    last_served: int
     assignments: list[AssignmentState] = field(default_factory=list)
     chunks: Counter[int] = field(default_factory=Counter)
-    other_tokens: int = 0  # Reserved tokens outside the full chunks of the inputs.
-    submitted: dict[AssignmentState, int] = field(default_factory=dict)  # Those with a lane, and their prefill tokens.
+    unshared_tokens: int = 0
+    submitted: dict[AssignmentState, int] = field(default_factory=dict)
     submitted_chunks: Counter[int] = field(default_factory=Counter)
     unsubmitted: set[AssignmentState] = field(default_factory=set)
 
@@ -71,75 +152,81 @@ class _Tenant:
         self.assignments.append(state)
         self.unsubmitted.add(state)
         self.chunks.update(state.chunk_keys)
-        self.other_tokens += _other_tokens(state)
+        self.unshared_tokens += _unshared_tokens(state)
 
     def submit(self, state: AssignmentState) -> None:
+        """Record that an assignment has got a lane."""
         self.unsubmitted.remove(state)
         self.submitted[state] = self._prefill_tokens(state)
         self.submitted_chunks.update(state.chunk_keys)
 
-    def remove(self, state: AssignmentState) -> None:
+    def remove(self, state: AssignmentState, resource: Resource) -> int:
+        """Remove an assignment, and return how much of `resource` that frees."""
+        held_before = self.held(resource)
         self.assignments.remove(state)
         self.unsubmitted.discard(state)
         _subtract(self.chunks, state.chunk_keys)
-        self.other_tokens -= _other_tokens(state)
-        if self.submitted.pop(state, None) is not None:
+        self.unshared_tokens -= _unshared_tokens(state)
+        if state in self.submitted:
+            del self.submitted[state]
             _subtract(self.submitted_chunks, state.chunk_keys)
-
-    def free(self, state: AssignmentState, resource: Resource) -> int:
-        """Remove an assignment, and return how much of a resource that frees."""
-        before = self.held(resource)
-        self.remove(state)
-        return before - self.held(resource)
+        return held_before - self.held(resource)
 
     def copy(self) -> _Tenant:
+        """Return a copy on which preemptions can be tried out."""
         return _Tenant(
             self.weight,
-            self.turn,
+            self.last_served,
             self.assignments.copy(),
             self.chunks.copy(),
-            self.other_tokens,
+            self.unshared_tokens,
             self.submitted.copy(),
             self.submitted_chunks.copy(),
             self.unsubmitted.copy(),
         )
 
     def holders(self, resource: Resource) -> Collection[AssignmentState]:
+        """Return the assignments that hold some of a resource."""
         return self.submitted if resource is Resource.LANES else self.assignments
 
     def held(self, resource: Resource) -> int:
+        """Return the amount of a resource that the tenant holds."""
         if resource is Resource.KV_TOKENS:
-            return len(self.chunks) * ACCOUNTING_TOKENS + self.other_tokens
+            return len(self.chunks) * ACCOUNTING_TOKENS + self.unshared_tokens
         return len(self.holders(resource))
+
+    def usage(self, resource: Resource) -> float:
+        return self.held(resource) / self.weight
 
     def background(self, resource: Resource) -> list[AssignmentState]:
         """Return the background work that holds a resource and can be preempted."""
         return [state for state in self.holders(resource) if _is_background(state) and state.preemptible]
 
-    def usage(self, resource: Resource) -> float:
-        return self.held(resource) / self.weight
-
     def next_to_run(self, waiting: list[AssignmentState], step_tokens: int) -> AssignmentState | None:
-        """Return the first of the `waiting` assignments, unless the engine has enough of this tenant's prompts.
+        """Return the first of the `waiting` assignments in queue order, or None if none may be submitted now.
 
-        Engines prefill in order of submission, so many long prompts would delay every other tenant's first token.
+        Engines prefill in order of submission, so many long prompts would delay every other tenant's first token. Once
+        the tenant has `PREFILL_STEPS_AHEAD` steps of prefill queued, only its short prompts may follow.
         """
         if not waiting:
             return None
-        prompts = [tokens for state, tokens in self.submitted.items() if state.phase is not Phase.DECODING]
-        # The longest prompt may be almost done, so it does not count.
-        if sum(prompts) - max(prompts, default=0) >= PREFILL_STEPS_AHEAD * step_tokens:
+
+        prefills = [tokens for state, tokens in self.submitted.items() if state.phase is not Phase.DECODING]
+        # The longest prefill may be almost done, so it does not count.
+        queued_tokens = sum(prefills) - max(prefills, default=0)
+        if queued_tokens >= PREFILL_STEPS_AHEAD * step_tokens:
             waiting = [state for state in waiting if self._prefill_tokens(state) <= ACCOUNTING_TOKENS]
         return min(waiting, key=_queue_order, default=None)
 
     def _prefill_tokens(self, state: AssignmentState) -> int:
         """Estimate the tokens to compute. The engine computes a prefix that submitted requests share only once."""
+        # The shared chunks come first, so a binary search finds the first chunk that is not shared.
         shared_chunks = bisect_left(state.chunk_keys, True, key=lambda key: key not in self.submitted_chunks)
         return len(state.offer.request.tokens) - max(state.cached_tokens, shared_chunks * ACCOUNTING_TOKENS)
 
 
 class TenantShares:
-    """The accepted assignments of one worker by tenant. This class never changes their phases.
+    """The accepted assignments of one worker, by tenant. This class reads their phases, but never changes them.
 
     Attributes:
         headroom_tokens: The KV cache to keep from offers, so that the accepted answers can grow until some of them end.
@@ -148,23 +235,28 @@ class TenantShares:
     def __init__(self, config: WorkerConfig) -> None:
         self.headroom_tokens = 0
         self._config = config
-        self._tenants: dict[str, _Tenant] = {}
-        self._turns = count()
+        self._tenants: dict[str, _Tenant] = {}  # By name. A tenant without assignments is removed.
+        self._service_numbers = count()  # The source of `_Tenant.last_served`.
         self._suspects: set[AssignmentState] = set()
 
+    # --- Accounting ---
+
     def __len__(self) -> int:
+        """Return the number of counted assignments."""
         return sum(len(tenant.assignments) for tenant in self._tenants.values())
 
     def __contains__(self, tenant: str) -> bool:
+        """Return whether the tenant with this name has a counted assignment."""
         return tenant in self._tenants
 
     def add(self, state: AssignmentState) -> None:
         """Count an assignment whose offer was accepted."""
         name = state.offer.request.tenant
         if name not in self._tenants:
-            self._tenants[name] = _Tenant(_weight(state), next(self._turns))
-        self._tenants[name].weight = _weight(state)
+            self._tenants[name] = _Tenant(_tenant_weight(state), last_served=next(self._service_numbers))
+        self._tenants[name].weight = _tenant_weight(state)  # The latest offer has the current setting.
         self._tenants[name].add(state)
+
         if state.offer.suspect:
             self._suspects.add(state)
         self.headroom_tokens += self._headroom(state)
@@ -175,30 +267,30 @@ class TenantShares:
         tenant = self._tenants.get(name)
         if tenant is None or state not in tenant.assignments:
             return 0
-        freed = tenant.free(state, Resource.KV_TOKENS)
+
+        freed_tokens = tenant.remove(state, Resource.KV_TOKENS)
         self.headroom_tokens -= self._headroom(state)
         if not tenant.assignments:
             del self._tenants[name]
-        return freed
+        return freed_tokens
 
     def release(self, state: AssignmentState) -> None:
-        """Forget an assignment that is gone. A cancelled suspect holds back the others until then."""
+        """Forget an assignment that has left the engine. Until then, a cancelled suspect delays the other suspects."""
         self._suspects.discard(state)
 
     def resize(self, state: AssignmentState, reserved_tokens: int) -> None:
-        """Change the reserved output of a counted assignment."""
-        self._tenants[state.offer.request.tenant].other_tokens += reserved_tokens - state.reserved_tokens
+        """Set the `reserved_tokens` of a counted assignment, and update the totals that depend on it."""
+        self._tenants[state.offer.request.tenant].unshared_tokens += reserved_tokens - state.reserved_tokens
         self.headroom_tokens -= self._headroom(state)
         state.reserved_tokens = reserved_tokens
         self.headroom_tokens += self._headroom(state)
 
-    def _headroom(self, state: AssignmentState) -> int:
-        """Return the tokens of KV cache that admission keeps free so that this answer can grow.
-
-        That is half a step of growth, or a part of the answer's length, because a long answer tends to go on for long.
-        """
-        expected = (state.first_index + state.reserved_tokens) // _OUTPUT_PER_HEADROOM_TOKEN
-        return min(max(self._config.growth_tokens // 2, expected), state.max_tokens - state.reserved_tokens)
+    def needed_tokens(self, state: AssignmentState) -> int:
+        """Return the tokens of KV cache that an offer would add to its tenant's total."""
+        tenant = self._tenants.get(state.offer.request.tenant)
+        held_chunks = tenant.chunks if tenant else ()
+        new_chunks = sum(key not in held_chunks for key in state.chunk_keys)
+        return new_chunks * ACCOUNTING_TOKENS + _unshared_tokens(state)
 
     def dominant_tenant(self, resource: Resource) -> str:
         """Return the tag of the tenant with the highest usage of a resource, or an empty string if there is none."""
@@ -210,227 +302,295 @@ class TenantShares:
         tenants = (tenant for tenant in self._tenants.values() if tenant.background(Resource.ASSIGNMENTS))
         return tuple(tenant.assignments[0].offer.request.tenant_tag for tenant in tenants)
 
-    def needed_tokens(self, state: AssignmentState) -> int:
-        """Return the tokens of KV cache that an offer would add to those that its tenant holds."""
-        tenant = self._tenants.get(state.offer.request.tenant)
-        new_chunks = sum(tenant is None or key not in tenant.chunks for key in state.chunk_keys)
-        return new_chunks * ACCOUNTING_TOKENS + _other_tokens(state)
+    def _headroom(self, state: AssignmentState) -> int:
+        """Return the tokens of KV cache that admission keeps free so that this answer can grow.
 
-    def next_turn(self) -> tuple[AssignmentState, list[AssignmentState]] | None:
-        """Take the next turn: return the assignment to submit and those to preempt for it, or None if all must wait."""
+        That is half of `growth_tokens`, or a sixteenth of the answer's length if that is more, because a long answer
+        tends to go on for long. It never exceeds the output that the answer may still reserve.
+        """
+        answer_tokens = state.first_index + state.reserved_tokens
+        expected_growth = max(self._config.growth_tokens // 2, answer_tokens // _OUTPUT_PER_HEADROOM_TOKEN)
+        return min(expected_growth, state.max_tokens - state.reserved_tokens)
+
+    def _all_assignments(self) -> Iterable[AssignmentState]:
+        return (state for tenant in self._tenants.values() for state in tenant.assignments)
+
+    # --- Lanes ---
+
+    def grant_lane(self) -> LaneGrant | None:
+        """Give a lane to the next waiting assignment, or return None if all must wait.
+
+        The assignment counts as submitted from now on, so the caller must carry out the grant.
+        """
         lanes = {name: tenant.held(Resource.LANES) for name, tenant in self._tenants.items()}
-        has_free_lane = sum(lanes.values()) < self._config.lanes
         usage = {name: lanes[name] / tenant.weight for name, tenant in self._tenants.items()}
-        waiting = [name for name, tenant in self._tenants.items() if len(tenant.assignments) > lanes[name]]
+        waiting_tenants = [name for name, tenant in self._tenants.items() if tenant.unsubmitted]
+        has_free_lane = sum(lanes.values()) < self._config.lanes
+
         if not has_free_lane and 2 * max(lanes.values()) <= self._config.lanes:
-            # Only the first rule can apply. Checking it here spares a search for each of hundreds of tenants.
-            highest = max((usage[name] for name in lanes if lanes[name] > 1), default=0.0)
-            waiting = [name for name in waiting if (lanes[name] + 1) / self._tenants[name].weight < highest]
-        for name in sorted(waiting, key=lambda name: (usage[name], self._tenants[name].turn)):
-            state = self._next_to_run(self._tenants[name], has_free_lane=has_free_lane)
-            if state:
-                victims = [] if has_free_lane else self.victims(state, Resource.LANES, shortfall=1)
-                if has_free_lane or victims:
-                    self._tenants[name].turn = next(self._turns)
-                    self._tenants[name].submit(state)
-                    return state, victims
+            # No tenant has a majority, so only rule 1 (lower usage) can apply. Checking it here spares a search for
+            # victims for each of hundreds of tenants.
+            highest_usage = max((usage[name] for name in lanes if lanes[name] > 1), default=0.0)
+            waiting_tenants = [
+                name for name in waiting_tenants if (lanes[name] + 1) / self._tenants[name].weight < highest_usage
+            ]
+
+        for name in sorted(waiting_tenants, key=lambda name: (usage[name], self._tenants[name].last_served)):
+            tenant = self._tenants[name]
+            state = self._next_to_run(tenant, has_free_lane=has_free_lane)
+            if state is None:
+                continue
+            victims = [] if has_free_lane else self.victims(state, Resource.LANES, shortfall=1)
+            if has_free_lane or victims:
+                self._serve(tenant, state)
+                return LaneGrant(state, victims)
+
         return None if has_free_lane else self._take_background_lane()
+
+    def reassign_lane(self, running: AssignmentState, now_ms: float) -> LaneGrant | None:
+        """Give the lane of an answer that has generated its quantum to a waiting assignment, if one is entitled to it.
+
+        Otherwise a request that can claim no lane would have to wait for the end of an arbitrarily long answer. As
+        with `grant_lane`, the caller must carry out the grant.
+        """
+        if not self._has_used_quantum(running):
+            return None
+        lanes_in_use = sum(len(tenant.submitted) for tenant in self._tenants.values())
+        if lanes_in_use < self._config.lanes:
+            return None
+
+        # Tenants without any lane come first, in round robin.
+        without_lane = [tenant for tenant in self._tenants.values() if not tenant.submitted]
+        for tenant in sorted(without_lane, key=lambda tenant: tenant.last_served):
+            state = self._next_to_run(tenant)
+            if state:
+                self._serve(tenant, state)
+                return LaneGrant(state, victims=[running])
+
+        # A request of the same tenant must be more urgent, or be as urgent and have waited too long.
+        own_tenant = self._tenants[running.offer.request.tenant]
+        state = min(self._waiting(own_tenant), key=_by_priority_then_wait, default=None)
+        if state is None or state.offer.request.priority > running.offer.request.priority:
+            return None
+        is_more_urgent = state.offer.request.priority < running.offer.request.priority
+        waited_ms = now_ms - (state.accepted_at_ms or 0.0)
+        if is_more_urgent or waited_ms >= self._config.max_lane_wait_ms:
+            own_tenant.submit(state)
+            return LaneGrant(state, victims=[running])
+        return None
+
+    def _take_background_lane(self) -> LaneGrant | None:
+        """Move a lane from a tenant's background work to its waiting request. No tenant's share changes."""
+        for tenant in self._tenants.values():
+            background = tenant.background(Resource.LANES)
+            if not background:
+                continue
+            state = self._next_to_run(tenant)
+            if state and not _is_background(state):
+                tenant.submit(state)
+                return LaneGrant(state, victims=[max(background, key=_preemption_order)])
+        return None
+
+    def _serve(self, tenant: _Tenant, state: AssignmentState) -> None:
+        """Count a lane for the assignment, and move its tenant to the end of the round robin."""
+        tenant.last_served = next(self._service_numbers)
+        tenant.submit(state)
 
     def _next_to_run(self, tenant: _Tenant, *, has_free_lane: bool = False) -> AssignmentState | None:
         return tenant.next_to_run(self._waiting(tenant, has_free_lane=has_free_lane), self._config.step_tokens)
 
     def _waiting(self, tenant: _Tenant, *, has_free_lane: bool = False) -> list[AssignmentState]:
-        """Return a tenant's assignments that could take a lane. A prefetch takes only a free one."""
+        """Return a tenant's assignments that could take a lane. A prefetch takes only a free lane."""
         waiting = [state for state in tenant.unsubmitted if state.phase is Phase.WAITING]
         if not has_free_lane:
             waiting = [state for state in waiting if not state.offer.request.prefetch]
+
         # If two suspects were in their first step at a crash, the innocent one would be quarantined too.
         if any(state.phase in _IN_ENGINE and not state.generated_tokens for state in self._suspects):
             waiting = [state for state in waiting if not state.offer.suspect]
         return waiting
 
-    def _take_background_lane(self) -> tuple[AssignmentState, list[AssignmentState]] | None:
-        """Move a lane from a tenant's background work to its waiting request. No tenant's share changes."""
-        for tenant in self._tenants.values():
-            background = tenant.background(Resource.LANES)
-            if background and (state := self._next_to_run(tenant)) and not _is_background(state):
-                tenant.submit(state)
-                return state, [max(background, key=_preemption_order)]
-        return None
-
-    def successor(self, state: AssignmentState, now_ms: float) -> AssignmentState | None:
-        """If an answer has had its turn, give its lane to a waiting assignment, and return that one, if any.
-
-        It belongs to a tenant without a lane, or is of the same tenant and is more urgent or has waited too long.
-        """
-        if not self._has_had_turn(state):
-            return None
-        config = self._config
-        own = self._tenants[state.offer.request.tenant]
-        if sum(len(tenant.submitted) for tenant in self._tenants.values()) < config.lanes:
-            return None
-        without_lane = [tenant for tenant in self._tenants.values() if not tenant.submitted]
-        for tenant in sorted(without_lane, key=lambda tenant: tenant.turn):
-            first = self._next_to_run(tenant)
-            if first:
-                tenant.turn = next(self._turns)
-                tenant.submit(first)
-                return first
-
-        def claim(other: AssignmentState) -> tuple[int, float, int]:
-            return -other.offer.request.priority, now_ms - (other.accepted_at_ms or 0.0), -other.arrival
-
-        first = max(self._waiting(own), key=claim, default=None)
-        if first is None or claim(first)[:2] < (-state.offer.request.priority, config.max_lane_wait_ms):
-            return None
-        own.submit(first)
-        return first
-
-    def saved_room_victim(
-        self, state: AssignmentState, rooms: Collection[StarvationReservation]
-    ) -> AssignmentState | None:
-        """Return the answer to preempt if `state` may not grow into `rooms`, among all answers that may not."""
-
-        def must_yield(one: AssignmentState) -> bool:
-            return self._has_had_turn(one) and any(room.holds_back(one.offer.request, 1) for room in rooms)
-
-        if not must_yield(state):
-            return None
-        states = (one for tenant in self._tenants.values() for one in tenant.assignments)
-        return max(filter(must_yield, states), key=_preemption_order)
-
-    def _has_had_turn(self, state: AssignmentState) -> bool:
-        """Return whether an answer's turn is over. That of a non-preemptible answer lasts until its end."""
+    def _has_used_quantum(self, state: AssignmentState) -> bool:
+        """Return whether an answer has generated its quantum. A non-preemptible answer's quantum never ends."""
         return state.preemptible and state.generated_tokens >= self._config.quantum_tokens
 
-    def growth_victim(self, state: AssignmentState) -> AssignmentState:
-        """Return the assignment to preempt because a reservation cannot grow. It may be the one with that reservation."""
-        prefetches = [
-            one for tenant in self._tenants.values() for one in tenant.assignments if one.offer.request.prefetch
-        ]
+    # --- Victims of growth ---
+
+    def growth_victim(self, growing: AssignmentState) -> AssignmentState:
+        """Return the assignment to preempt because the reservation of `growing` cannot grow. It may be `growing`."""
+        # A prefetch goes first, because no client waits for it.
+        prefetches = [state for state in self._all_assignments() if state.offer.request.prefetch]
         if prefetches:
             return max(prefetches, key=_preemption_order)
-        background = [one for one in self._tenants[state.offer.request.tenant].assignments if _is_background(one)]
-        if background and not _is_background(state):
-            return max(background, key=_preemption_order)
-        donors = self._tenants.values()
-        donor = max(donors, key=lambda tenant: tenant.usage(Resource.KV_TOKENS))
-        if len(donor.assignments) == 1:  # Under the second rule, it would claim its room back at once.
-            others = sum(tenant.held(Resource.KV_TOKENS) for tenant in donors if tenant is not donor)
-            majority = (tenant for tenant in donors if 2 * tenant.held(Resource.KV_TOKENS) > others)
-            donor = next((tenant for tenant in majority if len(tenant.assignments) > 1), donor)
-        return max(donor.assignments, key=_preemption_order)
 
-    def victims(self, state: AssignmentState, resource: Resource, shortfall: int) -> list[AssignmentState]:
-        """Return the assignments to preempt so that `shortfall` of a resource is freed, or none if no rule allows it."""
-        request = state.offer.request
+        # Next is the tenant's own background work.
+        own_tenant = self._tenants[growing.offer.request.tenant]
+        background = [state for state in own_tenant.assignments if _is_background(state)]
+        if background and not _is_background(growing):
+            return max(background, key=_preemption_order)
+
+        return max(self._tenant_to_shrink().assignments, key=_preemption_order)
+
+    def _tenant_to_shrink(self) -> _Tenant:
+        """Return the tenant that loses an assignment when the KV cache is full. It usually has the highest usage."""
+        tenants = self._tenants.values()
+        dominant = max(tenants, key=lambda tenant: tenant.usage(Resource.KV_TOKENS))
+        if len(dominant.assignments) > 1:
+            return dominant
+
+        # Without its only assignment, the tenant would hold nothing. If another tenant then had the majority,
+        # rule 2 would give the KV cache back at once. So that other tenant loses an assignment right away.
+        held_by_others = sum(tenant.held(Resource.KV_TOKENS) for tenant in tenants if tenant is not dominant)
+        for tenant in tenants:
+            if len(tenant.assignments) > 1 and 2 * tenant.held(Resource.KV_TOKENS) > held_by_others:
+                return tenant
+        return dominant
+
+    def starvation_victim(
+        self, growing: AssignmentState, reservations: Collection[StarvationReservation]
+    ) -> AssignmentState | None:
+        """Return the answer to preempt for starved requests before `growing` grows, or None if it may simply grow.
+
+        An answer must yield if it has generated its quantum and one of the unmet `reservations` holds it back. If that
+        is true of `growing`, the victim is the first in preemption order of all answers that must yield.
+        """
+
+        def must_yield(state: AssignmentState) -> bool:
+            if not self._has_used_quantum(state):
+                return False
+            return any(reservation.holds_back(state.offer.request, 1) for reservation in reservations)
+
+        if not must_yield(growing):
+            return None
+        return max(filter(must_yield, self._all_assignments()), key=_preemption_order)
+
+    # --- Victims of claims ---
+
+    def victims(self, claimant: AssignmentState, resource: Resource, shortfall: int) -> list[AssignmentState]:
+        """Return the assignments to preempt so that `claimant` gets a resource, or none if no rule allows that.
+
+        Args:
+            claimant: An offer that lacks KV cache or a place, or an accepted assignment that lacks a lane.
+            resource: The resource that it lacks.
+            shortfall: The amount that the victims must free together.
+        """
+        request = claimant.offer.request
         if request.prefetch:
             return []
-        victims = self._victims_by_share(state, resource, shortfall)
-        is_stalled = request.interrupted and not request.is_background and resource is not Resource.LANES
-        if victims or is_stalled:
+
+        victims = self._victims_by_share(claimant, resource, shortfall)
+        # An interrupted stream may displace prefetches even without a claim, because its client is waiting.
+        client_is_waiting = request.interrupted and not request.is_background
+        outranks_prefetches = client_is_waiting and resource is not Resource.LANES
+        if victims or outranks_prefetches:
             return self._prefetch_victims(resource, shortfall) or victims
         return []
+
+    def _victims_by_share(self, claimant: AssignmentState, resource: Resource, shortfall: int) -> list[AssignmentState]:
+        """Apply the module's two rules. Return no victims unless they free the whole shortfall."""
+        request = claimant.offer.request
+
+        # The tenant's own background work yields first, and no longer counts as held.
+        freed_by_victim = self._background_victims(claimant, resource, shortfall)
+        victims = list(freed_by_victim)
+        freed = sum(freed_by_victim.values())
+        shortfall -= freed
+        held_by_others = {name: tenant.held(resource) for name, tenant in self._tenants.items()}
+        held_by_claimant = held_by_others.pop(request.tenant, 0) - freed
+
+        # Rule 1 compares other tenants with `usage_after`. Rule 2 applies to `majority_tenant`.
+        needed = self.needed_tokens(claimant) if resource is Resource.KV_TOKENS else 1
+        usage_after = (held_by_claimant + needed) / _tenant_weight(claimant)
+        majority_tenant = None if held_by_claimant else _majority(held_by_others)
+
+        # Nothing may be preempted unless the whole claim succeeds, so it is tried on copies.
+        candidates = {
+            name: self._tenants[name].copy()
+            for name in held_by_others
+            if name == majority_tenant or self._tenants[name].usage(resource) > usage_after
+        }
+        while shortfall > 0:
+            if not candidates:
+                return []
+            name = max(candidates, key=lambda name: candidates[name].usage(resource))
+            tenant = candidates[name]
+            holders = tenant.holders(resource)
+            if len(holders) > 1:
+                may_preempt = name == majority_tenant or tenant.usage(resource) > usage_after
+            else:
+                # Only rule 2 takes a tenant's last assignment. That must have made some progress, and the
+                # claimant must have no output yet, so that two answers do not keep displacing each other.
+                has_progressed = any(state.generated_tokens >= MIN_RUN_TOKENS for state in holders)
+                may_preempt = name == majority_tenant and has_progressed and not request.resumed
+
+            preemptible = [state for state in holders if state.preemptible]
+            if may_preempt and preemptible:
+                victim = max(preemptible, key=_preemption_order)
+                victims.append(victim)
+                shortfall -= tenant.remove(victim, resource)
+            else:
+                del candidates[name]
+        return victims
+
+    def _background_victims(
+        self, claimant: AssignmentState, resource: Resource, shortfall: int
+    ) -> dict[AssignmentState, int]:
+        """Return the background work that yields to an offer of its own tenant, and how much each victim frees."""
+        tenant = self._tenants.get(claimant.offer.request.tenant)
+        # `_take_background_lane` handles lanes.
+        if tenant is None or resource is Resource.LANES or _is_background(claimant):
+            return {}
+        background = tenant.background(resource)
+        if not background:
+            return {}
+
+        trial = tenant.copy()
+        trial.add(claimant)  # A prefix that a victim shares with the claimant is not freed.
+        freed_by_victim: dict[AssignmentState, int] = {}
+        for victim in sorted(background, key=_preemption_order, reverse=True):
+            if shortfall <= 0:
+                break
+            freed_by_victim[victim] = trial.remove(victim, resource)
+            shortfall -= freed_by_victim[victim]
+        return freed_by_victim
 
     def _prefetch_victims(self, resource: Resource, shortfall: int) -> list[AssignmentState]:
         """Return prefetches that together free `shortfall` of a resource, or none if all of them are not enough."""
         victims = []
         for tenant in self._tenants.values():
             prefetches = [state for state in tenant.holders(resource) if state.offer.request.prefetch]
-            remaining = tenant.copy() if prefetches else tenant
+            if not prefetches:
+                continue
+            trial = tenant.copy()
             for victim in sorted(prefetches, key=_preemption_order, reverse=True):
                 victims.append(victim)
-                shortfall -= remaining.free(victim, resource)
+                shortfall -= trial.remove(victim, resource)
                 if shortfall <= 0:
                     return victims
         return []
 
-    def _victims_by_share(self, state: AssignmentState, resource: Resource, shortfall: int) -> list[AssignmentState]:
-        request = state.offer.request
-        held = {name: tenant.held(resource) for name, tenant in self._tenants.items()}
-        victims = self._background_victims(state, resource, shortfall)
-        freed = sum(victims.values())
-        own = held.pop(request.tenant, 0) - freed
-        shortfall = shortfall - freed
-        in_use = own + sum(held.values())
-        needed = self.needed_tokens(state) if resource is Resource.KV_TOKENS else 1
-        usage_after = (own + needed) / _weight(state)
-        majority = next((name for name in held if not own and 2 * held[name] > in_use), None)
-        # Nothing may be preempted unless the whole claim succeeds, so it is tried on copies.
-        donors = {
-            name: self._tenants[name].copy()
-            for name in held
-            if name == majority or held[name] / self._tenants[name].weight > usage_after
-        }
-        while shortfall > 0:
-            if not donors:
-                return []
-            name = max(donors, key=lambda name: donors[name].usage(resource))
-            donor = donors[name]
-            holders = donor.holders(resource)
-            if len(holders) > 1:
-                may_preempt = name == majority or donor.usage(resource) > usage_after
-            else:
-                has_run = any(last.generated_tokens >= MIN_RUN_TOKENS for last in holders)
-                may_preempt = name == majority and has_run and not request.resumed
-            preemptible = [one for one in holders if one.preemptible]
-            if not (may_preempt and preemptible):
-                del donors[name]
-                continue
-            victim = max(preemptible, key=_preemption_order)
-            victims[victim] = donor.free(victim, resource)
-            shortfall -= victims[victim]
-        return list(victims)
 
-    def _background_victims(
-        self, state: AssignmentState, resource: Resource, shortfall: int
-    ) -> dict[AssignmentState, int]:
-        """Return the background work that yields to an offer of its own tenant, and how much each preempt frees."""
-        tenant = self._tenants.get(state.offer.request.tenant)
-        if tenant is None or resource is Resource.LANES or state.offer.request.is_background:
-            return {}
-        victims: dict[AssignmentState, int] = {}
-        background = tenant.background(resource)
-        if background:
-            tenant = tenant.copy()
-            tenant.add(state)  # A prefix that the offer shares is not freed.
-            for victim in sorted(background, key=_preemption_order, reverse=True):
-                if shortfall > 0:
-                    victims[victim] = tenant.free(victim, resource)
-                    shortfall -= victims[victim]
-        return victims
+def _majority(held_by_tenant: dict[str, int]) -> str | None:
+    """Return the name of the tenant that holds more than half of the total, if there is one."""
+    total = sum(held_by_tenant.values())
+    return next((name for name, held in held_by_tenant.items() if 2 * held > total), None)
+
+
+def _by_priority_then_wait(state: AssignmentState) -> tuple[float, ...]:
+    return state.offer.request.priority, state.accepted_at_ms or 0.0, state.arrival
 
 
 def _is_background(state: AssignmentState) -> bool:
     return state.offer.request.is_background
 
 
-def _queue_order(state: AssignmentState) -> tuple[bool, bool, bool, int, int]:
-    """Order one tenant's assignments: background work last, interrupted streams first, then by priority and arrival.
-
-    A prefetch follows the interrupted streams, whose clients are waiting.
-    """
-    request = state.offer.request
-    return _is_background(state), not request.interrupted, request.prefetch, request.priority, state.arrival
-
-
-def _preemption_order(state: AssignmentState) -> tuple[bool, bool, bool, int, float, int]:
-    """The greatest is preempted first: a prefetch, one without a lane, then the highest `priority` value, then the youngest.
-
-    A starved request is preempted last until it has run, or the room that was saved for it would be lost at once.
-    """
-    has_run = not state.offer.starved_ms or state.generated_tokens >= MIN_RUN_TOKENS
-    lacks_lane = state.phase in (Phase.RESTORING, Phase.WAITING)
-    request = state.offer.request
-    return request.prefetch, has_run, lacks_lane, request.priority, state.received_at_ms, state.arrival
-
-
-def _weight(state: AssignmentState) -> float:
+def _tenant_weight(state: AssignmentState) -> float:
     weight = state.offer.tenant_weight
-    return weight if weight > 0 else 1.0
+    return weight if weight > 0 else 1.0  # An offer without a tenant weight has 0.
 
 
-def _other_tokens(state: AssignmentState) -> int:
+def _unshared_tokens(state: AssignmentState) -> int:
+    """Return the input after the last full chunk, plus the reserved output."""
     return len(state.offer.request.tokens) % ACCOUNTING_TOKENS + state.reserved_tokens
 
 

@@ -1,19 +1,29 @@
-"""Save room on a worker for starved requests, which smaller or luckier ones would otherwise overtake for ever.
+"""Reserve capacity for starved requests, which smaller requests would otherwise overtake for ever.
 
-A router repeats a starved request's offer about once a second, with `reserve_if_declined`. Each decline gives the request a
-*ticket* that lasts a few seconds. Until the request is accepted or the ticket expires, the worker declines the offers
-that would take its room. Only the worker can decide this, because the offers come from several routers.
+A router calls a request starved once it has been blocked for too long. The router then repeats its offer to one worker
+about once a second, with `reserve_if_declined`. Each time `WorkerMachine` declines such an offer, it creates or renews
+a starvation reservation here. Only the worker can keep these, because the competing offers come from several routers.
 
-Running answers yield in the same way. Each attempt is owed one turn of output, or two requests that do not fit together
-would displace each other every few seconds. After that, answers are preempted until the room is there, youngest first.
+A starvation reservation holds no pages. It holds back competing requests until enough capacity has come free:
 
-Each tenant has one ticket, which goes to the lowest `priority` value and then to the longest wait. It always holds back the
-tenant's own offers. It also holds back other tenants', within limits that keep a greedy tenant from stalling them:
+    available KV cache   offer                    outcome
+     7,000 tokens        starved, 9,000 tokens    declined, and 9,000 tokens are reserved
+     7,000               another, 500             declined although it fits, because it would delay the starved request
+    10,000               another, 500             accepted, because 1,000 tokens are spare
+     9,500               starved, 9,000           accepted, which ends the reservation
 
-- Its tenant must have nothing left on the worker. Other tenants then wait only for each other's turns to end.
-- Only the ticket with the longest wait does. A request's wait begins when its tenant's previous one has started, so
-  tenants take turns however long their backlogs are.
-- Tickets for more than a quarter of the KV cache do so for at most a minute at a time, and a quarter of all time.
+Running answers are held back too. An answer that has generated its quantum (`quantum_tokens`) is preempted rather than
+allowed to grow. Without the quantum, two requests that do not fit together would displace each other constantly.
+
+A tenant has at most one starvation reservation: that of its request with the lowest `priority` value, and then with the
+longest wait. It holds back the tenant's own requests, except more urgent ones. It also holds back other tenants, within
+three limits that keep a greedy tenant from stalling them:
+
+- Its tenant must have no other assignment on the worker.
+- Among such reservations, only the one with the longest wait applies to other tenants. A request's wait begins when its
+  tenant's previous request has started, so tenants are served in round robin however long their backlogs are.
+- Large reservations, for more than a quarter of the KV cache, apply to other tenants for at most a minute at a time,
+  and for at most a quarter of all time.
 """
 
 from __future__ import annotations
@@ -24,105 +34,157 @@ from enum import Enum, auto
 
 from segue.protocol.messages import Offer, StarvationReservation
 
-TICKET_MS = 3_000.0
+RESERVATION_TTL_MS = 3_000.0
+"""A starvation reservation expires after this long, unless another offer of its request renews it."""
 MAX_HOLD_BACK_MS = 60_000.0
-_REST_FACTOR = 3.0
-_SMALL_SHARE = 0.25
-_MAX_SPARE_TOKENS = 2**32 - 1
+"""The longest period in which large reservations hold back other tenants."""
+_COOLDOWN_FACTOR = 3.0  # The cooldown after such a period is this many times as long as the period was.
+_MAX_SMALL_FRACTION = 0.25  # A reservation for more than this fraction of the KV cache is large.
+_MAX_SPARE_TOKENS = 2**32 - 1  # The protocol's field is a uint32.
 
 
-class _Reach(Enum):
-    """When a ticket may hold back other tenants."""
+class _Scope(Enum):
+    """The tenants that a reservation may hold back."""
 
-    NEVER = auto()
-    AT_TIMES = auto()
-    ALWAYS = auto()
+    OWN_TENANT = auto()  # Its tenant has other assignments on the worker.
+    ALL_TENANTS = auto()  # It is small.
+    ALL_TENANTS_THROTTLED = auto()  # It is large, so `_HoldBackThrottle` decides.
 
 
 @dataclass(frozen=True, slots=True)
-class _Ticket:
+class _StarvedRequest:
+    """The request that has its tenant's reservation, for `tokens` of KV cache."""
+
     request_id: str
     priority: int
-    since_ms: float
+    waiting_since_ms: float
     tokens: int
-    reach: _Reach
+    scope: _Scope
     expires_ms: float
 
 
-class Tickets:
-    """The tickets of one worker. Times are ms on the caller's clock."""
+class _HoldBackThrottle:
+    """Limits the time in which large reservations hold back other tenants.
+
+    While they are needed without a break, 60 s of holding back alternate with 180 s of cooldown.
+    """
 
     def __init__(self) -> None:
-        self._tickets: dict[str, _Ticket] = {}  # By tenant tag.
-        self._holding_since_ms: float | None = None  # Set while large tickets may hold back other tenants.
-        self._rest_until_ms = -math.inf
+        self._holding_since_ms: float | None = None
+        self._cooldown_until_ms = -math.inf
 
-    def __len__(self) -> int:
-        return len(self._tickets)
+    @property
+    def is_holding_back(self) -> bool:
+        return self._holding_since_ms is not None
 
-    def issue(self, offer: Offer, tokens: int, capacity_tokens: float, has_others: bool, now_ms: float) -> None:
-        """Issue or renew the ticket of a declined offer, unless a more urgent request of its tenant has it.
-
-        Args:
-            tokens: The tokens of KV cache that the offer needs.
-            capacity_tokens: Those of the whole worker.
-            has_others: Whether its tenant has other assignments on the worker.
-        """
-        self._advance(now_ms)
-        request = offer.request
-        since_ms = now_ms - offer.starved_ms
-        old = self._tickets.get(request.tenant_tag)
-        if old is not None and old.request_id == request.request_id:
-            since_ms = old.since_ms
-            tokens = max(tokens, old.tokens)
-        elif old is not None and (old.priority, old.since_ms) <= (request.priority, since_ms):
-            return
-        is_small = tokens <= _SMALL_SHARE * capacity_tokens
-        reach = _Reach.NEVER if has_others else _Reach.ALWAYS if is_small else _Reach.AT_TIMES
-        self._tickets[request.tenant_tag] = _Ticket(
-            request.request_id, request.priority, since_ms, tokens, reach, now_ms + TICKET_MS
-        )
-        self._advance(now_ms)
-
-    def redeem(self, offer: Offer, now_ms: float) -> None:
-        """Drop the ticket of an accepted offer, if it has one."""
-        self._advance(now_ms)
-        ticket = self._tickets.get(offer.request.tenant_tag)
-        if ticket is not None and ticket.request_id == offer.request.request_id:
-            del self._tickets[offer.request.tenant_tag]
-            self._advance(now_ms)
-
-    def unmet(self, available_tokens: float, now_ms: float) -> list[StarvationReservation]:
-        """Return the saved rooms that are larger than `available_tokens`."""
-        rooms = self.saved(available_tokens, now_ms)
-        return [room for room in rooms if self._tickets[room.tenant].tokens > available_tokens]
-
-    def saved(self, available_tokens: float, now_ms: float) -> tuple[StarvationReservation, ...]:
-        """Return the room that is saved, given the tokens of KV cache that a new assignment could get."""
-        self._advance(now_ms)
-        reaches = (_Reach.ALWAYS,) if self._holding_since_ms is None else (_Reach.ALWAYS, _Reach.AT_TIMES)
-        eligible = (ticket for ticket in self._tickets.values() if ticket.reach in reaches)
-        first = min(eligible, key=lambda ticket: ticket.since_ms, default=None)
-        return tuple(
-            StarvationReservation(
-                ticket.request_id,
-                tenant,
-                ticket.priority,
-                all_tenants=ticket is first,
-                spare_tokens=int(min(max(0, available_tokens - ticket.tokens), _MAX_SPARE_TOKENS)),
-            )
-            for tenant, ticket in self._tickets.items()
-        )
-
-    def _advance(self, now_ms: float) -> None:
-        """Drop expired tickets, and end or begin the period in which large ones may hold back other tenants."""
-        expiries = [ticket.expires_ms for ticket in self._tickets.values() if ticket.reach is _Reach.AT_TIMES]
-        needed_until_ms = max(expiries, default=now_ms)
+    def advance(self, now_ms: float, needed_until_ms: float) -> None:
+        """End or begin a period of holding back, given the time at which the last large reservation expires."""
         if self._holding_since_ms is not None:
             end_ms = min(needed_until_ms, self._holding_since_ms + MAX_HOLD_BACK_MS)
             if end_ms <= now_ms:
-                self._rest_until_ms = end_ms + _REST_FACTOR * (end_ms - self._holding_since_ms)
+                held_ms = end_ms - self._holding_since_ms
+                self._cooldown_until_ms = end_ms + _COOLDOWN_FACTOR * held_ms
                 self._holding_since_ms = None
-        if self._holding_since_ms is None and self._rest_until_ms <= now_ms < needed_until_ms:
+
+        if self._holding_since_ms is None and self._cooldown_until_ms <= now_ms < needed_until_ms:
             self._holding_since_ms = now_ms
-        self._tickets = {tenant: ticket for tenant, ticket in self._tickets.items() if now_ms < ticket.expires_ms}
+
+
+class StarvationReservations:
+    """The starvation reservations of one worker. Times are milliseconds on the caller's clock."""
+
+    def __init__(self) -> None:
+        self._by_tenant: dict[str, _StarvedRequest] = {}  # The keys are tenant tags.
+        self._throttle = _HoldBackThrottle()
+
+    def __len__(self) -> int:
+        return len(self._by_tenant)
+
+    def reserve(
+        self, offer: Offer, *, tokens: int, capacity_tokens: float, tenant_has_assignments: bool, now_ms: float
+    ) -> None:
+        """Create or renew the reservation of a declined offer, unless a more urgent request of its tenant has one.
+
+        Args:
+            offer: The declined offer.
+            tokens: The tokens of KV cache that the offer needs.
+            capacity_tokens: The size of the worker's whole KV cache.
+            tenant_has_assignments: Whether the offer's tenant has accepted assignments on the worker.
+            now_ms: The current time.
+        """
+        self._advance(now_ms)
+        request = offer.request
+        waiting_since_ms = now_ms - offer.starved_ms
+
+        current = self._by_tenant.get(request.tenant_tag)
+        if current is not None:
+            if current.request_id == request.request_id:
+                waiting_since_ms = current.waiting_since_ms
+                tokens = max(tokens, current.tokens)
+            elif (current.priority, current.waiting_since_ms) <= (request.priority, waiting_since_ms):
+                return
+
+        if tenant_has_assignments:
+            scope = _Scope.OWN_TENANT
+        elif tokens <= _MAX_SMALL_FRACTION * capacity_tokens:
+            scope = _Scope.ALL_TENANTS
+        else:
+            scope = _Scope.ALL_TENANTS_THROTTLED
+
+        self._by_tenant[request.tenant_tag] = _StarvedRequest(
+            request.request_id, request.priority, waiting_since_ms, tokens, scope, now_ms + RESERVATION_TTL_MS
+        )
+        self._advance(now_ms)
+
+    def on_accepted(self, offer: Offer, now_ms: float) -> None:
+        """End the reservation of an accepted offer, if it has one."""
+        self._advance(now_ms)
+        starved = self._by_tenant.get(offer.request.tenant_tag)
+        if starved is not None and starved.request_id == offer.request.request_id:
+            del self._by_tenant[offer.request.tenant_tag]
+            self._advance(now_ms)
+
+    def current(self, available_tokens: float, now_ms: float) -> tuple[StarvationReservation, ...]:
+        """Return the unexpired reservations, as the worker enforces them and reports them to routers.
+
+        Args:
+            available_tokens: The KV cache that a new assignment could get now. Whatever a starved request does not
+                need of it is that reservation's `spare_tokens`, which other requests may take.
+            now_ms: The current time.
+        """
+        self._advance(now_ms)
+        eligible = filter(self._may_hold_back_other_tenants, self._by_tenant.values())
+        longest_waiting = min(eligible, key=lambda starved: starved.waiting_since_ms, default=None)
+
+        reservations = []
+        for tenant_tag, starved in self._by_tenant.items():
+            spare_tokens = max(0, available_tokens - starved.tokens)
+            reservation = StarvationReservation(
+                starved.request_id,
+                tenant_tag,
+                starved.priority,
+                all_tenants=starved is longest_waiting,
+                spare_tokens=int(min(spare_tokens, _MAX_SPARE_TOKENS)),
+            )
+            reservations.append(reservation)
+        return tuple(reservations)
+
+    def unmet(self, available_tokens: float, now_ms: float) -> list[StarvationReservation]:
+        """Return the reservations for starved requests that do not fit into `available_tokens` yet."""
+        return [
+            reservation
+            for reservation in self.current(available_tokens, now_ms)
+            if self._by_tenant[reservation.tenant].tokens > available_tokens
+        ]
+
+    def _may_hold_back_other_tenants(self, starved: _StarvedRequest) -> bool:
+        if starved.scope is _Scope.ALL_TENANTS_THROTTLED:
+            return self._throttle.is_holding_back
+        return starved.scope is _Scope.ALL_TENANTS
+
+    def _advance(self, now_ms: float) -> None:
+        """Bring the throttle up to date, and drop the expired reservations."""
+        # The throttle comes first, because a period of holding back ends when its last reservation expired.
+        large = [starved for starved in self._by_tenant.values() if starved.scope is _Scope.ALL_TENANTS_THROTTLED]
+        self._throttle.advance(now_ms, needed_until_ms=max((starved.expires_ms for starved in large), default=now_ms))
+        self._by_tenant = {tag: starved for tag, starved in self._by_tenant.items() if now_ms < starved.expires_ms}

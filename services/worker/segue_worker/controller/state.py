@@ -1,4 +1,8 @@
-"""The mutable state that `WorkerMachine` keeps for each assignment, and the reports derived from it."""
+"""The mutable state that `WorkerMachine` keeps for each assignment, and the reports derived from it.
+
+An assignment is one attempt of a request on this worker. Its input is the prompt plus the output of earlier attempts.
+The machine (see `machine`) changes the state, and `shares` reads it to divide the worker among tenants.
+"""
 
 from __future__ import annotations
 
@@ -16,37 +20,55 @@ ACCOUNTING_TOKENS = 256
 class Phase(StrEnum):
     """The state of an assignment. `machine.TABLE` lists the transitions."""
 
-    RESERVING = "reserving"
+    RESERVING = "reserving"  # The engine has been asked for pages. The offer has no reply yet.
     VOIDED = "voided"  # Cancelled while the reservation is pending.
-    CLAIMING = "claiming"  # Not answered yet: the assignments that were preempted for it still hold their pages.
-    RESTORING = "restoring"
-    WAITING = "waiting"  # Ready to run when it is its turn.
+    CLAIMING = "claiming"  # The offer has no reply yet, and waits for the release of assignments that it preempted.
+    RESTORING = "restoring"  # Accepted, and loading stored KV cache.
+    WAITING = "waiting"  # Accepted, and waiting for a lane.
     QUEUED = "queued"  # Submitted to the engine.
     PREFILLING = "prefilling"
     DECODING = "decoding"
     ENDING = "ending"  # The result is sent, but the engine may still use the pages.
     FENCED = "fenced"  # Cancelled, but the engine or a restore may still use the pages.
-    GONE = "gone"
+    GONE = "gone"  # Released, or never known.
 
 
 @dataclass(eq=False)
 class AssignmentState:
-    """The progress of one assignment. Timestamps use the caller's clock and are None until the event occurs."""
+    """The progress of one assignment. Timestamps use the caller's clock and are None until the event occurs.
+
+    Attributes:
+        offer: The router's offer, which has the request.
+        tunnel: The id of the tunnel or direct call that delivered the offer.
+        arrival: The offer's sequence number on this worker.
+        received_at_ms: When the ingress received the request. A resumed answer thus keeps its age.
+        max_tokens: The most output tokens that fit `max_new_tokens`, the context and the whole KV cache.
+        reserved_tokens: The output tokens that the reservation covers, including a `Grow` that may yet be refused.
+        reserved_before_growth: The value of `reserved_tokens` to return to if the last `Grow` is refused.
+        growth_check_at: The value of `generated_tokens` at which the machine next decides about growth.
+        victims: While CLAIMING, the offers of the preempted assignments whose release it waits for.
+        cached_tokens: The prefix length on the device when the run starts, including restored tokens.
+        restored_by_tier: The restored tokens, by the tier that they came from.
+        computed_tokens: The input tokens that were prefilled.
+        generated_tokens: The output tokens of this attempt so far.
+    """
 
     offer: Offer
     tunnel: int
-    arrival: int  # Sequence number for queue ordering.
-    received_at_ms: float  # When the ingress received the request, so that a resumed answer keeps its age.
-    max_tokens: int  # The output that fits `max_new_tokens`, the context and the whole KV cache.
-    reserved_tokens: int  # The output that the reservation covers. It counts a `Grow` unless that is refused.
-    reserved_before: int = 0  # The same before the last `Grow`.
-    review_at: int = 0  # The number of generated tokens at which the machine next decides about growth.
+    arrival: int
+    received_at_ms: float
+    max_tokens: int
+    reserved_tokens: int
+    reserved_before_growth: int = 0
+    growth_check_at: int = 0
     phase: Phase = Phase.RESERVING
-    preempted_for_it: tuple[Offer, ...] = ()  # While CLAIMING: the assignments whose release it waits for.
-    cached_tokens: int = 0  # Prefix length on the device when the run starts, including restored tokens.
+    victims: tuple[Offer, ...] = ()
+
+    cached_tokens: int = 0
     restored_by_tier: tuple[TierTokens, ...] = ()
     computed_tokens: int = 0
     generated_tokens: int = 0
+
     accepted_at_ms: float | None = None
     fetch_at_ms: float | None = None
     restored_at_ms: float | None = None
@@ -61,12 +83,12 @@ class AssignmentState:
 
     @property
     def preemptible(self) -> bool:
-        """Whether the assignment may be preempted for a claim, or after its turn."""
+        """Whether the assignment may be preempted for another request. Any may before its first token."""
         return not (self.offer.request.non_preemptible and self.generated_tokens)
 
     @property
     def sequence_tokens(self) -> int:
-        """The input and the reserved output."""
+        """The number of input tokens plus the reserved output tokens."""
         return len(self.offer.request.tokens) + self.reserved_tokens
 
     @cached_property
@@ -93,22 +115,28 @@ class AssignmentState:
         )
 
     def timings(self) -> Timings:
-        """Return the duration of each phase, or 0 for a phase that has not ended."""
+        """Return the duration of each phase, or 0 for a phase that has not ended.
+
+        The timestamps divide the time to first token as follows. Without a restore, the first three coincide.
+
+            accepted     fetch       restored     scheduled     prefilled       first token
+               |  queue    |  restore   |   queue    |   prefill   |  first_token   |
+        """
         accepted = self.accepted_at_ms
-        restored = self.restored_at_ms
         if accepted is None:
             return Timings()
-        fetch = self.fetch_at_ms if self.fetch_at_ms is not None else accepted
-        restore_ms = 0.0 if restored is None else restored - fetch
-        ready = accepted if restored is None else restored
-        scheduled = self.scheduled_at_ms if self.scheduled_at_ms is not None else ready
-        prefilled = self.prefilled_at_ms
+
+        fetch = accepted if self.fetch_at_ms is None else self.fetch_at_ms
+        ready = accepted if self.restored_at_ms is None else self.restored_at_ms
+        scheduled = ready if self.scheduled_at_ms is None else self.scheduled_at_ms
         return Timings(
             queue_ms=(fetch - accepted) + (scheduled - ready),
-            restore_ms=restore_ms,
-            prefill_ms=0.0 if prefilled is None else prefilled - scheduled,
-            first_token_ms=0.0
-            if prefilled is None or self.first_token_at_ms is None
-            else self.first_token_at_ms - prefilled,
-            ttft_ms=0.0 if self.first_token_at_ms is None else self.first_token_at_ms - accepted,
+            restore_ms=_elapsed_ms(fetch, self.restored_at_ms),
+            prefill_ms=_elapsed_ms(scheduled, self.prefilled_at_ms),
+            first_token_ms=_elapsed_ms(self.prefilled_at_ms, self.first_token_at_ms),
+            ttft_ms=_elapsed_ms(accepted, self.first_token_at_ms),
         )
+
+
+def _elapsed_ms(start_ms: float | None, end_ms: float | None) -> float:
+    return 0.0 if start_ms is None or end_ms is None else end_ms - start_ms

@@ -20,6 +20,17 @@ class Device:
     """Interprets the machine for an engine whose pages hold one token each and are never shared.
 
     Unless `growth_tokens` is given, the first reservation covers the whole answer.
+
+    By default an offer has a prompt of 10 tokens and an output budget of 990, so it takes 1,000 tokens of KV cache.
+
+    Args:
+        tokens: The size of the KV cache.
+
+    Attributes:
+        started: The assignments that were submitted to the engine, in order.
+        preempted: The assignments that were preempted, in order.
+        declined: The reason for each declined offer.
+        growths: The number of times that a reservation has grown.
     """
 
     def __init__(
@@ -30,8 +41,8 @@ class Device:
         growth_tokens: int = 10**6,
         context: int = 10**6,
     ) -> None:
-        config = WorkerConfig(max_requests, lanes, page_tokens=1, growth_tokens=growth_tokens)
-        self.machine = WorkerMachine(7, {"f": context}, config)
+        config = WorkerConfig(max_requests=max_requests, lanes=lanes, page_tokens=1, growth_tokens=growth_tokens)
+        self.machine = WorkerMachine(epoch=7, contexts={"f": context}, config=config)
         self.generated: Counter[AssignmentId] = Counter()
         self.growths = 0
         self.offers: dict[AssignmentId, Offer] = {}
@@ -64,7 +75,7 @@ class Device:
             offer, assignment=AssignmentId(name, attempt), starved_ms=starved_ms, reserve_if_declined=bool(starved_ms)
         )
         self.offers[offer.assignment] = offer
-        self.feed(events.OfferReceived(offer, 1, 0.0, self._pages()))
+        self.feed(events.OfferReceived(offer, tunnel=1, pages=self._pages()))
         return offer.assignment
 
     def fill(self, tenant: str, count: int, **options: Any) -> list[AssignmentId]:
@@ -77,7 +88,7 @@ class Device:
 
     def decode(self, assignment: AssignmentId, tokens: int = 1) -> None:
         if self.machine.phase(assignment) is Phase.QUEUED:
-            self.feed(events.PrefillDone(assignment, 1))
+            self.feed(events.PrefillDone(assignment, computed_tokens=1))
         self.generated[assignment] += tokens
         if not self.machine.next_run(assignment, (0,) * tokens):
             self.feed(events.TokensSampled(assignment, (0,) * tokens, pages=self._pages()))
@@ -96,7 +107,10 @@ class Device:
                 if len(request.tokens) + self.generated[key] == self._reserved[key]:
                     waits += 1
                 elif self.machine.phase(key) is not Phase.FENCED:
-                    self.finish(key) if self.generated[key] + 1 == request.max_new_tokens else self.decode(key)
+                    if self.generated[key] + 1 == request.max_new_tokens:
+                        self.finish(key)
+                    else:
+                        self.decode(key)
         return waits
 
     def finish(self, assignment: AssignmentId) -> None:
@@ -144,6 +158,6 @@ class Device:
     def _reserve(self, offer: Offer, output_tokens: int) -> events.WorkerEvent:
         needed = len(offer.request.tokens) + output_tokens
         if needed > self._pages().free:
-            return events.ReservationRefused(offer.assignment, DeclineReason.INSUFFICIENT_PAGES, "", 0.0, self._pages())
+            return events.ReservationRefused(offer.assignment, DeclineReason.INSUFFICIENT_PAGES, pages=self._pages())
         self._reserved[offer.assignment] = needed
-        return events.ReservationMade(offer.assignment, 0, 0.0, self._pages())
+        return events.ReservationMade(offer.assignment, resident_tokens=0, pages=self._pages())

@@ -8,7 +8,7 @@ from collections import deque
 import pytest
 
 from segue.protocol.messages import GROWTH_TOKENS, QUANTUM_TOKENS, AssignmentId, DeclineReason
-from segue_worker.controller.starvation import TICKET_MS
+from segue_worker.controller.starvation import RESERVATION_TTL_MS
 from segue_worker.controller.state import AssignmentState, Phase
 from tests.services.worker.controller.device import Device
 
@@ -24,6 +24,7 @@ def test_an_undisturbed_answer_reserves_little_and_never_waits() -> None:
     answer = device.offer("a", budget=ENDLESS)
     assert device.load().pages.free == 10_000 - 10 - GROWTH_TOKENS
     assert device.run(3_200) == 0 and device.started == [answer] and not device.preempted
+    # It grew after every 32 tokens, and holds the prompt of 10, the output of 3,200 and the next reservation.
     assert device.growths == 100 and device.load().pages.free == 10_000 - 3_210 - GROWTH_TOKENS
 
 
@@ -37,7 +38,7 @@ def test_non_preemptible_answers_that_cannot_grow_do_not_deadlock() -> None:
 
 
 @pytest.mark.parametrize("non_preemptible", [False, True])
-def test_only_a_preemptible_answer_gives_up_its_lane_after_its_turn(non_preemptible: bool) -> None:
+def test_only_a_preemptible_answer_gives_up_its_lane_after_its_quantum(non_preemptible: bool) -> None:
     device = growing(lanes=1)
     answer = device.offer("a", budget=ENDLESS, non_preemptible=non_preemptible)
     urgent = device.offer("a", priority=-1)
@@ -50,6 +51,7 @@ def test_only_a_preemptible_answer_gives_up_its_lane_after_its_turn(non_preempti
 def test_an_answer_is_preempted_when_it_fills_the_worker(limit: str, non_preemptible: bool) -> None:
     device = growing(**{limit: 500})
     answer = device.offer("a", budget=ENDLESS, non_preemptible=non_preemptible)
+    # The prompt takes 10 of the 500 tokens.
     assert device.run(600) == 0 and device.preempted == [answer] and device.generated[answer] == 490
 
 
@@ -61,12 +63,12 @@ def test_the_youngest_is_preempted_and_a_resumed_answer_keeps_its_age() -> None:
     assert device.run(900) == 0 and device.preempted == [youngest, older] and device.running() == [resumed]
 
 
-def test_the_tenant_above_its_share_loses_the_room() -> None:
+def test_the_tenant_above_its_share_loses_the_kv_cache() -> None:
     device = growing(tokens=2_000)
     heavy = device.fill("a", 3, budget=ENDLESS)
     light = device.offer("b", budget=ENDLESS)
     device.run(800)
-    assert device.preempted == heavy[:0:-1] and device.running() == [heavy[0], light]
+    assert device.preempted == [heavy[2], heavy[1]] and device.running() == [heavy[0], light]
 
 
 def test_background_work_is_preempted_before_another_tenant() -> None:
@@ -81,7 +83,7 @@ def test_background_work_is_preempted_before_another_tenant() -> None:
 
 def test_background_work_grows_within_its_tenants_share() -> None:
     device = growing(tokens=2_000)
-    heavy = [device.offer("b", 750, budget=60, tokens=(number,) * 750) for number in range(2)]
+    heavy = [device.offer("b", prompt=750, budget=60, tokens=(number,) * 750) for number in range(2)]
     background = device.offer("a", budget=ENDLESS, priority=1)
     for _ in range(400):
         device.decode(background)
@@ -95,7 +97,7 @@ def test_growth_does_not_visit_the_other_answers(monkeypatch: pytest.MonkeyPatch
     for _ in range(QUANTUM_TOKENS // 32):
         device.decode(answers[0], 32)
     assert (
-        device.offer("a", 199_000, starved_ms=2_000, priority=1) in device.declined
+        device.offer("a", prompt=199_000, starved_ms=2_000, priority=1) in device.declined
         and device.load().starvation_reservations
     )
     visited = set()
@@ -110,35 +112,36 @@ def test_growth_does_not_visit_the_other_answers(monkeypatch: pytest.MonkeyPatch
     assert device.growths == growths + 1 and visited == {answers[0], answers[-1]}
 
 
-def test_an_answer_that_ends_in_time_spares_a_preempt() -> None:
+def test_an_answer_that_ends_in_time_spares_a_preemption() -> None:
     device = growing(tokens=200)
     long = device.offer("a", budget=150)
     short = device.offer("a", prompt=20, budget=70)
     assert device.run(150) == 0 and not device.preempted and device.generated == {long: 150, short: 70}
 
 
-def test_offers_leave_room_for_growth() -> None:
+def test_offers_leave_headroom_for_growth() -> None:
     device = growing(tokens=1_000, lanes=32)
     offered = device.fill("a", 12, budget=ENDLESS)
+    # Each answer takes 10 + 64 tokens and 32 of headroom. Nine leave 46 tokens, and a tenth needs 74.
     assert device.declined == dict.fromkeys(offered[9:], DeclineReason.INSUFFICIENT_PAGES)
     assert device.load().pages.free >= device.load().headroom_tokens == 9 * GROWTH_TOKENS // 2
 
 
-def test_saved_room_is_taken_from_the_youngest_answers_that_have_had_their_turn() -> None:
+def test_a_starved_request_preempts_the_youngest_answers_that_have_used_their_quantum() -> None:
     device = growing(tokens=10_000)
-    answers = [device.offer("a", 1_000, ENDLESS, tokens=(number,) * 1_000) for number in range(4)]
+    answers = [device.offer("a", prompt=1_000, budget=ENDLESS, tokens=(number,) * 1_000) for number in range(4)]
     device.run(QUANTUM_TOKENS - 200)
-    assert device.offer("a", 6_000, starved_ms=2_000, name="large") in device.declined
+    assert device.offer("a", prompt=6_000, starved_ms=2_000, name="large") in device.declined
     device.run(199)
     assert not device.preempted
-    device.now += TICKET_MS
+    device.now += RESERVATION_TTL_MS
     device.run()
-    assert device.offer("a", 6_000, starved_ms=2_000, name="large") in device.declined
+    assert device.offer("a", prompt=6_000, starved_ms=2_000, name="large") in device.declined
     device.run(GROWTH_TOKENS // 2)
-    assert device.preempted == answers[:0:-1]
-    assert device.offer("a", 2_000, interrupted=True) in device.declined
+    assert device.preempted == [answers[3], answers[2], answers[1]]
+    assert device.offer("a", prompt=2_000, interrupted=True) in device.declined
     device.step()
-    assert device.offer("a", 6_000, starved_ms=2_000, name="large") in device.running()
+    assert device.offer("a", prompt=6_000, starved_ms=2_000, name="large") in device.running()
 
 
 def test_a_long_answer_gives_up_one_place_among_max_requests() -> None:
@@ -150,7 +153,7 @@ def test_a_long_answer_gives_up_one_place_among_max_requests() -> None:
     assert device.preempted == answers[-1:] and device.offer("a", starved_ms=2_000, name="late") in device.running()
 
 
-def test_more_tenants_than_lanes_take_turns() -> None:
+def test_more_tenants_than_lanes_are_served_in_round_robin() -> None:
     device = growing(lanes=3)
     first, *_ = (device.offer(tenant, budget=ENDLESS) for tenant in "abc")
     device.run(100)
@@ -161,6 +164,7 @@ def test_more_tenants_than_lanes_take_turns() -> None:
     assert device.preempted == [first] and waiting in device.running()
 
 
+# With equal priority, it waits for 30 s, which is 3,000 steps, and then for the next growth at a multiple of 32.
 @pytest.mark.parametrize(("priority", "steps"), [(-1, QUANTUM_TOKENS), (0, 3_008), (1, None)])
 def test_a_tenants_own_request_gets_a_lane_if_it_is_more_urgent_or_has_waited_long(
     priority: int, steps: int | None
@@ -174,7 +178,7 @@ def test_a_tenants_own_request_gets_a_lane_if_it_is_more_urgent_or_has_waited_lo
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("mean_output", "max_preempted"), [(250, 0.05), (2_000, 0.4)])
-def test_a_full_queue_keeps_the_cache_full_and_causes_few_preempts(mean_output: int, max_preempted: float) -> None:
+def test_a_full_queue_keeps_the_cache_full_and_causes_few_preemptions(mean_output: int, max_preempted: float) -> None:
     capacity = 45_000
     rng = random.Random(0)
     device = growing(tokens=capacity, lanes=256, max_requests=256)

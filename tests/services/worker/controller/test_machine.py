@@ -30,15 +30,18 @@ from segue_worker.controller.machine import WorkerMachine
 from segue_worker.controller.state import Phase
 from tests.libs.protocol.builders import make_offer, request
 
-PAGES = Pages(10, 4, 1, 2, 3)
-CHAIN = (ChunkEntry(Chunk("c" * 64, "p" * 64, 0, 4)),)
+# `make_offer` builds an offer for this epoch, with 5 prompt tokens, at most 4 output tokens, and a predicted queue of
+# 100 ms.
+EPOCH = 7
+PAGES = Pages(total=10, free=4, reserved=1, loading=2, resident=3)
+CHAIN = (ChunkEntry(Chunk("c" * 64, "p" * 64, start=0, end=4)),)
 
 
 class Driver:
-    """Feeds events to a `WorkerMachine` with epoch 7 and logs its effects."""
+    """Feeds events to a `WorkerMachine` with a context of 100 tokens and logs its effects."""
 
     def __init__(self, config: WorkerConfig | None = None) -> None:
-        self.machine = WorkerMachine(7, {"f": 100}, config or WorkerConfig())
+        self.machine = WorkerMachine(EPOCH, {"f": 100}, config or WorkerConfig())
         self.now = 0.0
         self.log: list[effects.WorkerEffect] = []
 
@@ -68,11 +71,14 @@ def declined(emitted: list[effects.WorkerEffect]) -> OfferReply:
 
 # Changes that make an offer fail one admission check each, in the order in which the checks run.
 INVALID_OFFERS = [
-    (DeclineReason.WRONG_EPOCH, {"epoch": 6}),
+    (DeclineReason.WRONG_EPOCH, {"epoch": EPOCH - 1}),
     (DeclineReason.MODEL_NOT_LOADED, {"fingerprint": "g"}),
-    (DeclineReason.MODEL_NOT_LOADED, {"request": request("r", 5, 4, deadline_ms=1_000, tokenizer="other")}),
-    (DeclineReason.CONTEXT_EXCEEDED, {"request": request("r", 100, 1, deadline_ms=1_000)}),
-    (DeclineReason.DEADLINE_PASSED, {"request": request("r", 5, 4, deadline_ms=0)}),
+    (
+        DeclineReason.MODEL_NOT_LOADED,
+        {"request": request("r", prompt=5, budget=4, deadline_ms=1_000, tokenizer="other")},
+    ),
+    (DeclineReason.CONTEXT_EXCEEDED, {"request": request("r", prompt=100, budget=1, deadline_ms=1_000)}),
+    (DeclineReason.DEADLINE_PASSED, {"request": request("r", prompt=5, budget=4, deadline_ms=0)}),
 ]
 
 
@@ -93,19 +99,21 @@ def test_worker_state_checks_run_in_order() -> None:
     driver = Driver(WorkerConfig(max_requests=1))
     driver.offer(make_offer())
     driver.feed(events.DrainRequested())
-    assert declined(driver.offer(make_offer(), 1e6)).reason is DeclineReason.DUPLICATE
-    assert declined(driver.offer(make_offer("s"), 1e6)).reason is DeclineReason.DRAINING
+    assert declined(driver.offer(make_offer(), queue_ms=1e6)).reason is DeclineReason.DUPLICATE
+    assert declined(driver.offer(make_offer("s"), queue_ms=1e6)).reason is DeclineReason.DRAINING
     full = Driver(WorkerConfig(max_requests=1))
     full.offer(make_offer())
-    assert declined(full.offer(make_offer("s"), 1e6)).reason is DeclineReason.QUEUE_FULL
+    assert declined(full.offer(make_offer("s"), queue_ms=1e6)).reason is DeclineReason.QUEUE_FULL
     # Predicted 100 ms: the margin is the larger of 50 % and 200 ms.
-    assert declined(Driver().offer(make_offer(), 300.5)).reason is DeclineReason.QUEUE_LONGER
-    assert isinstance(Driver().offer(make_offer(), 300.0)[0], effects.Reserve)
+    assert declined(Driver().offer(make_offer(), queue_ms=300.5)).reason is DeclineReason.QUEUE_LONGER
+    assert isinstance(Driver().offer(make_offer(), queue_ms=300.0)[0], effects.Reserve)
     long = replace(make_offer().candidate, queue_ms=1_000.0)
-    assert isinstance(Driver().offer(make_offer(candidate=long), 1_500.0)[0], effects.Reserve)
-    assert declined(Driver().offer(make_offer(candidate=long), 1_501.0)).reason is DeclineReason.QUEUE_LONGER
+    assert isinstance(Driver().offer(make_offer(candidate=long), queue_ms=1_500.0)[0], effects.Reserve)
+    assert declined(Driver().offer(make_offer(candidate=long), queue_ms=1_501.0)).reason is DeclineReason.QUEUE_LONGER
 
 
+# The prefix saves 1,000 tokens of 5 ms each, and the router predicted 100 ms. A peer's prefix leaves the margin at 200
+# ms.
 @pytest.mark.parametrize(
     ("tier", "queue_ms", "is_accepted"),
     [(Tier.GPU, 5_100.0, True), (Tier.SSD, 5_100.0, True), (Tier.GPU, 5_101.0, False), (Tier.PEER, 301.0, False)],
@@ -131,18 +139,26 @@ def test_refused_reservation_declines_the_offer(reason: DeclineReason) -> None:
 def test_restore_prefill_and_decode_report_usage_and_timings() -> None:
     driver = Driver()
     driver.offer(make_offer(chain=CHAIN))
-    emitted = driver.feed(events.ReservationMade(ASSIGNMENT, 0, 20.0, PAGES))
+    emitted = driver.feed(events.ReservationMade(ASSIGNMENT, resident_tokens=0, queue_ms=20.0, pages=PAGES))
     assert isinstance(emitted[0], effects.Reply) and emitted[0].reply.accepted and emitted[0].reply.load.active == 1
     assert emitted[1] == effects.StartRestore(make_offer(chain=CHAIN), 0)
     driver.feed(events.FetchStarted(ASSIGNMENT), after=3)
-    emitted = driver.feed(events.RestoreDone(ASSIGNMENT, 4, (TierTokens(Tier.SSD, 4, 400),)), after=10)
+    restored = (TierTokens(Tier.SSD, tokens=4, bytes=400),)
+    emitted = driver.feed(events.RestoreDone(ASSIGNMENT, 4, restored), after=10)
     assert emitted == [effects.StartRun(ASSIGNMENT, make_offer().request, 4)]
     driver.feed(events.LaneGranted(ASSIGNMENT), after=2)
-    driver.feed(events.PrefillDone(ASSIGNMENT, 1), after=7)
+    driver.feed(events.PrefillDone(ASSIGNMENT, computed_tokens=1), after=7)
     delta = driver.feed(events.TokensSampled(ASSIGNMENT, (11, 12)), after=4)[0]
     assert isinstance(delta, effects.EmitDelta)
     assert (delta.delta.index, delta.delta.tokens) == (0, (11, 12))
-    assert delta.delta.usage == Usage(5, 4, 4, 1, 2, (TierTokens(Tier.SSD, 4, 400),))
+    assert delta.delta.usage == Usage(
+        prompt_tokens=5,
+        cached_tokens=4,
+        restored_tokens=4,
+        computed_tokens=1,
+        generated_tokens=2,
+        restored_by_tier=restored,
+    )
     first = delta.delta.timings
     assert driver.machine.next_run(ASSIGNMENT, (13,)) == TokenRun(2, (13,))
     assert driver.feed(events.TokensSampled(ASSIGNMENT, (14,))) == [effects.EmitRun(1, ASSIGNMENT, TokenRun(3, (14,)))]
@@ -150,6 +166,7 @@ def test_restore_prefill_and_decode_report_usage_and_timings() -> None:
     assert driver.result.usage.generated_tokens == 4
     timings = driver.result.timings
     assert timings == first
+    # These are the `after` values above. The queue time is 3 ms before the restore and 2 ms after it.
     assert (timings.queue_ms, timings.restore_ms, timings.prefill_ms, timings.first_token_ms) == (5, 10, 7, 4)
     assert timings.ttft_ms == 26
     assert not any(isinstance(effect, effects.Release) for effect in driver.log)  # The pages are still in use.
@@ -163,7 +180,7 @@ def test_last_prefill_step_is_split_between_prefill_and_first_token(
 ) -> None:
     driver = Driver()
     driver.offer(make_offer())
-    driver.feed(events.ReservationMade(ASSIGNMENT, 0))
+    driver.feed(events.ReservationMade(ASSIGNMENT, resident_tokens=0))
     driver.feed(events.LaneGranted(ASSIGNMENT), after=3)
     driver.feed(events.PrefillDone(ASSIGNMENT, 5, first_token_ms), after=9)
     delta = driver.feed(events.TokensSampled(ASSIGNMENT, (11,)))[0]
@@ -177,9 +194,9 @@ def test_last_prefill_step_is_split_between_prefill_and_first_token(
 def test_time_spent_on_earlier_prompts_counts_as_queueing(queued_ms: float, times: tuple[float, ...]) -> None:
     driver = Driver()
     driver.offer(make_offer())
-    driver.feed(events.ReservationMade(ASSIGNMENT, 0))
+    driver.feed(events.ReservationMade(ASSIGNMENT, resident_tokens=0))
     driver.feed(events.LaneGranted(ASSIGNMENT), after=3)
-    driver.feed(events.PrefillDone(ASSIGNMENT, 5, 4.0, queued_ms), after=9)
+    driver.feed(events.PrefillDone(ASSIGNMENT, computed_tokens=5, first_token_ms=4.0, queued_ms=queued_ms), after=9)
     delta = driver.feed(events.TokensSampled(ASSIGNMENT, (11,)))[0]
     assert isinstance(delta, effects.EmitDelta)
     timings = delta.delta.timings
@@ -189,11 +206,11 @@ def test_time_spent_on_earlier_prompts_counts_as_queueing(queued_ms: float, time
 def test_failed_restore_falls_back_to_prefill() -> None:
     driver = Driver()
     driver.offer(make_offer(chain=CHAIN))
-    driver.feed(events.ReservationMade(ASSIGNMENT, 0))
+    driver.feed(events.ReservationMade(ASSIGNMENT, resident_tokens=0))
     assert driver.feed(events.RestoreFailed(ASSIGNMENT, 2, (TierTokens(Tier.SSD, 2),), "gone")) == [
         effects.StartRun(ASSIGNMENT, make_offer().request, 2)
     ]
-    driver.feed(events.PrefillDone(ASSIGNMENT, 3))
+    driver.feed(events.PrefillDone(ASSIGNMENT, computed_tokens=3))
     delta = driver.feed(events.TokensSampled(ASSIGNMENT, (1,)))[0]
     assert isinstance(delta, effects.EmitDelta) and delta.delta.usage.cached_tokens == 2
 
@@ -201,20 +218,20 @@ def test_failed_restore_falls_back_to_prefill() -> None:
 def test_prefix_already_on_the_device_is_not_restored() -> None:
     driver = Driver()
     driver.offer(make_offer(chain=CHAIN))
-    emitted = driver.feed(events.ReservationMade(ASSIGNMENT, 4))
+    emitted = driver.feed(events.ReservationMade(ASSIGNMENT, resident_tokens=4))
     assert isinstance(emitted[1], effects.StartRun) and emitted[1].cached_tokens == 4
 
 
 def test_resumed_attempt_continues_the_token_index() -> None:
     driver = Driver()
-    value = replace(request("r", 3, 4, deadline_ms=9), tokens=(1, 2, 3, 80, 81))
+    value = replace(request("r", prompt=3, budget=4, deadline_ms=9), tokens=(1, 2, 3, 80, 81))
     driver.offer(make_offer(attempt=2, request=value))
     second = AssignmentId("r", 2)
-    driver.feed(events.ReservationMade(second, 0))
-    driver.feed(events.PrefillDone(second, 5))
+    driver.feed(events.ReservationMade(second, resident_tokens=0))
+    driver.feed(events.PrefillDone(second, computed_tokens=5))
     delta = driver.feed(events.TokensSampled(second, (82,)))[0]
     assert isinstance(delta, effects.EmitDelta)
-    assert delta.delta.index == 2 and delta.delta.usage == Usage(3, 0, 0, 5, 1)
+    assert delta.delta.index == 2 and delta.delta.usage == Usage(prompt_tokens=3, computed_tokens=5, generated_tokens=1)
     assert driver.machine.next_run(second, (83, 84)) == TokenRun(3, (83, 84))
 
 
@@ -225,10 +242,10 @@ def driver_in_phase(stage: str) -> Driver:
     driver = Driver()
     driver.offer(make_offer(chain=CHAIN))
     steps: list[events.WorkerEvent] = [
-        events.ReservationMade(ASSIGNMENT, 0),
-        events.RestoreDone(ASSIGNMENT, 4),
+        events.ReservationMade(ASSIGNMENT, resident_tokens=0),
+        events.RestoreDone(ASSIGNMENT, cached_tokens=4),
         events.LaneGranted(ASSIGNMENT),
-        events.PrefillDone(ASSIGNMENT, 1),
+        events.PrefillDone(ASSIGNMENT, computed_tokens=1),
     ]
     for step in steps[: STAGES.index(stage)]:
         driver.feed(step)
@@ -243,7 +260,7 @@ def test_cancel_stops_output_at_once_and_releases_after_quiescence(stage: str, c
     driver = driver_in_phase(stage)
     match cause:
         case "cancel":
-            driver.feed(events.CancelReceived(Cancel(ASSIGNMENT, 7)))
+            driver.feed(events.CancelReceived(Cancel(ASSIGNMENT, EPOCH)))
         case "tunnel":
             driver.feed(events.TunnelLost(1))
         case "drain":
@@ -261,19 +278,19 @@ def test_cancel_stops_output_at_once_and_releases_after_quiescence(stage: str, c
     before = len(driver.log)
     if stage == "reserving":
         assert driver.machine.phase(ASSIGNMENT) is Phase.VOIDED
-        driver.feed(events.ReservationMade(ASSIGNMENT, 0))
+        driver.feed(events.ReservationMade(ASSIGNMENT, resident_tokens=0))
     else:
         assert (
             any(isinstance(effect, effects.Stop) for effect in driver.log)
             and driver.machine.phase(ASSIGNMENT) is Phase.FENCED
         )
         for late in (
-            events.RestoreDone(ASSIGNMENT, 4),
+            events.RestoreDone(ASSIGNMENT, cached_tokens=4),
             events.TokensSampled(ASSIGNMENT, (1,)),
             events.Finished(ASSIGNMENT, FinishReason.LENGTH),
         ):
             assert driver.feed(late) == []
-        driver.feed(events.CancelReceived(Cancel(ASSIGNMENT, 7)))
+        driver.feed(events.CancelReceived(Cancel(ASSIGNMENT, EPOCH)))
         assert len(driver.log) == before
         driver.feed(events.Quiesced(ASSIGNMENT))
     assert [type(effect) for effect in driver.log[before:]] == [effects.Release]
@@ -284,12 +301,12 @@ def test_cancel_stops_output_at_once_and_releases_after_quiescence(stage: str, c
 @pytest.mark.parametrize(
     "end",
     [
-        [events.CancelReceived(Cancel(ASSIGNMENT, 7))],
+        [events.CancelReceived(Cancel(ASSIGNMENT, EPOCH))],
         [events.TunnelLost(1)],
         [events.DrainRequested(), events.DrainExpired()],
         [events.Finished(ASSIGNMENT, FinishReason.STOP)],
         [events.RunFailed(ASSIGNMENT, "out of memory")],
-        [events.Restarted(8)],
+        [events.Restarted(EPOCH + 1)],
     ],
 )
 def test_runs_lie_between_the_delta_and_the_end_and_within_the_budget(end: list[events.WorkerEvent]) -> None:
@@ -306,7 +323,7 @@ def test_runs_lie_between_the_delta_and_the_end_and_within_the_budget(end: list[
 
 def test_offer_overtaken_by_its_cancel_is_declined() -> None:
     driver = Driver()
-    assert driver.feed(events.CancelReceived(Cancel(ASSIGNMENT, 7))) == []
+    assert driver.feed(events.CancelReceived(Cancel(ASSIGNMENT, EPOCH))) == []
     assert declined(driver.offer(make_offer())).reason is DeclineReason.DUPLICATE
     assert isinstance(driver.offer(make_offer(attempt=2))[0], effects.Reserve)
 
@@ -314,7 +331,7 @@ def test_offer_overtaken_by_its_cancel_is_declined() -> None:
 def test_cancel_of_an_earlier_attempt_does_not_affect_a_later_one() -> None:
     driver = Driver()
     driver.offer(make_offer(attempt=2))
-    assert driver.feed(events.CancelReceived(Cancel(ASSIGNMENT, 7))) == []
+    assert driver.feed(events.CancelReceived(Cancel(ASSIGNMENT, EPOCH))) == []
     assert driver.machine.phase(AssignmentId("r", 2)) is Phase.RESERVING
     assert driver.machine.fence.counts["CancelReceived", WorkerFence.UNKNOWN_ASSIGNMENT] == 1
 
@@ -339,12 +356,12 @@ def test_failed_run_reports_its_error_and_releases_after_quiescence() -> None:
     ("stage", "event"),
     [
         ("reserving", events.TokensSampled(ASSIGNMENT, (1,))),
-        ("restoring", events.PrefillDone(ASSIGNMENT, 1)),
+        ("restoring", events.PrefillDone(ASSIGNMENT, computed_tokens=1)),
         ("queued", events.TokensSampled(ASSIGNMENT, (1,))),
         ("queued", events.Quiesced(ASSIGNMENT)),
-        ("prefilling", events.PrefillDone(ASSIGNMENT, 0)),
-        ("prefilling", events.PrefillDone(ASSIGNMENT, 6)),
-        ("decoding", events.RestoreDone(ASSIGNMENT, 4)),
+        ("prefilling", events.PrefillDone(ASSIGNMENT, computed_tokens=0)),
+        ("prefilling", events.PrefillDone(ASSIGNMENT, computed_tokens=6)),
+        ("decoding", events.RestoreDone(ASSIGNMENT, cached_tokens=4)),
         ("decoding", events.TokensSampled(ASSIGNMENT, ())),
         ("decoding", events.TokensSampled(ASSIGNMENT, (1, 2, 3, 4, 5))),
     ],
@@ -356,16 +373,16 @@ def test_impossible_engine_event_raises(stage: str, event: events.WorkerEvent) -
 
 def test_restart_forgets_assignments_and_declines_the_old_epoch() -> None:
     driver = driver_in_phase("decoding")
-    assert driver.feed(events.Restarted(8)) == []
+    assert driver.feed(events.Restarted(EPOCH + 1)) == []
     assert len(driver.machine) == 0
     assert declined(driver.offer(make_offer())).reason is DeclineReason.WRONG_EPOCH
-    assert isinstance(driver.offer(make_offer(epoch=8))[0], effects.Reserve)
+    assert isinstance(driver.offer(make_offer(epoch=EPOCH + 1))[0], effects.Reserve)
 
 
 def test_attempt_history_is_bounded() -> None:
     driver = Driver(WorkerConfig(attempts_remembered=10, max_requests=1_000))
     for number in range(50):
-        driver.feed(events.CancelReceived(Cancel(AssignmentId(f"x{number}", 1), 7)))
+        driver.feed(events.CancelReceived(Cancel(AssignmentId(f"x{number}", 1), EPOCH)))
     assert len(driver.machine._attempts) == 10
 
 
@@ -373,7 +390,7 @@ def test_attempt_history_is_bounded() -> None:
 def test_another_router_can_reuse_an_attempt_number_after_quiescence(first_tunnel: int) -> None:
     driver = Driver()
     driver.offer(make_offer(), tunnel=first_tunnel)
-    driver.feed(events.ReservationMade(ASSIGNMENT, 0))
+    driver.feed(events.ReservationMade(ASSIGNMENT, resident_tokens=0))
     driver.feed(events.TunnelLost(first_tunnel))
     assert declined(driver.offer(make_offer(), tunnel=2)).reason is DeclineReason.DUPLICATE
     driver.feed(events.Quiesced(ASSIGNMENT))
@@ -382,4 +399,4 @@ def test_another_router_can_reuse_an_attempt_number_after_quiescence(first_tunne
 
 def test_a_resumed_stream_is_not_declined_for_a_long_queue() -> None:
     resumed = replace(make_offer().request, output_start=3)
-    assert isinstance(Driver().offer(make_offer(request=resumed), 1e6)[0], effects.Reserve)
+    assert isinstance(Driver().offer(make_offer(request=resumed), queue_ms=1e6)[0], effects.Reserve)

@@ -18,7 +18,7 @@ def prefetch(device: Device, tenant: str, **fields: Any) -> AssignmentId:
 
 @pytest.mark.parametrize("limit", [{"tokens": 4_000}, {"max_requests": 4}], ids=["kv-cache", "max-requests"])
 @pytest.mark.parametrize("tenant", ["a", "b"])
-def test_a_prefetch_claims_no_room(limit: dict[str, int], tenant: str) -> None:
+def test_a_prefetch_claims_no_capacity(limit: dict[str, int], tenant: str) -> None:
     device = Device(**limit)
     device.fill("a", 4, priority=1)
     assert prefetch(device, tenant) in device.declined and not device.preempted
@@ -68,7 +68,7 @@ def test_a_prefetch_is_preempted_in_place_of_another_tenants_answer() -> None:
     assert device.preempted == [loading]
 
 
-def test_a_prefetch_gives_its_room_to_an_interrupted_stream_but_not_to_a_new_request() -> None:
+def test_a_prefetch_gives_its_kv_cache_to_an_interrupted_stream_but_not_to_a_new_request() -> None:
     device = Device(tokens=4_000)
     device.fill("a", 3)
     loading = prefetch(device, "a", prompt=999)

@@ -29,15 +29,29 @@ def test_lanes_are_divided_by_weight_and_every_tenant_gets_one(weight: float, la
     assert device.lanes() == {"a": 8 - lanes, "b": lanes} and len(device.preempted) == lanes
 
 
+def test_the_example_in_the_module_docstring() -> None:
+    device = Device(lanes=4)
+    device.fill("A", 4)
+    assert device.lanes() == {"A": 4}
+    device.offer("B", weight=3.0)
+    assert device.lanes() == {"A": 3, "B": 1}
+    device.fill("B", 2, weight=3.0)
+    assert device.lanes() == {"A": 1, "B": 3}
+    device.offer("B", weight=3.0)
+    assert device.lanes() == {"A": 1, "B": 3}
+    device.offer("C")
+    assert device.lanes() == {"A": 1, "B": 2, "C": 1}
+
+
 def test_priority_orders_and_protects_only_within_a_tenant() -> None:
     device = Device(lanes=2)
-    low = device.offer("a", priority=-1)
-    high = device.offer("a", priority=-9)
+    less_urgent = device.offer("a", priority=-1)
+    more_urgent = device.offer("a", priority=-9)
     later = device.offer("a")
     urgent = device.offer("a", priority=-99)
     stream = device.offer("a", interrupted=True)
     other = device.offer("b", priority=99)
-    assert device.preempted == [low] and device.running() == [high, other]
+    assert device.preempted == [less_urgent] and device.running() == [more_urgent, other]
     for _ in range(3):
         device.finish(device.running()[0])
     assert device.started[3:] == [stream, urgent, later]
@@ -60,7 +74,7 @@ def test_background_work_gives_its_lanes_to_its_own_tenant_only() -> None:
 
 
 @pytest.mark.parametrize("limit", [{"tokens": 4_000}, {"max_requests": 4}], ids=["kv-cache", "max-requests"])
-def test_background_work_gives_its_room_to_its_own_tenant_and_does_not_take_it_back(limit: dict[str, int]) -> None:
+def test_background_work_gives_its_capacity_to_its_own_tenant_and_does_not_take_it_back(limit: dict[str, int]) -> None:
     device = Device(**limit)
     interactive = device.offer("a")
     non_preemptible = device.offer("a", priority=1, non_preemptible=True)
@@ -139,7 +153,9 @@ def test_tenants_alternate_on_a_single_lane() -> None:
     device.fill("b", 3)
     for _ in range(6):
         device.finish(device.running()[0])
-    assert "".join(key.request_id[0] for key in device.started) == "aababab"
+    tenants = [device.offers[key].request.tenant for key in device.started]
+    # "a" took the lane before "b" arrived, so it is also first in the round robin.
+    assert tenants == ["a", "a", "b", "a", "b", "a", "b"]
 
 
 def test_a_tenants_only_answer_runs_a_while_and_does_not_take_its_lane_back() -> None:
@@ -167,7 +183,7 @@ def test_a_full_kv_cache_is_claimed_and_kept_from_the_preempted_tenant() -> None
     device = Device(tokens=6_000)
     heavy = device.fill("a", 6)
     light = device.offer("b", budget=1_490)
-    assert device.preempted == heavy[:3:-1] and device.machine.phase(light) is Phase.CLAIMING
+    assert device.preempted == [heavy[5], heavy[4]] and device.machine.phase(light) is Phase.CLAIMING
     assert device.declined[device.offer("a", budget=1)] is DeclineReason.INSUFFICIENT_PAGES
     device.step()
     assert device.lanes() == {"a": 4, "b": 1}
@@ -215,7 +231,7 @@ def test_a_shared_prompt_counts_once() -> None:
     assert device.machine.load(0.0, Pages(), 0.0).dominant_tenant == single.tenant_tag
 
 
-def test_a_full_queue_makes_room_for_another_tenant() -> None:
+def test_a_full_queue_frees_a_place_for_another_tenant() -> None:
     device = Device(lanes=2, max_requests=6)
     heavy = device.fill("a", 7)
     assert device.declined == {heavy[6]: DeclineReason.QUEUE_FULL}

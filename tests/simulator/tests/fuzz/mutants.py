@@ -81,9 +81,9 @@ def _without_rejection(disabled: Rejection) -> AbstractContextManager[Any]:
 def _without_decline(disabled: DeclineReason) -> AbstractContextManager[Any]:
     original = worker.WorkerMachine._check_admission
 
-    def check_admission(*arguments: Any) -> tuple[DeclineReason, str] | None:
+    def check_admission(*arguments: Any) -> worker._Refusal | None:
         refusal = original(*arguments)
-        return None if refusal is not None and refusal[0] is disabled else refusal
+        return None if refusal is not None and refusal.reason is disabled else refusal
 
     return patch.object(worker.WorkerMachine, "_check_admission", check_admission)
 
