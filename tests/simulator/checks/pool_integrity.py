@@ -72,13 +72,14 @@ def _check_prefix_cache(cache: PrefixCache, sequences: Collection[CachedSequence
             if not cache._can_start_at(sequence, end):
                 yield f"sequence {sequence.id} has a turn end at {end} but cannot be continued there"
     pages = {
-        prefix_hash: {number: sequence for run in runs for number, sequence in cache._runs.get(run, {}).items()}
-        for prefix_hash, runs in cache._pages.items()
+        prefix_hash: {number: sequence for span in spans for number, sequence in cache._spans.get(span, {}).items()}
+        for prefix_hash, spans in cache._pages.items()
     }
     if pages != expected_pages or cache._turn_ends != expected_turn_ends:
         yield "the prefix cache and the sequences list different positions"
-    if cache._runs.keys() != {run for runs in cache._pages.values() for run in runs} or not all(cache._runs.values()):
-        yield "the prefix cache has a run without pages or sequences"
+    spans_with_pages = {span for spans in cache._pages.values() for span in spans}
+    if cache._spans.keys() != spans_with_pages or not all(cache._spans.values()):
+        yield "the prefix cache has a span without pages or sequences"
     for prefix in cache.advertised.changes_since(None).added:
         if prefix.hash not in cache._pages and prefix.hash not in cache._turn_end_hashes:
             yield f"a prefix of {prefix.end} tokens is advertised but not cached"

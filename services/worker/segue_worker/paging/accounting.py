@@ -1,8 +1,19 @@
 """The page pool's state, and the edits to page tables that keep its reference counts right.
 
-A cached sequence has one page table per layer group, and a reservation is a request that is extending a sequence.
-Full-attention groups map all of a reservation's pages at once. Sliding-window groups keep them as *spare* pages, map
-them step by step, and *recycle* pages that leave the window as new spares.
+`pool`, `admission` and `restore` make all their changes through `PageAccounting`. A cached sequence has one page table
+per layer group, and a reservation belongs to the request that is extending a sequence (see `sequence`).
+
+A full-attention group maps all of a reservation's pages at once. A sliding-window group keeps them as spares, which are
+reserved but in no page table, and maps them step by step. When the spares run out, it recycles a page that has left the
+window as a new spare:
+
+    table index       0     1     2     3     4     5
+    full attention  | 10  | 11  | 12  | 13  | 14  | 15  |    14 and 15 are still empty
+    sliding window  |  -  |  -  | 22  | 23  |                spares: 20 and 21, recycled from indices 0 and 1
+                                ^           ^
+                           first_mapped    end of the computed tokens
+
+A page is freed when no page table maps it and no copy has it pinned.
 """
 
 from __future__ import annotations
@@ -72,14 +83,17 @@ class PageAccounting:
         if page == UNMAPPED:
             return False
         allocator.adjust_refs(page, refs=-1, protected_refs=-int(sequence.protected))
-        return not allocator.refs[page] and self._discard(group_id, page, recycle_to)
+        if allocator.refs[page]:  # Another sequence shares it.
+            return False
+        return self._discard(group_id, page, recycle_to)
 
     def truncate(
         self, sequence: CachedSequence, group_id: int, length: int, recycle_to: Reservation | None = None
     ) -> int:
         """Shorten a page table to `length` entries, and return the number of pages whose contents were discarded."""
         table = sequence.tables[group_id]
-        unreferenced = self._adjust_refs(sequence, group_id, table[max(length, sequence.first_mapped[group_id]) :], -1)
+        removed = table[max(length, sequence.first_mapped[group_id]) :]
+        unreferenced = self._adjust_refs(sequence, group_id, removed, change=-1)
         del table[length:]
         return sum(self._discard(group_id, page, recycle_to) for page in unreferenced)
 
@@ -114,11 +128,13 @@ class PageAccounting:
             self._recycle_or_free(group_id, page, self._recycle_after_unpin.pop((group_id, page), None))
 
     def free_spares(self, reservation: Reservation, group_id: int, keep: int = 0) -> None:
+        """Free all but `keep` of a reservation's spare pages in one layer group."""
         spare = reservation.spare[group_id]
         while len(spare) > keep:
             self.allocators[group_id].free(spare.pop())
 
     def _recycle_or_free(self, group_id: int, page: int, reservation: Reservation | None) -> None:
+        """Make a page a spare of `reservation`, or free it if there is no such reservation any more."""
         allocator = self.allocators[group_id]
         if reservation is None or self.reservations.get(reservation.assignment) is not reservation:
             allocator.free(page)
@@ -165,7 +181,7 @@ class PageAccounting:
         self.sync_protection(sequence)
 
     def sync_protection(self, sequence: CachedSequence) -> None:
-        """Update the evictable page counts if `sequence.in_use` has changed."""
+        """Update the evictable page counts if `sequence.in_use`, which protects it from eviction, has changed."""
         if sequence.protected == sequence.in_use:
             return
         sequence.protected = sequence.in_use
@@ -189,7 +205,11 @@ class PageAccounting:
     # --- Prefix sharing ---
 
     def share_prefix(self, reservation: Reservation, match: Match) -> None:
-        """Map a cached prefix into a reservation's empty sequence. A partial last page will be copied on write."""
+        """Branch from a cached prefix: map its pages into a reservation's empty sequence.
+
+        Both sequences will write into a partial last page, so the new one gets a copy. The engine makes that copy
+        before prefill, and the original is pinned until `finish_copies`.
+        """
         sequence = reservation.sequence
         source = match.sequence
         full_pages, partial_tokens = divmod(match.end, self.sizes.page)
@@ -204,17 +224,20 @@ class PageAccounting:
             # The step loop holds a reference to this list, so it is changed in place.
             sequence.tables[group_id][:] = [UNMAPPED] * first + pages
             sequence.first_mapped[group_id] = first
-            self._adjust_refs(sequence, group_id, pages, 1)
+            self._adjust_refs(sequence, group_id, pages, change=1)
+
         if partial_tokens:
             reservation.copy_source = source
             source.pending_copies += 1
             self.sync_protection(source)
-        sequence.end = reservation.cached_tokens = match.end
+
+        sequence.end = match.end
+        reservation.cached_tokens = match.end
         sequence.page_hashes = source.page_hashes[:full_pages]
-        # Chunks that this sequence restored earlier are stored, even if the source has not announced them yet.
-        sequence.announced_end = max(
-            sequence.announced_end, min(source.announced_end, self.sizes.chunk_start(match.end))
-        )
+
+        # The shared chunks need no second checkpoint. The sequence may know of more, if it restored them earlier.
+        announced_by_source = min(source.announced_end, self.sizes.chunk_start(match.end))
+        sequence.announced_end = max(sequence.announced_end, announced_by_source)
         sequence.durable_end = max(sequence.durable_end, min(source.durable_end, match.end))
 
     def first_shared_page(self, match: Match, group_id: int) -> int:
@@ -241,7 +264,7 @@ class PageAccounting:
                 pages = sorted(reservation.spare[group_id])
                 reservation.spare[group_id] = []
                 reservation.sequence.tables[group_id].extend(pages)
-                self._adjust_refs(reservation.sequence, group_id, pages, 1)
+                self._adjust_refs(reservation.sequence, group_id, pages, change=1)
 
     # --- Sliding windows ---
 
@@ -253,31 +276,36 @@ class PageAccounting:
         needed = self.sizes.num_pages(end) - len(table)
         if needed <= 0:
             return False
+
+        # Recycle the oldest pages, which must be outside the window, until there are enough spares.
         while len(spare) < needed:
             if sequence.first_mapped[group_id] >= self.first_window_page(sequence, group_id):
                 group = self.groups[group_id].name
                 raise PageStateError(f"{reservation.assignment} ran out of reserved pages of {group} at position {end}")
             self.trim_window(sequence, group_id, sequence.first_mapped[group_id] + 1, reservation)
+
         # Mapping up to a chunk ahead saves uploads of the page table during decode.
         lookahead = min(self.sizes.chunk // self.sizes.page, self.pages_left_to_map(reservation, group_id))
-        for _ in range(min(max(needed, lookahead), len(spare))):
+        pages_to_map = min(max(needed, lookahead), len(spare))
+        for _ in range(pages_to_map):
             table.append(pop_lowest(spare))
             self.add_ref(sequence, group_id, table[-1])
         return True
 
     def free_surplus(self, reservation: Reservation, group_id: int) -> None:
-        """Free the spare and out-of-window pages that a running request can no longer need, without waiting for it.
+        """Free the spare and out-of-window pages that a running request will not need before its end.
 
-        A leader keeps them until its followers have started. Its next step begins before they can, and would otherwise
-        discard the window at the end of their shared prefix.
+        Nothing is freed while other requests wait to share this one's prefix (its followers). Its next step begins
+        before they can start, and would otherwise discard the window at the end of that prefix.
         """
         if reservation.followers:
             followers = map(self.reservations.get, reservation.followers)
             if any(follower and follower.can_switch_prefix for follower in followers):
                 return
             reservation.followers.clear()
+
         sequence = reservation.sequence
-        first_mapped = reservation.sequence.first_mapped[group_id]
+        first_mapped = sequence.first_mapped[group_id]
         needed = self.pages_left_to_map(reservation, group_id)
         recyclable = max(0, self._first_useful_page(sequence, group_id) - first_mapped)
         surplus = len(reservation.spare[group_id]) + recyclable - needed
@@ -301,6 +329,7 @@ class PageAccounting:
         return sum(self.unmap(sequence, group_id, index, recycle_to) for index in range(first_mapped, first_kept))
 
     def pages_left_to_map(self, reservation: Reservation, group_id: int) -> int:
+        """Return the number of entries that a page table must still gain to cover the whole reservation."""
         return max(0, self.sizes.num_pages(reservation.max_end) - len(reservation.sequence.tables[group_id]))
 
     def first_window_page(self, sequence: CachedSequence, group_id: int) -> int:
@@ -310,12 +339,12 @@ class PageAccounting:
     def _first_useful_page(self, sequence: CachedSequence, group_id: int) -> int:
         """Return the first page table index that is needed to continue the sequence or to checkpoint it.
 
-        If the answer comes back rewritten, the next turn continues from the prompt's end. That window is kept too,
-        unless the answer has already recycled some of its pages.
+        A chat template may rewrite the answer in the next turn's prompt, which then shares only this prompt. So the
+        window at the prompt's end is kept too, unless the answer has already recycled some of its pages.
         """
         window = self.groups[group_id].window
         page = self.sizes.page
-        keeps_prompt = sequence.first_mapped[group_id] <= window_start(window, sequence.prompt_end) // page
-        branch = min(sequence.prompt_end, sequence.end) if keeps_prompt else sequence.end
+        has_prompt_window = sequence.first_mapped[group_id] <= window_start(window, sequence.prompt_end) // page
+        next_start = min(sequence.prompt_end, sequence.end) if has_prompt_window else sequence.end
         first_pending = min(sequence.pending_checkpoints, default=sequence.end) // page
-        return min(self.sizes.first_kept_page(window, branch), first_pending)
+        return min(self.sizes.first_kept_page(window, next_start), first_pending)

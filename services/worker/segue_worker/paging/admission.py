@@ -1,11 +1,19 @@
 """Admit a request to the KV cache: match its prefix, evict if necessary, and reserve all its pages or none.
 
-If an idle cached sequence ends exactly where the request's cached prefix ends, the request extends it in place.
-Otherwise the request *branches*: a new sequence shares the prefix's full pages and copies a partial last page.
+`pool.PagePool` calls this module. A request extends one cached sequence, which is a list of tokens with a page table
+per layer group. If an idle sequence ends exactly where the request's cached prefix ends, the request extends it in
+place. Otherwise the request branches: it gets a new sequence, which shares the prefix's full pages with the source
+sequence and copies a partial last page (copy-on-write). With 16 tokens per page, and a cached prefix of 40 tokens:
 
-A request never runs out of pages within its reservation, which grows by the same rule. Sliding windows need one more.
-A running request counts on recycling the pages that leave its window, which it cannot do once a branch shares them.
-The branch therefore reserves *replacement* pages and hands them to the running request.
+    positions         0-15    16-31   32-47   48-63
+    source          |   0   |   1   |   2   |             it has 40 tokens
+    in place        |   0   |   1   |   2   |   3   |     if the source is idle: one new page
+    branch          |   0   |   1   |   3   |   4   |     if it is running: page 3 starts as a copy of page 2
+                    |    shared     |  own pages    |
+
+A request never runs out of pages within its reservation. Sliding windows need care for that. A running request counts
+on recycling the pages that leave its window for its next tokens, which it cannot do once a branch shares them. The
+branch therefore reserves as many replacement pages, and gives them to the running request.
 """
 
 from __future__ import annotations
@@ -54,7 +62,13 @@ class AllocationRequest:
 
 @dataclass(frozen=True, slots=True)
 class Allocation:
-    """An admitted request's cached prefix length, the stored chunks that would extend it, and its prompt's hashes."""
+    """The outcome of an admission.
+
+    Attributes:
+        cached_tokens: The length of the prefix that is on the device.
+        chunks_to_restore: The stored chunks that would extend that prefix.
+        chunk_hashes: The hash of each full chunk of the prompt.
+    """
 
     cached_tokens: int
     chunks_to_restore: tuple[ChunkEntry, ...]
@@ -103,17 +117,21 @@ class Admission:
             raise PageStateError(f"{assignment} already has a reservation")
         if request.recompute:
             return Allocation(self._reserve(assignment, request, chunk_hashes, None, now_s), (), tuple(chunk_hashes))
+
+        # The router chose this worker for a prefix. If that is gone, it should plan again.
         match = self._find_prefix(request.namespace, request.tokens, chunk_hashes)
         cached_tokens = match.end if match else 0
         if request.min_cached_tokens > max(cached_tokens, self._longest_admitted_prefix(chunk_hashes)):
             raise PrefixGoneError(request.min_cached_tokens, cached_tokens)
+
         match, chunks = self._choose_restore(request, chunk_hashes, match)
         while True:
             try:
                 cached_tokens = self._reserve(assignment, request, chunk_hashes, match, now_s)
                 return Allocation(cached_tokens, chunks, tuple(chunk_hashes))
             except InsufficientPagesError:
-                if match is None or not (partial_tokens := match.end % self._sizes.page):
+                partial_tokens = match.end % self._sizes.page if match else 0
+                if match is None or not partial_tokens:
                     raise
                 # Copying a partial page protects its whole source sequence from eviction. Recompute that page instead.
                 limit = match.end - partial_tokens
@@ -131,6 +149,7 @@ class Admission:
         accounting = self._accounting
         sizes = self._sizes
         cached_tokens = match.end if match else 0
+
         if match and match.extends_in_place:
             sequence = match.sequence
             branch = None
@@ -139,28 +158,33 @@ class Admission:
             sequence = accounting.create_sequence(request.namespace, now_s)
             branch = match
             in_place = False
+
+        # Count the pages that each layer group needs.
         # A branch needs a page of its own for the copy of a partial page.
         first_own_page = sizes.num_pages(cached_tokens) if in_place else cached_tokens // sizes.page
         copy_source = branch.sequence if branch and cached_tokens % sizes.page else None
-        max_end = len(request.tokens) + max(1, request.max_new_tokens) - 1
+        max_end = len(request.tokens) + max(1, request.max_new_tokens) - 1  # The last token needs no KV cache.
         own_pages = [sizes.pages_to_reserve(group.window, first_own_page, max_end) for group in self._groups]
         replacements = self._count_replacements(branch)
         needed = [own + extra for own, extra in zip(own_pages, replacements, strict=True)]
 
-        sequence.reservation = reservation = Reservation(
+        # Free those pages. Giving the sequence its reservation first protects it from this eviction.
+        reservation = Reservation(
             assignment, sequence, max_end, cached_tokens, in_place, first_own_page, request.recompute
         )
+        sequence.reservation = reservation
         if branch and not copy_source:
             # Share before evicting, so that one common page does not protect the rest of a long source sequence.
             accounting.share_prefix(reservation, branch)
         try:
-            self._make_room(needed, copy_source, now_s)
+            self._evict_until_free(needed, copy_source, now_s)
         except InsufficientPagesError:
             sequence.reservation = None
             if not in_place:
                 accounting.evict(sequence, EvictionReason.UNUSED)
             raise
 
+        # Nothing can fail from here on.
         accounting.reservations[assignment] = reservation
         reservation.spare = accounting.allocate(own_pages)
         sequence.tokens = array("I", request.tokens.data)
@@ -169,7 +193,7 @@ class Admission:
         sequence.last_used_s = now_s
         if branch:
             self._give_replacements(branch, replacements)
-            if copy_source:
+            if copy_source:  # This had to wait, because the copy's target is one of the new pages.
                 accounting.share_prefix(reservation, branch)
         accounting.map_full_attention_pages(reservation)
         accounting.sync(sequence)
@@ -179,20 +203,22 @@ class Admission:
         """Extend a reservation to this much output, or raise `InsufficientPagesError` and change nothing."""
         max_end = max(reservation.max_end, reservation.sequence.prompt_end + output_tokens - 1)
         needed = [self._pages_to_grow(reservation, group_id, max_end) for group_id in range(len(self._groups))]
-        self._make_room(needed, None, now_s)
+        self._evict_until_free(needed, None, now_s)
         for spare, pages in zip(reservation.spare, self._accounting.allocate(needed), strict=True):
             spare.extend(pages)
         self._accounting.map_full_attention_pages(reservation)
         reservation.max_end = max_end
 
     def _pages_to_grow(self, reservation: Reservation, group_id: int, max_end: int) -> int:
-        """Return the further pages that a layer group needs. A sliding window also recycles those it does not share."""
+        """Return the further pages that a layer group needs. A sliding window can recycle its unshared pages."""
         sequence = reservation.sequence
         window = self._groups[group_id].window
         table = sequence.tables[group_id]
         refs = self._accounting.allocators[group_id].refs
-        own = table[max(reservation.first_own_page, sequence.first_mapped[group_id]) :] if window else ()
-        recyclable = sum(page != UNMAPPED and refs[page] == 1 for page in own)
+        recyclable = 0
+        if window:
+            own_pages = table[max(reservation.first_own_page, sequence.first_mapped[group_id]) :]
+            recyclable = sum(page != UNMAPPED and refs[page] == 1 for page in own_pages)
         needed = self._sizes.pages_to_reserve(window, len(table), max_end, recyclable)
         return max(0, needed - len(reservation.spare[group_id]))
 
@@ -214,25 +240,34 @@ class Admission:
 
         A restore starts at a chunk boundary, so `match` is shortened to one if the stored chunks reach further.
         """
+        # The last token must be computed, so a chunk that includes it is of no use.
         chain = [entry for entry in request.chain if entry.chunk.end < len(request.tokens)]
         cached_tokens = match.end if match else 0
         if not chain or chain[-1].chunk.end <= cached_tokens:
             return match, ()
+
         start = self._sizes.chunk_start(cached_tokens)
         chunks = tuple(entry for entry in chain if entry.chunk.start >= start)
         if not chain_matches(chunks, start, request.namespace.root, request.tokens, chunk_hashes):
             return match, ()
         if start == 0:
             return None, chunks
+
+        # Prefill may be unable to start at that boundary, if a sliding window has moved past it.
         shortened = self._prefix_cache.find(request.namespace.root, request.tokens, chunk_hashes, start)
-        return (shortened, chunks) if shortened and shortened.end == start else (match, ())
+        if shortened and shortened.end == start:
+            return shortened, chunks
+        return match, ()
 
     def _count_replacements(self, branch: Match | None) -> list[int]:
         """Return, for each layer group, the pages that a branch must give to the request running on its source."""
         counts = [0] * len(self._groups)
-        if branch is None or (running := branch.sequence.reservation) is None:
+        running = branch.sequence.reservation if branch else None
+        if branch is None or running is None:
             return counts
+
         for group_id in self._accounting.window_group_ids:
+            # Replace the running request's own pages that the branch shares, but no more than it would have recycled.
             first = max(self._accounting.first_shared_page(branch, group_id), running.first_own_page)
             shared = self._sizes.num_pages(branch.end) - first
             to_be_recycled = self._accounting.pages_left_to_map(running, group_id) - len(running.spare[group_id])
@@ -247,7 +282,7 @@ class Admission:
 
     # --- Evicting ---
 
-    def _make_room(self, needed: Sequence[int], keep: CachedSequence | None, now_s: float) -> None:
+    def _evict_until_free(self, needed: Sequence[int], keep: CachedSequence | None, now_s: float) -> None:
         """Evict sequences other than `keep` until each layer group has its `needed` pages free."""
         accounting = self._accounting
         for victim in self._plan_eviction(needed, keep, now_s):
@@ -266,9 +301,13 @@ class Admission:
         missing = [count - allocator.num_free for count, allocator in zip(needed, allocators, strict=True)]
         if max(missing) <= 0:
             return []
+
         plan: list[_Victim] = []
+        # A page is freed when its last user goes, so the simulation counts down copies of the user counts.
         users = [allocator.users() for allocator in allocators]
-        trimmed_to: dict[tuple[CachedSequence, int], int] = {}
+        trimmed_to: dict[
+            tuple[CachedSequence, int], int
+        ] = {}  # By (sequence, group id): the planned start of its table.
         for victim in self._candidates(tuple(missing), keep, now_s):
             plan.append(victim)
             for group_id, entries in self._pages_of(victim, trimmed_to):
@@ -284,14 +323,20 @@ class Admission:
         )
 
     def _candidates(self, missing: Sequence[int], keep: CachedSequence | None, now_s: float) -> Iterator[_Victim]:
-        """Yield the possible evictions in order of preference. Those that lose pending checkpoints come last."""
+        """Yield the possible evictions in order of preference, given the pages that each layer group is `missing`."""
         sequences = [sequence for sequence in self._accounting.sequences.values() if sequence is not keep]
         idle = eviction_order((sequence for sequence in sequences if not sequence.in_use), now_s, self._reload_cost)
+
+        # First, idle sequences that have nothing left to store.
         yield from (_Victim(sequence, EvictionReason.CAPACITY) for sequence in idle if not sequence.pending_checkpoints)
+
+        # Next, the pages outside a sliding window that are kept only for a pending checkpoint.
         short_groups = [group_id for group_id in self._accounting.window_group_ids if missing[group_id] > 0]
         for sequence in sequences:
             if sequence.pending_checkpoints and sequence.reservation is None:
                 yield from (_Victim(sequence, EvictionReason.PRESSURE, group_id) for group_id in short_groups)
+
+        # Last, whole sequences with pending checkpoints.
         yield from (_Victim(sequence, EvictionReason.PRESSURE) for sequence in idle if sequence.pending_checkpoints)
 
     def _pages_of(
@@ -304,7 +349,8 @@ class Admission:
             if victim.group_id is None:
                 yield group_id, table[start:]
             elif victim.group_id == group_id:
-                end = trimmed_to[sequence, group_id] = self._accounting.first_window_page(sequence, group_id)
+                end = self._accounting.first_window_page(sequence, group_id)
+                trimmed_to[sequence, group_id] = end
                 yield group_id, table[start:end]
 
     # --- Reusing a prefix that is computed after admission ---
@@ -314,6 +360,8 @@ class Admission:
         sequence = reservation.sequence
         chunk = self._sizes.chunk
         hashes = sequence.chunk_hashes[: (len(sequence.tokens) - 1) // chunk]
+
+        # Find the leader: the earlier request that shares the most chunks, and has not computed them yet.
         leader = None
         num_chunks = sequence.end // chunk
         end = 0
@@ -331,9 +379,12 @@ class Admission:
                 end = shared_end
         if leader is None:
             return None
+
+        # Another sequence may have the whole prefix already.
         match = self._find_prefix(sequence.namespace, sequence.tokens, sequence.chunk_hashes)
         if match and match.end >= end:
             return None
+
         self._accounting.reservations[leader].followers.add(reservation.assignment)
         parent = hashes[num_chunks - 1]
         tail = sequence.tokens[num_chunks * chunk : end]
@@ -346,12 +397,15 @@ class Admission:
         match = self._find_prefix(sequence.namespace, sequence.tokens, sequence.chunk_hashes)
         if match is None or match.end <= sequence.end or match.sequence is sequence:
             return
+
         replacements = self._count_replacements(match)
         if any(
             count > allocator.num_free for count, allocator in zip(replacements, accounting.allocators, strict=True)
         ):
             return
         self._give_replacements(match, replacements)
+
+        # Empty the request's page tables, and then branch from the longer prefix.
         accounting.finish_copies(reservation)
         first_own_page = match.end // self._sizes.page
         for group_id, group in enumerate(self._groups):
@@ -360,6 +414,7 @@ class Admission:
             accounting.truncate(sequence, group_id, 0)
             needed = self._sizes.pages_to_reserve(group.window, first_own_page, reservation.max_end)
             accounting.free_spares(reservation, group_id, keep=needed)
+
         reservation.first_own_page = first_own_page
         accounting.share_prefix(reservation, match)
         accounting.map_full_attention_pages(reservation)
@@ -393,8 +448,9 @@ def chain_matches(
     size = chunking.chunk_tokens
     for index, entry in enumerate(chain, start // size):
         chunk = entry.chunk
-        if not index * size == chunk.start < chunk.end <= len(tokens):
+        if chunk.start != index * size or not chunk.start < chunk.end <= len(tokens):
             return False
+
         parent = chunk_hashes[index - 1] if index else root
         if chunk.end == chunk.start + size:
             expected = chunk_hashes[index]
@@ -403,7 +459,7 @@ def chain_matches(
                 expected = node_hash(parent, tokens[chunk.start : chunk.end], chunking)
             except IdentityError:  # The chain comes from the caller, and a malformed one must not crash the worker.
                 return False
-            if entry is not chain[-1]:
+            if entry is not chain[-1]:  # Only the last chunk may be a tail.
                 return False
         if (chunk.parent, chunk.hash) != (parent, expected):
             return False

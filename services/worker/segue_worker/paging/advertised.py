@@ -1,5 +1,7 @@
 """The cached prefixes that a worker advertises to routers. Every engine follows these rules.
 
+An engine keeps its prefixes in an `AdvertisedPrefixes`, and each heartbeat reads the changes since the previous one.
+
 An engine can reuse a prefix at any page, but each router keeps an entry for every advertised prefix of every worker.
 A worker therefore advertises only the positions at which a later prompt is likely to continue:
 
@@ -21,10 +23,10 @@ from segue.continuation.chunking import Chunking
 from segue.protocol.messages import Resident, Tier
 
 MAX_TAILS = 1_024
-"""Positions inside chunks. This covers at least the last hundred requests."""
+"""The most advertised prefixes that end inside a chunk. This covers at least the last hundred requests."""
 
 MAX_CHUNKS = 15_360
-"""At about 140 bytes for each prefix, a snapshot then fits a tunnel's frame of 4 MiB."""
+"""The most that end with a full chunk. At about 140 bytes each, a snapshot then fits a tunnel's frame of 4 MiB."""
 
 _LOG_LENGTH = MAX_CHUNKS + MAX_TAILS
 
@@ -38,6 +40,11 @@ def page_boundaries(chunking: Chunking, cached_tokens: int, prompt_tokens: int) 
     - The prompt's last two pages, for a repeated prompt, its other choices, or a next turn that rewrites the answer.
       Chat templates often rewrite the prompt's last few tokens too.
 
+    For a prompt of 1,000 tokens, of which 400 were cached:
+
+    >>> sorted(page_boundaries(Chunking(256, 16), cached_tokens=400, prompt_tokens=1000))
+    [16, 32, 64, 128, 400, 976, 992]
+
     Args:
         chunking: The model's chunking. A page here is `tail_tokens` long, so a model without tails has no boundaries.
         cached_tokens: The length of the prefix that the request did not have to compute.
@@ -45,9 +52,11 @@ def page_boundaries(chunking: Chunking, cached_tokens: int, prompt_tokens: int) 
     """
     page = chunking.tail_tokens
     chunk = chunking.chunk_tokens
-    last = (prompt_tokens - 1) // page * page
-    doublings = (page << power for power in range((chunk // page).bit_length()))
-    return {end for end in (*doublings, cached_tokens // page * page, last - page, last) if end > 0 and end % chunk}
+    doublings = [page << power for power in range((chunk // page).bit_length())]
+    cached_end = cached_tokens // page * page
+    last_page_start = (prompt_tokens - 1) // page * page
+    positions = (*doublings, cached_end, last_page_start - page, last_page_start)
+    return {end for end in positions if end > 0 and end % chunk}  # The end of a chunk is advertised anyway.
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,21 +84,22 @@ class AdvertisedPrefixes:
         # By hash, least recently added first. They have separate limits, so that short requests displace no chunks.
         self._chunks: OrderedDict[str, Resident] = OrderedDict()
         self._tails: OrderedDict[str, Resident] = OrderedDict()
-        self._log: deque[str] = deque(maxlen=_LOG_LENGTH)
-        self._version = 0
+        self._log: deque[str] = deque(maxlen=_LOG_LENGTH)  # The hash of each recently added or withdrawn prefix.
+        self._version = 0  # The number of changes so far.
 
     def __contains__(self, prefix_hash: str) -> bool:
         return prefix_hash in self._chunks or prefix_hash in self._tails
 
     def add(self, prefix_hash: str, end: int, fingerprint: str) -> None:
         """Advertise a prefix of `end` tokens, or mark it as recently used."""
-        prefixes, limit = (self._tails, MAX_TAILS) if end % self._chunk_tokens else (self._chunks, MAX_CHUNKS)
+        is_tail = end % self._chunk_tokens != 0
+        prefixes = self._tails if is_tail else self._chunks
         if prefix_hash in prefixes:
             prefixes.move_to_end(prefix_hash)
             return
         prefixes[prefix_hash] = Resident(prefix_hash, end, Tier.GPU, fingerprint)
         self._record_change(prefix_hash)
-        if len(prefixes) > limit:
+        if len(prefixes) > (MAX_TAILS if is_tail else MAX_CHUNKS):
             self.discard(next(iter(prefixes)))
 
     def discard(self, prefix_hash: str) -> None:
@@ -101,12 +111,15 @@ class AdvertisedPrefixes:
         """Return the changes after `version`, or a snapshot if it is None or outside the log."""
         if version is None or not 0 <= self._version - version <= len(self._log):
             return ResidencyUpdate(self._version, (*self._chunks.values(), *self._tails.values()), (), snapshot=True)
+
+        # A prefix may have changed several times. Only its present state is reported.
         changed = {
             prefix_hash: self._chunks.get(prefix_hash) or self._tails.get(prefix_hash)
             for prefix_hash in islice(reversed(self._log), self._version - version)
         }
         removed = tuple(prefix_hash for prefix_hash, prefix in changed.items() if prefix is None)
-        return ResidencyUpdate(self._version, tuple(filter(None, changed.values())), removed, snapshot=False)
+        added = tuple(prefix for prefix in changed.values() if prefix is not None)
+        return ResidencyUpdate(self._version, added, removed, snapshot=False)
 
     def _record_change(self, prefix_hash: str) -> None:
         self._version += 1

@@ -1,4 +1,12 @@
-"""The free list, states and reference counts of one layer group's KV cache pages."""
+"""The free list, states and reference counts of one layer group's KV cache pages.
+
+`accounting.PageAccounting` has one allocator per layer group, and updates it whenever it edits a page table. A page
+normally goes through these states:
+
+    FREE --> RESERVED --> [LOADING] --> RESIDENT --> EVICTING --> FREE
+
+A page stays RESIDENT after its request has ended. It is evictable while only idle sequences map it.
+"""
 
 from __future__ import annotations
 
@@ -61,7 +69,8 @@ class PageAllocator:
         refs: The number of page tables that map the page.
         protected_refs: How many of those belong to sequences that are in use and so cannot be evicted.
         pins: The number of checkpoint and copy-on-write operations that are reading the page.
-        generations: Incremented when the page loses its contents, so that a late load can be recognized.
+        generations: A counter that is incremented when the page loses its contents, so that a late load can be
+            recognized.
     """
 
     def __init__(self, group: str, total: int) -> None:
@@ -73,7 +82,8 @@ class PageAllocator:
         self.pins = array("i", [0]) * total
         self.generations = [0] * total
         self.num_evictable = 0
-        self._count_by_state = [total, 0, 0, 0, 0]
+        self._count_by_state = [0] * len(PageState)
+        self._count_by_state[PageState.FREE] = total
         # A min-heap: ascending consecutive pages are copied in one transfer, whatever order they were freed in.
         self._free = list(range(total))
 
@@ -108,6 +118,7 @@ class PageAllocator:
         heapq.heappush(self._free, page)
 
     def set_state(self, page: int, state: PageState) -> None:
+        """Move a page to its next state. An eviction or an abandoned load starts a new generation of the page."""
         old = self.states[page]
         if state not in _NEXT_STATES[old]:
             raise self._error(page, f"cannot go from {old.name} to {state.name}")
@@ -124,14 +135,16 @@ class PageAllocator:
         was_evictable = self._is_evictable(page)
         self.refs[page] += refs
         self.protected_refs[page] += protected_refs
-        self.num_evictable += self._is_evictable(page) - was_evictable
+        if self._is_evictable(page) != was_evictable:
+            self.num_evictable += -1 if was_evictable else 1
 
     def adjust_table_refs(self, entries: Sequence[int], *, refs: int = 0, protected_refs: int = 0) -> list[int]:
         """Like `adjust_refs`, for the mapped entries of one page table. Return the pages left without a reference."""
         if not entries:
             return []
+
         pages = mapped_ids(entries)
-        all_refs = np.asarray(self.refs)
+        all_refs = np.asarray(self.refs)  # A view, through which the counts are written.
         all_protected = np.asarray(self.protected_refs)
         old_refs = all_refs[pages]
         old_protected = all_protected[pages]
@@ -139,6 +152,7 @@ class PageAllocator:
         new_protected = old_protected + protected_refs
         if new_refs.min(initial=0) < 0:
             raise self._error(int(pages[new_refs.argmin()]), "was unmapped more often than it was mapped")
+
         all_refs[pages] = new_refs
         all_protected[pages] = new_protected
         # A protected page is also referenced, so the evictable pages are the difference.

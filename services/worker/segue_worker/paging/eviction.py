@@ -1,7 +1,8 @@
 """The eviction policy of the device's KV cache: which cached sequences lose their pages first.
 
-A sequence's score is `idle time * pages held / time to get it back`. Large and long-idle sequences go first, and so do
-stored ones, because restoring is usually cheaper than prefill.
+`admission` evicts idle sequences in this order when a request needs pages. A sequence's score is `idle time * pages
+held / time to restore or recompute it`. Large and long-idle sequences go first, and so do stored ones, because
+restoring is usually cheaper than prefill.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ def eviction_order(
 
     def score(sequence: CachedSequence) -> float:
         pages = sum(len(table) - first for table, first in zip(sequence.tables, sequence.first_mapped, strict=True))
-        idle_s = max(0.0, now_s - sequence.last_used_s) + 1e-3
+        idle_s = max(0.0, now_s - sequence.last_used_s) + 1e-3  # Never 0, so that size and cost still count.
         return idle_s * pages / max(1e-9, reload_cost(sequence.end, sequence.durable_end))
 
     return sorted(sequences, key=lambda sequence: (-score(sequence), sequence.id))

@@ -1,16 +1,36 @@
 """The page pool: the thread-safe entry point to KV cache allocation and prefix caching.
 
+The native and echo engines keep their page bookkeeping here. The pool hands out page ids, and never touches tensors.
+
+Each layer group has its own pages. A `CachedSequence` is a list of tokens with one page table per layer group. An
+assignment holds a `Reservation`, with which it extends one sequence. Afterwards the sequence stays cached until it is
+evicted. Sequences with a common prefix share its full pages. With 16 tokens per page:
+
+    positions      0-15    16-31   32-47   48-63   64-79
+    sequence A   |   0   |   1   |   2   |                    idle, with 40 tokens
+    sequence B   |   0   |   1   |   3   |   4   |   5   |    running: 32 tokens shared with A, 64 computed
+
+    pages 0, 1     resident, and shared
+    page 2         resident, and evictable because only an idle sequence uses it
+    pages 3, 4     resident
+    page 5         reserved for B's next tokens
+    pages 6, ...   free
+
+A layer group with a sliding window unmaps the pages that have left the window, so the start of its table is empty.
+
 One assignment makes these calls:
 
     reserve                                     sets aside pages for the prompt and the beginning of the output
     plan_restore, mark_loaded, finish_restore   only if stored chunks extend the cached prefix
+    pending_prefix                              asks whether to wait for another request that computes the same prefix
     begin                                       when the scheduler starts the request
     prepare, computed, append_tokens            before and after each step
     grow                                        sets aside pages for more output
     release                                     frees the unused pages
 
-The computed tokens stay cached as a `CachedSequence` until they are evicted. `append_tokens` and `release` announce the
-ranges that are ready to be stored. The checkpointer may capture each range, and must `settle_checkpoint` it.
+`append_tokens` and `release` announce each chunk that has become ready to store, by returning a `CheckpointRange`. The
+range is pending until the checkpointer calls `settle_checkpoint`. Meanwhile the checkpointer may copy its pages,
+between `begin_capture` and `end_capture`.
 
 The event loop, the step loop and the checkpointer call the pool from different threads. Every method takes the same
 lock and does no I/O. Times are seconds on any monotonic clock.
@@ -100,9 +120,12 @@ class PagePool:
             reservation = self._reservation(assignment)
             sequence = reservation.sequence
             added_nothing = not reservation.in_place and sequence.end == reservation.cached_tokens
+
             accounting.finish_copies(reservation)
             del accounting.reservations[assignment]
             accounting.index_progress(sequence)
+
+            # Cut the sequence back to its computed tokens, and free the pages beyond them.
             sequence.end = sequence.known_end
             del sequence.tokens[sequence.end :]
             del sequence.chunk_hashes[sequence.end // self.sizes.chunk :]
@@ -111,9 +134,15 @@ class PagePool:
             for group_id in range(len(self.groups)):
                 accounting.truncate(sequence, group_id, self.sizes.num_pages(sequence.end))
                 accounting.free_spares(reservation, group_id)
-            if sequence.purged or added_nothing or sequence.end == 0:
-                accounting.evict(sequence, EvictionReason.PURGE if sequence.purged else EvictionReason.UNUSED)
+
+            if sequence.purged:
+                accounting.evict(sequence, EvictionReason.PURGE)
                 return ()
+            if added_nothing or sequence.end == 0:
+                accounting.evict(sequence, EvictionReason.UNUSED)
+                return ()
+
+            # Keep it cached for the conversation's next turn.
             ranges = (*self._announce_chunks(sequence, assignment), *self._announce_tail(sequence, assignment))
             self._prefix_cache.add_turn_end(sequence)
             accounting.trim_idle_sequence(sequence)
@@ -130,7 +159,11 @@ class PagePool:
                 self._accounting.evict(sequence, EvictionReason.UNUSED)
 
     def purge(self, owner: str) -> list[AssignmentId]:
-        """Evict a tenant's sequences, and return its reservations, whose sequences are hidden until `release`."""
+        """Evict the sequences of the tenant with this owner hash.
+
+        Returns:
+            The tenant's assignments that have a reservation. Their sequences are only hidden, until `release`.
+        """
         with self._lock:
             sequences = [item for item in self._accounting.sequences.values() if item.namespace.owner == owner]
             for sequence in sequences:
@@ -156,8 +189,8 @@ class PagePool:
     def mark_loaded(self, assignment: AssignmentId, chunk: ChunkPages) -> bool:
         """Record that a chunk's pages are filled. Return False if its restore or reservation had already ended."""
         with self._lock:
-            late_pages = self._restores.mark_loaded(self._accounting.reservations.get(assignment), chunk)
-            return not late_pages
+            skipped_pages = self._restores.mark_loaded(self._accounting.reservations.get(assignment), chunk)
+            return skipped_pages == 0
 
     def finish_restore(self, assignment: AssignmentId, end: int) -> int:
         """End a restore. Return `end` if every layer group is loaded up to there, or else the earlier prefix length."""
@@ -171,8 +204,9 @@ class PagePool:
     def pending_prefix(self, assignment: AssignmentId, ignore: Collection[AssignmentId] = ()) -> PendingPrefix | None:
         """Return the longest prefix that the request could reuse by delaying `begin`, if there is one.
 
-        Only requests that were admitted earlier and are not in `ignore` count as leaders, so waits form no cycle.
-        The leader keeps the pages that leave its sliding windows for this request, unless it must recycle them.
+        The request that is about to compute the prefix is the leader, and this request becomes its follower. A leader
+        must have been admitted earlier, so that waits form no cycle, and must not be in `ignore`. It keeps the pages
+        that leave its sliding windows for its followers, unless it needs them for its own next tokens.
         """
         with self._lock:
             reservation = self._reservation(assignment)
@@ -185,14 +219,13 @@ class PagePool:
         """
         with self._lock:
             self._accounting.index_all_progress()
-            return [
-                assignment
-                for assignment, prefix in followers.items()
-                if (leader := self._accounting.reservations.get(prefix.leader)) is None
-                or leader.sequence.purged
-                or leader.sequence.end >= prefix.end
-                or prefix.hash in self._prefix_cache
-            ]
+            return [assignment for assignment, prefix in followers.items() if not self._is_still_pending(prefix)]
+
+    def _is_still_pending(self, prefix: PendingPrefix) -> bool:
+        leader = self._accounting.reservations.get(prefix.leader)
+        if leader is None or leader.sequence.purged:
+            return False
+        return leader.sequence.end < prefix.end and prefix.hash not in self._prefix_cache
 
     def is_cached(self, prefix_hash: str) -> bool:
         """Return whether prefill can start at the page boundary with this hash."""
@@ -217,17 +250,27 @@ class PagePool:
             return JobStart(reservation.sequence.end, tuple(reservation.copies))
 
     def prepare(self, assignment: AssignmentId, end: int) -> Sequence[str]:
-        """Map the pages for a step that computes up to position `end`, and return the windows that gained pages."""
+        """Map the pages for a step that computes up to position `end`.
+
+        Returns:
+            The names of the layer groups whose page tables have gained pages. Only sliding windows do.
+
+        Raises:
+            PageStateError: If `end` is beyond the reservation.
+        """
         with self._lock:
             reservation = self._reservation(assignment)
             if end > reservation.max_end:
                 raise PageStateError(f"{assignment} needs {end} tokens but reserved {reservation.max_end}")
+
             first_mapped = list(reservation.sequence.first_mapped)
             changed = []
             for group_id in self._accounting.window_group_ids:
                 if self._accounting.extend_window(reservation, group_id, end):
                     changed.append(self.groups[group_id].name)
                 self._accounting.free_surplus(reservation, group_id)
+
+            # Prefill can no longer start at the positions whose windows were unmapped.
             if reservation.sequence.first_mapped != first_mapped:
                 self._prefix_cache.update(reservation.sequence)
             return changed
@@ -260,8 +303,8 @@ class PagePool:
         """Pin the pages of a pending range until `end_capture`. Return None if it was evicted, superseded or settled.
 
         Raises:
-            PageStateError: If the model has a sliding window and the sequence is already being captured. Reservations
-                leave room for only one pinned range outside the window.
+            PageStateError: If the model has a sliding window and the sequence is already being captured. A reservation
+                includes pages for only one pinned range outside the window.
         """
         with self._lock:
             sequence = self._sequence_of_pending(token_range)
@@ -272,6 +315,8 @@ class PagePool:
             captures = self._accounting.captures
             if self._accounting.window_group_ids and any(other.sequence_id == sequence.id for other in captures):
                 raise PageStateError(f"sequence {sequence.id} is already being captured; end that capture first")
+
+            # A layer group whose window has left the range is omitted.
             first = start // self.sizes.page
             stop = self.sizes.num_pages(end)
             groups = tuple(
@@ -279,10 +324,12 @@ class PagePool:
                 for group, table, first_mapped in zip(self.groups, sequence.tables, sequence.first_mapped, strict=True)
                 if first_mapped <= first
             )
+
             for part in groups:
                 for page in part.pages:
                     self._accounting.pin(part.group, page)
-            captures.add(capture := Capture(sequence.id, groups))
+            capture = Capture(sequence.id, groups)
+            captures.add(capture)
             return capture
 
     def end_capture(self, capture: Capture) -> None:
@@ -309,13 +356,19 @@ class PagePool:
             self._accounting.sync(sequence)
 
     def backfill(self, failed: CheckpointRange, skip: Container[str]) -> list[CheckpointRange]:
-        """Announce the ranges up to `failed` again, other than pending ones and those whose hashes are in `skip`."""
+        """Announce a sequence's ranges up to `failed` again, after the checkpointer found a parent of it missing.
+
+        Args:
+            failed: The range that could not be stored.
+            skip: The hashes of chunks that need not be stored again. Pending ranges are skipped too.
+        """
         with self._lock:
             sequence = self._accounting.sequences.get(failed.sequence_id)
             chunk = self.sizes.chunk
             # A pending range at the same position supersedes the failed one.
             if sequence is None or sequence.purged or failed.start in sequence.pending_checkpoints:
                 return []
+
             sequence.durable_end = 0
             hashes = (*sequence.chunk_hashes[: failed.start // chunk], failed.hash)
             return [
@@ -325,12 +378,15 @@ class PagePool:
             ]
 
     def _sequence_of_pending(self, token_range: CheckpointRange) -> CachedSequence | None:
+        """Return the range's sequence if the range is still pending, or else None."""
         sequence = self._accounting.sequences.get(token_range.sequence_id)
         return sequence if sequence and sequence.pending_checkpoints.get(token_range.start) == token_range else None
 
     def _announce_chunks(self, sequence: CachedSequence, assignment: AssignmentId) -> tuple[CheckpointRange, ...]:
+        """Announce the full chunks that have been computed since the last call."""
         ranges = []
-        while not sequence.purged and (end := sequence.announced_end + self.sizes.chunk) <= sequence.known_end:
+        while not sequence.purged and sequence.announced_end + self.sizes.chunk <= sequence.known_end:
+            end = sequence.announced_end + self.sizes.chunk
             ranges.append(self._announce(sequence, assignment, sequence.announced_end, end))
             sequence.announced_end = end
         return tuple(ranges)
@@ -339,7 +395,9 @@ class PagePool:
         """Announce the sequence's final partial chunk, unless it is too short or was announced before."""
         start = self.sizes.chunk_start(sequence.end)
         end = sequence.end // TAIL_TOKENS * TAIL_TOKENS
-        if end <= max(start, sequence.announced_tail_end) or start != sequence.announced_end:
+        has_new_tokens = end > max(start, sequence.announced_tail_end)
+        follows_announced_chunks = start == sequence.announced_end
+        if not (has_new_tokens and follows_announced_chunks):
             return ()
         sequence.announced_tail_end = end
         return (self._announce(sequence, assignment, start, end),)
@@ -383,7 +441,10 @@ class PagePool:
             return self._prefix_cache.advertised.changes_since(version)
 
     def inflight_prefixes(self) -> list[InflightPrefix]:
-        """Return the uncached chunk boundaries in admitted prompts, each measured from the request closest to it."""
+        """Return the prefixes, in whole chunks, that admitted requests will compute and that are not cached yet.
+
+        If several requests share a prefix, the one with the fewest tokens left to compute counts.
+        """
         prefixes: dict[str, InflightPrefix] = {}
         with self._lock:
             self._accounting.index_all_progress()
@@ -418,6 +479,7 @@ class ReservedPages:
 
     @property
     def max_end(self) -> int:
+        """The position up to which the reservation lets the request compute."""
         return self._reservation.max_end
 
     def begin(self) -> JobStart:

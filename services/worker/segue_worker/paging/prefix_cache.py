@@ -1,18 +1,26 @@
-"""Find the longest cached prefix of a prompt.
+"""Find the longest prefix of a prompt that is cached on the device.
 
-A request can start from a cached sequence at two kinds of position, provided that every sliding window
-before that position is still mapped:
+`admission` calls `find`, and `accounting` updates the index whenever a cached sequence changes. A request can start
+from a sequence at two kinds of position, provided that every sliding window before that position is still mapped:
 
-- *Page boundaries*, keyed by the hash that a stored chunk ending there would have. Hashes cover the model and tenant.
-- *Turn ends*, where earlier requests on the sequence ended, so that a conversation's next turn recomputes nothing. They
-  can lie inside a page, and are keyed by the hash of the last full chunk before them.
+- A page boundary. Its key is the hash that a stored chunk ending there would have, which covers the model and tenant.
+- The end of a turn, where an earlier request on the sequence ended, so that the conversation's next turn recomputes
+  nothing. It can lie inside a page, and its key is the hash of the last full chunk before it.
+
+For example, with pages of 16 tokens, after a request has left a sequence of 300 tokens:
+
+    a prompt that shares   matches   at
+    300 tokens             300       the end of the turn
+    299                    288       a page boundary
+    10                     nothing
 
 A hash only finds candidates; the tokens are always compared.
 
-A sequence's page boundaries within one chunk are a *run*. Sequences share the index entries of equal runs, so that a
-branch from a long prefix costs one entry for each chunk.
+To keep the index small, a sequence is entered once per chunk instead of once per page. Such an entry is a span: the
+sequence's consecutive indexed pages within one chunk. Sequences with a common prefix have equal spans there, and share
+the entries that lead from page hashes to those spans.
 
-Routers are told only some of these positions (`advertised`), with turn ends rounded down to 16 tokens.
+Routers are told only some of these positions (see `advertised`), with the ends of turns rounded down to 16 tokens.
 """
 
 from __future__ import annotations
@@ -29,10 +37,10 @@ from segue_worker.paging.advertised import AdvertisedPrefixes, page_boundaries
 from segue_worker.paging.sequence import CachedSequence
 from segue_worker.paging.sizing import GroupSpec, PageSizes, window_start
 
-_MAX_TURN_ENDS = 16
+_MAX_TURN_ENDS = 16  # Per sequence. The earliest are dropped.
 
-_RunKey = tuple[range, str]
-"""A run's page table indices, and the hash of its last page."""
+_SpanKey = tuple[range, str]
+"""A span's page table indices, and the hash of its last page."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,15 +64,15 @@ class PrefixCache:
         self._sizes = sizes
         self._chunking = Chunking(sizes.chunk, sizes.page)
         self.advertised = AdvertisedPrefixes(sizes.chunk)
-        # Run -> sequence id -> sequence.
-        self._runs: dict[_RunKey, dict[int, CachedSequence]] = {}
-        # Hash of a page boundary -> the runs that contain it.
-        self._pages: dict[str, set[_RunKey]] = {}
+        # Span -> sequence id -> sequence.
+        self._spans: dict[_SpanKey, dict[int, CachedSequence]] = {}
+        # Hash of a page boundary -> the spans that contain it.
+        self._pages: dict[str, set[_SpanKey]] = {}
         # Hash of the preceding chunk -> (sequence id, position) -> sequence.
         self._turn_ends: dict[str, dict[tuple[int, int], CachedSequence]] = {}
         # For sequences whose window has moved: hash of the chunk before their first indexed page -> sequence ids.
         self._window_starts: dict[str, set[int]] = {}
-        # Hash of a turn end that routers can name -> the number of sequences that have it.
+        # Hash of an advertised turn end -> the number of sequences that have it.
         self._turn_end_hashes: Counter[str] = Counter()
 
     # --- Lookup ---
@@ -86,6 +94,8 @@ class PrefixCache:
         """
         chunk = self._sizes.chunk
         packed = TokenIds(tokens).data
+
+        # Search backwards, chunk by chunk, for the last chunk in which a cached prefix ends.
         for index in range(min(max_tokens // chunk, len(chunk_hashes)), -1, -1):
             start = index * chunk
             parent = chunk_hashes[index - 1] if index else root
@@ -94,11 +104,13 @@ class PrefixCache:
                 for (_, end), sequence in self._turn_ends.get(parent, {}).items()
                 if start < end <= min(max_tokens, start + chunk)
             ]
+
             # Avoid hashing every page of a long new prompt. If a chunk's start is not cached, its pages can only be
             # cached where a sliding window has moved past that start.
-            if not index or parent in self._pages or parent in self._window_starts:
+            if index == 0 or parent in self._pages or parent in self._window_starts:
                 matches += self._match_pages(parent, tokens, start, min(max_tokens, len(tokens), start + chunk - 1))
-            for match in sorted(matches, key=lambda match: (-match.end, not match.extends_in_place, match.sequence.id)):
+
+            for match in sorted(matches, key=_best_match_first):
                 if packed.startswith(match.sequence.tokens[: match.end]):
                     return match
         return None
@@ -106,12 +118,13 @@ class PrefixCache:
     def _match_pages(self, parent: str, tokens: Sequence[int], start: int, limit: int) -> list[Match]:
         """Return the sequences that hold the last cached page boundary in [start, limit]. `parent` ends at `start`."""
         for end in reversed(range(start, limit + 1, self._sizes.page)):
-            runs = self._pages.get(node_hash(parent, tokens[start:end]) if end > start else parent)
-            if runs:
-                return [Match(sequence, end) for run in runs for sequence in self._runs[run].values()]
+            spans = self._pages.get(node_hash(parent, tokens[start:end]) if end > start else parent)
+            if spans:
+                return [Match(sequence, end) for span in spans for sequence in self._spans[span].values()]
         return []
 
     def _can_start_at(self, sequence: CachedSequence, position: int) -> bool:
+        """Return whether the sequence is computed up to `position`, and every window before it is still mapped."""
         return 0 < position <= sequence.known_end and all(
             first_mapped <= window_start(group.window, position) // self._sizes.page
             for group, first_mapped in zip(self._groups, sequence.first_mapped, strict=True)
@@ -127,28 +140,36 @@ class PrefixCache:
         count = sequence.known_end // page
         for index in range(len(sequence.page_hashes), count):
             sequence.page_hashes.append(self._prefix_hash(sequence, (index + 1) * page))
+
+        # Prefill can start at every boundary from the first one whose windows are mapped, so binary search finds that.
         first = bisect_left(range(count), True, key=lambda index: self._can_start_at(sequence, (index + 1) * page))
         old = sequence.indexed_pages
         self._set_indexed_pages(sequence, range(first, count))
-        self._advertise(sequence, max(first, old.stop) if first >= old.start else first)
+        first_new = max(first, old.stop) if first >= old.start else first
+        self._advertise(sequence, first_new)
+
         for end in [end for end in sequence.turn_ends if not self._can_start_at(sequence, end)]:
             self._remove_turn_end(sequence, end)
 
     def remove(self, sequence: CachedSequence) -> None:
+        """Remove all of a sequence's positions from the index."""
         self._set_indexed_pages(sequence, range(0))
         for end in list(sequence.turn_ends):
             self._remove_turn_end(sequence, end)
 
     def add_turn_end(self, sequence: CachedSequence) -> None:
-        """Index the sequence's current end, and also the last position before it that a router can name by hash."""
+        """Index the sequence's current end, and that end rounded down to `TAIL_TOKENS`, which is advertised."""
         for end in {sequence.end, sequence.end // TAIL_TOKENS * TAIL_TOKENS}:
-            if end % self._sizes.chunk and end not in sequence.turn_ends and self._can_start_at(sequence, end):
-                sequence.turn_ends.add(end)
-                self._turn_ends.setdefault(self._last_chunk_hash(sequence, end), {})[sequence.id, end] = sequence
-                if end % TAIL_TOKENS == 0:
-                    prefix_hash = self._prefix_hash(sequence, end)
-                    self._turn_end_hashes[prefix_hash] += 1
-                    self.advertised.add(prefix_hash, end, sequence.namespace.fingerprint)
+            is_indexed = end % self._sizes.chunk == 0 or end in sequence.turn_ends
+            if is_indexed or not self._can_start_at(sequence, end):
+                continue
+            sequence.turn_ends.add(end)
+            self._turn_ends.setdefault(self._last_chunk_hash(sequence, end), {})[sequence.id, end] = sequence
+            if end % TAIL_TOKENS == 0:
+                prefix_hash = self._prefix_hash(sequence, end)
+                self._turn_end_hashes[prefix_hash] += 1
+                self.advertised.add(prefix_hash, end, sequence.namespace.fingerprint)
+
         for end in sorted(sequence.turn_ends)[:-_MAX_TURN_ENDS]:
             self._remove_turn_end(sequence, end)
 
@@ -168,6 +189,22 @@ class PrefixCache:
     def _set_indexed_pages(self, sequence: CachedSequence, new: range) -> None:
         """Index exactly these page table indices of the sequence, in time proportional to the change."""
         old = sequence.indexed_pages
+        self._move_window_start(sequence, old, new)
+
+        per_chunk = self._sizes.chunk // self._sizes.page
+        for first in _changed_chunks(old, new, per_chunk):
+            stop = first + per_chunk
+            new_span = range(max(first, new.start), min(stop, new.stop))
+            old_span = range(max(first, old.start), min(stop, old.stop))
+            # Adding comes first, so that the pages that are in both spans stay advertised.
+            if new_span:
+                self._add_span(sequence, new_span)
+            if old_span:
+                self._remove_span(sequence, old_span)
+        sequence.indexed_pages = new
+
+    def _move_window_start(self, sequence: CachedSequence, old: range, new: range) -> None:
+        """Update `_window_starts` for a change of the sequence's indexed pages."""
         page = self._sizes.page
         if old and old.start:
             parent = self._last_chunk_hash(sequence, (old.start + 1) * page)
@@ -175,36 +212,25 @@ class PrefixCache:
             if not self._window_starts[parent]:
                 del self._window_starts[parent]
         if new and new.start:
-            self._window_starts.setdefault(self._last_chunk_hash(sequence, (new.start + 1) * page), set()).add(
-                sequence.id
-            )
-        per_chunk = self._sizes.chunk // page
-        for first in _changed_chunks(old, new, per_chunk):
-            stop = first + per_chunk
-            # Adding comes first, so that the pages of both runs stay advertised.
-            run = range(max(first, new.start), min(stop, new.stop))
-            if run:
-                self._add_run(sequence, run)
-            run = range(max(first, old.start), min(stop, old.stop))
-            if run:
-                self._remove_run(sequence, run)
-        sequence.indexed_pages = new
+            parent = self._last_chunk_hash(sequence, (new.start + 1) * page)
+            self._window_starts.setdefault(parent, set()).add(sequence.id)
 
-    def _add_run(self, sequence: CachedSequence, run: range) -> None:
-        key = _run_key(sequence, run)
-        if key not in self._runs:
-            self._runs[key] = {}
-            for index in run:
+    def _add_span(self, sequence: CachedSequence, span: range) -> None:
+        key = _span_key(sequence, span)
+        if key not in self._spans:
+            self._spans[key] = {}
+            for index in span:
                 self._pages.setdefault(sequence.page_hashes[index], set()).add(key)
-        self._runs[key][sequence.id] = sequence
+        self._spans[key][sequence.id] = sequence
 
-    def _remove_run(self, sequence: CachedSequence, run: range) -> None:
-        key = _run_key(sequence, run)
-        del self._runs[key][sequence.id]
-        if self._runs[key]:
+    def _remove_span(self, sequence: CachedSequence, span: range) -> None:
+        key = _span_key(sequence, span)
+        del self._spans[key][sequence.id]
+        if self._spans[key]:  # Another sequence has the same span.
             return
-        del self._runs[key]
-        for index in run:
+
+        del self._spans[key]
+        for index in span:
             prefix_hash = sequence.page_hashes[index]
             self._pages[prefix_hash].remove(key)
             if not self._pages[prefix_hash]:
@@ -216,7 +242,8 @@ class PrefixCache:
         pages = sequence.indexed_pages
         page = self._sizes.page
         chunk = self._sizes.chunk
-        ends = list(range(self._sizes.chunk_start(first_new * page) + chunk, pages.stop * page + 1, chunk))
+        first_chunk_end = self._sizes.chunk_start(first_new * page) + chunk
+        ends = list(range(first_chunk_end, pages.stop * page + 1, chunk))
         if sequence.reservation is not None:
             ends += page_boundaries(self._chunking, sequence.reservation.cached_tokens, sequence.prompt_end)
         for end in ends:
@@ -229,22 +256,31 @@ class PrefixCache:
             self.advertised.discard(prefix_hash)
 
     def _last_chunk_hash(self, sequence: CachedSequence, position: int) -> str:
+        """Return the hash of the last full chunk that ends at or before `position`, or the root hash."""
         return sequence.parent_hash(position // self._sizes.chunk)
 
     def _prefix_hash(self, sequence: CachedSequence, end: int) -> str:
+        """Return the hash that a stored chunk ending at position `end` would have."""
         start = self._sizes.chunk_start(end - 1)
         return node_hash(self._last_chunk_hash(sequence, start), sequence.tokens[start:end])
 
 
-def _run_key(sequence: CachedSequence, run: range) -> _RunKey:
-    return run, sequence.page_hashes[run[-1]]
+def _best_match_first(match: Match) -> tuple[int, ...]:
+    """Sort by descending length, then extending in place before branching, then by the age of the sequence."""
+    return -match.end, not match.extends_in_place, match.sequence.id
+
+
+def _span_key(sequence: CachedSequence, span: range) -> _SpanKey:
+    return span, sequence.page_hashes[span[-1]]
 
 
 def _changed_chunks(old: range, new: range, per_chunk: int) -> list[int]:
     """Return the first page index of each chunk in which two ranges of page indices differ, in order."""
     firsts: set[int] = set()
     for left, right in ((old, new), (new, old)):
-        for part in (range(left.start, min(left.stop, right.start)), range(max(left.start, right.stop), left.stop)):
+        before_right = range(left.start, min(left.stop, right.start))
+        after_right = range(max(left.start, right.stop), left.stop)
+        for part in (before_right, after_right):
             if part:
                 firsts.update(range(part.start // per_chunk * per_chunk, part.stop, per_chunk))
     return sorted(firsts)

@@ -1,8 +1,17 @@
 """Track the KV cache pages that a restore fills from storage.
 
-A restore extends a request's cached sequence. Full-attention groups load every missing position.
-Sliding-window groups load only the last window, which can leave a gap in their page tables. The sequence's end moves
-only once every group is complete, so prefill can fall back to the original prefix if the restore fails.
+Through `pool.PagePool`, a restore calls `plan` for its destination pages, `mark_loaded` after each chunk, and `finish`.
+
+A restore extends a request's cached sequence. A full-attention layer group loads every missing position. A
+sliding-window group loads only the last window, which can leave a gap in its page table. With 256 tokens on the device,
+a restore up to 1,280, and a window of 512:
+
+    tokens           0        256      512      768      1024     1280
+    full attention   | cached |  load  |  load  |  load  |  load  |
+    sliding window   | cached |       gap       |  load  |  load  |
+
+The sequence's end moves only once every group is complete, so prefill can fall back to the original prefix if the
+restore fails. Only then are the window's pages before the gap given up.
 """
 
 from __future__ import annotations
@@ -34,16 +43,19 @@ class RestoreTracker:
         end = chunks[-1].chunk.end
         if sequence.end % sizes.page:
             raise PageStateError(f"{reservation.assignment} cannot restore from position {sequence.end}, inside a page")
+
         reservation.restoring = True
         self._abandon_loads(reservation)
-        targets: list[list[GroupPages]] = [[] for _ in chunks]
+        targets: list[list[GroupPages]] = [[] for _ in chunks]  # For each chunk, its pages in every layer group.
         for group_id, group in enumerate(self._accounting.groups):
             # Whole chunks are fetched anyway, so the window is extended to a chunk boundary.
-            first_page = max(sizes.chunk_start(window_start(group.window, end)), sequence.end) // sizes.page
+            window_chunk_start = sizes.chunk_start(window_start(group.window, end))
+            first_page = max(window_chunk_start, sequence.end) // sizes.page
             if group.window:
                 self._map_window(reservation, group_id, range(first_page, sizes.num_pages(end)))
             for entry, groups in zip(chunks, targets, strict=True):
                 groups.extend(self._start_loads(reservation, group_id, first_page, entry.chunk))
+
         return tuple(
             ChunkPages(entry, TokenIds(sequence.tokens[entry.chunk.start : entry.chunk.end]), tuple(groups))
             for entry, groups in zip(chunks, targets, strict=True)
@@ -57,7 +69,9 @@ class RestoreTracker:
             group_id = self._accounting.group_ids[target.group]
             allocator = self._accounting.allocators[group_id]
             for page in target.pages:
-                if loading.pop((group_id, page), None) == allocator.generations[page]:
+                # If the page has lost its contents since the plan, its generation has changed.
+                planned_generation = loading.pop((group_id, page), None)
+                if planned_generation == allocator.generations[page]:
                     allocator.set_state(page, PageState.RESIDENT)
                 else:
                     skipped += 1
@@ -68,8 +82,10 @@ class RestoreTracker:
         sequence = reservation.sequence
         group_ids = range(len(self._accounting.groups))
         self._abandon_loads(reservation)
+
         if end > sequence.end and all(self._is_complete(sequence, group_id, end) for group_id in group_ids):
-            sequence.end = reservation.restored_end = end
+            sequence.end = end
+            reservation.restored_end = end
             # Restored chunks need no checkpoint.
             sequence.durable_end = max(sequence.durable_end, end)
             sequence.announced_end = max(sequence.announced_end, self._sizes.chunk_start(end))
@@ -77,6 +93,7 @@ class RestoreTracker:
                 sequence.announced_tail_end = max(sequence.announced_tail_end, end)
             for group_id in self._accounting.window_group_ids:
                 self._trim_before_gap(reservation, group_id)
+
         for group_id in group_ids:
             self._discard_past_end(reservation, group_id)
         reservation.restoring = False
@@ -85,7 +102,7 @@ class RestoreTracker:
     def _map_window(self, reservation: Reservation, group_id: int, indices: range) -> None:
         """Make `indices` the only mapped table entries past the sequence's end, keeping pages that are loaded."""
         sequence = reservation.sequence
-        table = reservation.sequence.tables[group_id]
+        table = sequence.tables[group_id]
         self._accounting.truncate(sequence, group_id, indices.stop, recycle_to=reservation)
         table.extend([UNMAPPED] * (indices.stop - len(table)))
         for index in range(self._sizes.num_pages(sequence.end), indices.start):
@@ -98,14 +115,16 @@ class RestoreTracker:
     def _start_loads(
         self, reservation: Reservation, group_id: int, first_page: int, chunk: Chunk
     ) -> Iterator[GroupPages]:
-        """Mark a chunk's empty pages as loading, and yield them in runs of consecutive positions."""
+        """Mark a chunk's empty pages as loading, and yield them in groups of consecutive positions."""
         allocator = self._accounting.allocators[group_id]
         table = reservation.sequence.tables[group_id]
         page_size = self._sizes.page
         first = max(first_page, chunk.start // page_size)
         start = first * page_size
-        for state, run in groupby(table[first : self._sizes.num_pages(chunk.end)], lambda page: allocator.states[page]):
-            pages = tuple(run)
+        chunk_pages = table[first : self._sizes.num_pages(chunk.end)]
+        # Pages that an earlier plan has loaded are RESIDENT, and are skipped.
+        for state, consecutive in groupby(chunk_pages, lambda page: allocator.states[page]):
+            pages = tuple(consecutive)
             end = min(start + len(pages) * page_size, chunk.end)
             if state is PageState.RESERVED:
                 for page in pages:
@@ -115,6 +134,7 @@ class RestoreTracker:
             start = end
 
     def _abandon_loads(self, reservation: Reservation) -> None:
+        """Make the pages that are still loading empty again. A load that arrives for them later is ignored."""
         for group_id, page in reservation.loading:
             self._accounting.allocators[group_id].set_state(page, PageState.RESERVED)
         reservation.loading.clear()
@@ -146,6 +166,8 @@ class RestoreTracker:
             self._accounting.truncate(sequence, group_id, length, recycle_to=reservation)
             return
         for page in sequence.tables[group_id][length:]:
-            if allocator.states[page] is PageState.RESIDENT:
+            if (
+                allocator.states[page] is PageState.RESIDENT
+            ):  # It stays mapped, and reaches RESERVED by way of EVICTING.
                 allocator.set_state(page, PageState.EVICTING)
                 allocator.set_state(page, PageState.RESERVED)

@@ -1,5 +1,9 @@
 """The page pool's records: cached sequences, and the reservations and captures that use them.
 
+`pool` draws how they fit together. A request either extends an idle sequence in place, or branches: it gets a new
+sequence that shares the pages of a common prefix. A computed range is announced when the pool hands it to the
+checkpointer.
+
 Lists with one entry per layer group are indexed by `group_id`, the group's position in the model's layout.
 """
 
@@ -114,7 +118,7 @@ class Reservation:
         restoring: Whether a restore is in progress.
         loading: For each (group id, page) being restored, the page's generation when the load was planned.
         restored_end: The prefix length after a restore, or 0 if there was none.
-        followers: The requests that were told to wait for a prefix of this one.
+        followers: The requests that wait for this request to compute a prefix that they share.
     """
 
     assignment: AssignmentId
@@ -136,7 +140,8 @@ class Reservation:
     def can_switch_prefix(self) -> bool:
         """Whether the request could still exchange its cached prefix for a longer one."""
         has_computed = self.sequence.end != max(self.cached_tokens, self.restored_end)
-        return not (self.recompute or self.in_place or self.restoring or has_computed)
+        has_started = self.restoring or has_computed
+        return not (self.recompute or self.in_place or has_started)
 
 
 @dataclass(frozen=True, slots=True, eq=False)

@@ -45,20 +45,28 @@ class PageSizes:
 
         The window is measured from the last chunk boundary, so that another request can branch there. It is then
         extended to a whole chunk, because checkpoints copy whole chunks.
+
+        For 1,100 tokens, the last boundary is 1,024. A window of 300 starts at 724, in the chunk that starts at 512:
+
+        >>> PageSizes(page=16, chunk=256).first_kept_page(window=300, end=1100)
+        32
         """
         return self.chunk_start(window_start(window, self.chunk_start(end))) // self.page
 
     def pages_to_reserve(self, window: int, existing_pages: int, max_end: int, recyclable: int = 0) -> int:
         """Return the new pages needed to grow a page table from `existing_pages` entries to `max_end` tokens.
 
-        A sliding window recycles the pages that leave it, so it needs only its peak, less the `recyclable` that it has.
+        A sliding window recycles the pages that leave it, so it never needs more than its peak size. The `recyclable`
+        pages that it has already count towards that.
         """
         new_pages = max(0, self.num_pages(max_end) - existing_pages)
         return min(new_pages, self.peak_window_pages(window) - recyclable) if window else new_pages
 
     def peak_window_pages(self, window: int) -> int:
         """Return the most pages that a sliding-window group holds for one request."""
-        max_kept_tokens = -(-window // self.chunk) * self.chunk + self.chunk - 1  # See `first_kept_page`.
+        # `first_kept_page` keeps the window in whole chunks, and then the chunk that is being filled.
+        window_chunks = -(-window // self.chunk)
+        max_kept_tokens = window_chunks * self.chunk + self.chunk - 1
         peak_pages = self.num_pages(max_kept_tokens + self.step) + 1
         pinned_pages = self.chunk // self.page  # A checkpoint may pin one chunk that has left the window.
         return peak_pages + pinned_pages

@@ -67,7 +67,7 @@ class ModelPool:
             shared = source.pages[: cached // PAGE] if source else []
             sequence = ModelSequence(namespace, prompt[:cached], shared, copy_source=source if cached % PAGE else None)
         needed = math.ceil((len(prompt) + max_new_tokens - 1) / PAGE) - len(sequence.pages)
-        if not self._make_room(sequence, needed, now_s):
+        if not self._evict_until_free(sequence, needed, now_s):
             whole_pages = cached // PAGE * PAGE
             return self.reserve(namespace, prompt, max_new_tokens, now_s, whole_pages) if cached % PAGE else None
         sequence.running = True
@@ -76,7 +76,7 @@ class ModelPool:
             self.sequences.append(sequence)
         return sequence
 
-    def _make_room(self, sequence: ModelSequence, needed: int, now_s: float) -> bool:
+    def _evict_until_free(self, sequence: ModelSequence, needed: int, now_s: float) -> bool:
         protected = {sequence, sequence.copy_source, *(other.copy_source for other in self.sequences)}
         idle = [other for other in self.sequences if not other.running and other not in protected]
         idle.sort(key=lambda other: -other.eviction_score(now_s))

@@ -46,7 +46,7 @@ class Workload:
         for _ in range(num_actions):
             jobs = self.engine.jobs
             checkpoints = self.engine.checkpoints
-            actions = [  # Each entry is an action, its weight and its precondition.
+            actions = [  # Each entry is an action, its frequency and its precondition.
                 (self.new_request, 4 if self._long_prompts else 8, True),
                 (self.restore, 4, self._restorable()),
                 (self.overtake_restore, 3, self._restorable()),
@@ -60,7 +60,7 @@ class Workload:
                 (self.end_capture, 4, self._captures),
                 (self.settle, 6, checkpoints),
             ]
-            self.rng.choice([action for action, weight, possible in actions if possible for _ in range(weight)])()
+            self.rng.choice([action for action, frequency, possible in actions if possible for _ in range(frequency)])()
             check_integrity(self.pool)
 
     def assert_no_leaks(self) -> None:
