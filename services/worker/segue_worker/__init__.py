@@ -8,6 +8,7 @@
 - `models` downloads and hashes model files for the engines. `prepare` is a command that fetches a model.
 
 `worker` connects these, and `server` runs them as a process, configured by `settings` and observed by `metrics`.
+The main loop is in `endpoint/interpreter.py`.
 
 The packages share three helpers. `read_cost` measures latency and bandwidth, `byte_gate` limits the bytes in flight,
 and `daemon_executor` runs calls that may hang.

@@ -14,12 +14,21 @@ T = TypeVar("T")
 
 
 class DaemonExecutor(Executor):
-    """Python waits at exit for the threads of a `ThreadPoolExecutor`, but not for these. Callers bound the queue."""
+    """An executor whose threads do not delay the exit of the process, as those of a `ThreadPoolExecutor` would.
+
+    Threads start on demand. The queue has no limit, so callers must bound the calls that they submit.
+
+    Args:
+        threads: The maximum number of threads.
+        name: The prefix of the threads' names.
+        initializer: Called first on each thread.
+    """
 
     def __init__(self, threads: int, name: str, *, initializer: Callable[[], None] = lambda: None) -> None:
         self._max_threads = threads
         self._name = name
         self._initializer = initializer
+        # Each entry is a future with its call, or None, which ends one thread.
         self._jobs: SimpleQueue[tuple[Future[Any], Callable[[], Any]] | None] = SimpleQueue()
         self._lock = threading.Lock()
         self._threads = 0

@@ -23,7 +23,7 @@ class PageGauges:
 
 @dataclass
 class QueueGauge:
-    """Labelled with the served name, so that an autoscaler can select one model's workers."""
+    """The queue time, labelled with the served name so that an autoscaler can select one model's workers."""
 
     queue_seconds: float = gauge("Predicted wait before a new request's prefill starts")
 

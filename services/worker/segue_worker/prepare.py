@@ -35,8 +35,8 @@ def _report(stage: str, fraction: float) -> None:
     _print_event(stage=stage, fraction=fraction)
 
 
-def _store_of_the_aws_cli() -> S3Config:
-    """A local cluster's own store is private to it, so a model's bucket is found as `aws s3` would find it."""
+def _s3_config_from_aws_variables() -> S3Config:
+    """Locate a model's bucket as `aws s3` would. It cannot be in a local cluster's own store, which is private."""
     region = os.environ.get("AWS_REGION") or os.environ.get("AWS_DEFAULT_REGION") or "us-east-1"
     endpoint = os.environ.get("AWS_ENDPOINT_URL") or f"https://s3.{region}.amazonaws.com"
     url = urlsplit(re.sub("://.*@", "://", endpoint))  # S3 uses no login from a URL, and errors would quote it.
@@ -51,6 +51,7 @@ def main() -> int:
     parser.add_argument("--engine", default="native", help="the engine that will load the model")
     parser.add_argument("--tokenizer", type=Path, help="a tokenizer.json that replaces the model's own")
     args = parser.parse_args()
+
     try:
         model = open_model(
             args.model,
@@ -59,7 +60,7 @@ def main() -> int:
             require_family if args.engine == "native" else lambda _: None,
             args.tokenizer,
             needs_weights=args.engine != "remote",
-            store=_store_of_the_aws_cli(),
+            store=_s3_config_from_aws_variables(),
         )
         if args.engine == "vllm" and model.needs_download:
             _report("checking vLLM's arguments", 0.0)

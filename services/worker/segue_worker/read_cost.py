@@ -1,16 +1,27 @@
-"""Estimate a tier's read latency and bandwidth from recent reads.
+"""Estimate a storage tier's read latency and bandwidth from recent reads.
 
-A long restore reads many objects at once, so the bandwidth that matters is their total. The meter therefore samples
-busy periods. A period starts with the first read and ends when no read is active. A long one is sampled in parts.
-Its first part is left out, because new connections need that time to reach their speed. So is a part in which many
-reads were cancelled, because their bytes that were under way never arrive.
+A tier wraps each read in `CostMeter.reading`. The estimate decides which tier a restore reads from, and heartbeats
+report it to routers, which compare a restore with prefill.
+
+A long restore reads many objects at once, so the bandwidth that matters is their total. The meter therefore times busy
+periods rather than single reads. A busy period starts with a read and ends when no read is active:
+
+    reads      ======  =======  ======            ====
+                 =======  =======  ======
+    period     |-------------------------|        |--|
+    intervals  | skipped | sample | sample        one sample
+
+A long period is sampled in intervals of about half a second. The first interval is skipped, because new connections
+need that time to reach their speed. So is an interval in which many reads failed or were cancelled, because their bytes
+that were under way never arrive.
 
 A few reads cannot fill a link: one object arrives from S3 at a fraction of the rate of sixteen. So only a period with
-many reads can lower the bandwidth. The time of any other period, such as a probe, counts as latency.
+many reads measures the bandwidth. The time of any other period, such as a probe, counts as latency.
 
 A tier that looks slow is not used, and so would never be measured again. The prior is therefore the best that the tier
 can be expected to do, and a measurement that is worse than the prior expires. A single slow sample may come from one
-stalled read, so it expires within seconds. Each further sample doubles that time, and a much faster one starts anew.
+stalled read, so it expires within seconds. Each further sample doubles that time. A much faster sample replaces all
+earlier ones.
 """
 
 from __future__ import annotations
@@ -25,10 +36,11 @@ from dataclasses import dataclass
 MEASUREMENT_TTL_S = 120.0
 """A tier that was measured to be slow is tried again after at most this long."""
 FIRST_SAMPLE_TTL_S = 5.0
+"""The same after a single slow sample."""
 
 _MIN_READS_FOR_BANDWIDTH = 8
 _SAMPLE_INTERVAL_S = 0.5
-_MAX_FAILED_SHARE = 0.2
+_MAX_FAILED_SHARE = 0.2  # An interval in which more of the reads failed is skipped.
 _DECAY = 0.8  # The share of the history that each sample keeps.
 _OUTLIER_RATIO = 3.0  # A sample counts as at most this many times its prediction, so that one stall changes little.
 _MIN_LATENCY_MS = 0.01
@@ -69,7 +81,10 @@ class ReadSample:
 
 
 class _Duration:
-    """A moving average of milliseconds per unit, which is at most `prior_ms` once its last sample has expired."""
+    """A moving average of milliseconds per unit, where a unit is one read or one byte.
+
+    Once its last sample has expired, the average is at most `prior_ms`.
+    """
 
     def __init__(self, prior_ms: float) -> None:
         self._prior_ms = prior_ms
@@ -88,8 +103,10 @@ class _Duration:
         return measured_ms if self.is_current(now_s) else min(measured_ms, self._prior_ms)
 
     def add(self, ms: float, units: float, now_s: float) -> None:
+        """Add a sample. It replaces the history if that is old, or if the sample is much faster."""
         is_recent = now_s < self._sampled_s + MEASUREMENT_TTL_S
-        if is_recent and _OUTLIER_RATIO * ms / units >= self._total_ms / self._total_units:
+        keeps_history = is_recent and _OUTLIER_RATIO * ms / units >= self._total_ms / self._total_units
+        if keeps_history:
             kept = _DECAY
             self._ttl_s = min(2 * self._ttl_s, MEASUREMENT_TTL_S)
         else:
@@ -98,6 +115,26 @@ class _Duration:
         self._total_ms = kept * self._total_ms + ms
         self._total_units = kept * self._total_units + units
         self._sampled_s = now_s
+
+
+@dataclass(slots=True)
+class _Period:
+    """A busy period so far: the reads that have started, and the totals of its finished intervals."""
+
+    start_s: float = 0.0
+    reads: int = 0
+    bytes: int = 0
+    intervals: int = 0
+
+
+@dataclass(slots=True)
+class _Interval:
+    """The current interval of a busy period: the reads that have ended in it, and the bytes that have arrived."""
+
+    start_s: float = 0.0
+    reads: int = 0
+    failures: int = 0
+    bytes: int = 0
 
 
 class CostMeter:
@@ -110,14 +147,8 @@ class CostMeter:
         self._per_byte = _Duration(1 / prior.bytes_per_ms)
         self._samples = prior.samples
         self._active: set[ReadSample] = set()
-        self._period_reads = 0
-        self._period_start_s = 0.0
-        self._period_bytes = 0
-        self._period_parts = 0
-        self._sample_start_s = 0.0
-        self._sample_bytes = 0
-        self._sample_reads = 0
-        self._sample_failures = 0
+        self._period = _Period()
+        self._interval = _Interval()
 
     def estimate(self) -> ReadCost:
         """Return the current estimate."""
@@ -131,10 +162,11 @@ class CostMeter:
         read = ReadSample(received)
         with self._lock:
             if not self._active:
-                self._period_start_s = self._sample_start_s = self._clock()
-                self._period_reads = self._period_bytes = self._period_parts = 0
+                now_s = self._clock()
+                self._period = _Period(start_s=now_s)
+                self._interval = _Interval(start_s=now_s)
             self._active.add(read)
-            self._period_reads += 1
+            self._period.reads += 1
         try:
             yield read
         finally:
@@ -147,41 +179,57 @@ class CostMeter:
             self._add_sample(size, ms, reads, includes_latency=True)
 
     def _end_read(self, read: ReadSample) -> None:
-        now_s = self._clock()
         self._active.remove(read)
-        self._sample_bytes += read.take_new_bytes()
-        self._sample_reads += 1
+        interval = self._interval
+        interval.bytes += read.take_new_bytes()
+        interval.reads += 1
         if not read.bytes:
-            self._sample_failures += 1
-        elapsed_s = now_s - self._sample_start_s
-        is_due = elapsed_s >= _SAMPLE_INTERVAL_S and self._period_reads >= _MIN_READS_FOR_BANDWIDTH
-        if self._active and not is_due:
+            interval.failures += 1
+
+        now_s = self._clock()
+        is_due = now_s - interval.start_s >= _SAMPLE_INTERVAL_S and self._period.reads >= _MIN_READS_FOR_BANDWIDTH
+        if is_due or not self._active:
+            self._end_interval(now_s)
+
+    def _end_interval(self, now_s: float) -> None:
+        """Take a sample, unless the interval is one to skip, and start the next interval."""
+        period = self._period
+        interval = self._interval
+        interval.bytes += sum(read.take_new_bytes() for read in self._active)
+        period.bytes += interval.bytes
+        period.intervals += 1
+        self._interval = _Interval(start_s=now_s)
+
+        # A period that ends this soon is too short to do without its first interval, so it is sampled as a whole.
+        if not self._active and period.intervals <= 2:
+            self._add_sample(period.bytes, (now_s - period.start_s) * 1e3, period.reads, includes_latency=True)
             return
-        self._sample_bytes += sum(other.take_new_bytes() for other in self._active)
-        self._period_bytes += self._sample_bytes
-        self._period_parts += 1
-        is_distorted = self._sample_failures > _MAX_FAILED_SHARE * self._sample_reads
-        if not self._active and self._period_parts <= 2:  # It is too short to do without its first part.
-            period_ms = (now_s - self._period_start_s) * 1e3
-            self._add_sample(self._period_bytes, period_ms, self._period_reads, includes_latency=True)
-        elif self._period_parts > 1 and not (is_distorted and self._per_byte.is_current(now_s)):
-            self._add_sample(self._sample_bytes, elapsed_s * 1e3, self._period_reads, includes_latency=False)
-        self._sample_start_s = now_s
-        self._sample_bytes = self._sample_reads = self._sample_failures = 0
+        if period.intervals == 1:
+            return
+
+        # An interval with many failures is still better than no current measurement at all.
+        has_many_failures = interval.failures > _MAX_FAILED_SHARE * interval.reads
+        if has_many_failures and self._per_byte.is_current(now_s):
+            return
+        self._add_sample(interval.bytes, (now_s - interval.start_s) * 1e3, period.reads, includes_latency=False)
 
     def _add_sample(self, size: int, ms: float, reads: int, *, includes_latency: bool) -> None:
+        """Update either the bandwidth or the latency, taking the current estimate of the other as given."""
         if size <= 0 or ms <= 0:
             return
         now_s = self._clock()
         self._samples += 1
         latency_ms = self._latency.mean_ms(now_s) if includes_latency else 0.0
         transfer_ms = size * self._per_byte.mean_ms(now_s)
-        max_ms = _OUTLIER_RATIO * (latency_ms + transfer_ms)
-        if reads >= _MIN_READS_FOR_BANDWIDTH:
-            if self._per_byte.is_current(now_s):
-                ms = min(ms, max_ms)
+
+        # An outlier is capped, but only if the prediction rests on a current measurement.
+        measures_bandwidth = reads >= _MIN_READS_FOR_BANDWIDTH
+        average = self._per_byte if measures_bandwidth else self._latency
+        if average.is_current(now_s):
+            ms = min(ms, _OUTLIER_RATIO * (latency_ms + transfer_ms))
+
+        if measures_bandwidth:
+            # At most half of the time counts as latency, or too high a latency would imply an endless bandwidth.
             self._per_byte.add(max(ms - latency_ms, ms / 2), size, now_s)
-            return
-        if self._latency.is_current(now_s):
-            ms = min(ms, max_ms)
-        self._latency.add(max(ms - transfer_ms, _MIN_LATENCY_MS), 1, now_s)
+        else:
+            self._latency.add(max(ms - transfer_ms, _MIN_LATENCY_MS), 1, now_s)

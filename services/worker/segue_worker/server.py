@@ -1,7 +1,8 @@
 """Starts a worker process: build the engine, open storage, apply purges, bind the gRPC server, warm up and register.
 
-The health check reports NOT_SERVING until all of that is done. On SIGTERM the worker turns unready, drains, and closes
-its components in reverse order.
+`segue.service.lifecycle.main` calls `build` with a `Service`, which owns the gRPC server, the supervised tasks and the
+shutdown. The health check reports NOT_SERVING until startup is done. On SIGTERM the worker turns unready, drains, and
+closes its components in reverse order.
 """
 
 from __future__ import annotations
@@ -63,11 +64,14 @@ async def build(settings: WorkerSettings, service: Service, engine: Engine | Non
         settings = adopt_serve_command(settings)
     catalog = open_catalog_channel(settings.catalog, service.transport)
     service.on_close("catalog channel", partial(catalog.close, None))
+
+    # Load the model, and assemble the worker around its engine.
     if engine is None:
         engine = await _create_engine(settings, service)
     if settings.runs_vllm and "max_requests" not in settings.model_fields_set:
         # vLLM chooses its batch size by the GPU, and the default limit would leave most of a batch empty.
         settings = settings.model_copy(update={"max_requests": max(settings.max_requests, 2 * engine.describe().lanes)})
+
     info = engine.describe()
     bundle = await asyncio.to_thread(_read_bundle, settings, info.folder, info.images)
     worker_id = settings.worker_id or socket.gethostname()
@@ -77,6 +81,7 @@ async def build(settings: WorkerSettings, service: Service, engine: Engine | Non
     mark_unready = partial(service.set_ready, "drain requested; restart the worker to serve again")
     worker = Worker(settings, engine, storage, registration, on_drain=mark_unready)
 
+    # Hand the worker to the service, which serves its methods and drains it at shutdown.
     add_to_server = with_attach(worker_pb2_grpc.add_WorkerServicer_to_server, SERVICE, worker.attach.serve)
     service.add(worker.servicer, add_to_server, SERVICE)
 
@@ -90,18 +95,9 @@ async def build(settings: WorkerSettings, service: Service, engine: Engine | Non
     service.exits_within_grace = True  # A spot node does not wait, and a hung disk or store must not delay the exit.
     await service.enter(worker)
     service.spawn(_exit_if_hung(worker, service), "engine watchdog")
-    client = CatalogClient(catalog, _CATALOG_TIMEOUT_S)
-    cleaner = CacheCleaner(worker_id, client, storage.eraser, engine.purge, worker.machine.tenant_salts)
-    with startup_phase("apply purges"):
-        await _catch_up(cleaner, settings)
-    service.spawn(cleaner.run(), "purges and retention")
-    registration.before_return = cleaner.refresh
-    registration.on_cleanup_version = cleaner.note_version
-    if isinstance(storage, NullStorage):
-        service.spawn(client.watch_endpoints(registration.note_endpoints), "endpoint watch")
-    else:
-        storage.tiers.peers.on_map = registration.note_endpoints
-    worker.interpreter.on_admitted = cleaner.note_request
+    await _start_cleaner(worker, service, CatalogClient(catalog, _CATALOG_TIMEOUT_S), storage)
+
+    # Routers find the worker through the catalog, so it registers last, when it can serve.
     await service.start()
     with startup_phase("warm up"):
         await engine.warm_up()
@@ -119,6 +115,28 @@ async def build(settings: WorkerSettings, service: Service, engine: Engine | Non
         bundle=bundle.digest[:16],
         images=f"none ({info.images})" if isinstance(info.images, str) else info.images.family,
     )
+
+
+async def _start_cleaner(
+    worker: Worker, service: Service, client: CatalogClient, storage: NullStorage | Storage
+) -> None:
+    """Apply the catalog's purges and retention limits to this worker's caches, now and whenever they change."""
+    registration = worker.registration
+    cleaner = CacheCleaner(
+        registration.worker_id, client, storage.eraser, worker.engine.purge, worker.machine.tenant_salts
+    )
+    with startup_phase("apply purges"):
+        await _catch_up(cleaner, worker.settings)
+    service.spawn(cleaner.run(), "purges and retention")
+
+    registration.before_reregister = cleaner.refresh
+    registration.on_cleanup_version = cleaner.note_version
+    worker.interpreter.on_admitted = cleaner.note_request
+    # The endpoint map announces new purges too. The peer tier watches it already, if there is a peer tier.
+    if isinstance(storage, NullStorage):
+        service.spawn(client.watch_endpoints(registration.note_endpoints), "endpoint watch")
+    else:
+        storage.tiers.peers.on_map = registration.note_endpoints
 
 
 async def _catch_up(cleaner: CacheCleaner, settings: WorkerSettings) -> None:

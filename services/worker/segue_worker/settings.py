@@ -1,4 +1,8 @@
-"""Worker configuration."""
+"""The worker's settings. Each field is also a command-line flag and an environment variable.
+
+`segue.service.settings` loads them, and docs/settings.md is generated from the descriptions, under the heading of each
+field's `Group`.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +34,7 @@ OBJECT_STORE = Group("Object store")
 TRANSFER = Group("Restore and checkpoint")
 
 _MACHINE_SHARE = 16
-"""Without a memory limit, one worker per GPU of an eight-GPU machine together take half of its memory."""
+"""Without a memory limit, a worker takes 1/16 of the memory, so that the workers of eight GPUs take half."""
 _ALIAS = re.compile(r"[!-)+-~]{1,255}\*?|\*")  # Printable ASCII, with an asterisk only at the end.
 
 
@@ -299,7 +303,7 @@ class WorkerSettings(ServiceSettings):
     @field_validator("vllm_args")
     @classmethod
     def _check_quoting(cls, value: str) -> str:
-        shlex.split(value)
+        shlex.split(value)  # Raises ValueError for an unclosed quote.
         return value
 
     @field_validator("engine_url")
@@ -308,17 +312,20 @@ class WorkerSettings(ServiceSettings):
         """Return the server's root. Clients are usually given its /v1 path, so that is accepted too."""
         if "@" in value:  # The parser's errors would quote parts of a password.
             raise ValueError("expected a URL without a user or password; an API key belongs in engine_api_key")
+        if not value:
+            return value
         url = urlsplit(value)
-        is_plain = not (url.query or url.fragment)
-        if value and not (url.scheme in ("http", "https") and url.hostname and url.port != 0 and is_plain):
+        is_server = url.scheme in ("http", "https") and url.hostname and url.port != 0
+        if not is_server or url.query or url.fragment:
             raise ValueError("expected http://HOST:PORT or https://HOST:PORT; an API key belongs in engine_api_key")
         return value.rstrip("/").removesuffix("/v1")
 
     @field_validator("engine_api_key")
     @classmethod
     def _check_engine_api_key(cls, value: SecretStr) -> SecretStr:
-        """The HTTP client would quote a key that is no valid header in its error."""
-        if not re.fullmatch(r"[!-~]*", key := value.get_secret_value().strip()):
+        """Reject a key that is not valid in a header, because the HTTP client's error would reveal it."""
+        key = value.get_secret_value().strip()
+        if not re.fullmatch(r"[!-~]*", key):
             raise ValueError("expected printable ASCII without spaces")
         return SecretStr(key)
 
@@ -327,7 +334,8 @@ class WorkerSettings(ServiceSettings):
     def _check_advertise(cls, value: str) -> str:
         refuse_login(value)
         host, _, port = value.rpartition(":")
-        if value and (not host or not port.isdigit() or not 0 < int(port) < 65_536):
+        has_port = port.isdigit() and 0 < int(port) < 65_536
+        if value and not (host and has_port):
             raise ValueError("expected HOST:PORT, such as worker-0.segue:7001")
         return value
 

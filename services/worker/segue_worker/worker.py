@@ -1,4 +1,13 @@
-"""Connects an engine, KV cache storage and the endpoint's components into one worker."""
+"""Connects an engine, KV cache storage and the endpoint's components into one worker.
+
+`server` creates the `Worker` at startup and adds it to a gRPC server. A request then takes this path:
+
+    attach (a router's tunnel) or servicer (a direct call) --> interpreter <--> machine
+                                                                   |
+                                                                   +--> restores, engine, storage
+
+The worker's main loop is `Interpreter._handle` in `endpoint/interpreter.py`. `Worker.run` runs only background tasks.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +17,6 @@ from contextlib import AsyncExitStack
 from typing import Self
 
 from segue.continuation import tenancy
-from segue.protocol.fences import Fence
 from segue.protocol.messages import CrashReport
 from segue.service.logs import get_logger
 from segue_worker.controller.config import WorkerConfig
@@ -36,6 +44,17 @@ class Worker:
 
     Entering it as an async context manager starts the engine, and leaving it closes the engine and storage. In between,
     warm up the engine, call `register`, and keep `run` running. `on_drain` is awaited when a drain starts.
+
+    Attributes:
+        machine: The state machine, which decides what happens to each assignment.
+        interpreter: Passes events to the machine and carries out its effects.
+        restores: Loads stored KV cache into the engine.
+        attach: Serves the routers' tunnels.
+        servicer: Serves the other gRPC methods.
+        observer: Collects the worker's state.
+        heartbeats: Sends that state to the routers.
+        watchdog: Detects a hung engine and stalled streams.
+        drainer: Takes the worker out of service.
     """
 
     def __init__(
@@ -50,14 +69,24 @@ class Worker:
         self.engine = engine
         self.storage = storage
         self.registration = registration
+
         info = engine.describe()
         model = info.model
-        config = WorkerConfig(settings.max_requests, info.lanes, info.max_num_batched_tokens, info.page_size)
+        config = WorkerConfig(
+            max_requests=settings.max_requests,
+            lanes=info.lanes,
+            step_tokens=info.max_num_batched_tokens,
+            page_tokens=info.page_size,
+        )
         bundle = registration.bundle
         # No router addresses epoch 0, so offers are declined until `register` sets the real epoch.
         self.machine = WorkerMachine(
-            0, {model.fingerprint: model.max_context}, config, Fence(), bundle.tokenizer if bundle else ""
+            epoch=0,
+            contexts={model.fingerprint: model.max_context},
+            config=config,
+            tokenizer=bundle.tokenizer if bundle else "",
         )
+
         timeout_s = settings.effective_engine_timeout_s
         self.observer = Observer(
             registration.worker_id, settings.zone, self.machine, engine, storage, bundle, timeout_s
@@ -68,6 +97,7 @@ class Worker:
         self.interpreter = Interpreter(
             self.machine, engine, self.restores, storage.checkpointer, self.heartbeats, self.watchdog
         )
+
         self.drainer = Drainer(
             self.interpreter, storage.checkpointer, registration, settings.shutdown_grace_s, on_drain
         )

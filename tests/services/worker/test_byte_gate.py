@@ -15,16 +15,19 @@ def test_every_caller_that_is_not_cancelled_is_admitted_in_order(callers):
         admitted: list[int] = []
         held: dict[int, int] = {}
 
-        async def hold(index: int, size: int, turns: int) -> None:
+        async def hold(index: int, size: int, iterations: int) -> None:
             await gate.acquire(size)
             held[index] = size
             admitted.append(index)
             assert sum(held.values()) <= gate.used <= max(30, size)
-            for _ in range(turns):
+            for _ in range(iterations):
                 await asyncio.sleep(0)
             gate.release(held.pop(index))
 
-        tasks = {index: asyncio.create_task(hold(index, size, turns)) for index, (size, turns, _) in enumerate(callers)}
+        tasks = {
+            index: asyncio.create_task(hold(index, size, iterations))
+            for index, (size, iterations, _) in enumerate(callers)
+        }
         await asyncio.sleep(0)
         for index, (_, _, cancel) in enumerate(callers):
             if cancel and index not in admitted:

@@ -1,4 +1,7 @@
-"""Choose the address that a worker advertises, and refuse one that the rest of the cluster cannot dial."""
+"""Choose the address that a worker advertises, and refuse one that the rest of the cluster cannot dial.
+
+`server` calls both functions at startup.
+"""
 
 from __future__ import annotations
 
@@ -26,13 +29,17 @@ async def check_advertised_address(*, listen: str, advertise: str, catalogs: str
         StartError: If routers on other machines would dial their own loopback interface.
     """
     host = _host_of(advertised_address(advertise or listen))
-    binds_host = not advertise and _host_of(listen) not in _WILDCARDS
-    # Debian resolves a machine's own name to 127.0.1.1, but other machines resolve it to the real address.
-    if _is_own_name(host) and not binds_host:
+
+    # Debian resolves a machine's own name to 127.0.1.1, but other machines resolve it to the real address. So that name
+    # is fine, unless the worker also listens only on the address that the name has here.
+    listens_only_on_host = not advertise and _host_of(listen) not in _WILDCARDS
+    if _is_own_name(host) and not listens_only_on_host:
         return
+
     addresses = await _resolve(host)
     if not addresses or not all(address.is_loopback for address in addresses):
         return
+
     for catalog in map(str.strip, catalogs.split(",")):
         if await _is_remote(_host_of(catalog)):
             raise StartError(
@@ -60,7 +67,7 @@ async def _is_remote(host: str) -> bool:
 
 
 def _is_local(address: IPv4Address | IPv6Address) -> bool:
-    """Return whether the address belongs to this machine, which can bind only its own."""
+    """Return whether the address belongs to this machine, by trying to bind it."""
     if address.is_loopback:
         return True
     try:

@@ -3,6 +3,10 @@
 A tunnel multiplexes one route per assignment. The first message on a route is the offer, and a cancel may follow.
 Closing a route cancels its assignment, and losing a tunnel cancels all of its assignments. Control messages,
 which belong to no route, configure the heartbeats and report a crash of the engine.
+
+This module decodes the messages. Offers and cancels go to the `interpreter`, which responds through a
+`sinks.TunnelSink` on the same route. Control messages go to `heartbeats`. The tunnel itself is implemented in
+`segue.tunnel`.
 """
 
 from __future__ import annotations
@@ -61,8 +65,8 @@ class AttachServer:
         self._heartbeats = heartbeats
         self._config = config or TunnelConfig()
         self._tunnels: dict[int, Tunnel] = {}
-        self._readers: set[asyncio.Task[None]] = set()
-        self._close_reason: CloseReason | None = None
+        self._readers: set[asyncio.Task[None]] = set()  # One `_read_route` task for each open route.
+        self._close_reason: CloseReason | None = None  # Set by the first call of `close`.
         self._has_no_tunnel = asyncio.Event()
         self._has_no_tunnel.set()
 
@@ -86,7 +90,8 @@ class AttachServer:
         Args:
             crashed: Make routers count this as a crash, which a request may have caused, and not as a drain.
         """
-        self._close_reason = self._close_reason or (CloseReason.PEER_LOST if crashed else CloseReason.SHUTDOWN)
+        if self._close_reason is None:
+            self._close_reason = CloseReason.PEER_LOST if crashed else CloseReason.SHUTDOWN
         for tunnel in tuple(self._tunnels.values()):
             tunnel.close(self._close_reason, "the worker is shutting down")
 
@@ -113,8 +118,9 @@ class AttachServer:
         self._has_no_tunnel.clear()
         metadata: Mapping[str, str | bytes] = dict(context.invocation_metadata() or ())
         self._heartbeats.add_tunnel(tunnel, str(metadata.get(ROUTER_KEY, "")))
-        if self._close_reason is not None:
+        if self._close_reason is not None:  # The worker is shutting down, so the new tunnel closes at once.
             self.close()
+
         try:
             await serve_tunnel(tunnel, context)
         finally:
@@ -142,6 +148,7 @@ class AttachServer:
                 self.ignored_messages += 1
 
     def _on_route(self, route: Route, payload: bytes) -> None:
+        """Handle the first message of a new route, which must be an offer."""
         try:
             offer = self.codec.decode(payload)
             if not isinstance(offer, Offer):
@@ -149,13 +156,14 @@ class AttachServer:
                 route.close(CloseReason.PROTOCOL, "the first message on a route must be an offer")
                 return
             validate_request(offer.request)
-        except UnknownFieldError as error:
+        except UnknownFieldError as error:  # It comes from a newer router, which can offer it to a newer worker.
             sink = TunnelSink(route, self.codec, self._heartbeats)
             self._interpreter.decline_unknown_field(cast(Offer, error.request), error.detail, sink)
             return
         except (WireError, InvalidRequestError) as error:
             route.close(CloseReason.PROTOCOL, str(error))
             return
+
         sink = TunnelSink(route, self.codec, self._heartbeats)
         reader = spawn(self._read_route(route, offer.assignment, sink), name="route reader")
         self._readers.add(reader)
@@ -168,7 +176,8 @@ class AttachServer:
             try:
                 message = self.codec.decode(await route.receive())
             except RouteClosedError as error:
-                # In the other cases the assignment has ended, or `_on_tunnel_lost` cancels it.
+                # The router closed the route, or it overflowed. In the other cases the assignment has ended, or
+                # `_on_tunnel_lost` cancels it.
                 if error.closed.by_peer or error.closed.reason is CloseReason.RESOURCE_EXHAUSTED:
                     self._interpreter.caller_disconnected(assignment, sink)
                 return

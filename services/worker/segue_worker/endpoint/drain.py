@@ -1,14 +1,16 @@
-"""Graceful drain: everything that a worker does between a notice and the end of its grace period.
+"""Graceful drain: everything that a worker does between a request to stop and the end of its grace period.
+
+SIGTERM and the `Drain` RPC both call `Drainer.drain`. It takes these steps:
 
     time left   step
     all         Keep streaming while routers hand each stream over, and upload checkpoints at full speed, reused
-                prefixes first. Accept only the next turns of conversations that have not moved yet.
+                prefixes first. Accept only interrupted streams, and next turns of conversations cached here.
     5 s         Cancel the remaining requests, which routers resume as soon as they can.
     2.5 s       Stop uploading and leave the catalog, so that the process can close its resources.
 
-The last two times are a fifth and a tenth of a grace period below 25 s. The drain ends early when no request or upload
-is left, no next turn is expected, and peers have stopped fetching. The engine, heartbeats and `FetchChunk` work until
-then.
+With a grace period below 25 s, the last two times are a fifth and a tenth of it. The drain ends early when no request
+or upload is left, no next turn is expected, and peers have stopped fetching KV cache. The engine, heartbeats and
+`FetchChunk` work until the drain ends.
 """
 
 from __future__ import annotations
@@ -31,9 +33,16 @@ log = get_logger(__name__)
 _LINGER_S = 2.0
 _NEXT_TURN_S = 15.0
 """An agent typically runs its tools for about 10 s between two turns."""
-_RESERVE_S = 2.5
 _MIN_DEREGISTER_S = 1.0
 _POLL_S = 0.01
+
+_MAX_MARGIN_S = 2.5
+"""The margin is the end of the grace period that is kept for closing the process: a tenth of it, up to this."""
+# Each step must end this many margins before the deadline.
+_REQUESTS_END = 2.0
+_UPLOADS_END = 1.0
+_UPLOADS_ABORT = 0.8
+_DEREGISTRATION_END = 0.5
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,13 +58,20 @@ class DrainResult:
 
 
 class Drainer:
-    """Drains the worker at most once. `on_start` is awaited as soon as the worker has stopped accepting new work.
+    """Drains the worker at most once.
+
+    Args:
+        interpreter: Runs the assignments, and stops accepting new work when the drain starts.
+        checkpointer: Uploads the KV cache.
+        registration: The worker's entry in the catalog, which is removed last.
+        default_grace_s: The grace period if the first caller gives none.
+        on_start: Awaited as soon as the worker has stopped accepting new work.
 
     Attributes:
         linger_s: How long the worker stays after its last request or fetch. A stream that has been handed over may
             return or fetch its KV cache from here.
-        next_turn_s: How long it stays after a long conversation's turn. The next turn then starts here at once, and
-            moves while it streams.
+        next_turn_s: How long the worker stays after a long conversation's turn. The next turn then starts here at
+            once, and is handed over while it streams.
     """
 
     def __init__(
@@ -74,10 +90,13 @@ class Drainer:
         self._default_grace_s = default_grace_s
         self._on_start = on_start
         self._task: asyncio.Task[DrainResult] | None = None
+        self._margin_s = _MAX_MARGIN_S
+        self._fetches = 0  # The objects that peers are fetching now.
+
+        # These times are monotonic seconds.
         self._deadline = math.inf
-        self._reserve_s = _RESERVE_S
-        self._fetches = 0
-        self._last_fetch = self._last_request = -math.inf
+        self._last_fetch = -math.inf
+        self._last_request = -math.inf
 
     async def drain(self, grace_s: float | None = None) -> DrainResult:
         """Start the drain, or wait for the one already started. The earliest deadline of all callers applies."""
@@ -86,8 +105,9 @@ class Drainer:
         deadline = time.monotonic() + grace_s
         if deadline < self._deadline:
             self._deadline = deadline
-            self._reserve_s = min(_RESERVE_S, grace_s / 10)
+            self._margin_s = min(_MAX_MARGIN_S, grace_s / 10)
             log.info("draining", grace_s=round(grace_s, 1), assignments=len(self._interpreter.machine))
+
         if self._task is None:
             self._task = spawn(self._run(), name="drain")
         return await shield(self._task)
@@ -114,16 +134,22 @@ class Drainer:
         self._checkpointer.begin_drain()
         if self._on_start is not None:
             await self._on_start()
-        await self._wait(self._requests_have_left, reserves=2)
+
+        # Let the requests finish or move, and cancel the rest.
+        await self._wait(self._requests_have_left, _REQUESTS_END)
         cancelled = self._interpreter.expire_drain()
-        await self._wait(lambda: not len(self._interpreter.machine))  # A release adds the last checkpoints.
+
+        # Releasing an assignment queues its last checkpoints, so the flush comes after the last release.
+        await self._wait(lambda: len(self._interpreter.machine) == 0, _UPLOADS_END)
         unpublished = await self._flush()
-        await self._wait(lambda: not self._fetches and time.monotonic() >= self._last_fetch + self.linger_s)
-        await self._registration.deregister(max(_MIN_DEREGISTER_S, self._left_s(reserves=0.5)))
+
+        await self._wait(self._peers_have_left, _UPLOADS_END)
+        await self._registration.deregister(max(_MIN_DEREGISTER_S, self._seconds_until(_DEREGISTRATION_END)))
         log.info("drained", cancelled=cancelled, unpublished=unpublished)
         return DrainResult(cancelled, unpublished)
 
     def _requests_have_left(self) -> bool:
+        """Return whether no request has been here for `linger_s`, and none is expected. It must be called regularly."""
         if not self._interpreter.idle:
             self._last_request = time.monotonic()
             return False
@@ -131,22 +157,26 @@ class Drainer:
             return False
         return time.monotonic() >= self._last_request + self.linger_s
 
+    def _peers_have_left(self) -> bool:
+        return not self._fetches and time.monotonic() >= self._last_fetch + self.linger_s
+
     async def _flush(self) -> int:
         """Upload for as long as the deadline allows, and return the number of chunks that are not durable."""
         async with asyncio.TaskGroup() as tasks:
-            flush = tasks.create_task(self._checkpointer.drain(self._left_s(reserves=1)), name="flush")
-            if await self._wait(flush.done, reserves=0.8):
+            flush = tasks.create_task(self._checkpointer.drain(self._seconds_until(_UPLOADS_END)), name="flush")
+            if await self._wait(flush.done, _UPLOADS_ABORT):
                 return flush.result()
             flush.cancel()  # A later caller has brought the deadline forward.
         return self._checkpointer.pending
 
-    def _left_s(self, reserves: float) -> float:
-        return max(0.0, self._deadline - reserves * self._reserve_s - time.monotonic())
+    def _seconds_until(self, margins: float) -> float:
+        """Return the time until only this many margins are left of the grace period, or 0 if that has passed."""
+        return max(0.0, self._deadline - margins * self._margin_s - time.monotonic())
 
-    async def _wait(self, condition: Callable[[], bool], reserves: float = 1) -> bool:
-        """Return True once `condition` holds, or False when only this many reserves are left of the grace period."""
+    async def _wait(self, condition: Callable[[], bool], margins: float) -> bool:
+        """Return True once `condition` holds, or False when only this many margins are left of the grace period."""
         while not condition():
-            if not self._left_s(reserves):
+            if not self._seconds_until(margins):
                 return False
             await asyncio.sleep(_POLL_S)
         return True

@@ -1,14 +1,22 @@
 """Sends heartbeats, which report the worker's load, costs and cached prefixes, to every connected router.
 
-A router opens several tunnels and elects one of them to carry its heartbeats; the election with the highest term wins.
-A router without an elected tunnel gets none. Its first heartbeat is a snapshot of the device, and later ones carry only
-changes. The RAM and SSD tiers hold too much for a snapshot, so they are listed page by page.
+`observer.Observer` builds each heartbeat, and this module decides when and where it goes. `attach` reports the tunnels
+and their control messages, and the `interpreter` asks for early heartbeats.
 
-Heartbeats are numbered per router without gaps, so the router can detect a lost one and request a new snapshot. The
-last ones on a closing tunnel are often lost, so an election names the heartbeat from which to continue.
+A router opens several tunnels, and elects one of them to carry its heartbeats. It numbers its elections with a term,
+and the highest term wins. A router without an elected tunnel gets no heartbeats.
 
-Every router pays for every heartbeat of the fleet. An early heartbeat therefore goes only to the router whose request
-caused a change, and to those that may have requests waiting for room here. A drain is announced to all of them.
+The first heartbeat has a snapshot of the prefixes on the device, and later ones carry only changes. The RAM and SSD
+tiers hold too much for a snapshot, so they are listed over several heartbeats, one page of the listing at a time.
+
+Heartbeats are numbered per router without gaps, so the router can detect a lost heartbeat and request a new snapshot.
+The last heartbeats on a closing tunnel are often lost, so an election names the heartbeat from which to continue:
+
+    tunnel A   heartbeats 7, 8 and 9 are sent, but the tunnel closes and only 7 arrives
+    tunnel B   the router elects it with sequence 7, so heartbeat 10 carries all changes since 7
+
+Every router spends CPU time on every heartbeat of the fleet. An early heartbeat therefore goes only to the router whose
+request caused a change, and to routers that may have requests waiting for capacity here. A drain is announced to all.
 """
 
 from __future__ import annotations
@@ -31,6 +39,7 @@ log = get_logger(__name__)
 _INTERVAL_S = 1.0
 """A router's `heartbeat_expiry_s` must be several times this long."""
 _DEBOUNCE_S = 0.03
+"""The delay of an early heartbeat, within which further changes share it."""
 _PAGE_INTERVALS = 0.85
 """Heartbeat intervals between the pages of a listing, so that a new router is not flooded by a busy fleet."""
 _MAX_REMEMBERED_ROUTERS = 64
@@ -41,16 +50,27 @@ _MAX_REMEMBERED_CURSORS = 64
 
 @dataclass(slots=True, eq=False)
 class _RouterStream:
-    """The heartbeats of one router process. Times are monotonic seconds."""
+    """The heartbeats of one router process. Times are monotonic seconds.
+
+    Attributes:
+        last_sequence: The number of the last heartbeat that was sent.
+        term: The term of the latest election.
+        elected: The tunnel that carries the heartbeats, if any.
+        cursors: For each recent heartbeat, by number, the cached prefixes that had been reported with it.
+        base: The heartbeat whose changes the next one continues. Without its cursor, the next one is a snapshot.
+        due_at: When the next heartbeat is due.
+        next_page_at: From when a heartbeat may carry the next page of the RAM and SSD listing.
+        may_be_waiting: Whether the last load or reply that the router saw could make it queue a request.
+    """
 
     last_sequence: int = 0
     term: int = 0
     elected: Tunnel | None = None
-    cursors: dict[int, ResidencyCursor] = field(default_factory=dict)  # By sequence number, oldest first.
-    base: int = 0  # The heartbeat that the next one continues. Without its cursor, the next one starts over.
+    cursors: dict[int, ResidencyCursor] = field(default_factory=dict)
+    base: int = 0
     due_at: float = 0.0
     next_page_at: float = 0.0
-    may_be_waiting: bool = False  # The last load or reply that the router saw could make it queue a request.
+    may_be_waiting: bool = False
 
 
 class HeartbeatSender:
@@ -62,8 +82,8 @@ class HeartbeatSender:
         self._codec = TunnelCodec()
         self._by_router: dict[str, _RouterStream] = {}
         self._by_tunnel: dict[int, _RouterStream] = {}
-        self._highest_sequence = 0
-        self._rescheduled = asyncio.Event()
+        self._highest_sequence = 0  # Among all routers.
+        self._rescheduled = asyncio.Event()  # Wakes `run` when a heartbeat has become due earlier.
 
     @property
     def routers(self) -> int:
@@ -74,12 +94,15 @@ class HeartbeatSender:
         """Register a new tunnel. `router_id` is empty if the caller did not identify itself."""
         if not router_id:
             # The caller may have used another tunnel before, and would reject lower numbers as stale.
-            self._by_tunnel[tunnel.tunnel_id] = _RouterStream(self._highest_sequence)
+            self._by_tunnel[tunnel.tunnel_id] = _RouterStream(last_sequence=self._highest_sequence)
             return
         self._by_tunnel[tunnel.tunnel_id] = self._by_router.setdefault(router_id, _RouterStream())
+
+        # Forget the oldest disconnected routers.
         connected = set(self._by_tunnel.values())
         disconnected = [name for name, stream in self._by_router.items() if stream not in connected]
-        for name in disconnected[: max(0, len(self._by_router) - _MAX_REMEMBERED_ROUTERS)]:
+        excess = max(0, len(self._by_router) - _MAX_REMEMBERED_ROUTERS)
+        for name in disconnected[:excess]:
             del self._by_router[name]
 
     def remove_tunnel(self, tunnel: Tunnel) -> None:
@@ -111,7 +134,10 @@ class HeartbeatSender:
 
     def send_now(self, tunnel_ids: Iterable[int] | None = None) -> None:
         """Send a heartbeat to the routers of these tunnels, or to every router, without any rate limit."""
-        for stream in dict.fromkeys(map(self._by_tunnel.get, self._by_tunnel if tunnel_ids is None else tunnel_ids)):
+        if tunnel_ids is None:
+            tunnel_ids = self._by_tunnel
+        streams = dict.fromkeys(map(self._by_tunnel.get, tunnel_ids))  # Each router once, in order.
+        for stream in streams:
             if stream is not None:
                 self._send(stream)
 
@@ -123,13 +149,13 @@ class HeartbeatSender:
             self._rescheduled.set()
 
     def note_reply(self, tunnel_id: int, reply: OfferReply) -> None:
-        """Record what an offer's reply tells its router about the room on this worker."""
+        """Record what an offer's reply tells its router about the capacity of this worker."""
         stream = self._by_tunnel.get(tunnel_id)
-        if stream:
-            stream.may_be_waiting |= not reply.accepted or self._is_short_of_room(reply.load)
+        if stream and (not reply.accepted or self._is_short_of_capacity(reply.load)):
+            stream.may_be_waiting = True
 
-    def announce_room(self, tunnel_id: int) -> None:
-        """Schedule early heartbeats because an assignment from this tunnel has released its room."""
+    def announce_capacity(self, tunnel_id: int) -> None:
+        """Schedule early heartbeats because an assignment from this tunnel has released its pages."""
         for other_id, stream in self._by_tunnel.items():
             if other_id == tunnel_id or stream.may_be_waiting:
                 self.send_soon(other_id)
@@ -143,23 +169,26 @@ class HeartbeatSender:
             for stream in streams:
                 if stream.due_at <= now:
                     self._send(stream)
-            await wait_until_set(self._rescheduled, min((stream.due_at - now for stream in streams), default=None))
+            until_next_s = min((stream.due_at - now for stream in streams), default=None)
+            await wait_until_set(self._rescheduled, until_next_s)
 
-    def _is_short_of_room(self, load: Load) -> bool:
+    def _is_short_of_capacity(self, load: Load) -> bool:
         """Return whether a router that sees this load would hold back the largest request that fits this worker."""
         pages = load.pages
         info = self._observer.info
-        largest = min(pages.total * info.page_size, info.model.max_context)
-        available = (pages.free + pages.evictable) * info.page_size - load.headroom_tokens
-        return load.queue_full or bool(load.starvation_reservations) or available < largest
+        largest_request_tokens = min(pages.total * info.page_size, info.model.max_context)
+        available_tokens = (pages.free + pages.evictable) * info.page_size - load.headroom_tokens
+        return load.queue_full or bool(load.starvation_reservations) or available_tokens < largest_request_tokens
 
     def _send(self, stream: _RouterStream) -> None:
         if stream.elected is None:
             return
         now = time.monotonic()
         stream.due_at = now + self.interval_s * random.uniform(0.9, 1.1)  # noqa: S311 - jitter
+
         next_page = now >= stream.next_page_at
         since = stream.cursors.get(stream.base)
+        # After an election, this many heartbeats may have been lost, and their changes are sent again.
         repeats = 0 if since is None else stream.last_sequence - stream.base
         heartbeat, cursor = self._observer.heartbeat(
             stream.last_sequence + 1,
@@ -168,6 +197,7 @@ class HeartbeatSender:
             repeats=repeats,
             routers=self.routers,
         )
+
         try:
             stream.elected.try_control(self._codec.encode(heartbeat))
         except (ChannelFullError, TunnelClosedError):
@@ -175,10 +205,12 @@ class HeartbeatSender:
         except PayloadTooLargeError as error:
             log.error("heartbeat exceeds the tunnel's frame size", error=str(error))
             return
-        stream.base = stream.last_sequence = heartbeat.sequence
+
+        stream.last_sequence = heartbeat.sequence
+        stream.base = heartbeat.sequence
         stream.cursors[heartbeat.sequence] = cursor
         stream.cursors.pop(heartbeat.sequence - _MAX_REMEMBERED_CURSORS, None)
-        stream.may_be_waiting = self._is_short_of_room(heartbeat.load)
+        stream.may_be_waiting = self._is_short_of_capacity(heartbeat.load)
         if next_page:
             stream.next_page_at = now + self.interval_s * _PAGE_INTERVALS
         self._highest_sequence = max(self._highest_sequence, heartbeat.sequence)

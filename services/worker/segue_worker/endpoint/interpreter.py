@@ -1,10 +1,27 @@
-"""Connects the worker's state machine to the engine, KV cache storage and callers.
+"""The worker's main loop: pass events to the state machine, and carry out the effects that it returns.
 
-`WorkerMachine` decides what happens to each assignment but does no I/O. The interpreter passes it events and
-applies the effects that it returns. Everything here runs on the event loop without blocking.
+`controller.machine.WorkerMachine` decides what happens to each assignment, but does no I/O. `Interpreter` connects it:
 
-Memory safety rests on one rule: the machine releases a reservation only after `Quiesced`, and the interpreter sends
-`Quiesced` exactly once for each submitted job (on `JobEnded`) or stopped restore.
+    routers: offer, cancel ---+                                       +--> engine: reserve, grow, submit, release
+    engine: tokens, job ends -+--> inbox --> machine --> effects -----+--> restores: start, stop
+    restores and timers ------+                                       +--> sinks: reply, tokens, result
+
+There is no task that polls. Each caller feeds its event to the inbox, which calls `Interpreter._handle` at once. An
+effect can cause another event, and the inbox defers that until the current event's effects are done. Everything runs on
+the event loop without blocking. A sink (see `sinks`) carries one assignment's responses back to its caller.
+
+A typical request takes these steps:
+
+    event               effects
+    OfferReceived       Reserve
+    ReservationMade     Reply, StartRestore (if there are stored chunks to load)
+    RestoreDone         StartRun (when a lane is free)
+    TokensSampled       EmitDelta. Most later tokens bypass the inbox; see `_on_job_event`.
+    Finished            EmitResult
+    Quiesced            Release
+
+Memory safety rests on one rule. The machine releases a reservation only after `Quiesced`, which says that nothing uses
+its pages any more. That event is sent exactly once for each job that the engine got, and for each stopped restore.
 """
 
 from __future__ import annotations
@@ -14,6 +31,7 @@ import math
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from segue.protocol.inbox import Inbox
 from segue.protocol.messages import (
@@ -99,12 +117,26 @@ class _Admitted:
     tunnel_id: int
 
 
+class _UnsentResult(NamedTuple):
+    """A result that must wait until its router has been sent a heartbeat."""
+
+    sink: ResponseSink
+    result: Result
+
+
 class Interpreter:
     """Takes each assignment from its offer to its result.
 
+    Args:
+        machine: Makes the decisions.
+        engine: Owns the KV cache and runs the model. It calls an assignment that was submitted to it a job.
+        restores: Loads stored KV cache into reserved pages, and reports the outcome as an event.
+        checkpointer: Stores the chunks that the engine has computed.
+        heartbeats: Tells routers about the load and the cached prefixes.
+        watchdog: Detects a hung engine and stalled streams.
+
     Attributes:
-        accepted: Offers accepted since startup.
-        results: Results since startup, by status, without those of prefetches.
+        results: The number of results since startup, by status. Prefetches for handovers do not count.
         on_admitted: Called with each offered request that has got pages or waits for them.
         on_engine_failed: Called when the engine has died, before its jobs end.
     """
@@ -128,14 +160,67 @@ class Interpreter:
         self._heartbeats = heartbeats
         self._watchdog = watchdog
         watchdog.on_stall = self._fail_stalled
-        self._admitted: dict[AssignmentId, _Admitted] = {}
-        self._sinks: dict[AssignmentId, ResponseSink] = {}
-        self._duplicate_sink: ResponseSink | None = None  # Set while an offer with a known id is being declined.
-        self._held_results: list[tuple[ResponseSink, Result]] | None = None
-        self._stopped_prefetches: dict[AssignmentId, tuple[ResponseSink, Result]] = {}  # Sent at their release.
-        self._long_turn_ended_at = -math.inf
-        self._step_pages: Pages | None = None  # Read once for all growth in a step, because that can visit every job.
         self._inbox = Inbox(self._handle)
+
+        self._admitted: dict[AssignmentId, _Admitted] = {}
+        self._sinks: dict[AssignmentId, ResponseSink] = {}  # From the offer until its decline or its result.
+        # While a duplicate offer is handled: the sink for its decline, which must not reach the original's caller.
+        self._duplicate_sink: ResponseSink | None = None
+
+        # While an engine step's events are handled: the results to send at the end.
+        self._step_results: list[_UnsentResult] | None = None
+        # The page counts for that step. They are read only once, because reading them can visit every job.
+        self._step_pages: Pages | None = None
+        # The results of cancelled prefetches, which are sent when their pages are released.
+        self._cancelled_prefetches: dict[AssignmentId, _UnsentResult] = {}
+        # When a turn of a long conversation last ended, in monotonic seconds. A drain waits for its next turn.
+        self._long_turn_ended_at = -math.inf
+
+    # --- The main loop ---
+
+    def _handle(self, event: WorkerEvent) -> None:
+        """Pass one event to the machine, and apply its effects in order. Only the inbox calls this."""
+        try:
+            for effect in self.machine.handle(event, time.monotonic() * 1e3):
+                self._apply(effect)
+            if isinstance(event, TunnelLost):
+                self._close_orphaned_sinks()
+        except Exception as error:
+            # The remaining effects are lost, so the machine and the engine may disagree from here on. Tunnel
+            # callbacks and gRPC handlers would only log the error.
+            report_crash("worker state machine crashed", error)
+            raise
+
+    def _apply(self, effect: WorkerEffect) -> None:
+        match effect:
+            case Reserve():
+                self._inbox.feed(self._reserve(effect.offer, effect.output_tokens))
+            case Grow():
+                self._grow(effect.assignment, effect.output_tokens)
+            case SetGrowthTimer():
+                asyncio.get_running_loop().call_later(effect.after_ms / 1e3, self._inbox.feed, GrowthDue())
+            case Reply():
+                self._send_reply(effect.reply)
+            case StartRestore():
+                reservation = self._admitted[effect.offer.assignment].reservation
+                self._restores.start(effect.offer, reservation, self._inbox.feed)
+            case StartRun():
+                self._watchdog.job_submitted(effect.assignment)
+                self._engine.submit(effect.assignment)
+            case Stop():
+                was_restoring = self._restores.stop(effect.assignment)
+                if not was_restoring:
+                    self._engine.cancel(effect.assignment)
+            case EmitDelta():
+                self._sinks[effect.delta.assignment].send(effect.delta)
+            case EmitRun():
+                self._sinks[effect.assignment].send(effect.run)
+            case EmitResult():
+                self._send_result(effect.result)
+            case Release():
+                self._release(effect.assignment)
+
+    # --- Queries ---
 
     @property
     def idle(self) -> bool:
@@ -143,36 +228,42 @@ class Interpreter:
         return not (len(self.machine) or self._admitted or self._sinks)
 
     def expects_next_turn(self, within_s: float) -> bool:
-        """Return whether a long conversation's turn has ended this recently, and a router could send its next one."""
+        """Return whether a long conversation's turn ended within `within_s`, and a router could send the next turn."""
         return time.monotonic() < self._long_turn_ended_at + within_s and self._heartbeats.routers > 0
 
-    # --- Commands ---
+    # --- Commands from routers, direct calls and the drain ---
 
     def set_epoch(self, epoch: int) -> None:
         """Start accepting offers addressed to the epoch that the catalog gave this process."""
         self._inbox.feed(Restarted(epoch))
 
     def offer(self, offer: Offer, tunnel_id: int, sink: ResponseSink) -> None:
-        """Accept or decline an offer. The reply goes to `sink` at once, unless others must first pause for it."""
+        """Accept or decline an offer. The reply goes to `sink` at once, unless it must wait for preemptions."""
         if self.machine.phase(offer.assignment) is Phase.GONE:
             self._sinks[offer.assignment] = sink
         else:
             self._duplicate_sink = sink
+
         try:
             self._inbox.feed(OfferReceived(offer, tunnel_id, self._engine.queue_ms(), self._page_counts()))
         finally:
             self._duplicate_sink = None
+
         if self.machine.phase(offer.assignment) is not Phase.GONE:
             self.on_admitted(offer.request)
 
     def decline_unknown_field(self, offer: Offer, detail: str, sink: ResponseSink) -> None:
         """Decline an offer that could not be decoded in full, and so must not reach the state machine."""
         load = self.machine.load(self._engine.queue_ms(), self._page_counts(), time.monotonic() * 1e3)
-        reason = DeclineReason.UNKNOWN_FIELD
-        sink.send(
-            OfferReply(offer.assignment, self.machine.epoch, False, reason, f"{detail}; upgrade the worker", load)
+        reply = OfferReply(
+            offer.assignment,
+            self.machine.epoch,
+            accepted=False,
+            reason=DeclineReason.UNKNOWN_FIELD,
+            detail=f"{detail}; upgrade the worker",
+            load=load,
         )
-        sink.close()
+        _send_last(sink, reply)
 
     def cancel(self, assignment: AssignmentId, epoch: int | None = None) -> None:
         """Cancel an assignment. The call is ignored if it gives an epoch other than this process's."""
@@ -205,13 +296,13 @@ class Interpreter:
     # --- Engine events ---
 
     def on_engine_events(self, events: Sequence[EngineEvent]) -> None:
-        """Handle the events of one engine step.
+        """Handle the events of one engine step. The engine calls this on the event loop.
 
         Results are sent last, after a heartbeat. A client may send its next turn as soon as it has the result, and
         the router must know by then that the prefix is cached here.
         """
         self._watchdog.observe(events)
-        self._held_results = []
+        self._step_results = []
         self._step_pages = None
         try:
             for event in events:
@@ -220,24 +311,26 @@ class Interpreter:
                 else:
                     self._on_job_event(event)
         finally:
-            results = self._held_results
-            self._held_results = None
+            results = self._step_results
+            self._step_results = None
             if results:
-                self._heartbeats.send_now(sink.tunnel_id for sink, _ in results)
-            for sink, result in results:
-                sink.send(result)
-                sink.close()
+                self._send_after_heartbeat(results)
 
     def _on_job_event(self, event: JobEvent) -> None:
+        """Translate an engine's event about one job into the machine's event."""
         assignment = event.assignment
         if isinstance(event, TokensGenerated):
+            # The hot path. Tokens that need no decision go straight to the caller.
             run = self.machine.next_run(assignment, event.tokens, event.logprobs)
             if run:
                 self._sinks[assignment].send(run)
-            else:
-                pages = self._step_pages = self._step_pages or self._page_counts()
-                self._inbox.feed(TokensSampled(assignment, event.tokens, event.logprobs, event.prompt_logprobs, pages))
+                return
+            if self._step_pages is None:
+                self._step_pages = self._page_counts()
+            pages = self._step_pages
+            self._inbox.feed(TokensSampled(assignment, event.tokens, event.logprobs, event.prompt_logprobs, pages))
             return
+
         admitted = self._admitted[assignment]
         match event:
             case JobStarted():
@@ -254,6 +347,7 @@ class Interpreter:
                 self._on_job_ended(event)
 
     def _on_job_ended(self, event: JobEnded) -> None:
+        """Report the job's outcome, unless the machine cancelled it, and then that its pages are no longer in use."""
         assignment = event.assignment
         if event.error:
             if not event.invalid:
@@ -266,58 +360,15 @@ class Interpreter:
         self._inbox.feed(Quiesced(assignment))
 
     def _fail_stalled(self, assignment: AssignmentId, problem: str) -> None:
-        """Let the router resume the stream at once. The job's pages are still released only after it has ended."""
+        """Fail a stalled stream, so that the router resumes it at once. Its pages stay reserved until the job ends."""
         log.warning("failing a stalled stream", request_id=assignment.request_id, problem=problem)
         self._inbox.feed(RunFailed(assignment, problem))
         self._engine.cancel(assignment)
 
-    # --- State machine effects ---
-
-    def _handle(self, event: WorkerEvent) -> None:
-        try:
-            for effect in self.machine.handle(event, time.monotonic() * 1e3):
-                self._apply(effect)
-            if isinstance(event, TunnelLost):
-                self._close_orphaned_sinks()
-        except Exception as error:
-            # The remaining effects are lost, so the machine and the engine may disagree from here on. Tunnel
-            # callbacks and gRPC handlers would only log the error.
-            report_crash("worker state machine crashed", error)
-            raise
-
-    def _apply(self, effect: WorkerEffect) -> None:
-        match effect:
-            case Reserve():
-                self._inbox.feed(self._reserve(effect.offer, effect.output_tokens))
-            case Grow():
-                try:
-                    self._engine.grow(effect.assignment, effect.output_tokens)
-                except AdmissionError:
-                    self._inbox.feed(GrowthRefused(effect.assignment))
-            case SetGrowthTimer():
-                asyncio.get_running_loop().call_later(effect.after_ms / 1e3, self._inbox.feed, GrowthDue())
-            case Reply():
-                self._send_reply(effect.reply)
-            case StartRestore():
-                self._restores.start(
-                    effect.offer, self._admitted[effect.offer.assignment].reservation, self._inbox.feed
-                )
-            case StartRun():
-                self._watchdog.job_submitted(effect.assignment)
-                self._engine.submit(effect.assignment)
-            case Stop():
-                if not self._restores.stop(effect.assignment):
-                    self._engine.cancel(effect.assignment)
-            case EmitDelta():
-                self._sinks[effect.delta.assignment].send(effect.delta)
-            case EmitRun():
-                self._sinks[effect.assignment].send(effect.run)
-            case EmitResult():
-                self._send_result(effect.result)
-            case Release():
-                self._release(effect.assignment)
+    # --- Effects ---
 
     def _reserve(self, offer: Offer, output_tokens: int) -> ReservationMade | ReservationRefused:
+        """Ask the engine for an offer's pages, and return the outcome as an event."""
         assignment = offer.assignment
         trace = AssignmentTrace(offer)
         queue_ms = self._engine.queue_ms()  # Read first, so that it excludes this request.
@@ -333,35 +384,49 @@ class Interpreter:
                 )
         except AdmissionError as error:
             return ReservationRefused(assignment, error.reason, str(error), queue_ms, self._page_counts())
+
         self._admitted[assignment] = _Admitted(offer, reservation, trace, self._sinks[assignment].tunnel_id)
+
+        # The checkpointer counts the uses of each prefix. The choices of one new request are a single use.
         request = offer.request
-        if request.resumed or request.interrupted or not request.choice_index:  # The first choice stands for all.
+        if request.choice_index == 0 or request.resumed or request.interrupted:
             self._checkpointer.note_prompt(offer.fingerprint, request, reservation.chunk_hashes)
         return ReservationMade(assignment, reservation.cached_tokens, queue_ms, self._page_counts())
+
+    def _grow(self, assignment: AssignmentId, output_tokens: int) -> None:
+        try:
+            self._engine.grow(assignment, output_tokens)
+        except AdmissionError:
+            self._inbox.feed(GrowthRefused(assignment))
 
     def _send_reply(self, reply: OfferReply) -> None:
         if reply.accepted:
             self._sinks[reply.assignment].send(reply)
-            return
-        sink = self._duplicate_sink or self._sinks.pop(reply.assignment)
-        sink.send(reply)
-        sink.close()
+        else:
+            _send_last(self._duplicate_sink or self._sinks.pop(reply.assignment), reply)
 
     def _send_result(self, result: Result) -> None:
-        admitted = self._admitted.get(result.assignment)
+        admitted = self._admitted.get(result.assignment)  # None if it was cancelled before it had pages.
         if admitted is not None:
             admitted.trace.finish(result)
         is_prefetch = admitted is not None and admitted.offer.request.prefetch
         if not is_prefetch:
             self._count_result(result)
+
         sink = self._sinks.pop(result.assignment)
         if is_prefetch and result.status is ResultStatus.CANCELLED:
-            self._stopped_prefetches[result.assignment] = (sink, result)
-        elif self._held_results is not None:
-            self._held_results.append((sink, result))
+            # On this result, the router plans the stream that the prefetch was for. That plan must see the freed pages
+            # and the loaded prefix, so the result waits for the release.
+            self._cancelled_prefetches[result.assignment] = _UnsentResult(sink, result)
+        elif self._step_results is not None:
+            self._step_results.append(_UnsentResult(sink, result))
         else:
-            sink.send(result)
-            sink.close()
+            _send_last(sink, result)
+
+    def _send_after_heartbeat(self, results: list[_UnsentResult]) -> None:
+        self._heartbeats.send_now(unsent.sink.tunnel_id for unsent in results)
+        for sink, result in results:
+            _send_last(sink, result)
 
     def _count_result(self, result: Result) -> None:
         self.results[result.status.name.lower()] += 1
@@ -370,25 +435,30 @@ class Interpreter:
             self._long_turn_ended_at = time.monotonic()
 
     def _release(self, assignment: AssignmentId) -> None:
+        """Release the reservation, checkpoint its last chunks, and tell routers that capacity has come free."""
         admitted = self._admitted.pop(assignment)
         self._step_pages = None
         for token_range in self._engine.release(assignment):
             self._checkpointer.enqueue(token_range)
-        self._heartbeats.announce_room(admitted.tunnel_id)
-        if assignment in self._stopped_prefetches:
-            # Its stream is planned when the result arrives, and must find the free pages and the loaded prefix.
-            sink, result = self._stopped_prefetches.pop(assignment)
-            self._heartbeats.send_now([sink.tunnel_id])
-            sink.send(result)
-            sink.close()
+
+        self._heartbeats.announce_capacity(admitted.tunnel_id)
+        if assignment in self._cancelled_prefetches:
+            self._send_after_heartbeat([self._cancelled_prefetches.pop(assignment)])
 
     def _close_orphaned_sinks(self) -> None:
         """Close the sinks of a lost tunnel's assignments, which end without a result."""
-        for assignment in [key for key in self._sinks if self.machine.phase(key) in (Phase.FENCED, Phase.GONE)]:
+        orphaned = [key for key in self._sinks if self.machine.phase(key) in (Phase.FENCED, Phase.GONE)]
+        for assignment in orphaned:
             self._sinks.pop(assignment).close()
 
     def _page_counts(self) -> Pages:
+        """Return the page counts of the largest layer group, which stands for the whole KV cache."""
         return self._engine.stats().largest_group
+
+
+def _send_last(sink: ResponseSink, response: OfferReply | Result) -> None:
+    sink.send(response)
+    sink.close()
 
 
 def _expected_cached_tokens(offer: Offer) -> int:

@@ -1,4 +1,9 @@
-"""Collects the worker's state for heartbeats, `Describe` calls and its catalog registration."""
+"""Collects the worker's state for heartbeats, `Describe` calls and its catalog registration.
+
+`heartbeats.HeartbeatSender` decides when a router gets a heartbeat, and keeps a `ResidencyCursor` for each router. This
+module builds the message from the state machine's load, the engine's costs, and the prefixes that are cached on the
+device, being prefilled, or stored in RAM and on SSD.
+"""
 
 from __future__ import annotations
 
@@ -25,8 +30,8 @@ class ResidencyCursor:
     """Marks which cached prefixes a router has been sent, so that its next heartbeat can carry only changes.
 
     Attributes:
-        device_version: None if the router needs a snapshot of the device.
-        journal: None if the router needs a new listing of the RAM and SSD tiers.
+        device_version: The version of the engine's advertised prefixes, or None if the router needs a snapshot.
+        journal: The position in the log of changes to the RAM and SSD tiers, or None if the router needs a new listing.
         inflight_hashes: The prefixes that were last reported as being prefilled.
     """
 
@@ -86,7 +91,14 @@ class Observer:
     def heartbeat(
         self, sequence: int, cursor: ResidencyCursor, *, next_page: bool = True, repeats: int = 0, routers: int = 0
     ) -> tuple[Heartbeat, ResidencyCursor]:
-        """Build a heartbeat with the changes since `cursor` and, with `next_page`, more of an unfinished listing.
+        """Build a heartbeat for one router.
+
+        Args:
+            sequence: The heartbeat's number.
+            cursor: The prefixes that the router knows. The heartbeat has the changes since then.
+            next_page: Whether to continue an unfinished listing of the RAM and SSD tiers.
+            repeats: The number of earlier heartbeats, possibly lost, whose changes this one includes.
+            routers: The number of routers that get heartbeats.
 
         Returns:
             The heartbeat, and the cursor to use once it has been sent.
@@ -98,6 +110,8 @@ class Observer:
         inflight = [prefix for prefix in self._engine.inflight_prefixes() if prefix.hash not in on_device]
         del inflight[_MAX_INFLIGHT_PREFIXES:]
         inflight_hashes = frozenset(prefix.hash for prefix in inflight)
+
+        # The engine keeps no log of its in-flight prefixes, so the removed ones are found by comparison.
         gone = [Gone(digest, Tier.GPU) for digest in device.removed]
         if not device.snapshot:
             gone += [Gone(digest, Tier.INFLIGHT) for digest in sorted(cursor.inflight_hashes - inflight_hashes)]

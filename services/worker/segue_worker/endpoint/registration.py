@@ -1,12 +1,14 @@
 """Registers the worker in the catalog's endpoint map and renews its lease.
 
-The first registration gives the process an *epoch*, a number larger than that of any earlier process with the same
+`worker.Worker` registers once the engine has warmed up, and `drain` deregisters.
+
+The first registration gives the process an epoch, a number larger than that of any earlier process with the same
 worker id. If the lease expires, for example during a catalog outage, the worker keeps serving and registers again with
 the same epoch. If the catalog knows a larger epoch, another process has taken over the id and this one must exit.
 
 Before it registers, the worker publishes its model's bundle, from which ingresses take the tokenizer and chat template.
-If the object store is down, the worker registers first. Of all workers with the same bundle, the first in the endpoint
-map keeps checking that the bucket has it, and otherwise publishes it again.
+If the object store is down, the worker registers anyway and publishes later. Of all workers with the same bundle, the
+first in the endpoint map keeps checking that the bucket has the bundle, and publishes it again if it is missing.
 """
 
 from __future__ import annotations
@@ -70,9 +72,9 @@ class DuplicateWorkerError(RuntimeError):
     """A newer process has registered the same worker id."""
 
     def __init__(self, worker_id: str, epoch: int, latest_epoch: int | None = None) -> None:
-        successor = f"epoch {latest_epoch}" if latest_epoch else "a newer process"
+        replacement = f"epoch {latest_epoch}" if latest_epoch else "a newer process"
         super().__init__(
-            f"duplicate worker id {worker_id!r}: {successor} has replaced this process (epoch {epoch}); "
+            f"duplicate worker id {worker_id!r}: {replacement} has replaced this process (epoch {epoch}); "
             "give each worker its own worker_id, or stop the other process"
         )
 
@@ -95,8 +97,10 @@ class Registration:
     """One worker process's entry in the catalog. Call `register` once, then keep `run` and `keep_bundle` running.
 
     Attributes:
-        before_return: Awaited before the worker registers again after losing its lease. May raise `CatalogError`.
-        on_cleanup_version: Called with the version of the cleanup rules in each endpoint map and lease renewal.
+        reregistrations: How often the worker has registered again after losing its lease.
+        before_reregister: Awaited before the worker registers again after losing its lease. May raise `CatalogError`.
+        on_cleanup_version: Called with the version of the catalog's purges and retention limits, which every endpoint
+            map and lease renewal carries.
     """
 
     def __init__(
@@ -105,15 +109,15 @@ class Registration:
         self.worker_id = worker_id
         self.bundle = bundle
         self.reregistrations = 0
-        self.before_return: Callable[[], Awaitable[None]] | None = None
+        self.before_reregister: Callable[[], Awaitable[None]] | None = None
         self.on_cleanup_version: Callable[[str], None] = lambda version: None
         self._stub = catalog_pb2_grpc.CatalogStub(channel)  # type: ignore[no-untyped-call, unused-ignore]
         self._catalog_address = catalog_address
-        self._request = registration_pb2.RegisterRequest()
+        self._request = registration_pb2.RegisterRequest()  # Kept for registering again.
         self._lease: _Lease | None = None
         self._deregistered = False
-        self._bundle_failures = 0
-        self._checks_bundle = True
+        self._bundle_failures = 0  # Consecutive failures to publish the bundle.
+        self._checks_bundle = True  # Whether this worker is the first in the endpoint map with its bundle.
 
     @property
     def registered(self) -> bool:
@@ -171,7 +175,9 @@ class Registration:
                 else:
                     await self._renew(lease)
                 failures = 0
-                delay_s = started + lease.ttl_s / 3 * random.uniform(0.8, 1.0) - time.monotonic()  # noqa: S311 - jitter
+                # Three renewals per lifetime let the lease survive a failed renewal.
+                interval_s = lease.ttl_s / 3 * random.uniform(0.8, 1.0)  # noqa: S311 - jitter
+                delay_s = started + interval_s - time.monotonic()
             except (grpc.aio.AioRpcError, CatalogError) as error:
                 log.warning(
                     "catalog unavailable; retrying",
@@ -184,10 +190,11 @@ class Registration:
             await asyncio.sleep(delay_s)
 
     def note_endpoints(self, endpoint_map: registration_pb2.EndpointMap) -> None:
-        """Take the catalog's latest endpoint map."""
+        """Read from the catalog's latest endpoint map whether this worker must check the bundle."""
         digest = self.bundle.digest if self.bundle else ""
         with_bundle = (endpoint.worker for endpoint in endpoint_map.endpoints if endpoint.bundle == digest)
-        self._checks_bundle = next(with_bundle, self.worker_id) == self.worker_id
+        first_worker = next(with_bundle, self.worker_id)
+        self._checks_bundle = first_worker == self.worker_id
         self.on_cleanup_version(endpoint_map.cleanup_version)
 
     async def keep_bundle(self) -> None:
@@ -232,7 +239,9 @@ class Registration:
         if self.bundle is None:
             return
         message = partial(registration_pb2.PutBundleRequest, digest=self.bundle.digest)
-        if not (await self._stub.PutBundle(iter([message()]), timeout=_CALL_TIMEOUT_S)).stored:
+        # A call without data only asks whether the bundle is stored.
+        response = await self._stub.PutBundle(iter([message()]), timeout=_CALL_TIMEOUT_S)
+        if not response.stored:
             pieces = (message(data=piece) for piece in pieces_of(self.bundle.data))
             await self._stub.PutBundle(pieces, timeout=_UPLOAD_TIMEOUT_S)
             log.info("published the model's bundle", bundle=self.bundle.digest[:16], bytes=len(self.bundle.data))
@@ -247,18 +256,19 @@ class Registration:
                 raise
             await self._reregister(lease.epoch)
             return
+
         if response.latest_epoch > lease.epoch:
             raise DuplicateWorkerError(self.worker_id, lease.epoch, response.latest_epoch)
         self._lease = _Lease(lease.epoch, lease.lease_id, response.ttl_ms / 1e3, requested_at)
         self.on_cleanup_version(response.cleanup_version)
 
     def _lease_call_timeout_s(self) -> float:
-        """A busy catalog serves calls in order of arrival. A retry would only lose its place behind other calls."""
+        """Allow a call the lease's whole lifetime. In a busy catalog's queue, a retry would only lose its place."""
         return _CALL_TIMEOUT_S if self._lease is None else max(_CALL_TIMEOUT_S, self._lease.ttl_s)
 
     async def _reregister(self, epoch: int) -> None:
-        if self.before_return is not None:
-            await self.before_return()
+        if self.before_reregister is not None:
+            await self.before_reregister()
         if self._deregistered:  # A drain removed the lease while a renewal was in flight.
             return
         try:

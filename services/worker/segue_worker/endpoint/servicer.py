@@ -1,4 +1,8 @@
-"""The gRPC methods of `segue.v1.Worker`, except `Attach`, which `attach.AttachServer` serves."""
+"""The gRPC methods of `segue.v1.Worker`, except `Attach`, which `attach.AttachServer` serves.
+
+Routers send their requests through `Attach`. `Generate` runs one request without a router: it builds the offer that a
+router would have sent, and passes it to the same `interpreter`.
+"""
 
 # ruff: noqa: N802 - method names come from worker.proto
 from __future__ import annotations
@@ -50,6 +54,7 @@ class WorkerServicer(worker_pb2_grpc.WorkerServicer):
             self._interpreter.decline_unknown_field(offer, unknown, sink)
         else:
             self._interpreter.offer(offer, next(self._call_ids), sink)
+
         try:
             while (response := await sink.receive()) is not None:
                 yield response
@@ -74,7 +79,7 @@ class WorkerServicer(worker_pb2_grpc.WorkerServicer):
                     yield piece
 
     def _require_registration(self) -> None:
-        if not self._interpreter.machine.epoch:
+        if not self._interpreter.machine.epoch:  # The epoch is 0 until the catalog has given one.
             raise NotReadyError
 
     def _make_offer(self, message: pb.WorkerGenerateRequest, time_remaining_s: float | None) -> Offer:
@@ -90,6 +95,7 @@ class WorkerServicer(worker_pb2_grpc.WorkerServicer):
             output_start=request.output_start or len(request.tokens),
         )
         validate_request(request)
+
         epoch = self._interpreter.machine.epoch
         fingerprint = message.fingerprint or self._observer.info.model.fingerprint
         chain = tuple(from_proto(ChunkEntry, entry) for entry in message.chain)

@@ -1,7 +1,7 @@
 """Response sinks carry an assignment's offer reply, tokens and result back to its caller.
 
-A sink never blocks or raises, so one caller cannot stall the others. A slow caller receives merged token runs, and
-messages for a disconnected caller are dropped.
+The `interpreter` has one sink for each assignment. A sink never blocks or raises, so one caller cannot stall the
+others. A slow caller receives merged token runs, and messages for a disconnected caller are dropped.
 """
 
 from __future__ import annotations
@@ -89,7 +89,9 @@ class StreamSink:
                 self._buffer.append(pb.WorkerGenerateResponse(delta=cast(pb.Delta, to_proto(response))))
             case TokenRun():
                 run = cast(common_pb2.TokenRun, to_proto(response))
-                if not (self._buffer and self._buffer[-1].HasField("run") and extend_run(self._buffer[-1].run, run)):
+                # If the caller has not read the previous run yet, this one is merged into it.
+                follows_unread_run = self._buffer and self._buffer[-1].HasField("run")
+                if not (follows_unread_run and extend_run(self._buffer[-1].run, run)):
                     self._buffer.append(pb.WorkerGenerateResponse(run=run))
             case Result():
                 self._buffer.append(pb.WorkerGenerateResponse(result=cast(pb.Result, to_proto(response))))

@@ -1,6 +1,7 @@
 """OpenTelemetry spans for the phases of an assignment: reserve, queue, prefill and decode.
 
-A phase starts and ends in different callbacks, so its start time is stored and the span is recorded when it ends.
+The `interpreter` reports each change of phase. A phase starts and ends in different callbacks, so its start time is
+stored and the span is recorded when it ends.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ class AssignmentTrace:
         trace = offer.request.trace
         self._assignment = offer.assignment
         self._parent = telemetry.extract(trace.traceparent, trace.tracestate) if trace.traceparent else None
-        self._phase: str | None = None
+        self._phase: str | None = None  # None if the request is not traced, or has ended.
         self._phase_start_ns = 0
 
     @contextmanager
@@ -56,6 +57,7 @@ class AssignmentTrace:
         self._enter(None, attributes)
 
     def _enter(self, next_phase: str | None, attributes: telemetry.Attributes | None = None) -> None:
+        """Record the current phase's span with these attributes, and start the next phase."""
         if self._phase is None:
             return
         now_ns = time.time_ns()

@@ -1,18 +1,27 @@
-"""Detect an engine, or one of its streams, that has stopped making progress, whichever engine it is.
+"""Detect an engine, or one of its streams, that has stopped making progress. This works with every engine.
 
 A stuck device raises no error, and heartbeats come from the event loop, so routers would go on using the worker. The
-watchdog therefore times everything that the worker waits for:
+`interpreter` therefore shows the watchdog every job that it submits and every event of the engine. The watchdog detects
+two failures.
 
-- a step, while a job is submitted. Each step counts, and each layer if the engine reports them, so a long prompt or
-  queue does not matter. A job that only waits for its images or another one's restore needs no step, and a job that is
-  cancelled or rejected proves nothing about the device;
-- each of the engine's `pending_calls`, such as a copy of KV cache. Waiting for storage is not among them.
+A hung engine makes the worker exit. The engine is hung if either of these takes longer than the timeout:
 
-A stream that falls silent while others flow costs only its own attempt. A remote server may have preempted it, however.
-vLLM preempts the latest request first, and continues it before any later one. So the stream's time runs only once a
-later job has overtaken it, or the earlier ones have ended. Delays that the engine reports do not count either.
+- Its next step, while it has a job. A step for any job counts, and so does a layer if the engine reports layers, so a
+  long prompt or queue does not matter. A job that only waits for its images or for another job's restore needs no step.
+  The end of a job is no progress, because the engine can cancel or reject a job without the device.
+- One of its `pending_calls`, such as a copy of KV cache. Waiting for storage is not among them.
 
-The watchdog measures listening time (see `segue.silence`), so a pause of the worker is not held against the engine.
+A stalled stream, which gets no token while other streams do, costs only its own attempt. But a remote vLLM may just
+have preempted the stream. vLLM preempts the latest request first, and continues it before any later request. So with
+jobs 1, 2 and 3 in order of submission, and no token for job 2:
+
+    tokens for   meaning                                    job 2's timer
+    job 1        job 2 may be waiting for job 1 to end      restarts
+    job 3        job 2 has been overtaken                   runs
+    no job       job 1 has ended, but job 2 has no token    runs
+
+Times come from a `segue.silence.ListeningClock`, which stands still while this process is frozen or overloaded. Such a
+delay is therefore not blamed on the engine.
 """
 
 from __future__ import annotations
@@ -45,8 +54,8 @@ class _Job:
         number: Its place in the order of submission, from 1.
         streaming: Whether it has generated a token, and is thus expected to generate one in every step.
         generated: Whether it has done so since the previous check.
-        silent_since_s: The listening time from which its silence counts, if other jobs have generated without it.
-        overtaken: Whether one of those was submitted later.
+        silent_since_s: When its timer last started. None unless other jobs have generated without it.
+        overtaken: Whether one of those jobs was submitted later. The timer then no longer restarts.
     """
 
     number: int
@@ -71,12 +80,17 @@ class EngineWatchdog:
         self._timeout_s = timeout_s
         self._allow_slow_steps = allow_slow_steps
         self._jobs: dict[AssignmentId, _Job] = {}
-        self._submitted = 0
+        self._submitted = 0  # The number of jobs so far.
+        # When the wait began for each job's next step, and for each pending call.
+        self._waiting_since_s: dict[AssignmentId | PendingCall, float] = {}
+
+        # The engine's events since the previous check.
         self._stepped = False
-        self._latest_served = 0  # The highest number of a job that has generated since the previous check.
+        self._latest_served = 0  # The highest number of a job that has generated, or 0.
+
+        # The engine's counters at the previous check.
         self._layers_started = 0
         self._preemptions = 0
-        self._waiting_since_s: dict[AssignmentId | PendingCall, float] = {}
 
     def job_submitted(self, assignment: AssignmentId) -> None:
         """Expect steps from now until the job ends."""
@@ -86,9 +100,12 @@ class EngineWatchdog:
     def observe(self, events: Iterable[EngineEvent]) -> None:
         """Record a batch of the engine's events."""
         for event in events:
-            if isinstance(event, TokensGenerated) and (job := self._jobs.get(event.assignment)):
-                self._stepped = job.generated = True
-                self._latest_served = max(self._latest_served, job.number)
+            if isinstance(event, TokensGenerated):
+                job = self._jobs.get(event.assignment)
+                if job:
+                    self._stepped = True
+                    job.generated = True
+                    self._latest_served = max(self._latest_served, job.number)
             elif isinstance(event, JobEnded):
                 self._jobs.pop(event.assignment, None)
                 self._waiting_since_s.pop(event.assignment, None)
@@ -103,39 +120,63 @@ class EngineWatchdog:
         return hang
 
     def check(self, now_s: float) -> str | None:
-        """Report stalled streams, and describe the engine's wait that has lasted too long at listening time `now_s`."""
+        """Call `on_stall` for each stalled stream, and return a description of the hang if the engine is hung."""
         stats = self._engine.stats()
-        moved = self._stepped or stats.layers_started != self._layers_started
-        self._time_streams(now_s, stats, moved)
+        progressed = self._stepped or stats.layers_started != self._layers_started
+        self._update_stream_timers(now_s, stats, progressed)
+
+        # Begin the next interval.
         self._stepped = False
         self._latest_served = 0
         self._layers_started = stats.layers_started
         self._preemptions = stats.preemptions
+
+        self._report_stalled_streams(now_s)
+        return self._find_hang(now_s, stats, progressed)
+
+    def _update_stream_timers(self, now_s: float, stats: EngineStats, progressed: bool) -> None:
+        """Clear, start or restart each stream's timer, as the module's table shows."""
+        engine_preempted = stats.preemptions != self._preemptions
+        for assignment, job in self._jobs.items():
+            if engine_preempted:  # Any stream may be recomputing its KV cache, so none counts as streaming.
+                self._jobs[assignment] = _Job(job.number)
+            elif job.generated or assignment in stats.delayed_jobs:  # A delay that the engine reports is no stall.
+                self._jobs[assignment] = _Job(job.number, streaming=job.streaming or job.generated)
+            elif not job.streaming or job.overtaken:
+                continue
+            elif job.silent_since_s is None:
+                # A later job's token may still belong to this stream's last step, so it does not overtake it yet.
+                if self._latest_served:
+                    job.silent_since_s = now_s
+            elif progressed:
+                job.silent_since_s = now_s
+                job.overtaken = self._latest_served > job.number
+
+    def _report_stalled_streams(self, now_s: float) -> None:
         for assignment, job in tuple(self._jobs.items()):
-            if job.silent_since_s is not None and (limit_s := self._exceeded_limit_s(now_s - job.silent_since_s)):
+            if job.silent_since_s is None:
+                continue
+            limit_s = self._exceeded_limit_s(now_s - job.silent_since_s)
+            if limit_s:
                 self._jobs[assignment] = _Job(job.number)
                 self._waiting_since_s.pop(assignment, None)  # The engine gets a whole timeout to end the job.
                 self.on_stall(assignment, f"the engine served other streams, but not this one for {limit_s:.3g} s")
 
-        jobs = () if moved or len(self._jobs) <= stats.coalesced_jobs + stats.fetching_jobs else self._jobs
-        awaited: list[AssignmentId | PendingCall] = [*jobs, *self._engine.pending_calls()]
-        since_s = self._waiting_since_s = {item: self._waiting_since_s.get(item, now_s) for item in awaited}
-        oldest = min(since_s, key=since_s.__getitem__, default=None)
-        if oldest is None or not (limit_s := self._exceeded_limit_s(now_s - since_s[oldest])):
+    def _find_hang(self, now_s: float, stats: EngineStats, progressed: bool) -> str | None:
+        """Time the steps and calls that are outstanding, and describe the oldest if it has taken too long."""
+        needs_step = len(self._jobs) > stats.coalesced_jobs + stats.fetching_jobs
+        jobs_awaiting_step = self._jobs if needs_step and not progressed else ()
+        awaited: list[AssignmentId | PendingCall] = [*jobs_awaiting_step, *self._engine.pending_calls()]
+        self._waiting_since_s = {item: self._waiting_since_s.get(item, now_s) for item in awaited}
+        if not awaited:
+            return None
+
+        oldest = min(awaited, key=lambda item: self._waiting_since_s[item])
+        limit_s = self._exceeded_limit_s(now_s - self._waiting_since_s[oldest])
+        if not limit_s:
             return None
         task = oldest.task if isinstance(oldest, PendingCall) else f"finish a step for its {len(self._jobs)} jobs"
         return f"the engine did not {task} within {limit_s:.3g} s; check the device, or raise engine_timeout_s"
-
-    def _time_streams(self, now_s: float, stats: EngineStats, moved: bool) -> None:
-        for assignment, job in self._jobs.items():
-            is_silent = job.silent_since_s is not None
-            if stats.preemptions != self._preemptions:  # Any stream may be recomputing its KV cache.
-                self._jobs[assignment] = _Job(job.number)
-            elif job.generated or assignment in stats.delayed_jobs:
-                self._jobs[assignment] = _Job(job.number, streaming=job.streaming or job.generated)
-            elif job.streaming and not job.overtaken and (moved if is_silent else self._latest_served):
-                # In the first silent interval, a later job's token may still belong to this stream's last step.
-                job.silent_since_s, job.overtaken = now_s, is_silent and self._latest_served > job.number
 
     def _exceeded_limit_s(self, waited_s: float) -> float | None:
         """Return the time limit if a wait has reached it."""
@@ -143,6 +184,8 @@ class EngineWatchdog:
             return None
         if not self._allow_slow_steps:
             return self._timeout_s
+
+        # Predict the slowest step: a full batch of prefill at the highest measured cost, plus decode.
         engine = self._engine
         token_ms = max((cost.ms_per_token for cost in engine.prefill_costs()), default=0.0)
         decode_ms = max((cost.step_ms for cost in engine.decode_costs()), default=0.0)

@@ -13,12 +13,12 @@ from tests.support.polling import until
 
 PROMPT = tuple(range(100, 140))
 HISTORY = tuple(100 + index % 100 for index in range(LONG_CONVERSATION_TOKENS + 100))
-ROOM_FOR_HISTORY = {"num_pages": 1_024, "max_context": 4_096}
+FITS_HISTORY = {"num_pages": 1_024, "max_context": 4_096}
 GRACE_S = 600.0
 
 
 async def test_a_draining_worker_accepts_only_what_continues_its_own_work() -> None:
-    async with running(**ROOM_FOR_HISTORY) as worker, connect(worker) as router:
+    async with running(**FITS_HISTORY) as worker, connect(worker) as router:
         await router.generate(HISTORY)
         worker.interpreter.drain()
         held = {"tier": Tier.GPU, "cached_tokens": LONG_CONVERSATION_TOKENS}
@@ -32,7 +32,7 @@ async def test_a_draining_worker_accepts_only_what_continues_its_own_work() -> N
 
 
 async def test_a_drain_waits_for_a_long_conversations_next_turn_while_a_router_could_send_it() -> None:
-    async with running(heartbeat_s=0.02, **ROOM_FOR_HISTORY) as worker:
+    async with running(heartbeat_s=0.02, **FITS_HISTORY) as worker:
         worker.drainer.next_turn_s = GRACE_S
         async with connect(worker, "router") as router:
             router.elect()
@@ -50,7 +50,7 @@ async def test_a_drain_waits_for_a_long_conversations_next_turn_while_a_router_c
 
 
 async def test_a_cancelled_prefetch_ends_after_its_pages_and_prefix_are_advertised() -> None:
-    async with running(paused=True, heartbeat_s=GRACE_S, **ROOM_FOR_HISTORY) as worker, connect(worker) as router:
+    async with running(paused=True, heartbeat_s=GRACE_S, **FITS_HISTORY) as worker, connect(worker) as router:
         router.elect()
         prefetch = await router.offer(HISTORY, 1, prefetch=True)
         await worker.engine.step(2)

@@ -160,7 +160,7 @@ async def test_a_request_causes_early_heartbeats_only_for_its_router_and_a_drain
 
 
 @pytest.mark.parametrize("shortage", ["pages", "assignments", "declined"])
-async def test_a_router_that_saw_no_room_learns_early_that_another_routers_request_has_ended(shortage: str) -> None:
+async def test_a_router_that_saw_no_capacity_learns_early_that_another_routers_request_has_ended(shortage: str) -> None:
     settings = {"max_context": 4_096} if shortage == "pages" else {"max_context": 1_024, "max_requests": 1, "lanes": 1}
     async with (
         running(paused=True, heartbeat_s=600, **settings) as worker,

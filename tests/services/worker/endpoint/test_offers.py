@@ -59,7 +59,7 @@ async def test_a_resumed_attempt_continues_the_output() -> None:
         assert (resumed.deltas[0].index, resumed.tokens) == (5, list(PROMPT[5:12]))
 
 
-async def test_an_answer_grows_until_it_fills_the_kv_cache_and_is_then_paused() -> None:
+async def test_an_answer_grows_until_it_fills_the_kv_cache_and_is_then_preempted() -> None:
     async with running(num_pages=16) as worker, connect(worker) as router:
         exchange = await router.offer(PROMPT, 1 << 20)
         assert (await exchange.finish()).status is ResultStatus.PREEMPTED

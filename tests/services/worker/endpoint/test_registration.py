@@ -143,7 +143,7 @@ async def test_a_worker_that_lost_its_lease_returns_only_after_applying_purges(
             if len(returns_so_far) == 1:
                 raise CatalogUnavailableError("connection refused", None)
 
-        registration.before_return = apply_purges
+        registration.before_reregister = apply_purges
         renewing = tasks.create_task(registration.run())
         await until(lambda: registration.reregistrations)
         assert returns_so_far == [0, 0]

@@ -1,4 +1,4 @@
-"""A worker pauses one tenant's answers for another, with its real engine queue, page pool and tunnels."""
+"""A worker preempts one tenant's answers for another, with its real engine queue, page pool and tunnels."""
 
 from __future__ import annotations
 

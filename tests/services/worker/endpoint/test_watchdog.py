@@ -118,7 +118,10 @@ async def test_a_stuck_copy_to_the_device_is_a_hang() -> None:
 
 
 class Streams:
-    """A watchdog whose engine has begun the streams "a", "b" and "c", in that order. Checks are a second apart."""
+    """A watchdog whose engine has begun the streams "a", "b" and "c", in that order.
+
+    Checks are a second apart, and the timeout is 10 s.
+    """
 
     def __init__(self) -> None:
         self.engine = Mock(pending_calls=tuple, prefill_costs=tuple, decode_costs=tuple)
@@ -130,9 +133,9 @@ class Streams:
         self._now_s = 0
         for name in "abc":
             self.watchdog.job_submitted(job(name))
-        self.run("abc", 1)
+        self.run(["a", "b", "c"], seconds=1)
 
-    def run(self, flowing: str, seconds: int, *events: EngineEvent) -> str | None:
+    def run(self, flowing: Sequence[str], seconds: int, events: Sequence[EngineEvent] = ()) -> str | None:
         """Generate a token of each flowing stream in every second, and return the first hang."""
         for _ in range(seconds):
             self.watchdog.observe([*(TokensGenerated(job(name), (7,)) for name in flowing), *events])
@@ -149,51 +152,52 @@ def job(name: str) -> AssignmentId:
 
 def test_a_stream_that_later_ones_overtake_stalls_once() -> None:
     streams = Streams()
-    assert streams.run("ac", 11) is None and not streams.stalled
-    assert streams.run("ac", 1) is None and streams.stalled == ["b"]
-    assert streams.run("ac", 100) is None and streams.stalled == ["b"]
+    # The timer restarts in the second interval, in which "c" overtakes "b", so it expires after 2 + 10 s.
+    assert streams.run(["a", "c"], seconds=11) is None and not streams.stalled
+    assert streams.run(["a", "c"], seconds=1) is None and streams.stalled == ["b"]
+    assert streams.run(["a", "c"], seconds=100) is None and streams.stalled == ["b"]
 
 
 def test_a_short_job_between_two_checks_overtakes_too() -> None:
     streams = Streams()
-    streams.run("ab", 1)
+    streams.run(["a", "b"], seconds=1)
     streams.watchdog.job_submitted(job("d"))
-    streams.run("abd", 1, JobEnded(job("d")))
-    assert streams.run("ab", 10) is None and streams.stalled == ["c"]
+    streams.run(["a", "b", "d"], seconds=1, events=[JobEnded(job("d"))])
+    assert streams.run(["a", "b"], seconds=10) is None and streams.stalled == ["c"]
 
 
 def test_the_latest_streams_may_be_preempted_until_the_earlier_ones_have_ended() -> None:
     streams = Streams()
-    streams.run("ac", 1)  # The token of "c" is from the last step of "b".
-    assert streams.run("a", 100) is None and not streams.stalled
-    streams.run("a", 1, JobEnded(job("a")))
-    assert streams.run("", 15) is None and streams.stalled == ["b", "c"]
-    assert streams.run("", 10), "an engine that cannot end them is hung"
+    streams.run(["a", "c"], seconds=1)  # The token of "c" is from the last step of "b".
+    assert streams.run(["a"], seconds=100) is None and not streams.stalled
+    streams.run(["a"], seconds=1, events=[JobEnded(job("a"))])
+    assert streams.run([], seconds=15) is None and streams.stalled == ["b", "c"]
+    assert streams.run([], seconds=10), "an engine that cannot end them is hung"
 
 
 def test_a_hung_engine_stalls_no_single_stream() -> None:
     streams = Streams()
-    assert streams.run("", 11) and not streams.stalled
+    assert streams.run([], seconds=11) and not streams.stalled
 
 
 def test_streams_may_wait_for_a_long_prefill_and_a_prompt_for_later_streams() -> None:
     streams = Streams()
     for name in "de":
         streams.watchdog.job_submitted(job(name))
-    streams.run("a", 1)
-    assert streams.run("", 100, PrefillProgress(job("e"), 1)) is None
-    assert streams.run("abce", 100) is None and not streams.stalled
+    streams.run(["a"], seconds=1)
+    assert streams.run([], seconds=100, events=[PrefillProgress(job("e"), 1)]) is None
+    assert streams.run(["a", "b", "c", "e"], seconds=100) is None and not streams.stalled
 
 
 @pytest.mark.parametrize("stats", [EngineStats({}, {}, preemptions=1), EngineStats({}, {}, delayed_jobs={job("a")})])
 def test_a_delay_that_the_engine_reports_is_no_stall(stats: EngineStats) -> None:
     streams = Streams()
-    streams.run("bc", 5)
+    streams.run(["b", "c"], seconds=5)
     streams.engine.stats.return_value = stats
-    assert streams.run("bc", 100) is None and not streams.stalled
+    assert streams.run(["b", "c"], seconds=100) is None and not streams.stalled
     streams.engine.stats.return_value = replace(stats, delayed_jobs=())
-    streams.run("abc", 1)
-    assert streams.run("bc", 12) is None and streams.stalled == ["a"]
+    streams.run(["a", "b", "c"], seconds=1)
+    assert streams.run(["b", "c"], seconds=12) is None and streams.stalled == ["a"]
 
 
 async def test_a_stalled_stream_fails_alone_and_frees_its_pages() -> None:
