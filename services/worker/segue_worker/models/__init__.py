@@ -1,7 +1,7 @@
 """Find a model's files and identify its weights, for any engine and without PyTorch.
 
 - `startup` gets a model for a starting worker, through `source`.
-- `source` turns a model name into a local folder in two steps: the small files, and then the weights.
+- `source` turns a model name into a local folder in two steps: the configuration and tokenizer, and then the weights.
 - `reference` parses `OWNER/NAME@REVISION` and `s3://BUCKET/PREFIX`. `tiny` writes the test model.
 - `download` fetches the weights from a `repository`, which is the `hub` or a `bucket`. `atomic` keeps an interrupted
   write from being used.

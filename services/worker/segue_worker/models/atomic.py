@@ -1,4 +1,7 @@
-"""Create a file or a folder so that it either is complete or does not exist, also among several processes."""
+"""Create a file or a folder so that it either is complete or does not exist, also among several processes.
+
+Downloads from a bucket and the test model are written this way, because workers on one machine share `cache_dir`.
+"""
 
 from __future__ import annotations
 
@@ -31,13 +34,14 @@ def build_once(final: Path, build: Callable[[Path], None], progress: Progress = 
     try:
         final.parent.mkdir(parents=True, exist_ok=True)
         with _locked(final, progress):
-            if final.exists():
+            if final.exists():  # Another process has built it while this one waited.
                 return final
             _remove(partial)  # Left by a process that was killed.
             try:
                 build(partial)
                 # Without this, a power loss after the rename could leave the files empty.
-                for file in partial.iterdir() if partial.is_dir() else [partial]:
+                files = partial.iterdir() if partial.is_dir() else [partial]
+                for file in files:
                     sync_to_disk(file)
                 partial.rename(final)
             finally:
@@ -55,7 +59,10 @@ def partial_path(final: Path) -> Path:
 
 
 def _remove(path: Path) -> None:
-    shutil.rmtree(path) if path.is_dir() else path.unlink(missing_ok=True)
+    if path.is_dir():
+        shutil.rmtree(path)
+    else:
+        path.unlink(missing_ok=True)
 
 
 @contextmanager

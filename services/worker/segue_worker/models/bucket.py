@@ -1,10 +1,16 @@
 """Download a model from an S3 bucket, in parallel ranges, without ever writing to the bucket.
 
-Objects can be replaced, so every start lists them. Their names and ETags name the local folder,
-`cache_dir/s3/SOURCE/VERSION`, and each read demands the listed ETag. A folder therefore matches one listing.
-A process holds a shared lock on its version until it exits, so that no other deletes the files that it is loading.
+`source.open_model` calls `open_bucket` for a model named `s3://BUCKET/PREFIX`. The files are kept like this:
 
-A finished download is recorded in `SOURCE/complete.json`. If the store is down, a start uses that version.
+    cache_dir/s3/SOURCE/      SOURCE is a hash of the model's URL
+        VERSION/              the files; VERSION is a hash of the objects' names, sizes and ETags
+        VERSION.lease         a lock file
+        complete.json         names the last version whose download finished
+
+Objects can be replaced, so every start lists them, and each read demands the listed ETag. A version's folder therefore
+matches one listing. If the store is down, a start uses the last complete version instead.
+
+A process holds a shared lock on its version until it exits, so that no other process deletes files that it is loading.
 """
 
 from __future__ import annotations
@@ -50,7 +56,7 @@ def open_bucket(model: BucketModel, store: S3Config, cache_dir: Path, wait_s: fl
     """
     local = _last_complete_download(model, cache_dir, needs_weights)
     if local is not None and _is_down(model, store):
-        _lease(local.folder)
+        _lock_version(local.folder)
         log.warning("the store is down; using the model's last complete download", folder=local.folder)
         return local
     return BucketRepository(model, store, cache_dir, wait_s)
@@ -70,39 +76,38 @@ class BucketRepository(Repository):
     """
 
     def __init__(self, model: BucketModel, store: S3Config, cache_dir: Path, wait_s: float) -> None:
-        self.name, self._wait_s = str(model), wait_s  # Errors of the listing need the name.
+        self.name = str(model)  # Errors of the listing need it, before the base class is initialized.
+        self._wait_s = wait_s
         self._client = S3Client(
             replace(store, bucket=model.bucket), connections=_CONNECTIONS, timeout_s=_IDLE_TIMEOUT_S
         )
         self._readers = DaemonExecutor(_CONNECTIONS, "read-model")
+
         self._objects = self._list(model.prefix)
         version = _digest([(name, item.size, item.etag) for name, item in self._objects.items()])
         sizes = {name: item.size for name, item in self._objects.items()}
         super().__init__(self.name, _versions_folder(model, cache_dir) / version, sizes)
-        self._lease = _lease(self.folder)
+        self._version_lock = _lock_version(self.folder)
 
     def fetch(self, name: str, on_bytes: Callable[[int], None] = lambda _: None) -> None:
         def download(file: Path) -> None:
             file.touch()
             starts = range(0, self.sizes[name], _RANGE_BYTES)
-            for _ in self._readers.map(partial(self._copy_range, self._objects[name], file, on_bytes), starts):
-                pass
+            copy_range = partial(self._copy_range, self._objects[name], file, on_bytes)
+            list(self._readers.map(copy_range, starts))  # Waits for every range, and raises the first error.
 
         build_once(self.folder / name, download)
 
-    def make_room(self, needed_bytes: int) -> None:
+    def free_space(self, needed_bytes: int) -> None:
         """Delete this prefix's earlier versions, and then the oldest models of other prefixes until the weights fit."""
-        versions = self.folder.parent
-        by_age = sorted(
-            versions.parent.glob("*/*.lease"), key=lambda file: (file.parent != versions, file.stat().st_mtime)
-        )
-        for file in by_age:
-            if file.parent == versions or shutil.disk_usage(versions).free < needed_bytes:
-                with suppress(OSError), file.open("r+") as lease:  # NFS locks a file exclusively only for a writer.
-                    fcntl.flock(lease, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                    shutil.rmtree(file.with_suffix(""))
+        own_versions = self.folder.parent
+        lock_files = own_versions.parent.glob("*/*.lease")
+        for lock_file in sorted(lock_files, key=lambda file: (file.parent != own_versions, file.stat().st_mtime)):
+            if lock_file.parent == own_versions or shutil.disk_usage(own_versions).free < needed_bytes:
+                _delete_if_unused(lock_file)
 
     def finish(self) -> None:
+        """Close the connections, and record this version as complete."""
         self._readers.shutdown()
         self._client.close()
         fetched = {name: size for name, size in self.sizes.items() if (self.folder / name).exists()}
@@ -125,7 +130,8 @@ class BucketRepository(Repository):
                 return self._client.list_objects(prefix, listed[-1].key if listed else None)
 
         while len(listed) < _MAX_LISTED_OBJECTS:
-            listed += (page := retry(next_page, self._wait_s))
+            page = retry(next_page, self._wait_s)
+            listed += page
             if len(page) < LIST_PAGE_SIZE:
                 break
         if not 0 < len(listed) < _MAX_LISTED_OBJECTS:
@@ -133,10 +139,12 @@ class BucketRepository(Repository):
                 f"model '{self.name}': the prefix has {'too many' if listed else 'no'} objects",
                 "Upload the model's files under a prefix of their own (docs/models.md)",
             )
+
         named = ((item.key.removeprefix(prefix), item) for item in listed)
         return {name: item for name, item in named if name in METADATA_FILES or is_shard(name)}
 
     def _copy_range(self, item: ListedObject, file: Path, on_bytes: Callable[[int], None], start: int) -> None:
+        """Copy one range of an object to the same offset in `file`. After an outage, continue where it stopped."""
         end = min(start + _RANGE_BYTES, item.size)
         block = memoryview(bytearray(_BLOCK_BYTES))
 
@@ -151,9 +159,12 @@ class BucketRepository(Repository):
                 with closing(body):
                     if body.object_size(ranged=True) != item.size:
                         raise ModelFilesError(f"the store ignored a range of {item.key}", "Check any proxy before it")
-                    while (left := end - target.tell()) and (count := body.read_into(block[:left])):
+                    while target.tell() < end:
+                        count = body.read_into(block[: end - target.tell()])
+                        if not count:
+                            break
                         on_bytes(target.write(block[:count]))
-            if left:
+            if target.tell() < end:
                 raise SourceOutageError(f"the download of {item.key} was cut short", "Check the connection")
 
         with file.open("r+b") as target:
@@ -177,7 +188,7 @@ def _versions_folder(model: BucketModel, cache_dir: Path) -> Path:
     return cache_dir / "s3" / _digest(str(model))
 
 
-def _lease(folder: Path) -> int | None:
+def _lock_version(folder: Path) -> int | None:
     """Keep other processes from deleting a version, and return the descriptor that holds the lock."""
     try:
         folder.parent.mkdir(parents=True, exist_ok=True)
@@ -186,6 +197,13 @@ def _lease(folder: Path) -> int | None:
     except OSError:  # The first download explains a folder that cannot be written.
         return None
     return descriptor
+
+
+def _delete_if_unused(lock_file: Path) -> None:
+    """Delete the version that a lock file belongs to, unless a process, which may be this one, holds the lock."""
+    with suppress(OSError), lock_file.open("r+") as handle:  # NFS locks a file exclusively only for a writer.
+        fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        shutil.rmtree(lock_file.with_suffix(""))
 
 
 def _last_complete_download(model: BucketModel, cache_dir: Path, needs_weights: bool) -> Repository | None:

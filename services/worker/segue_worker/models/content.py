@@ -1,6 +1,9 @@
 """Identify a model's weights by their content, wherever the files came from.
 
-Hashing the weights takes about half a second per GB and core. The hash is cached in the model folder for as long as
+There are two hashes. `weights_identity` covers only the tensors, and goes into the model's fingerprint. `weights_hash`
+adds the configuration, and decides whether a stream may continue on another worker.
+
+Hashing the tensors takes about half a second per GB and core. The hash is cached in the model folder for as long as
 the files keep their names, sizes and modification times. A read-only folder is hashed every time.
 """
 
@@ -12,6 +15,7 @@ import os
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
+from typing import NamedTuple
 
 from segue.continuation import fingerprint as identities
 from segue.continuation.errors import IdentityError
@@ -24,12 +28,24 @@ IDENTITY_FILE = ".segue-identity.json"
 PARALLEL_SHARDS = 8
 _VERSION = 1
 _MAX_HEADER_BYTES = 100_000_000  # The safetensors library's own limit.
+_HEADER_SIZE_BYTES = 8
+
+
+class TensorEntry(NamedTuple):
+    """One tensor in a safetensors header. `byte_range` is the position of its data in the file."""
+
+    name: str
+    dtype: str
+    shape: tuple[int, ...]
+    byte_range: slice
 
 
 def weights_identity(folder: Path, hashed: Mapping[str, list[TensorIdentity]] | None = None) -> str:
     """Return the hex hash of a folder's safetensors weights. It does not depend on how they are sharded.
 
-    `hashed` has the `tensor_identities` of those files, by name, that need not be read again.
+    Args:
+        folder: The model's folder.
+        hashed: The `tensor_identities` of files that have been read already, by file name.
 
     Raises:
         ModelFilesError: If there are no weights, or they are corrupt.
@@ -39,11 +55,14 @@ def weights_identity(folder: Path, hashed: Mapping[str, list[TensorIdentity]] | 
         raise ModelFilesError(
             f"{folder} has no .safetensors file", "Save the model with safetensors (other weight formats are not read)"
         )
-    file_stats = {file.name: [stat.st_size, stat.st_mtime_ns] for file in files for stat in [file.stat()]}
+
+    stats = {file.name: file.stat() for file in files}
+    file_stats = {name: [stat.st_size, stat.st_mtime_ns] for name, stat in stats.items()}
     cache = folder / IDENTITY_FILE
     cached = _read_cached_hash(cache, file_stats)
     if cached is not None:
         return cached
+
     known = hashed or {}
     with DaemonExecutor(PARALLEL_SHARDS, "hash-shard") as threads:
         shards = threads.map(lambda file: known.get(file.name) or tensor_identities(file), files)
@@ -82,8 +101,8 @@ def tensor_identities(file: Path) -> list[TensorIdentity]:
         return [TensorIdentity(name, dtype, shape, content_id(view[part])) for name, dtype, shape, part in tensors]
 
 
-def read_header(file: Path) -> list[tuple[str, str, tuple[int, ...], slice]]:
-    """Return the name, dtype, shape and range of bytes of each tensor in a safetensors file.
+def read_header(file: Path) -> list[TensorEntry]:
+    """Return the tensors that a safetensors file's header lists, after checking that the file holds all their data.
 
     Raises:
         ModelFilesError: If the file is unreadable, truncated, or in another format.
@@ -94,25 +113,28 @@ def read_header(file: Path) -> list[tuple[str, str, tuple[int, ...], slice]]:
         size = file.stat().st_size
         with file.open("rb") as handle:
             # The file holds an 8-byte header size, a JSON header, and then the tensor data.
-            start = 8 + int.from_bytes(handle.read(8), "little")
-            if start > min(size, _MAX_HEADER_BYTES):
+            data_start = _HEADER_SIZE_BYTES + int.from_bytes(handle.read(_HEADER_SIZE_BYTES), "little")
+            if data_start > min(size, _MAX_HEADER_BYTES):
                 raise ValueError(f"its {size} bytes hold no complete header")
-            header = json.loads(handle.read(start - 8))
+            header = json.loads(handle.read(data_start - _HEADER_SIZE_BYTES))
         header.pop("__metadata__", None)
         for name, entry in header.items():
             begin, end = entry["data_offsets"]
-            tensors.append((name, entry["dtype"], tuple(entry["shape"]), slice(start + begin, start + end)))
+            byte_range = slice(data_start + begin, data_start + end)
+            tensors.append(TensorEntry(name, entry["dtype"], tuple(entry["shape"]), byte_range))
     except (OSError, ValueError, LookupError, TypeError, AttributeError) as error:
         raise ModelFilesError(f"{file} is truncated or not a safetensors file ({error})", remedy) from error
     if not tensors:
         raise ModelFilesError(f"{file} holds no tensors", remedy)
-    needed = max(part.stop for *_, part in tensors)
+
+    needed = max(tensor.byte_range.stop for tensor in tensors)
     if needed > size:
         raise ModelFilesError(f"{file} is truncated: it has {size} bytes, and its tensors need {needed}", remedy)
     return tensors
 
 
 def _read_cached_hash(cache: Path, file_stats: dict[str, list[int]]) -> str | None:
+    """Return the cached hash, or None if the cache is missing, damaged, or for other files."""
     try:
         content = json.loads(cache.read_text(encoding="utf-8"))
     except (OSError, ValueError):

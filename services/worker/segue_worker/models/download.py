@@ -1,4 +1,8 @@
-"""Fetch a model's shards in parallel, from any repository, and hash each as soon as it has arrived."""
+"""Fetch a model's shards in parallel, from any repository, and hash each as soon as it has arrived.
+
+A shard is one safetensors file of the weights, and a `Repository` is the hub or a bucket with the local folder that its
+files go to. `source` first calls `check_disk_space`, and later `download`.
+"""
 
 from __future__ import annotations
 
@@ -16,24 +20,32 @@ from segue_worker.models.repository import STALL_TIMEOUT_S, Progress, Repository
 _GIB = 1 << 30
 
 
-def check_room(repository: Repository, shards: Mapping[str, int], max_bytes: int | None) -> None:
-    """Make room for the missing shards, by their bytes in `shards`.
+def check_disk_space(repository: Repository, shards: Mapping[str, int], max_bytes: int | None) -> None:
+    """Check that the weights will fit on the disk, after letting the repository delete unused downloads.
+
+    Args:
+        repository: The source of the shards.
+        shards: The size of each shard in bytes, by file name.
+        max_bytes: A limit on all shards together that the file system does not show.
 
     Raises:
-        ModelFilesError: If they still exceed the disk's free space, or all shards exceed `max_bytes`.
+        ModelFilesError: If the missing shards exceed the disk's free space, or all shards exceed `max_bytes`.
     """
     folder = repository.folder
     total = sum(shards.values())
     missing = sum(size - repository.stored_bytes(name) for name, size in shards.items())
     if not missing:
         return
-    repository.make_room(missing)
-    room = shutil.disk_usage(folder).free + total - missing
-    room = room if max_bytes is None else max(0, min(room, max_bytes))
-    if total > room:
+
+    repository.free_space(missing)
+    already_stored = total - missing
+    space = shutil.disk_usage(folder).free + already_stored
+    if max_bytes is not None:
+        space = max(0, min(space, max_bytes))
+    if total > space:
         raise ModelFilesError(
             f"the weights of model '{repository.name}' take {total / _GIB:.1f} GiB, "
-            f"but there is room for {room / _GIB:.1f} GiB in {folder}",
+            f"but there is space for {space / _GIB:.1f} GiB in {folder}",
             "Delete earlier models from cache_dir and the hub's cache, or give the worker a larger disk; "
             "in the chart, raise disk.modelGiB and any limit on ephemeral-storage",
         )
@@ -56,9 +68,10 @@ def download(repository: Repository, shards: Mapping[str, int], progress: Progre
     def count(size: int) -> None:
         nonlocal received
         with lock:
-            before = received
-            received = received + size
-            if before * 100 // total < received * 100 // total < 100:
+            percent_before = received * 100 // total
+            received += size
+            # Each new percent is reported. The end is reported below, once the shards are hashed too.
+            if percent_before < received * 100 // total < 100:
                 progress(stage, received / total)
 
     def fetch(name: str) -> list[TensorIdentity]:
@@ -68,13 +81,15 @@ def download(repository: Repository, shards: Mapping[str, int], progress: Progre
     progress(stage, 0.0)
     with DaemonExecutor(PARALLEL_SHARDS, "fetch-shard") as threads:
         futures = {name: threads.submit(fetch, name) for name in missing}
+
+    # Leaving the block above does not wait for the threads. This loop does, and notices if all of them hang.
     pending = set(futures.values())
     try:
         while pending:
             before = received
             done, pending = wait(pending, STALL_TIMEOUT_S, FIRST_EXCEPTION)
             for future in done:
-                future.result()
+                future.result()  # Raises the error of a failed download.
             if not done and received == before:
                 stalled = next(name for name, future in futures.items() if future in pending)
                 raise SourceOutageError(

@@ -1,7 +1,9 @@
 """Download a model from the Hugging Face Hub.
 
+`source.open_model` calls `open_hub` for a model named `OWNER/NAME[@REVISION]`.
+
 Files go to the hub client's own cache, which other programs share, and the client's environment variables apply
-(HF_TOKEN, HF_HOME, HF_ENDPOINT, SSL_CERT_FILE). A finished download is published as the symbolic link
+(HF_TOKEN, HF_HOME, HF_ENDPOINT, SSL_CERT_FILE). A finished download is recorded as the symbolic link
 `cache_dir/OWNER--NAME[@REVISION]`. The link pins the commit: later starts make no network request, and an upstream
 commit cannot invalidate the stored KV cache.
 """
@@ -65,17 +67,18 @@ def open_hub(model: HubModel, cache_dir: Path, wait_s: float, required: set[str]
         SourceUnreachableError: If the model is not cached and the hub cannot be reached.
     """
     link = cache_dir / str(model).replace("/", "--")
-    # The link is published last, so it never leads to only some of the small files.
+    # The link is created last, so it never leads to only some of the small files.
     linked = LocalRepository(str(model), link.resolve())
     if _is_intact(linked, required) and (not needs_weights or _has_weights(linked)):
         return linked
+
     with _explained_errors(model):
         # Another program, such as `hf download`, may have left a copy. If it has the weights, it has the small files.
         config = try_to_load_from_cache(model.repository, CONFIG, revision=model.revision)
         if isinstance(config, str):
             cached = LocalRepository(str(model), Path(config).parent)
             if _is_intact(cached, required) and _has_weights(cached):
-                _publish(link, cached.folder)
+                _pin_commit(link, cached.folder)
                 return cached
     return _HubRepository(model, link, wait_s)
 
@@ -92,42 +95,58 @@ class _HubRepository(Repository):
                 model.repository, revision=model.revision, timeout=_LOOKUP_TIMEOUT_S, files_metadata=True
             )
         )
+
         root = Path(constants.HF_HUB_CACHE).expanduser() / f"models--{model.repository.replace('/', '--')}"
         sizes = {file.rfilename: file.size or 0 for file in info.siblings or ()}
         super().__init__(str(model), root / "snapshots" / str(info.sha), sizes)
+        # The client stores a large file under its hash, and links to that from each commit's folder.
         self._blobs = {file.rfilename: root / "blobs" / file.lfs.sha256 for file in info.siblings or () if file.lfs}
+        self._delete_broken_files(root)
+
+    def _delete_broken_files(self, root: Path) -> None:
         # The client neither continues nor deletes the downloads of a process that was killed.
         for file in root.glob("blobs/*.incomplete"):
             with suppress(OSError):
                 if file.stat().st_mtime < time.time() - STALL_TIMEOUT_S:
                     file.unlink()
+
         # The client also trusts any file that exists, although a power loss may have cut it short.
-        for name in (*METADATA_FILES, *filter(is_shard, sizes)):
+        for name in (*METADATA_FILES, *filter(is_shard, self.sizes)):
             file = self.folder / name
             with suppress(OSError):
-                if file.stat().st_size < sizes.get(name, 0):
+                if file.stat().st_size < self.sizes.get(name, 0):
                     blob = file.resolve()
                     blob.unlink()
                     file.unlink(missing_ok=True)
 
     def fetch(self, name: str, on_bytes: Callable[[int], None] = lambda _: None) -> None:
         def download() -> None:
-            if _resume_after_server_errors not in (hooks := get_session().event_hooks["response"]):
+            hooks = get_session().event_hooks["response"]
+            if _resume_after_server_errors not in hooks:
                 hooks.append(_resume_after_server_errors)
-            hf_hub_download(self._model.repository, name, revision=self.folder.name, tqdm_class=_bar(on_bytes))
+            hf_hub_download(
+                self._model.repository, name, revision=self.folder.name, tqdm_class=_progress_bar_class(on_bytes)
+            )
             sync_to_disk(self.folder / name)
 
         self._call(download)
 
     def finish(self) -> None:
-        _publish(self._link, self.folder)
+        _pin_commit(self._link, self.folder)
 
     def _other_copies(self, name: str) -> Iterable[Path]:
-        """Commits share the blob of a file that they do not change."""
-        return blob.parent.glob(f"{blob.name}*") if (blob := self._blobs.get(name)) else ()
+        """Return the file's blob, which another commit may have downloaded, and its unfinished downloads."""
+        blob = self._blobs.get(name)
+        return blob.parent.glob(f"{blob.name}*") if blob else ()
 
     def _call(self, request: Callable[[], T]) -> T:
-        return retry(_explained_errors(self._model)(request), self._wait_s)
+        """Call the hub, retrying outages and translating its errors."""
+
+        def attempt() -> T:
+            with _explained_errors(self._model):
+                return request()
+
+        return retry(attempt, self._wait_s)
 
 
 def _is_intact(copy: Repository, required: set[str]) -> bool:
@@ -137,14 +156,16 @@ def _is_intact(copy: Repository, required: set[str]) -> bool:
 
 
 def _has_weights(copy: Repository) -> bool:
-    """Without one of the two standard names, some shards would look the same as all."""
+    """Return whether a copy has all shards. Without an index or a single file of weights, that cannot be known."""
+    if WEIGHTS not in copy.sizes and WEIGHTS_INDEX not in copy.sizes:
+        return False
     with suppress(ModelFilesError):
-        return bool({WEIGHTS, WEIGHTS_INDEX} & copy.sizes.keys() and copy.shards())
+        return bool(copy.shards())
     return False
 
 
-def _publish(link: Path, snapshot: Path) -> None:
-    # Processes that start together all publish the link, so it is replaced atomically.
+def _pin_commit(link: Path, snapshot: Path) -> None:
+    # Processes that start together all create the link, so it is replaced atomically.
     staged = link.with_name(f".{uuid.uuid4().hex}")
     try:
         link.parent.mkdir(parents=True, exist_ok=True)
@@ -155,12 +176,12 @@ def _publish(link: Path, snapshot: Path) -> None:
 
 
 def _resume_after_server_errors(response: httpx2.Response) -> None:
-    """The client continues a file after a read error, but discards it if the request to continue gets HTTP 5xx."""
+    """Turn HTTP 5xx on a resumed download into a read error, after which the client keeps the partial file."""
     if response.is_server_error and "range" in response.request.headers:
         raise httpx2.ReadError(f"HTTP {response.status_code}")
 
 
-def _bar(on_bytes: Callable[[int], None]) -> type[tqdm]:
+def _progress_bar_class(on_bytes: Callable[[int], None]) -> type[tqdm]:
     """Adapt `on_bytes` to a tqdm class that draws nothing, the hub client's only progress hook."""
     reported = 0
 
@@ -195,9 +216,13 @@ def _explained_errors(model: HubModel) -> Iterator[None]:
         ) from None
     # Xet transfers fail with a bare RuntimeError.
     except (httpx2.HTTPError, OSError, RuntimeError, HFValidationError) as error:
-        cause = (error.__cause__ or error) if isinstance(error, LocalEntryNotFoundError) else error
+        cause: BaseException = error
+        if isinstance(error, LocalEntryNotFoundError) and error.__cause__:  # It wraps the network's error.
+            cause = error.__cause__
         status = cause.response.status_code if isinstance(cause, HfHubHTTPError) else None
-        detail = f"HTTP {status}" if status else str(cause).strip().partition("\n")[0] or type(cause).__name__
+        first_line = str(cause).strip().partition("\n")[0] or type(cause).__name__
+        detail = f"HTTP {status}" if status else first_line
+
         if isinstance(cause, GatedRepoError):
             raise ModelMissingError(
                 f"model '{model}' is gated",
@@ -218,7 +243,8 @@ def _explained_errors(model: HubModel) -> Iterator[None]:
                 f"Check free space and permissions; downloads go to {constants.HF_HUB_CACHE}, which HF_HOME changes",
             ) from error
         is_outage = status is None or status in (408, 429) or status >= 500
-        raise (SourceOutageError if is_outage else SourceUnreachableError)(
+        error_type = SourceOutageError if is_outage else SourceUnreachableError  # Only an outage is retried.
+        raise error_type(
             f"model '{model}' cannot be downloaded from {constants.ENDPOINT} ({detail})",
             "Check the connection (HTTPS_PROXY and SSL_CERT_FILE apply), or pass a local model folder",
         ) from error

@@ -35,9 +35,16 @@ class BucketModel:
 
     @classmethod
     def parse(cls, text: str) -> BucketModel | None:
-        """Parse `s3://BUCKET/PREFIX`. Return None for anything else."""
+        """Parse `s3://BUCKET/PREFIX`. Return None for anything else.
+
+        >>> BucketModel.parse("s3://models/llama/8b")
+        BucketModel(bucket='models', prefix='llama/8b/')
+        """
         match = _S3_URL.fullmatch(text)
-        return cls(match[1], f"{match[2]}/"[1:]) if match else None
+        if match is None:
+            return None
+        bucket, path = match.groups()
+        return cls(bucket, prefix=f"{path}/".removeprefix("/"))
 
     def __str__(self) -> str:
         return f"s3://{self.bucket}/{self.prefix}".removesuffix("/")

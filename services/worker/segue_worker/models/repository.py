@@ -1,6 +1,7 @@
-"""What a folder, the Hugging Face Hub and a bucket have in common as the place of a model's files.
+"""The interface to the source of a model's files: a local folder, the Hugging Face Hub (`hub`) or S3 (`bucket`).
 
-Only `METADATA_FILES` and the shards that `Repository.shards` selects are ever fetched, so no code is.
+`source.open_model` chooses the `Repository`, and fetches from it in two steps: the small `METADATA_FILES`, and then the
+shards, which are the safetensors files of the weights. No other file is ever fetched, so a model cannot bring code.
 """
 
 from __future__ import annotations
@@ -53,6 +54,7 @@ METADATA_FILES = (
 STALL_TIMEOUT_S = 900.0
 """A download that receives nothing for this long has failed."""
 
+_STAT_BLOCK_BYTES = 512  # The unit of `st_blocks`, which counts only the written parts of a sparse file.
 _MIN_ATTEMPTS = 6  # If 5 % of attempts fail, one call in 64 million does.
 # All workers behind one address or token share the hub's rate limit.
 _BACKOFF = Backoff(initial_s=0.1, max_s=15.0)
@@ -60,7 +62,7 @@ _BACKOFF = Backoff(initial_s=0.1, max_s=15.0)
 
 def is_shard(name: str) -> bool:
     """Return whether a name is that of a safetensors file directly in a model's folder."""
-    return name.endswith(".safetensors") and not {"/", "\0"} & set(name)
+    return name.endswith(".safetensors") and "/" not in name and "\0" not in name
 
 
 @dataclass
@@ -94,10 +96,12 @@ class Repository(ABC):
         if (self.folder / name).exists():
             return self.sizes[name]
         with suppress(OSError):  # Another process may be finishing it.
-            return min(self.sizes[name], sum(file.stat().st_blocks * 512 for file in self._other_copies(name)))
+            return min(
+                self.sizes[name], sum(file.stat().st_blocks * _STAT_BLOCK_BYTES for file in self._other_copies(name))
+            )
         return 0
 
-    def make_room(self, needed_bytes: int) -> None:  # noqa: B027 - optional
+    def free_space(self, needed_bytes: int) -> None:  # noqa: B027 - optional
         """Delete earlier downloads that no process uses, before `needed_bytes` of weights are fetched."""
 
     def finish(self) -> None:  # noqa: B027 - optional
@@ -114,6 +118,7 @@ class Repository(ABC):
         # transformers leaves the old index behind when it saves a model as one file.
         if WEIGHTS in present and not set(names) & set(present):
             names = [WEIGHTS]
+
         missing = [name for name in names if name not in present]
         if missing:
             raise ModelFilesError(
@@ -126,18 +131,23 @@ class Repository(ABC):
                 f"model '{self.name}' has no .safetensors file",
                 "Choose a transformers model with safetensors weights; GGUF and other formats are not supported",
             )
-        if not names and (count := re.search(r"-of-(\d+)\.", present[0])) and len(present) < int(count[1]):
-            raise ModelFilesError(
-                f"model '{self.name}' has {present[0]}, but only {len(present)} shards and no {WEIGHTS_INDEX}",
-                "Put all of the model's files beside its config.json",
-            )
-        return {name: self.sizes[name] for name in names or present}
+        if not names:
+            # Without an index, only a name such as model-00001-of-00004.safetensors tells how many shards there are.
+            expected = re.search(r"-of-(\d+)\.", present[0])
+            if expected and len(present) < int(expected[1]):
+                raise ModelFilesError(
+                    f"model '{self.name}' has {present[0]}, but only {len(present)} shards and no {WEIGHTS_INDEX}",
+                    "Put all of the model's files beside its config.json",
+                )
+            names = present
+        return {name: self.sizes[name] for name in names}
 
     def _other_copies(self, name: str) -> Iterable[Path]:
         """Return the files outside `folder / name` that hold some or all of its bytes."""
         return ()
 
     def _indexed_shards(self) -> list[str]:
+        """Return the file names that the index lists, or none if there is no index."""
         if WEIGHTS_INDEX not in self.sizes:
             return []
         try:
@@ -149,7 +159,7 @@ class Repository(ABC):
 
 
 class LocalRepository(Repository):
-    """A folder that has all of its files already. One that does not exist has none."""
+    """A folder that has all of its files already. A folder that does not exist counts as empty."""
 
     def __init__(self, name: str, folder: Path) -> None:
         super().__init__(name, folder, {file.name: file.stat().st_size for file in folder.glob("*") if file.is_file()})
@@ -166,8 +176,8 @@ def retry(call: Callable[[], T], wait_s: float) -> T:
         try:
             return call()
         except SourceOutageError as error:
-            failures = failures + 1
-            deadline = deadline or time.monotonic() + wait_s
+            failures += 1
+            deadline = deadline or time.monotonic() + wait_s  # It counts from the first failure.
             if failures >= _MIN_ATTEMPTS and time.monotonic() >= deadline:
                 raise
             if failures % _MIN_ATTEMPTS == 0:

@@ -1,6 +1,8 @@
 """Resolve the `model` setting to a local folder that an engine can load.
 
-`open_model` fetches the small files, so that an engine can check them before `ModelFolder.fetch_weights` takes minutes.
+That takes two steps. `open_model` fetches the small files, such as the configuration and the tokenizer, so that an
+engine can check them. `ModelFolder.fetch_weights` then downloads the shards of the weights, which can take minutes. A
+starting worker calls both through `startup`.
 """
 
 from __future__ import annotations
@@ -17,7 +19,7 @@ from segue.s3.settings import S3Config
 from segue.service.logs import get_logger
 from segue_worker.models.atomic import build_once
 from segue_worker.models.content import read_header, weights_identity
-from segue_worker.models.download import check_room, download
+from segue_worker.models.download import check_disk_space, download
 from segue_worker.models.reference import BucketModel, HubModel
 from segue_worker.models.repository import CONFIG, METADATA_FILES, LocalRepository, Progress, Repository, is_shard
 from segue_worker.models.tiny import write_tiny
@@ -58,9 +60,9 @@ class ModelFolder:
         """
         hashed = download(self.repository, self.shards, progress)
         for name in self.shards.keys() - hashed.keys():
-            read_header(self.path / name)
+            read_header(self.path / name)  # Raises if a shard that was already here is truncated.
         if hashed:
-            weights_identity(self.path, hashed)  # The engine finds the result in the folder.
+            weights_identity(self.path, hashed)  # This caches the hash in the folder, for the engine.
         self.repository.finish()
         return self.path
 
@@ -97,41 +99,65 @@ def open_model(
     if tokenizer is not None:
         _check_tokenizer(tokenizer)
     required = {CONFIG} if tokenizer else {CONFIG, TOKENIZER}
-    path = Path(model).expanduser()
-    looks_local = model.startswith((".", "/", "~"))
-    repository: Repository
-    if model == "tiny":
-        repository = LocalRepository(model, build_once(cache_dir / _TINY_FOLDER, _build_tiny, progress))
-    elif path.is_dir():
-        repository = LocalRepository(model, path.resolve())
-    elif path.is_file() or path.suffix == ".gguf":
-        raise ModelFilesError(
-            f"model {model!r}: GGUF and other single files are not supported",
-            "Pass the hub id or the folder of the original model, with config.json and safetensors weights",
-        )
-    elif store and (bucket_model := BucketModel.parse(model)):
-        from segue_worker.models.bucket import open_bucket
+    repository = _open_repository(
+        model, cache_dir, progress, store=store, wait_s=wait_s, required=required, needs_weights=needs_weights
+    )
 
-        repository = open_bucket(bucket_model, store, cache_dir, wait_s, needs_weights)
-    elif not looks_local and (hub_model := HubModel.parse(model)):
-        from segue_worker.models.hub import open_hub
-
-        progress(f"looking up {model}", 0.0)
-        repository = open_hub(hub_model, cache_dir, wait_s, required, needs_weights)
-    else:
-        problem = "no such file or folder" if looks_local else "not a built-in model, a path or a hub id (owner/name)"
-        raise ModelMissingError(
-            f"model {model!r}: {problem}",
-            f"Built in: {', '.join(BUILT_IN)}; or pass a hub id, s3://BUCKET/PREFIX or a model folder",
-        )
     _fetch_metadata(repository, check_model_type)
     shards = repository.shards() if needs_weights else {}
     if not required <= repository.sizes.keys():
         raise NoTokenizerError(model)
-    check_room(repository, shards, max_bytes)
-    if shards and (others := sorted(set(filter(is_shard, repository.sizes)) - shards.keys())):
-        log.warning("downloads leave out these files, but a folder's hash covers them", files=",".join(others))
+    check_disk_space(repository, shards, max_bytes)
+
+    # A local folder with these files would get another hash than a download of the same model.
+    unused_shards = sorted(name for name in repository.sizes if is_shard(name) and name not in shards)
+    if shards and unused_shards:
+        log.warning("downloads leave out these files, but a folder's hash covers them", files=",".join(unused_shards))
     return ModelFolder(shards, repository)
+
+
+def _open_repository(
+    model: str,
+    cache_dir: Path,
+    progress: Progress,
+    *,
+    store: S3Config | None,
+    wait_s: float,
+    required: set[str],
+    needs_weights: bool,
+) -> Repository:
+    """Choose the source by the form of the model's name. The clients are imported late, because that is slow."""
+    if model == "tiny":
+        return LocalRepository(model, build_once(cache_dir / _TINY_FOLDER, _build_tiny, progress))
+
+    path = Path(model).expanduser()
+    if path.is_dir():
+        return LocalRepository(model, path.resolve())
+    if path.is_file() or path.suffix == ".gguf":
+        raise ModelFilesError(
+            f"model {model!r}: GGUF and other single files are not supported",
+            "Pass the hub id or the folder of the original model, with config.json and safetensors weights",
+        )
+
+    bucket_model = BucketModel.parse(model)
+    if store and bucket_model:
+        from segue_worker.models.bucket import open_bucket
+
+        return open_bucket(bucket_model, store, cache_dir, wait_s, needs_weights)
+
+    looks_local = model.startswith((".", "/", "~"))
+    hub_model = HubModel.parse(model)
+    if hub_model and not looks_local:
+        from segue_worker.models.hub import open_hub
+
+        progress(f"looking up {model}", 0.0)
+        return open_hub(hub_model, cache_dir, wait_s, required, needs_weights)
+
+    problem = "no such file or folder" if looks_local else "not a built-in model, a path or a hub id (owner/name)"
+    raise ModelMissingError(
+        f"model {model!r}: {problem}",
+        f"Built in: {', '.join(BUILT_IN)}; or pass a hub id, s3://BUCKET/PREFIX or a model folder",
+    )
 
 
 def resolve(model: str, cache_dir: Path, progress: Progress) -> Path:

@@ -1,6 +1,7 @@
-"""Fetch and hash a starting worker's model, on threads that a worker which is stopped does not wait for.
+"""Fetch and hash the model of a starting worker. Each engine's factory calls these functions, in order.
 
-Each function raises `ModelError` if the model is unusable, or its source stays unavailable for `startup_wait_s`.
+The work blocks, so it runs on daemon threads, and a worker that is stopped meanwhile exits without waiting for it. Each
+function raises `ModelError` if the model is unusable, or its source stays unavailable for `startup_wait_s`.
 """
 
 from __future__ import annotations

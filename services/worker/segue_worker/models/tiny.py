@@ -3,8 +3,9 @@
 It loads in under a second and exercises sliding-window, full and grouped-query attention. The weights are built from
 raw Philox bits, so they are identical on every platform and library version.
 
-The scales make KV cache bugs visible in the output. The layers outweigh the input embedding, which a tied head would
-otherwise echo. Sharp attention makes each token depend on distant ones, and widely spread logits make ties rare.
+The scales make KV cache bugs visible in the output. The layers' output is larger than the input embedding, because the
+tied output head would otherwise repeat the input token. Sharp attention makes each token depend on distant ones, and
+widely spread logits make ties rare.
 """
 
 from __future__ import annotations
@@ -82,7 +83,8 @@ def _weights() -> dict[str, npt.NDArray[np.float32]]:
 
     def matrix(rows: int, columns: int, scale: float) -> npt.NDArray[np.float32]:
         bits = stream.random_raw(rows * columns)
-        uniform = (bits >> np.uint64(40)).astype(np.float32) * np.float32(2.0**-23) - np.float32(1.0)  # [-1, 1), exact
+        # The top 24 bits fit a float32 exactly, and are mapped to [-1, 1).
+        uniform = (bits >> np.uint64(40)).astype(np.float32) * np.float32(2.0**-23) - np.float32(1.0)
         return (uniform * np.float32(scale)).reshape(rows, columns)
 
     def norm(size: int, gain: float) -> npt.NDArray[np.float32]:

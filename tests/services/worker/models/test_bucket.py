@@ -58,7 +58,7 @@ class Source:
         """Fetch the model, and then give up its lease as the end of the process would."""
         model = await self.open()
         await fetch_weights(model)
-        os.close(model.repository._lease)
+        os.close(model.repository._version_lock)
         return model.path
 
     def local_shards(self) -> list[Path]:
@@ -165,7 +165,7 @@ async def test_an_unusable_upload_does_not_cost_the_working_copy(source: Source)
     assert contents(old) == FILES
 
 
-async def test_other_models_are_deleted_only_to_make_room(source: Source, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_other_models_are_deleted_only_to_free_space(source: Source, monkeypatch: pytest.MonkeyPatch) -> None:
     oldest, other = [await Source(source.server, source.cache_dir).fetch_and_exit() for _ in range(2)]
     os.utime(oldest.with_suffix(".lease"), (0, 0))
     assert oldest.exists()
@@ -181,7 +181,7 @@ async def test_a_shard_that_is_truncated_in_the_bucket_is_named_at_every_start(s
 
 
 async def test_weights_that_do_not_fit_beside_the_ssd_tier_are_not_fetched(source: Source, tmp_path: Path) -> None:
-    with pytest.raises(ModelFilesError, match="there is room for"):
+    with pytest.raises(ModelFilesError, match="there is space for"):
         await source.open(disk_limit_bytes=1_000_000, chunk_dir=tmp_path, chunk_dir_cap=500_000)
     await source.open(disk_limit_bytes=1_000_000)
     await source.fetch(disk_limit_bytes=1, engine="remote", engine_url="http://server")

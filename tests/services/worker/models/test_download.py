@@ -1,4 +1,4 @@
-"""The steps that all sources share: choosing the shards, the room on the disk, parallel fetching and hashing."""
+"""The steps that all sources share: choosing the shards, the disk space, parallel fetching and hashing."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import pytest
 
 from segue.models.errors import ModelFilesError, SourceOutageError
 from segue_worker.models.content import weights_identity
-from segue_worker.models.download import check_room, download
+from segue_worker.models.download import check_disk_space, download
 from segue_worker.models.repository import WEIGHTS, WEIGHTS_INDEX, Repository
 from segue_worker.models.source import resolve
 from tests.services.worker.harness import TIMEOUT_S
@@ -112,9 +112,9 @@ def test_only_missing_shards_need_free_space_but_all_count_against_a_limit(
     monkeypatch.setattr("shutil.disk_usage", lambda _: Mock(free=3 << 30))
     shards = {"0.safetensors": 2 << 30, "1.safetensors": 2 << 30}
     repository = repository_that(tmp_path, sizes=shards)
-    with pytest.raises(ModelFilesError, match=r"take 4\.0 GiB, but there is room for 3\.0 GiB.*disk\.modelGiB"):
-        check_room(repository, shards, None)
+    with pytest.raises(ModelFilesError, match=r"take 4\.0 GiB, but there is space for 3\.0 GiB.*disk\.modelGiB"):
+        check_disk_space(repository, shards, None)
     (tmp_path / "0.safetensors").touch()
-    check_room(repository, shards, 4 << 30)
-    with pytest.raises(ModelFilesError, match=r"room for 3\.5 GiB"):
-        check_room(repository, shards, 7 << 29)
+    check_disk_space(repository, shards, 4 << 30)
+    with pytest.raises(ModelFilesError, match=r"space for 3\.5 GiB"):
+        check_disk_space(repository, shards, 7 << 29)

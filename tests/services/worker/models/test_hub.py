@@ -67,7 +67,7 @@ async def test_a_shard_continues_after_a_cut_and_a_server_error(hub: Hub) -> Non
     assert hub.ranges == [f"bytes={10 << 20}-"] and not any(hub.faults.values())
 
 
-async def test_a_new_commit_needs_no_room_for_the_shards_that_it_shares(
+async def test_a_new_commit_needs_no_space_for_the_shards_that_it_shares(
     hub: Hub, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     hub.old_files = NEEDED | {"chat_template.jinja": b"old"}
@@ -77,7 +77,7 @@ async def test_a_new_commit_needs_no_room_for_the_shards_that_it_shares(
     )
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=":")
     hub.files["two.safetensors"] = shard("new")
-    with pytest.raises(ModelUnavailableError, match="there is room for"):
+    with pytest.raises(ModelUnavailableError, match="there is space for"):
         await download(hub)
     hub.files["two.safetensors"] = NEEDED["two.safetensors"]
     await download(hub)
