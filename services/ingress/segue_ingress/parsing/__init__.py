@@ -1,9 +1,13 @@
 """Split generated text into reasoning, content and tool calls as it arrives (docs/api/tools.md).
 
-- `parser` splits the text, which it reads through a `scanner`, into the `deltas` that the client gets.
-  Control tokens stand in that text as `symbols`, so that plain tokens cannot imitate them.
-- `content` decides which calls count, given the code fences and spans that `quotation` follows.
-- `calls` reads those calls, and `arguments` converts their arguments to JSON with the types from `value_types`.
-  `value_end` finds the end of a value that has no escapes, and `nesting` counts the tags within it.
-- `stop_strings` ends the content.
+Start with `parser`, which has a worked example. Each layer below uses the layers under it:
+
+    parser      Finds the reasoning and the content, and returns the `deltas` that the client gets.
+    content     Decides whether a call is meant or only quoted. `quotation` tracks code fences and spans.
+    calls       Reads the markup of calls.
+    arguments   Converts their arguments to JSON, with the types that `value_types` finds in the tool's schema.
+    value_end   Finds the end of a value that has no escapes. `nesting` counts the tags within that value.
+    scanner     Lets all of them read text that is still arriving. `sentinels` represents control tokens in it.
+
+`stop_strings` is separate: it ends the content that the parser has returned.
 """

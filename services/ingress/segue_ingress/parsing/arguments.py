@@ -1,14 +1,23 @@
-"""Convert a call's arguments to JSON text while they are generated.
+"""Convert a tool call's arguments to JSON text while they are generated.
 
-Valid JSON of the right types passes through unchanged. The closing brace is left to the caller, which writes it only if
-the arguments were complete and nothing after them casts doubt on that. No client then takes a part of a file for the
-whole.
+`calls.CallReader` has read the tool's name, and hands over to one of two readers, depending on the model's format. For
+a tool whose `days` is an integer:
+
+    JsonReader     {'city': "Paris", days: "3",}                             both give
+    TaggedReader   <parameter=city>Paris</parameter><parameter=days>3...     "city": "Paris", "days": 3
+
+Valid JSON of the right types passes through unchanged. The braces are left to the caller, which writes the closing one
+only if the arguments were complete and unambiguous. No client can then take a part of a file for the whole.
+
+The methods that read are generators, which suspend whenever the `Scanner` needs more text. Their `under_grammar` says
+that constrained decoding has produced the text, so that there is nothing to repair or to guess.
 """
 
 from __future__ import annotations
 
 import json
 import re
+import sys
 from collections.abc import Sequence
 from contextlib import suppress
 
@@ -17,23 +26,28 @@ from pydantic_core import from_json
 from segue_ingress.conversation.formats import CallFormat, JsonArguments, TaggedArguments
 from segue_ingress.parsing.nesting import DoubtfulCallError, Nesting, Search
 from segue_ingress.parsing.scanner import Pattern, Reading, Scanner, Sink
-from segue_ingress.parsing.symbols import MARKERS, SKIPPED
+from segue_ingress.parsing.sentinels import MARKERS, SKIPPED
 from segue_ingress.parsing.value_end import TAG_KEY, Value, ValueEndFinder
 from segue_ingress.parsing.value_types import ANY_TYPE, Schema, declarations, parameter_types, type_of
 
 _WHITESPACE = re.compile(r"\s+")
+# The characters and escapes of a string that can be copied to JSON as they are.
 _PLAIN_CHARACTERS = re.compile(rf"""(?:[^"'\\\x00-\x1f{MARKERS}{SKIPPED}]|\\["\\/bfnrt])+""")
 _HEX_DIGITS = re.compile(r"[0-9a-fA-F]{0,8}")
+# Keys and values without quotes.
 _BARE_KEY = re.compile(rf".[^:={{}}<\n{MARKERS}]{{0,1024}}")
 _BARE_VALUE = re.compile(rf".[^,{{}}\[\]<`\n{MARKERS}]{{0,1024}}")
 _BARE_VALUE_IN_PARENTHESES = re.compile(rf".[^,){{}}\[\]<`\n{MARKERS}]{{0,1024}}")
 _NUMBER = re.compile(r"-?(0|[1-9][0-9]*)(\.[0-9]+)?([eE][+-]?[0-9]+)?")
+# Text that may still become a number or a constant.
 _SCALAR_START = re.compile(r"\s{0,64}([\w.+-]{1,1024}\s{0,64})?")
 # Templates that print a value with Jinja's `string` filter teach the model Python's spelling.
 _CONSTANTS = {"true": "true", "True": "true", "false": "false", "False": "false", "null": "null", "None": "null"}
 _CLOSERS = {"{": "}", "[": "]"}
 _STRING = frozenset({"string"})
-_WRAPPERS = ("arguments", "parameters", "input")
+_WRAPPERS = ("arguments", "parameters", "input")  # Models sometimes nest all arguments under one of these keys.
+_JSON_ESCAPE_DIGITS = {"u": 4}  # The number of hexadecimal digits after each kind of escape.
+_PYTHON_ESCAPE_DIGITS = {"u": 4, "x": 2, "U": 8}
 
 
 class Arguments:
@@ -42,7 +56,7 @@ class Arguments:
     Attributes:
         sink: Receives the JSON.
         schema: The tool's schema, by which values are converted. It is empty if a grammar leaves nothing to correct.
-        keys: The keys so far.
+        keys: The keys so far, as an ordered set.
     """
 
     def __init__(self, sink: Sink, schema: Schema) -> None:
@@ -58,11 +72,17 @@ class Arguments:
 
     def is_wrapper(self, key: str) -> bool:
         """Return whether the model has probably put all arguments into an object with this key."""
-        is_declared = not self.schema.get("properties") or declarations(key, self.schema)
-        return key in _WRAPPERS and not (self.keys or is_declared)
+        if key not in _WRAPPERS or self.keys:
+            return False
+        has_declared_parameters = bool(self.schema.get("properties"))
+        return has_declared_parameters and not declarations(key, self.schema)
 
     def retract(self) -> None:
-        """Set every key to null, for the clients that repair open JSON. The last value must be complete."""
+        """Make a doubtful call harmless, by repeating every key with the value null.
+
+        The JSON is left open, but some clients repair that, and then keep a key's last value. The value that was
+        written last must be complete.
+        """
         self.sink("".join(f", {_quote(key)}: null" for key in self.keys))
 
 
@@ -71,7 +91,7 @@ class JsonReader:
 
     Args:
         scanner: The text.
-        call_format: The format, which may have raw strings.
+        call_format: The format. Gemma 4's has raw strings, whose quote is a special token and which have no escapes.
         stops: Markup that ends the JSON outside a string. Brackets that are still open there are closed.
         python: Whether strings may use Python's escapes.
     """
@@ -82,34 +102,39 @@ class JsonReader:
         notation = call_format.arguments
         self._scanner = scanner
         self._stops = stops
-        self._python = python
+        self._escape_digits = _PYTHON_ESCAPE_DIGITS if python else _JSON_ESCAPE_DIGITS
         raw_quote = notation.raw_quote if isinstance(notation, JsonArguments) else ""
-        self._raw_quote: Pattern = (scanner.symbols.encode(raw_quote),) if raw_quote else ()
-        self._block = scanner.pattern(call_format.start_marker), scanner.pattern(call_format.end_marker)
+        self._raw_quote: Pattern = (scanner.sentinels.encode(raw_quote),) if raw_quote else ()
+        self._block_start = scanner.pattern(call_format.start_marker)
+        self._block_end = scanner.pattern(call_format.end_marker)
 
-    def copy_arguments(self, arguments: Arguments, *, exact: bool) -> Reading[bool]:
+    def copy_arguments(self, arguments: Arguments, *, under_grammar: bool) -> Reading[bool]:
         """Copy the members of the object that comes next, in braces or parentheses, and return whether it was complete.
 
         Raises:
             DoubtfulCallError: If a key is repeated, or the end of a raw string is uncertain.
         """
         scanner = self._scanner
-        for key in filter(arguments.is_wrapper, () if exact else _WRAPPERS):
-            end = yield from scanner.match(("{", '"', key, '"', ":", "{"))
-            if end:
-                scanner.advance(end - 1)
-        return (yield from self._copy(arguments.sink, scanner.advance(1), arguments, exact=exact))
+        if not under_grammar:
+            # Skip a needless wrapper, as in `{"arguments": {"city": "Paris"}}`, up to its inner brace.
+            for key in filter(arguments.is_wrapper, _WRAPPERS):
+                end = yield from scanner.match(("{", '"', key, '"', ":", "{"))
+                if end:
+                    scanner.advance(end - 1)
+        opener = scanner.advance(1)
+        return (yield from self._copy(arguments.sink, opener, arguments, under_grammar=under_grammar))
 
     def copy_value(self, sink: Sink) -> Reading[bool]:
         """Copy the object or array that comes next, and return whether it was complete."""
-        sink(opener := self._scanner.advance(1))
-        complete = yield from self._copy(sink, opener, None, exact=False)
+        opener = self._scanner.advance(1)
+        sink(opener)
+        complete = yield from self._copy(sink, opener, None, under_grammar=False)
         if complete:
             sink(_CLOSERS[opener])
         return complete
 
     def copy_string(self, sink: Sink) -> Reading[bool]:
-        """Copy the string whose opening quote comes next. A backslash that begins no escape stands for itself."""
+        """Copy the string whose opening quote comes next, and return whether it was complete."""
         scanner = self._scanner
         quote = scanner.advance(1)
         sink('"')
@@ -121,124 +146,162 @@ class JsonReader:
             if character == quote:
                 sink('"')
                 return True
-            sink(
-                (yield from self._read_escape(quote))
-                if character == "\\"
-                else _escape(scanner.symbols.spell(character))
-            )
+            if character == "\\":
+                sink((yield from self._read_escape(quote)))
+            else:  # JSON may not allow this character as it is, for example a line break.
+                sink(_escape(scanner.sentinels.decode(character)))
 
-    def _copy(self, sink: Sink, opener: str, arguments: Arguments | None, *, exact: bool) -> Reading[bool]:
-        """Copy what stands between `opener` and its closing bracket."""
+    def _copy(self, sink: Sink, opener: str, arguments: Arguments | None, *, under_grammar: bool) -> Reading[bool]:
+        """Copy the text between `opener`, which is consumed, and its closing bracket. Return whether it was complete.
+
+        Each iteration handles one bracket, separator, key or scalar value. If the text is a call's `arguments`, their
+        own keys are checked for repetition, and their own values are converted to the schema's types.
+        """
         scanner = self._scanner
-        last = _CLOSERS.get(opener, ")")
-        closers = [last]
+        outer_closer = _CLOSERS.get(opener, ")")
+        closers = [outer_closer]  # One for each open bracket.
         at_key = opener != "["
-        types = ANY_TYPE
-        comma = ""  # It is held back until the next key has been checked.
         after_value = False
+        types = ANY_TYPE  # The types that the schema allows for the next value.
+        held_comma = ""  # It waits for the next key to be checked, so that `Arguments.retract` can follow instead.
         while True:
             space: list[str] = []
-            yield from scanner.copy(_WHITESPACE, space.append if comma else sink)
+            yield from scanner.copy(_WHITESPACE, space.append if held_comma else sink)
             character = yield from scanner.peek()
-            comma = comma + "".join(space)
+            held_comma += "".join(space)
+
+            # The JSON ends with the text, at the call's markup, or at its own closing bracket.
             if not character:
-                sink(comma)
+                sink(held_comma)
                 return False
             is_raw = yield from scanner.at(self._raw_quote)
-            is_outer = len(closers) == 1
             if not is_raw and (yield from scanner.at(*self._stops)):
                 sink("".join(reversed(closers[1:])))
                 return True
-            if is_outer and character in ("]", "}", last):
+            is_outermost = len(closers) == 1
+            if is_outermost and character in ("]", "}", outer_closer):
                 scanner.advance(1)
                 return True
+
             is_scalar = character not in "{[]},:="
-            if self._raw_quote and after_value and (is_scalar or character in "{["):
+            begins_value = is_scalar or character in "{["
+            if self._raw_quote and after_value and begins_value:
                 raise DoubtfulCallError  # A missing or surplus raw quote has turned the strings inside out.
             after_value = is_scalar or character in "]}"
-            if (yield from scanner.at((",", "}"), (",", "]"), (",", last))):
-                scanner.advance(1)
-            elif character == "," and is_outer and arguments:
-                comma = comma + scanner.advance(1)
+
+            # Punctuation.
+            if (yield from scanner.at((",", "}"), (",", "]"), (",", outer_closer))):
+                scanner.advance(1)  # A trailing comma is dropped.
+                continue
+            if character == "," and is_outermost and arguments:
+                held_comma += scanner.advance(1)
                 at_key = True
-            elif not is_scalar:
-                sink(comma + scanner.advance(1).replace("=", ":"))
+                continue
+            if not is_scalar:
+                sink(held_comma + scanner.advance(1).replace("=", ":"))  # Python's syntax is `f(key=value)`.
+                held_comma = ""
                 if character in _CLOSERS:
                     closers.append(_CLOSERS[character])
                 elif character in "]}":
                     closers.pop()
-                comma = ""
                 at_key = character in "{," and closers[-1] == "}"
-            else:
-                bare = _BARE_KEY if at_key else _BARE_VALUE_IN_PARENTHESES if closers[-1] == ")" else _BARE_VALUE
-                is_string = is_raw or character in "\"'"
-                if not (arguments and is_outer) or (is_string and not at_key and "string" in types):
-                    yield from self._copy_scalar(sink, bare, is_raw=is_raw, exact=exact)
-                    continue
-                pieces: list[str] = []
-                yield from self._copy_scalar(pieces.append, bare, is_raw=is_raw, exact=exact)
-                text = "".join(pieces)
-                if at_key:
-                    arguments.add_key(key := _decoded(text))
-                sink(comma + text if at_key else _converted(text, types))
-                comma = ""
-                types = parameter_types(key, arguments.schema) if at_key else ANY_TYPE
+                continue
 
-    def _copy_scalar(self, sink: Sink, bare: re.Pattern[str], *, is_raw: bool, exact: bool) -> Reading[None]:
-        """Copy a key, string, number or constant. `bare` matches it if it has no quotes."""
+            # A nested scalar, or a string that may stay a string, needs no check and is streamed.
+            unquoted = _unquoted_pattern(closers[-1], at_key=at_key)
+            is_string_value = not at_key and (is_raw or character in "\"'")
+            stays_string = is_string_value and "string" in types
+            if arguments is None or not is_outermost or stays_string:
+                yield from self._copy_scalar(sink, unquoted, is_raw=is_raw, under_grammar=under_grammar)
+                continue
+
+            # A parameter's name, or a value that may need converting, is read whole first.
+            pieces: list[str] = []
+            yield from self._copy_scalar(pieces.append, unquoted, is_raw=is_raw, under_grammar=under_grammar)
+            text = "".join(pieces)
+            if at_key:
+                key = _decoded(text)
+                arguments.add_key(key)
+                sink(held_comma + text)
+                types = parameter_types(key, arguments.schema)
+            else:
+                sink(_converted(text, types))
+                types = ANY_TYPE
+            held_comma = ""
+
+    def _copy_scalar(
+        self, sink: Sink, unquoted: re.Pattern[str], *, is_raw: bool, under_grammar: bool
+    ) -> Reading[None]:
+        """Copy a key, string, number or constant. `unquoted` matches it if it has no quotes."""
         scanner = self._scanner
         if is_raw:
-            yield from self._copy_raw_string(sink, exact=exact)
-        elif scanner.unread[0] in "\"'":
+            yield from self._copy_raw_string(sink, under_grammar=under_grammar)
+            return
+        if scanner.unread[0] in "\"'":
             yield from self.copy_string(sink)
-        else:
-            text = scanner.symbols.spell((yield from scanner.take(bare)))
-            word = text.rstrip()
-            literal = None if bare is _BARE_KEY else _scalar(word)
-            sink((literal or _quote(word)) + text[len(word) :] if scanner.unread else text)
+            return
 
-    def _copy_raw_string(self, sink: Sink, *, exact: bool) -> Reading[None]:
+        text = scanner.sentinels.decode((yield from scanner.take(unquoted)))
+        if not scanner.unread:  # The text ends here, so quotes would make a truncated word look complete.
+            sink(text)
+            return
+        word = text.rstrip()
+        trailing_space = text[len(word) :]
+        literal = None if unquoted is _BARE_KEY else _scalar(word)
+        sink((literal or _quote(word)) + trailing_space)
+
+    def _copy_raw_string(self, sink: Sink, *, under_grammar: bool) -> Reading[None]:
         """Copy a string up to its raw quote, unless that quote belongs to an example of a call within the string."""
         scanner = self._scanner
-        (start, end) = self._block
-        nesting = Nesting(scanner, start, end, [end])
-        guessed = False
+        start = self._block_start
+        end = self._block_end
+        nesting = Nesting(scanner, opener=start, closer=end, final_closers=[end])
+        guessed = False  # Whether the string was continued at a quote that may have ended it.
         passed_block_end = False
 
         def write(text: str) -> None:
-            sink(_escape(scanner.symbols.spell(text)))
+            sink(_escape(scanner.sentinels.decode(text)))
 
         yield from scanner.accept(self._raw_quote)
         sink('"')
         while (yield from scanner.copy_until([self._raw_quote, start, end], write)):
             if (yield from scanner.at(self._raw_quote)):
-                spare = (yield from nesting.find_spare_closer()) if nesting.depth and not exact else Search.NOT_FOUND
-                if spare is Search.NOT_FOUND:
+                # Within an example, the quote belongs to the string if the real call's end marker is still to come.
+                later_end = Search.NOT_FOUND
+                if nesting.depth and not under_grammar:
+                    later_end = yield from nesting.find_unmatched_closer()
+                if later_end is Search.NOT_FOUND:
                     yield from scanner.accept(self._raw_quote)
                     sink('"')
                     if guessed and nesting.depth:
                         raise DoubtfulCallError
                     return
-                guessed |= spare is Search.UNDECIDED
+                guessed |= later_end is Search.UNDECIDED
             passed_block_end |= yield from scanner.at(end)
             yield from nesting.step(write)
+
         if passed_block_end and not scanner.cut_short:  # The model has left out the closing quote, or misspelt it.
             sink('"')
             raise DoubtfulCallError
 
     def _read_escape(self, quote: str) -> Reading[str]:
-        """Return the JSON for the escape whose backslash was just consumed."""
+        """Return the JSON for the escape after a consumed backslash. One that begins no escape stands for itself."""
         scanner = self._scanner
         kind = yield from scanner.peek()
-        if kind and kind in '"\\/bfnrt':
+        if not kind:
+            return ""
+        if kind in '"\\/bfnrt':
             return "\\" + scanner.advance(1)
         if kind == quote:
             return scanner.advance(1)
-        length = {"u": 4, "x": 2 * self._python, "U": 8 * self._python}.get(kind)
-        digits = (yield from scanner.look(_HEX_DIGITS, 1))[:length] if length else ""
-        if len(digits) != length or not digits or int(digits, 16) > 0x10FFFF:
-            return "\\\\" if kind else ""
-        scanner.advance(1 + len(digits))
+
+        length = self._escape_digits.get(kind)
+        if length is None:
+            return "\\\\"
+        digits = (yield from scanner.look(_HEX_DIGITS, 1))[:length]
+        if len(digits) != length or int(digits, 16) > sys.maxunicode:
+            return "\\\\"
+        scanner.advance(1 + length)
         return f"\\u{digits}" if kind == "u" else json.dumps(chr(int(digits, 16)))[1:-1]
 
 
@@ -250,7 +313,7 @@ class TaggedReader:
         call_format: A format with `TaggedArguments`.
 
     Attributes:
-        finder: Knows the format's tags, and finds the end of each value.
+        finder: Has the patterns of the format's tags, and finds the end of each value.
     """
 
     def __init__(self, scanner: Scanner, call_format: CallFormat) -> None:
@@ -258,6 +321,7 @@ class TaggedReader:
         assert isinstance(tags, TaggedArguments)
         self._scanner = scanner
         self.finder = ValueEndFinder(scanner, call_format)
+        # The rest of the opening tag after a parameter's name. DeepSeek has another form of it for strings.
         self._after_key = scanner.pattern(tags.head.partition("%s")[2])
         self._after_string_key = scanner.pattern(tags.string_head.partition("%s")[2])
         self._json = JsonReader(scanner, call_format, self.finder.ends, python=True)
@@ -272,12 +336,12 @@ class TaggedReader:
         is_closed = bool(key.strip()) and (yield from self._scanner.match(self._after_key, len(key))) is not None
         return is_closed and self.finder.closer_is_token
 
-    def copy_arguments(self, arguments: Arguments, *, exact: bool) -> Reading[bool]:
+    def copy_arguments(self, arguments: Arguments, *, under_grammar: bool) -> Reading[bool]:
         """Copy the parameters that come next as members of an object, and return whether they were complete.
 
         Args:
             arguments: Receives them, with the types that its schema gives them.
-            exact: Whether a grammar guarantees their form.
+            under_grammar: Whether a grammar guarantees their form.
 
         Raises:
             DoubtfulCallError: If a key is repeated, or the end of a value is uncertain.
@@ -286,44 +350,56 @@ class TaggedReader:
         is_indented = scanner.follows_space
         while (yield from scanner.accept(self.finder.start)) or (yield from self._at_bare_key()):
             yield from scanner.accept(self.finder.start)  # The model may have doubled it.
-            key = scanner.symbols.spell((yield from scanner.take(TAG_KEY))).strip().removesuffix("'")
+            key = scanner.sentinels.decode((yield from scanner.take(TAG_KEY))).strip().removesuffix("'")
             types = yield from self._read_head_end(parameter_types(key, arguments.schema))
-            if not (yield from self._copy_member(arguments, key, types, exact=exact, is_indented=is_indented)):
+            complete = yield from self._copy_member(
+                arguments, key, types, under_grammar=under_grammar, is_indented=is_indented
+            )
+            if not complete:
                 return False
             yield from scanner.accept(self.finder.closer)
         return not (yield from scanner.accept_cut())
 
     def _read_head_end(self, types: frozenset[str]) -> Reading[frozenset[str]]:
-        """Consume the rest of a parameter's head, and narrow `types` by it. The schema wins a contradiction."""
+        """Consume the markup between a parameter's name and its value, and return the types that the value may have.
+
+        `types` are the schema's. DeepSeek's markup narrows them with `string="true"` or "false", unless none is left.
+        """
         scanner = self._scanner
-        first = self._after_key[:1]
-        while self.finder.closer_is_token and (yield from scanner.at(first * 2)) and first != ('"',):
-            yield from scanner.accept(first)
+        first_word = self._after_key[:1]
+        # Drop repetitions of a tag such as GLM's `</arg_key>`. Two quotes are no repetition, since quotes are optional.
+        while self.finder.closer_is_token and (yield from scanner.at(first_word * 2)) and first_word != ('"',):
+            yield from scanner.accept(first_word)
+
         if (yield from scanner.accept(self._after_string_key)):
-            types = types & _STRING or types
-        elif not (yield from scanner.accept(self._after_key)):
-            yield from scanner.accept(('"', ">"), first, self._after_key[1:])  # The model left out a part of the head.
-        elif self._after_string_key:
-            types = types - _STRING or types
+            types = (types & _STRING) or types
+        elif (yield from scanner.accept(self._after_key)):
+            if self._after_string_key:
+                types = (types - _STRING) or types
+        else:  # The model has left out a part of the markup.
+            yield from scanner.accept(('"', ">"), first_word, self._after_key[1:])
+
         if self.finder.padded and (yield from scanner.peek()) == "\n":
             scanner.advance(1)
         return types
 
     def _copy_member(
-        self, arguments: Arguments, key: str, types: frozenset[str], *, exact: bool, is_indented: bool
+        self, arguments: Arguments, key: str, types: frozenset[str], *, under_grammar: bool, is_indented: bool
     ) -> Reading[bool]:
         """Copy a value together with its key, and return whether it was complete."""
         scanner = self._scanner
         finder = self.finder
         sink = arguments.sink
         raw = _RawValue(sink, types)
-        is_wrapper = not exact and arguments.is_wrapper(key) and (yield from scanner.at(("{",)))
-        first = "" if "string" in types else (yield from scanner.skip_whitespace())
-        is_nested = is_wrapper or first in _CLOSERS
+
+        # An object or array is written as JSON within the tags. A wrapper is an object that holds all arguments.
+        is_wrapper = not under_grammar and arguments.is_wrapper(key) and (yield from scanner.at(("{",)))
+        first_character = "" if "string" in types else (yield from scanner.skip_whitespace())
+        is_nested = is_wrapper or first_character in _CLOSERS
 
         def write(text: str) -> None:
             if not is_nested:
-                raw.add(scanner.symbols.spell(text))
+                raw.add(scanner.sentinels.decode(text))
 
         value = Value(
             key,
@@ -337,13 +413,22 @@ class TaggedReader:
             is_empty = (yield from finder.accept_closing_tags(value)) or (yield from finder.at_closed_end())
             if is_empty:
                 return True  # Models write an empty tag for an optional number that they do not want to give.
+
+        # Write the key, and the value if it is JSON.
         if is_wrapper:
-            complete = yield from self._json.copy_arguments(arguments, exact=False)
+            complete = yield from self._json.copy_arguments(arguments, under_grammar=False)
         else:
+            comma = ", " if arguments.keys else ""
             arguments.add_key(key)
-            sink(f"{', ' if len(arguments.keys) > 1 else ''}{_quote(key)}: ")
+            sink(f"{comma}{_quote(key)}: ")
             complete = is_nested and (yield from self._json.copy_value(sink))
-        is_certain = yield from finder.copy_exact(value) if exact else finder.copy(value)
+
+        # Read up to the closing tag. This is the whole of any other value, and should be only whitespace after JSON.
+        if under_grammar:
+            is_certain = yield from finder.copy_under_grammar(value)
+        else:
+            is_certain = yield from finder.copy(value)
+
         if not scanner.unread and scanner.cut_short:
             complete = False
         elif is_nested:
@@ -359,7 +444,11 @@ class TaggedReader:
 
 
 class _RawValue:
-    """A value without quotes. It is held back while it may be of one of `types` other than a string."""
+    """Converts the text between a parameter's tags to JSON.
+
+    The text is held back while it may still be a number, a constant, an array or an object that `types` allows.
+    Once it can only be a string, it is streamed.
+    """
 
     def __init__(self, sink: Sink, types: frozenset[str]) -> None:
         self._sink = sink
@@ -377,6 +466,7 @@ class _RawValue:
             self._begin_string()
 
     def end(self, *, complete: bool) -> None:
+        """Write the text that is held back. A string gets its closing quote only if it is `complete`."""
         if not self._is_string:
             text = "".join(self._held)
             # Where no string is allowed, any other type is preferred to one.
@@ -394,11 +484,19 @@ class _RawValue:
 
 
 def is_json(text: str) -> bool:
+    """Return whether a text is valid JSON."""
     try:
         from_json(text)
     except ValueError:
         return False
     return True
+
+
+def _unquoted_pattern(closer: str, *, at_key: bool) -> re.Pattern[str]:
+    """Return the pattern of a key or value without quotes, within the brackets that `closer` ends."""
+    if at_key:
+        return _BARE_KEY
+    return _BARE_VALUE_IN_PARENTHESES if closer == ")" else _BARE_VALUE
 
 
 def _decoded(key: str) -> str:
@@ -431,6 +529,7 @@ def _literal(text: str, types: frozenset[str]) -> str | None:
 
 
 def _scalar(word: str) -> str | None:
+    """Return the JSON of a number or a constant, or None for any other word."""
     return word if _NUMBER.fullmatch(word) else _CONSTANTS.get(word)
 
 

@@ -1,16 +1,24 @@
-"""Find the tool calls in generated text, in any of the formats of `formats`.
+"""Read the markup of tool calls in generated text, in any format that a `CallFormat` describes.
 
-    content    = {text | block}
-    block      = start_marker (json_calls | call {call}) [end_marker]
-    call       = head arguments [tail]
-    json_calls = JSON objects with "name", and "arguments" or "parameters", possibly in a list
+`content.ContentReader` calls this where a call may begin, and `arguments` converts each call's arguments to JSON. These
+are the names of the parts, in Qwen3-Coder's format:
 
-Markup is held back only until a tool's name and the start of its arguments have been read. If those do not follow, it
-is text. From then on it is a call, even if the tool is unknown or the arguments turn out to be wrong: an agent answers
-a bad call with an error and carries on, but takes text for the final answer.
+    <tool_call>    <function=weather>   <parameter=city>Paris</parameter>   </function>   </tool_call>
+    start marker   head                 arguments                           tail          end marker
+                   |---------------------------- call ------------------------------|
+    |------------------------------------- block, with one or more calls --------------------------|
 
-A call is completed only once the text after it shows no sign of a wrong split. This module reads the blocks, and
-`content` decides which of them count.
+In formats such as Hermes, a whole call is a JSON object instead: `{"name": "weather", "arguments": {...}}`.
+
+Two rules decide what the client gets:
+
+- Markup is held back only until a tool's name and the start of its arguments have been read. If those do not follow,
+  it is text. From then on it is a call, even if the tool is unknown or the arguments are wrong: an agent answers a bad
+  call with an error and carries on, but takes text for the final answer.
+- A call gets its closing brace only once the text after it shows that it really ended there. If its end is ambiguous,
+  the call is doubtful, and its JSON stays open so that no client runs it.
+
+The methods that read are generators, which suspend whenever the `Scanner` needs more text.
 """
 
 from __future__ import annotations
@@ -25,13 +33,15 @@ from segue_ingress.conversation.plan import OutputPlan
 from segue_ingress.parsing.arguments import Arguments, JsonReader, TaggedReader
 from segue_ingress.parsing.nesting import DoubtfulCallError, Nesting, Search
 from segue_ingress.parsing.scanner import Pattern, Reading, Scanner
-from segue_ingress.parsing.symbols import MARKERS, SKIPPED
+from segue_ingress.parsing.sentinels import MARKERS, SKIPPED
 
 _NAME_TEXT = re.compile(rf"""[^<>"'{{\[\n{MARKERS}{SKIPPED}]{{0,300}}""")
 _PLAUSIBLE_NAME = re.compile(r"[\w@$][\w.:/@$-]*")
-_CALL_NUMBER = re.compile(r":\d+$")
-_FIELD = re.compile(r"\w{0,16}")
+_CALL_NUMBER = re.compile(r":\d+$")  # Kimi names a call like `functions.weather:0`.
+_FIELD = re.compile(r"\w{0,16}")  # A key of a call that is a JSON object.
 _IGNORED_VALUE = re.compile(rf"[^,{{}}<\n{MARKERS}]{{0,300}}")
+
+# These find the tool's name and its arguments in a malformed head.
 _PUNCTUATION = re.compile(r"[^\w@$]{0,32}")
 _WORD = re.compile(r"[\w@$.-]{0,300}")
 _HEAD_WORDS = {"call", "function", "functions", "invoke", "json", "name", "tool", "tool_call", "type"}
@@ -50,7 +60,7 @@ class CallListener(Protocol):
         """Receive more JSON of the call's arguments."""
 
     def end_call(self, *, complete: bool) -> None:
-        """Learn that the arguments have ended, either properly or with their JSON left open."""
+        """End the call. Unless it is `complete`, its JSON was left open."""
 
 
 class _NotACallError(Exception):
@@ -58,18 +68,21 @@ class _NotACallError(Exception):
 
 
 class CallReader:
-    """Reads runs of blocks from a scanner, and reports their calls to a listener.
+    """Reads consecutive blocks from a scanner, and reports their calls to a listener.
 
     Args:
         plan: The expected shape of the answer.
         scanner: The text.
         listener: Receives the calls.
-        trial: Whether the text may be a quotation. No slips are then forgiven, and no text after the run is read.
-        is_reasoning: Whether the text is reasoning, which no grammar shapes.
+        dry_run: Whether the caller only checks calls that may be quoted. Malformed heads are then not repaired, and
+            the text after the blocks is not examined.
+        is_reasoning: Whether the text is reasoning, which no grammar constrains.
 
     Attributes:
         start: The start marker.
-        head_start: The beginning of a call, if that is distinct enough to count without the start marker.
+        head_start: The beginning of a head, such as `<function=`, if that is distinct enough to begin a call whose
+            start marker is missing. Otherwise it is empty.
+        head_is_token: Whether `head_start` contains a control token, so that ordinary text cannot forge it.
         after_block: Whether the text so far ends with a complete block, apart from whitespace.
         is_enclosed: Whether the latest block had its start marker, and its end marker if the format has one.
         follows_grammar: Whether a grammar, if there is one, has begun the content at the same place as the parser.
@@ -81,39 +94,54 @@ class CallReader:
         scanner: Scanner,
         listener: CallListener,
         *,
-        trial: bool = False,
+        dry_run: bool = False,
         is_reasoning: bool = False,
     ) -> None:
+        call_format = plan.call_format
         self._plan = plan
+        self._format = call_format
         self._scanner = scanner
         self._listener = listener
-        self._trial = trial
-        self._format = spelling = plan.call_format
-        self.start = scanner.pattern(spelling.start_marker)
-        self._end = scanner.pattern(spelling.end_marker)
-        self._before_name, self._after_name = map(scanner.pattern, spelling.head.split("%s"))
-        self.head_start = self._before_name if spelling.head.startswith("<") else ()
-        self.after_block = self.is_enclosed = False
-        self.follows_grammar = True
-        self._tail = () if spelling.json_calls else scanner.pattern(spelling.tail)
-        self._json = JsonReader(scanner, spelling, [self._tail, self._end, self.start])
-        self._tagged = TaggedReader(scanner, spelling) if isinstance(spelling.arguments, TaggedArguments) else None
-        self._start_is_token = scanner.symbols.has_token(spelling.start_marker)
-        self.head_is_token = bool(self.head_start) and scanner.symbols.has_token(spelling.head.partition("%s")[0])
+        self._dry_run = dry_run
         self._has_grammar = plan.needs_grammar and not is_reasoning
-        self._trusts_heads = True
-        self._exact = False  # whether a grammar has shaped the current block
-        self._name: str | None = None  # of the call that is being read, until it is reported
-        self._name_position: int | None = None  # at which that name is due, if a control token has announced it
-        self._call: Arguments | None = None  # the latest call, until it is completed
-        self._calls_end = 0  # the position after the latest call's markup
 
-    def read_blocks(self, *, bare: bool = False, headed: bool = True) -> Reading[int]:
-        """Read the blocks that come next, if any. Return the position up to which the text after them begins no call.
+        # The format's markup.
+        before_name, after_name = call_format.head.split("%s")
+        self.start = scanner.pattern(call_format.start_marker)
+        self._end = scanner.pattern(call_format.end_marker)
+        self._before_name = scanner.pattern(before_name)
+        self._after_name = scanner.pattern(after_name)
+        self._tail = () if call_format.json_calls else scanner.pattern(call_format.tail)
+        self.head_start = self._before_name if before_name.startswith("<") else ()
+        self._start_is_token = scanner.sentinels.has_token(call_format.start_marker)
+        self.head_is_token = bool(self.head_start) and scanner.sentinels.has_token(before_name)
+
+        # The readers of arguments. Models fall back on JSON even in a format with tags.
+        self._json = JsonReader(scanner, call_format, stops=[self._tail, self._end, self.start])
+        self._tagged = (
+            TaggedReader(scanner, call_format) if isinstance(call_format.arguments, TaggedArguments) else None
+        )
+
+        # The state of the parse.
+        self.after_block = False
+        self.is_enclosed = False
+        self.follows_grammar = True
+        self._trusts_heads = True  # Whether `head_start` alone may still begin a block.
+        self._under_grammar = False  # Whether constrained decoding has produced the current block.
+        self._name: str | None = None  # The name of a call that has not been reported yet.
+        self._name_position: int | None = None  # Where that call begins, if a control token precedes it.
+        self._call: Arguments | None = None  # The latest reported call, until its JSON is closed or left open.
+        self._calls_end = 0  # The position after the latest call's markup.
+
+    def read_blocks(self, *, bare: bool = False, allow_head_start: bool = True) -> Reading[int]:
+        """Report the calls in the blocks that come next, if any, and leave the scanner after them.
 
         Args:
             bare: Whether JSON calls need no start marker.
-            headed: Whether a block may begin with `head_start`.
+            allow_head_start: Whether a block may begin with `head_start` instead of the start marker.
+
+        Returns:
+            The position up to which the text after the calls has been examined, and is known to begin no call.
 
         Raises:
             DoubtfulCallError: If a call's JSON had to be left open although the text goes on.
@@ -122,43 +150,52 @@ class CallReader:
         self._calls_end = self._scanner.position
         try:
             try:
-                yield from self._read_run(bare=bare, headed=headed)
+                yield from self._read_consecutive_blocks(bare=bare, allow_head_start=allow_head_start)
             except _NotACallError:
-                yield from self._give_up(certain=not bare or self._name_position is not None)
+                yield from self._give_up(is_marked_as_call=not bare or self._name_position is not None)
             text_end = scanner.position
             scanner.rewind(self._calls_end)
-            if self._call is not None and (yield from self._has_leftovers()):
+            if self._call is not None and (yield from self._has_unmatched_closer()):
                 raise DoubtfulCallError
         except DoubtfulCallError:
-            if self._call is not None:
-                self._call.retract()
-                self._end_call(complete=False)
+            self._retract_call()
             raise
         self._complete_call()
         return text_end
 
     def read_message_call(self, name: str, stops: list[Pattern]) -> Reading[None]:
-        """Read the body of a Harmony message to the tool `name`. It need not be JSON, and ends at one of `stops`."""
+        """Report the body of a Harmony message (gpt-oss) as a call to the tool `name`. It ends at one of `stops`.
+
+        Raises:
+            DoubtfulCallError: If the arguments are ambiguous, or text follows them.
+        """
         scanner = self._scanner
         listener = self._listener
-        self._exact = self._plan.needs_grammar
-        first = yield from scanner.skip_whitespace()
-        if first != "{" and (first or scanner.cut_short):
+        self._under_grammar = self._plan.needs_grammar
+        first_character = yield from scanner.skip_whitespace()
+        has_no_arguments = not first_character and not scanner.cut_short
+
+        # The body need not be JSON. It may be code, which is passed on as it is.
+        if first_character != "{" and not has_no_arguments:
             listener.start_call(name)
-            ends = yield from scanner.copy_until(stops, lambda text: listener.arguments(scanner.symbols.spell(text)))
-            listener.end_call(complete=ends or not scanner.cut_short)
+            has_end = yield from scanner.copy_until(
+                stops, lambda text: listener.arguments(scanner.sentinels.decode(text))
+            )
+            listener.end_call(complete=has_end or not scanner.cut_short)
             return
+
         self._name = name
         call = self._start_call()
         try:
-            reader = JsonReader(scanner, self._format, stops)
-            self._end_arguments(not first or (yield from reader.copy_arguments(call, exact=self._exact)))
-            while (yield from scanner.accept(("}",))):
+            if not has_no_arguments:
+                reader = JsonReader(scanner, self._format, stops)
+                complete = yield from reader.copy_arguments(call, under_grammar=self._under_grammar)
+                self._end_arguments(complete)
+            while (yield from scanner.accept(("}",))):  # Surplus braces are dropped.
                 pass
             # Text that follows within the message is the rest of a value, or of a quotation around the call.
-            if (yield from scanner.skip_whitespace()) and not (
-                yield from scanner.at(*stops, scanner.pattern("<|end|>"))
-            ):
+            has_more = yield from scanner.skip_whitespace()
+            if has_more and not (yield from scanner.at(*stops, scanner.pattern("<|end|>"))):
                 raise DoubtfulCallError
         except DoubtfulCallError:
             call.retract()
@@ -166,102 +203,148 @@ class CallReader:
             raise
         self._complete_call()
 
-    def _read_run(self, *, bare: bool, headed: bool) -> Reading[None]:
+    def _read_consecutive_blocks(self, *, bare: bool, allow_head_start: bool) -> Reading[None]:
+        """Read blocks until no other begins. The last call stays open, for `read_blocks` to check and complete."""
         scanner = self._scanner
-        plan = self._plan
-        begins_json = bare and self.follows_grammar and (yield from scanner.at((BARE_CALL,)))
+        # A grammar also constrains a call without a marker, but only at the very start of the content.
+        is_constrained_bare_call = bare and self.follows_grammar and (yield from scanner.at((BARE_CALL,)))
         while True:
-            marked = yield from scanner.accept(self.start)
+            # A block begins with the start marker, or else with a head or with bare JSON.
+            has_start = yield from scanner.accept(self.start)
             yield from scanner.accept(self.start)  # The model may have doubled it.
-            has_head = headed and self._trusts_heads and not marked and (yield from scanner.accept(self.head_start))
-            if not (marked or has_head or bare):
+            has_head = False
+            if not has_start and allow_head_start and self._trusts_heads:
+                has_head = yield from scanner.accept(self.head_start)
+            if not (has_start or has_head or bare):
                 return
-            self._exact = plan.fully_constrained or (self._has_grammar and (marked or begins_json))
-            self._announce(self._start_is_token if marked else has_head and self.head_is_token)
-            yield from self._read_block(marked or (has_head and self.head_is_token), has_head)
-            is_ended = not self._end
+
+            triggers_grammar = has_start or is_constrained_bare_call
+            self._under_grammar = self._plan.fully_constrained or (self._has_grammar and triggers_grammar)
+            has_head_token = has_head and self.head_is_token
+            self._expect_name(after_token=self._start_is_token if has_start else has_head_token)
+            yield from self._read_block(has_marker=has_start or has_head_token, has_head=has_head)
+
+            # Consume the end marker and any repetitions. `after_block` is read while the parser is suspended here.
+            has_end = not self._end
             while (yield from scanner.accept(self._end)):
-                self.after_block = is_ended = True
+                has_end = True
+                self.after_block = True
             self.after_block = True
-            self.is_enclosed = marked and is_ended
-            begins_json = False
+            self.is_enclosed = has_start and has_end
+            is_constrained_bare_call = False
             # A grammar may have ended a value early, so the plain text that follows may be the rest of that value.
             self._trusts_heads = self.head_is_token or not self._has_grammar
             yield from scanner.skip_whitespace()
             self.after_block = False
+
             yield from scanner.accept_cut()
             self._calls_end = scanner.position
 
-    def _announce(self, by_token: bool) -> None:
-        self._name, self._name_position = None, self._scanner.position if by_token else None
+    def _expect_name(self, *, after_token: bool) -> None:
+        """Prepare for a new call. After a control token, a call is certainly meant, so its head may be repaired."""
+        self._name = None
+        self._name_position = self._scanner.position if after_token else None
 
-    def _give_up(self, *, certain: bool) -> Reading[None]:
-        """Leave what was consumed as text, unless it is the start of a call that a limit cut short."""
+    def _give_up(self, *, is_marked_as_call: bool) -> Reading[None]:
+        """Handle markup that has not become a call. It stays text, unless a limit has truncated a call.
+
+        Args:
+            is_marked_as_call: Whether markup has introduced it. Bare JSON may be an ordinary answer instead.
+        """
         scanner = self._scanner
         name = self._name
         if not (yield from scanner.accept_cut()):
             return
-        if name is not None and (certain or name in self._plan.tools):
+
+        # A truncated call is reported as incomplete if it has a name, and is dropped otherwise.
+        if name is not None and (is_marked_as_call or name in self._plan.tools):
             self._complete_call()
             self._listener.start_call(name)
             self._end_call(complete=False)
-        elif not certain:
+        elif not is_marked_as_call:
             return
         self._calls_end = scanner.position
 
-    def _has_leftovers(self) -> Reading[bool]:
-        """Return whether the text after the calls closes markup that it has not opened."""
+    def _has_unmatched_closer(self) -> Reading[bool]:
+        """Return whether the text after the calls closes markup that it has not opened.
+
+        The last call may then have ended too early, at markup that was really a part of a value.
+        """
         scanner = self._scanner
-        if self._trial or self._plan.fully_constrained or not (self._end and (yield from scanner.peek())):
+        if self._dry_run or self._plan.fully_constrained or not self._end:
             return False
+        if not (yield from scanner.peek()):
+            return False
+        if not scanner.may_look_ahead:
+            return True  # The text cannot be checked, so the call is not trusted.
+
         if self._tagged:
+            if (yield from scanner.at(self._tail)):
+                return True
             nesting = self._tagged.finder.nesting()
         else:
             closer = ("}", *(self._tail or self._end)) if self.is_enclosed else self._end
-            nesting = Nesting(scanner, self.head_start or self.start, closer, [closer])
-        if not scanner.may_look_ahead or (self._tagged and (yield from scanner.at(self._tail))):
-            return True
-        return (yield from nesting.find_spare_closer(within_block=False)) is Search.FOUND
+            nesting = Nesting(scanner, opener=self.head_start or self.start, closer=closer, final_closers=[closer])
+        return (yield from nesting.find_unmatched_closer(within_block=False)) is Search.FOUND
 
-    def _read_block(self, marked: bool, has_head: bool) -> Reading[None]:
-        scanner = self._scanner
-        yield from self._forgiving(self._read_call(marked) if has_head else self._read_first_calls(marked))
-        while (yield from scanner.accept(self.head_start)):
-            # A value can imitate this head. Only a format that needs it for parallel calls must take that risk.
-            is_imitable = self._tagged and self._tagged.finder.imitable and self._call is not None and self._call.keys
-            if is_imitable and not (self._format.separator or "").isspace():
+    def _read_block(self, *, has_marker: bool, has_head: bool) -> Reading[None]:
+        """Read the calls of one block.
+
+        Args:
+            has_marker: Whether the start marker or a control token has begun the block. Even an unknown tool is then
+                taken for a call.
+            has_head: Whether `head_start` has been consumed.
+        """
+        first = self._read_call(has_marker) if has_head else self._read_first_calls(has_marker)
+        yield from self._read_or_repair(first)
+
+        while (yield from self._scanner.accept(self.head_start)):
+            # The previous call's last value may have forged this head. Only a format that puts parallel calls into
+            # one block must take that risk.
+            follows_value = self._call is not None and bool(self._call.keys)
+            calls_share_block = (self._format.separator or "").isspace()
+            if self._has_forgeable_tags and follows_value and not calls_share_block:
                 raise DoubtfulCallError
-            self._announce(self.head_is_token)
-            yield from self._forgiving(self._read_call(marked))
+            self._expect_name(after_token=self.head_is_token)
+            yield from self._read_or_repair(self._read_call(has_marker))
 
-    def _read_first_calls(self, marked: bool) -> Reading[None]:
+    @property
+    def _has_forgeable_tags(self) -> bool:
+        """Whether the format has a tag for each parameter, and ordinary text within a value can forge those tags."""
+        return self._tagged is not None and self._tagged.finder.forgeable
+
+    def _read_first_calls(self, has_marker: bool) -> Reading[None]:
+        """Read the first call after a start marker, or all of the block's calls if they are JSON."""
         # JSON is accepted after any marker, because models fall back on it.
         if self._format.json_calls or (yield from self._scanner.skip_whitespace()) in ("{", "["):
-            yield from self._read_json_calls(marked)
+            yield from self._read_json_calls(has_marker)
             return
         if self._before_name:
             yield from self._expect(self._before_name)
-        yield from self._read_call(marked)
+        yield from self._read_call(has_marker)
 
-    def _forgiving(self, read: Reading[None]) -> Reading[None]:
-        """Run `read`. If it fails after a control token and a declared tool's name, read that call by any means."""
+    def _read_or_repair(self, read: Reading[None]) -> Reading[None]:
+        """Run `read`. If it finds no call after a control token, look for a declared tool's name in the bad head."""
         scanner = self._scanner
         try:
             yield from read
         except _NotACallError:
             failed_at = scanner.position
             name = self._name
-            if self._name_position is None or self._trial or (yield from scanner.accept_cut()):
+            if self._name_position is None or self._dry_run or (yield from scanner.accept_cut()):
                 scanner.rewind(failed_at)
                 raise
+
             scanner.rewind(self._name_position)
             if (yield from self._find_declared_name()):
-                yield from self._read_slipped_arguments()
+                yield from self._read_arguments_after_bad_head()
             elif name in self._plan.tools:
+                # The first try read a declared name, so a call is meant, but its arguments cannot be found.
                 self._name = name
                 self._start_call()
                 raise DoubtfulCallError from None
             else:
+                # It is no call. Return to where the first try failed, whether the search ended before or after that.
                 yield from scanner.take_until(failed_at)
                 scanner.rewind(failed_at)
                 raise
@@ -280,110 +363,146 @@ class CallReader:
                 break
         return False
 
-    def _read_slipped_arguments(self) -> Reading[None]:
+    def _read_arguments_after_bad_head(self) -> Reading[None]:
+        """Skip punctuation, words such as "arguments" and control tokens until the arguments begin, and read them."""
         scanner = self._scanner
-        self._exact = False
-        strays = [(start,) for start in scanner.symbols.markup_starts if len(start) == 1]
-        while not (yield from self._read_arguments(is_named=False)):
+        self._under_grammar = False
+        control_tokens = [(start,) for start in scanner.sentinels.markup_starts if len(start) == 1]
+        while not (yield from self._read_arguments(may_omit_tail=False)):
             filler = _AFTER_NAME.match((yield from scanner.look(_HEAD_TEXT)))
-            if not (scanner.advance(filler.end() if filler else 0) or (yield from scanner.accept(*strays))):
-                self._start_call()
-                if (yield from scanner.peek()) or scanner.cut_short:
-                    raise DoubtfulCallError
-                return
+            skipped = scanner.advance(filler.end() if filler else 0)
+            if skipped or (yield from scanner.accept(*control_tokens)):
+                continue
+
+            # There are no arguments. That is a valid call only if the model ends its turn here.
+            self._start_call()
+            if (yield from scanner.peek()) or scanner.cut_short:
+                raise DoubtfulCallError
+            return
         yield from self._end_markup()
 
-    def _read_call(self, marked: bool) -> Reading[None]:
+    def _read_call(self, has_marker: bool) -> Reading[None]:
         """Read a call from its name on."""
         scanner = self._scanner
-        spelling = self._format
-        name = (yield from scanner.take(_NAME_TEXT)).strip().removeprefix(spelling.name_prefix)
-        if not scanner.unread and scanner.cut_short:
+        call_format = self._format
+        name = (yield from scanner.take(_NAME_TEXT)).strip().removeprefix(call_format.name_prefix)
+        if not scanner.unread and scanner.cut_short:  # The name may be truncated.
             raise _NotACallError
-        self._set_name(_CALL_NUMBER.sub("", name) if spelling.numbered else name, known=not marked)
-        if (yield from scanner.accept(scanner.pattern(spelling.id_marker))):
-            yield from scanner.take(_NAME_TEXT)
-        if (yield from scanner.accept(('"', "/>"))):  # an empty XML element
+        if call_format.numbered:
+            name = _CALL_NUMBER.sub("", name)
+        self._set_name(name, must_be_declared=not has_marker)
+        if (yield from scanner.accept(scanner.pattern(call_format.id_marker))):
+            yield from scanner.take(_NAME_TEXT)  # The model's own id for the call is ignored.
+
+        if (yield from scanner.accept(('"', "/>"))):  # An empty XML element is a call without arguments.
             self._start_call()
         else:
-            # Prose about a marker may end with a word that could be a name.
-            is_named = (yield from scanner.accept(self._after_name)) or self._name in self._plan.tools
-            if not (yield from self._read_arguments(is_named=is_named)):
+            # Prose about a marker may end with a word that could be a name, so more evidence is needed.
+            is_surely_name = (yield from scanner.accept(self._after_name)) or name in self._plan.tools
+            if not (yield from self._read_arguments(may_omit_tail=is_surely_name)):
                 raise _NotACallError
         yield from self._end_markup()
 
-    def _read_arguments(self, *, is_named: bool) -> Reading[bool]:
-        """Report a call if its arguments or its end come next, and return whether they did."""
+    def _read_arguments(self, *, may_omit_tail: bool) -> Reading[bool]:
+        """Report a call if its arguments or its end come next, and return whether they did.
+
+        With `may_omit_tail`, the end of the answer or the next block also ends a call that has no arguments.
+        """
         scanner = self._scanner
-        tagged = self._tagged
         following = yield from scanner.skip_whitespace()
-        if following == "{" or (following == "(" and self._name_position is not None):
-            self._end_arguments((yield from self._json.copy_arguments(self._start_call(), exact=self._exact)))
-        elif tagged and (yield from tagged.at_parameter()):
-            self._end_arguments((yield from tagged.copy_arguments(self._start_call(), exact=self._exact)))
-        elif (yield from scanner.at(self._tail, self._end)) or (is_named and (yield from self._at_block_end())):
+        # Python's syntax, as in `weather(city="Paris")`, counts only after a control token.
+        is_python_call = following == "(" and self._name_position is not None
+
+        reader: JsonReader | TaggedReader
+        if following == "{" or is_python_call:
+            reader = self._json
+        elif self._tagged and (yield from self._tagged.at_parameter()):
+            reader = self._tagged
+        elif (yield from scanner.at(self._tail, self._end)) or (may_omit_tail and (yield from self._at_block_end())):
             self._start_call()
+            return True
         else:
             return False
+
+        call = self._start_call()
+        complete = yield from reader.copy_arguments(call, under_grammar=self._under_grammar)
+        self._end_arguments(complete)
         return True
 
     def _end_markup(self) -> Reading[None]:
         """Consume the rest of a call's markup, including surplus closing brackets before it."""
         scanner = self._scanner
-        while (yield from scanner.accept(("}",), (")",), ("```", *self._end) if self._end else ())):
+        fence_before_end = ("```", *self._end) if self._end else ()
+        while (yield from scanner.accept(("}",), (")",), fence_before_end)):
             pass
         has_tail = yield from scanner.accept(self._tail)
-        # Where a limit ends the text, what looks like the call's end may be a part of the value.
-        if has_tail and self._tagged and self._tagged.finder.imitable and (yield from scanner.accept_cut()):
+        # If a limit ends the text here, this apparent end of the call may be a part of the last value.
+        if has_tail and self._has_forgeable_tags and (yield from scanner.accept_cut()):
             self._end_arguments(complete=False)
         self._calls_end = scanner.position
 
     def _at_block_end(self) -> Reading[bool]:
         """Return whether the model ends its answer here, or begins another block."""
         scanner = self._scanner
-        return (yield from scanner.at(self.start)) if (yield from scanner.peek()) else not scanner.cut_short
+        if not (yield from scanner.peek()):
+            return not scanner.cut_short
+        return (yield from scanner.at(self.start))
 
-    def _read_json_calls(self, marked: bool) -> Reading[None]:
+    def _read_json_calls(self, has_marker: bool) -> Reading[None]:
+        """Read one or more calls that are JSON objects, possibly in a list."""
         scanner = self._scanner
-        listed = yield from scanner.accept(("[",))
-        is_shared = listed or not marked  # A grammar allows further calls only in such a block.
+        is_list = yield from scanner.accept(("[",))
         yield from self._expect(("{",))
-        yield from self._read_json_call(marked)
+        yield from self._read_json_call(has_marker)
+
+        # A strict tool's grammar covers further calls only in a list or without a marker. Elsewhere they are free text.
+        grammar_continues = is_list or not has_marker
         while (yield from scanner.accept((",", "{"), (";", "{"), ("{",))):
-            self._exact = self._plan.fully_constrained or (self._exact and is_shared)
-            self._announce(marked and self._start_is_token)
-            yield from self._read_json_call(marked)
-        if listed:
+            self._under_grammar = self._plan.fully_constrained or (self._under_grammar and grammar_continues)
+            self._expect_name(after_token=has_marker and self._start_is_token)
+            yield from self._read_json_call(has_marker)
+        if is_list:
             yield from scanner.accept(("]",))
 
-    def _read_json_call(self, marked: bool) -> Reading[None]:
-        """Read an object after its opening brace. Arguments are streamed unless they precede the name or are quoted."""
+    def _read_json_call(self, has_marker: bool) -> Reading[None]:
+        """Read a call that is a JSON object, after its opening brace.
+
+        The arguments are streamed, unless they precede the name or are wrapped in a string.
+        """
         scanner = self._scanner
-        reported = False
-        held = None
+        is_reported = False
+        held_arguments = None
         while True:
             field = yield from self._read_quoted(_FIELD)
             yield from self._expect((":",))
             if field in ("id", "index", "type"):
                 yield from scanner.take(_IGNORED_VALUE)
-            elif field == "name" and self._name is None and not reported:
-                self._set_name((yield from self._read_quoted(_NAME_TEXT)), known=self._plan.fully_constrained)
-            elif field not in ("arguments", "parameters") or reported or held is not None:
-                raise DoubtfulCallError if reported else _NotACallError
+            elif is_reported:
+                raise DoubtfulCallError  # This field may belong to the arguments, which then ended too early.
+            elif field == "name" and self._name is None:
+                name = yield from self._read_quoted(_NAME_TEXT)
+                self._set_name(name, must_be_declared=self._plan.fully_constrained)
+            elif field not in ("arguments", "parameters") or held_arguments is not None:
+                raise _NotACallError
             elif (yield from scanner.skip_whitespace()) == "{" and self._name is not None:
-                reported = yield from self._read_arguments(is_named=True)
+                is_reported = yield from self._read_arguments(may_omit_tail=True)
                 self._calls_end = scanner.position
                 self._name_position = None
             else:
-                held = yield from self._hold_arguments()
-            if not (yield from scanner.accept((",",))) or (yield from scanner.skip_whitespace()) == "}":
+                held_arguments = yield from self._hold_arguments()
+
+            has_comma = yield from scanner.accept((",",))
+            if not has_comma or (yield from scanner.skip_whitespace()) == "}":
                 break
-        closed = yield from scanner.accept(("}",))
-        if not reported:
-            # Without a marker, an object that has only a name is more likely an answer than a call.
-            if self._name is None or not closed or (held is None and not marked):
+
+        is_closed = yield from scanner.accept(("}",))
+        if not is_reported:
+            if self._name is None or not is_closed:
                 raise _NotACallError
-            yield from self._report_held(held or "{}")
+            # Without a marker, an object that has only a name is more likely an answer than a call.
+            if held_arguments is None and not has_marker:
+                raise _NotACallError
+            yield from self._report_held(held_arguments or "{}")
         self._name_position = None
         yield from self._end_markup()
 
@@ -404,15 +523,18 @@ class CallReader:
     def _report_held(self, text: str) -> Reading[None]:
         """Report a call whose arguments were held back, with the same checks as for any others."""
         call = self._start_call()
-        scanner = Scanner(self._scanner.symbols)
+        scanner = Scanner(self._scanner.sentinels)
         scanner.feed(text.strip() or "{}")
         scanner.close(cut_short=False)
-        is_object = (yield from scanner.peek()) == "{"
-        reader = JsonReader(scanner, self._format, ())
-        if not (is_object and (yield from reader.copy_arguments(call, exact=False))) or scanner.unread:
+        if (yield from scanner.peek()) != "{":
+            raise DoubtfulCallError
+        reader = JsonReader(scanner, self._format, stops=())
+        complete = yield from reader.copy_arguments(call, under_grammar=False)
+        if not complete or scanner.unread:
             raise DoubtfulCallError
 
     def _read_quoted(self, run: re.Pattern[str]) -> Reading[str]:
+        """Consume a match of `run` between single or double quotes, and return it without them."""
         scanner = self._scanner
         quote = yield from scanner.skip_whitespace()
         if quote not in ('"', "'"):
@@ -428,8 +550,8 @@ class CallReader:
         if not (yield from self._scanner.accept(words)):
             raise _NotACallError
 
-    def _set_name(self, name: str, *, known: bool) -> None:
-        if name not in self._plan.tools and (known or not _PLAUSIBLE_NAME.fullmatch(name)):
+    def _set_name(self, name: str, *, must_be_declared: bool) -> None:
+        if name not in self._plan.tools and (must_be_declared or not _PLAUSIBLE_NAME.fullmatch(name)):
             raise _NotACallError
         self._name = name
 
@@ -441,23 +563,36 @@ class CallReader:
         self._complete_call()
         self._listener.start_call(name)
         self._listener.arguments("{")
+
         tool = self._plan.tools.get(name)
-        is_shaped = tool is not None and self._exact and (tool.strict or self._plan.fully_constrained)
+        if tool is None:
+            self._call = Arguments(self._listener.arguments, schema={})
+            return self._call
+
+        is_schema_enforced = self._under_grammar and (tool.strict or self._plan.fully_constrained)
         # A grammar leaves nothing to correct in JSON, but only the schema gives the values in tags their types.
-        schema = {} if tool is None or (is_shaped and not self._tagged) else tool.schema
-        self._call = Arguments(self._listener.arguments, schema)
-        if tool is not None and tool.strict and not (is_shaped or self._trial):
-            raise DoubtfulCallError  # The model has evaded the grammar, so nothing vouches for the schema.
+        needs_types = self._tagged is not None or not is_schema_enforced
+        self._call = Arguments(self._listener.arguments, tool.schema if needs_types else {})
+        if tool.strict and not is_schema_enforced and not self._dry_run:
+            raise DoubtfulCallError  # The model has evaded the grammar, so the arguments may violate the schema.
         return self._call
 
     def _end_arguments(self, complete: bool) -> None:
+        """End a truncated call at once. A complete call stays open until the text after it has been checked."""
         if not complete and self._call is not None:
             self._end_call(complete=False)
 
     def _complete_call(self) -> None:
+        """Close the JSON of the open call, if there is one."""
         if self._call is not None:
             self._listener.arguments("}")
             self._end_call(complete=True)
+
+    def _retract_call(self) -> None:
+        """End the open call, if there is one, so that no client can run it."""
+        if self._call is not None:
+            self._call.retract()
+            self._end_call(complete=False)
 
     def _end_call(self, *, complete: bool) -> None:
         self._call = None

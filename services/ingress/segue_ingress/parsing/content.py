@@ -1,10 +1,19 @@
-"""Split content into text and calls, so that a call which the model only quotes or drafts is text.
+"""Split an answer's content into text and tool calls, so that a call which the model only quotes stays text.
 
-    outside a quotation               a call counts, and a stray control token is dropped
-    in a closed code fence or span    all markup is text
-    in an unclosed fence, in reasoning  calls count only if the model ends its turn right after them
+A model that explains tool calling, or that plans a call in its reasoning, writes the same markup as for a real call.
+`parser` uses a `ContentReader` to tell these apart. A quotation is a Markdown code fence or code span.
 
-Calls in the last two places are read on trial, without being reported. If they count, they are read again.
+    The markup stands               Result
+    outside a quotation             A call counts. A control token that begins no call is dropped.
+    in a quotation that is closed   It is text.
+    in a fence that never closes    Calls count only if the model ends its turn right after them.
+    in reasoning                    The same.
+
+In a quotation or in reasoning, calls are therefore first read in a dry run, which reports nothing. If they turn out to
+count, the scanner is rewound and they are read again.
+
+`calls.CallReader` reads the markup of calls itself. The methods that read are generators, which suspend whenever the
+`Scanner` needs more text.
 """
 
 from __future__ import annotations
@@ -18,11 +27,11 @@ from segue_ingress.parsing.nesting import DoubtfulCallError
 from segue_ingress.parsing.quotation import Quotation
 from segue_ingress.parsing.scanner import Pattern, Reading, Scanner, Sink, discard
 
-_TAG = re.compile(r"(?s:.)[^<>\n]{0,258}>?")
+_TAG = re.compile(r"(?s:.)[^<>\n]{0,258}>?")  # From "<" to the end of its tag.
 
 
-class _Trial:
-    """A `CallListener` that only notes whether there were calls, and whether the last one is whole and valid."""
+class _DryRunListener:
+    """A `CallListener` that only records whether the last call is complete and has valid JSON."""
 
     def __init__(self) -> None:
         self.complete = False
@@ -44,9 +53,9 @@ class ContentReader:
     Args:
         plan: The expected shape of the answer.
         scanner: The text.
-        sink: Receives the text outside calls, with the symbols that must be spelt out.
+        sink: Receives the text outside calls. Its control tokens are still `sentinels`.
         listener: Receives the calls that count.
-        is_reasoning: Whether the text is reasoning. Its stray control tokens are kept.
+        is_reasoning: Whether the text is reasoning, in which control tokens are never dropped.
 
     Attributes:
         calls: Reads the calls that count.
@@ -58,61 +67,88 @@ class ContentReader:
         self, plan: OutputPlan, scanner: Scanner, sink: Sink, listener: CallListener, *, is_reasoning: bool = False
     ) -> None:
         self.calls = CallReader(plan, scanner, listener, is_reasoning=is_reasoning)
+        self.quoted_until = 0
+        self.may_be_interrupted = False
         self._plan = plan
         self._scanner = scanner
         self._sink = sink
         self._is_reasoning = is_reasoning
+        # With `tool_choice: none`, calls must still be recognized in order to be dropped.
         self._may_call = bool(plan.tools) or plan.exclusive
         self._quotation = Quotation(plan.open_quotation)
-        self._strays = [(start,) for start in scanner.symbols.markup_starts]
-        # After the start marker in plain tokens, the heads that it introduces in plain tokens are quoted too.
-        start = plan.call_format.start_marker
-        is_imitable = self.calls.head_start and not self.calls.head_is_token and scanner.symbols.has_token(start)
-        self._spelt_start: Pattern = (start,) if is_imitable else ()
-        self._headed = True
-        self.may_be_interrupted = False
-        self._tried_until = self.quoted_until = 0
+        self._control_tokens = [(start,) for start in scanner.sentinels.markup_starts]
+        self._dry_run_end = 0  # The position up to which a dry run has already read.
+
+        # A call's head, such as `<function=f>`, normally counts even without the start marker. Once the model has
+        # written that marker in ordinary tokens, it is quoting the format, so a head in ordinary tokens counts no more.
+        self._allow_head_start = True
+        self._quoted_start: Pattern = ()
+        start_marker = plan.call_format.start_marker
+        head_is_plain_text = self.calls.head_start and not self.calls.head_is_token
+        if head_is_plain_text and scanner.sentinels.has_token(start_marker):
+            self._quoted_start = (start_marker,)
 
     def read(self, *stops: Pattern) -> Reading[None]:
-        """Read to the end of the text or, unless a grammar has shaped it, to one of `stops` outside calls.
+        """Read to the end of the text, or to one of `stops` outside calls. Under a full grammar, `stops` are text.
 
         Raises:
-            DoubtfulCallError: As `CallReader.read_blocks`.
+            DoubtfulCallError: If a call's end is ambiguous.
         """
         scanner = self._scanner
         plan = self._plan
-        if self._may_call and not self._is_reasoning and (plan.fully_constrained or not self._is_quoted()):
+
+        # At the very start, Llama 3's calls need no marker.
+        may_begin_with_call = self._may_call and not self._is_reasoning
+        if may_begin_with_call and (plan.fully_constrained or not self._is_quoted()):
             yield from self._read_calls(bare=plan.call_format.bare)
+
         # Under a grammar, calls cannot follow content, so a marker inside a JSON string stays content.
-        if plan.fully_constrained or not (self._may_call or stops or self._strays):
+        has_markup_to_find = self._may_call or stops or self._control_tokens
+        if plan.fully_constrained or not has_markup_to_find:
             yield from scanner.copy_rest(self._sink)
             return
+
         while True:
-            openers = [self.calls.start, self.calls.head_start if self._headed else ()] if self._may_call else []
-            markup = [*openers, *stops, *self._strays, self._spelt_start]
-            if not (yield from scanner.copy_until(markup, self._text, trim=True)):
+            # Stream text up to the next markup. The whitespace before it is held back, because a call absorbs it.
+            openers = self._call_openers()
+            markup = [*openers, *stops, *self._control_tokens, self._quoted_start]
+            if not (yield from scanner.copy_until(markup, self._emit_text, trim=True)):
                 return
             pieces: list[str] = []
             yield from scanner.copy_until(markup, pieces.append)
-            self._quotation.feed(space := "".join(pieces))
+            space = "".join(pieces)
+            self._quotation.feed(space)
             scanner.mark()
+
             if (yield from scanner.at(*openers)):
-                yield from self._read_opener(space)
+                yield from self._read_from_opener(space)
                 continue
+
             self._sink(space)
-            if (yield from scanner.at(self._spelt_start)):
-                self._headed = False
-                self._text(scanner.advance(1))
+            if (yield from scanner.at(self._quoted_start)):
+                self._allow_head_start = False
+                self._emit_text(scanner.advance(1))
             elif self._is_reasoning or (yield from self._quotation.is_closed_ahead(scanner)):
-                self._text((yield from self._take_markup()))
+                self._emit_text((yield from self._take_markup()))
             elif (yield from scanner.at(*stops)) and (yield from self._may_stop()):
                 self._quotation = Quotation()
                 return
             else:
-                yield from self._take_markup()
+                yield from self._take_markup()  # This control token begins nothing, so it is dropped.
+
+    def _call_openers(self) -> list[Pattern]:
+        """Return the patterns with which a call may begin."""
+        if not self._may_call:
+            return []
+        if self._allow_head_start:
+            return [self.calls.start, self.calls.head_start]
+        return [self.calls.start]
 
     def _may_stop(self) -> Reading[bool]:
-        """Return whether a stop is meant. Where thoughts do not normally recur, one that is never closed is a stray."""
+        """Return whether the stop that comes next really ends the content.
+
+        Most models reason only at the start. For them, a later start of reasoning counts only if its end follows.
+        """
         scanner = self._scanner
         plan = self._plan
         if plan.reasoning is None or plan.call_format.reasoning_recurs or plan.call_format.channels:
@@ -123,75 +159,101 @@ class ContentReader:
     def _is_quoted(self) -> bool:
         return bool(self._quotation.opening()) or self._scanner.position < self.quoted_until
 
-    def _text(self, text: str) -> None:
+    def _emit_text(self, text: str) -> None:
         self._quotation.feed(text)
         self._sink(text)
 
     def _take_markup(self) -> Reading[str]:
-        """Consume a control token or the tag that holds it, or else one character."""
+        """Consume and return a control token or the tag that contains it, or else one character."""
         scanner = self._scanner
-        found = scanner.symbols.markup.match((yield from scanner.look(_TAG)) if scanner.unread[0] == "<" else "")
+        tag = (yield from scanner.look(_TAG)) if scanner.unread[0] == "<" else ""
+        found = scanner.sentinels.markup.match(tag)
         return scanner.advance(found.end() if found else 1)
 
-    def _read_opener(self, space: str) -> Reading[None]:
-        """Read from the opener of a call on. The whitespace before it is text unless a call follows that counts."""
-        if not (self._is_reasoning or self._is_quoted()) or (yield from self._try_calls(space)):
-            self._quotation = Quotation()
-            yield from self._read_calls(space, at_opener=True)
+    def _read_from_opener(self, space: str) -> Reading[None]:
+        """Read from the opener of a call on. `space` is the whitespace before it, which is text unless calls count."""
+        may_be_example = self._is_reasoning or self._is_quoted()
+        if may_be_example and not (yield from self._check_calls_count(space)):
+            return
+        self._quotation = Quotation()
+        yield from self._read_calls(space, at_opener=True)
 
     def _read_calls(self, space: str = "", *, bare: bool = False, at_opener: bool = False) -> Reading[None]:
-        """Read the calls that come next, and pass on the text of markup that begins no call."""
+        """Report the calls that come next. Markup after them that begins no call is passed on as text."""
         scanner = self._scanner
-        start = self._scanner.position
-        text_end = yield from self.calls.read_blocks(bare=bare, headed=self._headed)
-        if scanner.position == start:
-            self._sink(space)
-            text_end = max(text_end, start + at_opener)
-        text = yield from scanner.take_until(text_end)
-        self._text(text if self._plan.fully_constrained else scanner.symbols.markup.sub("", text))
+        start = scanner.position
+        text_end = yield from self.calls.read_blocks(bare=bare, allow_head_start=self._allow_head_start)
 
-    def _try_calls(self, space: str) -> Reading[bool]:
-        """Return whether the calls that come next count. Otherwise pass them, or at least their opener, on as text."""
+        if scanner.position == start:  # There was no call.
+            self._sink(space)
+            if at_opener:
+                text_end = max(text_end, start + 1)  # Otherwise the same opener would be found forever.
+
+        text = yield from scanner.take_until(text_end)
+        if not self._plan.fully_constrained:
+            text = scanner.sentinels.markup.sub("", text)
+        self._emit_text(text)
+
+    def _check_calls_count(self, space: str) -> Reading[bool]:
+        """Return whether the calls that come next in a quotation or in reasoning count.
+
+        If they do, nothing is consumed. Otherwise they, or at least their opener, are passed on as text.
+        """
         scanner = self._scanner
         quotation = self._quotation
-        start = self._scanner.position
-        is_whole = start >= self._tried_until and (yield from self._read_on_trial())
+        start = scanner.position
+
+        # A dry run at each opener within the same fragment would take quadratic time.
+        are_whole = start >= self._dry_run_end and (yield from self._dry_run())
         end = scanner.position
-        is_last = not (yield from scanner.peek())
-        if not (is_whole or (is_last and scanner.cut_short)):
-            scanner.rewind(end := start)
-        if is_last and is_whole:
+        ends_text = not (yield from scanner.peek())
+        are_truncated = ends_text and scanner.cut_short
+        if not (are_whole or are_truncated):
+            end = start
+            scanner.rewind(start)
+
+        if ends_text and are_whole:
             counts = not scanner.cut_short
         elif self._is_reasoning or quotation.in_fence or start < self.quoted_until:
             counts = False
         else:
-            counts = not (yield from quotation.is_closed_ahead(scanner))  # A stray backtick quotes nothing.
+            # A code span is open. If it is never closed, its backtick was a mistake and quotes nothing.
+            counts = not (yield from quotation.is_closed_ahead(scanner))
         scanner.rewind(start)
-        if not counts:
-            self._sink(space)
-            if end > start:  # The backticks within whole calls close no quotation.
-                self._sink((yield from scanner.take_until(end)))
-                quotation.feed("\n" if quotation.in_fence else "x")
-            else:
-                self._text((yield from self._take_markup()))
-        return counts
+        if counts:
+            return True
 
-    def _read_on_trial(self) -> Reading[bool]:
-        """Return whether whole calls come next. In a quotation they need both markers, since a fragment lacks one."""
-        trial = _Trial()
+        self._sink(space)
+        if end > start:
+            self._sink((yield from scanner.take_until(end)))
+            # Backticks within the calls must close no quotation, so the tracker gets a neutral character instead.
+            quotation.feed("\n" if quotation.in_fence else "x")
+        else:
+            self._emit_text((yield from self._take_markup()))
+        return False
+
+    def _dry_run(self) -> Reading[bool]:
+        """Consume the calls that come next without reporting them, and return whether they are whole and valid."""
+        scanner = self._scanner
+        listener = _DryRunListener()
         is_quoted = self._is_quoted()
-        reader = CallReader(self._plan, self._scanner, trial, trial=True, is_reasoning=self._is_reasoning)
+        reader = CallReader(self._plan, scanner, listener, dry_run=True, is_reasoning=self._is_reasoning)
         try:
-            yield from reader.read_blocks(headed=self._headed)
+            yield from reader.read_blocks(allow_head_start=self._allow_head_start)
         except DoubtfulCallError:
-            trial.complete = False
-        # A misspelt end marker does not keep a draft from being the last thing that the model wrote.
-        while trial.complete and not is_quoted and (yield from self._scanner.at(*self._strays)):
-            if (yield from self._scanner.at(reader.start)):
+            listener.complete = False
+
+        # Skip a wrong end marker, which should not keep a call from being the last thing that the model wrote.
+        while listener.complete and not is_quoted and (yield from scanner.at(*self._control_tokens)):
+            if (yield from scanner.at(reader.start)):
                 break
             yield from self._take_markup()
-            yield from self._scanner.skip_whitespace()
-        self._tried_until = self._scanner.position  # Trying each opener within a fragment would take quadratic time.
-        if self.may_be_interrupted:
-            return trial.complete and reader.is_enclosed and not is_quoted
-        return trial.complete and (reader.is_enclosed or not is_quoted)
+            yield from scanner.skip_whitespace()
+        self._dry_run_end = scanner.position
+
+        if not listener.complete:
+            return False
+        # A quoted fragment usually lacks its start or its end marker, and an interrupted call lacks the latter.
+        if is_quoted:
+            return reader.is_enclosed and not self.may_be_interrupted
+        return reader.is_enclosed or not self.may_be_interrupted

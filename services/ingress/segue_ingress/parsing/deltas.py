@@ -1,4 +1,4 @@
-"""The pieces into which generated text is split."""
+"""The events that `parser.OutputParser` returns. Each API adapter translates them into its own stream events."""
 
 from __future__ import annotations
 

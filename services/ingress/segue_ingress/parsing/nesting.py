@@ -1,8 +1,14 @@
-"""Count the tags in a value that has no escapes, and that may contain the markup of its own format.
+"""Count the tags in an argument's value, which has no escapes and may contain the markup of its own call format.
 
-A value may be an XML file, or notes with an example of a call. Its nested tags are therefore counted. Where markup
-could either end the value or belong to it, a bounded lookahead searches for the closing tag that would be left over
-if the value ended there. SECURITY.md, "Tool calls", says what this guarantees.
+Formats such as Qwen3-Coder's write a value verbatim between tags. If the value is an XML file, or notes with an example
+of a call, the first closing tag is not its end:
+
+    <parameter=content>  Use <parameter=x>1</parameter> like this.  </parameter></function>
+    depth                0   1             0                        closes nothing, so the value ends
+
+Where markup could either end the value or belong to it, `find_unmatched_closer` looks ahead for a closing tag that
+closes nothing. If there is one, the value continues up to it. `value_end`, `arguments` and `calls` use this.
+SECURITY.md, "Tool calls", says what it guarantees.
 """
 
 from __future__ import annotations
@@ -14,8 +20,8 @@ from enum import Enum, auto
 
 from segue_ingress.parsing.scanner import Pattern, Reading, Scanner, Sink, discard
 
-# These are in the syntax of both Python and llguidance.
-TAG_END = r"([ =][^<>\n]{0,200}[^\/<>\n])?>"
+# Grammars use these two as well, so they are valid in the regular expressions of both Python and llguidance.
+TAG_END = r"([ =][^<>\n]{0,200}[^\/<>\n])?>"  # The rest of an opening tag after its name: attributes and ">".
 AFTER_MENTION = r"""'"`\\ ,"""  # These characters follow a tag that prose or code only mentions.
 
 _TAG_TEXT = re.compile(r"[^<>\n]{0,256}>?")
@@ -23,14 +29,14 @@ _MENTION = re.compile(f"[{AFTER_MENTION}]?")
 
 
 class DoubtfulCallError(Exception):
-    """The text can be split into calls and arguments in more than one way, so no client may run the current call."""
+    """The end of a call or of a value is ambiguous, so no client may run the call. Its JSON is left open."""
 
 
 class Search(Enum):
-    """The result of a search for a spare closing tag."""
+    """The result of a lookahead for an unmatched closing tag."""
 
-    FOUND = auto()
-    NOT_FOUND = auto()
+    FOUND = auto()  # The value continues up to that tag.
+    NOT_FOUND = auto()  # The value ends here.
     UNDECIDED = auto()  # The lookahead or the text reached its limit.
 
 
@@ -45,7 +51,7 @@ class Nesting:
         block: The start and end markers of a block of calls.
 
     Attributes:
-        tags: All that `step` counts.
+        tags: The patterns that `step` counts.
         depth: The number of open tags.
         blocks: The number of open blocks.
     """
@@ -59,7 +65,8 @@ class Nesting:
         block: tuple[Pattern, Pattern] = ((), ()),
     ) -> None:
         self.tags = [opener, closer, *block]
-        self.depth = self.blocks = 0
+        self.depth = 0
+        self.blocks = 0
         self._scanner = scanner
         self._opener = opener
         self._closer = closer
@@ -67,17 +74,23 @@ class Nesting:
         self._start, self._end = block
 
     def at_opener(self, *, or_mention: bool = True) -> Reading[bool]:
-        """Return whether a whole opening tag comes next. `<parameters>` and `<parameter/>` do not open `parameter`."""
+        """Return whether a whole opening tag comes next. `<parameters>` and `<parameter/>` do not open `parameter`.
+
+        Args:
+            or_mention: Whether a tag also counts if a quote, a comma or a space follows it, as in prose about the tag.
+        """
         scanner = self._scanner
-        opener = self._opener
-        end = yield from scanner.match(opener)
+        end = yield from scanner.match(self._opener)
         if end is None:
             return False
-        if not opener[-1][-1].isalpha():
+        ends_in_tag_name = self._opener[-1][-1].isalpha()
+        if not ends_in_tag_name:
             return True
-        if not re.fullmatch(TAG_END, rest := (yield from scanner.look(_TAG_TEXT, end))):
+
+        rest_of_tag = yield from scanner.look(_TAG_TEXT, end)
+        if not re.fullmatch(TAG_END, rest_of_tag):
             return False
-        return or_mention or not (yield from scanner.look(_MENTION, end + len(rest)))
+        return or_mention or not (yield from scanner.look(_MENTION, end + len(rest_of_tag)))
 
     def step(self, sink: Sink) -> Reading[None]:
         """Count the tag that begins at the next character, if any, and pass that character on."""
@@ -92,8 +105,12 @@ class Nesting:
             self.blocks = max(self.blocks - 1, 0)
         sink(scanner.advance(1))
 
-    def find_spare_closer(self, *, within_block: bool = True) -> Reading[Search]:
-        """Search for a closing tag that closes nothing, and that could end a value."""
+    def find_unmatched_closer(self, *, within_block: bool = True) -> Reading[Search]:
+        """Look ahead for a closing tag that closes nothing and could end a value. Nothing is consumed.
+
+        Args:
+            within_block: Whether to give up at the end marker of the current block of calls.
+        """
         scanner = self._scanner
         ahead = copy.copy(self)
         with scanner.lookahead() as limit:

@@ -1,9 +1,38 @@
 """Split generated text into reasoning, content and tool calls as it arrives (docs/api/tools.md).
 
-    answer = [reasoning] content | {reasoning | content} | {header message}
+`inference.choice_output` has one `OutputParser` for each choice, and feeds it the text of every token. Here a model
+thinks, says a word, and calls a tool in the Hermes format:
 
-The second form is Gemma's. The third is Harmony's, in which each header says whether reasoning, text or a call follows.
-`content` reads the content. This module decides which of the calls the client gets, and when.
+    >>> from segue_ingress.conversation.constraints import JsonSchema
+    >>> from segue_ingress.conversation.formats import HERMES, THINK
+    >>> weather = JsonSchema({"properties": {"city": {"type": "string"}}})
+    >>> parser = OutputParser(OutputPlan(tools={"weather": weather}, call_format=HERMES, reasoning=THINK))
+
+    >>> parser.feed("<think>Look it up.</think>")
+    [ReasoningDelta(text='Look it up.')]
+    >>> parser.feed("Checking. <tool")  # The end may begin a marker, so it is held back.
+    [TextDelta(text='Checking.')]
+    >>> parser.feed('_call>{"name": "weather", ')  # Without arguments, this could still be text.
+    []
+    >>> parser.feed('"arguments": {"city": "Pa')  # doctest: +ELLIPSIS, +NORMALIZE_WHITESPACE
+    [ToolCallStart(index=0, id='call_...', name='weather'),
+     ToolCallArguments(index=0, text='{"city": "Pa')]
+    >>> parser.feed('ris"}}</tool_call>')
+    [ToolCallArguments(index=0, text='ris"')]
+    >>> parser.finish()
+    [ToolCallArguments(index=0, text='}')]
+
+The closing brace comes last, once the text after the call has shown that the call really ended there. A call that is
+truncated, or doubtful because its end is ambiguous, never gets that brace, so no client can parse and run it.
+
+An answer has one of three structures:
+
+    most models   [reasoning] content
+    Gemma 4       reasoning and content, in any order and number
+    gpt-oss       Harmony messages, each with a header that says whether reasoning, text or a call follows
+
+This module reads that structure. `content.ContentReader` finds the calls within content. The methods that read are
+generators, which suspend whenever the `Scanner` needs more text.
 """
 
 from __future__ import annotations
@@ -11,6 +40,7 @@ from __future__ import annotations
 import hashlib
 import re
 from dataclasses import replace
+from typing import NamedTuple
 
 from segue_ingress.conversation.formats import ReasoningFormat
 from segue_ingress.conversation.plan import OutputPlan
@@ -20,9 +50,11 @@ from segue_ingress.parsing.deltas import Delta, ReasoningDelta, TextDelta, ToolC
 from segue_ingress.parsing.nesting import DoubtfulCallError
 from segue_ingress.parsing.quotation import Quotation
 from segue_ingress.parsing.scanner import Pattern, Reading, Scanner, Sink, discard
-from segue_ingress.parsing.symbols import SKIPPED, Symbols
+from segue_ingress.parsing.sentinels import SKIPPED, Sentinels
 
 _NEWLINES = re.compile(rf"[\n{SKIPPED}]+")
+
+# A Harmony message looks like `<|start|>assistant<|channel|>commentary to=functions.f<|message|>{...}<|end|>`.
 _HEADER_STARTS = ("<|channel|>", "<|start|>", "to=")
 _MAX_HEADER_CHARACTERS = 512
 # `<|end|>` alone is not enough, since a message about this format may spell it.
@@ -33,7 +65,7 @@ _ANALYSIS = re.compile(r"<\|channel\|>\s*analysis")
 
 
 class _SurplusCallError(Exception):
-    """The model made a call that must not be returned."""
+    """The model made a call that must not be returned, such as a second one without `parallel_tool_calls`."""
 
 
 class OutputParser:
@@ -50,25 +82,27 @@ class OutputParser:
     def __init__(self, plan: OutputPlan, id_seed: str = "") -> None:
         self.stopped = False
         self._plan = plan
-        self._symbols = Symbols(plan.marker_ids)
-        self._scanner = Scanner(self._symbols)
-        self._answer = _Answer(plan, self._symbols, id_seed)
-        self._content = ContentReader(plan, self._scanner, self._answer.text, self._answer)
-        self._thought = Quotation() if plan.reasoning_open else None  # the quotations of the open reasoning
-        self._steps = self._read_messages() if plan.call_format.channels else self._read_answer()
+        self._sentinels = Sentinels(plan.marker_ids)
+        self._scanner = Scanner(self._sentinels)
+        self._output = _DeltaBuilder(plan, self._sentinels, id_seed)
+        self._content = ContentReader(plan, self._scanner, self._output.text, self._output)
+        # Tracks the code fences and spans within the reasoning. It is None outside reasoning.
+        self._reasoning_quotation = Quotation() if plan.reasoning_open else None
+        # The suspended parse of the whole answer, which `feed` resumes.
+        self._parse = self._read_harmony_messages() if plan.call_format.channels else self._read_answer()
 
     def feed(self, text: str) -> list[Delta]:
         """Consume the text of plain tokens, and return the deltas that are now certain."""
         self._scanner.feed(text)
         try:
-            next(self._steps, None)
+            next(self._parse, None)
         except (_SurplusCallError, DoubtfulCallError):
             self.stopped = True
-        return self._answer.pop_deltas()
+        return self._output.pop_deltas()
 
-    def feed_control_token(self, spelling: str) -> list[Delta]:
-        """Consume one of the plan's markers, or a special token that only arguments keep."""
-        return self.feed(self._symbols.of_token(spelling))
+    def feed_control_token(self, token_text: str) -> list[Delta]:
+        """Consume one of the plan's markers, or another special token, which is dropped except within arguments."""
+        return self.feed(self._sentinels.of_token(token_text))
 
     def finish(self, *, cut_short: bool = False) -> list[Delta]:
         """End the text and return the deltas that were held back. `cut_short` says that the model did not end it."""
@@ -76,14 +110,14 @@ class OutputParser:
         return self.feed("")
 
     def expect_reasoning_end(self) -> None:
-        """Take the next end marker for the end of the open reasoning, even inside a code fence."""
-        if self._thought:
-            self._thought.ignored = True
+        """Let the next end marker close the reasoning even inside a code fence, because a thinking budget forces it."""
+        if self._reasoning_quotation:
+            self._reasoning_quotation.ignored = True
 
     @property
     def in_reasoning(self) -> bool:
         """Whether the text so far ends inside reasoning, and not after an end marker that may be a quotation."""
-        return self._thought is not None and not self._scanner.is_looking_ahead
+        return self._reasoning_quotation is not None and not self._scanner.is_looking_ahead
 
     @property
     def after_block(self) -> bool:
@@ -92,82 +126,105 @@ class OutputParser:
 
     @property
     def call_incomplete(self) -> bool:
-        """Whether the last call's JSON was left open, because the text ended inside it or its split is doubtful."""
-        return self._answer.call_incomplete
+        """Whether the last call's JSON was left open, because the call is truncated or doubtful."""
+        return self._output.call_incomplete
 
     def _read_answer(self) -> Reading[None]:
+        """Read a whole answer in any format but Harmony."""
         scanner = self._scanner
         plan = self._plan
-        markers = self._plan.reasoning
+        markers = plan.reasoning
         if markers is None:
             yield from self._content.read()
             return
+
         start = scanner.pattern(markers.start)
         end = scanner.pattern(markers.end)
-        # A marker's token may begin another thought at any place. Gemma sometimes leaves out the word after it.
-        starts = (start, start[:1]) if self._symbols.has_token(markers.start) else (start,)
-        stops = (*starts, end) if plan.call_format.reasoning_recurs else starts[1:]
+        # If the start marker has a control token, that token alone begins reasoning, anywhere in the answer.
+        # Gemma sometimes leaves out the word after it.
+        token_starts = [start[:1]] if self._sentinels.has_token(markers.start) else []
+        starts = [start, *token_starts]
+        content_stops = [*starts, end] if plan.call_format.reasoning_recurs else token_starts
+
+        # To a grammar, leading whitespace already begins the content, whereas the parser skips it.
         self._content.calls.follows_grammar = plan.reasoning_open or not (yield from scanner.peek()).isspace()
-        # Some models repeat the marker with which the prompt ends.
-        if (not plan.open_quotation and (yield from scanner.accept(*starts))) or plan.reasoning_open:
+
+        # The marker is accepted even if the prompt has opened the reasoning, because some models repeat it.
+        has_start_marker = not plan.open_quotation and (yield from scanner.accept(*starts))
+        if has_start_marker or plan.reasoning_open:
             yield from self._read_reasoning(markers)
-        yield from self._content.read(*stops)
+        yield from self._content.read(*content_stops)
+
+        # Any remaining text begins with a marker of more reasoning. An end marker on its own is dropped.
         while (yield from scanner.peek()):
             if not (yield from scanner.accept(end)):
                 yield from scanner.accept(*starts)
                 yield from self._read_reasoning(markers)
-            yield from self._content.read(*stops)
+            yield from self._content.read(*content_stops)
 
     def _read_reasoning(self, markers: ReasoningFormat) -> Reading[None]:
-        """Read reasoning and its end. If the model ends its turn without an answer, the calls at that end count."""
+        """Read reasoning and its end marker, without the line breaks around them."""
         scanner = self._scanner
         end = scanner.pattern(markers.end)
-        self._thought = self._thought or Quotation()
+        self._reasoning_quotation = self._reasoning_quotation or Quotation()
         yield from scanner.copy(_NEWLINES, discard)
         if self._plan.tools and not self._plan.fully_constrained:
             yield from self._read_reasoning_with_calls(end)
         else:
-            yield from self._copy_thought([end], self._answer.reasoning, trim=True)
+            yield from self._copy_reasoning([end], self._output.reasoning, trim=True)
             yield from scanner.accept(end)
         yield from scanner.copy(_NEWLINES, discard)
 
     def _read_reasoning_with_calls(self, end: Pattern) -> Reading[None]:
-        """Read reasoning through a scanner of its own, so that a drafted call cannot swallow the reasoning's end."""
+        """Read reasoning that may contain calls. They count only if the model ends its turn right after them.
+
+        The reasoning is passed to a second scanner, so that an unfinished call cannot swallow the end marker.
+        """
         scanner = self._scanner
-        inner = Scanner(self._symbols)
-        reader = ContentReader(self._plan, inner, self._answer.reasoning, self._answer, is_reasoning=True)
-        steps = reader.read()
+        inner_scanner = Scanner(self._sentinels)
+        reader = ContentReader(self._plan, inner_scanner, self._output.reasoning, self._output, is_reasoning=True)
+        inner_parse = reader.read()
 
         def feed(text: str) -> None:
-            inner.feed(text)
-            next(steps, None)
+            inner_scanner.feed(text)
+            next(inner_parse, None)
 
-        yield from self._copy_thought([end], feed, trim=True)
-        # The model or a thinking budget may close the reasoning in the middle of a draft.
+        yield from self._copy_reasoning([end], feed, trim=True)
+        # The model or a thinking budget may close the reasoning in the middle of a call.
         reader.may_be_interrupted = yield from scanner.accept(end)
+
+        # The reader ignores the final calls of a text that was cut short. The same is wanted if an answer follows.
         with scanner.lookahead():
             has_answer = bool((yield from scanner.skip_whitespace()))
-        inner.close(cut_short=has_answer or scanner.cut_short)
+        inner_scanner.close(cut_short=has_answer or scanner.cut_short)
         feed("")
 
-    def _copy_thought(self, ends: list[Pattern], sink: Sink, *, trim: bool = False) -> Reading[None]:
-        """Copy up to the end of the reasoning. A grammar that dictates the answer takes no end for a quotation."""
-        self._thought = self._thought or Quotation()
-        self._thought.ignored |= self._plan.fully_constrained
-        yield from self._thought.copy_thought(self._scanner, ends, sink, trim=trim)
-        self._content.quoted_until = self._thought.closed_at
-        self._content.calls.follows_grammar &= not self._thought.closed_at
-        self._thought = None
+    def _copy_reasoning(self, ends: list[Pattern], sink: Sink, *, trim: bool = False) -> Reading[None]:
+        """Pass text to `sink` up to the first of `ends` that is not merely quoted in a code fence or span."""
+        quotation = self._reasoning_quotation or Quotation()
+        self._reasoning_quotation = quotation
+        if self._plan.fully_constrained:
+            quotation.ignored = True  # The grammar ends the reasoning at the first marker, so the parser must too.
+        yield from quotation.copy_reasoning(self._scanner, ends, sink, trim=trim)
 
-    def _read_messages(self) -> Reading[None]:
+        self._content.quoted_until = quotation.closed_at
+        if quotation.closed_at:  # The parser may have passed a quoted marker at which a grammar began the content.
+            self._content.calls.follows_grammar = False
+        self._reasoning_quotation = None
+
+    def _read_harmony_messages(self) -> Reading[None]:
+        """Read a whole answer of gpt-oss."""
         scanner = self._scanner
-        answer = self._answer
+        output = self._output
         plan = self._plan
         ends = [scanner.pattern(end) for end in _MESSAGE_ENDS]
-        ends += [scanner.pattern("<|channel|>")] * self._symbols.has_token("<|channel|>")
-        text = ContentReader(replace(plan, tools={}, exclusive=False), scanner, answer.text, answer)
+        if self._sentinels.has_token("<|channel|>"):
+            ends.append(scanner.pattern("<|channel|>"))
+        # Only a header can begin a call, so the reader of text gets no tools.
+        text_reader = ContentReader(replace(plan, tools={}, exclusive=False), scanner, output.text, output)
+
         if not plan.call_format.content_opening:  # The prompt has begun the final message.
-            yield from text.read()
+            yield from text_reader.read()
         while (yield from scanner.peek()):
             header = yield from self._read_header()
             if header is None:
@@ -177,9 +234,9 @@ class OutputParser:
                 name = recipient[1].strip().removeprefix(plan.call_format.name_prefix)
                 yield from self._content.calls.read_message_call(name, ends)
             elif _ANALYSIS.search(header):
-                yield from self._copy_thought(ends, answer.reasoning)
+                yield from self._copy_reasoning(ends, output.reasoning)
             else:
-                yield from text.read(*ends)
+                yield from text_reader.read(*ends)
             yield from scanner.accept(scanner.pattern("<|end|>"))
 
     def _read_header(self) -> Reading[str | None]:
@@ -190,6 +247,7 @@ class OutputParser:
         if not (yield from scanner.at(*map(scanner.pattern, _HEADER_STARTS))):
             scanner.rewind(start)
             return ""
+
         header = ""
         end = scanner.pattern("<|message|>")
         while (character := (yield from scanner.peek())) and len(header) < _MAX_HEADER_CHARACTERS:
@@ -197,94 +255,122 @@ class OutputParser:
                 return header
             if character == "{" and _RECIPIENT.search(header):  # The model left the header's end out.
                 return header
-            header += self._symbols.spell_markers(scanner.advance(1))
-        if not character and (recipient := _RECIPIENT.search(header)) and recipient[0].endswith("<"):
+            header += self._sentinels.decode_markers(scanner.advance(1))
+
+        # The header has no end. If it is too long, the model has written its answer there, which is therefore text.
+        text = _HEADER_FIELD.sub("", header).lstrip()
+        if character:
+            self._output.text(text)
+            return ""
+
+        # Otherwise the answer has ended. That leaves a call if the tool's name is complete.
+        recipient = _RECIPIENT.search(header)
+        if recipient and recipient[0].endswith("<"):
             return header
-        # The model wrote its answer without ending the header. The rest of it is text.
-        if character or not scanner.cut_short:
-            text = _HEADER_FIELD.sub("", header).lstrip()
-            self._answer.text(text if character else text.rstrip())
-        return "" if character else None
+        if not scanner.cut_short:
+            self._output.text(text.rstrip())
+        return None
 
 
-class _Answer:
+class _FinishedCall(NamedTuple):
+    name: str
+    arguments: str
+
+
+class _DeltaBuilder:
     """Turns the parts of an answer into deltas, leaving out the calls that the client must not get.
+
+    It is a `calls.CallListener`. Under a grammar that forbids prose, a small model may repeat its calls instead of
+    ending its turn. A call is therefore held back for as long as it equals an earlier one.
 
     Attributes:
         call_incomplete: Whether the last call's JSON was left open.
     """
 
-    def __init__(self, plan: OutputPlan, symbols: Symbols, id_seed: str) -> None:
+    def __init__(self, plan: OutputPlan, sentinels: Sentinels, id_seed: str) -> None:
         self.call_incomplete = False
-        self._symbols = symbols
+        self._sentinels = sentinels
         self._id_seed = id_seed
         self._plan = plan
         self._deltas: list[Delta] = []
-        self._pieces: list[str] = []  # more text of the last delta, which would be slow to join piece by piece
-        self._calls: list[tuple[str, str]] = []
-        self._name: str | None = None  # of the current call, unless it is left out
+        self._pieces: list[str] = []  # More text of the last delta, which would be slow to join piece by piece.
+        self._calls: list[_FinishedCall] = []
+
+        # The current call. Its name is None between calls, and during a call that is left out.
+        self._name: str | None = None
         self._arguments: list[str] = []
-        self._length = 0
-        self._twins: list[str] = []  # the arguments of earlier calls that the current call has repeated so far
+        self._duplicate_of: list[str] = []  # The arguments of the earlier calls that it has equalled so far.
+        self._compared_length = 0
 
     def pop_deltas(self) -> list[Delta]:
+        """Return the deltas since the last time."""
         self._join_pieces()
         deltas = self._deltas
         self._deltas = []
         return deltas
 
     def reasoning(self, text: str) -> None:
-        self._add(ReasoningDelta(self._symbols.spell_markers(text)))
+        self._add(ReasoningDelta(self._sentinels.decode_markers(text)))
 
     def text(self, text: str) -> None:
-        self._add(TextDelta(self._symbols.spell_markers(text)))
+        self._add(TextDelta(self._sentinels.decode_markers(text)))
 
     def start_call(self, name: str) -> None:
         plan = self._plan
-        if name not in plan.tools and (plan.exclusive or not plan.tools):
+        forwards_unknown_tools = bool(plan.tools) and not plan.exclusive
+        if name not in plan.tools and not forwards_unknown_tools:
             return
-        # After invalid JSON, what looks like another call may be the rest of a string with an unescaped quote.
-        if self._calls and not (plan.parallel and is_json(self._calls[-1][1])):
-            raise _SurplusCallError
+        if self._calls:
+            if not plan.parallel:
+                raise _SurplusCallError
+            # After invalid JSON, this apparent call may be the rest of a string with an unescaped quote.
+            if not is_json(self._calls[-1].arguments):
+                raise _SurplusCallError
+
         self._name = name
         self._arguments = []
-        self._length = 0
-        # A small model that wants to add prose, which a grammar forbids, repeats its calls instead.
-        self._twins = [arguments for other, arguments in self._calls if other == name and plan.fully_constrained]
-        if not self._twins:
-            self._release()
+        self._compared_length = 0
+        self._duplicate_of = []
+        if plan.fully_constrained:
+            self._duplicate_of = [call.arguments for call in self._calls if call.name == name]
+        if not self._duplicate_of:
+            self._send_call_so_far()
 
     def arguments(self, text: str) -> None:
         if self._name is None:
             return
         self._arguments.append(text)
-        if not self._twins:
+        if not self._duplicate_of:
             self._add(ToolCallArguments(len(self._calls), text))
             return
-        self._twins = [twin for twin in self._twins if twin.startswith(text, self._length)]
-        self._length += len(text)
-        if not self._twins:
-            self._release()
+
+        offset = self._compared_length
+        self._duplicate_of = [earlier for earlier in self._duplicate_of if earlier.startswith(text, offset)]
+        self._compared_length += len(text)
+        if not self._duplicate_of:
+            self._send_call_so_far()
 
     def end_call(self, *, complete: bool) -> None:
         if self._name is None:
             return
-        if self._twins:
+        if self._duplicate_of:
             if complete:
                 raise _SurplusCallError
-            self._release()
-        self._calls.append((self._name, "".join(self._arguments)))
+            self._send_call_so_far()  # It was truncated, and might still have differed.
+        self._calls.append(_FinishedCall(self._name, "".join(self._arguments)))
         self._name = None
         self.call_incomplete = not complete
 
-    def _release(self) -> None:
+    def _send_call_so_far(self) -> None:
         assert self._name is not None
-        digest = hashlib.blake2b(f"{self._id_seed}/{len(self._calls)}".encode(), digest_size=12).hexdigest()
+        index = len(self._calls)
+        digest = hashlib.blake2b(f"{self._id_seed}/{index}".encode(), digest_size=12).hexdigest()
         self._join_pieces()
-        self._deltas.append(ToolCallStart(len(self._calls), f"call_{digest}", self._name))
-        self._add(ToolCallArguments(len(self._calls), "".join(self._arguments)))
+        self._deltas.append(ToolCallStart(index, f"call_{digest}", self._name))
+        self._add(ToolCallArguments(index, "".join(self._arguments)))
 
     def _add(self, delta: TextDelta | ReasoningDelta | ToolCallArguments) -> None:
+        """Append a delta, or merge it into the last one if they have the same type."""
         if self._deltas and isinstance(self._deltas[-1], type(delta)):
             self._pieces.append(delta.text)
         elif delta.text:
@@ -292,6 +378,9 @@ class _Answer:
             self._deltas.append(delta)
 
     def _join_pieces(self) -> None:
-        if self._pieces and not isinstance(last := self._deltas[-1], ToolCallStart):
-            last.text += "".join(self._pieces)
-            self._pieces.clear()
+        if not self._pieces:
+            return
+        last = self._deltas[-1]
+        assert not isinstance(last, ToolCallStart)  # `_add` collects pieces only for a delta with text.
+        last.text += "".join(self._pieces)
+        self._pieces.clear()

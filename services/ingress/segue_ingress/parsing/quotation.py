@@ -1,7 +1,21 @@
-"""Follow the code fences and code spans of an answer, in which markup is text (https://spec.commonmark.org/0.31.2/).
+r"""Track whether an answer is inside a quotation, which is a Markdown code fence or code span.
 
-Models bend CommonMark in two ways: they open a fence at the end of a line of prose, and they nest fences of the same
-length, such as "```python" inside "```markdown". Fences are therefore followed both with and without nesting.
+The output parser asks this at each marker such as `<tool_call>` or `</think>`, because a quoted marker is only text.
+
+    >>> quotation = Quotation()
+    >>> quotation.feed("A call looks like this:\n```xml\n")
+    >>> quotation.opening()
+    '```\n'
+    >>> quotation.feed("<tool_call>...</tool_call>\n```\nIt begins with `")
+    >>> quotation.opening()
+    '`'
+    >>> quotation.feed("<tool_call>`.")
+    >>> quotation.opening()
+    ''
+
+The rules are CommonMark's (https://spec.commonmark.org/0.31.2/), which models bend in two ways. They open a fence at
+the end of a line of prose, and they nest fences of the same length, such as "```python" inside "```markdown". Fences
+are therefore tracked twice, with and without nesting.
 """
 
 from __future__ import annotations
@@ -12,42 +26,61 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from segue_ingress.parsing.scanner import Pattern, Reading, Scanner, Sink, discard
-from segue_ingress.parsing.symbols import ANY_MARKER, MARKERS
+from segue_ingress.parsing.sentinels import ANY_MARKER, MARKERS
 
 _PIECES = re.compile(r"`+|\n|[^`\n]+")
+# Both have three groups: the indentation or list bullet, the delimiter, and the info string, such as "python".
 _FENCE_LINE = re.compile(r"([ \t>]*(?:[-*+] +|\d+[.)] +)?)(`{3,}(?=[^`]*$)|~{3,})(.*)", re.DOTALL)
 _FENCE_AFTER_PROSE = re.compile(r"(?<!`)()(`{3,})([^\s`]*)\s*$")
-_BLOCK_START = re.compile(r"\s*(?:[-*+]|#+|\d+[.)]) [^`]*")
-_LINE = re.compile(rf"[{MARKERS}]?[^\n{MARKERS}]{{0,256}}\n?")
+_BLOCK_START = re.compile(r"\s*(?:[-*+]|#+|\d+[.)]) [^`]*")  # A list item or heading, before its first backtick.
+_LINE = re.compile(rf"[{MARKERS}]?[^\n{MARKERS}]{{0,256}}\n?")  # Up to the end of a line, or the next marker.
 _BACKTICKS = re.compile("`{0,256}")
-_KEPT_LINE_CHARACTERS = 128  # at each end of a line
+_KEPT_LINE_CHARACTERS = 128  # Of a longer line, only this much is kept at each end.
 
 
 @dataclass
 class _Fence:
-    """The open fence, if `depth` is not 0. With `nests`, a fence line that has an info string opens one more."""
+    """The state of the code fences under one of the two interpretations.
+
+    Attributes:
+        nests: Whether a line such as "```python" within a fence opens another fence. In CommonMark it is text.
+        depth: The number of open fences.
+        prefix: The indentation, list bullet or ">" before the outermost fence.
+        delimiter: Its backticks or tildes.
+    """
 
     nests: bool
     depth: int = 0
     prefix: str = ""
-    marker: str = ""
+    delimiter: str = ""
 
     def read_line(self, line: str, *, ends_in_span: bool) -> None:
-        found = _FENCE_LINE.fullmatch(line) or (None if self.depth else _FENCE_AFTER_PROSE.search(line))
+        """Open or close a fence if the line does. `ends_in_span` says that the line has left backticks unmatched."""
+        found = _FENCE_LINE.fullmatch(line)
+        if found is None and not self.depth:
+            found = _FENCE_AFTER_PROSE.search(line)
         if found is None:
             return
         prefix = found[1].expandtabs(4)
-        marker = found[2]
-        info = found[3].strip(" \t\r")
+        delimiter = found[2]
+        info_string = found[3].strip(" \t\r")
+
         if not self.depth:
-            if marker[0] == "~" or ends_in_span:  # Otherwise the backticks have closed a span.
+            if delimiter[0] == "~" or ends_in_span:  # Otherwise the backticks have closed a span.
                 self.depth = 1
                 self.prefix = prefix
-                self.marker = marker
+                self.delimiter = delimiter
             return
-        is_aligned = len(prefix) <= len(self.prefix) + 3 and "".join(prefix.split()) == self.prefix.count(">") * ">"
-        if is_aligned and marker.startswith(self.marker):
-            self.depth += self.nests if info else -1
+
+        # CommonMark allows a closing fence three more spaces of indentation, within the same block quote.
+        is_aligned = len(prefix) <= len(self.prefix) + 3
+        is_in_same_block_quote = "".join(prefix.split()) == ">" * self.prefix.count(">")
+        if not (is_aligned and is_in_same_block_quote and delimiter.startswith(self.delimiter)):
+            return
+        if not info_string:
+            self.depth -= 1
+        elif self.nests:
+            self.depth += 1
 
 
 class Quotation:
@@ -57,15 +90,15 @@ class Quotation:
         opened: The text of the answer that the prompt has already written.
 
     Attributes:
-        ignored: Whether `is_closed_ahead` always denies, because the next marker is known to be meant.
+        ignored: Makes `is_closed_ahead` return False. It is set when the next marker is known to be a real one.
         closed_at: The position at which `is_closed_ahead` has last found a quotation's end, or 0.
     """
 
     def __init__(self, opened: str = "") -> None:
         self._fences = _Fence(nests=False), _Fence(nests=True)
-        self._span = 0  # the length of the open span's backticks
-        self._run = 0  # the backticks with which the text ends
-        self._line = ""
+        self._span = 0  # The number of backticks that began the open span, or 0.
+        self._run = 0  # The number of backticks at the end of the text. More may follow, so they have no effect yet.
+        self._line = ""  # The current line, before those backticks.
         self.ignored = False
         self.closed_at = 0
         self.feed(opened)
@@ -87,26 +120,34 @@ class Quotation:
         """Return a short text after which the same quotation is open, or an empty one if none is."""
         self._reach_marker()
         fence = next((fence for fence in self._fences if fence.depth), None)
-        return f"{fence.prefix}{fence.marker}\n" if fence else "`" * self._span
+        return f"{fence.prefix}{fence.delimiter}\n" if fence else "`" * self._span
 
     @property
     def in_fence(self) -> bool:
         return self._fences[0].depth > 0 or self._fences[1].depth > 0
 
     def is_closed_ahead(self, scanner: Scanner) -> Reading[bool]:
-        """Return whether the scanner stands in a quotation that is closed later, or might have been but for a limit."""
+        """Return whether the scanner stands in a quotation that is closed later. Nothing is consumed.
+
+        If a limit prevents finding out, the result is True, because it is safer to take a marker for text.
+        """
         self._reach_marker()
         is_fenced = all(fence.depth for fence in self._fences)
         if self.ignored or not (is_fenced or self._span):
             return False
         if scanner.position < self.closed_at or not scanner.may_look_ahead:
             return True
+
         with scanner.lookahead() as limit:
-            is_closed = yield from self._find_fence_end(scanner) if is_fenced else self._find_span_end(scanner, limit)
-            self.closed_at = scanner.position if is_closed else self.closed_at
+            if is_fenced:
+                is_closed = yield from self._find_fence_end(scanner)
+            else:
+                is_closed = yield from self._find_span_end(scanner, limit)
+            if is_closed:
+                self.closed_at = scanner.position
         return is_closed
 
-    def copy_thought(self, scanner: Scanner, ends: Sequence[Pattern], sink: Sink, *, trim: bool) -> Reading[None]:
+    def copy_reasoning(self, scanner: Scanner, ends: Sequence[Pattern], sink: Sink, *, trim: bool) -> Reading[None]:
         """Copy reasoning up to one of `ends`, and with `trim` drop the whitespace before it.
 
         An end is quoted only if the model writes another one later. Otherwise a stray backtick in the reasoning and
@@ -123,17 +164,22 @@ class Quotation:
             self.feed("".join(space))
             if not (yield from self.is_closed_ahead(scanner)):
                 return
+
             with scanner.lookahead():  # These searches never overlap, so they need no limit.
-                while (yield from scanner.accept(*ends, ("assistant",))):  # Harmony's header continues its end.
+                # Skip this end. In Harmony, the start of the next header belongs to it.
+                while (yield from scanner.accept(*ends, ("assistant",))):
                     pass
-                is_quoted = (yield from scanner.copy_until(ends, discard)) or (scanner.cut_short and self.in_fence)
-            if not is_quoted:
+                has_later_end = yield from scanner.copy_until(ends, discard)
+            may_have_lost_end = scanner.cut_short and self.in_fence
+            if not (has_later_end or may_have_lost_end):
                 return
+
+            # This end is quoted. Pass its first character on, so that the search continues after it.
             sink("".join(space))
             follow(scanner.advance(1))
 
     def _find_fence_end(self, scanner: Scanner) -> Reading[bool]:
-        """This is not limited in length, or else padding would turn a quoted marker into a real one."""
+        """Return whether the fence is closed. A length limit would let padding turn a quoted marker into a real one."""
         ahead = copy.deepcopy(self)
         while all(fence.depth for fence in ahead._fences):
             line = yield from scanner.take(_LINE)
@@ -146,36 +192,47 @@ class Quotation:
         return True
 
     def _find_span_end(self, scanner: Scanner, limit: int) -> Reading[bool]:
+        """Return whether as many backticks as opened the span follow within the paragraph, or a limit comes first."""
         while (yield from scanner.copy_until([("`",), ("\n\n",)], discard, limit=limit)):
-            run = yield from scanner.take(_BACKTICKS)
-            if len(run) in (0, self._span):
-                return bool(run)
+            backticks = yield from scanner.take(_BACKTICKS)
+            if not backticks:  # The paragraph has ended.
+                return False
+            if len(backticks) == self._span:
+                return True
         return scanner.position >= limit or scanner.cut_short
 
     def _reach_marker(self) -> None:
-        """Several formats write no newline before a marker, so a marker also ends the line that closes a fence."""
+        """Update the state for a marker that comes next. It may follow a closing fence without a line break."""
         self._end_run()
         if self.in_fence and self._line.endswith(("```", "~~~")):
             self._end_line()
 
     def _end_run(self) -> None:
+        """Apply the backticks at the end of the text, which open or close a span."""
         run = self._run
         self._run = 0
         if not run:
             return
-        if _BLOCK_START.fullmatch(self._line):
+        if _BLOCK_START.fullmatch(self._line):  # A span cannot reach into another list item or heading.
             self._span = 0
-        # After a stray backtick, the one that is meant to open a span would otherwise close it.
-        if run == self._span and not (self._line.endswith(" ") and self._line.strip()):
-            self._span = 0
-        elif not self._span:
-            self._span = run - self._line.endswith("\\")
+
+        if not self._span:
+            # A backslash escapes the first backtick.
+            self._span = run - 1 if self._line.endswith("\\") else run
+        elif run == self._span:
+            # Backticks at the start of a word are meant to open a span, so the earlier ones were a mistake.
+            begins_word = self._line.endswith(" ") and self._line.strip()
+            if not begins_word:
+                self._span = 0
         self._add_to_line("`" * run)
 
     def _add_to_line(self, piece: str) -> None:
         line = self._line + piece
         kept = _KEPT_LINE_CHARACTERS
-        self._line = line if len(line) <= 2 * kept else line[:kept] + line[kept:-kept].strip(" ")[:1] + line[-kept:]
+        if len(line) > 2 * kept:
+            # One character stands for the middle, so that a line with text there does not look like a bare fence.
+            line = line[:kept] + line[kept:-kept].strip(" ")[:1] + line[-kept:]
+        self._line = line
 
     def _end_line(self) -> None:
         line = self._line
@@ -184,5 +241,5 @@ class Quotation:
         if "```" in line or "~~~" in line:
             for fence in self._fences:
                 fence.read_line(line, ends_in_span=self._span > 0)
-        if was_fenced or self.in_fence or not line.strip():
+        if was_fenced or self.in_fence or not line.strip():  # No span crosses a fence or a blank line.
             self._span = 0

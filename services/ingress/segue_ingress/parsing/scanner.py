@@ -1,7 +1,21 @@
-"""Read text that arrives in pieces as if it were complete.
+"""Let the output parser read text that arrives token by token as if the text were complete.
 
-Each reading method is a generator that suspends until enough text has arrived to decide. A parser that calls them with
-`yield from` therefore gives the same result however the text was split. Patterns look only a few characters ahead, and
+The parser is written as ordinary recursive descent, but every function that reads is a generator, called with
+`yield from`. When the scanner needs more text to decide, it yields, which suspends the whole parser until the next
+token. The result therefore does not depend on how the text is split.
+
+    >>> scanner = Scanner(Sentinels(markers=[]))
+    >>> copied = []
+    >>> reading = scanner.copy_until([scanner.pattern("</think>")], copied.append)
+    >>> for piece in ["a <", "b </th", "ink> c"]:
+    ...     scanner.feed(piece)
+    ...     next(reading, None)
+    ...     print(repr("".join(copied)), repr(scanner.unread))
+    'a ' '<'
+    'a <b ' '</th'
+    'a <b ' '</think> c'
+
+In the text, each control token is one sentinel character (`sentinels`). Patterns look only a few characters ahead, and
 longer lookaheads share one budget, so the work grows linearly with the text.
 """
 
@@ -14,43 +28,50 @@ from contextlib import contextmanager
 from functools import cache
 from typing import TypeVar
 
-from segue_ingress.parsing.symbols import ANY_MARKER, MARKERS, SKIPPED, Symbols
+from segue_ingress.parsing.sentinels import ANY_MARKER, MARKERS, SKIPPED, Sentinels
 
 T = TypeVar("T")
 Reading = Generator[None, None, T]
+"""A generator that yields while it needs more text, and finally returns a `T`."""
 Sink = Callable[[str], None]
+"""A callback that receives text piece by piece."""
 Pattern = tuple[str, ...]
 """Words that follow each other with optional whitespace between them. The word `"` matches either quote, or nothing."""
 
-_MAX_LOOKAHEAD = 1 << 14  # characters that are held back to decide where a value or a call ends
-_LOOKAHEAD_BUDGET = 1 << 18  # for all lookaheads of an answer
-_WINDOW = 512  # Consuming text copies the rest of `unread`, so longer texts wait in a queue.
+_MAX_LOOKAHEAD = 1 << 14  # The characters that one lookahead may hold back from the client.
+_LOOKAHEAD_BUDGET = 1 << 18  # The characters that all lookaheads of an answer may read.
+_WINDOW = 512  # Consuming text copies the rest of `unread`, so a long text is queued in windows of this size.
 _MAX_GAP = 64
-GAP = re.compile(rf"[\s{SKIPPED}]{{0,{_MAX_GAP}}}")  # what may stand between the words of a pattern
+GAP = re.compile(rf"[\s{SKIPPED}]{{0,{_MAX_GAP}}}")
+"""Matches the whitespace and skipped special tokens that may stand between the words of a pattern."""
 _QUOTE = re.compile("[\"']?")
 _WORD = re.compile(rf'<?[^\s<>"{MARKERS}]+>?|\S')
-# Text that ends this many characters into a pattern is taken for the pattern, so that cut markup does not leak.
+# A text that ends this many characters into a pattern matches it, so that truncated markup does not reach the client.
 _MIN_PARTIAL_MATCH = 6
 
 
 class Scanner:
-    """A position in a growing text, whose control tokens are `symbols`.
+    """A position in a growing text.
+
+    `peek`, `look`, `match` and `at` only examine the text. `advance`, `take`, `accept` and `copy` consume it.
 
     Attributes:
-        unread: The beginning of the text after the position.
+        sentinels: The characters that stand for control tokens in the text.
+        unread: The beginning of the text after the position. More text may be queued behind it.
         position: The number of characters that have been consumed.
-        cut_short: Whether the text was ended by a limit, and not by the model. It is valid once the end has been read.
-        is_looking_ahead: Whether a `lookahead` is waiting for more text.
+        cut_short: Whether a limit such as `max_tokens` ended the text, and not the model. It is False until `close`.
+        is_looking_ahead: Whether a `lookahead` is in progress.
     """
 
-    def __init__(self, symbols: Symbols) -> None:
-        self.symbols = symbols
+    def __init__(self, sentinels: Sentinels) -> None:
+        self.sentinels = sentinels
         self.unread = ""
         self.position = 0
-        self.cut_short = self.is_looking_ahead = False
-        self._queue: deque[str] = deque()
+        self.cut_short = False
+        self.is_looking_ahead = False
+        self._queue: deque[str] = deque()  # The text after `unread`.
         self._closed = False
-        self._consumed: list[str] = []
+        self._consumed: list[str] = []  # The text since the last `mark`, which `rewind` can restore.
         self._budget = _LOOKAHEAD_BUDGET
 
     def feed(self, text: str) -> None:
@@ -63,8 +84,8 @@ class Scanner:
         self.cut_short = cut_short
 
     def pattern(self, *literals: str) -> Pattern:
-        """Return the pattern of a format's literals in a row. It tolerates other whitespace and quotes than theirs."""
-        return tuple(word for literal in literals for word in _WORD.findall(self.symbols.encode(literal)))
+        """Return the pattern for fixed texts in a row. It tolerates other whitespace and quotes than theirs."""
+        return tuple(word for literal in literals for word in _WORD.findall(self.sentinels.encode(literal)))
 
     def advance(self, length: int) -> str:
         """Consume and return characters of `unread`."""
@@ -80,15 +101,18 @@ class Scanner:
         return self.position
 
     def rewind(self, position: int) -> None:
-        """Go back to an earlier position."""
-        pieces = [self.unread]
+        """Go back to an earlier position, which must not be before the last `mark`."""
+        restored = [self.unread]  # In reverse order.
         while self.position > position:
             piece = self._consumed.pop()
+            # The target may lie within this piece, whose start then stays consumed.
             kept = max(0, len(piece) - (self.position - position))
-            self._consumed += [piece[:kept]] if kept else []
+            if kept:
+                self._consumed.append(piece[:kept])
             self.position -= len(piece) - kept
-            pieces.append(piece[kept:])
-        text = "".join(reversed(pieces))
+            restored.append(piece[kept:])
+
+        text = "".join(reversed(restored))
         self.unread = text[:_WINDOW]
         self._queue.extendleft(reversed(_windows(text[_WINDOW:])))
 
@@ -105,7 +129,7 @@ class Scanner:
 
     @contextmanager
     def lookahead(self) -> Iterator[int]:
-        """Return to the present position afterwards. The value is the position at which a bounded search must stop."""
+        """Rewind to the present position after the block. It gives the position at which a bounded search must stop."""
         start = self.position
         self.is_looking_ahead = True
         yield start + (_MAX_LOOKAHEAD if self.may_look_ahead else 0)
@@ -120,14 +144,14 @@ class Scanner:
         return self.unread[:1]
 
     def look(self, run: re.Pattern[str], start: int = 0) -> Reading[str]:
-        """Return the longest match at `start` of a bounded run of characters, without consuming it."""
+        """Return the longest match of `run` at `start` of `unread`, without consuming it. It must be bounded."""
         while (match := run.match(self.unread, start)) and match.end() == len(self.unread):
             if not (yield from self._extend()):
                 break
         return match[0] if match else ""
 
     def take(self, run: re.Pattern[str]) -> Reading[str]:
-        """Consume and return what `look` finds."""
+        """Consume and return the match that `look` finds."""
         return self.advance(len((yield from self.look(run))))
 
     def skip_whitespace(self) -> Reading[str]:
@@ -136,16 +160,20 @@ class Scanner:
         return (yield from self.peek())
 
     def accept_cut(self) -> Reading[bool]:
-        """Return whether a limit ends the text here. A rest that is too short to be matched as markup is consumed."""
+        """Return whether a limit has cut the text here, apart from a few characters that may be truncated markup.
+
+        Whitespace is always consumed. The few characters are consumed only if the result is True.
+        """
         yield from self.skip_whitespace()
-        while not _is_distinct(self.unread):
+        while not _identifies_markup(self.unread):
             if not (yield from self._extend()):
-                self.advance(len(self.unread) if self.cut_short else 0)
+                if self.cut_short:
+                    self.advance(len(self.unread))
                 return self.cut_short
         return False
 
     def match(self, words: Pattern, start: int = 0) -> Reading[int | None]:
-        """Return the end of `words` if they begin exactly at `start`, without consuming them."""
+        """Return the index in `unread` after `words`, or None unless they begin exactly at `start`."""
         position = start
         for index, word in enumerate(words):
             if index:
@@ -157,13 +185,15 @@ class Scanner:
                 if not word.startswith(self.unread[position : position + len(word)]):
                     return None
                 if not (yield from self._extend()):
-                    return len(self.unread) if _is_distinct(self.unread[start:]) else None
+                    # The text has ended in the middle of the pattern.
+                    return len(self.unread) if _identifies_markup(self.unread[start:]) else None
             position += len(word)
         return position
 
     def at(self, *patterns: Pattern) -> Reading[bool]:
         """Return whether one of the non-empty `patterns` comes next, without consuming it."""
         for words in patterns:
+            # This check saves creating a generator for most patterns.
             may_match = words and words[0].startswith(self.unread[: len(words[0])])
             if may_match and (yield from self.match(words)) is not None:
                 return True
@@ -186,26 +216,38 @@ class Scanner:
     def copy_until(
         self, stops: Sequence[Pattern], sink: Sink, *, trim: bool = False, limit: int | None = None
     ) -> Reading[bool]:
-        """Pass text to `sink` up to one of `stops`, the end, or the position `limit`. Return whether it was a stop.
+        """Pass text to `sink` as it arrives, up to one of `stops`, which is not consumed.
 
-        With `trim`, stop at the whitespace before it.
+        Args:
+            stops: The patterns to search for.
+            sink: Receives the text before the stop.
+            trim: Whether to leave the whitespace before the stop unconsumed too.
+            limit: A position at which to give up.
+
+        Returns:
+            True at a stop, and False at the limit or the end of the text.
         """
-        candidate = _beginnings(tuple(stops))
-        space = ""
+        possible_stop = _beginnings(tuple(stops))
+        held_space = ""
         while (limit is None or self.position < limit) and (yield from self.peek()):
-            if candidate.match(self.unread) and (yield from self.at(*stops)):
-                if space:
-                    self.rewind(self.position - len(space))
+            if possible_stop.match(self.unread) and (yield from self.at(*stops)):
+                if held_space:
+                    self.rewind(self.position - len(held_space))
                 return True
-            found = candidate.search(self.unread, 1)
+
+            # No stop begins at the first character, so consume up to the next place where one could.
+            found = possible_stop.search(self.unread, 1)
             end = found.start() if found else len(self.unread)
-            text = space + self.advance(end if limit is None else min(end, limit - self.position))
+            text = held_space + self.advance(end if limit is None else min(end, limit - self.position))
+
+            # Trailing whitespace is held back until it is known whether a stop follows.
             certain = max(len(text.rstrip()), len(text) - _MAX_GAP) if trim else len(text)
             if certain:
                 sink(text[:certain])
-            space = text[certain:]
-        if space:
-            sink(space)
+            held_space = text[certain:]
+
+        if held_space:
+            sink(held_space)
         return False
 
     def take_until(self, position: int) -> Reading[str]:
@@ -222,7 +264,7 @@ class Scanner:
             sink(text)
 
     def _extend(self) -> Reading[bool]:
-        """Add more text to `unread`, or return False at the end."""
+        """Add more text to `unread`, or return False at the end. This is the only place where the parser suspends."""
         while not self._queue:
             if self._closed:
                 return False
@@ -239,7 +281,8 @@ def _windows(text: str) -> list[str]:
     return [text[start : start + _WINDOW] for start in range(0, len(text), _WINDOW)]
 
 
-def _is_distinct(text: str) -> bool:
+def _identifies_markup(text: str) -> bool:
+    """Return whether the beginning of a pattern is long enough, or has a control token, to be more than chance."""
     return len(text) >= _MIN_PARTIAL_MATCH or ANY_MARKER.search(text) is not None
 
 

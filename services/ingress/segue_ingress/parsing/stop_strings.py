@@ -1,4 +1,11 @@
-"""Find stop strings in streamed text, even when they span several pieces."""
+"""Apply a request's `stop` strings to an answer's content, even when one spans several tokens.
+
+>>> matcher = StopMatcher(["END"])
+>>> [matcher.feed(piece) for piece in ["The E", "nd. E", "ND more"]]
+['The ', 'End. ', '']
+>>> matcher.matched
+'END'
+"""
 
 from __future__ import annotations
 
@@ -31,15 +38,17 @@ class StopMatcher:
         if self.matched is not None:
             return ""
         buffer = self._buffered + text
-        matches = [
-            (start + len(stop), start, stop)
-            for stop in self._stops
-            if (start := buffer.find(stop, max(0, len(self._buffered) - len(stop) + 1))) >= 0
-        ]
+        matches = []
+        for stop in self._stops:
+            # Only a match that ends within the new text counts.
+            start = buffer.find(stop, max(0, len(self._buffered) - len(stop) + 1))
+            if start >= 0:
+                matches.append((start + len(stop), start, stop))
         if matches and may_stop:
             end, start, self.matched = min(matches)
             self._buffered = ""
             return buffer[: end if self._include_stop else start]
+
         keep = self._partial_match_length(buffer)
         self._buffered = buffer[len(buffer) - keep :]
         return buffer[: len(buffer) - keep]
@@ -52,8 +61,10 @@ class StopMatcher:
 
     def _partial_match_length(self, buffer: str) -> int:
         """Return the length of the longest suffix of `buffer` that is a proper prefix of a stop string."""
+        if not self._stops:
+            return 0
         # A rejected start leaves the buffer for good, so the work per character is constant on average.
-        for start in range(len(buffer) if self._stops else 0):
+        for start in range(len(buffer)):
             suffix = buffer[start:]
             if any(stop.startswith(suffix) and stop != suffix for stop in self._stops):
                 return len(suffix)

@@ -1,7 +1,11 @@
-"""Find where the value of a tagged parameter ends, although nothing in it is escaped and the model may slip.
+"""Find where an argument's value ends, in call formats that write each parameter between tags.
 
-A value ends where its closing tag closes nothing within it, and more markup of the call follows. In Qwen3-Coder's
-format, with `|` for a line break and END for the token `</tool_call>`:
+Nothing in such a value is escaped, so it may contain the closing tag itself, and models also omit, repeat or misspell
+tags. `arguments.TaggedReader` calls `ValueEndFinder.copy` for each value. If the end is doubtful, which means
+ambiguous, the call is reported as incomplete so that no client runs it.
+
+A value ends at a closing tag that closes nothing within the value, if more markup of the call follows. These examples
+are the text after Qwen3-Coder's `<parameter=path>`, with `|` for a line break and END for the token `</tool_call>`:
 
     a.py|</parameter>|</function>|END                  "a.py"
     a.py|</parameter>|</function>|</function>|END      "a.py", because surplus closing tags are markup
@@ -10,7 +14,8 @@ format, with `|` for a line break and END for the token `</tool_call>`:
     a.py|</path>|</function>|END                       doubtful: `</path>` is text, or a misspelt closing tag
     a.py|</parameter>|more|</function>|END             doubtful: the value may have ended before "more"
 
-SECURITY.md, "Tool calls", lists the outputs that no parser can tell apart.
+SECURITY.md, "Tool calls", lists the outputs that no parser can tell apart. The methods that read are generators,
+which suspend whenever the `Scanner` needs more text.
 """
 
 from __future__ import annotations
@@ -22,7 +27,7 @@ from dataclasses import dataclass, field
 from segue_ingress.conversation.formats import CallFormat, TaggedArguments
 from segue_ingress.parsing.nesting import Nesting, Search
 from segue_ingress.parsing.scanner import GAP, Pattern, Reading, Scanner, Sink
-from segue_ingress.parsing.symbols import MARKERS
+from segue_ingress.parsing.sentinels import MARKERS
 from segue_ingress.parsing.value_types import Schema, alternatives, declarations
 
 TAG_KEY = re.compile(rf'[^<>"\n{MARKERS}]{{0,256}}')
@@ -63,7 +68,7 @@ class Value:
     keeps_closing_tags: bool = False
     last_line: str = ""
     _pieces: list[str] = field(default_factory=list)
-    _last_character: str = "\n"  # apart from spaces and tabs
+    _last_character: str = "\n"  # Spaces and tabs do not count.
 
     def add(self, text: str) -> None:
         """Append non-empty text, and pass it to the sink."""
@@ -107,10 +112,10 @@ class ValueEndFinder:
         call_format: A format with `TaggedArguments`.
 
     Attributes:
-        start: The markup that begins a parameter.
-        closer: The closing tag of a value.
-        closer_is_token: Whether that tag contains a control token, so that plain text cannot imitate it.
-        imitable: Whether plain text can imitate the tags, but not the marker that ends the block.
+        start: The markup that begins a parameter, such as `<parameter=`.
+        closer: The closing tag of a value, such as `</parameter>`.
+        closer_is_token: Whether that tag contains a control token, so that ordinary text cannot forge it.
+        forgeable: Whether ordinary text can forge the tags, but not the marker that ends the block of calls.
         padded: Whether a line break on each side of a value belongs to the markup.
         ends: The markup at which a value may end.
     """
@@ -119,35 +124,41 @@ class ValueEndFinder:
         tags = call_format.arguments
         assert isinstance(tags, TaggedArguments)
         pattern = scanner.pattern
-        symbols = scanner.symbols
-        before_key, after_key = tags.head.split("%s")
-        block_start = pattern(call_format.start_marker)
-        block_end = pattern(call_format.end_marker)
-        tail = pattern(call_format.tail)
-        next_head = pattern(call_format.head.partition("%s")[0])
+        sentinels = scanner.sentinels
+
+        # The comments show Qwen3-Coder's markup.
+        before_key, after_key = tags.head.split("%s")  # `<parameter=` and `>\n`
+        block_start = pattern(call_format.start_marker)  # `<tool_call>`
+        block_end = pattern(call_format.end_marker)  # `</tool_call>`
+        tail = pattern(call_format.tail)  # `</function>`
+        next_head = pattern(call_format.head.partition("%s")[0])  # `<function=`
 
         self.start = pattern(before_key)
         self.closer = pattern(tags.closer)
-        self.closer_is_token = symbols.has_token(tags.closer)
-        self.imitable = symbols.has_token(call_format.end_marker) and not self.closer_is_token
+        self.closer_is_token = sentinels.has_token(tags.closer)
+        self.forgeable = sentinels.has_token(call_format.end_marker) and not self.closer_is_token
         self.padded = after_key.endswith("\n")
         self._scanner = scanner
         self._tags = tags
         self._block = (block_start, block_end)
-        self._quoted_start: Pattern = (call_format.start_marker,) if self.imitable else ()
-        self._opener = pattern(symbols.encode(tags.opener).rstrip(">"))
-        self._exact_end = (symbols.encode(tags.tail) + ("" if self.closer_is_token else "<"),)
+        # The start marker in ordinary tokens, which shows that a value contains an example of a call.
+        self._quoted_start: Pattern = (call_format.start_marker,) if self.forgeable else ()
+        self._opener = pattern(sentinels.encode(tags.opener).rstrip(">"))
+        # A grammar ends a value at its closing tag. If that is ordinary text, another tag must follow.
+        self._grammar_end = (sentinels.encode(tags.tail) + ("" if self.closer_is_token else "<"),)
 
-        # These cannot stand in a value unless it has opened a parameter. Text may hold one closing tag of XML.
+        # Markup that makes the end doubtful if it stands in a value that has opened no parameter. A single closing
+        # tag in ordinary text does not, because it may be a fragment of XML.
         if self.closer_is_token:
-            key_closer = pattern(after_key)[:1] if symbols.has_token(after_key) else self.closer[:2]
+            key_closer = pattern(after_key)[:1] if sentinels.has_token(after_key) else self.closer[:2]
             self._strays = [self.closer, self._opener, key_closer]
         else:
             self._strays = [self.closer * 2]
 
-        # Where text can imitate a call's tail, only a token, another call or the answer's end confirms it.
+        # The ends of a value that has its closing tag. If ordinary text can forge the call's tail, the marker or the
+        # next call must follow that tail.
         self._call_ends = [end for end in (tail + block_end, tail + block_start, tail + next_head, block_end) if end]
-        after_closer = self._call_ends if self.imitable else [tail, block_end]
+        after_closer = self._call_ends if self.forgeable else [tail, block_end]
         self._final_closers = [self.closer + markup for markup in (self.start, *after_closer) if markup]
         self._closers = [self.closer]
         self._closed_ends = list(self._final_closers)
@@ -155,7 +166,7 @@ class ValueEndFinder:
             self._closers.append(_on_new_line(self.closer))
             self._closed_ends += map(_on_new_line, self._final_closers)
 
-        # If the model leaves out a closing tag, the line break after that tag is still markup.
+        # The ends of a value whose closing tag the model has left out. The line break after that tag is still markup.
         self._unclosed_ends = [tail + block_end + block_start, tail + pattern(call_format.separator or "") + next_head]
         self._next_parameter = self.start
         if tags.tail.endswith("\n"):
@@ -165,7 +176,8 @@ class ValueEndFinder:
 
     def nesting(self) -> Nesting:
         """Return a new count of this format's tags."""
-        opener = self._opener if self._opener[0] in self.start[0] else self.start  # GLM's key has a tag of its own.
+        # In GLM's format, a parameter begins with the key's tag, and not with the value's.
+        opener = self._opener if self._opener[0] in self.start[0] else self.start
         return Nesting(self._scanner, opener, self.closer, self._final_closers, self._block)
 
     def copy(self, value: Value) -> Reading[bool]:
@@ -173,19 +185,24 @@ class ValueEndFinder:
         scanner = self._scanner
         nesting = self.nesting()
         stops = [*self.ends, self._next_parameter, self._quoted_start, *nesting.tags, *self._strays]
-        guessed = False
+        guessed = False  # Whether the value was continued at a place where it may have ended.
         has_stray = False
         while (yield from scanner.copy_until(stops, value.add)):
-            is_open = nesting.depth or nesting.blocks
-            is_markup = not is_open and not self._at_indented_tag(value)
+            # The usual end: a closing tag, and then another parameter or the end of the call.
+            is_nested = nesting.depth or nesting.blocks
+            is_markup = not is_nested and not self._at_indented_tag(value)
             if is_markup and (yield from self.accept_closing_tags(value)):
                 return not has_stray
-            spare = yield from self._search_at_end(nesting, value)
-            if spare is Search.NOT_FOUND:
+
+            # At any other possible end, the value ends unless its own closing tag is still to come.
+            later_closer = yield from self._search_at_end(nesting, value)
+            if later_closer is Search.NOT_FOUND:
                 break
-            if spare is Search.UNDECIDED:
+            if later_closer is Search.UNDECIDED:
                 guessed = True
-            if spare is None and is_markup and (yield from scanner.at(*self._strays)):
+
+            # The markup belongs to the value. Record any doubt that it raises, and move past its first character.
+            if later_closer is None and is_markup and (yield from scanner.at(*self._strays)):
                 has_stray |= not (yield from nesting.at_opener())
             if not nesting.blocks and (yield from scanner.at(self.closer)):
                 value.may_have_ended = True
@@ -205,13 +222,16 @@ class ValueEndFinder:
             return not (nesting.depth or value.ends_in_indentation)
         return True
 
-    def copy_exact(self, value: Value) -> Reading[bool]:
-        """Copy up to where a grammar has ended the value (`argument_grammar._string_regex`). That end is certain."""
+    def copy_under_grammar(self, value: Value) -> Reading[bool]:
+        """Copy up to where a grammar has ended the value. That end is certain, so the result is always True.
+
+        This must follow the same rule as the grammar, in `argument_grammar._string_regex`.
+        """
         scanner = self._scanner
         nesting = Nesting(scanner, self._opener, self.closer, ())
-        is_open = False
-        while (yield from scanner.copy_until([self._exact_end, *nesting.tags], value.add)):
-            if not is_open and (yield from scanner.at(self._exact_end)):
+        is_open = False  # Whether the value has opened an element with the same tag as its own.
+        while (yield from scanner.copy_until([self._grammar_end, *nesting.tags], value.add)):
+            if not is_open and (yield from scanner.at(self._grammar_end)):
                 break
             if (yield from scanner.at(self.closer)):
                 is_open = False
@@ -230,6 +250,8 @@ class ValueEndFinder:
         position = yield from self._closer_end()
         if position is None or value.keeps_closing_tags:
             return False
+
+        # Collect the closing tags between the first one and the rest of the call.
         surplus: list[str] = []
         while True:
             gap = yield from scanner.look(GAP, position)
@@ -237,13 +259,15 @@ class ValueEndFinder:
             if (yield from self._call_continues(value, position)):
                 break
             tag = yield from scanner.look(_TAG_OR_TOKEN, position)
-            is_closing_tag = _CLOSING_TAG.match(scanner.symbols.spell(tag))
+            is_closing_tag = _CLOSING_TAG.match(scanner.sentinels.decode(tag))
             if not is_closing_tag or _INDENTATION.search(gap) or len(surplus) == _MAX_SURPLUS_TAGS:
                 return False
             if self._lacks_padding() and gap and tag == self._tags.closer:
                 return False  # This tag stands where the format puts the closing tag, and the first one does not.
             surplus.append(tag)
             position += len(tag)
+
+        # A tag is not surplus if it closes an element that the value has opened.
         if not self.closer_is_token and any(_count_open(value.text, tag) > 0 for tag in surplus):
             value.keeps_closing_tags = True  # Counting again at each later tag would take quadratic time.
             return False
@@ -262,18 +286,21 @@ class ValueEndFinder:
         if (yield from self.at_closed_end()):
             return (yield from self._search_at_closer(nesting, value))
         if (yield from self._scanner.at(*self._unclosed_ends)):
-            return (yield from nesting.find_spare_closer())
+            return (yield from nesting.find_unmatched_closer())
         return (yield from self._search_at_opener(nesting, value))
 
     def _search_at_closer(self, nesting: Nesting, value: Value) -> Reading[Search | None]:
+        """Do `_search_at_end` at a closing tag that a parameter or the end of the call follows."""
         closer_end = yield from self._closer_end()
         assert closer_end is not None
         gap = yield from self._scanner.look(GAP, closer_end)
         key = yield from self._key_after(self.start, closer_end + len(gap))
+        # An unexpected parameter is one that the call already has, or that the tool does not take.
         is_unexpected = key is not None and not (value.is_missing(key) or value.any_key_may_follow)
+
         if nesting.depth:
             # Searching at each element would keep an XML file from streaming.
-            return Search.UNDECIDED if is_unexpected else (yield from nesting.find_spare_closer())
+            return Search.UNDECIDED if is_unexpected else (yield from nesting.find_unmatched_closer())
         if is_unexpected and value.may_be_string and not self.closer_is_token:
             # The value may be a fragment of XML that reaches from one element into the next.
             if self._at_indented_tag(value):
@@ -285,14 +312,16 @@ class ValueEndFinder:
         return Search.NOT_FOUND
 
     def _search_at_opener(self, nesting: Nesting, value: Value) -> Reading[Search | None]:
+        """Do `_search_at_end` where another parameter may begin, although the value has had no closing tag."""
         key = yield from self._key_after(self._next_parameter)
         begins_line = key is not None
         if not begins_line:
             key = yield from self._key_after(self.start)
+
         if key == value.key and value.is_blank and not self._at_indented_tag(value):
             return Search.UNDECIDED  # The model may have doubled the value's opening tag.
         if value.is_missing(key) and (begins_line or (yield from nesting.at_opener(or_mention=False))):
-            return (yield from nesting.find_spare_closer())
+            return (yield from nesting.find_unmatched_closer())
         may_follow_closer = value.may_have_ended or "</" in value.last_line
         if begins_line and (may_follow_closer or value.any_key_may_follow):
             return Search.UNDECIDED  # This may be a parameter that the tool does not declare.
@@ -300,7 +329,7 @@ class ValueEndFinder:
 
     def _may_contain_its_closer(self, value: Value) -> bool:
         """Return whether a value that has ended without a closing tag may have passed that tag, or a misspelt one."""
-        text = self._scanner.symbols.spell(value.text)
+        text = self._scanner.sentinels.decode(value.text)
         if self.padded and value.may_be_string and text.endswith("\n"):
             return True  # The empty line may be all that is left of the tag.
         text = text.rstrip()
@@ -308,12 +337,12 @@ class ValueEndFinder:
             return True
         last_tag = _CLOSING_TAG.search(text)
         if last_tag and _count_open(text, last_tag[0]) == 0:
-            return False
+            return False  # The value ends with a balanced element of its own.
         last_line = text.rpartition("\n")[2]
         return "</" in last_line or last_line.endswith(">") or self._tags.closer.strip("<>") in last_line
 
     def _at_indented_tag(self, value: Value) -> bool:
-        """Return whether the next tag is indented plain text. A control token is meant wherever it stands."""
+        """Return whether the next tag is indented, and so belongs to the value. A control token is always markup."""
         return value.ends_in_indentation and not self.closer_is_token and not self._at_line_break()
 
     def _lacks_padding(self) -> bool:
@@ -332,6 +361,7 @@ class ValueEndFinder:
         return None
 
     def _key_after(self, words: Pattern, start: int = 0) -> Reading[str | None]:
+        """Return the parameter's name that follows `words` at `start` of the unread text, or None without them."""
         end = yield from self._scanner.match(words, start)
         return None if end is None else (yield from self._scanner.look(TAG_KEY, end))
 

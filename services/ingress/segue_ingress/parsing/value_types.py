@@ -1,4 +1,14 @@
-"""Look up the JSON types that a tool's schema allows for a parameter."""
+"""Look up the JSON types that a tool's schema allows for a parameter.
+
+Some call formats write values without quotes, so only the schema tells the string "3" from the number 3. The output
+parser and the grammars both ask here, so that they agree. The schema is the client's, and may be invalid in any way.
+
+    >>> schema = {"properties": {"limit": {"anyOf": [{"type": "integer"}, {"type": "null"}]}}}
+    >>> sorted(parameter_types("limit", schema))
+    ['null', 'number']
+    >>> parameter_types("undeclared", schema) == ANY_TYPE
+    True
+"""
 
 from __future__ import annotations
 
@@ -14,6 +24,7 @@ ANY_TYPE = frozenset({"string", "number", "boolean", "null", "array", "object"})
 # The parser looks types up on the event loop, so no lookup may grow with the schema. References may also form a cycle.
 _MAX_SUBSCHEMAS = 64
 _MAX_REFERENCE_CHARACTERS = 256
+_MAX_TYPE_NAME_CHARACTERS = len("integer")
 _INDEX = re.compile("[0-9]{1,9}")
 _TYPE_NAMES = {str: "string", int: "number", float: "number", bool: "boolean", list: "array", dict: "object"}
 
@@ -38,18 +49,21 @@ def parameter_types(name: str, parameters: Schema) -> frozenset[str]:
     for node in alternatives({"anyOf": schemas}, parameters):
         names = node.get("type")
         if names is not None:
-            words = (word for word in _bounded_list(names) if isinstance(word, str) and len(word) <= len("integer"))
-            types.update(word.lower().replace("integer", "number") for word in words)
-        elif "const" in node or "enum" in node:
-            types.update(map(type_of, [node["const"]] if "const" in node else _bounded_list(node["enum"])))
+            for word in _bounded_list(names):
+                if isinstance(word, str) and len(word) <= _MAX_TYPE_NAME_CHARACTERS:
+                    types.add(word.lower().replace("integer", "number"))
+        elif "const" in node:
+            types.add(type_of(node["const"]))
+        elif "enum" in node:
+            types.update(map(type_of, _bounded_list(node["enum"])))
         if types and node.get("nullable") is True:
             types.add("null")
-    return ANY_TYPE & types or ANY_TYPE
+    return (ANY_TYPE & types) or ANY_TYPE
 
 
 def alternatives(schema: object, root: Schema) -> Iterator[Schema]:
-    """Yield a schema and those that it refers to or combines, breadth first."""
-    nodes = [schema]
+    """Yield a schema and the schemas that it refers to or combines, breadth first. `$ref`s are resolved in `root`."""
+    nodes = [schema]  # The list grows while it is iterated.
     for node in islice(nodes, _MAX_SUBSCHEMAS):
         if isinstance(node, Mapping):
             yield node
@@ -66,8 +80,10 @@ def resolve(reference: str, root: Schema) -> object:
     for part in unquote(reference).split("/", _MAX_SUBSCHEMAS)[1:]:
         if isinstance(node, list):
             node = node[int(part)] if _INDEX.fullmatch(part) and int(part) < len(node) else None
+        elif isinstance(node, Mapping):
+            node = node.get(part.replace("~1", "/").replace("~0", "~"))
         else:
-            node = node.get(part.replace("~1", "/").replace("~0", "~")) if isinstance(node, Mapping) else None
+            return None
     return node
 
 
