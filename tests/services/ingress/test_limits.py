@@ -132,8 +132,8 @@ async def test_a_long_prompt_is_tokenized_in_few_steps(folder: Path) -> None:
     tokenizer = load_model(folder)
     text = "the hall, " * 60_000
     steps = []
-    run_step = tokenizer.runner
-    tokenizer.runner = lambda step, *rest: steps.append(step) or run_step(step, *rest)
+    run_step = tokenizer.run_step
+    tokenizer.run_step = lambda step, *rest: steps.append(step) or run_step(step, *rest)
     is_exact = await tokenizer.encode(text) == tokenizer.backend.encode(text, add_special_tokens=False).ids
     assert is_exact and len(steps) == 5
 

@@ -1,7 +1,7 @@
 """The values that describe a conversation and its expected answer, whatever the client's API and the model's template.
 
 - `messages` is the conversation, and `constraints` is what a request may demand of the answer.
-- `formats` describes how model families spell tool calls and reasoning.
+- `formats` describes how model families write tool calls and reasoning.
 - `plan` is the expected shape of one request's answers. Both its grammar and its parser are made from it.
 - `json_text` parses the JSON that clients send.
 """

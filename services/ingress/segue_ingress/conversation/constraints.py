@@ -1,4 +1,7 @@
-"""What a request may demand of an answer, independent of the API that it came through."""
+"""The output formats and tool choices that a request may set, independent of the API that it came through.
+
+Each API adapter translates its own fields, such as `response_format`, into these. `grammars` then enforces them.
+"""
 
 from __future__ import annotations
 

@@ -1,8 +1,21 @@
-"""How model families spell tool calls and reasoning. The parser and the grammar are both built from these descriptions.
+"""Describe how each family of models writes tool calls and reasoning.
 
-An answer's calls are written as follows, where `head` contains the tool's name:
+The output parser (`parsing`) and the grammars (`grammars`) are both built from these descriptions, so a new format that
+writes its arguments as JSON or in tags needs only an entry in `CALL_FORMATS`. An answer's calls have this structure,
+where `head` contains the tool's name:
 
     opening  head arguments tail  {separator  head arguments tail}  closing
+
+`CallFormat.spell` writes calls as the model would:
+
+    >>> print(HERMES.spell([("weather", {"city": "Paris"})]))
+    <tool_call>
+    {"name": "weather", "arguments": {"city": "Paris"}}
+    </tool_call>
+    >>> print(GLM47.spell([("weather", {"city": "Paris"})]))
+    <tool_call>weather<arg_key>city</arg_key><arg_value>Paris</arg_value></tool_call>
+
+A marker is a fixed part of a format, such as `<tool_call>`, which a tokenizer may have as a single control token.
 """
 
 from __future__ import annotations
@@ -39,18 +52,21 @@ class JsonArguments:
     raw_quote: str = ""
 
     def spell(self, value: Any) -> str:
+        """Write a value in this notation."""
         if not self.raw_quote:
             return json.dumps(value, ensure_ascii=False)
         if isinstance(value, dict):
             return "{" + ",".join(f"{key}:{self.spell(item)}" for key, item in value.items()) + "}"
         if isinstance(value, list):
             return "[" + ",".join(map(self.spell, value)) + "]"
-        return self.raw_quote + value + self.raw_quote if isinstance(value, str) else json.dumps(value)
+        if isinstance(value, str):
+            return self.raw_quote + value + self.raw_quote
+        return json.dumps(value)
 
 
 @dataclass(frozen=True)
 class TaggedArguments:
-    """Arguments as a run of `head value tail`. A string is written as it is, and any other value as JSON.
+    """Arguments as `head value tail` for each parameter. A string is written as it is, and any other value as JSON.
 
     Attributes:
         head: The text before a value, with `%s` for the parameter's name.
@@ -73,35 +89,39 @@ class TaggedArguments:
         return self.closer.replace("/", "", 1)
 
     def spell(self, arguments: dict[str, Any]) -> str:
-        return "".join(
-            (self.string_head or self.head) % name + value + self.tail
-            if isinstance(value, str)
-            else self.head % name + json.dumps(value, ensure_ascii=False) + self.tail
-            for name, value in arguments.items()
-        )
+        """Write arguments in this notation."""
+        parameters = []
+        for name, value in arguments.items():
+            if isinstance(value, str):
+                parameters.append((self.string_head or self.head) % name + value + self.tail)
+            else:
+                parameters.append(self.head % name + json.dumps(value, ensure_ascii=False) + self.tail)
+        return "".join(parameters)
 
 
 @dataclass(frozen=True, kw_only=True)
 class CallFormat:
-    """The spelling of tool calls in a chat template. Grammars force it exactly; the parser also accepts variations.
+    """The syntax of tool calls in a chat template. Grammars force it exactly; the parser also accepts variations.
+
+    Background responses store these fields by name, so they must not be renamed.
 
     Attributes:
-        start_marker: Announces calls in free text.
-        end_marker: Follows them, if the format has one.
+        start_marker: Begins a block of calls in free text.
+        end_marker: Ends that block, if the format has one.
         bare: Whether an answer may begin with a call's JSON, without the marker.
         opening: The text before the first call.
         head: The text before a call's arguments, with `%s` for the tool's name.
         name_prefix: Precedes the tool's name, as a namespace.
         numbered: Whether a colon and the call's number follow the tool's name.
         id_marker: May follow the tool's name, together with an id that is ignored. Grammars leave it out.
-        arguments: The spelling of the arguments.
+        arguments: The notation of the arguments.
         tail: The text after a call's arguments.
         separator: The text between calls, or None if an answer has only one.
         closing: The text after the last call.
         turn_ends: The tokens that end the model's turn, whether or not its configuration lists them.
-        reasoning: The family's spelling of reasoning. Without one, the chat template is searched for it.
+        reasoning: The family's markers for reasoning. Without them, the chat template is searched for some.
         reasoning_recurs: Whether reasoning may begin anywhere in an answer, even if the prompt has closed it.
-        channels: Whether an answer is a series of Harmony messages, whose headers say what each one is.
+        channels: Whether an answer is a series of messages whose headers give their kind, as in gpt-oss's Harmony.
         content_opening: The text before content.
     """
 
@@ -131,25 +151,24 @@ class CallFormat:
     @property
     def markers(self) -> list[str]:
         """The parts that a tokenizer may have as single, possibly special, tokens."""
-        return find_markers(
-            *(self.start_marker, self.end_marker, self.head, self.id_marker, self.tail, self.content_opening),
-            *vars(self.arguments).values(),
-        )
+        texts = [self.start_marker, self.end_marker, self.head, self.id_marker, self.tail, self.content_opening]
+        texts += vars(self.arguments).values()
+        return find_markers(*texts)
 
     def spell(self, calls: Sequence[tuple[str, dict[str, Any] | str]]) -> str:
         """Write calls, given as names and arguments. Arguments that are a string are written as they are."""
-        texts = [
-            self.head % (self.name_prefix + name + (f":{number}" if self.numbered else ""))
-            + (arguments if isinstance(arguments, str) else self.arguments.spell(arguments))
-            + self.tail
-            for number, (name, arguments) in enumerate(calls)
-        ]
+        texts = []
+        for number, (name, arguments) in enumerate(calls):
+            full_name = self.name_prefix + name + (f":{number}" if self.numbered else "")
+            written = arguments if isinstance(arguments, str) else self.arguments.spell(arguments)
+            texts.append(self.head % full_name + written + self.tail)
         return self.opening + (self.separator or "").join(texts) + self.closing
 
 
 def find_markers(*texts: str) -> list[str]:
     """Return the parts of `texts` that look like control tokens."""
     markers = [marker for text in texts for marker in _TOKEN.findall(text)]
+    # In DeepSeek's tags, such as `</｜DSML｜invoke>`, only the prefix is a token.
     return list(dict.fromkeys("｜DSML｜" if "｜DSML｜" in marker else marker for marker in markers))
 
 
@@ -170,7 +189,7 @@ def _all_calls_in_one_block(start: str, end: str, *, inside: str = "", **fields:
 
 
 def _dsml(block: str, space: str = "") -> CallFormat:
-    """Describe a version of DeepSeek's markup language, which differ in their block's name and in one space."""
+    """Describe a version of DeepSeek's markup language. Versions differ in the block's name and in one space."""
     tag = f"｜DSML｜{space}"
     parameter = f'<{tag}parameter name="%s" string='
     return _all_calls_in_one_block(
@@ -178,14 +197,16 @@ def _dsml(block: str, space: str = "") -> CallFormat:
         f"</{tag}{block}>",
         inside="\n",
         head=f'<{tag}invoke name="%s">\n',
-        arguments=TaggedArguments(f'{parameter}"false">', f"</{tag}parameter>\n", f'{parameter}"true">'),
+        arguments=TaggedArguments(
+            head=f'{parameter}"false">', tail=f"</{tag}parameter>\n", string_head=f'{parameter}"true">'
+        ),
         tail=f"</{tag}invoke>",
     )
 
 
 THINK = ReasoningFormat("<think>", "</think>")
 REASONING_FORMATS = (THINK, ReasoningFormat("[THINK]", "[/THINK]"))
-"""The spellings of reasoning for which a chat template is searched."""
+"""The markers of reasoning for which a chat template is searched."""
 
 HERMES = _one_call_per_block("<tool_call>", "</tool_call>", inside="\n", between="\n", tail="}")
 LLAMA3 = CallFormat(

@@ -1,9 +1,17 @@
-"""Parse JSON into valid Unicode. No lone surrogate may get further, because `control_tokens.MARK` is one."""
+r"""Parse a client's JSON into strings that are valid Unicode.
+
+JSON can escape half of a surrogate pair, such as `\ud83d`. The ingress uses such lone surrogates internally, to escape
+control tokens and to stand for images in a prompt, so none from a client may get past this module.
+
+    >>> parse_json(r'"a\ud83d"') == "a\ufffd"
+    True
+"""
 
 from __future__ import annotations
 
 import io
 import re
+from collections.abc import Iterator
 from itertools import islice
 from typing import Any
 
@@ -12,7 +20,8 @@ from pydantic_core import from_json
 # A first half without a second one after it, or a second half without a first one before it.
 _LONE_SURROGATE = re.compile(rb"\\u(?i:d[89ab][0-9a-f]{2}(?!\\ud[c-f])|d[c-f][0-9a-f]{2}(?<!\\ud[89ab].{8}))")
 _MAX_REPLACEMENTS = 1 << 18  # Each costs a microsecond, and a hostile body has millions.
-_WINDOW_BYTES = 1 << 16  # A search holds the GIL until it ends. Windows overlap by the 12 bytes of a pair.
+_WINDOW_BYTES = 1 << 16  # A search holds the GIL until it ends, so a long text is searched in windows.
+_PAIR_BYTES = 12  # The length of two escapes, by which the windows overlap.
 
 
 def parse_json(text: str | bytes) -> Any:
@@ -25,18 +34,23 @@ def parse_json(text: str | bytes) -> Any:
     try:
         return from_json(text, cache_strings=False)
     except ValueError:
-        raw = text.encode() if isinstance(text, str) else text
+        raw = text.encode() if isinstance(text, str) else text  # The cause may be a lone surrogate, so try again.
     return from_json(_replace_lone_surrogates(raw), cache_strings=False)
 
 
 def _replace_lone_surrogates(raw: bytes) -> bytes:
-    # Without escaped backslashes, every backslash begins an escape. `re.sub` would keep an object for each match.
-    masked = raw.replace(b"\\\\", b"__")
+    # The replacement has the same length, so it is written in place. `re.sub` would keep an object for each match.
     repaired = io.BytesIO(raw)
-    size = _WINDOW_BYTES
-    ends = range(size, len(masked) + size, size)
-    found = (m for end in ends for m in _LONE_SURROGATE.finditer(masked, end - size, end + 12) if m.start() < end)
-    for match in islice(found, _MAX_REPLACEMENTS):
-        repaired.seek(match.start())
+    for position in islice(_find_lone_surrogates(raw), _MAX_REPLACEMENTS):
+        repaired.seek(position)
         repaired.write(rb"\ufffd")
     return repaired.getvalue()
+
+
+def _find_lone_surrogates(raw: bytes) -> Iterator[int]:
+    masked = raw.replace(b"\\\\", b"__")  # Without escaped backslashes, every backslash begins an escape.
+    for start in range(0, len(masked), _WINDOW_BYTES):
+        end = start + _WINDOW_BYTES
+        for match in _LONE_SURROGATE.finditer(masked, start, end + _PAIR_BYTES):
+            if match.start() < end:  # A later match belongs to the next window.
+                yield match.start()

@@ -1,4 +1,7 @@
-"""A conversation in a form that is independent of the client's API and of the model's chat template."""
+"""A conversation in a form that is independent of the client's API and of the model's chat template.
+
+Each API adapter translates its request into a `Conversation`, and `tokenizing.chat_prompt` turns that into token ids.
+"""
 
 from __future__ import annotations
 
@@ -48,35 +51,41 @@ class Message:
     reasoning: str | None = None
     name: str | None = None
     parts: tuple[Part, ...] = ()
-    """The content parts of a message with images, which the template receives in place of `content`, their text."""
+    """The texts and images in order, if the message has an image. `content` then has only the texts."""
 
     @classmethod
     def of(cls, role: Role, parts: Sequence[Part], **fields: Any) -> Message:
-        """Return a message with the parts that `join_parts` has returned."""
+        """Return a message with these content parts, whose adjacent texts `join_parts` has already joined."""
         if len(parts) == 1 and isinstance(parts[0], str):
             return cls(role, parts[0], **fields)
         texts = [part for part in parts if isinstance(part, str)]
-        return cls(role, "\n".join(texts), parts=tuple(parts) if len(texts) < len(parts) else (), **fields)
+        has_images = len(texts) < len(parts)
+        return cls(role, "\n".join(texts), parts=tuple(parts) if has_images else (), **fields)
 
 
 def join_parts(parts: list[Part], separator: str) -> list[Part]:
     """Join adjacent texts. Nothing is put around an image, because that is up to the chat template."""
-    if len(parts) < 2:  # Most messages have one part, and an agent's step has hundreds of messages.
+    if len(parts) < 2:  # Most messages have one part, and an agent's request has hundreds of messages.
         return parts
     joined: list[Part] = []
     for kind, group in groupby(parts, type):
-        adjacent = list(group)
-        joined += [separator.join(map(str, adjacent))] if kind is str else adjacent
+        if kind is str:
+            joined.append(separator.join(map(str, group)))
+        else:
+            joined += group
     return joined
 
 
 @dataclass(frozen=True)
 class TurnTokens:
-    """The ids that the model processed up to the end of a reply, in a form that can be stored and used elsewhere.
+    """The token ids of a prompt and its reply, so that the next prompt can repeat the ids that the model generated.
 
-    `digest` covers the tokenizer, the prompt's text, which has `text_length` characters, and the reply. A prompt that
-    starts differently, for example because its system message changed, ignores these ids. The last `answer_tokens` of
-    them were generated.
+    Attributes:
+        digest: Covers the tokenizer, the prompt's text and the reply. A later prompt that starts differently, for
+            example because its system message has changed, ignores these ids.
+        text_length: The number of characters in the prompt's text.
+        ids: The ids of the prompt, and then those of the reply.
+        answer_tokens: The number of the reply's ids.
     """
 
     digest: bytes
@@ -87,7 +96,7 @@ class TurnTokens:
 
 @dataclass(frozen=True)
 class Conversation:
-    """Everything that determines a chat prompt. The tool choice is left out so that it cannot change the prefix."""
+    """Everything that determines a chat prompt. The tool choice is left out so that it cannot miss the prefix cache."""
 
     messages: Sequence[Message]
     tools: Sequence[Tool] = ()
@@ -99,4 +108,4 @@ class Conversation:
     previous_turn: TurnTokens | None = None
     """The stored ids of an earlier turn, whose messages must also be in `messages`."""
     output_schema: JsonSchema | None = None
-    """The format of the answer, which `output_schema.show_schema` adds to the messages."""
+    """The format of the answer, which `templates.output_schema` adds to the messages."""

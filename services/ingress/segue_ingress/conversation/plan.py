@@ -1,4 +1,9 @@
-"""The expected shape of one request's answers, from which both its grammar and its parser are made."""
+"""The expected shape of one request's answers.
+
+`inference.output_plan` derives it from the request and the model. Both the grammar that constrains decoding
+(`grammars`) and the parser of the output (`parsing`) are made from it, so that they agree. It has nothing to do with
+the router's plan.
+"""
 
 from __future__ import annotations
 
@@ -21,12 +26,13 @@ class OutputPlan:
         exclusive: Whether a call to any other tool is dropped, instead of being forwarded as the model's mistake.
         forced: Whether the answer must consist of tool calls.
         parallel: Whether it may have more than one call.
-        call_format: The spelling of calls.
-        reasoning: The spelling of reasoning, if the answer may begin with it.
+        call_format: The model's syntax for calls.
+        reasoning: The markers around reasoning, if the answer may begin with it.
         reasoning_open: Whether the prompt has already begun the reasoning.
-        open_quotation: The opening of a code fence or span in which the prompt has left the answer.
-        marker_ids: The token ids of the markers that are single tokens. Only those tokens count as these markers.
-        textual_markers: Those of them that llguidance cannot tell from their spelling in plain tokens.
+        open_quotation: The opening of a Markdown code fence or span, if the answer continues a message within one.
+        marker_ids: The ids of the markers, such as `<tool_call>`, that are single tokens. The same characters in
+            ordinary tokens do not count as the marker.
+        textual_markers: The markers among them that llguidance cannot tell from those characters.
     """
 
     constraint: Constraint | None = None

@@ -1,5 +1,5 @@
 """Check the images of requests, and put their files in the bucket. `inference.image_intake` uses this package.
 
-`store` remembers each tenant's images and calls the catalog. `decoding` has a file checked by Pillow, in
-`decoder_process`.
+- `decoding` reads a file from a request, and has Pillow check it in the child process `decoder_process`.
+- `store` caches the results for each tenant, and uploads the files through the catalog.
 """

@@ -1,7 +1,13 @@
-"""The child process in which Pillow reads untrusted images (see `child_process`).
+"""The child process in which Pillow reads untrusted images, so that a hostile file cannot stall or crash the ingress.
 
-A request is a file, and whether to decode its pixels. The reply is `+` with the width and the height, or `-` and the
-reason for refusing the file. Workers decode only files that have passed here, so the limits protect them too.
+`decoding.ImageDecoder` starts this module and sends it one request at a time: the bytes of a file, and whether to
+decode its pixels or only its header. Each reply is one line:
+
+    +640 480                  the width and the height, after EXIF rotation
+    -it has too many pixels   the reason for refusing the file
+
+A file that exceeds the limit on CPU time, memory or reads ends the process without a reply. Workers decode only files
+that have passed here, so the limits protect them too.
 """
 
 from __future__ import annotations
@@ -23,8 +29,8 @@ _MAX_READS = 100_000
 _PNG_METADATA = (b"eXIf", b"tEXt", b"zTXt", b"iTXt")
 
 
-class _File(io.BytesIO):
-    """Limits the number of reads. Pillow walks through a file in Python, which in a worker would slow every step."""
+class _ReadLimitedFile(io.BytesIO):
+    """Ends the process after too many reads. Pillow walks through a file in Python, which would stall a worker."""
 
     reads = 0
 
@@ -35,17 +41,22 @@ class _File(io.BytesIO):
         return super().read(size)
 
 
+def _has_metadata_after_pixels(png: bytes) -> bool:
+    last_metadata = max(png.rfind(chunk_type) for chunk_type in _PNG_METADATA)
+    return last_metadata > png.find(b"IDAT")
+
+
 def _measure(request: tuple[bytes, bool]) -> str:
     file, decode = request
     limit_cpu(_BASE_CPU_S)
     try:
-        with open_image(file, _File) as image:
+        with open_image(file, _ReadLimitedFile) as image:
             try:
                 check_size(*image.size, max_pixels=_MAX_WEBP_PIXELS if image.format == "WEBP" else MAX_PIXELS)
             except ValueError as error:
                 return f"-{error}"
             # Pillow finds an orientation that follows a PNG's pixels only by decoding them.
-            if decode or (image.format == "PNG" and max(map(file.rfind, _PNG_METADATA)) > file.find(b"IDAT")):
+            if decode or (image.format == "PNG" and _has_metadata_after_pixels(file)):
                 limit_cpu(_BASE_CPU_S + _CPU_S_PER_PIXEL * image.width * image.height)
                 image.load()
             return "+{} {}".format(*upright_size(image))

@@ -1,4 +1,4 @@
-"""Read an image's file from a request, and have `decoder_process` check it."""
+"""Read an image's file from a request, and check it in a child process (`decoder_process`) before it is stored."""
 
 from __future__ import annotations
 
@@ -15,10 +15,13 @@ class BadImageError(Exception):
 
 def read_file(text: str) -> bytes:
     """Return the file in a data URL or in base64 text, or raise `BadImageError`."""
-    if not text or (":" in text[:32] and not text.startswith("data:")):
+    is_other_url = ":" in text[:32] and not text.startswith("data:")
+    if not text or is_other_url:
         raise BadImageError("it is not given as base64 or as a data URL, and this server fetches nothing")
+
+    data_start = text.find(",") + 1  # After a data URL's header, or else 0.
     try:
-        file = base64.b64decode(text[text.find(",") + 1 :] + "==")  # Some clients leave out the padding.
+        file = base64.b64decode(text[data_start:] + "==")  # Some clients leave out the padding.
     except ValueError:
         raise BadImageError("it is not valid base64") from None
     if len(file) > MAX_IMAGE_BYTES:
@@ -31,7 +34,7 @@ class ImageDecoder(ChildProcess):
 
     def __init__(self) -> None:
         super().__init__("segue_ingress.images.decoder_process")
-        self._turns = FairSemaphore()
+        self._permit = FairSemaphore()
 
     async def measure(self, file: bytes, tenant_id: str, *, decode: bool) -> tuple[int, int]:
         """Return the width and height in pixels after EXIF rotation. With `decode`, check the first frame's pixels too.
@@ -40,8 +43,10 @@ class ImageDecoder(ChildProcess):
             BadImageError: If the file is damaged or exceeds a limit.
             ApiError: 503 if the process cannot start or is killed.
         """
-        async with self._turns.turn(tenant_id):
+        async with self._permit.hold(tenant_id):
             reply = await self.ask((file, decode)) or "-it takes too much time or memory to decode"
+
+        # The reply is "+WIDTH HEIGHT" or "-REASON".
         if reply.startswith("-"):
             raise BadImageError(reply[1:])
         width, height = map(int, reply[1:].split())

@@ -1,4 +1,12 @@
-"""What this ingress knows about each tenant's images, and its client of the catalog's KeepImages."""
+"""Upload each tenant's images through the catalog, and cache their state so that a repeated image costs no RPC.
+
+Agents send every earlier screenshot again with each request. `inference.image_intake` therefore looks up two keys:
+
+    the hash of the base64 text -> `Image` (the file's digest and size) or `Rejected`, which saves decoding it
+    the image's digest          -> `Kept`, `Lost` or `Rejected`, which says whether it must be uploaded
+
+The catalog's KeepImages RPC stores files in the bucket, renews the retention of stored files, and lists missing ones.
+"""
 
 from __future__ import annotations
 
@@ -6,6 +14,7 @@ import asyncio
 import itertools
 import random
 import time
+from dataclasses import dataclass
 from typing import NamedTuple
 
 import grpc
@@ -31,7 +40,13 @@ log = get_logger(__name__)
 
 
 class Kept(NamedTuple):
-    """The catalog's confirmation of an image: its time by `time.monotonic`, and the call's `stored_within_s`."""
+    """The catalog has confirmed that the image is stored.
+
+    Attributes:
+        at: The time of the call, by `time.monotonic`.
+        stored_within_s: The call's field of that name. A stored response that names the image may be written within
+            this time, so the catalog keeps the image for it. It is 0 if the request stores no response.
+    """
 
     at: float
     stored_within_s: int
@@ -45,27 +60,37 @@ class Lost:
     """A worker could not read the image. The catalog may still list it, because it cannot verify an object."""
 
 
-Entry = Image | Kept | Lost | str
+@dataclass(frozen=True)
+class Rejected:
+    """The image cannot be used. `reason` is a clause such as "it is not valid base64"."""
+
+    reason: str
+
+
+Entry = Image | Kept | Lost | Rejected
 
 
 class ImageStore:
-    """Remembers images and stores them. It is used from the event loop only.
+    """The cache and the catalog's client. It is used from the event loop only.
 
     Attributes:
-        uploads: A turn must be held for as long as a file is in memory for its upload.
+        uploads: Limits concurrent uploads. Hold a permit for as long as a file is in memory for its upload.
     """
 
     def __init__(self, catalog: grpc.aio.Channel, response_store: ResponseStoreClient) -> None:
         self.uploads = FairSemaphore(_CONCURRENT_UPLOADS)
         self._stub = CatalogStub(catalog)  # type: ignore[no-untyped-call, unused-ignore]
         self._response_store = response_store
-        self._tables: dict[str, TTLCache[bytes | str, Entry]] = {}
-        self._room = _MAX_ENTRIES  # It is never more than the real room.
+        self._tables: dict[str, TTLCache[bytes | str, Entry]] = {}  # By owner.
+        self._free_entries = _MAX_ENTRIES  # A lower bound, which saves counting all tables at each write.
 
     def recall(self, owner: str, key: bytes | str) -> Entry | None:
-        """Return the `Image` for the hash of a text, or the state for a digest. A string says why the image is bad."""
+        """Return the entry for the hash of an image's text (bytes) or for its digest (str), if there is one."""
         table = self._tables.get(owner)
-        if table is None or (entry := table.get(key)) is None:
+        if table is None:
+            return None
+        entry = table.get(key)
+        if entry is None:
             return None
         table[key] = entry  # Its lifetime starts again.
         return entry
@@ -75,10 +100,11 @@ class ImageStore:
         if owner not in self._tables:
             self._tables[owner] = TTLCache(_MAX_ENTRIES, _ENTRY_LIFETIME_S)
         self._tables[owner][key] = entry
-        self._room -= 1
-        if self._room <= 0:
-            self._room = _MAX_ENTRIES - sum(map(len, self._tables.values()))
-            if self._room <= 0:
+
+        self._free_entries -= 1
+        if self._free_entries <= 0:
+            self._free_entries = _MAX_ENTRIES - sum(map(len, self._tables.values()))
+            if self._free_entries <= 0:
                 max(self._tables.values(), key=len).popitem()
 
     async def keep(self, request: KeepImagesRequest, timeout_s: float) -> set[str]:
@@ -88,17 +114,19 @@ class ImageStore:
             ApiError: 429 if the tenant's stored responses are over their quota, 503 if all attempts fail.
         """
         kept = Kept(time.monotonic(), request.stored_within_s)
+        deadline = kept.at + timeout_s
         for attempt in itertools.count(1):
             try:
-                reply = await self._stub.KeepImages(request, timeout=kept.at + timeout_s - time.monotonic())
+                reply = await self._stub.KeepImages(request, timeout=deadline - time.monotonic())
                 break
             except grpc.aio.AioRpcError as error:
                 if read_error(error).reason == "QUOTA_EXCEEDED":
                     raise self._response_store.over_quota(request.quota_bytes) from None
-                if attempt == _ATTEMPTS or time.monotonic() >= kept.at + timeout_s:
+                if attempt == _ATTEMPTS or time.monotonic() >= deadline:
                     log.warning("image store unavailable", detail=error.details())
                     raise unavailable("The image store is unavailable: retry later, or send no new image.") from None
             await asyncio.sleep(_RETRY.delay_s(attempt, random.random()))  # noqa: S311
+
         missing = set(reply.missing)
         for image in request.images:
             self.remember(request.owner, image.digest, Lost() if image.digest in missing else kept)

@@ -5,7 +5,7 @@
 1. `output_schema` shows the model the schema of its answer.
 2. `template_input` converts the conversation to the data that templates expect. `control_tokens` keeps a client's text
    from forging the template's tokens.
-3. `fallbacks` rewrites whatever the template would leave out, which `probes` has found by trying it.
+3. `fallbacks` rewrites the messages that the template cannot render. `probes` has found those by trying the template.
 4. `jinja` renders the result.
 
 `images` carries images through all of these steps.

@@ -1,7 +1,9 @@
 """Render a conversation with a model's chat template (docs/api/prompts.md).
 
-`probes` finds the template's call format and abilities when it is loaded, and `fallbacks` supplies
-the abilities that turn out to be missing.
+A `ChatTemplate` lives in the tokenizer's child process, and renders the prompt of every chat. Many templates reject or
+drop messages that the APIs allow, such as a second system message. When a template is loaded, `probes` therefore tries
+it on short conversations, to find its tool call format and its `Abilities`. For each request, `fallbacks` then rewrites
+the messages that it could not render.
 """
 
 from __future__ import annotations
@@ -14,9 +16,9 @@ from segue_ingress.conversation.formats import CALL_FORMATS
 from segue_ingress.conversation.messages import Conversation
 from segue_ingress.templates import fallbacks
 from segue_ingress.templates.control_tokens import ControlTokens
-from segue_ingress.templates.images import images_of, render_parts, with_references, with_slots
+from segue_ingress.templates.images import images_of, render_parts, with_placeholders, with_references
 from segue_ingress.templates.jinja import JinjaTemplate, TemplateRenderError
-from segue_ingress.templates.model_files import ModelFiles
+from segue_ingress.templates.model_files import ModelFiles, TextOnly
 from segue_ingress.templates.output_schema import show_schema
 from segue_ingress.templates.probes import Probe
 from segue_ingress.templates.template_input import TemplateData, TemplateInput
@@ -26,6 +28,7 @@ __all__ = ["ChatTemplate", "FormatReason", "TemplateRenderError"]
 FormatReason = Literal["detected", "override", "generic", "unknown"]
 """Why a model has its call format. With `unknown`, the template asks for a format that no description matches."""
 
+# To leave the final message open, this is appended to it, and the rendered text is cut there.
 _CONTINUE_TAG = "SEGUE_CONTINUES_HERE"
 
 
@@ -50,33 +53,42 @@ class ChatTemplate:
         assert files.chat_template is not None
         self._control_tokens = control_tokens
         self._default_variables = files.template_kwargs
+
+        # Some models have a second template for conversations with tools.
         load = partial(JinjaTemplate, special_tokens=files.special_tokens, today=files.template_date)
         self._default = load(files.chat_template)
         self._tool_use = self._default if files.tool_template is None else load(files.tool_template)
         for template in {self._default, self._tool_use}:
             template.needs_parts = Probe(template, with_tools=False).needs_parts()
-        marker = "" if isinstance(files.images, str) else files.images.marker
-        self._marker = marker if control_tokens.pattern.search(marker) else ""  # A client could spell any other.
-        with_tools = Probe(self._tool_use, with_tools=True)
+
+        # An image's marker is usable only if it has a control token. A client could forge any other.
+        marker = "" if isinstance(files.images, TextOnly) else files.images.marker
+        self._image_marker = marker if control_tokens.pattern.search(marker) else ""
+
+        # Choose the format of calls. If the template does not list tools, Segue's generic prompt does.
+        tool_probe = Probe(self._tool_use, with_tools=True)
         is_generic = files.tool_call_parser == "generic"
-        self._lists_tools = not is_generic and with_tools.lists_tools()
-        detected = None if is_generic else with_tools.detect_format()
+        self._lists_tools = not is_generic and tool_probe.lists_tools()
+        detected = None if is_generic else tool_probe.detect_format()
         self.call_format, self.format_reason = _choose_format(files.tool_call_parser, detected, self._lists_tools)
-        # Calls in the history must look like those that the prompt asks for.
-        own_calls = self._lists_tools or detected == self.call_format
-        spelling = CALL_FORMATS[detected] if detected else None
-        self._default_abilities = self._tool_abilities = Probe(self._default, with_tools=False).abilities(
-            spelling, own_calls=own_calls, marker=self._marker
+
+        # The template may write the calls in the history only if they look like those that the prompt asks for.
+        find_abilities = partial(
+            Probe.abilities,
+            call_format=CALL_FORMATS[detected] if detected else None,
+            own_calls=self._lists_tools or detected == self.call_format,
+            image_marker=self._image_marker,
         )
-        if self._lists_tools:
-            self._tool_abilities = with_tools.abilities(spelling, own_calls=own_calls, marker=self._marker)
+        self._default_abilities = find_abilities(Probe(self._default, with_tools=False))
+        self._tool_abilities = find_abilities(tool_probe) if self._lists_tools else self._default_abilities
         self.splits_calls = not self._tool_abilities.parallel_calls
         self.source = (self._tool_use if self._lists_tools else self._default).source
 
     def render(self, conversation: Conversation) -> str:
-        """Return the prompt's text. Control tokens that the client spelt are marked (see `control_tokens`).
+        """Return the prompt's text.
 
-        Each image is written as its `images.reference`.
+        Control tokens in the client's strings are escaped (`control_tokens`), and each image is a short reference
+        (`images`). Both use lone surrogates, so the text is not valid Unicode.
 
         Raises:
             TemplateRenderError: If the template rejects the conversation.
@@ -84,14 +96,17 @@ class ChatTemplate:
         """
         images = images_of(conversation)
         if images:
-            text = with_references(self._render_escaped(with_slots(conversation, images), has_images=True), images)
+            text = self._render_escaped(with_placeholders(conversation, images), has_images=True)
+            text = with_references(text, images)
         else:
             text = self._render_escaped(conversation, has_images=False)
         return self._control_tokens.prune(text)
 
     def _render_escaped(self, conversation: Conversation, *, has_images: bool) -> str:
-        spelling = CALL_FORMATS[self.call_format]
+        call_format = CALL_FORMATS[self.call_format]
         can = self._tool_abilities if conversation.tools else self._default_abilities
+
+        # Convert the conversation to plain data, with the client's strings escaped.
         convert = TemplateInput(
             self._control_tokens,
             short_ids=self.call_format.startswith("mistral"),
@@ -107,22 +122,29 @@ class ChatTemplate:
             if not messages or "tool_calls" in messages[-1]:
                 raise TemplateRenderError("only a final message without tool calls can be continued")
             messages[-1]["content"] += f"{_CONTINUE_TAG} "
+
+        # Rewrite the parts that the template cannot render.
         if tools and not self._lists_tools:
-            messages = fallbacks.describe_tools(messages, tools, spelling)
+            messages = fallbacks.describe_tools(messages, tools, call_format)
             tools = []
-        messages = fallbacks.fit_messages(messages, can, spelling, has_images=has_images)
+        messages = fallbacks.fit_messages(messages, can, call_format, has_images=has_images)
+
         render = partial(
             self._render_fitted,
             tools=tools,
             add_generation_prompt=conversation.add_generation_prompt and not conversation.continue_final_message,
             variables=fallbacks.fit_variables(variables, can),
         )
-        as_parts = has_images and can.image_roles
-        text = render_parts(render, messages, can.image_roles, self._marker) if as_parts else render(messages)
+        if has_images and can.image_roles:
+            text = render_parts(render, messages, can.image_roles, self._image_marker)
+        else:
+            text = render(messages)
         return _cut_at_tag(text) if conversation.continue_final_message else text
 
     def _render_fitted(self, messages: list[TemplateData], *, tools: list[TemplateData], **options: Any) -> str:
-        render = partial((self._tool_use if tools else self._default).render, messages, **options)
+        """Render the messages. If the template fails, try again with simpler versions of the tools that it rejects."""
+        template = self._tool_use if tools else self._default
+        render = partial(template.render, messages, **options)
         try:
             return render(tools=tools or None)
         except TemplateRenderError:
@@ -132,13 +154,13 @@ class ChatTemplate:
             return render(tools=fitted)
 
     def _fit_tool(self, tool: TemplateData) -> TemplateData:
-        """Templates that walk through schemas each fail on other valid ones, so only an attempt can tell."""
-        for candidate in (tool, *fallbacks.plainer_tools(tool)):
+        """Return the most faithful version of a tool that renders. Each template fails on different valid schemas."""
+        for version in (tool, *fallbacks.plainer_tools(tool)):
             try:
-                self._tool_use.render([{"role": "user", "content": "?"}], tools=[candidate], add_generation_prompt=True)
+                self._tool_use.render([{"role": "user", "content": "?"}], tools=[version], add_generation_prompt=True)
             except TemplateRenderError:
                 continue
-            return candidate
+            return version
         return tool
 
 

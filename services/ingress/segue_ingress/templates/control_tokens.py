@@ -1,12 +1,18 @@
-"""Keep control tokens that a client spells out, such as `<|im_end|>`, from becoming real ones.
+"""Keep a control token that a client writes as text, such as `<|im_end|>`, from becoming a real one in the prompt.
 
-A chat template mixes its own text with the client's, so the origin of a token has to travel inside the text:
+A chat template mixes its own text with the client's, so the origin of a token has to travel inside the text. The
+client's tokens are interrupted by an escape character, `MARK`, which is shown here as `^`:
 
-1. `escape` puts `MARK` after each character of a client's string that begins a control token, such as `<`. Marking
-   only complete tokens would miss those that the template assembles by joining strings or by deleting a part of one.
-2. After rendering, `prune` keeps only the marks that interrupt a control token. Ordinary text is left without marks.
-3. The token cache hashes the marked text, so it tells a spelt token from a real one.
-4. `encode` removes the marks after the tokenizer has searched for its added tokens.
+    the client's message    a<b <|im_end|>
+    1. `escape`             a<^b <^|im_end|>
+    2. the template         <|im_start|>user a<^b <^|im_end|><|im_end|>
+    3. `prune`              <|im_start|>user a<b <^|im_end|><|im_end|>
+    4. `encode`             ordinary tokens for the first `<|im_end|>`, and the control token for the second
+
+`escape` marks every character that could begin a control token. Marking only complete tokens would miss those that the
+template assembles by joining strings or by deleting a part of one. `prune` then leaves ordinary text without marks.
+The token cache hashes the marked text, so it too tells a client's token from a real one. `encode` removes the marks
+only after the tokenizer has searched for its added tokens.
 """
 
 from __future__ import annotations
@@ -40,7 +46,9 @@ class MarkedText(str):
 
 def restore_marks(quoted: str) -> str:
     """Undo the backslash escaping of marks in a JSON text or a Python literal."""
-    return _QUOTED_MARK.sub(MARK, quoted.replace("\\\\", "\0")).replace("\0", "\\\\")  # Quoted text has no raw NUL.
+    # Escaped backslashes are hidden meanwhile, because they begin no escape. Quoted text has no raw NUL.
+    masked = quoted.replace("\\\\", "\0")
+    return _QUOTED_MARK.sub(MARK, masked).replace("\0", "\\\\")
 
 
 class ControlTokens:
@@ -61,12 +69,17 @@ class ControlTokens:
         self.pattern = re.compile(trie_pattern(self.ids) if self.ids else "(?!)")
         self._id_set = frozenset(self.ids.values())
         self._max_length = max(map(len, self.ids), default=0)
-        after_mark = {MARK, *(character for text in self.ids for character in text[1:3])}
-        self._needless_mark = re.compile(f"{MARK}(?!{trie_pattern(after_mark)})")
+
+        # `escape` marks these. A token that begins with a common character is marked only where it stands in full.
         self._openers = sorted({text[0] if text[0] in _OPENERS else text for text in self.ids})
-        # A template may search messages for a tag that is ordinary text to this tokenizer.
+        # A template may search messages for a tag that is ordinary text to this tokenizer, so those stay unmarked.
         self._plain_tags = [tag for tag in set(_TAG.findall(template_source)) if not self.pattern.search(tag)]
         self._mark_in_plain_tag = re.compile(MARK + trie_pattern(tag[1:] for tag in self._plain_tags))
+
+        # A mark can only interrupt a token before its second or third character, so `prune` drops others at once.
+        after_mark = {MARK, *(character for text in self.ids for character in text[1:3])}
+        self._needless_mark = re.compile(f"{MARK}(?!{trie_pattern(after_mark)})")
+
         self._tokenizer = tokenizer
         steps = [normalizers.Replace(_TOKENIZER_MARK, ""), tokenizer.normalizer]
         tokenizer.normalizer = normalizers.Sequence([step for step in steps if step is not None])
@@ -97,6 +110,7 @@ class ControlTokens:
         text = self._needless_mark.sub("", text)  # Source code has thousands, too many to examine one by one.
 
         def keep_if_needed(mark: re.Match[str]) -> str:
+            # Without marks, would a token begin in the two characters before this place and reach across it?
             before = text[max(0, mark.start() - 2) : mark.start()].replace(MARK, "")
             window = before + text[mark.end() : mark.end() + 2 * self._max_length].replace(MARK, "")
             matches = (self.pattern.match(window, start) for start in range(len(before)))
@@ -108,31 +122,44 @@ class ControlTokens:
         """Return the ids of `text`, in which marked control tokens count as ordinary characters."""
         if MARK not in text:  # The fast method leaves out the offsets.
             return list(self._tokenizer.encode_batch_fast([text], add_special_tokens=False)[0].ids)
+
         text = text.replace(MARK, _TOKENIZER_MARK)
         encoding = self._tokenizer.encode_batch([text], add_special_tokens=False)[0]
         ids = []
         for token, (start, end) in zip(encoding.ids, encoding.offsets, strict=True):
-            # Some added tokens are matched after normalization, and some vocabularies reach them by merges.
+            # A marked token may still come out, because some added tokens are matched after normalization, and some
+            # vocabularies reach them by merges. Its two sides are then encoded separately.
             if token in self and _TOKENIZER_MARK in text[start:end]:
-                ids += [i for part in text[start:end].split(_TOKENIZER_MARK) for i in self._encode_fragment(part)]
+                for fragment in text[start:end].split(_TOKENIZER_MARK):
+                    ids += self._encode_fragment(fragment)
             else:
                 ids.append(token)
         return ids
 
     def _encode_fragment(self, text: str) -> list[int]:
         """Encode part of a word, without the leading space that the whole pipeline may add."""
-        if self._tokenizer.decoder.decode(["Ġ"]) == " ":
+        is_byte_level = self._tokenizer.decoder.decode(["Ġ"]) == " "
+        if is_byte_level:
             byte_level = pre_tokenizers.ByteLevel(add_prefix_space=False, use_regex=False)
             text = "".join(word for word, _ in byte_level.pre_tokenize_str(text))
         return [token.id for token in self._tokenizer.model.tokenize(text.replace(" ", "▁"))]
 
 
 def trie_pattern(words: Iterable[str]) -> str:
-    """Match the longest of `words`. A flat alternation would try hundreds of special tokens at every `<`."""
-    branches = [
-        re.escape(first) + trie_pattern([word[1:] for word in group]) if first else ""
-        for first, group in groupby(sorted(words, reverse=True), key=lambda word: word[:1])
-    ]
+    """Return a regular expression that matches the longest of `words`, with their common prefixes factored out.
+
+    A flat alternation would try hundreds of special tokens at every `<`.
+
+    >>> trie_pattern(["<a>", "<ab>", "<c>"])
+    '<(?:c>|a(?:b>|>))'
+    """
+    branches = []
+    # The reverse order puts a word that has ended, whose branch is empty, after the longer words.
+    for first, group in groupby(sorted(words, reverse=True), key=lambda word: word[:1]):
+        if first:
+            branches.append(re.escape(first) + trie_pattern([word[1:] for word in group]))
+        else:
+            branches.append("")
     return branches[0] if len(branches) == 1 else f"(?:{'|'.join(branches)})"
 
 
@@ -144,7 +171,9 @@ def _is_control(token: AddedToken, template_source: str) -> bool:
     text = token.content
     if token.special:
         return len(text.strip()) > 1
-    return bool(_TAG.fullmatch(text)) and (text in template_source or not _HTML_TAG.fullmatch(text))
+    if not _TAG.fullmatch(text):
+        return False
+    return text in template_source or not _HTML_TAG.fullmatch(text)
 
 
 def _mark(text: str) -> str:

@@ -1,19 +1,29 @@
-"""Rewrite escaped messages, tools and variables into a form that a template renders in full (docs/api/prompts.md).
+"""Rewrite messages, tools and variables into a form that a chat template renders in full (docs/api/prompts.md).
 
-A rewrite of a message depends only on its neighbours, so a conversation keeps its prefix as it grows.
+Many templates reject or silently drop input that the APIs allow. `probes.Abilities` records which input a template can
+render, and `chat_template` calls this module for each request to rewrite the rest. For a template with no system role
+and no tools, for example:
+
+    system: Be brief.                     user: Be brief. Weather?
+    user: Weather?                  ->
+    assistant: calls weather()            assistant: <tool_call>{"name": "weather", ...}</tool_call>
+    tool: Sunny.                          user: <tool_response>Sunny.</tool_response>
+
+Messages are dictionaries as transformers passes them to templates, with the client's strings already escaped. A rewrite
+of a message depends only on its neighbours, so a growing conversation keeps its prefix, and thus its KV cache.
 """
 
 from __future__ import annotations
 
 import json
 from collections import defaultdict, deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from itertools import groupby, takewhile
-from typing import Any
+from typing import Any, NamedTuple
 
 from segue.models.template_variables import EFFORTS, THINKING_SWITCHES
 from segue_ingress.conversation.formats import CallFormat, JsonArguments
-from segue_ingress.templates.images import SLOT
+from segue_ingress.templates.images import PLACEHOLDER
 from segue_ingress.templates.probes import Abilities
 from segue_ingress.templates.template_input import REASONING_KEYS, TemplateData, reasoning_as_part
 
@@ -34,10 +44,14 @@ _MOVED_IMAGE = "(image in the next message)"
 _JSON_TYPES = ("string", "integer", "number", "boolean", "array", "object")
 
 
-def describe_tools(messages: Messages, tools: Sequence[TemplateData], spelling: CallFormat) -> Messages:
-    """Begin the system message with the generic tool prompt. Users of one agent share its tools, but not its text."""
-    is_json = spelling.arguments == JsonArguments()
-    example = spelling.spell([("<function-name>", "<arguments-as-json-object>" if is_json else {"NAME": "VALUE"})])
+def describe_tools(messages: Messages, tools: Sequence[TemplateData], call_format: CallFormat) -> Messages:
+    """Begin the system message with the generic tool prompt, for a template that does not list tools.
+
+    It comes first so that all users of one agent share that prefix, even if their system messages differ.
+    """
+    is_json = call_format.arguments == JsonArguments()
+    example_arguments = "<arguments-as-json-object>" if is_json else {"NAME": "VALUE"}
+    example = call_format.spell([("<function-name>", example_arguments)])
     listing = "\n".join(json.dumps(tool, ensure_ascii=False) for tool in tools)
     prompt = {"role": "system", "content": _TOOL_PROMPT.format(tools=listing, example=example)}
     if messages and messages[0]["role"] == "system":
@@ -45,27 +59,45 @@ def describe_tools(messages: Messages, tools: Sequence[TemplateData], spelling: 
     return [prompt, *messages]
 
 
-def fit_messages(messages: Messages, can: Abilities, spelling: CallFormat, *, has_images: bool) -> Messages:
-    """Apply the rewrites that a template needs. Calls that it cannot write are spelt as `spelling` says."""
-    rewrites: list[tuple[bool, Callable[[Messages], Messages]]] = [
-        (False, lambda messages: _pair_results(messages, numbered=spelling.numbered)),
-        (can.empty_messages, _fill_empty),
-        (can.without_user or not can.system, _ensure_user),
-        (can.text_with_reasoning, _move_text_into_reasoning),
-        (can.text_before_calls, lambda messages: _split_text_from_calls(messages, can.reasoning_without_calls)),
-        (can.parallel_calls, _interleave_calls),
-        (can.lone_results, lambda messages: _inline_results(messages, keep_paired=can.results)),
-        (can.calls, lambda messages: [_inline_calls(message, spelling) for message in messages]),
-        (can.system, _inline_system),
-        (can.late_system, _inline_late_system),
-        (not has_images, lambda messages: _move_images(messages, {"system", "tool"} - can.image_roles)),
-        (can.assistant_first, _begin_with_user),
-        (can.repeated_roles, _merge_repeated_roles),
-        (can.user_after_result, _merge_user_into_result),
-        (can.reasoning_field, lambda messages: [reasoning_as_part(message) for message in messages]),
-    ]
-    for is_needless, rewrite in rewrites:
-        messages = messages if is_needless else rewrite(messages)
+def fit_messages(messages: Messages, can: Abilities, call_format: CallFormat, *, has_images: bool) -> Messages:
+    """Apply the rewrites that a template needs. Calls that it cannot write become text in `call_format`."""
+    messages = _pair_results(messages, numbered=call_format.numbered)
+    if not can.empty_messages:
+        messages = _fill_empty(messages)
+    if can.system and not can.without_user:  # Without a system role, the system message becomes the user's below.
+        messages = _ensure_user(messages)
+
+    # Calls and their results.
+    if not can.text_with_reasoning:
+        messages = _move_text_into_reasoning(messages)
+    if not can.text_before_calls:
+        messages = _split_text_from_calls(messages, text_takes_reasoning=can.reasoning_without_calls)
+    if not can.parallel_calls:
+        messages = _interleave_calls(messages)
+    if not can.lone_results:
+        messages = _inline_results(messages, keep_paired=can.results)
+    if not can.calls:
+        messages = [_inline_calls(message, call_format) for message in messages]
+
+    # System messages and images.
+    if not can.system:
+        messages = _inline_system(messages)
+    if not can.late_system:
+        messages = _inline_late_system(messages)
+    if has_images:
+        messages = _move_images(messages, {"system", "tool"} - can.image_roles)
+
+    # The order of roles comes late, because the rewrites above add user and assistant messages.
+    if not can.assistant_first:
+        messages = _begin_with_user(messages)
+    if not can.repeated_roles:
+        messages = _merge_repeated_roles(messages)
+    if not can.user_after_result:
+        messages = _merge_user_into_result(messages)
+
+    # This comes last, because the other rewrites expect the content to be a string.
+    if not can.reasoning_field:
+        messages = [reasoning_as_part(message) for message in messages]
     return messages
 
 
@@ -73,7 +105,9 @@ def with_defaults(variables: Mapping[str, Any], defaults: Mapping[str, Any]) -> 
     """Add the operator's variables, except for those that contradict the request on whether the model thinks."""
     stated = (_thinks(name, variables.get(name)) for name in (*THINKING_SWITCHES, "reasoning_effort"))
     thinks = next((value for value in stated if value is not None), None)
-    kept = {name: value for name, value in defaults.items() if thinks is None or _thinks(name, value) in (None, thinks)}
+    if thinks is None:
+        return {**defaults, **variables}
+    kept = {name: value for name, value in defaults.items() if _thinks(name, value) in (None, thinks)}
     return {**kept, **variables}
 
 
@@ -88,15 +122,18 @@ def fit_variables(variables: Mapping[str, Any], can: Abilities) -> dict[str, Any
     """Translate the thinking switch and the reasoning effort into the variables and values that a template knows."""
     fitted = dict(variables)
     thinks = next((fitted[name] for name in THINKING_SWITCHES if isinstance(fitted.get(name), bool)), None)
+
+    # A template without a switch may take an effort instead.
     if thinks is not None and can.thinking_switch:
         fitted.setdefault(can.thinking_switch, thinks)
     elif thinks is False and can.efforts:
         fitted["reasoning_effort"] = "none"
     elif thinks and "none" in can.efforts:
         fitted.setdefault("reasoning_effort", "medium")
+
     effort = fitted.get("reasoning_effort")
     if effort in EFFORTS and effort not in can.efforts:
-        # The nearest effort that still reasons is taken, and the higher one of two.
+        # Take the nearest effort that the template knows, other than "none". The higher effort wins a tie.
         known = [name for name in reversed(can.efforts) if name != "none"] or [effort]
         fitted["reasoning_effort"] = min(known, key=lambda name: abs(EFFORTS.index(name) - EFFORTS.index(effort)))
     return fitted
@@ -117,8 +154,9 @@ def plainer_tools(tool: TemplateData) -> list[TemplateData]:
         "required": [name for name in properties if name in required],
     }
     description = f"{function['description']} The arguments' JSON schema: {json.dumps(schema, ensure_ascii=False)}"
-    changes = [{"parameters": schema}, {"description": description.lstrip(), "parameters": flat}]
-    return [tool | {"function": function | change} for change in changes]
+    completed = function | {"parameters": schema}
+    flattened = function | {"description": description.lstrip(), "parameters": flat}
+    return [tool | {"function": completed}, tool | {"function": flattened}]
 
 
 def _main_type(schema: Any) -> str:
@@ -126,39 +164,67 @@ def _main_type(schema: Any) -> str:
     return next((name for name in _JSON_TYPES if name in str(declared)), "string")
 
 
+class _Turn(NamedTuple):
+    """A message, and the results of its calls by the index of the call."""
+
+    message: TemplateData
+    results: dict[int, TemplateData]
+
+
 def _pair_results(messages: Messages, *, numbered: bool) -> Messages:
-    """Follow each message's calls with their results in the same order, since most templates show no ids."""
-    turns: list[tuple[TemplateData, dict[int, TemplateData]]] = []  # Messages, and their results by call.
-    waiting: dict[str, deque[tuple[dict[int, TemplateData], int]]] = defaultdict(deque)
-    for message in _join_split_calls(messages):
-        if message["role"] == "tool" and (queue := waiting[message["tool_call_id"]]):
-            results, index = queue.popleft()
-            results[index] = message
-            continue
-        turns.append((message, {}))
-        calls = message.get("tool_calls", ())
-        waiting.update({call["id"]: deque() for call in calls})  # Some clients use the same ids in every turn.
-        for index, call in enumerate(calls):
-            waiting[call["id"]].append((turns[-1][1], index))
+    """Follow each message's calls with their results in the same order, since most templates show no ids.
+
+    With `numbered`, ids are replaced by Kimi's `functions.NAME:NUMBER`, which is all that its prompt shows of a name.
+    """
     paired: Messages = []
-    remaining = deque(turns)
-    number = 0
+    remaining = deque(_match_results_by_id(_join_split_calls(messages)))
+    earlier_calls = 0
     while remaining:
         message, results = remaining.popleft()
+        if not message.get("tool_calls"):
+            paired.append(message)
+            continue
+
         calls = []
-        answers = []
-        for index, call in enumerate(message.get("tool_calls", ())):
-            if index not in results and remaining and remaining[0][0]["role"] == "tool":
-                results[index] = remaining.popleft()[0]  # Its id matches no call.
-            name = call["function"]["name"]
-            # Kimi's ids are its calls' only names, and its template would take a result's name for the role.
-            calls.append(call | {"id": f"functions.{name}:{number + index}"} if numbered else call)
+        result_messages = []
+        for index, call in enumerate(message["tool_calls"]):
+            # A call without a result takes the next result whose id has matched no call.
+            if index not in results and remaining and remaining[0].message["role"] == "tool":
+                results[index] = remaining.popleft().message
             result = results.get(index, {"role": "tool", "content": _NO_RESULT})
-            answers.append(({} if numbered else {"name": name}) | result | {"tool_call_id": calls[-1]["id"]})
-        number += len(calls)
-        paired.append(message | {"tool_calls": calls} if calls else message)
-        paired += answers if results or remaining else []
+            name = call["function"]["name"]
+            if numbered:  # The result gets no name, which Kimi's template would take for the role.
+                call = call | {"id": f"functions.{name}:{earlier_calls + index}"}
+            else:
+                result = {"name": name} | result
+            calls.append(call)
+            result_messages.append(result | {"tool_call_id": call["id"]})
+        earlier_calls += len(calls)
+
+        paired.append(message | {"tool_calls": calls})
+        if results or remaining:  # Calls that end the conversation get no invented results.
+            paired += result_messages
     return paired
+
+
+def _match_results_by_id(messages: Messages) -> list[_Turn]:
+    """Attach each result to the latest message that has an unanswered call with its id. Other results stay in place."""
+    turns: list[_Turn] = []
+    unanswered: dict[str, deque[tuple[_Turn, int]]] = defaultdict(deque)  # By id: the turn and the call's index.
+    for message in messages:
+        if message["role"] == "tool" and unanswered[message["tool_call_id"]]:
+            turn, index = unanswered[message["tool_call_id"]].popleft()
+            turn.results[index] = message
+            continue
+
+        turn = _Turn(message, {})
+        turns.append(turn)
+        calls = message.get("tool_calls", ())
+        for call in calls:  # Some clients use the same ids in every turn, so earlier calls with them are forgotten.
+            unanswered[call["id"]] = deque()
+        for index, call in enumerate(calls):
+            unanswered[call["id"]].append((turn, index))
+    return turns
 
 
 def _join_split_calls(messages: Messages) -> Messages:
@@ -167,12 +233,16 @@ def _join_split_calls(messages: Messages) -> Messages:
     runs = _runs(messages)
     for index, run in enumerate(runs):
         before_result = index + 1 < len(runs) and runs[index + 1][0]["role"] == "tool"
-        start = next((i for i, message in enumerate(run) if "tool_calls" in message), None)
-        joined += [*run[:start], _merge(run[start:])] if before_result and start is not None else run
+        first_call = next((i for i, message in enumerate(run) if "tool_calls" in message), None)
+        if before_result and first_call is not None:
+            joined += [*run[:first_call], _merge(run[first_call:])]
+        else:
+            joined += run
     return joined
 
 
 def _fill_empty(messages: Messages) -> Messages:
+    """Drop empty system messages, and give other empty messages some text."""
     kept = [message for message in messages if message["content"] or message["role"] != "system"]
     return [m if m["content"] or "tool_calls" in m else m | {"content": _EMPTY} for m in kept]
 
@@ -182,6 +252,7 @@ def _ensure_user(messages: Messages) -> Messages:
 
 
 def _begin_with_user(messages: Messages) -> Messages:
+    """Put a user message after the leading system messages, unless one is there."""
     start = len(_leading_system(messages))
     if messages[start:] and messages[start]["role"] == "user":
         return messages
@@ -189,17 +260,21 @@ def _begin_with_user(messages: Messages) -> Messages:
 
 
 def _move_text_into_reasoning(messages: Messages) -> Messages:
-    """gpt-oss's template writes either of the two as the analysis that precedes a call."""
-    return [
-        m | dict.fromkeys(REASONING_KEYS, f"{m['reasoning']}\n\n{m['content']}") | {"content": ""}
-        if m["content"] and "tool_calls" in m and "reasoning" in m
-        else m
-        for m in messages
-    ]
+    """Append the text before calls to the reasoning. gpt-oss's template has only one place for the two."""
+    moved = []
+    for message in messages:
+        if message["content"] and "tool_calls" in message and "reasoning" in message:
+            reasoning = f"{message['reasoning']}\n\n{message['content']}"
+            message = message | dict.fromkeys(REASONING_KEYS, reasoning) | {"content": ""}
+        moved.append(message)
+    return moved
 
 
-def _split_text_from_calls(messages: Messages, text_takes_reasoning: bool) -> Messages:
-    """Llama 3's templates would drop the text, and Gemma 4's would end the turn with it, after the results."""
+def _split_text_from_calls(messages: Messages, *, text_takes_reasoning: bool) -> Messages:
+    """Give the text before calls a message of its own, which gets the reasoning too if `text_takes_reasoning`.
+
+    Llama 3's templates would drop that text, and Gemma 4's would end the turn with it, after the results.
+    """
     split = []
     for message in messages:
         if "tool_calls" not in message:
@@ -223,30 +298,34 @@ def _interleave_calls(messages: Messages) -> Messages:
             interleaved.append(message | {"tool_calls": calls[:1]})
             later += (_calls_only([call]) for call in calls[1:])
         else:
-            interleaved += [message, later.popleft()] if later else [message]
+            interleaved.append(message)
+            if later:  # This was the result of the previous call, so the next call can follow.
+                interleaved.append(later.popleft())
     return [*interleaved, *later]
 
 
 def _inline_results(messages: Messages, *, keep_paired: bool) -> Messages:
-    """Write results into user turns. With `keep_paired`, only do so for those that follow no call."""
+    """Write results into user turns. With `keep_paired`, only do so for results that follow no call."""
     marked = []
     is_paired = False
     for message in messages:
         if message["role"] != "tool":
             is_paired = keep_paired and "tool_calls" in message
         elif not is_paired:
+            # This temporary role tells `_merge_into_user` which messages to merge.
             message = {"role": "inline", "content": f"<tool_response>\n{message['content']}\n</tool_response>"}
         marked.append(message)
     return _merge_into_user(marked, "inline", "\n")
 
 
-def _inline_calls(message: TemplateData, spelling: CallFormat) -> TemplateData:
+def _inline_calls(message: TemplateData, call_format: CallFormat) -> TemplateData:
+    """Append a message's calls to its text."""
     if "tool_calls" not in message:
         return message
-    calls = spelling.spell(
-        [(call["function"]["name"], call["function"]["arguments"]) for call in message["tool_calls"]]
-    )
-    return _without_calls(message) | {"content": "\n".join(filter(None, (message["content"].rstrip(), calls)))}
+    functions = [call["function"] for call in message["tool_calls"]]
+    calls = call_format.spell([(function["name"], function["arguments"]) for function in functions])
+    text = message["content"].rstrip()
+    return _without_calls(message) | {"content": f"{text}\n{calls}" if text else calls}
 
 
 def _inline_system(messages: Messages) -> Messages:
@@ -263,10 +342,10 @@ def _move_images(messages: Messages, roles: set[str]) -> Messages:
     """Show the images of `roles` in a user turn. It follows the last of adjacent results, which must stay together."""
     moved: Messages = []
     for run in _runs(messages):
-        slots = "".join(SLOT.findall(_join(run, "content"))) if run[0]["role"] in roles else ""
-        if slots:
-            run = [message | {"content": SLOT.sub(_MOVED_IMAGE, message["content"])} for message in run]
-            run.append({"role": "user", "content": slots})
+        placeholders = "".join(PLACEHOLDER.findall(_join(run, "content"))) if run[0]["role"] in roles else ""
+        if placeholders:
+            run = [message | {"content": PLACEHOLDER.sub(_MOVED_IMAGE, message["content"])} for message in run]
+            run.append({"role": "user", "content": placeholders})
         moved += run
     return moved
 
@@ -279,7 +358,7 @@ def _merge_repeated_roles(messages: Messages) -> Messages:
 
 
 def _merge_user_into_result(messages: Messages) -> Messages:
-    """The alternative is to invent an assistant turn between the two, which the model would learn to imitate."""
+    """Append user messages to a result before them. The model would learn to imitate an invented assistant turn."""
     runs: list[Messages] = []
     for message in messages:
         if message["role"] == "user" and runs and runs[-1][0]["role"] == "tool":
@@ -319,6 +398,7 @@ def _join(messages: Messages, key: str, separator: str = "\n\n") -> str:
 
 
 def _runs(messages: Messages) -> list[Messages]:
+    """Group adjacent messages that have the same role."""
     return [list(run) for _, run in groupby(messages, key=lambda message: message["role"])]
 
 

@@ -2,7 +2,7 @@
 
 The Jinja options, filters and globals match those of transformers, so a conversation becomes the text that the model
 was trained on. Templates are third-party code, so they run in a sandbox and receive only plain data. The sandbox
-limits neither time nor memory; `tokenizer_process` does.
+limits neither time nor memory, so the ingress renders only in a child process (`tokenizing.tokenizer_process`).
 """
 
 from __future__ import annotations
@@ -24,6 +24,8 @@ from segue_ingress.templates.control_tokens import MARK, MarkedText, restore_mar
 
 _MAX_CHARACTERS = 10 << 20
 _ENCODER = json.JSONEncoder(ensure_ascii=False)  # `json.dumps` would build one for each value.
+
+# `_Sandbox` returns these types and attributes without Jinja's checks.
 _DATA_TYPES = frozenset({bool, int, str, MarkedText, list, dict})
 _DICT_ATTRIBUTES = frozenset(dir(dict))
 _TEXT_METHODS = frozenset({"endswith", "lstrip", "replace", "rstrip", "split", "startswith", "strip"})
@@ -85,20 +87,23 @@ class JinjaTemplate:
         variables = variables or {}
         if self.needs_parts:
             messages = [text_as_part(message) for message in messages]
-        own = {
+
+        server_variables = {
             "messages": messages,
             "tools": tools,
             "add_generation_prompt": add_generation_prompt,
             "strftime_now": self._strftime_now,
             **self._special_tokens,
         }
-        reserved = variables.keys() & {*own, *_ENVIRONMENT.globals}
+        reserved = variables.keys() & {*server_variables, *_ENVIRONMENT.globals}
         if reserved:
             message = f"The template variable {min(reserved)!r} is set by the server: remove it."
             raise bad_request(message, "chat_template_kwargs", "invalid_value")
+
         try:
-            return _join_bounded(self._template.generate({"documents": None, **variables, **own}))
+            return _join_bounded(self._template.generate({"documents": None, **variables, **server_variables}))
         except Exception as error:  # A template can raise anything when it meets data of an unexpected shape.
+            # The message may quote escaped text, whose lone surrogates a response cannot carry.
             reason = abbreviate(str(error), 1_000).replace(MARK, "").encode(errors="replace").decode()
             raise TemplateRenderError(reason or type(error).__name__) from error
 
@@ -145,7 +150,9 @@ def _tojson(
     separators: tuple[str, str] | None = None,
     sort_keys: bool = False,
 ) -> str:
-    if not (ensure_ascii or sort_keys) and indent is None and separators is None:
+    """transformers' `tojson` filter, which unlike Jinja's does not escape HTML."""
+    has_default_layout = indent is None and separators is None
+    if has_default_layout and not ensure_ascii and not sort_keys:
         return _ENCODER.encode(value)
     text = json.dumps(value, ensure_ascii=ensure_ascii, indent=indent, separators=separators, sort_keys=sort_keys)
     return restore_marks(text) if ensure_ascii else text
@@ -184,8 +191,10 @@ class _Sandbox(ImmutableSandboxedEnvironment):
             return obj[attribute] if attribute in obj else jinja2.Undefined(None, obj, attribute)
         if attribute in _SAFE_ATTRIBUTES.get(kind, ()):
             return getattr(obj, attribute)
-        if kind is _Namespace and attribute[:1] != "_" and type(value := obj._variables.get(attribute)) in _DATA_TYPES:
-            return value
+        if kind is _Namespace and attribute[:1] != "_":
+            value = obj._variables.get(attribute)
+            if type(value) in _DATA_TYPES:
+                return value
         return super().getattr(obj, attribute)
 
     def call(

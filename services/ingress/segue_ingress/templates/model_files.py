@@ -1,5 +1,7 @@
 """Parse the tokenizer and configuration in a model's bundle (`segue.models.bundle`). No code in them is run.
 
+The tokenizer's child process calls `parse_model_files` once for each bundle that a worker has published.
+
 Only `tokenizer.json` is required. `tokenizer_config.json`, `chat_template.jinja`, `generation_config.json` and
 `config.json` are used if they exist.
 """
@@ -11,7 +13,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from datetime import date
 from pathlib import Path
-from typing import Any, get_args
+from typing import Any, NamedTuple, get_args
 
 from tokenizers import Tokenizer
 
@@ -32,18 +34,37 @@ GEMMA_TEMPLATE = Path(__file__).with_name("gemma3.jinja")
 _MAX_EOS_IDS = 256
 _MAX_IMAGE_TOKENS = 1 << 17
 _MAX_IMAGE_TEXT = 600  # The characters of a marker, or of the reason for having no rule.
-_SAMPLING_RANGES: dict[str, tuple[type[float], float, float]] = {
-    "temperature": (float, 0, 100),
-    "top_p": (float, 0, 1),
-    "top_k": (int, -1, 1 << 30),
-    "min_p": (float, 0, 1),
-    "repetition_penalty": (float, 0.01, 100),
-    "max_new_tokens": (int, 1, 1 << 30),
+
+
+class _Range(NamedTuple):
+    kind: type[float]
+    low: float
+    high: float
+
+
+_SAMPLING_RANGES = {
+    "temperature": _Range(float, low=0, high=100),
+    "top_p": _Range(float, low=0, high=1),
+    "top_k": _Range(int, low=-1, high=1 << 30),
+    "min_p": _Range(float, low=0, high=1),
+    "repetition_penalty": _Range(float, low=0.01, high=100),
+    "max_new_tokens": _Range(int, low=1, high=1 << 30),
 }
 
 
 class BundleError(ValueError):
     """A bundle's files are unusable, or fail on one input. The message names the problem."""
+
+
+@dataclass(frozen=True)
+class TextOnly:
+    """The model takes no images. `reason` is a clause that clients see, such as "it has no vision encoder"."""
+
+    reason: str
+
+
+_TEXT_ONLY_ENGINE = TextOnly("its engine takes only text")
+_UNKNOWN_IMAGE_RULE = TextOnly("this ingress does not understand the workers' rule for images: upgrade it")
 
 
 @dataclass(frozen=True)
@@ -68,8 +89,8 @@ class ModelFiles:
     """The operator's defaults for the variables of templates."""
     tool_call_parser: str | None = None
     """The operator's choice among the keys of `CALL_FORMATS` and `generic`, or None to detect the format."""
-    images: ImageRule | str = "its engine takes only text"
-    """The rule for images, or the reason why the model is text-only."""
+    images: ImageRule | TextOnly = _TEXT_ONLY_ENGINE
+    """The template's marker for an image and its number of tokens, if the model takes images."""
 
 
 def parse_model_files(files: Mapping[str, bytes]) -> ModelFiles:
@@ -84,24 +105,19 @@ def parse_model_files(files: Mapping[str, bytes]) -> ModelFiles:
         raise BundleError(f"{TOKENIZER} is not a valid tokenizer: {error}") from error
     tokenizer.no_truncation()
     tokenizer.no_padding()
+
     tokenizer_config = _parse_json(files, "tokenizer_config.json")
     config = _parse_json(files, "config.json")
     generation_config = _parse_json(files, "generation_config.json")
-    text_config = config.get("text_config") if isinstance(config.get("text_config"), dict) else {}
-    special_tokens = {
-        name: token for name in SPECIAL_TOKENS if (token := _token_text(tokenizer_config.get(name))) is not None
-    }
-    eos = [tokenizer.token_to_id(special_tokens["eos_token"])] if "eos_token" in special_tokens else []
-    for source in (generation_config, config, text_config or {}):
-        configured = source.get("eos_token_id")
-        eos += configured if isinstance(configured, list) else [configured]
-    eos_ids = frozenset(token for token in eos if type(token) is int and 0 <= token < 1 << 31)
-    if len(eos_ids) > _MAX_EOS_IDS:
-        raise BundleError(f"eos_token_id lists {len(eos_ids)} tokens, and the limit is {_MAX_EOS_IDS}")
+    special_tokens = _special_tokens(tokenizer_config)
+    eos_ids = _eos_ids(tokenizer, special_tokens, config, generation_config)
+
     templates = _find_chat_templates(files, tokenizer_config, config)
     if not all(isinstance(source, str) and len(source) <= MAX_TEMPLATE_BYTES for source in templates.values()):
         raise BundleError(f"a chat template is not a text of at most {MAX_TEMPLATE_BYTES} characters")
+
     overrides = _parse_overrides(files)
+    pinned_date = overrides.get("chat_template_date")
     return ModelFiles(
         tokenizer=tokenizer,
         special_tokens=special_tokens,
@@ -111,28 +127,63 @@ def parse_model_files(files: Mapping[str, bytes]) -> ModelFiles:
         tool_template=templates.get("tool_use"),
         sampling_defaults=_sampling_defaults(generation_config),
         tokenizer_digest=bytes.fromhex(tokenizer_digest(files)),
-        template_date=date.fromisoformat(day) if (day := overrides.get("chat_template_date")) else None,
+        template_date=date.fromisoformat(pinned_date) if pinned_date else None,
         template_kwargs=dict(overrides.get("default_chat_template_kwargs", {})),
         tool_call_parser=overrides.get("tool_call_parser"),
-        images=_parse_images(files[IMAGES]) if IMAGES in files else ModelFiles.images,
+        images=_parse_images(files[IMAGES]) if IMAGES in files else _TEXT_ONLY_ENGINE,
     )
 
 
-def _parse_images(content: bytes) -> ImageRule | str:
-    """Return the workers' rule or reason. An unusable rule leaves the model text-only."""
+def _special_tokens(tokenizer_config: Mapping[str, Any]) -> dict[str, str]:
+    """Return the text of each special token, which is configured as a string or as an object with `content`."""
+    tokens = {}
+    for name in SPECIAL_TOKENS:
+        token = tokenizer_config.get(name)
+        text = token.get("content") if isinstance(token, dict) else token
+        if isinstance(text, str):
+            tokens[name] = text
+    return tokens
+
+
+def _eos_ids(
+    tokenizer: Tokenizer,
+    special_tokens: Mapping[str, str],
+    config: Mapping[str, Any],
+    generation_config: Mapping[str, Any],
+) -> frozenset[int]:
+    """Return every id that any of the files names as the end of a sequence."""
+    sources = [generation_config, config]
+    if isinstance(config.get("text_config"), dict):  # Multimodal models nest their language model's configuration.
+        sources.append(config["text_config"])
+
+    named = [tokenizer.token_to_id(special_tokens["eos_token"])] if "eos_token" in special_tokens else []
+    for source in sources:
+        configured = source.get("eos_token_id")
+        named += configured if isinstance(configured, list) else [configured]
+
+    eos_ids = frozenset(token for token in named if type(token) is int and 0 <= token < 1 << 31)
+    if len(eos_ids) > _MAX_EOS_IDS:
+        raise BundleError(f"eos_token_id lists {len(eos_ids)} tokens, and the limit is {_MAX_EOS_IDS}")
+    return eos_ids
+
+
+def _parse_images(content: bytes) -> ImageRule | TextOnly:
+    """Parse the workers' JSON, which is a rule, or a string with the reason for having none."""
     try:
         given = json.loads(content)
         if isinstance(given, str):
-            return given[:_MAX_IMAGE_TEXT].encode(errors="replace").decode() or ModelFiles.images
+            reason = given[:_MAX_IMAGE_TEXT].encode(errors="replace").decode()  # This replaces lone surrogates.
+            return TextOnly(reason) if reason else _TEXT_ONLY_ENGINE
+
         rule = ImageRule(**given)
         # The ingress's own process applies the rule, so it must neither overflow nor take long for the largest image.
-        is_plain = all(type(value) is int and 0 < value < 1 << 31 for value in rule.settings.values())
+        has_small_integers = all(type(value) is int and 0 < value < 1 << 31 for value in rule.settings.values())
         has_marker = 1 < len(rule.marker.encode()) <= _MAX_IMAGE_TEXT
-        if is_plain and has_marker and rule.tokens(MAX_SIDE, MAX_SIDE) <= _MAX_IMAGE_TOKENS:
+        if has_small_integers and has_marker and rule.tokens(MAX_SIDE, MAX_SIDE) <= _MAX_IMAGE_TOKENS:
             return rule
     except (ValueError, TypeError, LookupError, AttributeError, RecursionError, MemoryError):
         pass
-    return "this ingress does not understand the workers' rule for images: upgrade it"
+    return _UNKNOWN_IMAGE_RULE
 
 
 def _parse_json(files: Mapping[str, bytes], name: str) -> dict[str, Any]:
@@ -146,7 +197,7 @@ def _parse_json(files: Mapping[str, bytes], name: str) -> dict[str, Any]:
 
 
 def _parse_overrides(files: Mapping[str, bytes]) -> dict[str, Any]:
-    """Return the workers' settings. One from a later release could change the prompt, so it must not be ignored."""
+    """Return the workers' settings. A setting from a later release could change the prompt, so it is an error."""
     overrides = _parse_json(files, OVERRIDES)
     known = {"chat_template_date", "default_chat_template_kwargs", "tool_call_parser", "aliases"}
     unknown = overrides.keys() - known
@@ -156,13 +207,6 @@ def _parse_overrides(files: Mapping[str, bytes]) -> dict[str, Any]:
     if parser not in (None, *get_args(ToolCallParser)):
         raise BundleError(f"the workers set tool_call_parser to {parser!r}, unknown to this ingress: upgrade it")
     return overrides
-
-
-def _token_text(value: object) -> str | None:
-    """Return a special token's text, which is configured as a string or as an object with `content`."""
-    if isinstance(value, dict):
-        value = value.get("content")
-    return value if isinstance(value, str) else None
 
 
 def _sampling_defaults(generation_config: Mapping[str, Any]) -> dict[str, float]:

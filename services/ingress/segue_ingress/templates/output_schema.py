@@ -1,7 +1,9 @@
 """Show the model the JSON schema of its answer (docs/api/prompts.md, "Output schemas").
 
-The schema is appended to a message near the end, so all text before it is the same with any schema or none. A message
-of its own would not do: many templates take a late system message only as a user's, and then drop earlier reasoning.
+A grammar enforces the schema, but the model answers better if it has seen it, so `chat_template` adds it to the prompt.
+It is appended to a message near the end, so that all text before it, and its KV cache, is the same with any schema or
+none. It gets no system message of its own, because many templates treat a late one as a user's, and then drop earlier
+reasoning.
 """
 
 from __future__ import annotations
@@ -13,8 +15,8 @@ from dataclasses import replace
 
 from segue_ingress.conversation.messages import Conversation, Message
 
-# The schema stays on its message until this many characters follow, so that a step of a tool loop usually repeats the
-# whole previous prompt. About as much is computed again when the schema moves on or changes.
+# The schema stays on its message until this many characters follow, so that a request of a tool loop usually repeats
+# the whole previous prompt. About as much is computed again when the schema moves on or changes.
 _MAX_CHARACTERS_BEHIND = 4_096
 
 
@@ -24,8 +26,12 @@ def show_schema(conversation: Conversation) -> Sequence[Message]:
     messages = list(conversation.messages)
     if source is None:
         return messages
-    heading = "Your final answer must be JSON that matches this schema" + (f" ({source.name}):" if source.name else ":")
-    note = "\n".join(filter(None, (heading, source.description, json.dumps(source.schema, ensure_ascii=False))))
+
+    label = f" ({source.name})" if source.name else ""
+    heading = f"Your final answer must be JSON that matches this schema{label}:"
+    lines = (heading, source.description, json.dumps(source.schema, ensure_ascii=False))
+    note = "\n".join(filter(None, lines))
+
     index = _find_place(messages[:-1] if conversation.continue_final_message else messages)
     if index is None:
         return [Message("user", note), *messages]
@@ -36,12 +42,14 @@ def show_schema(conversation: Conversation) -> Sequence[Message]:
 def _find_place(messages: Sequence[Message]) -> int | None:
     """Return the index of the last user message, or of a later result or system message if that is too far back."""
     place = None
-    behind = math.inf
+    behind = math.inf  # The characters that follow `place`.
     for index, message in enumerate(messages):
         behind += len(message.content) + len(message.reasoning or "")
         behind += sum(len(call.name) + len(call.arguments) for call in message.tool_calls)
-        behind += _MAX_CHARACTERS_BEHIND if message.parts else 0  # An image takes about as many tokens.
-        if message.role == "user" or (message.role != "assistant" and behind > _MAX_CHARACTERS_BEHIND):
+        if message.parts:  # An image takes about as many tokens as the limit.
+            behind += _MAX_CHARACTERS_BEHIND
+        must_move = behind > _MAX_CHARACTERS_BEHIND
+        if message.role == "user" or (must_move and message.role != "assistant"):
             place = index
             behind = 0
     return place

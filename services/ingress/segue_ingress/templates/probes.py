@@ -1,10 +1,16 @@
-"""Find out what a chat template supports. Templates do not declare it, so each renders some short conversations."""
+"""Find out which conversations a chat template can render, and in which format it writes tool calls.
+
+Templates declare neither, so `chat_template` probes each template once, when it is loaded. A probe renders a short
+conversation in which every message has a unique text. If the template raises an error, or one of the texts is missing
+or out of order, it lacks that ability. `fallbacks` then rewrites such conversations for it.
+"""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
+from enum import Enum, auto
 from itertools import product
 from typing import Any
 
@@ -16,15 +22,36 @@ from segue_ingress.templates.template_input import REASONING_KEYS, TemplateData,
 _HARMONY_EFFORTS = ("low", "medium", "high")  # Its template prints any value, but the models know only these.
 _SCHEMA = {"type": "object", "properties": {"x": {"type": "string", "description": "x"}}}
 _TOOL = {"type": "function", "function": {"name": "probe", "description": "probe-tool", "parameters": _SCHEMA}}
-_VALUE = "probe-value"
-_SHORT_ID = "123456789"
-_ROLES = {"S": "system", "U": "user", "A": "assistant", "C": "assistant", "R": "tool"}
-_IMAGE_PROBES = {"system": "SU", "user": "UAU", "assistant": "UAUAU", "tool": "UCRCR"}
+_VALUE = "probe-value"  # The argument of every call, by which the call is found in the rendered text.
+_SHORT_ID = "123456789"  # Mistral's templates accept only ids of this length.
+_KIMI_ID = "functions.probe:0"
+_GENERATION_PROMPT_TAIL = 8  # So many characters at the end of a prompt identify the start of an answer.
+
+
+class _Kind(Enum):
+    """The kinds of message in a probe."""
+
+    SYSTEM = auto()
+    USER = auto()
+    ANSWER = auto()  # An assistant's text.
+    CALL = auto()  # An assistant's tool call.
+    RESULT = auto()
+
+
+SYSTEM, USER, ANSWER, CALL, RESULT = _Kind
+_ROLES = {SYSTEM: "system", USER: "user", ANSWER: "assistant", CALL: "assistant", RESULT: "tool"}
+# For each role, a conversation in which all messages of that role get images.
+_IMAGE_PROBES = {
+    "system": (SYSTEM, USER),
+    "user": (USER, ANSWER, USER),
+    "assistant": (USER, ANSWER, USER, ANSWER, USER),
+    "tool": (USER, CALL, RESULT, CALL, RESULT),
+}
 
 
 @dataclass(frozen=True, kw_only=True)
 class Abilities:
-    """What a template renders without failing, losing text or reordering it. `fallbacks` supplies the rest.
+    """The kinds of input that a template renders without failing, losing text or reordering it.
 
     Attributes:
         calls: Tool calls, in every round of a tool loop.
@@ -73,7 +100,7 @@ class Abilities:
 
 @dataclass(frozen=True)
 class Probe:
-    """Render conversations that are written as one letter per message: System, User, Assistant, Call and Result.
+    """Renders short conversations with one template, and with one way of passing calls to it.
 
     Attributes:
         template: The template under test.
@@ -88,140 +115,187 @@ class Probe:
     arguments: Any = None
 
     def lists_tools(self) -> bool:
-        return "probe-tool" in self._render(self._messages("U"))
+        """Return whether the template shows the model the definitions of its tools."""
+        return "probe-tool" in self._render(self._messages(USER))
 
     def needs_parts(self) -> bool:
         """Return whether the template shows text only if it is in a list of parts, as SmolVLM's first one does."""
-        (question,) = self._messages("U")
-        return not self._shows("U") and question["content"] in self._render([text_as_part(question)])
+        (question,) = self._messages(USER)
+        return not self._shows(USER) and question["content"] in self._render([text_as_part(question)])
 
     def detect_format(self) -> str | None:
         """Return the key of `CALL_FORMATS` in which the template writes calls, or in which it asks for them."""
         texts = []
         for probe, content in product(self._call_styles(), ("", None)):  # DeepSeek V3 writes calls only beside None.
-            question, call, result = probe._messages("UCR")
+            question, call, result = probe._messages(USER, CALL, RESULT)
             texts.append(probe._render([question, call | {"content": content}, result]))
-        # Some formats differ only in whitespace, which some templates vary.
-        for normalize in (str, _squeeze):
-            for name, spelling in CALL_FORMATS.items():
-                signature = normalize(self._signature(spelling))
-                if any(signature in normalize(_without_id(text, spelling)) for text in texts):
-                    return name
-        asks_for_hermes = _squeeze(HERMES.opening) + '{"name"' in _squeeze(self._render(self._messages("U")))
-        return "hermes" if asks_for_hermes else None
 
-    def abilities(self, spelling: CallFormat | None, *, own_calls: bool, marker: str) -> Abilities:
-        """Probe the template.
+        # Compare exactly first, since some formats differ only in whitespace. Then ignore it, since templates vary it.
+        for normalize in (str, _without_whitespace):
+            for name, call_format in CALL_FORMATS.items():
+                signature = normalize(self._signature(call_format))
+                if any(signature in normalize(_without_id(text, call_format)) for text in texts):
+                    return name
+
+        # A template that writes no calls may still describe this format in its instructions.
+        instructions = _without_whitespace(self._render(self._messages(USER)))
+        return "hermes" if _without_whitespace(HERMES.opening) + '{"name"' in instructions else None
+
+    def abilities(self, call_format: CallFormat | None, *, own_calls: bool, image_marker: str) -> Abilities:
+        """Run all probes.
 
         Args:
-            spelling: The template's format, if it is known.
+            call_format: The template's format, if it is known.
             own_calls: Whether the template may write calls and results itself.
-            marker: The text that it should write for an image, or an empty string.
+            image_marker: The text that it should write for an image, or an empty string.
         """
+        # Find the way of passing calls with which the template writes them. The other probes then use it.
         styles = self._call_styles() if own_calls else ()
-        probe = next((style for style in styles if style._writes_calls(spelling)), self)
+        probe = next((style for style in styles if style._writes_calls(call_format)), self)
+        writes_calls = probe is not self
         render = probe._render
         shows = probe._shows
-        calls = probe is not self
-        results = own_calls and shows("UCR")
-        loop = "CR" if results else ""
+        writes_results = own_calls and shows(USER, CALL, RESULT)
+        tool_loop = (CALL, RESULT) if writes_results else ()
+
+        question, answer, call, result = probe._messages(USER, ANSWER, CALL, RESULT)
+        reasoned = answer | dict.fromkeys(REASONING_KEYS, "probe-reasoning")
+
+        # If the template writes no calls, they become text, which has none of these problems.
+        parallel_calls = text_before_calls = text_with_reasoning = True
+        if writes_calls:
+            two_calls = call | {"tool_calls": call["tool_calls"] * 2}
+            parallel_calls = render([question, two_calls, result, result]).count(_VALUE) >= 2
+            text_before_calls = _in_order(render([question, call | answer, result]), answer["content"], _VALUE)
+            text_with_reasoning = bool(render([question, call | reasoned, result]))
+
         object_arguments = not isinstance(probe.arguments, str)
-        odd_arguments = (f'{{"x": "{_VALUE}', [_VALUE]) if object_arguments else ()
-        question, text, call, result = probe._messages("UACR")
-        reasoned = text | dict.fromkeys(REASONING_KEYS, "probe-reasoning")
-        two_calls = call | {"tool_calls": call.get("tool_calls", []) * 2}
-        empty = [message | {"content": ""} for message in probe._messages(f"SU{loop}A")]
+        non_objects = (f'{{"x": "{_VALUE}', [_VALUE]) if object_arguments else ()  # Truncated JSON, and a list.
+        any_arguments = writes_calls and all(
+            replace(probe, arguments=arguments)._shows(USER, CALL, RESULT) for arguments in non_objects
+        )
+
+        lone_results = [(USER, ANSWER, RESULT), (USER, RESULT), (SYSTEM, RESULT, USER)]
+        late_systems = [
+            (SYSTEM, SYSTEM, USER, SYSTEM, ANSWER, SYSTEM, USER),
+            (SYSTEM, SYSTEM, USER),
+            (USER, SYSTEM, ANSWER, USER),
+            (USER, *tool_loop, SYSTEM, ANSWER, USER),
+        ]
+
+        # Empty messages are at fault only if the same conversation renders with text.
+        all_kinds = (SYSTEM, USER, *tool_loop, ANSWER)
+        emptied = [message | {"content": ""} for message in probe._messages(*all_kinds)]
+        empty_messages = bool(render([*emptied, question])) or not shows(*all_kinds, USER)
+
+        image_roles = [role for role in _IMAGE_PROBES if image_marker and probe._shows_images(role, image_marker)]
+        is_harmony = call_format is not None and call_format.channels
         return Abilities(
-            calls=calls,
+            calls=writes_calls,
             object_arguments=object_arguments,
-            any_arguments=calls and all(replace(probe, arguments=odd)._shows("UCR") for odd in odd_arguments),
-            parallel_calls=not calls or render([question, two_calls, result, result]).count(_VALUE) >= 2,
-            text_before_calls=not calls or _in_order(render([question, call | text, result]), text["content"], _VALUE),
-            text_with_reasoning=not calls or bool(render([question, call | reasoned, result])),
+            any_arguments=any_arguments,
+            parallel_calls=parallel_calls,
+            text_before_calls=text_before_calls,
+            text_with_reasoning=text_with_reasoning,
             reasoning_without_calls="probe-reasoning" in render([question, reasoned, call, result]),
             reasoning_field=not probe._needs_reasoning_part(reasoned),
-            results=results,
-            lone_results=results and all(map(shows, ("UAR", "UR", "SRU"))),
-            user_after_result=not results or shows("UCRUCRAU"),
-            system=shows("SU") and (not self.with_tools or shows(f"SU{loop}")),
-            late_system=all(map(shows, ("SSUSASU", "SSU", "USAU", f"U{loop}SAU"))),
-            repeated_roles=shows(f"UUAA{loop}AU"),
-            assistant_first=shows("AU") and shows(f"{loop}AU"),
-            without_user=shows(f"S{loop}"),
-            empty_messages=bool(render([*empty, question])) or not shows(f"SU{loop}AU"),
-            image_roles=frozenset(role for role in _IMAGE_PROBES if marker and probe._shows_images(role, marker)),
+            results=writes_results,
+            lone_results=writes_results and all(shows(*kinds) for kinds in lone_results),
+            user_after_result=not writes_results or shows(USER, CALL, RESULT, USER, CALL, RESULT, ANSWER, USER),
+            system=shows(SYSTEM, USER) and (not self.with_tools or shows(SYSTEM, USER, *tool_loop)),
+            late_system=all(shows(*kinds) for kinds in late_systems),
+            repeated_roles=shows(USER, USER, ANSWER, ANSWER, *tool_loop, ANSWER, USER),
+            assistant_first=shows(ANSWER, USER) and shows(*tool_loop, ANSWER, USER),
+            without_user=shows(SYSTEM, *tool_loop),
+            empty_messages=empty_messages,
+            image_roles=frozenset(image_roles),
             thinking_switch=next((name for name in THINKING_SWITCHES if self._reads_switch(name)), None),
-            efforts=_HARMONY_EFFORTS if spelling and spelling.channels else tuple(filter(self._knows_effort, EFFORTS)),
+            efforts=_HARMONY_EFFORTS if is_harmony else tuple(filter(self._knows_effort, EFFORTS)),
         )
 
     def _call_styles(self) -> Iterator[Probe]:
-        for arguments, call_id in product(({"x": _VALUE}, f'{{"x": "{_VALUE}"}}'), (_SHORT_ID, "functions.probe:0")):
-            yield replace(self, call_id=call_id, arguments=arguments)
+        """Yield a probe for each way of passing a call: arguments as an object or as JSON text, and each kind of id."""
+        for arguments in ({"x": _VALUE}, f'{{"x": "{_VALUE}"}}'):
+            for call_id in (_SHORT_ID, _KIMI_ID):
+                yield replace(self, call_id=call_id, arguments=arguments)
 
-    def _signature(self, spelling: CallFormat) -> str:
+    def _signature(self, call_format: CallFormat) -> str:
         """Return the text that a template of this format writes for the probe's call, up to the arguments' end."""
-        if spelling.channels:  # Templates put the recipient before the channel, and models put it after.
-            return f"to={spelling.name_prefix}probe{spelling.start_marker}"
-        call = spelling.spell([("probe", {"x": _VALUE})]).removesuffix(spelling.tail + spelling.closing)
+        if call_format.channels:  # Templates put the recipient before the channel, and models put it after.
+            return f"to={call_format.name_prefix}probe{call_format.start_marker}"
+        call = call_format.spell([("probe", {"x": _VALUE})]).removesuffix(call_format.tail + call_format.closing)
+        if not call_format.bare:
+            return call
         # Without a marker, a call is recognized by standing at the start of the answer.
-        return self._render(self._messages("U"))[-8:] + call if spelling.bare else call
+        return self._render(self._messages(USER))[-_GENERATION_PROMPT_TAIL:] + call
 
-    def _writes_calls(self, spelling: CallFormat | None) -> bool:
-        text = self._render(self._messages("UCRCR"))
-        if spelling is None:
+    def _writes_calls(self, call_format: CallFormat | None) -> bool:
+        """Return whether the template writes the calls of both rounds of a tool loop."""
+        text = self._render(self._messages(USER, CALL, RESULT, CALL, RESULT))
+        if call_format is None:
             return text.count(_VALUE) >= 2
-        return _squeeze(_without_id(text, spelling)).count(_squeeze(self._signature(spelling))) == 2
+        signature = _without_whitespace(self._signature(call_format))
+        return _without_whitespace(_without_id(text, call_format)).count(signature) == 2
 
     def _needs_reasoning_part(self, reasoned: TemplateData) -> bool:
-        question, call, result = self._messages("UCR")
+        """Return whether the template shows reasoning only if it is a part of the content."""
+        question, call, result = self._messages(USER, CALL, RESULT)
         in_field = self._render([question, call | reasoned, result])
         in_part = self._render([question, call | reasoning_as_part(reasoned), result])
+        # A template that does not understand parts prints their list, including the keys.
         prints_the_list = in_part.count("thinking") > in_field.count("thinking")
         return reasoned["reasoning"] in in_part and reasoned["reasoning"] not in in_field and not prints_the_list
 
     def _reads_switch(self, name: str) -> bool:
-        on, off = (self._render(self._messages("U"), **{name: value}) for value in (True, False))
+        on, off = (self._render(self._messages(USER), **{name: value}) for value in (True, False))
         return on != off
 
     def _knows_effort(self, effort: str) -> bool:
-        """Templates refuse other values or silently use their default, so the source must also name the value."""
+        """Return whether the source names an effort and renders with it. Some templates silently ignore others."""
         source = self.template.source
         is_named = "reasoning_effort" in source and re.search(f"['\"]{effort}['\"]", source) is not None
-        return is_named and bool(self._render(self._messages("U"), reasoning_effort=effort))
+        return is_named and bool(self._render(self._messages(USER), reasoning_effort=effort))
 
-    def _shows(self, letters: str) -> bool:
-        messages = self._messages(letters)
+    def _shows(self, *kinds: _Kind) -> bool:
+        """Return whether the template renders every message of such a conversation, in order."""
+        messages = self._messages(*kinds)
         return _in_order(self._render(messages), *(message["content"] or _VALUE for message in messages))
 
     def _shows_images(self, role: str, marker: str) -> bool:
-        """Each message gets another number of images, which may come before or after its own text."""
-        messages = self._messages(_IMAGE_PROBES[role])
+        """Return whether the template writes one marker for each image in the messages of a role.
+
+        Each message gets a different number of images. Its markers may come before or after its own text.
+        """
+        messages = self._messages(*_IMAGE_PROBES[role])
         texts = [message["content"] or _VALUE for message in messages]
         expected = list[str]()
         for index, message in enumerate(messages):
             if message["role"] == role:
                 message["content"] = text_as_part(message)["content"] + [{"type": "image"}] * (index + 1)
-            expected += [marker] * (index + 1) if message["role"] == role else [texts[index]]
+                expected += [marker] * (index + 1)
+            else:
+                expected.append(texts[index])
+
         text = self._render(messages)
         return text.count(marker) == expected.count(marker) and _in_order(text, *expected) and _in_order(text, *texts)
 
-    def _messages(self, letters: str) -> list[TemplateData]:
+    def _messages(self, *kinds: _Kind) -> list[TemplateData]:
         messages: list[TemplateData] = []
-        for index, letter in enumerate(letters):
-            message: TemplateData = {"role": _ROLES[letter], "content": f"probe-{index}-text"}
-            if letter == "C" and self.arguments is not None:
+        for index, kind in enumerate(kinds):
+            message: TemplateData = {"role": _ROLES[kind], "content": f"probe-{index}-text"}
+            if kind is CALL and self.arguments is not None:
                 function = {"name": "probe", "arguments": self.arguments}
                 message |= {
                     "content": "",
                     "tool_calls": [{"id": self.call_id, "type": "function", "function": function}],
                 }
-            if letter == "R":
+            if kind is RESULT:
                 message |= {"tool_call_id": self.call_id, "name": "probe"}
             messages.append(message)
         return messages
 
     def _render(self, messages: Sequence[TemplateData], **variables: object) -> str:
-        """Return an empty string if the template fails."""
+        """Return the rendered text, or an empty string if the template fails."""
         tools = [_TOOL] if self.with_tools else None
         try:
             return self.template.render(messages, tools=tools, add_generation_prompt=True, variables=variables)
@@ -237,9 +311,9 @@ def _in_order(text: str, *parts: str) -> bool:
     return True
 
 
-def _without_id(text: str, spelling: CallFormat) -> str:
-    return text.replace(spelling.id_marker + _SHORT_ID, "") if spelling.id_marker else text
+def _without_id(text: str, call_format: CallFormat) -> str:
+    return text.replace(call_format.id_marker + _SHORT_ID, "") if call_format.id_marker else text
 
 
-def _squeeze(text: str) -> str:
+def _without_whitespace(text: str) -> str:
     return "".join(text.split())

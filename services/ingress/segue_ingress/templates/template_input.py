@@ -1,4 +1,7 @@
-"""Convert a conversation to the plain data that chat templates expect, escaping every string from the client."""
+"""Convert a conversation to the plain data that chat templates expect, escaping every string from the client.
+
+Escaping inserts a mark into any text that could become a control token, such as `<|im_end|>` (`control_tokens`).
+"""
 
 from __future__ import annotations
 
@@ -20,14 +23,15 @@ REASONING_KEYS = ("reasoning_content", "reasoning", "thinking")
 """The names under which templates look for a message's reasoning."""
 
 _MAX_ITEMS = 1 << 18
+_JAVASCRIPT_EXPONENT_THRESHOLD = 1e21  # JavaScript writes smaller whole numbers as integers.
 _MISTRAL_ID = re.compile(r"[A-Za-z0-9]{9}")
 
 
 class TemplateInput:
     """Convert the parts of one conversation.
 
-    Marks, parsed arguments and indented JSON take much more memory than they did in the request. The methods count
-    them and raise ApiError (400) at a number that is far beyond usual contexts.
+    Escapes, parsed arguments and indented JSON take much more memory than they did in the request. The methods count
+    them, and raise `ApiError` (400) at a number that is far beyond usual contexts.
 
     Args:
         control_tokens: The tokens to escape.
@@ -69,7 +73,7 @@ class TemplateInput:
         """Copy a JSON value with its strings and keys escaped."""
         if isinstance(value, str):
             escaped = self._control_tokens.escape(value)
-            self._count(1 + depth + len(escaped) - len(value))
+            self._count(1 + depth + len(escaped) - len(value))  # The value, its indentation and its marks.
             return escaped
         self._count(1 + depth)
         if isinstance(value, dict | Mapping):
@@ -79,7 +83,7 @@ class TemplateInput:
         return value
 
     def _call(self, call: ToolCall) -> TemplateData:
-        self._count(sum(map(call.arguments.count, ",[{")))
+        self._count(sum(map(call.arguments.count, ",[{")))  # This bounds the number of values before they are parsed.
         arguments = _parse_arguments(call.arguments) if self._object_arguments else call.arguments.strip() or "{}"
         if not (self._any_arguments or isinstance(arguments, dict)):
             arguments = {"arguments": call.arguments}
@@ -127,7 +131,9 @@ def _canonical(value: Any) -> Any:
         return {key: _canonical(value[key]) for key in sorted(value)}
     if isinstance(value, list):
         return [_canonical(item) for item in value]
-    return int(value) if isinstance(value, float) and value.is_integer() and abs(value) < 1e21 else value
+    if isinstance(value, float) and value.is_integer() and abs(value) < _JAVASCRIPT_EXPONENT_THRESHOLD:
+        return int(value)
+    return value
 
 
 def _parse_arguments(arguments: str) -> Any:

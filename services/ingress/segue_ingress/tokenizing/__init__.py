@@ -1,10 +1,14 @@
 """Convert between text and token ids. Routers and workers see only the ids.
 
-Input: `chat_prompt` renders a conversation and has `tokenizer` encode the text that is new. The `token_cache` holds the
-ids of known `segments` of text, and the model's own ids for its `answers`. `inline_reasoning` first moves thoughts
-from the content of messages into their own field.
+Prompts, starting at `chat_prompt`:
 
-A model's files are untrusted, so `isolated_tokenizer` runs whatever interprets them in a `tokenizer_process`.
+- `chat_prompt` renders a conversation and returns its ids. `inline_reasoning` tidies the messages first.
+- `segments` splits the rendered text at special tokens, so that `tokenizer` encodes only the text that is new.
+- `answers` lets a prompt repeat the ids that the model generated for an earlier reply.
+- `token_cache` holds the ids of segments and answers.
+
+A model's files are untrusted, so its tokenizer and chat template run in child processes. `tokenizer_process` is their
+code, and `isolated_tokenizer` is the ingress's client for them.
 
 Output: `detokenizer` turns generated ids into text.
 """

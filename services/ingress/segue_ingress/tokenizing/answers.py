@@ -1,11 +1,16 @@
 """Recognize an answer of the model when it comes back in a prompt, so that the prompt can repeat its ids.
 
-A model may generate `[th, e]` where the tokenizer would produce `[the]`, and clients and templates respell the
+A model may generate `[th, e]` where the tokenizer would produce `[the]`, and clients and templates reformat the
 arguments of calls. Tokenizing such an answer again would miss the workers' prefix cache from there on.
 
-How a template writes an answer depends on the messages after it. An answer therefore waits as `TurnTokens`, in the
-token cache or in a stored response, until a prompt repeats both the earlier prompt's text and the reply. `match_reply`
-then decides for which part of that prompt the ids may stand.
+How a template renders an answer depends on the messages after it, so the text that the ids stand for is not known until
+the next request. `chat_prompt` therefore uses this module twice:
+
+1. When an answer ends, it stores the ids under a `reply_digest`.
+2. When a prompt repeats the earlier prompt's text and a reply with that digest, `match_reply` decides which part of the
+   new text the ids may replace. That runs in the tokenizer's child process.
+
+In rendered text, `MARK` is a character that escapes a control token which a client wrote (`templates.control_tokens`).
 """
 
 from __future__ import annotations
@@ -13,6 +18,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 from itertools import islice
+from typing import NamedTuple
 
 from segue_ingress.conversation.messages import Message, Role
 from segue_ingress.templates.control_tokens import MARK
@@ -22,11 +28,20 @@ from segue_ingress.tokenizing.segments import text_digest
 from segue_ingress.tokenizing.tokenizer import LocalTokenizer
 
 
-def reply_digest(reply: Message, earlier: Sequence[Message], call_format: str) -> bytes:
-    """Hash a reply and its place after the `earlier` messages, leaving out the details that clients change.
+class ReplyMatch(NamedTuple):
+    """The first `tokens` generated ids can replace the first `characters` of the text after the earlier prompt."""
 
-    Messages may be merged or dropped, so their number does not tell which of them follows the earlier prompt's text.
+    tokens: int
+    characters: int
+
+
+def reply_digest(reply: Message, earlier: Sequence[Message], call_format: str) -> bytes:
+    """Hash a reply and its position after the `earlier` messages, leaving out the details that clients change.
+
+    Stored responses contain this digest, so it must not change between releases.
     """
+    # Templates merge or drop messages, so a count would not identify the position. Each message gives the initial of
+    # its role instead, in upper case if the message is empty.
     place = "".join([m.role[0] if m.content or m.tool_calls else m.role[0].upper() for m in earlier])
     has_ids = call_format.startswith("mistral")  # Only these prompts pair calls and results by the client's ids.
     calls = [(has_ids and call.id, call.name, canonical_arguments(call.arguments)) for call in reply.tool_calls]
@@ -35,8 +50,8 @@ def reply_digest(reply: Message, earlier: Sequence[Message], call_format: str) -
 
 def match_reply(
     tokenizer: LocalTokenizer, text: str, reply: Message, next_role: Role | None, generated: Sequence[int]
-) -> tuple[int, int] | None:
-    """Return how many generated ids can be reused, and for how many leading characters of `text` they stand.
+) -> ReplyMatch | None:
+    """Return the part of `text` that the generated ids can replace, or None if they cannot be reused.
 
     Args:
         tokenizer: The model's tokenizer.
@@ -46,25 +61,39 @@ def match_reply(
         generated: The ids from which the reply was parsed, including any stop token.
     """
     assert tokenizer.template is not None and tokenizer.split_pattern is not None
-    ends = tokenizer.split_pattern.finditer(text)
+    special_tokens = tokenizer.split_pattern.finditer(text)
+
+    # A plain reply runs up to the next special token, and the ids must decode to exactly that text.
     if not (reply.tool_calls or reply.reasoning):
-        end = next(ends, None)
-        count = end and _count_text_ids(tokenizer, generated, text[: end.start()])
-        return None if end is None or count is None else (count, end.start())
-    # The ids replace all text up to a stop token, which must therefore come before the next message.
-    if next_role != ("tool" if reply.tool_calls else "user") or next_role not in tokenizer.roles_after_stop:
+        end = next(special_tokens, None)
+        if end is None:
+            return None
+        count = _count_text_ids(tokenizer, generated, text[: end.start()])
+        return None if count is None else ReplyMatch(tokens=count, characters=end.start())
+
+    # The template may format calls and reasoning differently from the model. The ids then replace all text up to a
+    # stop token, which must therefore come before the next message.
+    expected_role = "tool" if reply.tool_calls else "user"
+    if next_role != expected_role or next_role not in tokenizer.roles_after_stop:
         return None
     if tokenizer.template.splits_calls and len(reply.tool_calls) > 1:
         return None
-    stops = (end.start() for end in ends if tokenizer.control_tokens.ids.get(end[0]) in tokenizer.chat_stop_ids)
-    for stop in islice(stops, 2 if tokenizer.stops_before_calls and reply.content.strip() else 1):
-        if _reaches_calls(reply, text[:stop]):
-            return (len(generated) - 1, stop) if _is_same_turn(tokenizer, generated, reply, text[:stop]) else None
+
+    token_ids = tokenizer.control_tokens.ids
+    stops = (token.start() for token in special_tokens if token_ids.get(token[0]) in tokenizer.chat_stop_ids)
+    has_stop_after_text = tokenizer.stops_before_calls and reply.content.strip()
+    for stop in islice(stops, 2 if has_stop_after_text else 1):
+        turn = text[:stop]
+        if not _reaches_calls(reply, turn):
+            continue
+        if not _is_same_turn(tokenizer, generated, reply, turn):
+            return None
+        return ReplyMatch(tokens=len(generated) - 1, characters=stop)  # The stop token is left to the template.
     return None
 
 
 def _count_text_ids(tokenizer: LocalTokenizer, generated: Sequence[int], turn: str) -> int | None:
-    """Return how many leading ids spell exactly `turn`. A stop string or the template may have cut the reply."""
+    """Return how many leading ids decode to exactly `turn`. A stop string or the template may have cut the reply."""
     if tokenizer.control_tokens.pattern.search(turn):
         return None
     text = turn.replace(MARK, "")
@@ -84,21 +113,27 @@ def _count_text_ids(tokenizer: LocalTokenizer, generated: Sequence[int], turn: s
 
 def _reaches_calls(reply: Message, turn: str) -> bool:
     """Return whether `turn` includes the reply's calls. Some templates give the text before them a turn of its own."""
-    rest = turn.replace(MARK, "").replace((reply.reasoning or "").strip(), "", 1).replace(reply.content.strip(), "", 1)
+    rest = turn.replace(MARK, "")
+    rest = rest.replace((reply.reasoning or "").strip(), "", 1)
+    rest = rest.replace(reply.content.strip(), "", 1)
     return all(call.name in rest for call in reply.tool_calls)
 
 
 def _is_same_turn(tokenizer: LocalTokenizer, generated: Sequence[int], reply: Message, turn: str) -> bool:
     """Return whether the ids from which `reply` was parsed may stand for `turn`, the template's rendering of it."""
-    if [i for i, token in enumerate(generated) if token in tokenizer.chat_stop_ids] != [len(generated) - 1]:
+    stop_positions = [i for i, token in enumerate(generated) if token in tokenizer.chat_stop_ids]
+    if stop_positions != [len(generated) - 1]:
         return False  # The output was cut short, or it ran past the end of the turn.
+
     plain = turn.replace(MARK, "")
     if reply.content.strip() not in plain or (reply.reasoning or "").strip() not in plain:
         return False  # The template drops this part from the history, so the model must not see it again.
-    # A control token that the model wrote inside its text comes back from the client as plain text. One in the
-    # arguments stays, since the call encloses it and a long file would otherwise be computed again.
+
+    # A control token that the model wrote inside its text comes back from the client as plain text, and the ids must
+    # not turn it into a real token again. One in the arguments may stay, since the call encloses it and a long file
+    # would otherwise be computed again.
     control = tokenizer.control_tokens
-    real = Counter(control.pattern.findall(turn))
-    spelt = set(control.pattern.findall(f"{reply.content} {reply.reasoning or ''}"))
-    written = Counter(generated[:-1])
-    return all(written[control.ids[text]] <= real[text] for text in spelt)
+    in_text = set(control.pattern.findall(f"{reply.content} {reply.reasoning or ''}"))
+    template_counts = Counter(control.pattern.findall(turn))
+    generated_counts = Counter(generated[:-1])
+    return all(generated_counts[control.ids[token]] <= template_counts[token] for token in in_text)

@@ -1,17 +1,28 @@
 """Convert a conversation to prompt token ids: render it once, and tokenize only the text that is new.
 
-`segments` supplies the ids of known text. The model's own ids for its `answers` take precedence: `cache_turn` keeps
-them, and `build_chat_prompt` splices them into the prompts that repeat the answer.
+An agent sends its whole history with every request. `build_chat_prompt` splits the rendered text into segments at
+special tokens, and takes the ids of known segments from the tenant's token cache (`segments`).
+
+The model's own ids for an answer may differ from the tokenizer's, and only they match the workers' KV cache. They are
+therefore carried from one request to the next (`answers`):
+
+    request 1   | system | user | assistant: |  <- the model generates "Hi", and `cache_turn` stores those ids
+    request 2   | system | user | assistant: Hi | user | assistant: |
+                  cached   cached the stored ids  new    cached
+
+The stored ids are found in this ingress's token cache, or in `Conversation.previous_turn` if the request continues a
+stored response.
 """
 
 from __future__ import annotations
 
 import sys
 from bisect import bisect_left
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import islice
+from typing import NamedTuple
 
 from segue.token_ids import TokenIds
 from segue_ingress.conversation.messages import Conversation, Message, TurnTokens
@@ -24,13 +35,14 @@ from segue_ingress.tokenizing.segments import Segments, encode_segments, link
 from segue_ingress.tokenizing.token_cache import CacheScope, ScopeTable, TokenCache
 from segue_ingress.tokenizing.tokenizer import LocalTokenizer, ModelTokenizer, Piece
 
-# Larger conversations are rendered as a large step, one at a time.
+# Work within these limits takes a few milliseconds, and need not queue behind long prompts (`ModelTokenizer.run`).
 _SMALL_MESSAGES = 128
 _SMALL_CHARACTERS = 1 << 14
-_TEMPLATE_CHARACTERS = 1 << 16
+_SMALL_RENDERED_CHARACTERS = 1 << 16
 _SMALL_ANSWER_TOKENS = 2_048
+
 _MAX_ANSWER_CHARACTERS = 1 << 20
-_BYTES_PER_SEGMENT = 256
+_BYTES_PER_SEGMENT = 256  # An estimate for its position and its digests.
 _RECENT_REPLIES = 3  # A client may add assistant messages of its own after the model's.
 
 
@@ -40,7 +52,13 @@ class NoChatTemplateError(ValueError):
 
 @dataclass(frozen=True)
 class OpenTurn:
-    """The facts about a prompt's text that `close_turn` needs, as in `ChatPrompt`."""
+    """The parts of a `ChatPrompt` that `close_turn` needs. A background response stores them in place of the text.
+
+    Attributes:
+        digest: Covers the tokenizer and the prompt's text.
+        text_length: The number of characters in that text.
+        last_segment: As in `ChatPrompt`.
+    """
 
     digest: bytes
     text_length: int
@@ -53,14 +71,14 @@ class ChatPrompt:
 
     conversation: Conversation
     text: str
-    """The rendered text. It may contain marks and references to images, so clients get `plain_text` instead."""
+    """The rendered text. It may contain lone surrogates for escapes and images, so clients get `plain_text`."""
     ids: TokenIds
     spliced_tokens: int
     """The number of ids up to the end of the last answer for which the model's own ids were found."""
     digest: bytes
     """Covers the tokenizer and the text."""
     last_segment: tuple[bytes, int]
-    """The digest of the text before the segment that an answer continues, and the position of its first id."""
+    """The digest of all text before the last segment, and the index of its first id. The answer continues it."""
 
     def plain_text(self, tokenizer: ModelTokenizer) -> str:
         """Return the text as valid Unicode, with the template's marker for each image."""
@@ -69,11 +87,33 @@ class ChatPrompt:
         return REFERENCE.sub(lambda _: rule.marker, text) if rule else text
 
     def open_turn(self, tokenizer: ModelTokenizer) -> OpenTurn | None:
-        """Return what is needed to cache the answer's ids, or None if no later prompt can start with them."""
+        """Return the data with which to cache the answer's ids, or None if no later prompt can start with them."""
         conversation = self.conversation
-        if conversation.continue_final_message or not conversation.add_generation_prompt or not tokenizer.split_pattern:
+        begins_new_turn = conversation.add_generation_prompt and not conversation.continue_final_message
+        if not begins_new_turn or not tokenizer.split_pattern:
             return None
         return OpenTurn(self.digest, len(self.text), self.last_segment)
+
+
+class _Rendered(NamedTuple):
+    """A rendered conversation. `replies` has the index of each recent assistant message, by its `reply_digest`."""
+
+    segments: Segments
+    replies: dict[bytes, int]
+
+
+class _StoredTurn(NamedTuple):
+    """The ids of an earlier prompt and its answer, from the character `text_start` of that prompt on."""
+
+    tokens: TurnTokens
+    text_start: int
+
+
+class _PlacedTurn(NamedTuple):
+    """The ids that replace the text before `Segments.bounds[end_bound]`."""
+
+    end_bound: int
+    piece: Piece
 
 
 async def build_chat_prompt(
@@ -93,25 +133,35 @@ async def build_chat_prompt(
     is_small_request = meter is None or meter.memory.is_small
     conversation = await offload(partial(extract_reasoning, conversation, tokenizer), inline=is_small_request)
     small = _is_small(conversation)
-    segments, replies = await tokenizer.run(_render, replace(conversation, previous_turn=None), small=small)
-    text = segments.text
-    prefixes = segments.prefixes
-    is_wide = MARK in text or bool(segments.images)
-    if meter is not None and (_has_json(conversation) or is_wide or (small and len(text) > _TEMPLATE_CHARACTERS)):
-        # The body's reservation does not cover indented JSON, surrogates or a wordy template.
-        meter.memory.add(sys.getsizeof(text) + len(prefixes) * _BYTES_PER_SEGMENT)
+    # The stored ids are not needed for rendering, and would be slow to send to the child process.
+    rendered = await tokenizer.run(_render, replace(conversation, previous_turn=None), small=small)
+    segments = rendered.segments
+    if meter is not None and _may_exceed_reservation(conversation, segments, small=small):
+        meter.memory.add(sys.getsizeof(segments.text) + len(segments.prefixes) * _BYTES_PER_SEGMENT)
+
+    # Find the text that the model's own ids replace. Later requests find the cached result by the same prefix.
     answers: dict[int, Piece] = {}
-    cached_turn, start = _find_cached_turn(cache.table(scope), segments, replies)
-    found = await _place_turn(tokenizer, conversation.messages, segments, replies, cached_turn, start)
-    if found:
-        answers[found[0]] = found[1]
-        cache.put(scope, prefixes[found[0]], found[1])
-    found = await _place_turn(tokenizer, conversation.messages, segments, replies, conversation.previous_turn, 0)
-    if found:
-        answers[found[0]] = found[1]
+    cached_turn = _find_cached_turn(cache.table(scope), rendered)
+    if cached_turn is not None:
+        placed = await _place_turn(tokenizer, conversation.messages, rendered, cached_turn)
+        if placed is not None:
+            answers[placed.end_bound] = placed.piece
+            cache.put(scope, segments.prefixes[placed.end_bound], placed.piece)
+    if conversation.previous_turn is not None:
+        previous_turn = _StoredTurn(conversation.previous_turn, text_start=0)
+        placed = await _place_turn(tokenizer, conversation.messages, rendered, previous_turn)
+        if placed is not None:
+            answers[placed.end_bound] = placed.piece
+
     joined = await encode_segments(tokenizer, cache, scope, segments, answers, meter)
-    last_segment = prefixes[-2], joined.last_start
-    return ChatPrompt(conversation, text, joined.ids, joined.answer_end, prefixes[-1], last_segment)
+    return ChatPrompt(
+        conversation=conversation,
+        text=segments.text,
+        ids=joined.ids,
+        spliced_tokens=joined.answer_end,
+        digest=segments.prefixes[-1],
+        last_segment=(segments.prefixes[-2], joined.last_start),
+    )
 
 
 def cache_turn(
@@ -145,18 +195,37 @@ def close_turn(
     reply: Message,
     generated: Sequence[int],
 ) -> TurnTokens:
-    """Do what `cache_turn` does, for a prompt whose text is no longer at hand."""
+    """Like `cache_turn`, for a prompt whose text is no longer in memory, as in a background response."""
     digest = reply_digest(reply, messages, tokenizer.call_format)
-    tokens = TurnTokens(link(turn.digest, digest), turn.text_length, prompt_ids + generated, len(generated))
-    prefix, start = turn.last_segment
-    cache.put(scope, prefix + digest, replace(tokens, ids=tokens.ids[start:]))
+    tokens = TurnTokens(
+        digest=link(turn.digest, digest),
+        text_length=turn.text_length,
+        ids=prompt_ids + generated,
+        answer_tokens=len(generated),
+    )
+
+    # The cache already has the earlier segments, so it gets only the last one and the answer.
+    prefix_digest, first_id = turn.last_segment
+    cache.put(scope, prefix_digest + digest, replace(tokens, ids=tokens.ids[first_id:]))
     return tokens
 
 
+def _may_exceed_reservation(conversation: Conversation, segments: Segments, *, small: bool) -> bool:
+    """Return whether the rendered text may take more memory than was reserved for the request's body."""
+    if _has_json(conversation):  # Templates may indent it.
+        return True
+    if MARK in segments.text or segments.images:  # One surrogate doubles the size of an ASCII string.
+        return True
+    return small and len(segments.text) > _SMALL_RENDERED_CHARACTERS  # The template adds much text of its own.
+
+
 def _has_json(conversation: Conversation) -> bool:
-    switches_only = all(isinstance(value, bool) for value in conversation.template_kwargs.values())
-    has_schemas = bool(conversation.tools or conversation.output_schema)
-    return has_schemas or not switches_only or any(m.tool_calls for m in conversation.messages)
+    """Return whether the template receives nested values, whose rendered size is hard to predict."""
+    if conversation.tools or conversation.output_schema:
+        return True
+    if not all(isinstance(value, bool) for value in conversation.template_kwargs.values()):
+        return True
+    return any(message.tool_calls for message in conversation.messages)
 
 
 def _is_small(conversation: Conversation) -> bool:
@@ -166,57 +235,66 @@ def _is_small(conversation: Conversation) -> bool:
     return sum(len(text) for text in texts if text) <= _SMALL_CHARACTERS
 
 
-def _render(tokenizer: LocalTokenizer, conversation: Conversation) -> tuple[Segments, dict[bytes, int]]:
-    """Return the prompt's text, and the indexes of the last assistant messages by their digests."""
+def _render(tokenizer: LocalTokenizer, conversation: Conversation) -> _Rendered:
+    """Apply the chat template, and split the text into segments. This runs in the tokenizer's child process."""
     if tokenizer.template is None:
         raise NoChatTemplateError(
             "the model has no chat template: use /v1/completions, "
             "or give its workers a Jinja file with the setting `chat_template` (--chat-template)"
         )
     text = tokenizer.template.render(conversation)  # This comes first because it limits the size of the arguments.
+    segments = Segments.split(text, tokenizer.split_pattern, tokenizer.digest, images_of(conversation))
+
     messages = conversation.messages
-    recent = islice((i for i in reversed(range(len(messages))) if messages[i].role == "assistant"), _RECENT_REPLIES)
-    replies = {reply_digest(messages[index], messages[:index], tokenizer.call_format): index for index in recent}
-    return Segments.split(text, tokenizer.split_pattern, tokenizer.digest, images_of(conversation)), replies
+    newest_first = (i for i in reversed(range(len(messages))) if messages[i].role == "assistant")
+    replies = {
+        reply_digest(messages[index], messages[:index], tokenizer.call_format): index
+        for index in islice(newest_first, _RECENT_REPLIES)
+    }
+    return _Rendered(segments, replies)
 
 
-def _find_cached_turn(
-    table: ScopeTable, segments: Segments, replies: Mapping[bytes, int]
-) -> tuple[TurnTokens | None, int]:
-    """Return the last cached answer that no prompt has repeated yet, and the position in the text of its first id."""
+def _find_cached_turn(table: ScopeTable, rendered: _Rendered) -> _StoredTurn | None:
+    """Return the latest answer that `close_turn` has cached for this conversation and that has not been placed yet."""
+    segments, replies = rendered
     for prefix, start in zip(reversed(segments.prefixes), reversed(segments.bounds), strict=True):
         for digest in replies:
             if prefix + digest in table.entries:
-                return table.get(prefix + digest, TurnTokens), start
-        if prefix in table.entries:
+                tokens = table.get(prefix + digest, TurnTokens)
+                return None if tokens is None else _StoredTurn(tokens, text_start=start)
+        if prefix in table.entries:  # An earlier request has placed an answer that ends here.
             break
-    return None, 0
+    return None
 
 
 async def _place_turn(
-    tokenizer: ModelTokenizer,
-    messages: Sequence[Message],
-    segments: Segments,
-    replies: Mapping[bytes, int],
-    turn: TurnTokens | None,
-    start: int,
-) -> tuple[int, Piece] | None:
-    """Return the index of the bound at which a turn ends, and its ids from the position `start` on, if they apply."""
-    if turn is None or turn.text_length >= len(segments.text):
+    tokenizer: ModelTokenizer, messages: Sequence[Message], rendered: _Rendered, stored: _StoredTurn
+) -> _PlacedTurn | None:
+    """Find the segments that the ids of an earlier turn replace. Return None if the prompt does not repeat the turn."""
+    segments, replies = rendered
+    turn = stored.tokens
+
+    # The prompt must begin with the earlier prompt's text, and have the same reply.
+    if turn.text_length >= len(segments.text):
         return None
     prompt_digest = segments.prefix_digest(turn.text_length)
     index = next((index for digest, index in replies.items() if link(prompt_digest, digest) == turn.digest), None)
     if index is None:
         return None
+
+    # Compare the generated ids with the template's rendering of that reply.
     rest = segments.text[turn.text_length : turn.text_length + _MAX_ANSWER_CHARACTERS]
     rest = rest.partition(REFERENCE_START)[0]  # The model's ids never stand for an image.
     next_role = messages[index + 1].role if index + 1 < len(messages) else None
     prompt_tokens = len(turn.ids) - turn.answer_tokens
-    small = turn.answer_tokens <= _SMALL_ANSWER_TOKENS and len(rest) <= _TEMPLATE_CHARACTERS
+    small = turn.answer_tokens <= _SMALL_ANSWER_TOKENS and len(rest) <= _SMALL_RENDERED_CHARACTERS
     match = await tokenizer.run(match_reply, rest, messages[index], next_role, turn.ids[prompt_tokens:], small=small)
     if match is None:
         return None
-    tokens = prompt_tokens + match[0]
-    end = turn.text_length + match[1]
-    bound = bisect_left(segments.bounds, end)
-    return (bound, Piece(turn.ids[:tokens], end - start)) if segments.bounds[bound] == end else None
+
+    # Only whole segments can be replaced.
+    end = turn.text_length + match.characters
+    end_bound = bisect_left(segments.bounds, end)
+    if segments.bounds[end_bound] != end:
+        return None
+    return _PlacedTurn(end_bound, Piece(turn.ids[: prompt_tokens + match.tokens], length=end - stored.text_start))

@@ -1,6 +1,7 @@
 """Incremental detokenization that takes constant time per token and never emits a partial character.
 
-In both supported decoder families, each token maps to a fixed byte sequence:
+Each choice of a request has a `Detokenizer`, which gets every generated id. With both supported kinds of decoder, each
+token maps to a fixed byte sequence:
 
 - Byte level (GPT-2, Llama 3, Qwen, Mistral Tekken): each character of the token encodes one byte.
 - Metaspace with byte fallback (Llama 2, Mistral, Gemma): `▁` is a space, `<0xE4>` is one byte, the rest is UTF-8.
@@ -50,6 +51,8 @@ class TokenBytes:
         max_id = max(tokenizer.get_vocab().values(), default=0)
         if max_id > _MAX_TOKEN_ID:
             raise UnsupportedDecoderError(f"the tokenizer has the id {max_id}, and the limit is {_MAX_TOKEN_ID}")
+
+        # All tokens share one buffer, which is far smaller than a list, and faster to send between processes.
         spellings = [self._decode_token(i, tokenizer.id_to_token(i)) for i in range(max_id + 1)]
         longest = max(map(len, spellings))
         if longest > _MAX_TOKEN_BYTES:
@@ -74,9 +77,14 @@ class TokenBytes:
         if self._byte_level:
             byte_values = [_GPT2_ALPHABET.get(character) for character in token]
             # An added token with characters outside the byte alphabet is literal text.
-            return token.encode() if None in byte_values else bytes(byte for byte in byte_values if byte is not None)
-        as_byte = _BYTE_TOKEN.fullmatch(token)
-        return bytes([int(as_byte[1], 16)]) if as_byte else token.replace(_METASPACE, " ").encode()
+            if None in byte_values:
+                return token.encode()
+            return bytes(byte for byte in byte_values if byte is not None)
+
+        fallback_byte = _BYTE_TOKEN.fullmatch(token)
+        if fallback_byte:
+            return bytes([int(fallback_byte[1], 16)])
+        return token.replace(_METASPACE, " ").encode()
 
 
 class Detokenizer:
@@ -114,7 +122,10 @@ def _decoder_kinds(tokenizer: Tokenizer) -> set[str]:
     state = json.loads(tokenizer.decoder.__getstate__())
     parts = state["decoders"] if state["type"] == "Sequence" else [state]
     for part in parts:
-        if part["type"] == "Replace" and (part["pattern"] != {"String": _METASPACE} or part["content"] != " "):
+        if part["type"] != "Replace":
+            continue
+        if part["pattern"] != {"String": _METASPACE} or part["content"] != " ":
+            # No other replacement is supported, so it is reported as an unknown type.
             return {f"Replace({part['pattern']} → {part['content']!r})"}
     return {part["type"] for part in parts}
 

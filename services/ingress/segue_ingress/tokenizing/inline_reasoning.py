@@ -1,7 +1,8 @@
 """Recognize reasoning that a client sends back inside a message's content, as in `<think>Hm.</think>Four.`
 
-Chat templates look for such markers themselves, but cannot find them once `control_tokens` has escaped the content.
-Moving the thought forges nothing: the client could have set `reasoning` itself, and both fields are still escaped.
+`chat_prompt` calls this before it renders a conversation. Chat templates look for such markers themselves, but cannot
+find them once `templates.control_tokens` has escaped the content. Moving the text to the message's `reasoning` lets the
+client forge nothing: it could have set that field itself, and both fields are still escaped.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ _LINE_BREAKS = "\r\n"  # Templates write their own around the markers. Spaces st
 
 
 def extract_reasoning(conversation: Conversation, tokenizer: ModelTokenizer) -> Conversation:
-    """Move a closed thought in the model's format from the start of each assistant message into its `reasoning`."""
+    """Move reasoning between the model's markers from the start of each assistant message into its `reasoning`."""
     markers = tokenizer.reasoning_format
     if markers is None:
         return conversation
@@ -32,9 +33,10 @@ def _extract(message: Message, markers: ReasoningFormat, content_opening: str) -
     text = first_part.lstrip() if isinstance(first_part, str) else ""
     if not text.startswith(markers.start):
         return message
-    thought, end_marker, answer = text.removeprefix(markers.start).partition(markers.end)
+    reasoning, end_marker, answer = text.removeprefix(markers.start).partition(markers.end)
     if not end_marker:
         return message
+
     answer = answer.lstrip(_LINE_BREAKS).removeprefix(content_opening)
     rest = Message.of(message.role, [answer, *other_parts])
-    return replace(message, content=rest.content, parts=rest.parts, reasoning=thought.strip(_LINE_BREAKS) or None)
+    return replace(message, content=rest.content, parts=rest.parts, reasoning=reasoning.strip(_LINE_BREAKS) or None)

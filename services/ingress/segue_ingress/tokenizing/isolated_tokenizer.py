@@ -1,4 +1,23 @@
-"""Start the child processes of one bundle (`tokenizer_process`), and send them steps."""
+"""Run a model's tokenizer and chat template in child processes, and call functions there. This is the ingress's side.
+
+Both come from the model's bundle, which is untrusted: a crafted file can loop, crash or exhaust memory.
+`upstream.tokenizer_cache` starts one `IsolatedTokenizer` for each bundle, which has up to three processes. Their code
+is in `tokenizer_process`.
+
+    ingress --- control socket ---> fork server      loads the bundle once, and forks the other two on demand
+            --- socket -----------> step process     runs small steps, which take milliseconds
+            --- socket -----------> step process     runs large steps, so that short prompts never wait for long ones
+
+A step is one function call, such as rendering a conversation or encoding some text. The function and its arguments are
+pickled, and the process calls it with the loaded tokenizer. Several steps may be in flight on one socket, and replies
+come in the same order. Each message is its length, followed by a pickle of the request, the result or an exception.
+
+    Failure                              Result
+    A step exceeds its CPU or memory     Its process dies, and it raises `BundleError`. The steps queued behind it raise
+                                         `ProcessLostError`, and can be sent again to a newly forked process.
+    A process freezes                    All three are killed, and `is_lost` is set.
+    The fork server dies                 `is_lost` is set at the next fork.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +28,7 @@ import signal
 import socket
 from asyncio.subprocess import DEVNULL, Process
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -31,10 +50,12 @@ _FROZEN_S = 6 * LARGE_STEP_CPU_S
 
 A slow process reaches that limit first, as long as it gets more than a sixth of a core.
 """
-_PIPELINED_SMALL_STEPS = 16  # One at a time would cost several turns of a busy event loop for each step.
-_RUNNER_BYTES = 16 << 20  # An estimate of the pages that a runner does not share with the loader.
-_INLINE_REPLY_BYTES = 1 << 16
-_STEP_END_TIMEOUT_S = (PIPELINED_STEPS + 1) * LARGE_STEP_CPU_S
+_PIPELINED_SMALL_STEPS = 16  # Sending one at a time would cost several iterations of a busy event loop for each.
+_STEP_PROCESS_BYTES = 16 << 20  # An estimate of the memory that it does not share with the fork server.
+_INLINE_REPLY_BYTES = 1 << 16  # A larger reply is unpickled on a thread.
+_STEP_END_TIMEOUT_S = (PIPELINED_STEPS + 1) * LARGE_STEP_CPU_S  # Enough for all steps in flight to end.
+
+_Connection = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 
 class ProcessLostError(Exception):
@@ -42,22 +63,27 @@ class ProcessLostError(Exception):
 
 
 class IsolatedTokenizer:
-    """The processes of one bundle. Small and large steps have a runner each, so a short prompt never waits long.
+    """The child processes of one bundle. Create it with `start`.
+
+    Args:
+        process: The fork server. It leads a process group, which includes the step processes.
+        control: The ingress's end of the control socket.
 
     Attributes:
-        facts: The fields of the bundle's `ModelTokenizer`.
-        memory_bytes: The memory that the processes and the facts take while no step runs.
-        is_lost: Whether the loader has ended or a process has frozen, so that the bundle must be loaded again.
+        metadata: The tokenizer's plain data, such as its stop ids, as keyword arguments for `ModelTokenizer`.
+        memory_bytes: The memory that the processes and the metadata take while no step runs.
+        is_lost: Whether the fork server has ended or a process has frozen, so that the bundle must be loaded again.
     """
 
     def __init__(self, process: Process, control: socket.socket) -> None:
-        self.facts: dict[str, Any] = {}
+        self.metadata: dict[str, Any] = {}
         self.memory_bytes = 0
         self.is_lost = False
         self._process = process
         self._control = control
-        self._small = _Runner(self._fork_runner, self._kill, _PIPELINED_SMALL_STEPS, SMALL_STEP_CPU_S)
-        self._large = _Runner(self._fork_runner, self._kill, PIPELINED_STEPS, LARGE_STEP_CPU_S)
+        step_process = partial(_StepProcess, fork=self._fork_step_process, on_frozen=self._kill)
+        self._small = step_process(max_pending=_PIPELINED_SMALL_STEPS, cpu_s=SMALL_STEP_CPU_S)
+        self._large = step_process(max_pending=PIPELINED_STEPS, cpu_s=LARGE_STEP_CPU_S)
 
     @classmethod
     async def start(cls, bundle: bytes | bytearray) -> IsolatedTokenizer:
@@ -67,15 +93,16 @@ class IsolatedTokenizer:
             BundleError: If the files are unusable or exceed a limit.
             OSError: If no process can be started.
         """
-        control, theirs = socket.socketpair()
+        control, child_end = socket.socketpair()
         control.setblocking(False)
         try:
-            with theirs:
+            with child_end:
                 module = tokenizer_process.__name__
-                process = await start_module(module, str(LOAD_CPU_S), stdin=theirs.fileno(), stdout=DEVNULL)
+                process = await start_module(module, str(LOAD_CPU_S), stdin=child_end.fileno(), stdout=DEVNULL)
         except BaseException:
             control.close()
             raise
+
         self = cls(process, control)
         try:
             await self._load(bundle)
@@ -91,10 +118,11 @@ class IsolatedTokenizer:
             BundleError: If the step exceeded a limit, or the tokenizer failed.
             ProcessLostError: If the step has not run, or its process has frozen.
         """
-        return await (self._small if small else self._large).run(step, arguments, small)
+        process = self._small if small else self._large
+        return await process.run(step, arguments, small)
 
     async def aclose(self, *, kill: bool = False) -> None:
-        """Close the sockets, and wait until the processes have ended."""
+        """Close the sockets, and wait until the processes have ended. Without `kill`, running steps may finish."""
         self._close()
         try:
             with suppress(TimeoutError):
@@ -116,6 +144,7 @@ class IsolatedTokenizer:
                 os.killpg(self._process.pid, signal.SIGKILL)
 
     async def _load(self, bundle: bytes | bytearray) -> None:
+        """Send the bundle to the fork server, and wait for the tokenizer's metadata."""
         reader, writer = await asyncio.open_unix_connection(sock=self._control.dup())
         try:
             writer.writelines((LENGTH.pack(len(bundle)), bundle))
@@ -126,14 +155,16 @@ class IsolatedTokenizer:
             ) from None
         finally:
             writer.transport.abort()
-        self.facts, resident_bytes = await _unpickle(reply)
-        self.memory_bytes = resident_bytes + 2 * (_RUNNER_BYTES + len(reply))
 
-    async def _fork_runner(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-        ours, theirs = socket.socketpair()
-        with theirs, suppress(OSError):  # If the loader has ended, the greeting below is missing.
-            socket.send_fds(self._control, [b"+"], [theirs.fileno()])
-        reader, writer = await asyncio.open_unix_connection(sock=ours)
+        self.metadata, fork_server_bytes = await _unpickle(reply)
+        self.memory_bytes = fork_server_bytes + 2 * (_STEP_PROCESS_BYTES + len(reply))
+
+    async def _fork_step_process(self) -> _Connection:
+        """Pass a new socket to the fork server, and wait for the empty message with which its child starts."""
+        own_end, child_end = socket.socketpair()
+        with child_end, suppress(OSError):  # If the fork server has ended, the read below fails too.
+            socket.send_fds(self._control, [b"+"], [child_end.fileno()])
+        reader, writer = await asyncio.open_unix_connection(sock=own_end)
         try:
             async with silence_timeout(_FROZEN_S):
                 await _receive(reader)
@@ -141,41 +172,54 @@ class IsolatedTokenizer:
             writer.close()
             if not isinstance(error, EOFError | OSError):
                 raise
-            if isinstance(error, TimeoutError):
+            if isinstance(error, TimeoutError):  # This is an `OSError` too. The fork server is frozen.
                 self._kill()
             self.is_lost = True
             raise ProcessLostError from None
         return reader, writer
 
 
-class _Runner:
-    """The connection to a runner, which is forked on first use and again after it has ended. Tenants share its time."""
+class _StepProcess:
+    """The connection to one step process, which is forked on first use and again after it has ended.
 
-    def __init__(self, fork: Callable[[], Any], on_frozen: Callable[[], None], max_pending: int, cpu_s: float) -> None:
+    Args:
+        fork: Starts a process, and connects to it.
+        on_frozen: Called if the oldest pending step gets no reply for `_FROZEN_S`.
+        max_pending: The number of steps in flight. Further steps wait in the ingress, where tenants are served fairly.
+        cpu_s: The limit on the CPU time of each step.
+    """
+
+    def __init__(
+        self, fork: Callable[[], Awaitable[_Connection]], on_frozen: Callable[[], None], max_pending: int, cpu_s: float
+    ) -> None:
         self._fork = fork
         self._on_frozen = on_frozen
+        self._cpu_s = cpu_s
+        self._permits = FairSemaphore(max_pending)
+        self._connecting = asyncio.Lock()
+        self._writer: asyncio.StreamWriter | None = None  # None while there is no process.
+        self._pending: deque[asyncio.Future[bytes]] = deque()  # The replies that are due, oldest first.
         self._timer: SilenceTimer | None = None  # Times the oldest pending step.
         self._is_closed = False
-        self._cpu_s = cpu_s
-        self._writer: asyncio.StreamWriter | None = None
-        self._connecting = asyncio.Lock()
-        self._pending: deque[asyncio.Future[bytes]] = deque()
-        self._turns = FairSemaphore(max_pending)
 
     async def run(self, step: Callable[..., Any], arguments: tuple[object, ...], small: bool) -> Any:
-        async with self._turns.turn(CURRENT_TENANT.get()):
+        """Do `IsolatedTokenizer.run` in this process."""
+        async with self._permits.hold(CURRENT_TENANT.get()):
             request = await offload(partial(pickle.dumps, (self._cpu_s, step, arguments)), inline=small)
             writer = self._writer or await self._connect()
-            self._pending.append(pending := asyncio.get_running_loop().create_future())
+
+            pending: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
+            self._pending.append(pending)
             if len(self._pending) == 1:
                 self._restart_timer()
             if not writer.is_closing():  # Otherwise `_read_replies` is about to fail the step.
                 writer.write(LENGTH.pack(len(request)) + request)
-            del request
+            del request  # It may hold a whole prompt, and the reply may take seconds.
+
             try:
                 reply = await shield(pending)
             except asyncio.CancelledError:
-                # The step runs anyway, so a client that disconnects keeps its turn and cannot queue more steps.
+                # The step runs anyway, so a client that disconnects keeps its permit and cannot queue more steps.
                 await asyncio.wait([pending], timeout=_STEP_END_TIMEOUT_S)
                 raise
         return await _unpickle(reply)
@@ -200,15 +244,19 @@ class _Runner:
             return self._writer
 
     async def _read_replies(self, reader: asyncio.StreamReader) -> None:
+        """Pass each reply to the oldest pending step. When the process ends, fail the steps that are left."""
         with suppress(EOFError, OSError):
             while True:
                 reply = await _receive(reader)
                 self._pending.popleft().set_result(reply)
                 self._restart_timer()
-                del reply
+                del reply  # Otherwise it would stay in memory until the next reply.
+
         assert self._writer is not None
         self._writer.transport.abort()
         self._writer = None
+
+        # The oldest step was running, so it is blamed for the crash. The others had not begun.
         if self._pending and not self._is_closed:
             limits = f"{self._cpu_s:g} s or {STEP_MEMORY_BYTES >> 20} MiB"
             self._pending.popleft().set_result(pickle.dumps(BundleError(f"it crashed, or needs over {limits}")))
@@ -223,6 +271,7 @@ async def _receive(reader: asyncio.StreamReader) -> bytes:
 
 
 async def _unpickle(reply: bytes) -> Any:
+    """Return the result in a reply, or raise the exception in it."""
     value = await offload(partial(pickle.loads, reply), inline=len(reply) <= _INLINE_REPLY_BYTES)
     try:
         if isinstance(value, Exception):

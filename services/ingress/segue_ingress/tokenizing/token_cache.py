@@ -1,7 +1,10 @@
-"""Keep the packed ids of text that a tenant has sent before, so that a step tokenizes only its new text.
+"""Cache the token ids of text that a tenant has sent before, so that a request tokenizes only its new text.
 
-`segments` and `chat_prompt` choose the keys, which are digests. Tenants share no entries, so the time of a request
-reveals nothing about another tenant's prompts. A miss only costs tokenizing, or prefill if the ids were an answer's.
+Keys are digests, which `segments` and `chat_prompt` choose. An entry is a `Piece`, which has the ids of some text, or
+`TurnTokens`, which has the ids of an answer that no prompt has repeated yet. A miss only costs tokenizing, or prefill
+if the ids were an answer's.
+
+Tenants share no entries, so the time of a request reveals nothing about another tenant's prompts.
 """
 
 from __future__ import annotations
@@ -74,21 +77,26 @@ class TokenCache:
         """Store an entry, and evict others until the limits hold."""
         if _size_bytes(entry) > self._bytes_per_scope:
             return
-        table = self._tables[scope] = self.table(scope)
+        table = self.table(scope)
+        self._tables[scope] = table
         if key in table.entries:
             self._resize(table, -_size_bytes(table.entries.pop(key)))
         table.entries[key] = entry
         self._resize(table, _size_bytes(entry))
+
+        # Apply the limits on this scope's size, on the number of scopes, and on the total size.
         while table.size_bytes > self._bytes_per_scope:
             self._evict_oldest(scope)
         if len(self._tables) > self._max_scopes:
-            self.size_bytes -= self._tables.popitem(last=False)[1].size_bytes
+            _, oldest_table = self._tables.popitem(last=False)
+            self.size_bytes -= oldest_table.size_bytes
         while self.size_bytes > _FULL_SCOPES * self._bytes_per_scope:
             self._evict_oldest(next(iter(self._tables)))
 
     def _evict_oldest(self, scope: CacheScope) -> None:
         table = self._tables[scope]
-        self._resize(table, -_size_bytes(table.entries.popitem(last=False)[1]))
+        _, entry = table.entries.popitem(last=False)
+        self._resize(table, -_size_bytes(entry))
         if not table.entries:
             del self._tables[scope]
 

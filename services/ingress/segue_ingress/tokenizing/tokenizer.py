@@ -1,8 +1,17 @@
-"""Tokenize prompts with bounded memory and without blocking the event loop.
+"""A model's tokenizer and chat template, used with bounded memory and without blocking the event loop.
 
-The `tokenizers` library needs over a hundred bytes per input byte, so a long text is encoded in pieces,
-and only until it exceeds the context. A piece ends at a word break that no token spans. Each piece is encoded
-after some overlapping text, whose ids are dropped, because some tokenizers prepend a space to their input.
+The model's files are untrusted, so there are two classes. Requests use a `ModelTokenizer`, which has only plain data
+such as the stop ids. For any real work it sends a step, which is one function call, to a `LocalTokenizer` in a child
+process (`isolated_tokenizer`).
+
+The `tokenizers` library needs over a hundred bytes of memory per input byte. A long text is therefore encoded in pieces
+of about 16,000 characters, and only until it exceeds the context:
+
+    text      ... the quick brown| fox jumps over ...     A piece ends at a word break that no token crosses.
+    piece 1   ... the quick brown
+    piece 2           quick brown  fox jumps over ...     The ids of the overlap "quick brown" are dropped.
+
+The overlap is needed because some tokenizers prepend a space to their input.
 """
 
 from __future__ import annotations
@@ -24,21 +33,24 @@ from segue_ingress.limits import PromptMeter
 from segue_ingress.templates.chat_template import ChatTemplate, FormatReason
 from segue_ingress.templates.control_tokens import ControlTokens, trie_pattern
 from segue_ingress.templates.jinja import InvalidTemplateError, TemplateRenderError
-from segue_ingress.templates.model_files import BundleError, ModelFiles
+from segue_ingress.templates.model_files import BundleError, ModelFiles, TextOnly
 from segue_ingress.tokenizing.detokenizer import TokenBytes, UnsupportedDecoderError
 
 T = TypeVar("T")
 
 # Some models list only EOS in their configuration, although their chat format ends a turn with one of these.
 _TURN_END_TOKENS = ("<end_of_turn>", "<|im_end|>", "<|eot_id|>", "<|eom_id|>")
-_SMALL_CHARACTERS = 8_192  # about 2 ms of encoding
-_PIECE_CHARACTERS = 16_384
-_USUAL_PIECE_CHARACTERS = _PIECE_CHARACTERS + 2_048
-_SPAN_CHARACTERS = 64  # Starting on a span costs as much as encoding this many characters.
-_STEP_CHARACTERS = 131_072  # A large step also costs about ten turns of the event loop, so it encodes several pieces.
-_MAX_PIECE_BYTES = 256 << 10
-_OVERLAP_CHARACTERS = 256
 _MAX_BOS_IDS = 16
+
+_PIECE_CHARACTERS = 16_384  # A piece ends at the first safe word break after this length.
+_MAX_CACHED_PIECE_CHARACTERS = _PIECE_CHARACTERS + 2_048
+_MAX_PIECE_BYTES = 256 << 10  # A text that has no word break for this long is refused.
+_OVERLAP_CHARACTERS = 256
+
+_SMALL_CHARACTERS = 8_192  # The size of a small step, which is about 2 ms of encoding.
+_SPAN_CHARACTERS = 64  # Starting on a span costs as much as encoding this many characters.
+_STEP_CHARACTERS = 131_072  # A large step costs about ten iterations of the event loop, so it encodes several pieces.
+
 # The ingress's own process compiles and matches the split pattern, so a tokenizer must not make either slow.
 _MAX_SPLIT_TOKEN_CHARACTERS = 64
 _MAX_SPLIT_TOKENS = 4_096
@@ -53,9 +65,9 @@ class Piece(NamedTuple):
     length: int
 
     @property
-    def is_usual(self) -> bool:
-        """Whether the piece is so short that the `Span.surroundings` of its start determine it."""
-        return self.length < _USUAL_PIECE_CHARACTERS
+    def is_cacheable(self) -> bool:
+        """Whether the piece is so short that its cache key, the `Span.surroundings` of its start, determines it."""
+        return self.length < _MAX_CACHED_PIECE_CHARACTERS
 
 
 class Span(NamedTuple):
@@ -69,8 +81,8 @@ class Span(NamedTuple):
         """Return the rest of the span after its first piece."""
         return Span(self.origin, self.start + piece.length, self.end)
 
-    def surroundings(self, length: int = _USUAL_PIECE_CHARACTERS) -> tuple[int, int]:
-        """Return the range of the text on which the pieces within the next `length` characters depend."""
+    def surroundings(self, length: int = _MAX_CACHED_PIECE_CHARACTERS) -> tuple[int, int]:
+        """Return the start and end of the text on which the pieces within the next `length` characters depend."""
         first = self.start - _OVERLAP_CHARACTERS
         last = self.start + length + _OVERLAP_CHARACTERS
         return max(self.origin, first), min(self.end, last)
@@ -80,8 +92,7 @@ class Span(NamedTuple):
 class ModelTokenizer:
     """The tokenizer, chat template and stop tokens of one bundle, as requests use them.
 
-    It holds plain data. Work that needs the tokenizer or the template itself is a *step*, which `run` hands to the
-    `LocalTokenizer` in a child process.
+    It holds plain data. `run` sends any work that needs the tokenizer or the template itself to a child process.
 
     Attributes:
         digest: A hash of `tokenizer.json`.
@@ -96,9 +107,9 @@ class ModelTokenizer:
         stop_ids: The ids that end a completion.
         chat_stop_ids: The ids that end a chat turn.
         split_pattern: Matches the special tokens before which a text can be split without changing its token ids.
-        image_rule: How the model shows images, or None if it is text-only.
+        image_rule: The template's marker for an image and its number of tokens, or None if the model is text-only.
         text_only_reason: Why there is no `image_rule`, as a clause. It is empty if there is one.
-        runner: Receives a step, its arguments and whether it is small.
+        run_step: Implements `run`. It receives the function, its arguments and whether the step is small.
     """
 
     digest: bytes
@@ -115,7 +126,7 @@ class ModelTokenizer:
     split_pattern: re.Pattern[str] | None
     image_rule: ImageRule | None
     text_only_reason: str
-    runner: Callable[[Callable[..., Any], tuple[object, ...], bool], Awaitable[Any]]
+    run_step: Callable[[Callable[..., Any], tuple[object, ...], bool], Awaitable[Any]]
 
     @property
     def reasoning_format(self) -> ReasoningFormat | None:
@@ -132,7 +143,7 @@ class ModelTokenizer:
         Raises:
             ApiError: 400 if the step exceeds its time or memory, 503 if the tokenizer is unavailable.
         """
-        return cast(T, await self.runner(step, arguments, small))
+        return cast(T, await self.run_step(step, arguments, small))
 
     async def encode(self, text: str, meter: PromptMeter | None = None) -> TokenIds:
         """Return the token ids of `text` without adding special tokens.
@@ -144,24 +155,33 @@ class ModelTokenizer:
         return TokenIds.from_bytes(b"".join(piece.ids.data for piece in pieces))
 
     async def encode_spans(self, text: str, spans: Sequence[Span], meter: PromptMeter | None) -> list[list[Piece]]:
-        """Return the pieces of each span. They take one step unless they are very long. Raises as `encode` does."""
+        """Return the pieces of each span. Several spans share a step, and a very long span takes several steps.
+
+        Raises:
+            ApiError: As `encode`.
+        """
         pieces: list[list[Piece]] = [[] for _ in spans]
+        # The text that is left of each span, with the list that receives its pieces.
         waiting = deque((span, found) for span, found in zip(spans, pieces, strict=True) if span.start < span.end)
         small = sum(span.end - span.start + _SPAN_CHARACTERS for span in spans) <= _SMALL_CHARACTERS
         while waiting:
+            # Send only the text that the step's pieces can reach.
             windows = []
-            characters = _STEP_CHARACTERS
-            for span, _ in waiting:  # The step gets only the text that its pieces can reach.
-                first, last = span.surroundings(characters + _MAX_PIECE_BYTES)
+            characters_left = _STEP_CHARACTERS
+            for span, _ in waiting:
+                first, last = span.surroundings(characters_left + _MAX_PIECE_BYTES)
                 windows.append((text[first:last], span.start - first))
-                characters = characters - (span.end - span.start)
-                if characters <= 0:
+                characters_left -= span.end - span.start
+                if characters_left <= 0:
                     break
-            room = None if meter is None else meter.max_context - meter.tokens
-            more = await self.run(LocalTokenizer.encode_pieces, windows, room, small=small)
+
+            max_tokens = None if meter is None else meter.max_context - meter.tokens
+            new_pieces = await self.run(LocalTokenizer.encode_pieces, windows, max_tokens, small=small)
             if meter is not None:
-                meter.add(sum(len(piece.ids) for piece in more))
-            for piece in more:
+                meter.add(sum(len(piece.ids) for piece in new_pieces))
+
+            # The pieces come in order, so each continues the first span that is not finished.
+            for piece in new_pieces:
                 span, found = waiting.popleft()
                 found.append(piece)
                 if span.start + piece.length < span.end:
@@ -171,7 +191,8 @@ class ModelTokenizer:
     async def encode_prompt(self, text: str, meter: PromptMeter | None = None) -> TokenIds:
         """Encode a completion prompt, prepending the model's BOS token unless the text already starts with it."""
         ids = await self.encode(text, meter)
-        return ids if ids[: len(self.bos_ids)] == self.bos_ids else TokenIds(self.bos_ids) + ids
+        has_bos = ids[: len(self.bos_ids)] == self.bos_ids
+        return ids if has_bos else TokenIds(self.bos_ids) + ids
 
     async def decode(self, ids: Sequence[int], *, small: bool) -> str:
         """Decode ids as the start of a text, including special tokens."""
@@ -211,11 +232,12 @@ class LocalTokenizer(ModelTokenizer):
             raise BundleError(f"the chat template is invalid: {error}") from error
         if self.template:
             _check_renders(self.template)
-        turn_end_ids = {i for i, token in added.items() if token.content in _TURN_END_TOKENS and token.special}
+
         call_format = self.template.call_format if self.template else "hermes"
+        turn_end_ids = {i for i, token in added.items() if token.content in _TURN_END_TOKENS and token.special}
         turn_end_ids |= {i for i, token in added.items() if token.content in CALL_FORMATS[call_format].turn_ends}
         vocabulary = self.backend.get_vocab()
-        images = files.images if self.template else "it has no chat template"
+        images = files.images if self.template else TextOnly("it has no chat template")
         super().__init__(
             digest=files.tokenizer_digest,
             vocab_size=len(vocabulary),
@@ -229,40 +251,51 @@ class LocalTokenizer(ModelTokenizer):
             stop_ids=tuple(sorted(files.eos_ids)),
             chat_stop_ids=tuple(sorted(files.eos_ids | turn_end_ids)),
             split_pattern=_split_pattern([added[i] for i in sorted(added)]),
-            image_rule=None if isinstance(images, str) else images,
-            text_only_reason=images if isinstance(images, str) else "",
-            runner=self._run_here,
+            image_rule=None if isinstance(images, TextOnly) else images,
+            text_only_reason=images.reason if isinstance(images, TextOnly) else "",
+            run_step=self._run_here,
         )
-        call = ToolCall("123456789", "probe", '{"x": "probe-call"}')
-        result = Message("tool", "probe-next", tool_call_id=call.id)
-        text = Message("assistant", "probe-text")
-        text_and_call = Message("assistant", "probe-text", (call,))
-        stops: dict[Role, list[bool]] = {
-            "user": self._probe_stop(text, Message("user", "probe-next"), "probe-text", "probe-next"),
-            "tool": self._probe_stop(Message("assistant", tool_calls=(call,)), result, "probe-call", "probe-next"),
-        }
-        self.roles_after_stop = {role for role, found in stops.items() if all(found)}
-        self.stops_before_calls = any(self._probe_stop(text_and_call, result, "probe-text", "probe-call"))
 
-    def facts(self) -> dict[str, Any]:
+        # `answers` needs to know where the template ends an answer, so it is tried on some short conversations.
+        call = ToolCall(id="123456789", name="probe", arguments='{"x": "probe-call"}')
+        text_reply = Message("assistant", "probe-text")
+        call_reply = Message("assistant", tool_calls=(call,))
+        mixed_reply = Message("assistant", "probe-text", tool_calls=(call,))
+        question = Message("user", "probe-next")
+        result = Message("tool", "probe-next", tool_call_id=call.id)
+        self.roles_after_stop: set[Role] = set()
+        if all(self._probe_stop(text_reply, question, after="probe-text", before="probe-next")):
+            self.roles_after_stop.add("user")
+        if all(self._probe_stop(call_reply, result, after="probe-call", before="probe-next")):
+            self.roles_after_stop.add("tool")
+        self.stops_before_calls = any(self._probe_stop(mixed_reply, result, after="probe-text", before="probe-call"))
+
+    def metadata(self) -> dict[str, Any]:
         """Return the plain data from which another process builds a `ModelTokenizer`."""
-        return {field.name: getattr(self, field.name) for field in fields(self) if field.name != "runner"}
+        return {field.name: getattr(self, field.name) for field in fields(self) if field.name != "run_step"}
 
     async def _run_here(self, step: Callable[..., T], arguments: tuple[object, ...], _small: bool) -> T:
         return step(self, *arguments)
 
     def encode_pieces(self, windows: Sequence[tuple[str, int]], max_tokens: int | None) -> list[Piece]:
-        """Return one step's pieces of some texts, each from a position on. Stop once they exceed `max_tokens`."""
+        """Encode pieces in order, until one step's work is done or they exceed `max_tokens`.
+
+        Args:
+            windows: Texts, each with the position at which to begin. The text before it is only overlap.
+            max_tokens: The number of tokens that still fit into the context, if that is limited.
+        """
         pieces = []
         characters = 0
         tokens = 0
         for text, start in windows:
             while start < len(text):
-                pieces.append(piece := self._encode_piece(text, start))
-                start = start + piece.length
-                characters = characters + piece.length
-                tokens = tokens + len(piece.ids)
-                if characters >= _STEP_CHARACTERS or (max_tokens is not None and tokens > max_tokens):
+                piece = self._encode_piece(text, start)
+                pieces.append(piece)
+                start += piece.length
+                characters += piece.length
+                tokens += len(piece.ids)
+                exceeds_context = max_tokens is not None and tokens > max_tokens
+                if exceeds_context or characters >= _STEP_CHARACTERS:
                     return pieces
         return pieces
 
@@ -274,24 +307,31 @@ class LocalTokenizer(ModelTokenizer):
                 "to tokenize. Shorten it, or send token ids.",
                 code="context_length_exceeded",
             )
+
         overlap = text[max(0, start - _OVERLAP_CHARACTERS) : start]
-        skipped = len(self.control_tokens.encode(overlap)) if overlap else 0
-        return Piece(TokenIds(self.control_tokens.encode(overlap + text[start:end])[skipped:]), end - start)
+        overlap_tokens = len(self.control_tokens.encode(overlap)) if overlap else 0
+        ids = self.control_tokens.encode(overlap + text[start:end])
+        return Piece(TokenIds(ids[overlap_tokens:]), end - start)
 
     def _piece_end(self, text: str, start: int) -> int:
         """Return the first safe cut after a piece's usual length, or the text's end if none is in reach."""
         position = start + _PIECE_CHARACTERS
         while match := _WORD_END.search(text, position, start + _MAX_PIECE_BYTES):
+            # A cut is safe if the text after it does not change the ids before it.
             cut = match.start()
             before = text[max(0, cut - _OVERLAP_CHARACTERS) : cut]
+            after = text[cut : cut + _OVERLAP_CHARACTERS]
             ids = self.control_tokens.encode(before)
-            if self.control_tokens.encode(before + text[cut : cut + _OVERLAP_CHARACTERS])[: len(ids)] == ids:
+            if self.control_tokens.encode(before + after)[: len(ids)] == ids:
                 return cut
-            position = cut + 4 * _OVERLAP_CHARACTERS  # keeps the checks cheaper than encoding the piece
+            position = cut + 4 * _OVERLAP_CHARACTERS  # This keeps the checks cheaper than encoding the piece.
         return len(text)
 
-    def _probe_stop(self, reply: Message, following: Message, first: str, last: str) -> list[bool]:
-        """Return whether a stop token lies between two words, without and with tools, unless the template refuses."""
+    def _probe_stop(self, reply: Message, following: Message, *, after: str, before: str) -> list[bool]:
+        """Return whether the template writes a stop token between two words of these messages.
+
+        There is one result without tools and one with a tool, except where the template refuses the conversation.
+        """
         if self.template is None or self.split_pattern is None:
             return [False]
         found = []
@@ -300,7 +340,7 @@ class LocalTokenizer(ModelTokenizer):
                 text = self.template.render(Conversation([Message("user", "?"), reply, following], tools))
             except (TemplateRenderError, ApiError):
                 continue
-            between = self.split_pattern.findall(text.partition(first)[2].rpartition(last)[0])
+            between = self.split_pattern.findall(text.partition(after)[2].rpartition(before)[0])
             found.append(any(self.control_tokens.ids.get(token) in self.chat_stop_ids for token in between))
         return found
 
@@ -312,7 +352,9 @@ class LocalTokenizer(ModelTokenizer):
         bos = self.backend.token_to_id(files.special_tokens.get("bos_token", ""))
         if len(prefix) > _MAX_BOS_IDS:
             raise BundleError(f"the tokenizer prepends {len(prefix)} tokens, and the limit is {_MAX_BOS_IDS}")
-        return [bos] if not prefix and files.add_bos and bos is not None else list(prefix)
+        if not prefix and files.add_bos and bos is not None:
+            return [bos]
+        return list(prefix)
 
 
 def _check_renders(template: ChatTemplate) -> None:
@@ -344,20 +386,26 @@ def _split_pattern(added: Sequence[AddedToken]) -> re.Pattern[str] | None:
     The library splits a text at special tokens before any other step. Tokenizing the two sides separately therefore
     gives the same ids, provided that matching the special token does not depend on the text before it.
     """
-    safe = [
-        token.content
-        for token in added
-        if token.special
-        and len(token.content) <= _MAX_SPLIT_TOKEN_CHARACTERS
-        and not (token.normalized or token.lstrip or token.single_word)
-        and not re.match(r"[\w\s]", token.content)  # The token before it may strip spaces, or need a word's end.
-    ][:_MAX_SPLIT_TOKENS]
+    safe = [token.content for token in added if _matches_in_any_context(token)][:_MAX_SPLIT_TOKENS]
+
     # An added token that contains a special token, or overlaps its start, could be matched in its place. The pattern's
     # own tokens may overlap, as MiniMax's `[e~[` does with itself, because it too prefers the leftmost match.
-    others = {token.content for token in added} - set(safe)
-    while others:
-        suffixes = {text[i:] for text in others for i in range(1, len(text))}
-        interiors = "\0".join(text[1:] for text in others)
-        others = {t for t in safe if t in interiors or any(t[: i + 1] in suffixes for i in range(len(t)))}
-        safe = [text for text in safe if text not in others]
+    # Each token that is removed for this reason may in turn hide others, so repeat until none is removed.
+    excluded = {token.content for token in added} - set(safe)
+    while excluded:
+        suffixes = {text[i:] for text in excluded for i in range(1, len(text))}
+        interiors = "\0".join(text[1:] for text in excluded)
+        contained = {text for text in safe if text in interiors}
+        overlapped = {text for text in safe if any(text[: i + 1] in suffixes for i in range(len(text)))}
+        excluded = contained | overlapped
+        safe = [text for text in safe if text not in excluded]
     return re.compile(trie_pattern(safe)) if safe else None
+
+
+def _matches_in_any_context(token: AddedToken) -> bool:
+    """Return whether an added token is short and special, and is matched whatever text precedes it."""
+    if not token.special or len(token.content) > _MAX_SPLIT_TOKEN_CHARACTERS:
+        return False
+    if token.normalized or token.lstrip or token.single_word:
+        return False
+    return not re.match(r"[\w\s]", token.content)  # The token before it may strip spaces, or need a word's end.

@@ -1,13 +1,17 @@
 """The child processes that run one model's tokenizer and chat template, which are untrusted.
 
 A crafted tokenizer.json can make the Rust library loop, panic or abort, and Jinja's sandbox limits neither time nor
-memory. Only a process can be stopped in all of these cases. `isolated_tokenizer` is the ingress's end of this module.
+memory. Only a process can be stopped in all of these cases. `isolated_tokenizer` starts this module and is its client.
 
-The *loader* reads a bundle from the socket that is its stdin, and answers with the tokenizer's plain data. For each
-socket that it is sent afterwards, it forks a *runner*, which runs steps in order. A step that exceeds a limit ends only
-its runner, whose replacement need not load the files again. Each process ends when its socket is closed.
+The first process is a fork server. Its stdin is a socket, from which it reads the model's bundle. It loads the
+tokenizer, and replies with its metadata. For each socket that it is sent afterwards, it forks a step process.
 
-A message is a length and then a pickle. A reply is a result or an exception.
+A step process runs steps in order. A step is a pickled function with arguments, such as rendering a conversation, which
+is called with the tokenizer. A step that exceeds a limit ends only its own process, and the next fork need not load the
+files again.
+
+Each message is a length and then the data. A reply is a pickled result or exception. Each process ends when its socket
+is closed.
 """
 
 from __future__ import annotations
@@ -33,21 +37,21 @@ from segue_ingress.templates.model_files import BundleError, parse_model_files
 from segue_ingress.tokenizing.chat_prompt import NoChatTemplateError
 from segue_ingress.tokenizing.tokenizer import LocalTokenizer
 
-LENGTH = struct.Struct("!Q")
+LENGTH = struct.Struct("!Q")  # The number of bytes in the message that follows.
 LOAD_MEMORY_BYTES = 1 << 30
 STEP_MEMORY_BYTES = 256 << 20
-_MAX_FACTS_BYTES = 16 << 20  # The ingress keeps these. A vocabulary of 262,144 tokens needs 3 MB.
+_MAX_METADATA_BYTES = 16 << 20  # The ingress keeps it in memory. A vocabulary of 262,144 tokens needs 3 MB.
 _MAX_REPLY_BYTES = 96 << 20
 
 
 def _load(control: socket.socket, cpu_s: float) -> LocalTokenizer | None:
-    """Load the bundle, and reply with the tokenizer's facts and this process's size in bytes, or with an error."""
+    """Load the bundle, and reply with its metadata and this process's resident bytes, or with an error."""
     _limit_memory(LOAD_MEMORY_BYTES)
     limit_cpu(cpu_s)
     try:
         tokenizer = LocalTokenizer(parse_model_files(unpack(_receive(control))))
         portability.release_freed_memory()  # Most of the memory held the parsed JSON.
-        reply = _dump((tokenizer.facts(), portability.process_memory()[0]), _MAX_FACTS_BYTES)
+        reply = _dump((tokenizer.metadata(), portability.process_memory()[0]), _MAX_METADATA_BYTES)
     except BaseException as error:  # A panic in Rust is not an `Exception`.
         expected = isinstance(error, ModelError | BundleError)
         _send(control, pickle.dumps(BundleError(abbreviate(str(error) if expected else repr(error), 600))))
@@ -59,18 +63,18 @@ def _load(control: socket.socket, cpu_s: float) -> LocalTokenizer | None:
 
 def _run_steps(tokenizer: LocalTokenizer, connection: socket.socket) -> None:
     _limit_memory(STEP_MEMORY_BYTES)
-    _send(connection, b"")  # Tells the ingress that the runner has started.
+    _send(connection, b"")  # Tells the ingress that this process has started.
     while True:
         _send(connection, _run_step(tokenizer, _receive(connection)))
 
 
 def _run_step(tokenizer: LocalTokenizer, request: bytearray) -> bytes:
     cpu_s, step, arguments = pickle.loads(request)  # noqa: S301  (written by the ingress)
-    request.clear()
+    request.clear()  # Its memory counts towards the step's limit.
     limit_cpu(cpu_s)
     try:
         return _dump(step(tokenizer, *arguments), _MAX_REPLY_BYTES)
-    except (ApiError, NoChatTemplateError, TemplateRenderError) as error:
+    except (ApiError, NoChatTemplateError, TemplateRenderError) as error:  # These describe the client's request.
         return pickle.dumps(error)
     except BaseException as error:
         return pickle.dumps(BundleError(abbreviate(repr(error))))
@@ -117,9 +121,13 @@ def _main(load_cpu_s: float) -> None:
     tokenizer = _load(control, load_cpu_s)
     if tokenizer is None:
         return
-    gc.freeze()  # A collection in a runner would copy the pages that it shares with this process.
-    signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # The kernel reaps the runners.
-    while descriptors := socket.recv_fds(control, 1, 1)[1]:
+
+    gc.freeze()  # A collection in a child would copy the memory that it shares with this process.
+    signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # The kernel reaps the children.
+    while True:
+        _, descriptors, _, _ = socket.recv_fds(control, bufsize=1, maxfds=1)
+        if not descriptors:  # The ingress has closed the socket.
+            break
         with socket.socket(fileno=descriptors[0]) as connection:
             if os.fork() == 0:
                 try:
@@ -127,8 +135,9 @@ def _main(load_cpu_s: float) -> None:
                     _run_steps(tokenizer, connection)
                 finally:
                     os._exit(0)
+
     with suppress(ChildProcessError):
-        os.wait()  # In a container, nothing would reap runners that outlive this process.
+        os.wait()  # In a container, nothing would reap children that outlive this process.
 
 
 if __name__ == "__main__":

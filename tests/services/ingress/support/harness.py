@@ -112,7 +112,7 @@ class InProcessTokenizer:
 
     def __init__(self, bundle: bytes | bytearray) -> None:
         self._tokenizer = _load_tokenizer(bytes(bundle))
-        self.facts = self._tokenizer.facts()
+        self.metadata = self._tokenizer.metadata()
 
     @classmethod
     async def start(cls, bundle: bytes | bytearray) -> InProcessTokenizer:

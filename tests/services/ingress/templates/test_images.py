@@ -21,7 +21,7 @@ from segue_ingress.conversation.messages import Conversation, Message, Role, Too
 from segue_ingress.errors import ApiError
 from segue_ingress.limits import PromptMeter
 from segue_ingress.templates.images import reference
-from segue_ingress.templates.model_files import parse_model_files
+from segue_ingress.templates.model_files import TextOnly, parse_model_files
 from segue_ingress.tokenizing import segments
 from segue_ingress.tokenizing.chat_prompt import ChatPrompt, build_chat_prompt, cache_turn
 from segue_ingress.tokenizing.token_cache import CacheScope, TokenCache
@@ -137,7 +137,7 @@ async def test_a_template_that_mishandles_parts_never_shows_a_wrong_image(parts:
 
 
 @pytest.mark.parametrize("template", ["qwen3_8", "gemma4_v5", "smolvlm"])
-async def test_a_client_cannot_spell_a_marker_a_slot_or_a_reference(template: str) -> None:
+async def test_a_client_cannot_spell_a_marker_a_placeholder_or_a_reference(template: str) -> None:
     model = load(template)
     rule = model.image_rule
     assert rule
@@ -171,7 +171,7 @@ async def test_a_schema_and_a_continued_answer_keep_the_images(template: str) ->
 async def test_an_old_image_comes_from_the_cache_and_a_changed_one_does_not(monkeypatch: pytest.MonkeyPatch) -> None:
     model = load("qwen3_8")
     token_cache = TokenCache(1 << 20, 1)
-    monkeypatch.setattr(segments, "_image_run", made := Mock(wraps=segments._image_run))
+    monkeypatch.setattr(segments, "_image_ids", made := Mock(wraps=segments._image_ids))
     later = [Message("assistant", "Yes."), user(B)]
     changed = A._replace(digest="d4" * 17)
     assert shown(await build(model, [user("See", A)], token_cache)) == [A]
@@ -248,6 +248,6 @@ async def test_a_rule_that_gives_too_few_tokens_is_a_bad_request() -> None:
 )
 def test_a_bad_rule_leaves_the_model_text_only(folder: Path, content: bytes) -> None:
     files = unpack(read_bundle(folder).data) | {IMAGES: content}
-    assert (
-        parse_model_files(files).images == "this ingress does not understand the workers' rule for images: upgrade it"
+    assert parse_model_files(files).images == TextOnly(
+        "this ingress does not understand the workers' rule for images: upgrade it"
     )
