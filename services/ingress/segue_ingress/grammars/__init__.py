@@ -1,6 +1,7 @@
 """Build the llguidance grammars with which workers enforce tool calls and structured output (docs/api/tools.md).
 
-- `grammar` turns a request's plan into a grammar, with JSON schemas prepared by `schemas`.
+- `grammar` turns a request's `OutputPlan` into a grammar, with JSON schemas that `schemas` has prepared.
 - `argument_grammar` translates a tool's schema for each notation of arguments, and `lark` collects the rules.
-- `compiler` has that done and checked in a child process, `compiler_process`, because the input is untrusted.
+- Requests call `compiler`, which runs all of this in the child process `compiler_process`, because schemas are
+  untrusted.
 """

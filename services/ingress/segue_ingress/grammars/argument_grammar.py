@@ -1,7 +1,17 @@
-"""Translate a tool's schema into grammar rules, for each notation of arguments in `formats`.
+"""Translate a tool's JSON schema into grammar rules, for the notation in which the model writes arguments.
 
-llguidance translates schemas only into JSON. Where strings are raw text, the objects, arrays and strings around them
-are translated here, and every value that is written as JSON is still left to llguidance.
+`grammar` calls this for each tool. There are three notations (`conversation.formats`):
+
+    JSON                         {"city": "Paris", "days": 3}
+    JSON with raw strings        {city:<|"|>Paris<|"|>,days:3}                               Gemma 4
+    a tag for each parameter     <parameter=city>Paris</parameter><parameter=days>3...       Qwen3-Coder and others
+
+llguidance translates schemas only into the first. In the other two, strings have no escapes, so they and the objects
+and arrays around them are translated here. Every value that is still written as JSON is left to llguidance.
+
+Most methods return an expression in llguidance's dialect of Lark, or None if no value can match. In that dialect, `&`
+intersects two terminals, `~` negates one, and `TEXT` is any text. A `Branch` is the part of a schema that has one JSON
+type.
 """
 
 from __future__ import annotations
@@ -17,14 +27,14 @@ from llguidance import regex_to_lark
 from segue_ingress.conversation.constraints import JsonSchema
 from segue_ingress.conversation.formats import JsonArguments, TaggedArguments
 from segue_ingress.grammars.lark import LarkBuilder, quote
-from segue_ingress.grammars.schemas import STRING_FORMATS, Json, Variant, extract, prepare_parameters, variants
+from segue_ingress.grammars.schemas import STRING_FORMATS, Branch, Json, branches, extract, prepare_parameters
 from segue_ingress.parsing.nesting import AFTER_MENTION, TAG_END
 from segue_ingress.parsing.value_types import parameter_types
 
-_PLAIN_KEY = r"""[^\s\x00-\x1f<>"':,{}\[\]]"""
-_PLAIN_KEY += f"( ?{_PLAIN_KEY})*"
-_TAG_KEY = re.compile(r"""(?!\s)[^<>"\n]{1,256}(?<![\s'])""")
-_UNANCHORED_PARTS = re.compile(r"\\.|\[(?:\\.|[^\]])*\]")
+_KEY_CHARACTER = r"""[^\s\x00-\x1f<>"':,{}\[\]]"""
+_PLAIN_KEY = f"{_KEY_CHARACTER}( ?{_KEY_CHARACTER})*"  # A name that needs no quotes.
+_TAG_KEY = re.compile(r"""(?!\s)[^<>"\n]{1,256}(?<![\s'])""")  # A name that the parser can read back from a tag.
+_ESCAPES_AND_CLASSES = re.compile(r"\\.|\[(?:\\.|[^\]])*\]")  # Within these, ^ and $ are no anchors.
 _UNENFORCED_KEYWORDS = {"patternProperties", "minProperties", "maxProperties"}
 _SCALARS = {
     "number": r"/-?(0|[1-9][0-9]*)(\.[0-9]+)?([eE][+-]?[0-9]+)?/",
@@ -34,11 +44,19 @@ _SCALARS = {
 _BRACKETS = {"array": '"["', "object": '"{"'}
 
 
-class _Run(NamedTuple):
+class _Members(NamedTuple):
     """The expression for one or more of an object's members, and whether any of them is required."""
 
     expression: str
     required: bool
+
+
+class _ValueKey(NamedTuple):
+    """Identifies a schema's rule. A `$ref` means something else in each tool, so only then is `tool_number` not 0."""
+
+    schema_text: str
+    strict: bool
+    tool_number: int
 
 
 class ArgumentGrammar:
@@ -47,10 +65,13 @@ class ArgumentGrammar:
     def __init__(self, lark: LarkBuilder, notation: JsonArguments | TaggedArguments) -> None:
         self._lark = lark
         self._notation = notation
+
+        # The current tool's schema, as given and as prepared for llguidance, and its number.
         self._source = JsonSchema({})
         self._root = Json()
         self._tool_count = 0
-        self._values: dict[tuple[str, bool, int], str | None] = {}
+
+        self._values: dict[_ValueKey, str | None] = {}  # The results of `_value`.
 
     def arguments(self, source: JsonSchema) -> str:
         """Return the expression for one tool's arguments.
@@ -63,7 +84,7 @@ class ArgumentGrammar:
         self._tool_count += 1
         match self._notation:
             case TaggedArguments() as tags:
-                expression = self._either(self._tagged(tags, variant) for variant in variants(self._root, self._root))
+                expression = self._either(self._tagged(tags, branch) for branch in branches(self._root, self._root))
             case JsonArguments(raw_quote=""):
                 expression = self._lark.subgrammar({"json_schema": self._root})
             case JsonArguments(raw_quote):
@@ -72,46 +93,55 @@ class ArgumentGrammar:
             raise ValueError("no arguments can match it")
         return expression
 
-    def _tagged(self, tags: TaggedArguments, variant: Variant) -> str | None:
-        parameters = self._source.schema
+    def _tagged(self, tags: TaggedArguments, branch: Branch) -> str | None:
+        """Return the expression for arguments with a tag for each parameter."""
 
         def parameter(name: str | None, key: str, schema: object) -> str | None:
             if name is not None and not _TAG_KEY.fullmatch(name):
-                if name in variant.required:
+                if name in branch.required:
                     raise ValueError(f"the model's format cannot spell the parameter name {name!r}")
                 return None
-            parsed_types = parameter_types(name or "", parameters)
-            options = list(variants(schema, self._root))
-            texts = [self._tagged_string(option, tags) for option in options if option.type == "string"]
-            if not tags.string_head and any(not option.schemas for option in options):
-                options = []  # Any value is valid, so the type that the parser gives to the text does not matter.
-            elif not tags.string_head:
-                texts = [self._unlike(text, parsed_types, tags.tail) for text in texts]
-            string = self._either(self._lark.followed_by(text, tags.tail) for text in texts)
-            other = self._either(
-                self._json(option, python=not tags.string_head) for option in options if option.type != "string"
-            )
-            tail = self._lark.rule(self._lark.spell(tags.tail))
-            return self._either(
-                [
-                    string and f"{self._head(tags.string_head or tags.head, key)} {string}",
-                    other and f"{self._head(tags.head, key)} {other} {tail}",
-                ]
-            )
+            return self._tagged_parameter(tags, name, key, schema)
 
-        members = self._members(variant, variant.names, parameter, separator="")
+        members = self._members(branch, branch.names, parameter, separator="")
         # A template that joins parameters with newlines leaves an empty line if there are none.
-        return members if variant.required else self._either([members, quote("\n")])
+        return members if branch.required else self._either([members, quote("\n")])
 
-    def _tagged_string(self, variant: Variant, tags: TaggedArguments) -> str:
+    def _tagged_parameter(self, tags: TaggedArguments, name: str | None, key: str, schema: object) -> str | None:
+        """Return the expression for one parameter with its tags. `key` is the terminal for its name."""
+        options = list(branches(schema, self._root))
+        texts = [self._tagged_string(option, tags) for option in options if option.type == "string"]
+
+        # Unless the tag says which values are strings, the parser infers the type from the text and the schema.
+        infers_type = not tags.string_head
+        if infers_type and any(not option.schemas for option in options):
+            options = []  # Any value is valid, so free text covers all types.
+        elif infers_type:
+            parsed_types = parameter_types(name or "", self._source.schema)
+            texts = [self._unlike(text, parsed_types, tags.tail) for text in texts]
+
+        string = self._either(self._lark.followed_by(text, tags.tail) for text in texts)
+        other = self._either(self._json(option, python=infers_type) for option in options if option.type != "string")
+        tail = self._lark.rule(self._lark.spell(tags.tail))
+        forms = []
+        if string:
+            forms.append(f"{self._head(tags.string_head or tags.head, key)} {string}")
+        if other:
+            forms.append(f"{self._head(tags.head, key)} {other} {tail}")
+        return self._either(forms)
+
+    def _tagged_string(self, branch: Branch, tags: TaggedArguments) -> str:
         """Return the terminal for a string that the tail of `tags` follows."""
         if self._lark.has_token(tags.closer):
-            return self._string(variant, self._lark.text_without(tags.tail))
-        is_free = variant.values is None and not any(map(variant.keyword, ("pattern", "format", "maxLength")))
-        regex = _string_regex(tags, holds_tags=is_free and max(variant.keyword("minLength"), default=0) <= 1)
-        return self._string(variant, self._lark.terminal(f"/{regex}/"))
+            return self._string(branch, self._lark.text_without(tags.tail))
+
+        is_restricted = branch.values is not None or any(map(branch.keyword, ("pattern", "format", "maxLength")))
+        is_free_text = not is_restricted and max(branch.keyword("minLength"), default=0) <= 1
+        regex = _string_regex(tags, holds_tags=is_free_text)
+        return self._string(branch, self._lark.terminal(f"/{regex}/"))
 
     def _head(self, head: str, key: str) -> str:
+        """Return the expression for a parameter's opening tag, with the terminal `key` in place of `%s`."""
         before, after = head.split("%s")
         return f"{self._lark.rule(self._lark.spell(before))} {self._lark.followed_by(key, after)}"
 
@@ -127,10 +157,11 @@ class ArgumentGrammar:
     def _value(self, raw_quote: str, schema: object) -> str | None:
         """Return the rule for a value in JSON with raw strings, or None if no value can match."""
         text = json.dumps(schema)
-        key = text, self._source.strict, self._tool_count if '"$ref"' in text else 0
+        key = _ValueKey(text, self._source.strict, tool_number=self._tool_count if '"$ref"' in text else 0)
         if key not in self._values:
-            self._values[key] = name = f"v{len(self._values)}"  # The schema may refer to itself.
-            options = [self._variant(raw_quote, variant) for variant in variants(schema, self._root)]
+            name = f"v{len(self._values)}"
+            self._values[key] = name  # This comes first, because the schema may refer to itself.
+            options = [self._branch(raw_quote, branch) for branch in branches(schema, self._root)]
             expression = self._either(options)
             if expression:
                 self._lark.define(name, expression)
@@ -138,49 +169,62 @@ class ArgumentGrammar:
                 self._values[key] = None
         return self._values[key]
 
-    def _variant(self, raw_quote: str, variant: Variant) -> str | None:
+    def _branch(self, raw_quote: str, branch: Branch) -> str | None:
+        """Do `_value` for a single type."""
+
         def quoted(text: str) -> str:
             return f"{self._lark.rule(self._lark.spell(raw_quote))} {self._lark.followed_by(text, raw_quote)}"
 
         def member(name: str | None, key: str, schema: object) -> str | None:
             plain = name is None or re.fullmatch(_PLAIN_KEY, name)
             head = self._lark.followed_by(key, ":") if plain else f'{quoted(key)} ":"'
-            return (value := self._value(raw_quote, schema)) and f"{head} {value}"
+            value = self._value(raw_quote, schema)
+            return f"{head} {value}" if value else None
 
-        match variant.type:
+        match branch.type:
             case "string":
-                return quoted(self._string(variant, self._lark.text_without(raw_quote)))
+                return quoted(self._string(branch, self._lark.text_without(raw_quote)))
             case "object":
                 # The chat template sorts keys in this way, both in calls and in the definitions of tools.
-                members = self._members(variant, sorted(variant.names, key=str.lower), member, separator='","')
+                members = self._members(branch, sorted(branch.names, key=str.lower), member, separator='","')
                 return members and f'"{{" {members} "}}"'
             case "array":
-                items = self._items(raw_quote, variant)
+                items = self._items(raw_quote, branch)
                 return items and f'"[" {items} "]"'
-        return self._json(variant, python=False)
+        return self._json(branch, python=False)
 
-    def _items(self, raw_quote: str, variant: Variant) -> str | None:
-        least = max(variant.keyword("minItems"), default=0)
-        most = min(variant.keyword("maxItems"), default=None)
-        items: list[str] = []  # those of a tuple's places, and then the one for all further places
-        for index in range(variant.tuple_length + 1):
-            if (most is not None and index >= most) or not (item := self._value(raw_quote, variant.item(index))):
-                most = index
+    def _items(self, raw_quote: str, branch: Branch) -> str | None:
+        """Return the expression for the items of an array, without its brackets."""
+        minimum = max(branch.keyword("minItems"), default=0)
+        maximum = min(branch.keyword("maxItems"), default=None)
+
+        # Collect the items of a tuple, and then one that stands for all further items. The array must end before an
+        # item that no value can match.
+        items: list[str] = []
+        for index in range(branch.tuple_length + 1):
+            is_allowed = maximum is None or index < maximum
+            item = self._value(raw_quote, branch.item(index)) if is_allowed else None
+            if not item:
+                maximum = index
                 break
             items.append(f'"," {item}' if index else item)
-        if most is not None and most < least:
+        if maximum is not None and maximum < minimum:
             return None
+
+        # Nest them from the end, as in `a ("," b ("," b){0,3})?`, so that the array may end after any optional item.
         expression = ""
-        if len(items) > variant.tuple_length and most != len(items):
-            more = _repeat(least - len(items), None if most is None else most - len(items))
-            expression = f'("," {item}){more}'
+        if len(items) > branch.tuple_length and maximum != len(items):
+            repetitions = _repeat(minimum - len(items), None if maximum is None else maximum - len(items))
+            expression = f'("," {item}){repetitions}'
         for index in reversed(range(len(items))):
-            expression = self._lark.rule(f"{items[index]} {expression}") + "?" * (index >= least)
+            expression = self._lark.rule(f"{items[index]} {expression}")
+            if index >= minimum:
+                expression += "?"
         return expression or '""'
 
     def _members(
         self,
-        variant: Variant,
+        branch: Branch,
         names: Sequence[str],
         member: Callable[[str | None, str, object], str | None],
         separator: str,
@@ -188,69 +232,82 @@ class ArgumentGrammar:
         """Return the expression for an object's members, or None if no object can match.
 
         Args:
-            variant: The object's schema.
+            branch: The object's schema.
             names: Its properties, in the order in which they are written. Any others come last.
             member: Returns the expression for a member, if it can exist. It receives the name, which is None for
                 other properties, a terminal for the name, and the value's schema.
             separator: The expression between members.
         """
-        unenforced = [keyword for keyword in sorted(_UNENFORCED_KEYWORDS) if variant.keyword(keyword)]
+        unenforced = [keyword for keyword in sorted(_UNENFORCED_KEYWORDS) if branch.keyword(keyword)]
         if unenforced and self._source.strict:
             raise ValueError(f"the model's format for tool calls does not support {unenforced[0]!r} in a strict tool")
-        runs = []
-        required = variant.required
+
+        members = []
+        required = branch.required
         for name in names:
-            expression = member(name, quote(name), variant.member(name))
+            expression = member(name, quote(name), branch.member(name))
             if expression:
-                runs.append(_Run(expression, name in required))
+                members.append(_Members(expression, required=name in required))
             elif name in required:
                 return None
-        other_name = f"/{_PLAIN_KEY}/ & /.{{1,256}}/" + "".join(f" & ~{quote(name)}" for name in names)
-        other = member(None, other_name, variant.member(None))
-        if other:
-            runs.append(_Run(f"{other} ({separator} {other})*", required=False))
-        if not runs:
-            return '""'
-        run = self._join(runs, separator)
-        return run.expression if run.required else f"({run.expression})?"
 
-    def _join(self, runs: Sequence[_Run], separator: str) -> _Run:
-        """Join runs in halves, because a chain of rules for hundreds of properties would overflow the stack."""
-        if len(runs) == 1:
-            return runs[0]
-        left = self._join(runs[: len(runs) // 2], separator)
-        right = self._join(runs[len(runs) // 2 :], separator)
+        # Additional properties may have any name but the declared ones.
+        other_name = f"/{_PLAIN_KEY}/ & /.{{1,256}}/" + "".join(f" & ~{quote(name)}" for name in names)
+        other = member(None, other_name, branch.member(None))
+        if other:
+            members.append(_Members(f"{other} ({separator} {other})*", required=False))
+
+        if not members:
+            return '""'
+        joined = self._join(members, separator)
+        return joined.expression if joined.required else f"({joined.expression})?"
+
+    def _join(self, members: Sequence[_Members], separator: str) -> _Members:
+        """Return the expression for at least one of `members`, in order, including all that are required.
+
+        They are joined in halves, because a chain of rules for hundreds of properties would overflow the stack.
+        """
+        if len(members) == 1:
+            return members[0]
+        left = self._join(members[: len(members) // 2], separator)
+        right = self._join(members[len(members) // 2 :], separator)
+
+        # If the left half is optional, the right half appears twice, so it gets a rule of its own.
         last = right.expression if left.required else self._lark.rule(right.expression)
-        expression = f"{left.expression} " + (f"{separator} {last}" if right.required else f"({separator} {last})?")
+        after_left = f"{separator} {last}" if right.required else f"({separator} {last})?"
+        expression = f"{left.expression} {after_left}"
         if not left.required:
             expression = self._lark.rule(f"{expression} | {last}")
-        return _Run(expression, left.required or right.required)
+        return _Members(expression, required=left.required or right.required)
 
-    def _string(self, variant: Variant, text: str) -> str:
+    def _string(self, branch: Branch, text: str) -> str:
         """Return the terminal for the raw strings that also match the terminal `text`."""
         parts = [text]
-        if variant.values is not None:
-            parts.append(f"({' | '.join(map(quote, variant.values))})")
-        parts += map(_search, variant.keyword("pattern"))
-        formats = variant.keyword("format")
+        if branch.values is not None:
+            parts.append(f"({' | '.join(map(quote, branch.values))})")
+        parts += map(_search, branch.keyword("pattern"))
+        formats = branch.keyword("format")
         parts += [self._lark.terminal(f"/{regex}/") for name, regex in STRING_FORMATS.items() if name in formats]
-        least = max(variant.keyword("minLength"), default=0)
-        most = min(variant.keyword("maxLength"), default=None)
-        if least or most is not None:
-            parts.append(f"/(?s:.{_repeat(least, most)})/")
+        minimum = max(branch.keyword("minLength"), default=0)
+        maximum = min(branch.keyword("maxLength"), default=None)
+        if minimum or maximum is not None:
+            parts.append(f"/(?s:.{_repeat(minimum, maximum)})/")
         return " & ".join(parts)
 
-    def _json(self, variant: Variant, *, python: bool) -> str:
-        """Return the expression for a value in JSON. Some chat templates write Python's constants instead."""
-        if variant.type not in ("boolean", "null"):
-            return self._lark.subgrammar({"json_schema": extract(variant, self._root)})
-        values = variant.values or ([None] if variant.type == "null" else [True, False])
+    def _json(self, branch: Branch, *, python: bool) -> str:
+        """Return the expression for a value in JSON. With `python`, the constants True, False and None match too."""
+        if branch.type not in ("boolean", "null"):
+            return self._lark.subgrammar({"json_schema": extract(branch, self._root)})
+        values = branch.values or ([None] if branch.type == "null" else [True, False])
         spellings = [*map(json.dumps, values), *(map(repr, values) if python else ())]
         return self._lark.terminal(" | ".join(map(quote, spellings)))
 
     def _either(self, options: Iterable[str | None]) -> str | None:
+        """Return the expression for any of the options that are not None."""
         possible = list(dict.fromkeys(filter(None, options)))
-        return self._lark.rule(" | ".join(possible)) if len(possible) > 1 else next(iter(possible), None)
+        if len(possible) > 1:
+            return self._lark.rule(" | ".join(possible))
+        return possible[0] if possible else None
 
 
 @cache
@@ -259,7 +316,8 @@ def _string_regex(tags: TaggedArguments, *, holds_tags: bool) -> str:
 
     A grammar cannot look ahead, so its rule is simpler than the parser's: the tail ends the string if "<" follows it,
     unless it closes an element that the string has opened at a line's start or after another tag. There a branch of
-    the expression goes on, and the lexer is greedy. `TaggedReader` follows the same rule under a grammar.
+    the expression goes on, and the lexer is greedy. The parser follows the same rule, in
+    `parsing.value_end.ValueEndFinder.copy_under_grammar`.
 
     The expression has no complement, with which llguidance would exceed its limits in the middle of a file.
 
@@ -268,28 +326,46 @@ def _string_regex(tags: TaggedArguments, *, holds_tags: bool) -> str:
         holds_tags: Whether the string may contain its own tags. That expression is too large to be intersected with a
             length or a pattern.
     """
-    name = tags.opener[1:-1]
+    name = tags.opener[1:-1]  # For example "parameter".
     closer = tags.closer.replace("/", r"\/")
     if not (holds_tags and tags.tail.endswith("\n")):
+        # Any text in which no "<" begins `<name` or `</name`.
         return rf"[^<]*(<([^<\/{name[0]}][^<]*|\/{_unless(name)}|{name[0]}{_unless(name[1:])})?)*"
-    others = rf"(<([^<\/][^<]*|\/{_unless(f'{name}>')})?)*"
-    elements = rf"([ \t]*<{name}{TAG_END}([^<{AFTER_MENTION}][^<]*)?{others}{closer})"
-    parts = [rf"[\n>]{elements}+", rf"{closer}((\n?[ \t>]|\n\n){elements}+|[^\n<]|\n[^<])"]
-    parts += [rf"[^\n<]{closer}{elements}*"] * tags.tail.startswith("\n")
-    return f"{elements}*([^<]*{others}({'|'.join(parts)}))*[^<]*{others}"
+
+    # Tags other than the closing tag, each with the text after it.
+    other_tags = rf"(<([^<\/][^<]*|\/{_unless(f'{name}>')})?)*"
+    # A whole nested element, from its opening tag to its closing tag.
+    element = rf"([ \t]*<{name}{TAG_END}([^<{AFTER_MENTION}][^<]*)?{other_tags}{closer})"
+    # The places where a closing tag does not end the string:
+    inner_closers = [
+        # It closes an element that begins a line or follows a tag.
+        rf"[\n>]{element}+",
+        # An element or ordinary text follows it, instead of a line break and "<".
+        rf"{closer}((\n?[ \t>]|\n\n){element}+|[^\n<]|\n[^<])",
+    ]
+    if tags.tail.startswith("\n"):
+        # It lacks the line break that the format puts before it.
+        inner_closers.append(rf"[^\n<]{closer}{element}*")
+    return f"{element}*([^<]*{other_tags}({'|'.join(inner_closers)}))*[^<]*{other_tags}"
 
 
 def _unless(word: str) -> str:
     """Return a regular expression for text without "<" that does not begin with `word`."""
-    return f"([^<{word[0]}][^<]*{f'|{word[0]}{_unless(word[1:])}' if word[1:] else ''})?"
+    differs_now = f"[^<{word[0]}][^<]*"
+    if len(word) == 1:
+        return f"({differs_now})?"
+    return f"({differs_now}|{word[0]}{_unless(word[1:])})?"
 
 
-def _repeat(least: int, most: int | None) -> str:
-    return f"{{{max(int(least), 0)},{'' if most is None else int(most)}}}"
+def _repeat(minimum: int, maximum: int | None) -> str:
+    """Return a quantifier such as `{1,3}` or `{1,}`."""
+    return f"{{{max(int(minimum), 0)},{'' if maximum is None else int(maximum)}}}"
 
 
 def _search(pattern: str) -> str:
     """Return a terminal for text in which a schema's pattern finds a match."""
-    anchors = _UNANCHORED_PARTS.sub("", pattern)
+    anchors = _ESCAPES_AND_CLASSES.sub("", pattern)
     regex = f"/(?:{regex_to_lark(pattern, 'dw')})/"
-    return f"({'' if '^' in anchors else 'TEXT '}{regex}{'' if '$' in anchors else ' TEXT'})"
+    before = "" if "^" in anchors else "TEXT "
+    after = "" if "$" in anchors else " TEXT"
+    return f"({before}{regex}{after})"

@@ -1,10 +1,16 @@
-"""Compile grammars in a child process, so that a hostile schema can neither stall nor crash the ingress or a worker."""
+"""Compile grammars in a child process, so that a hostile schema can neither stall nor crash the ingress or a worker.
+
+A request that has strict tools, a forced call or an output format calls `GrammarCompiler.compile` before it goes to a
+router. The result is an llguidance grammar, with which the worker constrains decoding. `compiler_process` is the code
+of the child process, which builds the grammar and tries it out.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import pickle
 import sys
+from dataclasses import dataclass
 from io import BytesIO
 
 from blake3 import blake3
@@ -20,7 +26,24 @@ from segue_ingress.sharing import FairSemaphore
 _TIMEOUT_S = 30.0
 _CACHE_BYTES = 16 << 20
 _ENTRY_OVERHEAD_BYTES = 384  # An estimate for the key and the dictionary slots.
-_TOO_COMPLEX = f"-it nests too deeply, or needs over {MAX_CPU_S:g} s or {MAX_MEMORY_BYTES >> 20} MiB to compile"
+
+
+@dataclass(frozen=True)
+class _Compiled:
+    grammar: str
+
+
+@dataclass(frozen=True)
+class _Refused:
+    """The plan has no usable grammar. `faulty_part` is like "The schema of the tool 'f'", or empty if it is unknown."""
+
+    reason: str
+    faulty_part: str = ""
+
+
+_TOO_COMPLEX = _Refused(
+    f"it nests too deeply, or needs over {MAX_CPU_S:g} s or {MAX_MEMORY_BYTES >> 20} MiB to compile"
+)
 
 
 class GrammarCompiler(ChildProcess):
@@ -32,7 +55,7 @@ class GrammarCompiler(ChildProcess):
 
     def __init__(self) -> None:
         super().__init__(compiler_process.__name__)
-        self._turns = FairSemaphore()
+        self._permit = FairSemaphore()
         self._cache: LRUCache[tuple[str, bytes], str] = LRUCache(_CACHE_BYTES, getsizeof=_entry_bytes)
 
     async def compile(self, plan: OutputPlan, tenant_id: str, constraint_param: str = "response_format") -> str:
@@ -48,11 +71,12 @@ class GrammarCompiler(ChildProcess):
             return ""
         if not plan.fully_constrained:
             plan = plan.with_only_strict_schemas()
+
         key = (tenant_id, _digest(plan))
         if key in self._cache:
             return self._cache[key]
         try:
-            async with asyncio.timeout(_TIMEOUT_S), self._turns.turn(tenant_id):
+            async with asyncio.timeout(_TIMEOUT_S), self._permit.hold(tenant_id):
                 if key not in self._cache:  # A request ahead in the queue may have had the same plan.
                     self._cache[key] = await self._compile_in_child(plan, constraint_param)
                 return self._cache[key]
@@ -60,20 +84,33 @@ class GrammarCompiler(ChildProcess):
             raise overloaded(f"The schema waited {_TIMEOUT_S:g} s to be compiled: retry later.", 1.0) from None
 
     async def _compile_in_child(self, plan: OutputPlan, constraint_param: str) -> str:
-        # Both tries share one turn, or the second would wait behind all of the tenant's other first tries.
-        lenient = plan.with_only_strict_schemas()
-        reply, _, subject = (await self.ask(plan) or _TOO_COMPLEX).partition("\t")
-        if not (reply.startswith("+") or subject or plan.forced) and lenient != plan:
-            # A limit was exceeded, perhaps by a schema that the client never asked to have enforced.
-            reply, _, subject = (await self.ask(lenient) or _TOO_COMPLEX).partition("\t")
-        if reply.startswith("+"):
-            return reply[1:]
-        subject = subject or compiler_process.subject(plan)
+        result = await self._ask_for_grammar(plan)
+
+        # If no part is to blame, a limit was exceeded, perhaps by a schema that the client never asked to have
+        # enforced. The retry keeps the permit, or it would wait behind all of the tenant's other requests.
+        if isinstance(result, _Refused) and not result.faulty_part and not plan.forced:
+            lenient = plan.with_only_strict_schemas()
+            if lenient != plan:
+                result = await self._ask_for_grammar(lenient)
+
+        if isinstance(result, _Compiled):
+            return result.grammar
+        faulty_part = result.faulty_part or compiler_process.describe_parts(plan)
         raise bad_request(
-            f"{subject} cannot be enforced: {reply[1:].rstrip('.')}. Correct or simplify it.",
-            constraint_param if subject.startswith(OUTPUT_FORMAT) else "tools",
+            f"{faulty_part} cannot be enforced: {result.reason.rstrip('.')}. Correct or simplify it.",
+            constraint_param if faulty_part.startswith(OUTPUT_FORMAT) else "tools",
             "invalid_schema",
         )
+
+    async def _ask_for_grammar(self, plan: OutputPlan) -> _Compiled | _Refused:
+        """Send a plan to the child, whose reply is "+GRAMMAR", or "-REASON", a tab and the faulty part."""
+        reply = await self.ask(plan)
+        if not reply:  # A limit has ended the process.
+            return _TOO_COMPLEX
+        if reply.startswith("+"):
+            return _Compiled(reply[1:])
+        reason, _, faulty_part = reply[1:].partition("\t")
+        return _Refused(reason, faulty_part)
 
 
 def _digest(plan: OutputPlan) -> bytes:

@@ -1,7 +1,13 @@
 """Build the llguidance grammar of an answer (https://github.com/guidance-ai/llguidance/blob/main/docs/syntax.md).
 
-Only syntax that llguidance 1.7 understands is used, because vLLM pins that version. Each schema, and a client's own
-grammar, is a separate subgrammar, so that its `$ref`s and rule names cannot collide with others.
+`compiler_process` calls `build_grammar` with an `OutputPlan`. The grammar is optional reasoning, followed by one of:
+
+    the plan is `fully_constrained`   calls, or content in the output format
+    it only has strict tools          free text, in which the start marker of a call switches to that tool's schema
+
+The functions here return expressions in llguidance's dialect of Lark, and add the rules that those need to a
+`LarkBuilder`. Only syntax that llguidance 1.7 understands is used, because vLLM pins that version. Each schema, and a
+client's own grammar, is a separate subgrammar, so that its `$ref`s and rule names cannot collide with others.
 """
 
 from __future__ import annotations
@@ -32,27 +38,45 @@ def build_grammar(plan: OutputPlan) -> str:
         ValueError: If a schema or constraint cannot be enforced.
     """
     lark = LarkBuilder(plan.marker_ids, plan.textual_markers)
-    spelling = plan.call_format
-    if not plan.fully_constrained:
-        answers = [_messages(lark, plan) if spelling.channels else _text_and_calls(lark, plan)]
+    if plan.fully_constrained:
+        answer = lark.rule(_calls_or_content(lark, plan))
+    elif plan.call_format.channels:
+        answer = lark.rule(_harmony_messages(lark, plan))
     else:
-        # Some models end every block with a newline. If only a call could follow it, they would have to invent one.
-        newline = '"\\n"?' if spelling.end_marker else ""
-        answers = [f"{_calls(lark, plan, several=plan.parallel)} {newline}"] if plan.tools else []
-        if plan.constraint is not None and not plan.forced:
-            content = lark.subgrammar(_content_grammar(plan.constraint))
-            answers.append(f"{lark.spell(spelling.content_opening)} {content}")
-    answer = lark.rule(" | ".join(answers))
+        answer = lark.rule(_text_and_calls(lark, plan))
+
     markers = plan.reasoning
     if markers is None:
         return lark.serialize(answer)
-    drafts = "" if spelling.channels else lark.text_with_tokens(markers.end)
-    thought = lark.followed_by(lark.text_without(markers.end), markers.end)
-    may_pad = not spelling.channels and (plan.fully_constrained or spelling.bare)  # Free text needs no padding.
-    rest = f"{drafts} {thought} {_NEWLINES if may_pad else ''}"
+    reasoning = _reasoning_and_end(lark, plan, markers.end)
     if plan.reasoning_open:
-        return lark.serialize(f"{rest} {answer}")
-    return lark.serialize(f"({lark.spell(markers.start)} {rest})? {answer}")
+        return lark.serialize(f"{reasoning} {answer}")
+    return lark.serialize(f"({lark.spell(markers.start)} {reasoning})? {answer}")
+
+
+def _reasoning_and_end(lark: LarkBuilder, plan: OutputPlan, end: str) -> str:
+    """Return the expression for free reasoning, its end marker, and the line breaks after that."""
+    is_harmony = plan.call_format.channels
+    # The model may plan calls while it reasons, so their control tokens are allowed, without any constraint.
+    text_and_tokens = "" if is_harmony else lark.text_with_tokens(end)
+    last_text = lark.followed_by(lark.text_without(end), end)
+    # An answer that begins with free text can supply the line breaks itself.
+    needs_newlines = not is_harmony and (plan.fully_constrained or plan.call_format.bare)
+    return f"{text_and_tokens} {last_text} {_NEWLINES if needs_newlines else ''}"
+
+
+def _calls_or_content(lark: LarkBuilder, plan: OutputPlan) -> str:
+    """Return the expression for an answer without free text."""
+    call_format = plan.call_format
+    answers = []
+    if plan.tools:
+        # Some models end every block with a newline. If only a call could follow it, they would have to invent one.
+        newline = '"\\n"?' if call_format.end_marker else ""
+        answers.append(f"{_calls(lark, plan, several=plan.parallel)} {newline}")
+    if plan.constraint is not None and not plan.forced:
+        content = lark.subgrammar(_content_grammar(plan.constraint))
+        answers.append(f"{lark.spell(call_format.content_opening)} {content}")
+    return " | ".join(answers)
 
 
 def _text_and_calls(lark: LarkBuilder, plan: OutputPlan) -> str:
@@ -60,51 +84,59 @@ def _text_and_calls(lark: LarkBuilder, plan: OutputPlan) -> str:
 
     Text must be able to follow calls, or else the model could not close a code fence around an example.
     """
-    spelling = plan.call_format
-    start = plan.call_format.start_marker
+    call_format = plan.call_format
+    start = call_format.start_marker
     text = lark.text_without(start)
     tokens = lark.text_with_tokens(start)
-    shares_block = bool(spelling.closing) and start not in (spelling.separator or "")
-    calls = _calls(lark, plan, several=shares_block, opening=spelling.opening.removeprefix(start))
+
+    # If each call has a start marker of its own, the loop below repeats it. Otherwise one block holds several calls.
+    shares_block = bool(call_format.closing) and start not in (call_format.separator or "")
+    calls = _calls(lark, plan, several=shares_block, opening=call_format.opening.removeprefix(start))
     mention = lark.terminal(f'"`" {text}')  # The marker may end a code span, without a call.
     free = f"({tokens} {lark.followed_by(text, start)} ({calls} | {mention}))* {tokens} {text}"
-    if not spelling.bare:
+    if not call_format.bare:
         return free
-    # The first lexeme must not be free text, which would rule out the calls that begin an answer without the marker.
-    first = lark.terminal(rf"/[^{{\n]/ & {text}")
+
+    # Llama 3 may begin its answer with a call that has no marker. The lexer is greedy, so a first lexeme of free text
+    # would rule that call out. The three cases are therefore told apart by their first characters.
+    first_character = lark.terminal(rf"/[^{{\n]/ & {text}")
     other_json = lark.terminal(f"{text} & ~({quote(BARE_CALL[1:])} TEXT)")
     bare_calls = _calls(lark, plan, several=True)
-    return f'{bare_calls} | ({first} | {lark.spell(start)} {calls}) {free} | "{{" {other_json}'
+    return f'{bare_calls} | ({first_character} | {lark.spell(start)} {calls}) {free} | "{{" {other_json}'
 
 
-def _messages(lark: LarkBuilder, plan: OutputPlan) -> str:
-    """Return the expression for Harmony's messages: any thoughts and texts, and then a call or the answer."""
-    spelling = plan.call_format
-    assert spelling.reasoning is not None
-    end = spelling.reasoning.end
-    text = lark.text_without(spelling.reasoning.end)
-    headers = " | ".join(map(lark.spell, (spelling.reasoning.start, _HARMONY_PREAMBLE)))
-    last = f"{_calls(lark, plan, several=False)} | {lark.spell(spelling.content_opening)} {text}"
-    return f"(({headers}) {lark.followed_by(text, end)})* ({last})" if spelling.content_opening else text
+def _harmony_messages(lark: LarkBuilder, plan: OutputPlan) -> str:
+    """Return the expression for gpt-oss's messages: any reasoning and commentary, and then a call or the answer."""
+    call_format = plan.call_format
+    assert call_format.reasoning is not None
+    end = call_format.reasoning.end
+    text = lark.text_without(call_format.reasoning.end)
+    headers = " | ".join(map(lark.spell, (call_format.reasoning.start, _HARMONY_PREAMBLE)))
+    last = f"{_calls(lark, plan, several=False)} | {lark.spell(call_format.content_opening)} {text}"
+    if not call_format.content_opening:  # The prompt has begun the final message.
+        return text
+    return f"(({headers}) {lark.followed_by(text, end)})* ({last})"
 
 
 def _calls(lark: LarkBuilder, plan: OutputPlan, *, several: bool, opening: str | None = None) -> str:
-    spelling = plan.call_format
+    """Return the rule for one call, or with `several` for up to `MAX_CALLS`. `opening` replaces the format's own."""
+    call_format = plan.call_format
     arguments = ArgumentGrammar(lark, plan.call_format.arguments)
-    before_name, after_name = spelling.head.split("%s")
+    before_name, after_name = call_format.head.split("%s")
     calls = []
     for name, parameters in plan.tools.items():
-        named = before_name + spelling.name_prefix + name
-        if spelling.numbered:
+        named = before_name + call_format.name_prefix + name
+        if call_format.numbered:
             head = f"{lark.spell(named + ':')} /[0-9]{{1,6}}/ {lark.spell(after_name)}"
         else:
             head = lark.spell(named + after_name)
         calls.append(f"{head} {arguments.arguments(parameters)}")
-    call = lark.rule(f"({' | '.join(calls)}) {lark.spell(spelling.tail)}")
-    separator = spelling.separator if several else None
+    call = lark.rule(f"({' | '.join(calls)}) {lark.spell(call_format.tail)}")
+
+    separator = call_format.separator if several else None
     more = "" if separator is None else f"({lark.spell(separator)} {call}){{0,{MAX_CALLS - 1}}}"
-    opening = spelling.opening if opening is None else opening
-    return lark.rule(f"{lark.spell(opening)} {call} {more} {lark.spell(spelling.closing)}")
+    opening = call_format.opening if opening is None else opening
+    return lark.rule(f"{lark.spell(opening)} {call} {more} {lark.spell(call_format.closing)}")
 
 
 def _content_grammar(constraint: Constraint) -> Json:

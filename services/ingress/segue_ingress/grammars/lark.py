@@ -1,5 +1,14 @@
 """Assemble a grammar in llguidance's dialect of Lark, from fixed texts that may contain control tokens.
 
+`grammar` and `argument_grammar` build expressions as strings, and register their parts with one `LarkBuilder`. A marker
+is a fixed text of a call format, such as `<tool_call>`, which the model's tokenizer may have as a single token:
+
+    >>> lark = LarkBuilder(marker_ids={"<tool_call>": 7})
+    >>> print(lark.spell("<tool_call>f("))
+    <[7]> "f" "("
+    >>> lark.rule('"a" | "b"'), lark.rule('"a" | "b"')
+    ('r0', 'r0')
+
 llguidance's lexer is greedy and never backtracks. If two lexemes can begin at the same place, the longer one rules the
 shorter one out as soon as it matches one more character. The methods below cut texts into lexemes with that in mind.
 """
@@ -24,16 +33,16 @@ class LarkBuilder:
 
     Args:
         marker_ids: The ids of the markers that must be written as single tokens.
-        textual_markers: Those of them that `TEXT` matches all the same.
+        textual_markers: The markers among them that llguidance does not treat as special, so that `TEXT` matches them.
     """
 
     def __init__(self, marker_ids: Mapping[str, int], textual_markers: Collection[str] = ()) -> None:
         self._marker_ids = marker_ids
-        self._opaque_ids = {marker: token for marker, token in marker_ids.items() if marker not in textual_markers}
-        self._markers = "|".join([*map(re.escape, marker_ids), "(?!)"])
+        self._special_ids = {marker: token for marker, token in marker_ids.items() if marker not in textual_markers}
+        self._markers = "|".join([*map(re.escape, marker_ids), "(?!)"])  # Without markers, this never matches.
         self._lines = ["TEXT: /(?s:.*)/"]
-        self._names: dict[tuple[str, str], str] = {}
-        self._spellings: dict[str, str] = {}
+        self._names: dict[tuple[str, str], str] = {}  # By kind and expression.
+        self._spellings: dict[str, str] = {}  # The results of `spell`.
         self._subgrammars: list[Json] = []
 
     def serialize(self, start: str) -> str:
@@ -46,11 +55,11 @@ class LarkBuilder:
         self._lines.append(f"{name}: {expression}")
 
     def rule(self, expression: str) -> str:
-        """Return the name of a rule."""
+        """Return the name of a rule with this expression, and add the rule if it is new."""
         return self._name("r", expression)
 
     def terminal(self, expression: str) -> str:
-        """Return the name of a terminal."""
+        """Like `rule`, for a terminal."""
         return self._name("T", expression)
 
     def subgrammar(self, grammar: Json) -> str:
@@ -81,8 +90,11 @@ class LarkBuilder:
         return f"{lexeme} {self.rule(rest)}" if rest else lexeme
 
     def text_without(self, end: str) -> str:
-        """Return a terminal for text without the markers in `end`. It may spell those that only a token stands for."""
-        markers = [quote(marker) for marker in find_markers(end) or [end] if marker not in self._opaque_ids]
+        """Return a terminal for free text that stops before `end`, because it contains none of the markers in `end`.
+
+        A special token is never text, so its characters in ordinary tokens stay allowed.
+        """
+        markers = [quote(marker) for marker in find_markers(end) or [end] if marker not in self._special_ids]
         return self.terminal(f"TEXT & ~(TEXT ({' | '.join(markers)}) TEXT)") if markers else "TEXT"
 
     def has_token(self, text: str) -> bool:
@@ -90,8 +102,8 @@ class LarkBuilder:
         return re.search(self._markers, text) is not None
 
     def text_with_tokens(self, end: str) -> str:
-        """Return the expression for texts that are each followed by a marker token other than those in `end`."""
-        tokens = [str(token) for marker, token in self._opaque_ids.items() if marker not in end]
+        """Return the expression for free text mixed with special markers other than those in `end`. It ends in one."""
+        tokens = [str(token) for marker, token in self._special_ids.items() if marker not in end]
         return f"({self.text_without(end)}? <[{','.join(tokens)}]>)*" if tokens else ""
 
     def _name(self, prefix: str, expression: str) -> str:

@@ -1,4 +1,17 @@
-"""Adapt clients' JSON schemas, such as those of pydantic and zod, to llguidance, and split them by type."""
+"""Adapt clients' JSON schemas, such as those of pydantic and zod, to llguidance.
+
+This runs in the grammar compiler's child process, and has three parts:
+
+- `prepare_schema` and `prepare_parameters` rewrite common deviations that llguidance would refuse, and set its options.
+- `relax` removes the keywords that still do not compile, from a schema that is not strict.
+- `branches` splits a schema by JSON type, for call formats that write strings differently from other values:
+
+    >>> schema = {"anyOf": [{"type": "integer"}, {"enum": ["low", "high", None]}]}
+    >>> [(branch.type, branch.values) for branch in branches(schema, root=schema)]
+    [('number', None), ('string', ['low', 'high']), ('null', [None])]
+
+An object is called closed if it allows only the properties that it lists.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +20,8 @@ import json
 import re
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Any
+from enum import IntEnum
+from typing import Any, NamedTuple
 from urllib.parse import quote
 
 from segue_ingress.conversation.constraints import JsonSchema
@@ -26,7 +40,7 @@ _MAX_BOUND = 10**18  # llguidance fails on ranges that reach the limits of int64
 _LOOKAROUND = re.compile(r"(?<!\\)\(\?<?[=!]")
 # An escape, a character class, or a brace that begins no quantifier.
 _PATTERN_PART = re.compile(r"\\[pPxu]\{\w*|\\.|\[\^?\]?(?:\\.|\[:\w+:\]|[^\]\\])*\]|\{(?![\d,])")
-_RUST_SPELLINGS = {"{": r"\{", "[^]": r"[\s\S]", r"\Z": "$", r"\<": "<", r"\>": ">"}
+_RUST_SYNTAX = {"{": r"\{", "[^]": r"[\s\S]", r"\Z": "$", r"\<": "<", r"\>": ">"}
 _BRACKET_IN_CLASS = re.compile(r"(\\.|\[:\w+:\])|\[")
 
 # Chat templates write JSON with these separators. With free whitespace, a small model may never write anything else.
@@ -56,8 +70,21 @@ STRING_FORMATS = {
 """The formats that llguidance enforces in JSON, each with a Lark regex for its usual spellings in raw text."""
 
 
+class _Importance(IntEnum):
+    """The order in which `relax` tries to keep keywords."""
+
+    STRUCTURE = 0  # It holds or names other schemas.
+    REFERENCE = 1
+    TYPE = 2
+    OTHER = 3
+
+
+_KeywordId = tuple[int, str]
+"""One occurrence of a keyword: the `id` of the schema object, and the keyword."""
+
+
 @dataclass(frozen=True)
-class Variant:
+class Branch:
     """The values of one JSON type that match one alternative of a schema.
 
     Attributes:
@@ -85,16 +112,17 @@ class Variant:
 
     @property
     def tuple_length(self) -> int:
-        """The number of places in an array that have schemas of their own."""
-        return max((len(_places(schema)[0]) for schema in self.schemas), default=0)
+        """The number of an array's first items that have schemas of their own."""
+        return max((len(_item_schemas(schema).prefix) for schema in self.schemas), default=0)
 
     def member(self, name: str | None) -> object:
-        """Return the schema of a property, or for None, of those that are not in `names`."""
+        """Return the schema of a property. None stands for any property that is not in `names`."""
         return _all_of([s.get("properties", {}).get(name, s.get("additionalProperties", True)) for s in self.schemas])
 
     def item(self, index: int) -> object:
-        """Return the schema of a place in an array."""
-        return _all_of([first[index] if index < len(first) else rest for first, rest in map(_places, self.schemas)])
+        """Return the schema of an array's item."""
+        item_schemas = map(_item_schemas, self.schemas)
+        return _all_of([prefix[index] if index < len(prefix) else rest for prefix, rest in item_schemas])
 
 
 def prepare_schema(source: JsonSchema) -> Json:
@@ -107,13 +135,16 @@ def prepare_schema(source: JsonSchema) -> Json:
     nodes = list(_subschemas(schema))
     for node in nodes:
         _standardize(node)
-    # Closing the parts of an intersection would make each forbid the properties of the others.
+
+    # Objects are closed, so that the model invents no properties. That is not possible in an intersection, where each
+    # part would forbid the properties of the others.
     may_close = not any(map(_is_intersection, nodes))
     for node in nodes:
         if not str(node.get("$ref", "#")).startswith("#"):
             raise ValueError(f"the $ref {node['$ref']!r} points outside the schema; move its target into $defs")
         targets = alternatives({"$ref": node.get("$ref")}, schema)
-        if not source.strict and node is not schema and any(target is node for target in targets):
+        is_circular = node is not schema and any(target is node for target in targets)
+        if is_circular and not source.strict:
             del node["$ref"]  # It is defined by itself, so no value could ever match it.
         _simplify(node, schema)
         _narrow_bounds(node)
@@ -149,54 +180,62 @@ def relax(schema: Json, compiles: Callable[[Json], bool], compiles_alone: Callab
     def is_usable(keyword: str, value: object) -> bool:
         if keyword == "$ref":
             return isinstance(value, str) and value.startswith("#") and resolve(value, schema) is not None
-        return _rank(keyword, value) == 0 or compiles_alone(json.dumps({keyword: value}))
+        if _importance(keyword, value) is _Importance.STRUCTURE:
+            return True  # The schemas within it are checked separately.
+        return compiles_alone(json.dumps({keyword: value}))
 
+    # First remove the keywords that fail on their own.
     for node in nodes:
         for keyword, value in list(node.items()):
             if keyword in _ANNOTATIONS or not is_usable(keyword, value):
                 del node[keyword]
             elif keyword in _MAPS_OF_SCHEMAS and isinstance(value, dict):
+                # A member that is no schema at all becomes one that allows any value.
                 value.update({name: True for name, member in value.items() if not isinstance(member, dict | bool)})
-    ranks = {(id(node), keyword): _rank(keyword, value) for node in nodes for keyword, value in node.items()}
-    dropped = set(ranks)
 
-    def restore(group: list[tuple[int, str]]) -> None:
+    # Others may conflict. To find them by bisection, drop all keywords and put them back, the most important first.
+    importance = {(id(node), keyword): _importance(keyword, value) for node in nodes for keyword, value in node.items()}
+    dropped = set(importance)
+
+    def put_back(group: list[_KeywordId]) -> None:
         """Put keywords back, in halves if they do not all compile. Of two that conflict, the earlier one stays."""
         dropped.difference_update(group)
         if not compiles(_copy_without(schema, dropped)):
             dropped.update(group)
             if len(group) > 1:
-                restore(group[: len(group) // 2])
-                restore(group[len(group) // 2 :])
+                put_back(group[: len(group) // 2])
+                put_back(group[len(group) // 2 :])
 
-    restore(sorted(ranks, key=ranks.__getitem__))
+    put_back(sorted(importance, key=importance.__getitem__))
     return dict(_copy_without(schema, dropped))
 
 
-def variants(schema: object, root: Json) -> Iterator[Variant]:
-    """Split a valid schema into alternatives of one type each. It is a part of the prepared schema `root`."""
+def branches(schema: object, root: Json) -> Iterator[Branch]:
+    """Split a valid schema into alternatives of one type each. Its `$ref`s are resolved in the prepared `root`."""
     for schemas in _conjunctions(schema, root, ()):
         listed = [[part["const"]] if "const" in part else part["enum"] for part in schemas if _lists_values(part)]
         for name in _TYPES:
             if not all(_allows_type(part, name) for part in schemas):
                 continue
             if not listed:
-                yield Variant(name, schemas)
+                yield Branch(name, schemas)
                 continue
+
+            # A value must have this type, and be in every `enum` and `const`.
             values = [value for value in listed[0] if type_of(value) == name]
             values = [value for value in values if all(value in others for others in listed[1:])]
-            if name in ("array", "object"):
+            if name in ("array", "object"):  # These may contain strings, so each value becomes a schema of its own.
                 unlisted = [_without(part, {"const", "enum"}) for part in schemas]
-                yield from (Variant(name, [*unlisted, _exactly(value)]) for value in values)
+                yield from (Branch(name, [*unlisted, _exactly(value)]) for value in values)
             elif values:
-                yield Variant(name, schemas, values)
+                yield Branch(name, schemas, values)
 
 
-def extract(variant: Variant, root: Json) -> Json:
-    """Return a schema for `variant` alone, with copies of the parts of `root` that it refers to."""
-    schema = copy.deepcopy({"allOf": [*variant.schemas, {"type": variant.type}]})
-    numbers: dict[str, int] = {}
-    parts: list[object] = [schema]
+def extract(branch: Branch, root: Json) -> Json:
+    """Return a schema for `branch` alone, with copies of the parts of `root` that it refers to."""
+    schema = copy.deepcopy({"allOf": [*branch.schemas, {"type": branch.type}]})
+    numbers: dict[str, int] = {}  # By reference, the index of its target in `parts`, which is also its new name.
+    parts: list[object] = [schema]  # The list grows while it is iterated.
     for part in parts:
         for node in _subschemas(part):
             node.pop("$id", None)  # It would change the meaning of references.
@@ -210,32 +249,49 @@ def extract(variant: Variant, root: Json) -> Json:
     return schema | definitions | {"x-guidance": root["x-guidance"]}
 
 
-def _rank(keyword: str, value: object) -> int:
-    """Order keywords by importance: those that hold or name schemas, references, types, and all others."""
+def _importance(keyword: str, value: object) -> _Importance:
     holds_schemas = isinstance(value, dict) or (keyword in _SCHEMAS_OR_LISTS and isinstance(value, list))
-    return 0 if holds_schemas or keyword == "$anchor" else {"$ref": 1, "type": 2}.get(keyword, 3)
+    if holds_schemas or keyword == "$anchor":
+        return _Importance.STRUCTURE
+    if keyword == "$ref":
+        return _Importance.REFERENCE
+    return _Importance.TYPE if keyword == "type" else _Importance.OTHER
 
 
-def _copy_without(value: Any, dropped: set[tuple[int, str]]) -> Any:
-    """Copy a JSON value, except for the keys that `dropped` lists with the `id` of their object."""
+def _copy_without(value: Any, dropped: set[_KeywordId]) -> Any:
+    """Copy a JSON value, except for the `dropped` keywords."""
+    if isinstance(value, list):
+        return [_copy_without(item, dropped) for item in value]
     if not isinstance(value, dict):
-        return [_copy_without(item, dropped) for item in value] if isinstance(value, list) else value
+        return value
     kept = {key: _copy_without(item, dropped) for key, item in value.items() if (id(value), key) not in dropped}
-    # The names that the patterns would have allowed must stay possible.
-    return kept | {"additionalProperties": True} if (id(value), "patternProperties") in dropped else kept
+    if (id(value), "patternProperties") in dropped:
+        kept["additionalProperties"] = True  # The names that the patterns would have allowed must stay possible.
+    return kept
 
 
 def _conjunctions(schema: object, root: Json, path: tuple[str, ...]) -> list[list[Json]]:
-    """Return the schema in disjunctive normal form. `path` has the references that led to it."""
+    """Return the schema in disjunctive normal form: a value must match all schemas of any one inner list.
+
+    For example, `{"allOf": [A], "anyOf": [B, C]}` gives `[[A, B], [A, C]]`. `path` has the references that led here.
+    """
     if not isinstance(schema, dict):
-        return [[]] if schema else []
-    own = _without(schema, _NESTING_KEYWORDS)
+        return [[]] if schema else []  # The schema `true` demands nothing, and `false` has no alternative.
+
+    # Each factor is a list of alternatives, of which one must hold.
     factors = [_conjunctions(part, root, path) for part in schema.get("allOf", [])]
     unions = [schema[keyword] for keyword in ("anyOf", "oneOf") if keyword in schema]
-    factors += [[option for part in union for option in _conjunctions(part, root, path)] for union in unions]
+    for union in unions:
+        options = [option for part in union for option in _conjunctions(part, root, path)]
+        factors.append(options)
     reference = schema.get("$ref")
-    if reference:
-        factors.append([] if reference in path else _conjunctions(_target(reference, root), root, (*path, reference)))
+    if reference in path:  # A cycle adds no possible value.
+        factors.append([])
+    elif reference:
+        factors.append(_conjunctions(_target(reference, root), root, (*path, reference)))
+
+    # Multiply them out.
+    own = _without(schema, _NESTING_KEYWORDS)
     options = [[own] if own else []]
     for factor in factors:
         options = [option + more for option in options for more in factor]
@@ -266,18 +322,25 @@ def _allows_type(schema: Json, name: str) -> bool:
 
 
 def _exactly(value: list[object] | Json) -> Json:
+    """Return a schema that only this array or object matches."""
     if isinstance(value, list):
         return {"prefixItems": [{"const": item} for item in value], "items": False, "minItems": len(value)}
     properties = {name: {"const": member} for name, member in value.items()}
     return {"properties": properties, "required": list(value), "additionalProperties": False}
 
 
-def _places(schema: Json) -> tuple[list[object], object]:
-    """Return the schemas of an array's first places, and the schema of the others."""
+class _ItemSchemas(NamedTuple):
+    """The schemas of an array's first items, and the schema of all further items."""
+
+    prefix: list[object]
+    rest: object
+
+
+def _item_schemas(schema: Json) -> _ItemSchemas:
     items = schema.get("items", True)
     if isinstance(items, list):  # Draft 7
-        return items, schema.get("additionalItems", True)
-    return schema.get("prefixItems", []), items
+        return _ItemSchemas(prefix=items, rest=schema.get("additionalItems", True))
+    return _ItemSchemas(prefix=schema.get("prefixItems", []), rest=items)
 
 
 def _all_of(schemas: list[object]) -> object:
@@ -286,6 +349,7 @@ def _all_of(schemas: list[object]) -> object:
 
 
 def _subschemas(node: object) -> Iterator[Json]:
+    """Yield a schema and all schemas that are nested in it, without following references."""
     if isinstance(node, list):
         for item in node:
             yield from _subschemas(item)
@@ -330,24 +394,29 @@ def _simplify(node: Json, root: Json) -> None:
     if "format" in node and _LOOKAROUND.search(str(node.get("pattern"))):  # zod's emails
         del node["pattern"]
     if isinstance(node.get("pattern"), str):
-        node["pattern"] = _PATTERN_PART.sub(_respell, node["pattern"])
+        node["pattern"] = _PATTERN_PART.sub(_translate_regex_part, node["pattern"])
+
     if "type" in node and str(node.get("$ref")).partition("/")[0] == "#":
         target = resolve(node["$ref"], root)
         if isinstance(target, dict) and target is not node and target.get("type") == node["type"]:
             del node["type"]  # llguidance cannot intersect a recursive reference with anything.
 
 
-def _respell(match: re.Match[str]) -> str:
+def _translate_regex_part(match: re.Match[str]) -> str:
     """Translate a part of a JavaScript or Python pattern for Rust. Only Java's and Rust's own classes have `&&`."""
-    part = _RUST_SPELLINGS.get(match[0], match[0])
+    part = _RUST_SYNTAX.get(match[0], match[0])
     if not part.startswith("[") or "&&" in part:
         return part
     return "[" + _BRACKET_IN_CLASS.sub(lambda inner: inner[1] or r"\[", part[1:])
 
 
 def _is_intersection(node: Json) -> bool:
-    parts = len(node.keys() & _COMBINATORS) + bool(node.keys() & _OBJECT_KEYWORDS)
-    return parts > 1 or (isinstance(node.get("allOf"), list) and len(node["allOf"]) > 1)
+    """Return whether a value must match several schemas, each of which may list properties."""
+    parts = len(node.keys() & _COMBINATORS)
+    if node.keys() & _OBJECT_KEYWORDS:
+        parts += 1
+    has_several_in_all_of = isinstance(node.get("allOf"), list) and len(node["allOf"]) > 1
+    return parts > 1 or has_several_in_all_of
 
 
 def _lists_all_properties(node: Json) -> bool:
@@ -356,8 +425,9 @@ def _lists_all_properties(node: Json) -> bool:
     required = node.get("required", [])
     if not properties or not isinstance(properties, dict) or not isinstance(required, list):
         return False
-    least = node.get("minProperties", 0)
-    return isinstance(least, int) and least <= len(properties) and all(str(name) in properties for name in required)
+    minimum = node.get("minProperties", 0)
+    has_enough = isinstance(minimum, int) and minimum <= len(properties)
+    return has_enough and all(str(name) in properties for name in required)
 
 
 def _miscounts_properties(node: Json, may_close: bool) -> bool:
@@ -365,11 +435,14 @@ def _miscounts_properties(node: Json, may_close: bool) -> bool:
 
     It counts optional properties only where a closed object lacks exactly one.
     """
-    least = node.get("minProperties")
-    if not isinstance(least, int):
+    minimum = node.get("minProperties")
+    if not isinstance(minimum, int):
         return False
     if not _lists_all_properties(node):  # Another part of an intersection may list them.
         return not may_close and not node.keys() & {"additionalProperties", "patternProperties"}
+
+    lacking = minimum - len(node.get("required", []))
     is_closed = node.get("additionalProperties") is False and "patternProperties" not in node
-    lacking = least - len(node.get("required", []))
-    return lacking > 0 and not (is_closed and lacking == 1 and node.get("maxProperties", least) == least)
+    has_other_maximum = node.get("maxProperties", minimum) != minimum
+    counts_optional_properties = is_closed and lacking == 1 and not has_other_maximum
+    return lacking > 0 and not counts_optional_properties

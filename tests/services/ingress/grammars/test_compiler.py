@@ -123,7 +123,7 @@ async def test_a_grammar_is_compiled_once_for_each_tenant(compiler: GrammarCompi
     with patch.object(compiler, "ask", wraps=compiler.ask) as ask:
         (grammar,) = set(await asyncio.gather(*(compiler.compile(plan, "a") for _ in range(3))))
         assert ask.call_count == 1
-        async with compiler._turns.turn("busy"):
+        async with compiler._permit.hold("busy"):
             assert await compiler.compile(parsed_again, "a") == grammar
         assert await compiler.compile(plan, "b") == grammar
         assert ask.call_count == 2
