@@ -1,4 +1,13 @@
-"""The content blocks of a request. A block that becomes part of a message's content has a `text` attribute."""
+"""The pydantic models of the content blocks in a Messages request, which `conversation` translates into messages.
+
+A block that becomes part of a message's content has a `text` attribute. The annotations come from `http.fields` and
+`http.omissions`:
+
+- `Metadata` is accepted and has no effect. `Ignored` is also named as ignored in a response header.
+- `Items` is a list.
+- `OrOmitted` lets an `omit_*` validator replace a block that Segue cannot serve, such as a PDF, instead of refusing
+  the request. The replacement's `text` is a short note for the model, or empty.
+"""
 
 from __future__ import annotations
 
@@ -156,7 +165,7 @@ class ThinkingBlock(Cacheable):
 
     @property
     def reasoning(self) -> str:
-        """The visible reasoning, or else the one that the client asked not to be shown."""
+        """The reasoning. If the client asked not to see it, Segue has sent it encoded in the signature instead."""
         return self.thinking or unpack_reasoning(self.signature)
 
 

@@ -1,4 +1,8 @@
-"""Translate the prompt of a Messages request into a `Conversation`."""
+"""Translate the system prompt, messages and tools of a Messages request into a `Conversation`.
+
+Anthropic's messages are lists of blocks, whereas chat templates expect OpenAI's layout. Tool results therefore become
+`tool` messages, `tool_use` blocks become calls, and thinking blocks become the message's reasoning.
+"""
 
 from __future__ import annotations
 
@@ -33,13 +37,13 @@ _BILLING_HEADER = "x-anthropic-billing-header:"
 
 
 def to_conversation(body: PromptBody) -> Conversation:
-    """Translate the prompt. A final assistant message is a prefill, which the model continues.
+    """Translate the prompt. The model continues a final assistant message, which Anthropic calls a prefill.
 
     Raises:
         ApiError: 400 if the last message is a tool call, or if no message has content.
     """
     messages = list(_messages(body))
-    if messages and messages[-1] == Message("assistant"):
+    if messages and messages[-1] == Message("assistant"):  # There is nothing to continue.
         messages.pop()
     if not messages:
         raise bad_request("Invalid 'messages': they are all empty; add a user message.", "messages")
@@ -56,12 +60,14 @@ def to_conversation(body: PromptBody) -> Conversation:
 def _messages(body: PromptBody) -> Iterator[Message]:
     """Yield the turns. As in Anthropic's API, consecutive messages with the same role form one turn."""
     yield from _system_turn(body.system)
+
     last_user = max((index for index, message in enumerate(body.messages) if message.role == "user"), default=0)
-    shown = (
-        message
-        for index, message in enumerate(body.messages)
-        if not (message.role == "system" and message.clear_at == "next_user_message" and index < last_user)
-    )
+    shown = []
+    for index, message in enumerate(body.messages):
+        is_temporary = message.role == "system" and message.clear_at == "next_user_message"
+        if not (is_temporary and index < last_user):
+            shown.append(message)
+
     for role, messages in groupby(shown, lambda message: message.role):
         blocks: list[Any] = [block for message in messages for block in _blocks(message.content)]
         if role == "system":

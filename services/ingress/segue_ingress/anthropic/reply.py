@@ -1,4 +1,14 @@
-"""Translate a generation's events into Anthropic's stream events and final message."""
+"""Translate a generation's events into Anthropic's stream events and final message.
+
+A message is a list of content blocks, of which one is open at a time. `routes` feeds each event to a `Reply`:
+
+    Started                  message_start
+    ReasoningDelta("Hm.")    content_block_start (thinking), content_block_delta
+    TextDelta("Four")        content_block_delta (signature), content_block_stop,
+                             content_block_start (text), content_block_delta
+    TextDelta(".")           content_block_delta
+    Finished                 content_block_stop, message_delta, message_stop
+"""
 
 from __future__ import annotations
 
@@ -24,6 +34,7 @@ from segue_ingress.inference.packed_reasoning import pack_reasoning
 
 _EMPTY_TEXT = {"type": "text", "text": ""}
 _EMPTY_THINKING = {"type": "thinking", "thinking": "", "signature": ""}
+# For each type of block, the type of its deltas and their field for the text.
 _DELTA_TYPES = {
     "text": ("text_delta", "text"),
     "thinking": ("thinking_delta", "thinking"),
@@ -42,13 +53,14 @@ class Reply:
         self._max_tokens = body.max_tokens
         self._omit_thinking = body.thinking is not None and body.thinking.display == "omitted"
         self._closed_blocks: list[Json] = []
-        self._open_block: Json | None = None
-        self._open_text = io.StringIO()
+        self._open_block: Json | None = None  # It is still empty, as in its `content_block_start`.
+        self._open_text = io.StringIO()  # Its text, reasoning or arguments so far.
         self.message: Json = {
             "id": message_id,
             "type": "message",
             "role": "assistant",
-            "model": body.model,  # Even an alias: Claude Code drops another name's thinking when it resumes a session.
+            # An alias is returned as it was given, or Claude Code would drop the thinking when it resumes a session.
+            "model": body.model,
             "content": [],
             "stop_reason": None,
             "stop_sequence": None,
@@ -83,6 +95,7 @@ class Reply:
                 yield self._delta("input_json_delta", partial_json=text)
 
     def _open(self, empty_block: Json) -> Iterator[Json]:
+        """Close the open block and start another, unless `empty_block` is the very object that is already open."""
         if self._open_block is not empty_block:
             yield from self._close()
             self._open_block = empty_block
@@ -97,11 +110,13 @@ class Reply:
             return
         block = dict(self._open_block)
         text = self._open_text.getvalue()
+
         if block["type"] == "text":
             block["text"] = text
         elif block["type"] == "tool_use":
             block["input"] = _tool_input(text, cut_short)
         else:
+            # Reasoning that is not shown travels in the signature, so that the client can still send it back.
             block["thinking"] = "" if self._omit_thinking else text
             block["signature"] = pack_reasoning(text if self._omit_thinking else "")
             yield self._delta("signature_delta", signature=block["signature"])
@@ -113,6 +128,7 @@ class Reply:
         if self._open_block is None and self._max_tokens:
             yield from self._open(_EMPTY_TEXT)  # Applications commonly read `content[0].text` without checking.
         yield from self._close(cut_short=result.finish_reason == "length")
+
         reason = self._stop_reason(result)
         stop = {"stop_reason": reason, "stop_sequence": result.stop_reason if reason == "stop_sequence" else None}
         usage = _usage(result, result.completion_tokens, result.reasoning_tokens)
@@ -127,7 +143,8 @@ class Reply:
             return "stop_sequence"
         if result.finish_reason == "stop":
             return "end_turn"
-        # Clients recognise a call that was cut short by `max_tokens`, whatever has cut it.
+
+        # Clients take "max_tokens" as the sign of a truncated call, so it is used for any limit that truncates one.
         ends_in_call = any(block["type"] == "tool_use" for block in self._closed_blocks[-1:])
         at_limit = result.completion_tokens >= self._max_tokens
         return "max_tokens" if at_limit or ends_in_call else "model_context_window_exceeded"
@@ -152,8 +169,10 @@ def _tool_input(arguments: str, cut_short: bool) -> Json:
     whole = _parse_object(arguments, allow_partial=False)
     if whole is not None:
         return whole
-    members = _parse_object(arguments, allow_partial="trailing-strings") if cut_short else None
-    return dict(list((members or {}).items())[:-1])
+    if not cut_short:
+        return {}
+    members = _parse_object(arguments, allow_partial="trailing-strings") or {}
+    return dict(list(members.items())[:-1])
 
 
 def _parse_object(text: str, allow_partial: bool | Literal["trailing-strings"]) -> Json | None:

@@ -1,9 +1,13 @@
 """The bodies of POST /v1/messages and POST /v1/messages/count_tokens, including their beta fields.
 
-Hints that Segue does not follow, such as a tool's `defer_loading`, are left undeclared so that the response names them
-as ignored. Refusing them would lock out Claude Code. `mcp_servers` is undeclared too, because it lists hosted tools.
+A field is served, accepted without effect (`Metadata`), or refused with a 400 (`unsupported`). An undeclared field is
+ignored, and named in a response header. `http.fields` has these annotations.
 
-Media is never refused, because Claude Code merges a refused message into the user's next one.
+Hints that Segue does not follow, such as a tool's `defer_loading`, are left undeclared on purpose, because refusing
+them would lock out Claude Code. So is `mcp_servers`, which lists tools that the provider would run.
+
+Media that the model cannot see is replaced with a note and never refused, because Claude Code would merge the refused
+message into the user's next one.
 """
 
 from __future__ import annotations
@@ -113,6 +117,7 @@ class PromptBody(Cacheable):
 
     @model_validator(mode="after")
     def _check_omissions(self) -> Self:
+        """Refuse a forced call if the only tools that it could call have been left out."""
         if self.tool_choice.type == "any":
             check_forced_call(self.offered_tools() or self.tools)
         elif self.tool_choice.type == "tool":
@@ -121,6 +126,7 @@ class PromptBody(Cacheable):
 
     @model_validator(mode="after")
     def _mark_new_images(self) -> Self:
+        """Flag the images of the user's latest message, which are kept when older images are dropped."""
         last = next((message for message in reversed(self.messages) if message.role != "system"), None)
         if isinstance(last, UserMessage) and isinstance(last.content, list):
             for block in last.content:
@@ -132,7 +138,8 @@ class PromptBody(Cacheable):
         """Return the client's tools, after the additions and removals in the messages."""
         tools = {tool.name: tool for tool in kept(self.tools)}
         is_offered = {}
-        for block in (block for m in self.messages if isinstance(m.content, list) for block in m.content):
+        blocks = (block for message in self.messages if isinstance(message.content, list) for block in message.content)
+        for block in blocks:
             if not isinstance(block, ToolChangeBlock):
                 continue
             tool = block.tool.definition

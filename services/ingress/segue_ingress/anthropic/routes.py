@@ -1,4 +1,8 @@
-"""The routes of the Messages API, their handlers and their error format."""
+"""The routes of Anthropic's Messages API, their handlers and their error format.
+
+A handler gets the ingress's shared services (`ApiContext`), and one HTTP request with its response (`Exchange`). It
+translates the body into an `InferenceRequest`, which `inference` runs in the same way for every API.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +40,8 @@ async def create_message(api: ApiContext, exchange: Exchange) -> JsonResponse | 
     tenant = api.authenticate(exchange, generates=True)
     body = await exchange.admit(MessagesBody)
     images = await take_images(api, exchange, tenant, body.model)
-    generation = await prepare(api, exchange, tenant, await exchange.offload(partial(_to_request, body)), images)
+    request = await exchange.offload(partial(_to_request, body))
+    generation = await prepare(api, exchange, tenant, request, images)
     reply = Reply(exchange.request_id.replace("req-", "msg_"), body)
 
     def on_event(_choice: int, event: Event) -> None:
@@ -75,9 +80,7 @@ def _to_request(body: MessagesBody) -> InferenceRequest:
     return InferenceRequest(
         model=body.model,
         input=to_conversation(body),
-        temperature=body.temperature,
-        top_p=body.top_p,
-        top_k=body.top_k,
+        sampling={"temperature": body.temperature, "top_p": body.top_p, "top_k": body.top_k},
         max_tokens=body.max_tokens,
         thinking_token_budget=body.thinking.budget_tokens if body.thinking else None,
         budget_param="thinking.budget_tokens",
@@ -90,7 +93,8 @@ def _to_request(body: MessagesBody) -> InferenceRequest:
 
 
 def _error_body(error: ApiError) -> Json:
-    kind = _ERROR_TYPES.get(error.status, "invalid_request_error" if error.status < 500 else "api_error")
+    default_kind = "invalid_request_error" if error.status < 500 else "api_error"
+    kind = _ERROR_TYPES.get(error.status, default_kind)
     # Clients look for Anthropic's wording to decide when to compact a conversation.
     prefix = "The prompt is too long. " if error.code == "context_length_exceeded" else ""
     field = f" (parameter '{error.param}')" if error.param and error.param not in error.message else ""
@@ -102,6 +106,7 @@ def _error_body(error: ApiError) -> Json:
 
 
 def _error_events(error: ApiError) -> list[Json]:
+    """Return the events that report an error after a stream has begun."""
     event = _error_body(error)
     if error.code == "overloaded":
         # Claude Code streams again only after this type. After any other it retries without a stream or keep-alives.

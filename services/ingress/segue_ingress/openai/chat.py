@@ -1,4 +1,8 @@
-"""Handler for POST /v1/chat/completions, and the format of its choices."""
+"""Handler for POST /v1/chat/completions, and the format of its choices.
+
+The handler translates the body into an `InferenceRequest`. `inference.generation.prepare` renders and tokenizes it, and
+the resulting `Generation` runs it on the cluster. `_ChatFormat` turns that generation's events into OpenAI's JSON.
+"""
 
 from __future__ import annotations
 
@@ -38,25 +42,32 @@ async def create_chat_completion(api: ApiContext, exchange: Exchange) -> JsonRes
     images = await take_images(api, exchange, tenant, body.model)
     request = await exchange.offload(body.to_request)
     generation = await prepare(api, exchange, tenant, request, images)
+
     chat_format = _ChatFormat(body)
     prompt_fields = _prompt_fields(body, generation)
     if body.echo:
         exchange.memory.add(body.n * len(chat_format.echo) * BYTES_PER_ECHOED_CHARACTER)
+
     if body.stream:
         header = response_header(exchange, generation, "chatcmpl", "chat.completion.chunk")
         await ChunkStream(generation, body, header, chat_format, prompt_fields).run()
         return None
+
     header = response_header(exchange, generation, "chatcmpl", "chat.completion")
     finished = await generation.run(header["id"])
-    choices = await offload(
-        lambda: [chat_format.choice(*item) for item in enumerate(finished)], inline=not body.logprobs
-    )
+
+    def format_choices() -> list[Json]:
+        return [chat_format.choice(index, result) for index, result in enumerate(finished)]
+
+    # Log probabilities make a response large, so it is then built on a thread.
+    choices = await offload(format_choices, inline=not body.logprobs)
     if body.prompt_logprobs is not None:
         prompt_fields["prompt_logprobs"] = await offload(lambda: prompt_logprobs(finished[0].prompt_logprobs))
     return JsonResponse({**header, "choices": choices, **usage_fields(finished, body.n), **prompt_fields})
 
 
 def _prompt_fields(body: ChatBody, generation: Generation) -> Json:
+    """Return vLLM's optional fields about the prompt."""
     prompt = generation.prompts[0]
     fields: Json = {}
     if body.return_token_ids:
@@ -67,11 +78,17 @@ def _prompt_fields(body: ChatBody, generation: Generation) -> Json:
 
 
 class _ChatFormat:
-    """A chat's choices, whole or as a `ChunkFormat`. A request with the legacy `functions` gets `function_call`."""
+    """Formats a chat's choices: `choice` for a whole response, and the methods of `ChunkFormat` for a stream.
+
+    A request with the legacy `functions` gets `function_call` instead of `tool_calls`.
+
+    Attributes:
+        echo: The text of a final assistant message, if the request asks to have it repeated before the answer.
+    """
 
     def __init__(self, body: ChatBody) -> None:
         self._body = body
-        self._announced: set[int] = set()
+        self._has_sent_role: set[int] = set()  # The indexes of choices.
         last = body.messages[-1]
         self.echo = last.to_message().content if body.echo and last.role == "assistant" else ""
 
@@ -113,8 +130,8 @@ class _ChatFormat:
 
     def _role(self, index: int) -> Json:
         """Return the role once. Clients take it from a choice's first delta, and the SDK would join repetitions."""
-        is_first = index not in self._announced
-        self._announced.add(index)
+        is_first = index not in self._has_sent_role
+        self._has_sent_role.add(index)
         return {"role": "assistant"} if is_first else {}
 
     def _reasoning(self, text: str | None) -> Json:

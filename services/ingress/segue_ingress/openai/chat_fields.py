@@ -1,4 +1,13 @@
-"""The request fields of a chat: its messages, its tools, and the options of the chat template."""
+"""The pydantic models of a chat request: its messages, its tools, and the options of the chat template.
+
+`ChatBody.to_request` translates them into an `InferenceRequest`. The annotations come from `http.fields` and
+`http.omissions`:
+
+- `Metadata` is accepted and has no effect. `Ignored` and undeclared fields are named as ignored in a response header.
+- `unsupported` refuses a field with a 400, unless its value asks for nothing.
+- `OrOmitted` lets an `omit_*` validator replace an item that Segue cannot serve, such as audio or a tool that the
+  provider would run, instead of refusing the request. `kept` returns the other items, and `keep_images` exempts images.
+"""
 
 from __future__ import annotations
 
@@ -59,7 +68,9 @@ def _standard_part(part: object) -> object:
     """Accept the Responses API's names for a text part, and a part that its key alone describes, as vLLM does."""
     if not isinstance(part, dict):
         return part
-    kind = part.get("type") or ("text" if "text" in part else next(iter(part), None))
+    kind = part.get("type")
+    if not kind:
+        kind = "text" if "text" in part else next(iter(part), None)
     return part | {"type": "text" if kind in ("input_text", "output_text") else kind}
 
 
@@ -72,6 +83,7 @@ ContentPart.model_rebuild()
 
 
 def _kind_and_part(part: str | ContentPart | Omitted) -> tuple[str, Part]:
+    """Return a content part's type, and its text or image. An omitted part becomes a note for the model."""
     if isinstance(part, ContentPart):
         text = getattr(part, part.type)
         return part.type, text if isinstance(text, str) else "".join(inner.text for inner in text)
@@ -137,27 +149,33 @@ class ChatMessage(Body):
         return self
 
     def to_message(self) -> Message:
+        """Translate the message. Thinking parts become its reasoning."""
         content: list[Part] = [self.content] if isinstance(self.content, str) else []
         thinking = ""
         if isinstance(self.content, list):
             parts = [_kind_and_part(part) for part in self.content]
             thinking = "\n".join(str(part) for kind, part in parts if kind == "thinking")
             content = join_parts([part for kind, part in parts if kind != "thinking"], "\n")
+        if not any(content):
+            content = [self.refusal or (MEDIA_NOTE if self.audio else "")]
+
         calls = [(call.id, call.function) for call in kept(self.tool_calls or ())]
         if self.function_call and not calls:
             calls = [(self.function_call.name, self.function_call)]  # The legacy API pairs results by name.
+
+        reasoning = self.reasoning or self.reasoning_content or thinking
         return Message.of(
             _ROLES[self.role],
-            content if any(content) else [self.refusal or (MEDIA_NOTE if self.audio else "")],
+            content,
             tool_calls=tuple(ToolCall(call_id, call.name, call.arguments) for call_id, call in calls),
             tool_call_id=self.name if self.role == "function" else self.tool_call_id,
-            reasoning=self.reasoning or self.reasoning_content or thinking or None,
+            reasoning=reasoning or None,
             name=self.name,
         )
 
 
 def check_new_chat_message(messages: Sequence[ChatMessage]) -> None:
-    """Apply `check_new_message` to a chat."""
+    """Refuse a chat whose newest user message has media that the model cannot see. In older ones it becomes a note."""
     check_new_message("messages", ((_ROLES[m.role], None if m.content == [] else m.content) for m in messages))
 
 
@@ -173,7 +191,7 @@ class ChatTool(Body):
     function: Function
 
 
-# A custom tool is the client's own, so it is refused instead of left out.
+# A tool that the provider would run is left out. A "custom" tool is one that the client relies on, so it is refused.
 _AnyTool = Annotated[OrOmitted | Annotated[ChatTool, only_types("function")], omit_hosted_tools("function", "custom")]
 
 
@@ -289,6 +307,7 @@ class ChatBody(GenerationBody, TemplateFields):
         )
 
     def _tool_choice(self) -> tuple[ToolChoice, list[str] | None]:
+        """Return the tool choice, and the names of the tools to which the request restricts it, if it does."""
         choice = self.function_call if self.function_call and self.tool_choice == "auto" else self.tool_choice
         match choice:
             case ChatToolChoice(type="allowed_tools", allowed_tools=AllowedTools(mode=mode, tools=tools)):

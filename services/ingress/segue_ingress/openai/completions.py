@@ -1,4 +1,9 @@
-"""Handler for POST /v1/completions, with its own request fields and the format of its choices."""
+"""Handler for POST /v1/completions, with its own request fields and the format of its choices.
+
+A request may have several prompts. For each, `max(n, best_of)` choices are generated and `n` are returned. Lists that
+have an entry for each generated choice are ordered by prompt: with two prompts and `best_of=3`, indexes 0 to 2 continue
+the first prompt, and 3 to 5 the second.
+"""
 
 from __future__ import annotations
 
@@ -47,7 +52,9 @@ class CompletionBody(GenerationBody):
     @classmethod
     def _convert_switch(cls, value: object) -> object:
         """Accept the boolean that chats take, as vLLM does."""
-        return (int(value) or None) if isinstance(value, bool) else value
+        if isinstance(value, bool):
+            return 1 if value else None
+        return value
 
     @model_validator(mode="after")
     def _check_counts(self) -> Self:
@@ -55,11 +62,11 @@ class CompletionBody(GenerationBody):
             raise invalid("0 is only allowed when echo is true", "max_tokens")
         if self.best_of and 1 < self.best_of < self.n:  # Some clients send the default of 1 with any n.
             raise invalid(f"it must be at least n, which is {self.n}", "best_of")
-        if self.candidates > self.n and self.stream:
+        if self.generated_per_prompt > self.n and self.stream:
             raise invalid("choices cannot be ranked when stream is true", "best_of")
-        total = len(self.prompts) * self.candidates
+        total = len(self.prompts) * self.generated_per_prompt
         if total > MAX_CHOICES:
-            field = "best_of" if self.candidates > self.n else "n"
+            field = "best_of" if self.generated_per_prompt > self.n else "n"
             raise invalid(f"the request asks for {total} choices in all; the limit is {MAX_CHOICES}", field)
         return self
 
@@ -73,19 +80,25 @@ class CompletionBody(GenerationBody):
         return tuple(self.prompt)
 
     @property
-    def candidates(self) -> int:
+    def generated_per_prompt(self) -> int:
         """The choices to generate per prompt, of which the best `n` are returned."""
         return max(self.n, self.best_of or 1)
 
     def to_request(self) -> InferenceRequest:
+        logprobs = self.logprobs
+        if self.generated_per_prompt > self.n and logprobs is None:
+            logprobs = 0  # Ranking needs the log probability of each chosen token.
+        prompt_logprobs = self.prompt_logprobs
+        if self.echo and prompt_logprobs is None:
+            prompt_logprobs = self.logprobs  # The echoed prompt has log probabilities too.
         return replace(
             self.shared_request(self.prompts),
             input_param="prompt",
-            n=self.candidates,
+            n=self.generated_per_prompt,
             max_tokens=_DEFAULT_MAX_TOKENS if self.max_tokens is None else self.max_tokens,
             clip_max_tokens=self.max_tokens is None,
-            logprobs=(self.logprobs or 0) if self.candidates > self.n else self.logprobs,
-            prompt_logprobs=self.logprobs if self.echo and self.prompt_logprobs is None else self.prompt_logprobs,
+            logprobs=logprobs,
+            prompt_logprobs=prompt_logprobs,
         )
 
 
@@ -99,10 +112,11 @@ async def create_completion(api: ApiContext, exchange: Exchange) -> JsonResponse
     if body.stream:
         await ChunkStream(generation, body, header, text_format).run()
         return None
+
     finished = await generation.run(header["id"])
     small = body.logprobs is None and body.prompt_logprobs is None
     choices = await offload(lambda: text_format.choices(finished), inline=small)
-    return JsonResponse({**header, "choices": choices, **usage_fields(finished, body.candidates)})
+    return JsonResponse({**header, "choices": choices, **usage_fields(finished, body.generated_per_prompt)})
 
 
 async def _echoes(body: CompletionBody, generation: Generation, memory: Reservation) -> list[str]:
@@ -110,21 +124,25 @@ async def _echoes(body: CompletionBody, generation: Generation, memory: Reservat
     if not body.echo:
         return [""] * len(generation.prompts)
     echoes = []
-    for text, prompt in zip(body.prompts, generation.prompts[:: body.candidates], strict=True):
+    for text, prompt in zip(body.prompts, generation.prompts[:: body.generated_per_prompt], strict=True):
         if not isinstance(text, str) or body.truncate_prompt_tokens is not None:
             text = await decode_prompt(generation.model, prompt.ids, memory)
         memory.add(body.n * len(text) * BYTES_PER_ECHOED_CHARACTER)
-        echoes += [text] * body.candidates
+        echoes += [text] * body.generated_per_prompt
     return echoes
 
 
+def _mean_logprob(choice: Finished) -> float:
+    return fmean(token.logprob for token in choice.logprobs) if choice.logprobs else 0.0
+
+
 class _CompletionFormat:
-    """A completion's choices, whole or as a `ChunkFormat`."""
+    """Formats a completion's choices: `choices` for a whole response, and the methods of `ChunkFormat` for a stream."""
 
     def __init__(self, body: CompletionBody, generation: Generation, echoes: Sequence[str]) -> None:
         self._body = body
         self._prompts = generation.prompts
-        returned = generation.prompts[:: body.candidates] if body.return_token_ids else []
+        returned = generation.prompts[:: body.generated_per_prompt] if body.return_token_ids else []
         self._prompt_ids = [prompt.unpack(generation.exchange.memory) for prompt in returned]
         self._token_bytes = generation.model.tokenizer.token_bytes
         self._echoes = echoes
@@ -133,12 +151,12 @@ class _CompletionFormat:
     def choices(self, finished: Sequence[Finished]) -> list[Json]:
         """Return `n` choices per prompt. With `best_of`, they have the highest mean log probability per token."""
         n = self._body.n
-        candidates = self._body.candidates
+        group_size = self._body.generated_per_prompt
         kept = []
-        for start in range(0, len(finished), candidates):
-            group = list(range(start, start + candidates))
-            if candidates > n:
-                group.sort(key=lambda index: -fmean([token.logprob for token in finished[index].logprobs] or [0]))
+        for start in range(0, len(finished), group_size):
+            group = list(range(start, start + group_size))
+            if group_size > n:
+                group.sort(key=lambda index: -_mean_logprob(finished[index]))
             kept += group[:n]
         return [{"index": position, **self._choice(index, finished[index])} for position, index in enumerate(kept)]
 
@@ -177,10 +195,11 @@ class _CompletionFormat:
         choice: Json = {"text": self._echoes[index] + generated, "logprobs": None}
         if body.logprobs is not None and body.echo:
             first = Logprob(ids[0], self._token_bytes.spelling(ids[0]), 0.0)
+            # A BOS token that the ingress has added is in the list of tokens, but not in the echoed text.
             added_bos = ids[0] in self._token_bytes.special_ids and not choice["text"].startswith(first.text)
             choice["logprobs"] = self._logprobs[index].format_echo(first, logprobs, first_is_shown=not added_bos)
         elif body.logprobs is not None:
             choice["logprobs"] = self.logprobs(index, logprobs)
         if body.return_token_ids:
-            choice["prompt_token_ids"] = self._prompt_ids[index // body.candidates]
+            choice["prompt_token_ids"] = self._prompt_ids[index // body.generated_per_prompt]
         return choice

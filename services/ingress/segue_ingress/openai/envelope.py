@@ -1,4 +1,8 @@
-"""What chats and completions have in common around their choices: the response's header, usage and event stream."""
+"""The parts of a response that chats and completions share: its header fields, its usage, and its stream of chunks.
+
+A chunk is one server-sent event of OpenAI's API, and has nothing to do with KV cache. `ChunkStream` sends one for each
+event of a generation, and a `ChunkFormat` supplies the fields in which the two APIs differ.
+"""
 
 from __future__ import annotations
 
@@ -20,15 +24,20 @@ BYTES_PER_ECHOED_CHARACTER = 12  # up to four each in the choice, the JSON text 
 class ChunkFormat(Protocol):
     """The fields of a streamed choice in which chats and completions differ. None means that no chunk is sent."""
 
-    async def opening(self, index: int, started: Started) -> Json | None: ...
+    async def opening(self, index: int, started: Started) -> Json | None:
+        """Return the fields of the first chunk of the choice with this index."""
 
-    def delta(self, delta: Delta) -> Json | None: ...
+    def delta(self, delta: Delta) -> Json | None:
+        """Return the fields for more text, reasoning or a part of a call."""
 
-    def keep_alive(self, index: int) -> Json: ...
+    def keep_alive(self, index: int) -> Json:
+        """Return the fields of an empty chunk, which keeps an idle connection open."""
 
-    def closing(self, finished: Finished) -> Json: ...
+    def closing(self, finished: Finished) -> Json:
+        """Return the fields of a choice's last chunk."""
 
-    def logprobs(self, index: int, tokens: Sequence[Logprob]) -> Json: ...
+    def logprobs(self, index: int, tokens: Sequence[Logprob]) -> Json:
+        """Return the `logprobs` of a choice's next tokens."""
 
 
 def response_header(exchange: Exchange, generation: Generation, id_prefix: str, object_type: str) -> Json:
@@ -48,15 +57,18 @@ def finish_fields(finished: Finished) -> Json:
 
 
 def usage_fields(finished: Sequence[Finished], choices_per_prompt: int) -> Json:
-    """Return `usage`, which counts each prompt once, and `segue`."""
+    """Return `usage`, which counts each prompt once, and the `segue` object, which says how each choice was served."""
     groups = [finished[start : start + choices_per_prompt] for start in range(0, len(finished), choices_per_prompt)]
-    usage = _usage(sum(group[0].prompt_tokens for group in groups), sum(item.completion_tokens for item in finished))
+    prompt_tokens = sum(group[0].prompt_tokens for group in groups)
+    usage = _usage(prompt_tokens, completion_tokens=sum(item.completion_tokens for item in finished))
+
     # Choices reuse each other's prefill, so the lowest count is what was cached before the request.
     cached_tokens = sum(min(item.cached_tokens for item in group) for group in groups)
     usage["prompt_tokens_details"] = {"cached_tokens": cached_tokens}
     reasoning_tokens = sum(item.reasoning_tokens for item in finished)
     if reasoning_tokens:
         usage["completion_tokens_details"] = {"reasoning_tokens": reasoning_tokens}
+
     details = [item.details for item in finished]
     return {"usage": usage, "segue": details[0] if len(details) == 1 else details}
 
@@ -68,15 +80,31 @@ def _usage(prompt_tokens: int, completion_tokens: int) -> Json:
 
 @dataclass
 class _StreamedChoice:
-    # A token's text may be held back, or be markup. Its id and log probability then go with the next chunk.
+    """The state of one choice in a stream.
+
+    Attributes:
+        reported_tokens: The tokens whose ids and log probabilities have been sent. A token that produces no chunk,
+            because its text is held back or is markup, is reported with the next chunk.
+        kind: The type of the latest delta.
+        template: The chunk for more deltas of that type, already serialized except for the text. Most tokens
+            therefore need no JSON object.
+    """
+
     reported_tokens: int = 0
-    # The type of the latest delta, and the chunk for more deltas of that type.
     kind: type[Delta] | None = None
     template: EventTemplate | None = None
 
 
 class ChunkStream:
-    """Send a generation's events as chunks. Only the first chunk has `first_fields`."""
+    """Sends a generation's events as chunks.
+
+    Args:
+        generation: The prepared request.
+        body: The request's fields, for its options.
+        header: The fields with which every chunk begins.
+        chunks: Formats the choices.
+        first_fields: More fields for the first chunk only.
+    """
 
     def __init__(
         self,
@@ -116,7 +144,7 @@ class ChunkStream:
             case TextDelta() | ReasoningDelta() | ToolCallArguments() if type(event) is state.kind and state.template:
                 self._response.add_text(state.template, event.text)
             case Started():
-                pass
+                pass  # `_open` has sent its chunk.
             case KeepAlive() if self._body.stream_options.include_usage:
                 # Benchmark tools ask for usage, and take any choice for a token. Other clients may read `choices[0]`.
                 self._response.add_event(self._chunk(index, []))

@@ -1,6 +1,7 @@
 """The three formats of log probabilities: those of chats and of completions, and vLLM's `prompt_logprobs`.
 
-With `as_ids`, a token is written as `token_id:123`, because different parts of characters have the same text.
+With `as_ids`, a token is written as `token_id:123`, because all tokens that are only a part of a character have the
+same text, U+FFFD.
 """
 
 from __future__ import annotations
@@ -42,6 +43,7 @@ class CompletionLogprobs:
         """Like `format`, from the start of a prompt, whose first token has no probability and may be hidden."""
         if first_is_shown:
             self._advance(first)
+        # The first token's entry in each list. It is None in the two lists of probabilities.
         head = {"tokens": _label(first, self._as_ids), "text_offset": 0}
         return {name: [head.get(name), *values] for name, values in self.format(rest).items()}
 
@@ -52,6 +54,7 @@ class CompletionLogprobs:
         return top
 
     def _advance(self, token: Logprob) -> int:
+        """Return the offset in characters at which a token begins, and move past the token."""
         start = self._offset
         self._offset += len(self._decoder.decode(token.data))
         return start
@@ -61,6 +64,7 @@ def prompt_logprobs(tokens: Sequence[Logprob]) -> list[Json | None]:
     """Return vLLM's `prompt_logprobs`. A prompt token that is not among the most likely has no `rank`."""
 
     def position(token: Logprob) -> Json:
+        # If the token is among the most likely, its ranked entry replaces the first one.
         ranked: list[tuple[int | None, Logprob]] = [(None, token), *enumerate(token.top, 1)]
         return {
             str(item.id): {"logprob": item.logprob, "rank": rank, "decoded_token": item.text} for rank, item in ranked

@@ -13,8 +13,11 @@ async def list_models(api: ApiContext, exchange: Exchange) -> JsonResponse:
     """List the models that this ingress serves."""
     api.authenticate(exchange)
     models = api.directory.list_models()
-    first_id, last_id = (models[0].name, models[-1].name) if models else (None, None)
-    page = {"has_more": False, "first_id": first_id, "last_id": last_id}
+    page = {
+        "has_more": False,
+        "first_id": models[0].name if models else None,
+        "last_id": models[-1].name if models else None,
+    }
     data = list(map(_model_object, models, await api.directory.text_only_reasons(models)))
     return JsonResponse({"object": "list", "data": data, **page})
 
@@ -23,10 +26,12 @@ async def get_model(api: ApiContext, exchange: Exchange) -> JsonResponse:
     """Describe the served model that has this name or alias."""
     api.authenticate(exchange)
     model = await api.directory.find_listed(exchange.request.path_params["name"])
-    return JsonResponse(_model_object(model, *await api.directory.text_only_reasons([model])))
+    (text_only_reason,) = await api.directory.text_only_reasons([model])
+    return JsonResponse(_model_object(model, text_only_reason))
 
 
 def _model_object(model: ListedModel, text_only_reason: str | None) -> dict[str, object]:
+    """Describe a model. `text_only_reason` is empty if it takes images, and None until its tokenizer is loaded."""
     inputs = ["text"] if text_only_reason else ["text", "image"]
     # OpenAI's API has no such field, so clients read OpenRouter's. Anthropic's `capabilities` is valid only in full.
     modalities = {"architecture": {"input_modalities": inputs, "output_modalities": ["text"]}}
@@ -37,6 +42,7 @@ def _model_object(model: ListedModel, text_only_reason: str | None) -> dict[str,
         "owned_by": "segue",
         "root": model.name,
         "max_model_len": model.max_context,
+        # Anthropic's fields
         "type": "model",
         "display_name": model.name,
         "created_at": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(model.first_seen_s)),

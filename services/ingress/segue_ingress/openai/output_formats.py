@@ -1,4 +1,8 @@
-"""The three ways to ask for structured output: `response_format`, and vLLM's `structured_outputs` and `guided_*`."""
+"""The three ways to ask for structured output: `response_format`, and vLLM's `structured_outputs` and `guided_*`.
+
+`OutputFormatFields.constraint` reduces them to one `Constraint`. A field of the type `Metadata` is accepted without
+effect, and `unsupported` refuses one with a 400 (`http.fields`).
+"""
 
 from __future__ import annotations
 
@@ -41,8 +45,10 @@ class ResponseFormat(Body):
     json_schema: NamedSchema | None = None
 
     def constraints(self) -> list[Constraint]:
-        if self.type != "json_schema":
-            return [ANY_OBJECT] if self.type == "json_object" else []
+        if self.type == "text":
+            return []
+        if self.type == "json_object":
+            return [ANY_OBJECT]
         named = self.json_schema
         if named is None:
             raise invalid("the type json_schema needs this field", "response_format.json_schema")
@@ -92,7 +98,8 @@ class OutputFormatFields(Body):
         if self.response_format:
             found += [("response_format", constraint) for constraint in self.response_format.constraints()]
         if len(found) > 1:
-            raise invalid(f"'{found[1][0]}' has another output format; give only one", found[0][0])
+            first_field, second_field = (field for field, _ in found[:2])
+            raise invalid(f"'{second_field}' has another output format; give only one", first_field)
         return found[0] if found else ("response_format", None)
 
 

@@ -1,11 +1,6 @@
 """The request fields that chats and completions share. `http.fields` explains the rule that they follow.
 
-To add a field:
-
-1. Declare it below and in `InferenceRequest`, and pass it on in `shared_request`.
-2. If workers need it, add it to `Sampling` or `GenerationRequest` in both protos/segue/v1/common.proto and
-   libs/segue/protocol/messages.py, and set it in inference/router_request.py.
-3. List it in docs/api.md.
+To add a field, follow "Add a request field" in services/ingress/README.md.
 """
 
 from __future__ import annotations
@@ -22,6 +17,7 @@ from segue_ingress.inference.request import (
     MAX_STOP_CHARACTERS,
     MAX_STOP_STRINGS,
     MAX_TOP_LOGPROBS,
+    SAMPLING_DEFAULTS,
     InferenceRequest,
 )
 from segue_ingress.openai.output_formats import OutputFormatFields
@@ -128,13 +124,7 @@ class GenerationBody(OutputFormatFields):
             truncate_prompt_tokens=self.truncate_prompt_tokens,
             truncation_side=self.truncation_side,
             n=self.n,
-            temperature=self.temperature,
-            top_p=self.top_p,
-            top_k=self.top_k,
-            min_p=self.min_p,
-            repetition_penalty=self.repetition_penalty,
-            presence_penalty=self.presence_penalty,
-            frequency_penalty=self.frequency_penalty,
+            sampling={name: getattr(self, name) for name in SAMPLING_DEFAULTS},
             logit_bias={int(token): max(-100, min(bias, 100)) for token, bias in self.logit_bias.items()},
             seed=self.seed,
             priority=self.priority,

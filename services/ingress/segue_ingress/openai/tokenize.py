@@ -22,7 +22,7 @@ from segue_ingress.openai.output_formats import OutputFormatFields
 from segue_ingress.openai.request_fields import TokenId
 from segue_ingress.upstream.model_directory import ServedModel
 
-_INLINE_TOKENS = 2_048
+_INLINE_TOKENS = 2_048  # More ids than this are measured on a thread.
 
 
 class TokenizeBody(TemplateFields, OutputFormatFields):
@@ -42,12 +42,13 @@ class TokenizeBody(TemplateFields, OutputFormatFields):
         return self
 
     def to_request(self) -> InferenceRequest:
+        _, constraint = self.constraint()  # A JSON schema is shown in the prompt, so it changes the ids.
         return InferenceRequest(
             model=self.model,
             input=self.conversation(self.messages) if self.messages else [self.prompt or ""],
             input_param="messages" if self.messages else "prompt",
             add_special_tokens=self.add_special_tokens,
-            constraint=self.constraint()[1],
+            constraint=constraint,
         )
 
 
@@ -61,7 +62,7 @@ class DetokenizeBody(Body):
 async def tokenize(api: ApiContext, exchange: Exchange) -> JsonResponse:
     """Return exactly the ids that a chat or completion with the same input would send to the router.
 
-    For a chat, `spliced_tokens` counts the leading ids that end with the model's own ids for an earlier answer.
+    For a chat, `spliced_tokens` is the position at which the last earlier answer ends whose generated ids were reused.
     """
     tenant = api.authenticate(exchange)
     body = await exchange.admit(TokenizeBody)
@@ -93,6 +94,8 @@ async def detokenize(api: ApiContext, exchange: Exchange) -> JsonResponse:
     api.authenticate(exchange)
     body = await exchange.admit(DetokenizeBody)
     model = await api.find_model(body.model, exchange)
+
+    # An image is a sequence of ids beyond the vocabulary. Replacing from the end keeps the earlier positions valid.
     tokens = list(body.tokens)
     rule = model.tokenizer.image_rule
     if rule and max(tokens, default=0) >= model.vocab_size:
@@ -100,6 +103,7 @@ async def detokenize(api: ApiContext, exchange: Exchange) -> JsonResponse:
         runs = await exchange.offload(lambda: find_runs(TokenIds(tokens))[:MAX_IMAGES])
         for run in reversed(runs):
             tokens[run.start : run.end] = marker
+
     check_token_ids(tokens, model, "tokens")
     return JsonResponse({"prompt": await decode_prompt(model, tokens, exchange.memory)})
 
