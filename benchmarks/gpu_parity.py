@@ -80,7 +80,7 @@ async def storage(folder: Path, _rounds: int) -> Figures:
 async def throughput(folder: Path, _rounds: int) -> Figures:
     async def measure(server: Server) -> Figures:
         figures = await workloads.saturate(server, CLIENTS, *MEASURED_TOKENS)
-        return figures | ({"pauses": server.preemptions} if isinstance(server, servers.Segue) else {})
+        return figures | ({"preemptions": server.preemptions} if isinstance(server, servers.Segue) else {})
 
     cases = {families.QWEN3_32B: "--max-model-len 16384", families.QWEN3_5_27B: ""}
     return {family.name: await on_both(folder, family, flags, measure) for family, flags in cases.items()}
@@ -103,7 +103,7 @@ async def small_gpu(folder: Path, _rounds: int) -> Figures:
         await workloads.answer_all(server, prompts, SMALL_GPU_CLIENTS)
         rate = server.gpu.totals["generated_tokens"] / (server.gpu.clock.monotonic() - start_s)
         figures = {"tokens_per_s": round(rate), "prefilled_tokens": server.gpu.totals["prefilled_tokens"]}
-        return figures | ({"pauses": server.preemptions} if isinstance(server, servers.Segue) else {})
+        return figures | ({"preemptions": server.preemptions} if isinstance(server, servers.Segue) else {})
 
     family = replace(families.QWEN3_8B, gpu="RTX 4090")
     return {

@@ -8,7 +8,7 @@ arrives. That process keeps the files in memory until the job's prefill is over,
 3. It reads and verifies the files.
 4. It returns the bytes after its prefill.
 
-Each tenant also has lower limits of its own. Its jobs queue for those first, so other tenants can pass them.
+Each tenant also has lower limits of its own. Its jobs queue for these limits first, so other tenants can pass them.
 """
 
 from __future__ import annotations

@@ -10,7 +10,7 @@ Take a model with only full attention, pages of 16 tokens that take one block ea
     >>> usage = BlockUsage((GroupUsage(group.name, count=1, block_size=16),))
     >>> ledger = BlockLedger(Layout((group,)), usage, total_blocks=10)
 
-Two jobs begin with the cached pages A and B. Those count once, and every other page counts for its job:
+Two jobs begin with the cached pages A and B. Each of these counts once, and every other page counts for its job:
 
     job 1, 64 tokens   | A | B | 1 | 1 |
     job 2, 80 tokens   | A | B | 2 | 2 | 2 |
@@ -115,7 +115,7 @@ class BlockLedger:
         stored = [group for group in usage.groups if group.name]
         full_attention = [group for group in stored if group.name not in self._windows]
         self._blocks_per_full_page = self._blocks_per_page(full_attention)
-        # A model that has only sliding windows reports its capacity in pages of those.
+        # A model that has only sliding windows reports its capacity in window pages.
         self._blocks_per_reported_page = self._blocks_per_full_page or self._blocks_per_page(stored)
 
         # The window at the end of a job's last chunk lies up to one chunk behind the window that the job is using.

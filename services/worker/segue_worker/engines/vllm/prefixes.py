@@ -11,7 +11,7 @@ computed or restored connects the two. With two pages to a chunk, and two prompt
 vLLM can reuse a prefix if the full-attention groups have all of its pages, and each sliding-window group has the pages
 of its last window. Recurrent state is a window of one page. The tree has two outputs:
 
-- It advertises reusable prefixes to the routers: those that end at a chunk, and a few that `paging.advertised` selects.
+- It advertises reusable prefixes to the routers, at the end of each chunk and at a few positions inside chunks.
 - It announces ranges to the checkpointer, which then stores them. Each chunk is announced once for its full attention.
   Windows are stored only at some boundaries (`Job.stores_window_at`), where the chunks that the window spans are
   announced again, unless an earlier boundary has covered them.

@@ -24,9 +24,9 @@ async def prefill(driver: Driver, host: ScriptedHost, tokens, step_ms: float = 1
     run = driver.submit(driver.reserve(tokens))
     submit = await host.take(protocol.Submit)
     await host.report(
-        protocol.Started(submit.job, 0),
-        protocol.Prefilled(submit.job, len(tokens), len(tokens)),
-        protocol.Stepped(step_ms, len(tokens), 0),
+        protocol.Started(submit.job, cached_tokens=0),
+        protocol.Prefilled(submit.job, end=len(tokens), num_tokens=len(tokens)),
+        protocol.Stepped(ms=step_ms, prefill_tokens=len(tokens), decoding_jobs=0),
         sampled(submit.job, 7),
         cached=protocol.page_keys(submit.root, tokens, PAGE),
     )
@@ -70,7 +70,9 @@ async def test_growth_reaches_the_host_only_after_the_job_and_only_if_it_fits() 
         engine.grow(run.assignment, 2)
         driver.submit(run)
         submit = await host.take(protocol.Submit)
-        await host.report(protocol.Started(submit.job, 0), protocol.Prefilled(submit.job, 40, 40))
+        await host.report(
+            protocol.Started(submit.job, cached_tokens=0), protocol.Prefilled(submit.job, end=40, num_tokens=40)
+        )
         await host.report(sampled(submit.job, 7, 8))
         with pytest.raises(AdmissionError):
             engine.grow(run.assignment, 100 * PAGE)
@@ -106,7 +108,7 @@ async def test_an_aborted_load_keeps_its_memory_and_blocks_until_the_host_is_don
         await host.report(protocol.Copied(load.id, tuple(load.pages)))
         await asyncio.wait([loading])
         engine.release(run.assignment)
-        assert engine.stats().largest_group.reserved == 10
+        assert engine.stats().largest_group.reserved == 10  # The pages for 300 tokens and the output.
         await host.report(protocol.Released((await host.take(protocol.Release)).job))
         assert_no_pages_in_use(engine)
 
@@ -159,17 +161,18 @@ async def test_queue_time_uses_measured_steps_and_counts_a_shared_prefill_once()
         await driver.finish(run)
         for _ in range(2):
             driver.submit(driver.reserve(prompt(300)))
-        assert driver.engine.queue_ms() == 2 * (300 + 44)
+        ms_per_token = 512 / 256
+        assert driver.engine.queue_ms() == ms_per_token * (300 + (300 - 256))  # The second reuses the first's chunk.
         for batch_size in range(1, 1_025, 7):
-            await host.report(protocol.Stepped(1, 0, batch_size))
-        assert len(driver.engine.decode_costs()) <= 36
+            await host.report(protocol.Stepped(ms=1, prefill_tokens=0, decoding_jobs=batch_size))
+        assert len(driver.engine.decode_costs()) <= 36  # Each size up to 8, and four for each of seven doublings.
 
 
 async def test_a_preemption_is_counted_and_logged_and_the_job_continues() -> None:
     async with scripted() as (driver, host):
         run, job = await prefill(driver, host, prompt(40))
         with patch("segue_worker.engines.vllm.engine.log") as log:
-            await host.report(protocol.Prefilled(job, 41, 41), preemptions=1)
+            await host.report(protocol.Prefilled(job, end=41, num_tokens=41), preemptions=1)
             await host.report(sampled(job, 8), preemptions=1)
         assert log.error.call_count == driver.engine.stats().preemptions == 1
         assert (run.tokens, len(run.events_of(PrefillFinished))) == ((7, 8), 1)

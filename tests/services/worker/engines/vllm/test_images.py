@@ -111,9 +111,9 @@ async def submitted(host: ScriptedHost) -> tuple[protocol.Submit, dict[str, byte
 async def prefill(host: ScriptedHost, submit: protocol.Submit, step_ms: float = 10) -> None:
     length = len(submit.tokens)
     await host.report(
-        protocol.Started(submit.job, 0),
+        protocol.Started(submit.job, cached_tokens=0),
         protocol.Prefilled(submit.job, length, length),
-        protocol.Stepped(step_ms, length, 0),
+        protocol.Stepped(ms=step_ms, prefill_tokens=length, decoding_jobs=0),
         sampled(submit.job, 7),
         cached=protocol.page_keys(submit.root, submit.tokens, PAGE),
     )

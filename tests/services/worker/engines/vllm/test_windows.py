@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import replace
+from typing import NamedTuple
 
 import pytest
 
@@ -35,10 +36,11 @@ class Hybrid:
     ) -> list[CheckpointRange]:
         """Run a request, and return the ranges that it announces."""
         run = self.driver.submit(self.driver.reserve(tokens, max_new_tokens=output))
-        job = (submit := await self._host.take(protocol.Submit)).job
+        submit = await self._host.take(protocol.Submit)
+        job = submit.job
         root = submit.root
         self.keys = protocol.page_keys(root, [*tokens, *[7] * (output - 1)], self._host.ready.block_size)
-        prefilled = protocol.Prefilled(job, len(tokens), len(tokens) - cached)
+        prefilled = protocol.Prefilled(job, end=len(tokens), num_tokens=len(tokens) - cached)
         await self._host.report(protocol.Started(job, cached, shared), prefilled, cached=self.keys)
         ended = protocol.Ended(job, FinishReason.LENGTH)
         await self._host.report(sampled(job, *(7,) * output), ended, protocol.Released(job))
@@ -57,15 +59,23 @@ class Hybrid:
         return {group: len(keys) for group, keys in command.pages.items()}
 
 
+class Sizes(NamedTuple):
+    """The tokens in the window and in a page of the `hybrid` fixture's model."""
+
+    window: int = STATE_WINDOW
+    page: int = PAGE
+
+
 @pytest.fixture
 async def hybrid(request: pytest.FixtureRequest) -> AsyncIterator[Hybrid]:
-    window, page = getattr(request, "param", (STATE_WINDOW, PAGE))
-    ready = make_ready((None, window), blocks=1_000, page=page)
+    sizes = getattr(request, "param", Sizes())
+    ready = make_ready((None, sizes.window), blocks=1_000, page=sizes.page)
     async with scripted(ready) as (driver, host):
         yield Hybrid(driver, host)
 
 
 def states(ranges: Sequence[CheckpointRange]) -> list[int]:
+    """Return the ends of the ranges that are to be stored with their window or recurrent state."""
     return [token_range.end for token_range in ranges if token_range.with_window]
 
 
@@ -73,6 +83,7 @@ async def test_a_turn_stores_every_chunk_but_only_the_states_at_the_end_of_its_p
     hybrid: Hybrid,
 ) -> None:
     ranges = await hybrid.turn(prompt(1_300), output=800)
+    # A chunk is one page of 400 tokens. The last is announced again at the end, with its state.
     assert [token_range.end for token_range in ranges] == [400, 800, 1_200, 1_600, 2_000, 2_000]
     assert states(ranges) == [1_200, 2_000]
     assert await hybrid.capture(ranges[0]) == {hybrid.full: 1}
@@ -111,7 +122,7 @@ async def test_only_boundaries_with_a_state_are_advertised_and_reused(hybrid: Hy
     assert hybrid.driver.reserve(prompt(1_700)).reservation.cached_tokens == 800
 
 
-@pytest.mark.parametrize("hybrid", [(STATE_WINDOW, 96)], indirect=True)
+@pytest.mark.parametrize("hybrid", [Sizes(page=96)], indirect=True)
 async def test_with_small_pages_a_state_is_stored_at_the_end_of_a_chunk_and_never_in_a_tail(hybrid: Hybrid) -> None:
     ranges = await hybrid.turn(prompt(800))
     assert [(token_range.end, token_range.with_window) for token_range in ranges] == [(288, False), (576, True)]
@@ -137,6 +148,7 @@ async def test_a_request_waits_for_a_restore_only_if_it_can_use_its_state(hybrid
 
 
 async def test_a_long_answer_leaves_a_state_at_intervals(hybrid: Hybrid) -> None:
+    # The prompt's last chunk, two intervals of 1,024 tokens rounded up to chunks, and the answer's last chunk.
     assert states(await hybrid.turn(prompt(500), output=3_000)) == [400, 1_600, 2_800, 3_200]
 
 
@@ -148,10 +160,13 @@ async def test_the_window_of_a_running_turn_is_stored_once_as_soon_as_reservatio
         def announced() -> list[CheckpointRange]:
             return [event.range for event in run.events_of(RangeCompleted)]
 
-        job = (submit := await host.take(protocol.Submit)).job
+        submit = await host.take(protocol.Submit)
+        job = submit.job
         root = submit.root
         keys = protocol.page_keys(root, [*tokens, *[7] * 10], host.ready.block_size)
-        await host.report(protocol.Started(job, 0), protocol.Prefilled(job, 250, 250), cached=keys)
+        await host.report(
+            protocol.Started(job, cached_tokens=0), protocol.Prefilled(job, end=250, num_tokens=250), cached=keys
+        )
         await host.report(sampled(job, *[7] * 10))
         assert (len(announced()), states(announced())) == (1, [])
         with pytest.raises(AdmissionError):
@@ -166,7 +181,7 @@ async def test_the_window_of_a_running_turn_is_stored_once_as_soon_as_reservatio
         assert states(announced()) == [256, 512]
 
 
-THREE_CHUNKS = pytest.mark.parametrize("hybrid", [(600, 32)], indirect=True)
+THREE_CHUNKS = pytest.mark.parametrize("hybrid", [Sizes(window=600, page=32)], indirect=True)  # Of 256 tokens.
 
 
 @THREE_CHUNKS
@@ -194,12 +209,14 @@ async def test_a_window_that_vllm_has_evicted_in_part_is_not_stored(hybrid: Hybr
     await hybrid.evict_states([hybrid.keys[1_500 // 32]])
     run = hybrid.driver.submit(hybrid.driver.reserve(tokens, max_new_tokens=1))
     job = (await hybrid._host.take(protocol.Submit)).job
-    await hybrid._host.report(protocol.Started(job, 2_080), protocol.Prefilled(job, 2_100, 20), sampled(job, 7))
+    await hybrid._host.report(
+        protocol.Started(job, cached_tokens=2_080), protocol.Prefilled(job, end=2_100, num_tokens=20), sampled(job, 7)
+    )
     await hybrid._host.report(protocol.Ended(job, FinishReason.LENGTH), protocol.Released(job))
     assert not (await hybrid.driver.finish(run)).ranges
 
 
-@pytest.mark.parametrize("hybrid", [(100, 32)], indirect=True)
+@pytest.mark.parametrize("hybrid", [Sizes(window=100, page=32)], indirect=True)
 async def test_of_a_window_shorter_than_a_chunk_only_its_pages_are_stored(hybrid: Hybrid) -> None:
     ranges = await hybrid.turn(prompt(900))
     assert states(ranges) == [768]

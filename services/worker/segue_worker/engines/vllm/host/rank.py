@@ -54,7 +54,7 @@ def by_block(tensor: Tensor, blocks: int, block_stride: int) -> Tensor:
     Args:
         tensor: It may have entries that belong to no block, where other layers lie between this layer's blocks.
         blocks: The number of the scheduler's blocks.
-        block_stride: The distance between two of those, in bytes.
+        block_stride: The distance between two of these blocks, in bytes.
 
     Raises:
         ValueError: If the tensor does not consist of such blocks.
@@ -234,7 +234,7 @@ class RankCache:
                 transfer(batch_index.rows, batch_index.index(self._block_ids(group, blocks)), part)
             copier.wait()
 
-        # Both pages must have the patterns. Once those are erased, no other byte may have changed.
+        # Both pages must have the patterns. After erasing the patterns, no byte may differ from the filler.
         overlaps = any(_was_written(view[between]) for _, _, view in views)
         for position, (index, layer, view) in enumerate(views):
             for nth, block in (*enumerate(source[index]), *enumerate(target[index])):

@@ -304,10 +304,10 @@ class Server:
 
     def _on_step_done(self, sampled: Mapping[int, Any], finished: Sequence[int]) -> None:
         step = self._steps.popleft()
-        # vLLM caches some blocks only while it handles a step's output, and those are filled too.
+        # vLLM caches some blocks only while it handles a step's output. Such blocks are already filled.
         self._pages.on_filled({**step.blocks, **self._pages.take_unfilled()})
         if step.ranges:
-            self._report_step(step)
+            self._add_step_events(step)
             self._retain_windows(step)
 
         outputs = [self._translator.output(self._jobs[job].submit, output) for job, output in sampled.items()]
@@ -330,7 +330,7 @@ class Server:
             self._pages.keep(keys_of(job.request, decision.keep))
             self._pages.discard(keys_of(job.request, decision.discard))
 
-    def _report_step(self, step: _Step) -> None:
+    def _add_step_events(self, step: _Step) -> None:
         """Add the events for a finished step: each job's progress in its prefill, and the step's size and duration."""
         prefill_tokens = decoding_jobs = 0
         for job_id, start, end in step.ranges:
@@ -355,7 +355,7 @@ class Server:
     # --- Reporting, on any thread ---
 
     def _report(self) -> None:
-        """Send the events so far, after adding those of jobs that have ended. The lock keeps updates in order."""
+        """Send the events so far, with any `Ended` and `Released` that is now due. The lock keeps updates in order."""
         self._end_jobs()
         self._release_jobs()
         if not self._events:

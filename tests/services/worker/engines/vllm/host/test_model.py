@@ -87,6 +87,12 @@ def test_the_variant_names_the_version_runner_backend_and_ranks() -> None:
     assert variant.text == "cuda.bfloat16.awq.vllm-0_36_0-v2-flash_attn-tp2.bfloat16.2"
 
 
+def test_the_keys_under_which_a_cache_group_is_hashed_are_frozen() -> None:
+    layer = {"name": "a", "backend": "FLASH_ATTN", "format": {"dtype": "bfloat16"}, "runs": [1024], "replicas": 1}
+    hashed = describe_model(MODEL, [group()]).architecture["cache_groups"]
+    assert hashed == [{"window": None, "block_size": 16, "layers": [layer]}]
+
+
 def test_whatever_changes_the_kv_cache_changes_the_fingerprint(folder: Path, tmp_path: Path) -> None:
     fingerprints = [
         fingerprint(folder),

@@ -143,7 +143,8 @@ def test_nan_in_decode_fails_only_its_job_and_spares_a_shared_prefix(host: Host)
     assert output(host, poisoned) == [20, 21, 22, 23, 24, POISON]
     host.send(protocol.Cancel(healthy))
     assert finish(host, healthy) == protocol.Ended(healthy, cancelled=True)
-    assert host.updates[-1].accepted_tokens or host.ready.model.layout.sparse_groups
+    if not host.ready.model.layout.sparse_groups:  # The hybrid model's case does not speculate.
+        assert host.updates[-1].accepted_tokens
     assert any(step.decoding_jobs == 2 for step in host.events(protocol.Stepped))
     (key,) = protocol.page_keys(ROOT, shared, host.ready.block_size)
     assert {(group, key) for group in host.ready.model.cache_groups} <= host.resident

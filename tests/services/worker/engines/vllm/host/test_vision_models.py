@@ -201,7 +201,7 @@ def test_bad_runs_and_files_are_invalid(model: Model, host: Host) -> None:
         return replace(job, tokens=tokens, output_start=len(tokens))
 
     for bad, reason in (
-        (with_run(image.run(end - start + 1)), "but its run has"),
+        (with_run(image.run(end - start + 1)), "but the prompt has"),
         (with_run(image.run(6)[:5]), "outside the vocabulary"),
         (with_run(image._replace(height=0).run(end - start)), "aspect ratio"),
         (replace(job, output_start=end - 1), "all in its prompt"),

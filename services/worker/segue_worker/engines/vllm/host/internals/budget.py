@@ -173,7 +173,7 @@ class BlockBudget:
 
         Returns:
             The own blocks that it has yet to allocate, and the most transient blocks that it takes. The first number
-            is negative while it holds transient blocks, so that those do not count twice.
+            is negative while it holds transient blocks, which would otherwise count twice.
         """
         end = tokens - 1 + self._lookahead  # The last token is sampled, but never computed.
         prefilling = start < request.num_tokens - 1

@@ -191,7 +191,7 @@ class ImageProcessor:
             embedded = np.flatnonzero(ids == self._placeholder)  # The other ids are text, such as separators.
             name = f"an image of {image.width} by {image.height} pixels"
             if len(ids) != end - start:
-                raise InvalidJobError(f"{name} takes {len(ids)} tokens, but its run has {end - start}")
+                raise InvalidJobError(f"{name} takes {len(ids)} tokens, but the prompt has {end - start} for it")
             if len(embedded) > max_embeddings:  # vLLM would never schedule it.
                 raise InvalidJobError(f"{name} exceeds the encoder's {max_embeddings} tokens; send a smaller one")
             expanded[start:end] = ids
