@@ -41,7 +41,7 @@ class ListeningClock:
         self._counted_s = self._stepped_at = clock() // step_s * step_s
 
     def now(self) -> float:
-        """Return the seconds that the steps have counted. The value is comparable only with other readings of this clock."""
+        """Return the seconds that the steps have counted. Compare it only with other readings of this clock."""
         return self._counted_s + min(max(0.0, self._clock() - self._stepped_at), self._step_s)
 
     async def step(self) -> None:

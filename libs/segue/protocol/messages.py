@@ -414,9 +414,7 @@ class Load:
     dominant_tenant: str = ""  # The `tenant_tag` of the tenant that holds the most, relative to its tenant weight.
     queue_full: bool = False
     starvation_reservations: tuple[StarvationReservation, ...] = ()
-    background_tenants: tuple[
-        str, ...
-    ] = ()  # The `tenant_tag` of each tenant with background work that can be preempted.
+    background_tenants: tuple[str, ...] = ()  # The `tenant_tag` of each tenant with preemptible background work.
     headroom_tokens: int = 0  # Available KV cache that offers cannot get, because accepted answers will grow into it.
 
 
