@@ -93,7 +93,9 @@ async def test_process_exports_telemetry_and_finishes_streams_on_sigterm() -> No
             metrics = f"http://{line[2]}"
             assert (await http.get(f"{metrics}/readyz")).status_code == 200
             async with ingress_to(target) as ingress:
-                submitted = request(8, 3, trace=TraceContext(caller), tenant="a secret tenant", tenant_salt="5a" * 32)
+                submitted = request(
+                    prompt=8, max_tokens=3, trace=TraceContext(caller), tenant="a secret tenant", tenant_salt="5a" * 32
+                )
                 stream = await ingress.submit(submitted)
                 job = await worker.next()
                 job.run()
@@ -122,7 +124,7 @@ async def test_process_exports_telemetry_and_finishes_streams_on_sigterm() -> No
                 ):
                     assert re.search(pattern, exported), pattern
                 # A stream that is running at SIGTERM finishes normally before the process exits.
-                stream = await ingress.submit(request(8, 4))
+                stream = await ingress.submit(request(prompt=8, max_tokens=4))
                 job = await worker.next()
                 job.accept()
                 job.delta(1)

@@ -123,7 +123,7 @@ async def test_a_stream_prefers_its_own_variant_to_a_shorter_queue() -> None:
 
 
 @pytest.mark.parametrize("obstacle", ["gone", "draining", "full", "declining"])
-async def test_a_stream_moves_to_the_same_weights_if_its_variant_has_no_room(obstacle: str) -> None:
+async def test_a_stream_moves_to_the_same_weights_if_its_variant_has_no_capacity(obstacle: str) -> None:
     async with upgrading() as upgrade:
         if obstacle == "gone":
             await upgrade.stop(upgrade.second)
@@ -188,7 +188,7 @@ async def test_a_router_that_never_knew_the_old_variant_goes_by_the_submitted_we
         harness.catalog.names["m"] = [model(weights_hash=WEIGHTS)]
         await harness.router.models.resolve("m")
         await until(lambda: harness.router.models.weights_hash(FINGERPRINT) == WEIGHTS, "the weights are known")
-        resumed = request(8, 3, tokens=(*range(1, 9), token(0)), weights_hash=weights_hash)
+        resumed = request(prompt=8, max_tokens=3, tokens=(*range(1, 9), token(0)), weights_hash=weights_hash)
         stream = await harness.ingress.submit(resumed, delivered=1, fingerprint=FORGOTTEN)
         if weights_hash == WEIGHTS:
             await stream.completed(3)

@@ -45,7 +45,7 @@ class _Source:
     stream: TrackedRequest
     assignment: AssignmentId
     process: Process
-    warmed: set[Process] = field(default_factory=set)  # Where a prefetch has completed.
+    prefetched_on: set[Process] = field(default_factory=set)  # Where a prefetch has completed.
     is_answer_complete: bool = False
 
 
@@ -139,7 +139,7 @@ class HandoverChecker:
             self._coverage.add("handover", f"prefetch-{outcome.value}")
         if outcome is Outcome.COMPLETED:
             assert prefetch.process is not None
-            prefetch.source.warmed.add(prefetch.process)
+            prefetch.source.prefetched_on.add(prefetch.process)
             if prefetch.source.is_answer_complete:
                 self._coverage.add("handover", "outlived-answer")
 
@@ -154,8 +154,10 @@ class HandoverChecker:
         if self._router.requests.get(assignment.request_id) is not source.stream:
             return  # The stream had all its tokens.
         attempt = self._router.active.get(assignment.request_id)
-        if attempt is None or (attempt.worker, attempt.epoch) not in source.warmed:
-            raise _violated(f"{assignment} was stopped, but not offered at once to one of {sorted(source.warmed)}")
+        if attempt is None or (attempt.worker, attempt.epoch) not in source.prefetched_on:
+            raise _violated(
+                f"{assignment} was stopped, but not offered at once to one of {sorted(source.prefetched_on)}"
+            )
 
     def _check_limits(self) -> None:
         sources = [prefetch.source for prefetch in self._prefetches.values()]

@@ -140,9 +140,8 @@ class RouterChecker:
         request = self.requests.get(assignment.request_id)
         attempt = self.active.get(assignment.request_id)
         is_bound = attempt is not None and attempt.bound and attempt.assignment == assignment
-        if relayed != (
-            is_bound and request is not None and request.submission_id == submission_id and _continues(request, run)
-        ):
+        continues = request is not None and request.submission_id == submission_id and _continues(request, run)
+        if relayed != (is_bound and continues):
             raise Invariant.FENCING.violated(f"{run} of {assignment} was {'relayed' if relayed else 'ignored'}")
         if relayed and request is not None:
             check_delivery(request.spec, run, request.delivered, self._always_fits)

@@ -237,15 +237,15 @@ def test_a_named_prefetch_is_not_repeated_and_its_stream_runs_on() -> None:
     settings = replace(cluster(1), workers=(replace(WORKER, name="w0"), *later))
     stream = replace(LONG_PREFILL, at_ms=300.0, max_new_tokens=500)
     drain = Fault(2_000.0, FaultKind.DRAIN, "w0", duration_ms=RESTART_MS)
-    warmed_ms, prefetch = offers(run(settings, [stream], [drain]))[1]
+    prefetch_ms, prefetch = offers(run(settings, [stream], [drain]))[1]
     assert stream_id(prefetch.offer.assignment.request_id) == stream.name
 
-    world = run(settings, [stream], [drain, engine_crash(warmed_ms + 100, prefetch.worker)])
+    world = run(settings, [stream], [drain, engine_crash(prefetch_ms + 100, prefetch.worker)])
     assert count(world, "crash/prefetch-named") == 1
     assert len(offers(world)) == 2
     (call,) = calls(world, "")
     assert call.outcome == "completed"
-    assert call.progress_ms > warmed_ms + 5 * RETRY_MS
+    assert call.progress_ms > prefetch_ms + 5 * RETRY_MS
 
 
 def test_killing_four_of_six_workers_fails_no_request_and_leaves_no_lane_idle(rngs: list[random.Random]) -> None:

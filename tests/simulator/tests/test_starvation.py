@@ -1,4 +1,4 @@
-"""Under sustained load, every request that fits a worker starts within a bound, and saved room stalls no tenant."""
+"""Under sustained load, every request that fits a worker starts within a bound, and no reservation stalls a tenant."""
 
 from __future__ import annotations
 

@@ -73,10 +73,10 @@ async def test_a_cancel_while_waiting_for_a_plan_or_for_capacity() -> None:
 
 async def test_slow_reader_loses_only_its_own_route() -> None:
     async with running(None) as harness, ingress_to(harness.target, slow_ingress()) as slow:
-        stuck = await slow.submit(request(8, 500))
+        stuck = await slow.submit(request(prompt=8, max_tokens=500))
         job = await harness.worker.next()
         job.accept()
-        other = await slow.submit(request(8, 40))
+        other = await slow.submit(request(prompt=8, max_tokens=40))
         healthy = await harness.worker.next()
         healthy.accept()
         for number in range(40):
@@ -95,7 +95,7 @@ async def test_slow_reader_loses_only_its_own_route() -> None:
 
 async def test_resubmission_continues_after_the_delivered_tokens() -> None:
     async with running(Job.run) as harness:
-        submitted = request(8, 3, tokens=(*range(1, 9), 100, 101), output_start=8)
+        submitted = request(prompt=8, max_tokens=3, tokens=(*range(1, 9), 100, 101), output_start=8)
         stream = await harness.ingress.submit(submitted, delivered=2)
         await stream.completed(3)
         assert harness.worker.jobs[0].offer.request.output_start == 8
@@ -105,10 +105,10 @@ async def test_resubmission_continues_after_the_delivered_tokens() -> None:
 async def test_resubmission_requires_its_model_variant(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("segue_router.routing.coverage.REPLACED_WAIT_S", TIMEOUT_S)
     async with running(Job.run) as harness:
-        submitted = request(8, 3, tokens=(*range(1, 9), 100, 101), output_start=8)
+        submitted = request(prompt=8, max_tokens=3, tokens=(*range(1, 9), 100, 101), output_start=8)
         other = await harness.ingress.submit(submitted, delivered=2, fingerprint="cd" * 32)
         await until(lambda: harness.router.machine.waiting == 1, "waiting for a variant that is not here")
-        again = request(8, 3, tokens=submitted.tokens, output_start=8)
+        again = request(prompt=8, max_tokens=3, tokens=submitted.tokens, output_start=8)
         await (await harness.ingress.submit(again, delivered=2, fingerprint=FINGERPRINT)).completed(3)
         assert [job.offer.assignment.request_id for job in harness.worker.jobs] == [again.request_id]
         other.cancel()
@@ -119,13 +119,15 @@ async def test_resubmission_requires_its_model_variant(monkeypatch: pytest.Monke
 async def test_same_id_on_another_tunnel_replaces_the_request() -> None:
     """The ingress may notice a broken connection before the router does."""
     async with running(None) as harness, ingress_to(harness.target) as again:
-        submitted = request(8, 4)
+        submitted = request(prompt=8, max_tokens=4)
         old = await harness.ingress.submit(submitted)
         first = await harness.worker.next()
         first.accept()
         first.delta(1)
         await old.until(1)
-        resumed = request(8, 3, request_id=submitted.request_id, tokens=(*range(1, 9), 100), output_start=8)
+        resumed = request(
+            prompt=8, max_tokens=3, request_id=submitted.request_id, tokens=(*range(1, 9), 100), output_start=8
+        )
         new = await again.submit(resumed, delivered=1)
         assert isinstance(await old.end(), CancelledDelivery)
         await asyncio.wait_for(first.cancelled.wait(), TIMEOUT_S)

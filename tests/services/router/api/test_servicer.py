@@ -76,9 +76,9 @@ async def test_a_terminal_error_is_delivered_and_ends_the_call_with_its_status()
     async with running(Job.run) as harness:
         for invalid, code in (
             (generate_request(model="unknown"), grpc.StatusCode.NOT_FOUND),
-            (generate_request(0), grpc.StatusCode.INVALID_ARGUMENT),
+            (generate_request(prompt=0), grpc.StatusCode.INVALID_ARGUMENT),
             (generate_request(tenant_salt="xy"), grpc.StatusCode.INVALID_ARGUMENT),
-            (generate_request(CONTEXT), grpc.StatusCode.OUT_OF_RANGE),
+            (generate_request(prompt=CONTEXT), grpc.StatusCode.OUT_OF_RANGE),
         ):
             call = harness.stub.Generate(invalid, timeout=TIMEOUT_S)
             deliveries: list[router_pb2.Delivery] = []
@@ -131,16 +131,20 @@ async def test_explain_reports_scores_chain_and_pruned_candidates() -> None:
         tokens = list(range(600))
         harness.catalog.publish(tokens[:-1])
         chain = plan(root(FINGERPRINT, "00" * 32, NATIVE_CHUNKING), tokens[:-1])
-        warm, cold = harness.workers
-        warm.resident = (Resident(chain.chunks[0].hash, 256, Tier.GPU, FINGERPRINT),)
-        warm.heartbeat = replace(
-            warm.heartbeat, tiers=(TierCost(Tier.OBJECT, 5.0, 1_000.0), TierCost(Tier.GPU, 0.5, 1_000_000.0))
+        with_prefix, busy = harness.workers
+        with_prefix.resident = (Resident(chain.chunks[0].hash, 256, Tier.GPU, FINGERPRINT),)
+        with_prefix.heartbeat = replace(
+            with_prefix.heartbeat,
+            tiers=(
+                TierCost(Tier.OBJECT, latency_ms=5.0, bytes_per_ms=1_000.0),
+                TierCost(Tier.GPU, latency_ms=0.5, bytes_per_ms=1_000_000.0),
+            ),
         )
-        warm.send_heartbeat()
-        cold.load = replace(cold.load, queue_ms=600_000.0)  # It drains with the clock, and must outlast the test.
-        cold.send_heartbeat()
+        with_prefix.send_heartbeat()
+        busy.load = replace(busy.load, queue_ms=600_000.0)  # It drains with the clock, and must outlast the test.
+        busy.send_heartbeat()
         await until(lambda: harness.router.monitor.fleet.prefix_index.count("w0") == 1, "residency")
-        await until(lambda: harness.router.monitor.fleet.views()["w1"].load == cold.load, "load")
+        await until(lambda: harness.router.monitor.fleet.views()["w1"].load == busy.load, "load")
         response = await explain(harness, tokens)
         assert response.revision == harness.catalog.revision and response.infeasible == ""
         by_key = {
@@ -151,8 +155,9 @@ async def test_explain_reports_scores_chain_and_pruned_candidates() -> None:
         resident = by_key["w0", "GPU"]
         restored = by_key["w0", "OBJECT"]
         computed = by_key["w1", "NONE"]
-        assert (resident.cached_tokens, resident.compute_tokens, resident.load_ms) == (256, 344, 0.0)
-        # 599 processed tokens: two chunks and a tail of 80 (592), two nodes of them on top of what is resident.
+        assert (resident.cached_tokens, resident.compute_tokens, resident.load_ms) == (256, 600 - 256, 0.0)
+        # 599 tokens may come from the cache, of which two chunks and a tail of 80 are stored. The first chunk is
+        # resident, and the two other objects have 1,000 bytes each.
         assert (restored.cached_tokens, restored.cached_bytes, restored.compute_tokens) == (592, 2_000, 8)
         assert restored.load_ms == pytest.approx(5.0 + 2_000 / 1_000)
         assert restored.restore_ms == pytest.approx(0.5 + 2_000 / 1_000_000)
@@ -178,10 +183,10 @@ async def test_explain_reports_scores_chain_and_pruned_candidates() -> None:
         ]
         assert all(node.durable for node in reported.nodes)
         # A real request is routed as explained.
-        query = request(600, 16, tokens=tuple(tokens))
+        query = request(prompt=600, max_tokens=16, tokens=tuple(tokens))
         stream = await harness.ingress.submit(query)
         assert response.ranked[0] == restored
-        job = await warm.next()
+        job = await with_prefix.next()
         assert job.offer.candidate.tier is Tier.OBJECT
         # The offer carries the nodes to restore: from the first not resident to the boundary.
         assert [node.chunk.hash for node in job.offer.chain] == [node.hash for node in chain.nodes[1:]]

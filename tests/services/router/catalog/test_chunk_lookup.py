@@ -19,8 +19,12 @@ from tests.services.router.support.fake_worker import Job
 from tests.services.router.support.harness import Harness, request, running
 from tests.support.polling import until
 
-TIER_COSTS = (TierCost(Tier.OBJECT, 1.0, 1_000_000.0), TierCost(Tier.GPU, 0.1, 1_000_000.0))
-PROMPT = tuple(range(600))  # two chunks, a tail of 80, 7 left over, one pending
+TIER_COSTS = (
+    TierCost(Tier.OBJECT, latency_ms=1.0, bytes_per_ms=1_000_000.0),
+    TierCost(Tier.GPU, latency_ms=0.1, bytes_per_ms=1_000_000.0),
+)
+PROMPT = tuple(range(600))
+"""Two chunks and a tail of 80 make 592 tokens that can be stored, as three objects of 1,000 bytes each."""
 
 
 async def report_tier_costs(harness: Harness) -> None:
@@ -33,7 +37,7 @@ async def report_tier_costs(harness: Harness) -> None:
 
 
 async def run_request(harness: Harness, tokens: Sequence[int] = PROMPT) -> Job:
-    stream = await harness.ingress.submit(request(len(tokens), 2, tokens=tuple(tokens)))
+    stream = await harness.ingress.submit(request(prompt=len(tokens), max_tokens=2, tokens=tuple(tokens)))
     job = await harness.worker.next()
     job.run()
     await stream.completed(2)
@@ -84,7 +88,7 @@ async def test_an_agents_step_makes_no_lookup() -> None:
         await hold_on_device(harness, history + answer)
         appended = await run_request(harness, history + answer + (8,) * 700)
         rewritten = await run_request(harness, history + (9,) * 700)
-        assert [job.offer.candidate.cached_tokens for job in (appended, rewritten)] == [3_200, 2_816]
+        assert [job.offer.candidate.cached_tokens for job in (appended, rewritten)] == [2_900 + 300, 11 * 256]
         assert harness.catalog.lookups == []
 
 
@@ -94,7 +98,7 @@ async def test_a_long_addition_asks_about_one_chunk() -> None:
         harness.catalog.publish(prompt[:1_600])
         await hold_on_device(harness, prompt[:1_600])
         assert (await run_request(harness, prompt)).offer.candidate.tier is Tier.GPU
-        assert [(query.start, len(query.tokens)) for query in harness.catalog.lookups] == [(1_536, 256)]
+        assert [(query.start, len(query.tokens)) for query in harness.catalog.lookups] == [(6 * 256, 256)]
         harness.catalog.publish(prompt[:2_816])
         await until(lambda: not harness.router.monitor.fleet.views()["w0"].assignments, "release")
         candidate = (await run_request(harness, prompt)).offer.candidate
@@ -106,7 +110,7 @@ async def test_evicted_prefix_triggers_a_lookup() -> None:
         nodes = harness.catalog.publish(PROMPT[:512])
         harness.worker.resident = (Resident(nodes[1].chunk.hash, 512, Tier.GPU, FINGERPRINT),)
         await report_tier_costs(harness)
-        stream = await harness.ingress.submit(request(600, 2, tokens=PROMPT))
+        stream = await harness.ingress.submit(request(prompt=600, max_tokens=2, tokens=PROMPT))
         job = await harness.worker.next()
         assert job.offer.candidate.tier is Tier.GPU and harness.catalog.lookups == []
         harness.worker.resident = ()
@@ -125,7 +129,7 @@ async def test_evicted_conversation_is_not_retried_page_by_page() -> None:
         ]
         harness.worker.resident = tuple(Resident(page.hash, page.end, Tier.GPU, FINGERPRINT) for page in pages)
         await report_tier_costs(harness)
-        stream = await harness.ingress.submit(request(600, 2, tokens=PROMPT))
+        stream = await harness.ingress.submit(request(prompt=600, max_tokens=2, tokens=PROMPT))
         (await harness.worker.next()).decline(DeclineReason.PREFIX_GONE)
         job = await harness.worker.next()
         assert job.offer.candidate.tier is Tier.OBJECT and job.offer.chain[0].chunk.start == 0
@@ -142,7 +146,7 @@ async def test_decline_from_another_epoch_keeps_the_prefix_indexed() -> None:
         harness.worker.send_heartbeat()
         index = harness.router.monitor.fleet.prefix_index
         await until(lambda: index.count("w0") == 1, "residency")
-        stream = await harness.ingress.submit(request(600, 2, tokens=PROMPT))
+        stream = await harness.ingress.submit(request(prompt=600, max_tokens=2, tokens=PROMPT))
         job = await harness.worker.next()
         assert job.offer.candidate.tier is Tier.GPU
         for epoch in (2, 1):
@@ -174,7 +178,7 @@ async def test_requests_with_a_common_prefix_share_a_lookup(durable: int, starts
         for prompt in prompts:
             harness.catalog.publish(prompt[:durable])
         harness.catalog.lookup_gate.clear()
-        streams = [await harness.ingress.submit(request(600, 2, tokens=prompt)) for prompt in prompts]
+        streams = [await harness.ingress.submit(request(prompt=600, max_tokens=2, tokens=prompt)) for prompt in prompts]
         await until(lambda: harness.metric("lookups_total", result="shared") == 3, "three wait for the first")
         harness.catalog.lookup_gate.set()
         jobs = [await harness.worker.next() for _ in streams]
@@ -201,7 +205,7 @@ async def test_a_request_with_much_to_lose_outwaits_the_lookup_budget(
         harness.catalog.publish(PROMPT[:-1])
         harness.catalog.lookup_gate.clear()
         delivered = 1 if fingerprint else 0
-        submitted = request(600, 2, tokens=PROMPT, output_start=600 - delivered)
+        submitted = request(prompt=600, max_tokens=2, tokens=PROMPT, output_start=600 - delivered)
         stream = await harness.ingress.submit(submitted, delivered, fingerprint)
         await until(lambda: bool(harness.catalog.lookups), "the lookup")
         harness.catalog.lookup_gate.set()
@@ -246,12 +250,12 @@ async def test_a_quick_failure_is_retried_unless_retries_have_just_failed(monkey
         catalog = harness.catalog
         for number, (errors, lookups, tier) in enumerate(
             [
-                ([down] * 2, 3, Tier.OBJECT),
-                ([refused], 1, Tier.NONE),
-                ([down] * 9, 4, Tier.NONE),
-                ([down] * 9, 1, Tier.NONE),
-                ([], 1, Tier.OBJECT),
-                ([down], 2, Tier.OBJECT),
+                ([down] * 2, 3, Tier.OBJECT),  # The second retry succeeds.
+                ([refused], 1, Tier.NONE),  # Only UNAVAILABLE is retried.
+                ([down] * 9, 4, Tier.NONE),  # All three retries fail,
+                ([down] * 9, 1, Tier.NONE),  # so the next lookup is not retried.
+                ([], 1, Tier.OBJECT),  # After a success,
+                ([down], 2, Tier.OBJECT),  # lookups are retried again.
             ]
         ):
             prompt = (number, *PROMPT[1:])
@@ -285,7 +289,7 @@ async def test_a_declined_stale_prefix_falls_back_to_a_lower_tier_of_the_same_wo
         nodes = harness.catalog.publish(PROMPT[:512])
         harness.worker.resident = (Resident(nodes[1].chunk.hash, 512, Tier.GPU, FINGERPRINT),)
         await report_tier_costs(harness)
-        stream = await harness.ingress.submit(request(600, 2, tokens=PROMPT))
+        stream = await harness.ingress.submit(request(prompt=600, max_tokens=2, tokens=PROMPT))
         job = await harness.worker.next()
         assert job.offer.candidate.tier is Tier.GPU and job.offer.chain == ()
         job.decline(DeclineReason.PREFIX_GONE)

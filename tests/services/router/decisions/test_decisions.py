@@ -42,9 +42,28 @@ def decision(name: str, ranked: int = 2) -> Decision:
         RankedCandidate(Candidate(f"w{i}", 1, "ab" * 32, Tier.NONE, ttft_ms=10.0 + i)) for i in range(ranked)
     )
     attempt = AttemptRecord(
-        1, 0, Outcome.COMPLETED, DeclineReason.UNSPECIFIED, "", 10.0, 12.0, Usage(8, 0, 0, 8, 4), Timings(ttft_ms=11.0)
+        attempt=1,
+        choice=0,
+        outcome=Outcome.COMPLETED,
+        decline=DeclineReason.UNSPECIFIED,
+        detail="",
+        predicted_ttft_ms=10.0,
+        measured_ttft_ms=12.0,
+        usage=Usage(prompt_tokens=8, computed_tokens=8, generated_tokens=4),
+        timings=Timings(ttft_ms=11.0),
     )
-    return Decision(name, 7, "acme", "m", 8, 0, now_ms(), options, (), (attempt,))
+    return Decision(
+        request_id=name,
+        plan_id=7,
+        tenant="acme",
+        model="m",
+        prompt_tokens=8,
+        resumed_at=0,
+        decided_ms=now_ms(),
+        ranked=options,
+        pruned=(),
+        attempts=(attempt,),
+    )
 
 
 @asynccontextmanager
@@ -65,7 +84,7 @@ async def test_a_decision_is_stored_completely_and_without_tenant_data() -> None
     before = time.time() * 1_000
     decline = lambda job: job.decline(DeclineReason.QUEUE_FULL)  # noqa: E731
     async with running(decline, Job.run) as harness:
-        generation = request(300, 4, tenant="acme", tenant_salt=SALT)
+        generation = request(prompt=300, max_tokens=4, tenant="acme", tenant_salt=SALT)
         stream = await harness.ingress.submit(generation)
         await stream.completed(4)
         await until(lambda: harness.metric("decisions_total", result="appended") >= 1, "appended")
@@ -91,7 +110,7 @@ async def test_a_decision_is_stored_completely_and_without_tenant_data() -> None
 async def test_a_worker_that_failed_a_request_is_recorded_as_avoided() -> None:
     # With several tunnels, the first to break would end the attempt as a dropped route instead of a lost worker.
     async with running(None, None, pool={"writers_per_endpoint": 1}) as harness:
-        stream = await harness.ingress.submit(request(8, 4))
+        stream = await harness.ingress.submit(request(prompt=8, max_tokens=4))
         first = await _next_offer(harness.workers)
         first.accept()
         first.delta(2)
@@ -138,13 +157,13 @@ async def test_the_queue_is_also_bounded_by_candidates() -> None:
             large = decision("large", ranked=6_000)
             for _ in range(12):
                 writer.add(large)
-            assert writer.counters.decisions["dropped"] == 2
+            assert writer.counters.decisions["dropped"] == 2  # Ten fit within the limit of 64,000 candidates.
 
 
 async def test_a_batch_is_sent_when_full_or_flushed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(MAX_DELAY, 3_600)
     async with fake_catalog() as catalog, running_writer(catalog, queue=2_000) as writer:
-        for i in range(499):
+        for i in range(499):  # One less than a full batch.
             writer.add(decision(f"r{i}"))
         await asyncio.sleep(0)
         assert catalog.appends == 0
@@ -196,20 +215,31 @@ def test_any_plan_converts_to_a_complete_record(seed: int) -> None:
     if not plan.ranked:
         return
     attempt = AttemptRecord(
-        1,
-        0,
-        Outcome.DECLINED,
-        DeclineReason.DRAINING,
-        "x" * 9_999,
-        plan.ranked[0].candidate.ttft_ms,
-        None,
-        Usage(),
-        Timings(),
+        attempt=1,
+        choice=0,
+        outcome=Outcome.DECLINED,
+        decline=DeclineReason.DRAINING,
+        detail="x" * 9_999,
+        predicted_ttft_ms=plan.ranked[0].candidate.ttft_ms,
+        measured_ttft_ms=None,
+        usage=Usage(),
+        timings=Timings(),
     )
     declined = Decision(
-        generation.request_id, 3, "t", "m", 5, 1, 0.0, plan.ranked, plan.pruned, (attempt,), ("w1",), 12
+        request_id=generation.request_id,
+        plan_id=3,
+        tenant="t",
+        model="m",
+        prompt_tokens=5,
+        resumed_at=1,
+        decided_ms=0.0,
+        ranked=plan.ranked,
+        pruned=plan.pruned,
+        attempts=(attempt,),
+        avoid=("w1",),
+        revision=12,
     )
-    record = to_record(declined, "r", 1_000)
+    record = to_record(declined, router="r", decided_ms=1_000)
     expected_ms = [option.candidate.ttft_ms for option in plan.ranked]
     assert [candidate.ttft_ms for candidate in record.ranked] == pytest.approx(expected_ms)
     assert {entry.reason: entry.count for entry in record.pruned} == {
