@@ -110,7 +110,7 @@ async def test_a_chunk_that_is_announced_again_gains_only_its_state(start, when)
     assert [key.hash for key in worker.ram.objects() if key.group == STATE.name] == [again.hash]
 
 
-async def test_a_lost_state_neither_orphans_chunks_nor_starts_a_backfill(start):
+async def test_a_lost_state_neither_drops_chunks_nor_starts_a_backfill(start):
     worker = await start("origin")
     worker.engine.backfill = Mock(return_value=())
     ranges = computed(worker, 400)

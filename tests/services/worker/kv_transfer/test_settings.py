@@ -41,13 +41,23 @@ def test_the_ram_tier_holds_at_least_one_chunk_unless_it_is_set(defaults) -> Non
 
 
 @pytest.mark.parametrize(
-    ("cores", "layers", "threads"),
-    [(2, 4, (4, 4, 8)), (2, 32, (4, 8, 8)), (16, 32, (8, 16, 16)), (16, 80, (8, 40, 12)), (16, 320, (3, 3, 3))],
+    ("cores", "layers", "captures", "uploads", "reads"),
+    [
+        # A chunk has 1 MiB per layer, and a thread pool may hold 1 GiB.
+        pytest.param(2, 4, 4, 4, 8, id="the minimum for copies, and four reads per core"),
+        pytest.param(2, 32, 4, 8, 8, id="twice the uploads for chunks of 32 MiB"),
+        pytest.param(16, 32, 8, 16, 16, id="a capture per two cores, and at most 16 reads"),
+        pytest.param(16, 80, 8, 40, 12, id="five times the uploads, and 12 reads fill the pool"),
+        pytest.param(16, 320, 3, 3, 3, id="three chunks fill any pool, and uploads go in parts"),
+    ],
 )
-def test_threads_grow_with_the_cores_and_shrink_with_the_chunks(defaults, cores, layers, threads) -> None:
+def test_threads_grow_with_the_cores_and_shrink_with_the_chunks(
+    defaults, cores, layers, captures, uploads, reads
+) -> None:
     settings = defaults(llama_layout(layers), cores)
-    checkpoint = settings.checkpoint
-    assert (checkpoint.capture_threads, checkpoint.upload_concurrency, settings.restore.read_threads) == threads
+    assert settings.checkpoint.capture_threads == captures
+    assert settings.checkpoint.upload_concurrency == uploads
+    assert settings.restore.read_threads == reads
 
 
 def test_the_startup_wait_and_the_ssds_lifetime_reach_the_storage(defaults) -> None:
@@ -63,5 +73,6 @@ def test_a_ram_tier_below_the_gpus_cache_is_a_warning(caplog, device: str, ram_g
     info = Mock(layout=layout, page_size=64, **{"model.variant": f"{device}.bfloat16"})
     warn_of_small_ram_tier(ram_gib * GIB, info, EngineStats({group.name: Pages(4_096) for group in layout.groups}, {}))
     assert len(caplog.records) == warns
+    # Full attention takes 16 KiB per token, so 3 GiB hold 196,608 tokens. The GPU has 4,096 pages of 64 tokens.
     for fields in (record.segue_fields for record in caplog.records):
         assert (fields["ram_tokens"], fields["gpu_tokens"]) == (196_608, 262_144) and "4GiB" in fields["remedy"]

@@ -15,7 +15,14 @@ from segue_worker.kv_transfer.checkpoint.checkpointer import ChunkCheckpointer
 from segue_worker.kv_transfer.settings import CheckpointSettings
 from segue_worker.kv_transfer.storage import StorageError
 from segue_worker.kv_transfer.tiers.peer.directory import PeerDirectory
-from tests.services.worker.kv_transfer.support.fake_engine import FULL, WINDOWED, FakeEngine, random_tokens
+from tests.services.worker.kv_transfer.support.fake_engine import (
+    FULL,
+    PROMPT_CHUNKS,
+    PROMPT_OBJECTS,
+    WINDOWED,
+    FakeEngine,
+    random_tokens,
+)
 from tests.services.worker.kv_transfer.support.faults import break_link, sampled
 from tests.services.worker.kv_transfer.support.harness import RAM_BYTES
 from tests.support.crashes import recorded_crashes
@@ -51,13 +58,13 @@ async def test_chunks_before_the_sliding_window_need_only_full_attention_layers(
     entries = await worker.lookup(tokens)
     assert [len(entry.chunk.receipts) for entry in entries] == [1, 1, 2, 2, 2, 2]
     assert set(await worker.restore(entries, tokens=tokens)) == {Tier.SSD}
-    assert len(worker.engine.loaded) == 6 + 2
+    assert len(worker.engine.loaded) == 6 + 2, "full attention of all chunks, and the sliding window of the last two"
 
 
 async def test_storage_works_without_local_tiers(start_worker):
     worker = await start_worker("origin", ssd_bytes=0)
     assert set(await worker.restore(await worker.save())) == {Tier.OBJECT}
-    assert (worker.storage.volume_id, worker.storage.disk_usage()) == ("", DiskUsage(0, 0))
+    assert (worker.storage.volume_id, worker.storage.disk_usage()) == ("", DiskUsage(used=0, cap=0))
 
 
 async def test_ram_and_the_ssd_are_filled_while_the_catalog_is_silent(start_worker, catalog, proxy_to):
@@ -65,7 +72,7 @@ async def test_ram_and_the_ssd_are_filled_while_the_catalog_is_silent(start_work
     worker = await start_worker(catalog=proxy.address, ram_bytes=RAM_BYTES)
     break_link(proxy, "blackhole")
     worker.prefill()
-    await until(lambda: len(worker.ram.objects()) == len(worker.ssd.objects()) == 10)
+    await until(lambda: len(worker.ram.objects()) == len(worker.ssd.objects()) == PROMPT_OBJECTS)
     assert not worker.engine.settled
 
 
@@ -81,7 +88,7 @@ async def test_captures_and_loads_use_the_engines_host_memory_in_place(start_wor
     captured = engine.capture.call_args.args[1].values()
     loaded = engine.load.call_args.args[2]
     assert {id(view) for view in captured} == {id(view) for view in loaded}
-    assert await worker.restore(stored) == [Tier.OBJECT] * 5
+    assert await worker.restore(stored) == [Tier.OBJECT] * PROMPT_CHUNKS
     touched = [view for call in engine.load.call_args_list for view in call.args[2]]
     assert all(np.shares_memory(np.frombuffer(view.data, np.uint8), memory) for view in touched)
 

@@ -17,8 +17,8 @@ enqueued again only when there is new evidence that saving it is worthwhile. The
 Every case ends in `CheckpointRetrier._enqueue_again`, and the chunk then takes the same way as a new one. Failed calls
 to S3 or the catalog are a different matter: the checkpointer repeats those while the chunk stays in its queue.
 
-A chunk and its sparse layer groups (its "window") are saved by separate checkpoints, and so are retried
-separately. `queue.checkpoint_key` identifies either kind.
+A chunk and its sparse layer groups (its "window") are saved by separate checkpoints, and so are retried separately.
+`queue.checkpoint_key` identifies either kind. A `CheckpointRange` is the engine's description of a chunk to save.
 """
 
 from __future__ import annotations

@@ -6,6 +6,7 @@ import pytest
 
 from segue_worker.kv_transfer.catalog import usage
 from segue_worker.kv_transfer.catalog.client import CatalogUnavailableError
+from tests.services.worker.kv_transfer.support.fake_engine import PROMPT_OBJECTS
 from tests.services.worker.kv_transfer.support.harness import RAM_BYTES
 
 
@@ -20,7 +21,8 @@ async def test_a_prompt_counts_as_a_use_although_nothing_is_restored(start_worke
     worker.note_prompt(output_start=output_start)
     await worker.storage.usage.flush()
     assert (await catalog.chunks())[tail.hash].used_ms == catalog.clock()
-    assert len(entries) == 20 and all(entry.used_at for entry in entries)
+    assert len(entries) == 2 * PROMPT_OBJECTS, "each object is in RAM and on the SSD"
+    assert all(entry.used_at for entry in entries)
 
 
 async def test_uses_are_bounded_and_survive_a_catalog_outage(monkeypatch):

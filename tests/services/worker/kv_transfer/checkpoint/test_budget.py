@@ -12,7 +12,12 @@ from segue_worker.kv_transfer.checkpoint import checkpointer
 from segue_worker.kv_transfer.checkpoint.queue import CheckpointQueue, Stage
 from segue_worker.kv_transfer.settings import CheckpointSettings
 from segue_worker.kv_transfer.tiers.errors import UnreachableError
-from tests.services.worker.kv_transfer.support.fake_engine import PROMPT, random_tokens
+from tests.services.worker.kv_transfer.support.fake_engine import (
+    PROMPT,
+    PROMPT_CHUNKS,
+    PROMPT_OBJECTS,
+    random_tokens,
+)
 from tests.services.worker.kv_transfer.support.faults import stalled
 from tests.services.worker.kv_transfer.support.harness import RAM_BYTES, chunk_objects, expire_all
 from tests.support.polling import until
@@ -47,7 +52,7 @@ async def test_no_upload_starts_while_publications_fail(start_worker, catalog, c
         await until(lambda: errors["catalog"] >= (1 if cause == "full" else 2))
     await until(lambda: errors["catalog"] >= 3 and not worker.counts.checkpoint.uploading)
     assert stages(worker).count(Stage.AWAITING_UPLOAD) >= 3
-    await until(lambda: len(worker.files()) == 10)
+    await until(lambda: len(worker.files()) == PROMPT_OBJECTS)
     assert caplog.text.count("takes no checkpoints") == 1
     failure.stop()
     await worker.wait_idle()
@@ -59,7 +64,7 @@ async def test_a_drain_gives_up_on_a_catalog_that_stays_full(start_worker, catal
     catalog.servicer.records.budget.owns_bucket = False
     worker = await start_worker()
     worker.prefill()
-    assert await worker.checkpointer.drain(3_600) == 5
+    assert await worker.checkpointer.drain(3_600) == PROMPT_CHUNKS
     assert not await chunk_objects(catalog)
 
 
@@ -68,12 +73,12 @@ async def test_uploads_that_are_never_published_are_deleted(start_worker, catalo
     worker = await start_worker()
     with patch.object(CheckpointQueue, "start_publish", return_value=[]):
         worker.prefill()
-        await until(lambda: stages(worker) == [Stage.UPLOADED] * 5)
+        await until(lambda: stages(worker) == [Stage.UPLOADED] * PROMPT_CHUNKS)
         await worker.checkpointer.report_abandoned()
         assert not catalog.servicer.publisher.abandoned
         await (expire_all(worker) if end == "timeout" else worker.aclose())
-    await until(lambda: len(catalog.servicer.publisher.abandoned) == 10)
-    await assert_abandoned(worker, catalog, 10)
+    await until(lambda: len(catalog.servicer.publisher.abandoned) == PROMPT_OBJECTS)
+    await assert_abandoned(worker, catalog, objects=PROMPT_OBJECTS)
 
 
 async def test_the_first_object_is_deleted_if_the_second_cannot_be_uploaded(start_worker, catalog):
@@ -89,7 +94,7 @@ async def test_the_first_object_is_deleted_if_the_second_cannot_be_uploaded(star
         worker.prefill(PROMPT[:256])
         await until(lambda: worker.counts.checkpoint.errors["store"])
         await expire_all(worker)
-    await assert_abandoned(worker, catalog, 1)
+    await assert_abandoned(worker, catalog, objects=1)
 
 
 async def test_a_chunk_that_is_dropped_during_its_upload_is_deleted_afterwards(start_worker, catalog):
@@ -102,7 +107,7 @@ async def test_a_chunk_that_is_dropped_during_its_upload_is_deleted_afterwards(s
         await worker.checkpointer.report_abandoned()
         assert not catalog.servicer.publisher.abandoned
     await until(lambda: not worker.counts.checkpoint.uploading)
-    await assert_abandoned(worker, catalog, 2)
+    await assert_abandoned(worker, catalog, objects=2)
 
 
 async def test_a_chunk_whose_objects_are_collected_before_its_publication_is_uploaded_again(start_worker, catalog):
@@ -121,7 +126,7 @@ async def test_the_backoff_does_not_grow_with_each_chunk_of_a_prefix_that_lost_i
     worker = await start_worker()
     with patch.object(CheckpointQueue, "start_publish", return_value=[]):
         ranges = worker.prefill()
-        await until(lambda: stages(worker) == [Stage.UPLOADED] * 5)
+        await until(lambda: stages(worker) == [Stage.UPLOADED] * PROMPT_CHUNKS)
         # Another worker has uploaded the same bytes and given up on them.
         await worker.checkpointer._catalog.abandon(worker.model.fingerprint, list(await chunk_objects(catalog)))
         await catalog.servicer.upkeep.discard_abandoned()
@@ -130,7 +135,7 @@ async def test_the_backoff_does_not_grow_with_each_chunk_of_a_prefix_that_lost_i
         ranges += worker.prefill(PROMPT[:256])
         await worker.wait_idle()
     assert all(worker.engine.outcomes(ranges))
-    assert [call.args[0] for call in backoff.delay_s.call_args_list] == [1] * 5
+    assert [call.args[0] for call in backoff.delay_s.call_args_list] == [1] * PROMPT_CHUNKS
     await catalog.assert_consistent()
 
 
@@ -157,5 +162,5 @@ async def test_a_tail_that_is_cheap_to_compute_stays_local(start_worker, ms_per_
     await worker.wait_idle()
     assert await worker.drain() == 0
     assert len(await worker.lookup()) == stored
-    assert len(worker.files()) == len(worker.ram.objects()) == 10
+    assert len(worker.files()) == len(worker.ram.objects()) == PROMPT_OBJECTS
     assert worker.counts.checkpoint.local_only == 5 - stored and not any(worker.counts.checkpoint.dropped.values())

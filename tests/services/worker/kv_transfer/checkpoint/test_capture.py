@@ -46,6 +46,6 @@ def test_a_capture_that_fills_nothing_stores_nothing(result):
     engine = Mock(capture=Mock(side_effect=[result]))
     (token_range,) = Model().ranges(random_tokens(256))
     ram = RamTier(memoryview(mmap.mmap(-1, 1 << 20)), cap=1 << 20)
-    with ExitStack() as held, suppress(MemoryError):
+    with ExitStack() as held, suppress(MemoryError):  # The third case raises, and must free its memory too.
         assert capture(engine, ram, token_range, LAYOUT.groups, held) == []
     assert (ram.used, ram.objects()) == (0, ())

@@ -13,7 +13,16 @@ from segue_worker.kv_transfer.checkpoint import capture
 from segue_worker.kv_transfer.checkpoint.queue import CheckpointQueue
 from segue_worker.kv_transfer.settings import CheckpointSettings
 from segue_worker.kv_transfer.tiers.errors import TierFullError
-from tests.services.worker.kv_transfer.support.fake_engine import FULL, PROMPT, WINDOWED, Model, random_tokens
+from tests.services.worker.kv_transfer.support.fake_engine import (
+    FULL,
+    OBJECTS_PER_CHUNK,
+    PROMPT,
+    PROMPT_CHUNKS,
+    PROMPT_OBJECTS,
+    WINDOWED,
+    Model,
+    random_tokens,
+)
 from tests.services.worker.kv_transfer.support.faults import break_link, corrupt, sampled, stalled
 from tests.services.worker.kv_transfer.support.harness import RAM_BYTES, expire_all, failing_uploads
 from tests.support.polling import until
@@ -30,7 +39,7 @@ async def test_chunks_saved_by_another_worker_are_only_cached_locally(start_work
     entries = await worker.save(tokens)
     assert (origin.store.counts.transfers["write"], worker.store.counts.transfers["write"]) == (2 * len(entries), 0)
     assert worker.counts.checkpoint.durable["already_durable"] == len(entries)
-    await until(lambda: len(worker.ssd.objects()) == 2 * len(entries))
+    await until(lambda: len(worker.ssd.objects()) == OBJECTS_PER_CHUNK * len(entries))
     assert set(await worker.restore(entries, "worker", tokens)) == {Tier.SSD}
 
 
@@ -41,7 +50,7 @@ async def test_a_prefix_shared_by_two_requests_is_captured_and_uploaded_once(sta
     assert await worker.drain() == 0
     assert all(worker.engine.outcomes(ranges))
     assert list(worker.engine.captures.values()) == [1] * 4
-    assert worker.store.counts.transfers["write"] == 2 * 4
+    assert worker.store.counts.transfers["write"] == OBJECTS_PER_CHUNK * 4
 
 
 async def test_a_missing_layer_group_is_added_to_a_stored_chunk(start_worker, model):
@@ -58,9 +67,9 @@ async def test_a_missing_layer_group_is_added_to_a_stored_chunk(start_worker, mo
 # --- Limits ---
 
 
-async def test_a_chunk_that_found_no_room_in_ram_is_captured_for_its_upload(start_worker):
+async def test_a_chunk_that_found_no_space_in_ram_is_captured_for_its_upload(start_worker):
     worker = await start_worker(ram_bytes=RAM_BYTES)
-    errors = [TierFullError("no room")]
+    errors = [TierFullError("no space")]
     allocate = worker.ram.allocate
 
     def allocate_after_an_error(size, **options):
@@ -88,7 +97,7 @@ async def test_a_full_queue_drops_chunks_at_once_and_a_drain_retries_them(start_
     worker.engine.backfill = backfill
     assert await worker.drain() == 0
     assert not announced_again
-    # A dropped range is reported as durable too if its successor joined it in time.
+    # A dropped range is reported as durable too if a backfilled range of its chunk joined it in time.
     saved = [settled.hash for settled, durable in worker.engine.settled if durable and settled not in ranges[2:]]
     assert saved == [each.hash for each in ranges]
     assert [entry.chunk.hash for entry in await worker.lookup()] == [each.hash for each in ranges]
@@ -112,12 +121,12 @@ async def test_copying_hashing_and_writing_stay_off_the_event_loop(start_worker)
 # --- Failures ---
 
 
-async def test_a_chunk_that_is_no_longer_resident_orphans_its_descendants(start_worker):
+async def test_a_chunk_that_is_no_longer_resident_is_dropped_with_its_descendants(start_worker):
     worker = await start_worker()
     ranges = worker.prefill()
     del worker.engine.resident[ranges[1].hash]
     assert await worker.drain() == 4
-    assert len(worker.files()) == 2 * 4, "an orphan is still cached"
+    assert len(worker.files()) == OBJECTS_PER_CHUNK * 4, "the descendants are still cached"
     assert worker.engine.outcomes(ranges) == [True, False, False, False, False]
     assert (worker.counts.checkpoint.dropped["evicted"], worker.counts.checkpoint.dropped["parent_dropped"]) == (1, 3)
     assert len(await worker.lookup()) == 1
@@ -128,7 +137,7 @@ async def test_a_copy_that_is_offered_while_an_upload_finds_none_is_saved(start_
     worker = await start_worker()
     evicted = model.ranges(PROMPT[:256])
     worker.engine.compute(evicted)
-    worker.checkpointer._capture = AsyncMock()  # As if RAM had no room before the upload.
+    worker.checkpointer._capture = AsyncMock()  # As if RAM had no space before the upload.
     capture_resident = worker.engine.capture
     worker.engine.capture = lambda source, targets: None if source in evicted else capture_resident(source, targets)
     with stalled(worker.engine, "capture", when=lambda *_: worker.counts.checkpoint.uploading) as upload_is_capturing:
@@ -146,12 +155,12 @@ async def test_uploads_are_retried_during_an_s3_outage(start_worker, s3_proxy, c
     ranges = worker.prefill()
     await until(lambda: worker.counts.checkpoint.errors["store"] >= 2)
     assert not worker.engine.settled and not await worker.lookup()
-    await until(lambda: len(worker.files()) == 10)
+    await until(lambda: len(worker.files()) == PROMPT_OBJECTS)
     (warning,) = (record for record in caplog.records if "upload failed" in record.getMessage())
     assert s3_proxy.address in warning.segue_fields["error"]
     s3_proxy.heal()
     assert await worker.drain() == 0
-    assert all(worker.engine.outcomes(ranges)) and len(await worker.lookup()) == 5
+    assert all(worker.engine.outcomes(ranges)) and len(await worker.lookup()) == PROMPT_CHUNKS
 
 
 async def test_catalog_calls_are_retried_during_an_outage(start_worker, catalog, proxy_to):
@@ -163,7 +172,7 @@ async def test_catalog_calls_are_retried_during_an_outage(start_worker, catalog,
     assert not worker.engine.settled
     proxy.heal()
     assert await worker.drain() == 0
-    assert all(worker.engine.outcomes(ranges)) and len(await worker.lookup()) == 5
+    assert all(worker.engine.outcomes(ranges)) and len(await worker.lookup()) == PROMPT_CHUNKS
 
 
 async def test_checkpoints_wait_until_the_model_is_registered(start_worker):
@@ -204,7 +213,7 @@ async def test_checkpoints_time_out_while_s3_is_silent(start_worker, s3_proxy):
     worker = await start_worker(s3_proxy=s3_proxy, checkpoint=CheckpointSettings(timeout_s=0.3, put_timeout_s=0.2))
     break_link(s3_proxy, "blackhole")
     ranges = worker.prefill()
-    assert await worker.drain() == 5
+    assert await worker.drain() == PROMPT_CHUNKS
     assert not any(worker.engine.outcomes(ranges))
     assert worker.counts.checkpoint.dropped["timed_out"] >= 1
     await until(lambda: worker.counts.checkpoint.uploading == 0)
@@ -217,7 +226,7 @@ async def test_a_drain_stops_at_its_timeout_and_closing_drops_the_rest(start_wor
     worker = await start_worker(s3_proxy=s3_proxy, checkpoint=CheckpointSettings(put_timeout_s=0.2))
     break_link(s3_proxy, "blackhole")
     ranges = worker.prefill()
-    assert await worker.checkpointer.drain(0.2) == 5
+    assert await worker.checkpointer.drain(0.2) == PROMPT_CHUNKS
     assert not worker.engine.settled
     await worker.checkpointer.aclose()
     ranges += worker.prefill(random_tokens(256))
@@ -228,7 +237,7 @@ async def drop_during_outage(worker):
     """Leave `PROMPT` only in the local tiers: its uploads fail until they time out, and the engine evicts it."""
     with failing_uploads(worker):
         ranges = worker.prefill()
-        await until(lambda: len((worker.ssd or worker.ram).objects()) == 10)
+        await until(lambda: len((worker.ssd or worker.ram).objects()) == PROMPT_OBJECTS)
         await expire_all(worker)
     assert not any(worker.engine.outcomes(ranges)) and not await worker.lookup()
     worker.engine.resident.clear()
@@ -242,8 +251,8 @@ async def test_a_drain_uploads_dropped_chunks_from_a_local_tier_once(start_worke
     await drop_during_outage(origin)
     for _ in range(2):
         assert await origin.drain() == 0
-        assert origin.counts.checkpoint.retries["drain"] == 5
-    assert await worker.restore(await worker.lookup()) == [Tier.OBJECT] * 5
+        assert origin.counts.checkpoint.retries["drain"] == PROMPT_CHUNKS
+    assert await worker.restore(await worker.lookup()) == [Tier.OBJECT] * PROMPT_CHUNKS
 
 
 async def test_a_drain_never_uploads_a_corrupt_local_copy(start_worker):

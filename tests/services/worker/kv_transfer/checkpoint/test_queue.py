@@ -1,4 +1,8 @@
-"""The checkpoint queue settles every range exactly once and publishes parents before their children."""
+"""The checkpoint queue settles every range exactly once and publishes parents before their children.
+
+A chunk's hash is its path in a prefix tree, with one letter per chunk. "a" is a first chunk, "aa" and "ab" are two
+continuations of it, and "abb" follows "ab".
+"""
 
 from collections.abc import Iterable
 from itertools import pairwise
@@ -14,17 +18,28 @@ from segue_worker.kv_transfer.base import Outcome
 from segue_worker.kv_transfer.checkpoint.queue import Checkpoint, CheckpointQueue, Settlement, Stage
 
 GROUPS = frozenset({"full", "windowed"})
-RECORD = Chunk("", "", 0, 256)
+RECORD = Chunk(hash="", parent="", start=0, end=256)
 
 
 def chunk(path: str, sequence: int = 1, owner: str = "owner") -> CheckpointRange:
     """Make a range whose hash is its path in the prefix tree, so that "ab" is the parent of "abb"."""
     end = 256 * len(path)
-    return CheckpointRange(sequence, AssignmentId("r", 1), "model", owner, path[:-1], path, end - 256, end, False, ())
+    return CheckpointRange(
+        sequence_id=sequence,
+        assignment=AssignmentId("r", 1),
+        fingerprint="model",
+        owner=owner,
+        parent=path[:-1],
+        hash=path,
+        start=end - 256,
+        end=end,
+        tail=False,
+        tokens=(),
+    )
 
 
 def enqueue(queue: CheckpointQueue, path: str) -> list[Outcome]:
-    return [settlement.outcome for settlement in queue.enqueue(chunk(path), 0.0)]
+    return [settlement.outcome for settlement in queue.enqueue(chunk(path), now=0.0)]
 
 
 class QueueMachine(RuleBasedStateMachine):
@@ -32,7 +47,7 @@ class QueueMachine(RuleBasedStateMachine):
 
     def __init__(self) -> None:
         super().__init__()
-        self.queue = CheckpointQueue(6, GROUPS)
+        self.queue = CheckpointQueue(max_pending=6, groups=GROUPS)
         self.now = 0.0
         self.enqueued: list[CheckpointRange] = []
         self.settled: list[Settlement] = []
@@ -135,15 +150,17 @@ class QueueMachine(RuleBasedStateMachine):
         assert all(checkpoint.range.parent not in dropped for checkpoint in captured)
 
     @invariant()
-    def only_captured_chunks_are_orphaned(self):
+    def only_captured_chunks_are_dropped_with_their_parent(self):
         assert {each.range.hash for each in self.settled if each.outcome is Outcome.PARENT_DROPPED} <= self.captured
 
     @invariant()
-    def the_lines_hold_exactly_the_waiting_checkpoints(self):
-        for stage, line in self.queue._waiting.items():
+    def the_waiting_lists_hold_exactly_the_waiting_checkpoints(self):
+        for stage, listed in self.queue._waiting.items():
             waiting = {checkpoint for checkpoint in self.queue.pending() if checkpoint.stage is stage}
-            assert waiting <= set(line) <= (set(self.queue.pending()) if stage is Stage.AWAITING_CAPTURE else waiting)
-            assert line.lengths.total() == len(list(line))
+            # A checkpoint in any stage may be waiting for a repeated capture.
+            allowed = set(self.queue.pending()) if stage is Stage.AWAITING_CAPTURE else waiting
+            assert waiting <= set(listed) <= allowed
+            assert listed.lengths.total() == len(list(listed))
 
     def teardown(self):
         for checkpoint in self.queue.pending():
@@ -158,8 +175,8 @@ def add(queue: CheckpointQueue, *paths: str, owner: str = "owner") -> list[Settl
     """Enqueue and capture chunks one by one, look them up without a result, and return what was dropped."""
     dropped = []
     for path in paths:
-        dropped += queue.enqueue(chunk(path, owner=owner), 0.0) + queue.finish_capture(queue.start_capture())
-        for checkpoint in queue.start_lookup(1):
+        dropped += queue.enqueue(chunk(path, owner=owner), now=0.0) + queue.finish_capture(queue.start_capture())
+        for checkpoint in queue.start_lookup(max_chunks=1):
             queue.finish_lookup(checkpoint, ())
     return dropped
 
@@ -168,8 +185,8 @@ def hashes(items: Iterable[Checkpoint | Settlement]) -> list[str]:
     return [item.range.hash for item in items]
 
 
-def test_descendants_of_a_dropped_chunk_are_orphans_after_their_capture_until_it_is_enqueued_again():
-    queue = CheckpointQueue(10, GROUPS)
+def test_descendants_of_a_dropped_chunk_are_dropped_after_their_capture_until_it_is_enqueued_again():
+    queue = CheckpointQueue(max_pending=10, groups=GROUPS)
     assert add(queue, "a", "aa") == enqueue(queue, "ab") == []
     settlements = queue.settle(queue.pending()[0], Outcome.REFUSED)
     assert [(each.range.hash, each.outcome) for each in settlements] == [
@@ -182,21 +199,21 @@ def test_descendants_of_a_dropped_chunk_are_orphans_after_their_capture_until_it
 
 
 def test_a_child_that_is_uploaded_first_waits_for_its_parent():
-    queue = CheckpointQueue(10, GROUPS)
+    queue = CheckpointQueue(max_pending=10, groups=GROUPS)
     add(queue, "a", "ab", "abb")
     parent, child, grandchild = iter(queue.start_upload, None)
     for checkpoint in (grandchild, child):
-        queue.finish_upload(checkpoint, RECORD, 0.0)
-    assert queue.start_publish(10) == []
-    queue.finish_upload(parent, RECORD, 0.0)
-    assert queue.start_publish(2) == [parent, child]
-    assert queue.start_publish(2) == []
+        queue.finish_upload(checkpoint, RECORD, now=0.0)
+    assert queue.start_publish(max_chunks=10) == []
+    queue.finish_upload(parent, RECORD, now=0.0)
+    assert queue.start_publish(max_chunks=2) == [parent, child]
+    assert queue.start_publish(max_chunks=2) == []
     queue.requeue([parent, child])
-    assert queue.start_publish(10) == [parent, child, grandchild]
+    assert queue.start_publish(max_chunks=10) == [parent, child, grandchild]
 
 
-def test_dropping_a_repeated_range_of_a_durable_chunk_orphans_nothing():
-    queue = CheckpointQueue(1, GROUPS)
+def test_dropping_a_repeated_range_of_a_durable_chunk_drops_no_descendant():
+    queue = CheckpointQueue(max_pending=1, groups=GROUPS)
     add(queue, "a")
     queue.settle(queue.pending()[0], Outcome.PUBLISHED)
     enqueue(queue, "b")
@@ -206,7 +223,7 @@ def test_dropping_a_repeated_range_of_a_durable_chunk_orphans_nothing():
 
 
 def test_a_full_queue_drops_the_ends_of_prefixes_that_were_not_reused():
-    queue = CheckpointQueue(4, GROUPS)
+    queue = CheckpointQueue(max_pending=4, groups=GROUPS)
     add(queue, "a", "aa", "b", "bb")
     queue.mark_reused(["a", "aa"])
     assert hashes(add(queue, "c", "d", "e")) == ["bb", "b", "c"]
@@ -215,7 +232,7 @@ def test_a_full_queue_drops_the_ends_of_prefixes_that_were_not_reused():
 
 
 def test_a_queue_that_is_full_of_reused_chunks_still_captures_new_ones():
-    queue = CheckpointQueue(2, GROUPS)
+    queue = CheckpointQueue(max_pending=2, groups=GROUPS)
     add(queue, "a", "aa")
     queue.mark_reused(["a", "aa"])
     assert enqueue(queue, "b") == enqueue(queue, "bb") == []
@@ -223,7 +240,7 @@ def test_a_queue_that_is_full_of_reused_chunks_still_captures_new_ones():
 
 
 def test_a_chunk_that_is_announced_again_is_captured_again_without_losing_its_stage():
-    queue = CheckpointQueue(10, GROUPS)
+    queue = CheckpointQueue(max_pending=10, groups=GROUPS)
     add(queue, "a")
     uploading = queue.start_upload()
     enqueue(queue, "a")
@@ -232,12 +249,12 @@ def test_a_chunk_that_is_announced_again_is_captured_again_without_losing_its_st
 
 
 def test_only_the_shared_part_of_a_prompt_is_reused_and_never_times_out():
-    queue = CheckpointQueue(10, GROUPS)
+    queue = CheckpointQueue(max_pending=10, groups=GROUPS)
     add(queue, "a", "aa")
     queue.mark_reused(["a", "ab"])
     add(queue, "ab")
-    assert hashes(queue.overdue(59, 60)) == []
-    assert hashes(queue.overdue(float("inf"), 60)) == ["aa", "ab"]
+    assert hashes(queue.overdue(now=59, timeout_s=60)) == []
+    assert hashes(queue.overdue(now=float("inf"), timeout_s=60)) == ["aa", "ab"]
 
 
 FLOOD = ["f" * length for length in range(1, 7)]
@@ -245,12 +262,12 @@ FLOOD = ["f" * length for length in range(1, 7)]
 
 def flooded_queue(max_pending: int, *, captured: bool, reused: bool):
     """Return a queue in which one tenant has a prefix of six chunks, and a function that adds more in their stage."""
-    queue = CheckpointQueue(max_pending, GROUPS)
+    queue = CheckpointQueue(max_pending=max_pending, groups=GROUPS)
 
     def put(*paths: str, owner: str = "owner") -> list[Settlement]:
         if captured:
             return add(queue, *paths, owner=owner)
-        return [dropped for path in paths for dropped in queue.enqueue(chunk(path, owner=owner), 0.0)]
+        return [dropped for path in paths for dropped in queue.enqueue(chunk(path, owner=owner), now=0.0)]
 
     put(*FLOOD, owner="flood")
     if reused:
@@ -260,7 +277,7 @@ def flooded_queue(max_pending: int, *, captured: bool, reused: bool):
 
 @pytest.mark.parametrize("reused", [False, True])
 @pytest.mark.parametrize("captured", [False, True])
-def test_a_full_queue_makes_room_at_the_expense_of_the_longest_backlog(captured: bool, reused: bool):
+def test_a_full_queue_drops_chunks_of_the_longest_backlog(captured: bool, reused: bool):
     _, put = flooded_queue(6, captured=captured, reused=reused)
     assert hashes(put("a", "aa")) == ["ffffff", "fffff"]
     assert [dropped.range.owner for dropped in put(*"ghijklmn", owner="flood")] == ["flood"] * 8
@@ -268,7 +285,7 @@ def test_a_full_queue_makes_room_at_the_expense_of_the_longest_backlog(captured:
 
 @pytest.mark.parametrize("captured", [False, True])
 @pytest.mark.parametrize("draining", [False, True])
-def test_tenants_take_turns_but_a_drain_saves_reused_chunks_first(captured: bool, draining: bool):
+def test_tenants_are_served_round_robin_but_a_drain_saves_reused_chunks_first(captured: bool, draining: bool):
     queue, put = flooded_queue(10, captured=captured, reused=True)
     put("a", "aa")
     queue.draining = draining
@@ -276,24 +293,24 @@ def test_tenants_take_turns_but_a_drain_saves_reused_chunks_first(captured: bool
     for checkpoint in iter(queue.start_upload if captured else queue.start_capture, None):
         order.append(checkpoint.range.hash)
         if captured:
-            queue.finish_upload(checkpoint, RECORD, 0.0)
+            queue.finish_upload(checkpoint, RECORD, now=0.0)
     assert order == ([*FLOOD, "a", "aa"] if draining else ["f", "a", "ff", "aa", *FLOOD[2:]])
 
 
 @pytest.mark.parametrize("end", ["uploaded", "dropped", "failed"])
 def test_in_a_drain_other_uploads_wait_for_one_attempt_at_a_reused_chunk(end: str):
-    queue = CheckpointQueue(10, GROUPS)
+    queue = CheckpointQueue(max_pending=10, groups=GROUPS)
     add(queue, "a", "b", "c")
     queue.mark_reused(["b"])
     queue.mark_reused(["c"])
     queue.draining = True
     first, last = iter(queue.start_upload, None)
     assert hashes([first, last]) == ["b", "c"]
-    queue.finish_upload(first, RECORD, 0.0)
+    queue.finish_upload(first, RECORD, now=0.0)
     assert queue.start_upload() is None
     match end:
         case "uploaded":
-            queue.finish_upload(last, RECORD, 0.0)
+            queue.finish_upload(last, RECORD, now=0.0)
         case "dropped":
             queue.settle(last, Outcome.NOT_RESIDENT)
         case "failed":
@@ -304,13 +321,15 @@ def test_in_a_drain_other_uploads_wait_for_one_attempt_at_a_reused_chunk(end: st
 
 @pytest.mark.parametrize("steps", range(4))
 def test_a_reused_chunk_that_is_stuck_before_its_upload_holds_up_no_other_in_a_drain(steps: int):
-    queue = CheckpointQueue(10, GROUPS)
+    queue = CheckpointQueue(max_pending=10, groups=GROUPS)
     add(queue, "a")
     enqueue(queue, "b")
     queue.mark_reused(["b"])
     queue.draining = True
     stuck = queue.pending()[-1]
-    for step in (queue.start_capture, lambda: queue.finish_capture(stuck), lambda: queue.start_lookup(1))[:steps]:
+    for step in (queue.start_capture, lambda: queue.finish_capture(stuck), lambda: queue.start_lookup(max_chunks=1))[
+        :steps
+    ]:
         step()
     assert stuck.reused and stuck.stage is list(Stage)[steps]
     assert hashes(iter(queue.start_upload, None)) == ["a"]

@@ -131,7 +131,8 @@ async def test_a_branch_checkpoints_the_prefix_of_an_evicted_sequence(start, buc
         await serve(worker, random_tokens(1_536, seed=3))
         await serve(worker, random_tokens(1_536, seed=4))
     await assert_durable(worker, bucket, branch)
-    assert (worker.counts.checkpoint.dropped["evicted"], worker.counts.checkpoint.retries["backfill"]) == (6, 3)
+    assert worker.counts.checkpoint.dropped["evicted"] == 1_536 // 256, "all chunks of the first sequence"
+    assert worker.counts.checkpoint.retries["backfill"] == len(branch) // 256
 
 
 async def test_chunks_that_timed_out_are_checkpointed_with_the_next_turn(start, bucket):
@@ -173,7 +174,9 @@ async def test_a_resident_conversation_is_durable_again_after_bucket_loss(start,
         assert await serve(worker, CHAT) == 1_000
         await until(lambda: all(other.stage is Stage.AWAITING_LOOKUP for other in worker.checkpointer._queue.pending()))
     assert await worker.drain() == 0
-    assert (counts.dropped["missing_parent"], counts.retries["backfill"], counts.retries["drain"]) == (1, 7, 0)
+    assert counts.dropped["missing_parent"] == 1
+    assert counts.retries["backfill"] == 7, "CHAT has six full chunks and a tail"
+    assert counts.retries["drain"] == 0
     await assert_durable(worker, bucket, CHAT)
 
 
@@ -264,7 +267,7 @@ async def test_a_purged_tenant_is_neither_captured_nor_uploaded_nor_retried(star
 
 
 async def evict_to(catalog, chunks: int) -> None:
-    """Have the catalog evict all but about `chunks` chunks, and then give it room again."""
+    """Have the catalog evict all but about `chunks` chunks, and then restore its budget."""
     budget = catalog.servicer.records.budget
     limit = budget.limit
     budget.limit = Usage(budget.limit.bytes, chunks)

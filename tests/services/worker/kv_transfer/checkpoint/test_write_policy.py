@@ -17,7 +17,10 @@ from segue_worker.kv_transfer.settings import CheckpointSettings, storage_settin
 from segue_worker.settings import WorkerSettings
 from tests.services.worker.kv_transfer.support.fake_engine import (
     LAYOUT,
+    OBJECTS_PER_CHUNK,
     PROMPT,
+    PROMPT_CHUNKS,
+    PROMPT_OBJECTS,
     FakeEngine,
     Model,
     llama_layout,
@@ -70,7 +73,7 @@ async def test_chunks_that_overtake_their_parent_are_published_after_it(start_wo
     first = model.ranges(tokens)[0].hash
     with stalled(worker.store, "put", when=lambda key, _: key.hash == first):
         ranges = worker.prefill(tokens)
-        await until(lambda: worker.store.counts.transfers["write"] == 2 * 11)
+        await until(lambda: worker.store.counts.transfers["write"] == OBJECTS_PER_CHUNK * 11)
         assert not worker.engine.settled
     assert await worker.drain() == 0
     assert published(worker) == ranges
@@ -87,7 +90,9 @@ async def test_a_stalled_store_does_not_hold_up_local_tiers_and_reused_chunks_go
         used_once = worker.prefill(random_tokens(1_024))
         reused = worker.prefill()
         last = worker.prefill(random_tokens(256, seed=2))
-        await until(lambda: all(len(tier.objects()) == 2 * 11 for tier in worker.storage.tiers.local.tiers))
+        await until(
+            lambda: all(len(tier.objects()) == OBJECTS_PER_CHUNK * 11 for tier in worker.storage.tiers.local.tiers)
+        )
         await until(
             lambda: sum(each.stage is Stage.AWAITING_UPLOAD for each in worker.checkpointer._queue.pending()) == 10
         )
@@ -96,14 +101,14 @@ async def test_a_stalled_store_does_not_hold_up_local_tiers_and_reused_chunks_go
     assert await worker.drain() == 0
     uploaded = dict.fromkeys(call.args[0].hash for call in worker.store.put.call_args_list)
     assert list(uploaded) == [token_range.hash for token_range in running + reused + used_once + last]
-    assert await (await start_worker()).restore(await worker.lookup()) == [Tier.OBJECT] * 5
+    assert await (await start_worker()).restore(await worker.lookup()) == [Tier.OBJECT] * PROMPT_CHUNKS
 
 
 async def test_a_chunk_that_the_local_tiers_lost_is_captured_again(start_worker):
     worker = await start_worker(checkpoint=ONE_UPLOAD, ram_bytes=1, ssd_bytes=0)
     with stalled(worker.store, "put"):
         worker.prefill()
-        await until(lambda: len(worker.engine.captures) == 5)
+        await until(lambda: len(worker.engine.captures) == PROMPT_CHUNKS)
     assert await worker.drain() == 0
     assert max(worker.engine.captures.values()) == 2
 
@@ -113,7 +118,7 @@ async def test_a_dropped_prefix_is_stored_from_ssd_when_it_is_reused(start_worke
     worker = await start_worker(checkpoint=ONE_UPLOAD, ram_bytes=1)
     with failing_uploads(worker):
         ranges = worker.prefill()
-        await until(lambda: len(worker.ssd.objects()) == 10)
+        await until(lambda: len(worker.ssd.objects()) == PROMPT_OBJECTS)
         await expire_all(worker)
     if not remembered:
         worker.checkpointer._retrier._retryable.clear()
@@ -121,7 +126,7 @@ async def test_a_dropped_prefix_is_stored_from_ssd_when_it_is_reused(start_worke
     worker.note_prompt(ranges[0].tokens + ranges[1].tokens + random_tokens(300))
     await worker.wait_idle()
     assert [entry.chunk.hash for entry in await worker.lookup()] == [token_range.hash for token_range in ranges[:2]]
-    assert worker.ssd.counts.transfers["read"] == 2 * 2
+    assert worker.ssd.counts.transfers["read"] == OBJECTS_PER_CHUNK * 2
 
 
 async def test_reused_chunks_outlast_an_outage_of_any_length(start_worker):
@@ -129,11 +134,11 @@ async def test_reused_chunks_outlast_an_outage_of_any_length(start_worker):
     with failing_uploads(worker):
         reused = worker.prefill()
         used_once = worker.prefill(random_tokens(512))
-        await until(lambda: len(worker.ssd.objects()) == 2 * 7)
+        await until(lambda: len(worker.ssd.objects()) == OBJECTS_PER_CHUNK * 7)
         worker.note_prompt()
         await expire_all(worker)
     await worker.wait_idle()
-    assert worker.engine.outcomes(reused + used_once) == [True] * 5 + [False] * 2
+    assert worker.engine.outcomes(reused + used_once) == [True] * PROMPT_CHUNKS + [False] * 2
 
 
 @pytest.mark.slow
@@ -141,15 +146,15 @@ async def test_chunks_that_were_never_uploaded_become_durable_when_a_restarted_w
     worker = await start_worker("origin")
     with failing_uploads(worker):
         ranges = worker.prefill()
-        await until(lambda: len(worker.ssd.objects()) == 10)
+        await until(lambda: len(worker.ssd.objects()) == PROMPT_OBJECTS)
         await worker.aclose()
     worker = await start_worker("origin")
     entries = [ChunkEntry(Chunk(each.hash, each.parent, each.start, each.end, tail=each.tail)) for each in ranges]
     for _ in range(2):
-        assert await worker.restore(entries) == [Tier.SSD] * 5
+        assert await worker.restore(entries) == [Tier.SSD] * PROMPT_CHUNKS
         await worker.wait_idle()
-    assert worker.counts.checkpoint.retries["restore"] == 5
-    assert await (await start_worker()).restore(await worker.lookup()) == [Tier.OBJECT] * 5
+    assert worker.counts.checkpoint.retries["restore"] == PROMPT_CHUNKS
+    assert await (await start_worker()).restore(await worker.lookup()) == [Tier.OBJECT] * PROMPT_CHUNKS
 
 
 async def test_a_drain_begins_by_saving_the_reused_chunks_that_were_dropped(start_worker):
@@ -194,7 +199,7 @@ async def test_a_drain_ignores_the_bandwidth_limit_and_saves_displaced_chunks(st
     for tokens in (PROMPT, *(random_tokens(256, seed) for seed in (2, 3, 4))):
         worker.prefill(tokens)
         await until(lambda: all(entry.stage is Stage.AWAITING_UPLOAD for entry in pending()))
-    await until(lambda: len(worker.ssd.objects()) == 2 * 9 and counts.dropped["queue_full"] == 3)
+    await until(lambda: len(worker.ssd.objects()) == OBJECTS_PER_CHUNK * 9 and counts.dropped["queue_full"] == 3)
     assert counts.durable["published"] == 1
     assert await worker.drain() == 0
     assert counts.durable["published"] == 9

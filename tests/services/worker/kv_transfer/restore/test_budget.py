@@ -18,7 +18,9 @@ from segue_worker.kv_transfer.settings import RestoreSettings
 
 FULL = Layout.from_layers([LayerSpec(0, None, 1, 16, "float32")])
 MIXED = Layout.from_layers([LayerSpec(0, 512, 1, 16, "float32"), LayerSpec(1, None, 1, 16, "float32")])
-SETTINGS = RestoreSettings(slack_ms=300.0)
+SLACK_MS = 300.0
+SETTINGS = RestoreSettings(slack_ms=SLACK_MS)
+ONE_MS_PER_TOKEN = [PrefillCost(up_to_tokens=1 << 20, ms_per_token=1.0)]
 PREFILL_COSTS = st.lists(st.floats(0.01, 10.0), min_size=1, max_size=4).map(
     lambda rates: [PrefillCost(512 * 2**index, rate) for index, rate in enumerate(sorted(rates))]
 )
@@ -68,26 +70,29 @@ def test_a_restore_wastes_at_most_its_prediction_and_the_slack(costs, layout, pr
             position = chunk.entry.chunk.end
     total_ms = elapsed_ms + predict_prefill_ms(costs, position, plan.boundary)
     prefill_only_ms = predict_prefill_ms(costs, 0, plan.boundary)
-    assert total_ms <= prefill_only_ms + predicted_ms + max(300.0, 0.1 * prefill_only_ms) + 1e-6
+    assert total_ms <= prefill_only_ms + predicted_ms + max(SLACK_MS, 0.1 * prefill_only_ms) + 1e-6
 
 
 def test_there_is_no_limit_before_prefill_is_measured():
-    budget = RestoreBudget(make_plan(FULL, 3), 1e9, [], SETTINGS)
+    budget = RestoreBudget(make_plan(FULL, chunks=3), predicted_ms=1e9, prefill=[], settings=SETTINGS)
     assert budget.limit_ms(0) == budget.max_remaining_ms(0, elapsed_ms=0.0) == math.inf
 
 
-def test_the_rest_of_a_restore_may_take_as_long_as_the_queue_and_the_weighted_prefill_of_the_rest():
+def test_the_rest_of_a_restore_may_take_as_long_as_the_queue_and_twice_the_prefill_of_the_rest():
     plan = replace(make_plan(FULL, 4), queue_ms=500.0, prefill_factor=2)
-    budget = RestoreBudget(plan, 0.0, [PrefillCost(1 << 20, 1.0)], SETTINGS)
-    assert budget.max_remaining_ms(0, elapsed_ms=0.0) == 500 + 2 * 1_024 + 300
-    assert budget.max_remaining_ms(768, elapsed_ms=9_000.0) == 2 * 256 + 300
+    budget = RestoreBudget(plan, predicted_ms=0.0, prefill=ONE_MS_PER_TOKEN, settings=SETTINGS)
+    assert budget.max_remaining_ms(position=0, elapsed_ms=0.0) == plan.queue_ms + 2 * 1_024 + SLACK_MS
+    # One chunk is left, and the wait for the device is over.
+    assert budget.max_remaining_ms(position=768, elapsed_ms=9_000.0) == 2 * 256 + SLACK_MS
 
 
 def test_a_restore_is_given_up_only_after_it_has_been_late_for_a_slack():
-    budget = RestoreBudget(make_plan(FULL, 4), 0.0, [PrefillCost(1 << 20, 1.0)], SETTINGS)
-    checks = [(0, False), (250, True), (500, False), (750, False), (1_000, False)]
-    verdicts = [budget.is_exhausted(elapsed_ms, in_time=in_time) for elapsed_ms, in_time in checks]
-    assert verdicts == [False, False, False, False, True]
+    budget = RestoreBudget(make_plan(FULL, chunks=4), predicted_ms=0.0, prefill=ONE_MS_PER_TOKEN, settings=SETTINGS)
+    assert not budget.is_exhausted(elapsed_ms=0, in_time=False)
+    assert not budget.is_exhausted(elapsed_ms=250, in_time=True)
+    assert not budget.is_exhausted(elapsed_ms=500, in_time=False), "being in time has restarted the count"
+    assert not budget.is_exhausted(elapsed_ms=750, in_time=False), "250 ms late is within the slack"
+    assert budget.is_exhausted(elapsed_ms=1_000, in_time=False)
 
 
 def test_a_long_prefill_takes_as_long_as_the_engine_has_measured():
@@ -101,12 +106,16 @@ def test_a_long_prefill_takes_as_long_as_the_engine_has_measured():
 
 
 def test_a_fresh_worker_expects_a_long_prompt_to_cost_more_per_token():
+    # At the measured rate it would take 4,000 ms. An 8B model on an H100 needs about 10,500 ms.
     assert 6_500 < predict_prefill_ms([PrefillCost(512, 0.04)], 0, 100_000) < 10_500
 
 
 @pytest.mark.parametrize("layout", [FULL, MIXED])
 def test_bytes_that_arrive_faster_than_prefill_extend_the_limit(layout) -> None:
-    budget = RestoreBudget(make_plan(layout, 16), 100.0, [PrefillCost(1 << 20, 0.5)], SETTINGS)  # 2,048 ms of prefill.
-    assert budget.limit_ms(0) == 100 + 300
-    assert budget.limit_ms(0, 0.5, 600.0) == 600 + 300, "a stall ends the restore a slack after its last bytes"
-    assert budget.limit_ms(0, 0.25, 800.0) == 512 + 300, "a trickle earns only the prefill time of its bytes"
+    prefill = [PrefillCost(up_to_tokens=1 << 20, ms_per_token=0.5)]  # 16 chunks take 2,048 ms.
+    budget = RestoreBudget(make_plan(layout, chunks=16), predicted_ms=100.0, prefill=prefill, settings=SETTINGS)
+    assert budget.limit_ms(position=0) == 100 + SLACK_MS
+    # A stall ends the restore one slack after its last bytes.
+    assert budget.limit_ms(position=0, arrived_fraction=0.5, arrived_ms=600.0) == 600 + SLACK_MS
+    # Bytes that arrive more slowly than prefill count only for their prefill time.
+    assert budget.limit_ms(position=0, arrived_fraction=0.25, arrived_ms=800.0) == 2_048 / 4 + SLACK_MS

@@ -11,13 +11,16 @@ from segue.protocol.restore_costs import max_restore_ms, prefill_weight
 from segue_worker.kv_transfer.restore.queue import QueuedRestore, RestoreQueue
 
 CHUNK_TOKENS = 256
-CHUNK_BYTES = CHUNK_TOKENS * 131_072
-STREAMS = (100_000, 65_000, 30_000)
+KV_BYTES_PER_TOKEN = 131_072
+CHUNK_BYTES = CHUNK_TOKENS * KV_BYTES_PER_TOKEN
+STREAMS = (100_000, 65_000, 30_000)  # Their lengths in tokens.
+SLACK_MS = 300
 PRIOR_BYTES_PER_MS = 3e6
 FIRST_SAMPLE_MS = 1_500.0
 
 
 def prefill_ms(start: int, end: int) -> float:
+    """A fixed cost for each token, plus attention, which grows with the token's position."""
     return 0.04 * (end - start) + 6.55e-7 * (end**2 - start**2)
 
 
@@ -57,7 +60,7 @@ def recover(
     queue = RestoreQueue()
     link = Link()
     running = {tokens: enqueue(queue, link, tokens, prefetch=prefetch) for tokens in streams}
-    weight = prefill_weight(3, prefetch=prefetch)
+    factor = prefill_weight(3, prefetch=prefetch)
     gaps_ms: dict[int, float] = {}
     prefilled: set[int] = set()
     now_ms = device_free_ms = 0.0
@@ -66,7 +69,7 @@ def recover(
             link.bytes_per_ms = bytes_per_ms
         for tokens, restore in list(running.items()):
             rest_ms = prefill_ms(tokens - restore.reads.chunks * CHUNK_TOKENS, tokens)
-            restore.max_remaining_ms = 300 + max_restore_ms(rest_ms, 0.0, weight)
+            restore.max_remaining_ms = SLACK_MS + max_restore_ms(rest_ms, 0.0, factor)
             if not restore.reads.chunks:
                 gaps_ms[tokens] = now_ms
             elif not queue.is_in_time(restore):
@@ -89,6 +92,7 @@ RECOMPUTE_MS = sum(prefill_ms(0, tokens) for tokens in STREAMS)
 def test_on_a_fast_network_all_are_restored_and_short_streams_do_not_wait_for_long_ones():
     gaps_ms, prefilled = recover(STREAMS, 2e6)
     assert not prefilled
+    # The streams have 3.9, 8.5 and 13.1 GB, and are read one after another at 2 GB/s.
     assert gaps_ms == pytest.approx({30_000: 1_970, 65_000: 6_230, 100_000: 12_780}, rel=0.01)
     assert max(gaps_ms.values()) <= 0.8 * RECOMPUTE_MS
 
@@ -113,6 +117,7 @@ def test_a_prefetch_yields_to_any_other_restore():
 def test_new_short_restores_do_not_starve_a_long_one():
     queue = RestoreQueue()
     long = enqueue(queue, Link(2e6), 100_000)
+    # The long restore needs 6.5 s, and waiting counts half. It thus goes before those that arrive after about 13 s.
     early = enqueue(queue, Link(2e6), 1_000, now_s=5.0)
     assert queue.is_first(early)
     queue.discard(early)

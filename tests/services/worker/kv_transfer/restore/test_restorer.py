@@ -20,7 +20,12 @@ from segue_worker.kv_transfer.restore.queue import QueuedRestore
 from segue_worker.kv_transfer.tiers import hedged_read
 from segue_worker.kv_transfer.tiers.base import TierKind
 from segue_worker.read_cost import ReadCost
-from tests.services.worker.kv_transfer.support.fake_engine import PROMPT, RESTORED_OBJECTS, random_tokens
+from tests.services.worker.kv_transfer.support.fake_engine import (
+    PROMPT,
+    PROMPT_CHUNKS,
+    RESTORED_OBJECTS,
+    random_tokens,
+)
 from tests.services.worker.kv_transfer.support.faults import (
     CORRUPTIONS,
     LINK_FAULTS,
@@ -174,7 +179,7 @@ async def test_a_short_restore_overtakes_a_long_one_unless_it_is_a_prefetch(star
     assert ended == (["long", "short"] if short_is_prefetch else ["short", "long"])
 
 
-async def test_the_wait_for_a_turn_does_not_count_as_a_stall(start_worker, stored, monkeypatch):
+async def test_the_wait_in_the_queue_does_not_count_as_a_stall(start_worker, stored, monkeypatch):
     tokens = random_tokens(512)
     entries = await (await start_worker("other")).save(tokens)
     limits = replace(RESTORE, fetch_bytes=1, slack_ms=1e6)
@@ -184,7 +189,7 @@ async def test_the_wait_for_a_turn_does_not_count_as_a_stall(start_worker, store
     monkeypatch.setattr(restorer, "_RECHECK_INTERVAL_S", 0.001)
     queue = worker.storage.restorer._fetcher.queues[TierKind.OBJECT]
     queue._clock = clock.monotonic
-    ahead = QueuedRestore(Mock(predict_ms=lambda: 1.0), ["chunk"], 0.0, prefetch=False)
+    ahead = QueuedRestore(Mock(predict_ms=lambda: 1.0), ["chunk"], now_s=0.0, prefetch=False)
     queue.add(ahead)
     waiting = asyncio.create_task(worker.run(worker.plan(entries, tokens)))
     await until(lambda: worker.counts.restore.waiting)
@@ -230,7 +235,7 @@ async def test_loads_overlap_each_other_and_reads_and_are_reported_in_order(star
     assert len(finish) == RESTORE.concurrent_loads
     for event in finish[::-1]:
         event.set()
-    await until(lambda: len(finish) == 5)
+    await until(lambda: len(finish) == PROMPT_CHUNKS)
     for event in finish[::-1]:
         event.set()
     assert await restore == COMPLETE
@@ -288,6 +293,7 @@ async def test_a_restore_is_abandoned_when_it_falls_behind_prefill(start_worker,
     worker = await start_worker(s3_proxy=s3_proxy, prefill_ms_per_token=2.0)
     break_link(s3_proxy, fault)
     assert await worker.try_restore(stored) == (RestoreEnd.UNAVAILABLE, 0)
+    # A refused or cut connection can fail before the time limit is reached, depending on the backoff's jitter.
     assert worker.counts.restore.attempts["too_slow"] == 1 or fault in ("refuse", "cut")
 
 
@@ -334,7 +340,7 @@ async def test_a_restore_predicted_to_be_slower_than_prefill_is_not_started(star
 # --- Stopping ---
 
 
-def pause_loads(engine) -> tuple[asyncio.Event, asyncio.Event]:
+def block_loads(engine) -> tuple[asyncio.Event, asyncio.Event]:
     """Make `load` uninterruptible, like a device copy. It sets the first event and then waits for the second."""
     loading = asyncio.Event()
     resume = asyncio.Event()
@@ -367,7 +373,7 @@ async def test_stop_does_not_wait_for_a_stalled_read(start_worker, stored):
 
 async def test_a_cancelled_restore_keeps_its_buffers_until_the_load_ends(start_worker):
     worker = await start_worker()
-    loading, resume = pause_loads(worker.engine)
+    loading, resume = block_loads(worker.engine)
     restore = asyncio.create_task(worker.try_restore(await worker.save()))
     await until(loading.is_set)
     for _ in range(3):
@@ -381,7 +387,7 @@ async def test_a_cancelled_restore_keeps_its_buffers_until_the_load_ends(start_w
 
 async def test_close_waits_for_the_current_load_and_stops_the_rest(start_worker, stored):
     worker = await start_worker(restore=replace(RESTORE, concurrent_loads=1))
-    loading, resume = pause_loads(worker.engine)
+    loading, resume = block_loads(worker.engine)
     restore = asyncio.create_task(worker.try_restore(stored))
     await until(loading.is_set)
     closing = asyncio.create_task(worker.storage.restorer.aclose())

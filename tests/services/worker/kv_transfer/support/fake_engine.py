@@ -38,7 +38,10 @@ def random_tokens(count: int, seed: int = 0) -> tuple[int, ...]:
 
 
 PROMPT = random_tokens(4 * 256 + 64, seed=1_000)
-"""Four chunks and a tail, which are stored as ten objects."""
+"""Four full chunks and a tail."""
+PROMPT_CHUNKS = 5
+OBJECTS_PER_CHUNK = len(LAYOUT.groups)
+PROMPT_OBJECTS = PROMPT_CHUNKS * OBJECTS_PER_CHUNK
 RESTORED_OBJECTS = 8
 """Objects that a restore of `PROMPT` reads. The first two chunks lie outside the sliding window."""
 
@@ -61,16 +64,16 @@ class Model:
         chunking = self.layout.chunking
         return [
             CheckpointRange(
-                sequence,
-                AssignmentId(f"r{sequence}", 1),
-                self.fingerprint,
-                self.owner,
-                node.parent,
-                node.hash,
-                node.start,
-                node.end,
-                node.is_tail,
-                tuple(tokens[node.start : node.end]),
+                sequence_id=sequence,
+                assignment=AssignmentId(f"r{sequence}", 1),
+                fingerprint=self.fingerprint,
+                owner=self.owner,
+                parent=node.parent,
+                hash=node.hash,
+                start=node.start,
+                end=node.end,
+                tail=node.is_tail,
+                tokens=tuple(tokens[node.start : node.end]),
             )
             for node in chain.plan(chain.root(self.fingerprint, self.salt, chunking), tokens, chunking).nodes
         ]

@@ -162,6 +162,7 @@ def test_corruption_is_detected_and_counted(harness, chunk, damage):
     put(harness, encoded)
     harness.corrupt(encoded.key, corrupted)
     before = harness.num_rejected()
+    # The tier itself notices a wrong size, and verification notices any other damage.
     with pytest.raises((ObjectError, SizeMismatchError)):
         read(harness.source, expected)
     assert harness.num_rejected() == before + 1
@@ -260,7 +261,7 @@ def test_cancelled_read_raises(harness, chunk):
 def test_expired_timeout_gives_bytes_or_a_timeout_error(harness, chunk):
     encoded, expected = chunk
     put(harness, encoded)
-    with suppress(TierTimeoutError):
+    with suppress(TierTimeoutError):  # A tier may finish before it checks the time. No other error is allowed.
         read(harness.source, expected, 1e-6)
 
 

@@ -165,7 +165,9 @@ async def test_reads_share_the_hedge_limit_and_end_when_cancelled():
     with pytest.raises(asyncio.CancelledError):
         await reads
     await pool.aclose()
-    assert (hedged, pool.counts.hedging, sources[0].deliveries, pool._ram.used) == (1, 0, 4, 0)
+    assert hedged == 1
+    assert sources[0].deliveries == 4, "a late source delivers even after its cancellation"
+    assert pool.counts.hedging == pool._ram.used == 0
 
 
 async def test_a_time_limit_starts_with_its_read_and_grows_with_the_size(monkeypatch):

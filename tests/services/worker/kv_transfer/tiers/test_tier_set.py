@@ -30,8 +30,10 @@ async def test_sources_are_listed_by_their_penalized_cost(start_worker, catalog,
         fix_latency(tiers.meters()[Tier.SSD], ssd_ms)
         return [(source.kind.value, expected.key.content_id) for source, expected in tiers.candidates(request)]
 
-    # A peer takes 2 ms, and S3 takes 5 ms.
+    # A peer takes 2 ms and S3 takes 5 ms, which their penalties raise to 4 ms and 20 ms.
     ssd = ("ssd", key.content_id)
     peer = ("peer", ANY_CONTENT)
     s3 = ("object", "ab" * 32)
-    assert [order(3), order(15), order(25)] == [[ssd, peer, s3], [peer, ssd, s3], [peer, s3, ssd]]
+    assert order(ssd_ms=3) == [ssd, peer, s3]
+    assert order(ssd_ms=15) == [peer, ssd, s3]
+    assert order(ssd_ms=25) == [peer, s3, ssd]

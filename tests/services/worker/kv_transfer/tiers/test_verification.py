@@ -47,7 +47,7 @@ def test_a_failed_read_frees_its_memory_and_only_corruption_is_reported(error, c
     assert source.reject.called == (ENCODED.key.text in caplog.text) == (error is not UnreachableError)
 
 
-def test_nothing_is_read_without_room_for_it() -> None:
+def test_nothing_is_read_without_space_for_it() -> None:
     source = source_of(b"")
     with pytest.raises(TierFullError):
         read_into_ram(source, EXPECTED, new_ram(4_096, 0), timeout_s=0)

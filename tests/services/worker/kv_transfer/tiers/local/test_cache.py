@@ -118,7 +118,7 @@ async def test_a_disk_that_falls_behind_keeps_the_start_of_a_prefix(start_worker
     ]
     cache = worker.storage.tiers.local
     cache.ssd = SsdTier(worker.folder, cap=1 << 30, stall_s=3_600)
-    # There is room for two chunks and the short tail, which is useless without the chunks in between.
+    # There is space for two chunks and the short tail, which is useless without the chunks in between.
     sizes = [part.size for entry in stored for part in entry.chunk.receipts if part.group == FULL]
     cache._free_write_bytes = sizes[0] + sizes[1] + sizes[-1]
     with stalled(os, "pwritev"):

@@ -29,7 +29,7 @@ CHANGES = st.tuples(st.sampled_from([TierKind.RAM, TierKind.SSD]), KEYS, st.samp
 
 @settings(deadline=None, max_examples=60)
 @given(st.lists(st.lists(CHANGES, max_size=12), max_size=6), st.sampled_from([3, 1_000]))
-def test_the_router_catches_up_with_changes_before_and_during_a_listing(batches, max_changes):
+def test_the_router_catches_up_with_changes_before_and_during_a_snapshot(batches, max_changes):
     journal = TierJournal(LAYOUT, FINGERPRINT, page_size=1, max_changes=max_changes)
     index = TierIndex()
     cursor = None
@@ -39,7 +39,7 @@ def test_the_router_catches_up_with_changes_before_and_during_a_listing(batches,
             journal.record(kind, key, present)
             (objects.add if present else objects.discard)((kind, key))
         report = journal.report(cursor)
-        assert sum(len(held.added + held.removed) for held in report.held) <= 3
+        assert sum(len(held.added + held.removed) for held in report.held) <= 3, "one page and two pages of changes"
         index.apply(Heartbeat("w", 1, 1, held=report.held, held_reset=report.reset))
         cursor = report.cursor
     hashes = [key_of(number).hash for number in range(4)]

@@ -92,6 +92,7 @@ def test_disk_errors_are_tier_errors_and_logged_once(
         with pytest.MonkeyPatch.context() as patch:
             for call in calls.split():
                 patch.setattr(call, failing)
+            # Whether an operation fails depends on which system calls are broken. None may raise `OSError`.
             for seed in (2, 3):
                 with suppress(DirectoryError):
                     put(directory, seed)

@@ -73,7 +73,7 @@ def test_any_hung_call_stalls_the_tier_until_it_returns(
             ):
                 with pytest.raises(TierTimeoutError, match="does not respond"):
                     refused()
-        with suppress(TierError):
+        with suppress(TierError):  # Some of the operations notice the stall when their call returns, and some finish.
             stuck.result(TIMEOUT_S)
         assert not any(reported.values())
         ssd._watch.tick(ssd._on_stall_changed)

@@ -205,7 +205,7 @@ def test_a_full_disk_in_the_middle_of_a_write(tmp_path: Path, monkeypatch: pytes
     directory.close()
 
 
-def test_writes_pause_after_a_full_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_writes_are_suspended_after_a_full_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     directory = SsdTier(tmp_path, cap=1 << 30, full_cooldown_s=60.0)
     attempts = Counter[str]()
 
