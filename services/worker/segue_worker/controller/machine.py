@@ -32,7 +32,7 @@ until they are released. A starved request that may preempt nothing gets a starv
 
 Growing reservations
 --------------------
-A reservation covers the input and the next `growth_tokens` of output. With 64 of those, and 64 reserved at first:
+A reservation covers the input and the next `growth_tokens` of output. For example, if `growth_tokens` is 64:
 
     generated   action
     32          Half is used, so the reservation grows to 96. The engine never has to wait for that.
@@ -549,7 +549,8 @@ class WorkerMachine:
     def _check_queue_time(self, event: OfferReceived) -> _Refusal | None:
         """Refuse a new request if the queue is so much longer than the router predicted that it should plan again."""
         offer = event.offer
-        # A stream that has begun would wait for another plan and lose its cached prefix.
+        # A stream that has begun would wait for another plan and lose its cached prefix. A draining worker's offers
+        # get this far only if they continue a stream or a conversation.
         continues_stream = offer.request.resumed or offer.request.prefetch or self.draining
         # A starved request has found no other worker, and a suspect may run on no other.
         has_no_alternative = offer.starved_ms > 0 or offer.suspect

@@ -23,8 +23,9 @@ async def test_a_complete_restore_is_reported_by_tier() -> None:
     restorer = ScriptedRestorer((None, RestoreEnd.DONE))
     async with running(restorer.make_storage) as worker, connect(worker) as router:
         usage = (await (await offer_restore(worker, router)).finish()).usage
+        # Of the 1,500 tokens of the prompt, the stored chunks cover the largest multiple of 16.
         assert (usage.cached_tokens, usage.restored_tokens, usage.computed_tokens) == (1_488, 1_488, 12)
-        assert usage.restored_by_tier == (TierTokens(Tier.SSD, 1_488, 6_000),)
+        assert usage.restored_by_tier == (TierTokens(Tier.SSD, tokens=1_488, bytes=6_000),)
         await worker.wait_idle()
     ranges = [part for chunk in restorer.plans[0].chunks for part in chunk.ranges]
     # The sliding-window group loads only the chunks that overlap its window, [976, 1488).
@@ -67,7 +68,13 @@ async def test_a_restore_that_starts_mid_prompt_needs_the_prefix_on_the_device()
 
 
 @pytest.mark.parametrize(
-    "malformed", [None, Chunk("x", "not hex", 0, 256), Chunk("x", "00" * 32, 0, 299), Chunk("x", "00" * 32, 0, 9999)]
+    "malformed",
+    [
+        None,
+        Chunk("x", "not hex", start=0, end=256),
+        Chunk("x", "00" * 32, start=0, end=299),
+        Chunk("x", "00" * 32, start=0, end=9999),
+    ],
 )
 async def test_chunks_that_do_not_match_the_prompt_are_never_loaded(malformed: Chunk | None) -> None:
     restorer = ScriptedRestorer()

@@ -67,7 +67,7 @@ class Source:
 
 @pytest.fixture
 def source(s3_server: MinioServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Source:
-    monkeypatch.setattr("segue_worker.models.repository._BACKOFF", Backoff(0, 0))
+    monkeypatch.setattr("segue_worker.models.repository._BACKOFF", Backoff(initial_s=0, max_s=0))
     return Source(s3_server, tmp_path / "cache")
 
 
@@ -95,7 +95,7 @@ async def test_only_the_models_files_are_fetched_and_the_hash_is_a_folders(
 async def test_a_listed_name_cannot_leave_the_folder(source: Source, monkeypatch: pytest.MonkeyPatch) -> None:
     """S3 allows such keys, and MinIO does not."""
     names = ("../../../../out.safetensors", "/tmp/out.safetensors", "../config.json")
-    hostile = tuple(ListedObject(f"{source.prefix}/{name}", 1, 0) for name in names)
+    hostile = tuple(ListedObject(f"{source.prefix}/{name}", size=1, modified_ms=0) for name in names)
     real = S3Client.list_objects
     monkeypatch.setattr(S3Client, "list_objects", lambda *arguments: real(*arguments) + hostile)
     assert (await source.open()).repository.sizes.keys() == FILES.keys()

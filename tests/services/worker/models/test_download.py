@@ -93,7 +93,8 @@ def test_a_shard_is_hashed_while_others_are_on_their_way(tmp_path: Path, monkeyp
     monkeypatch.setattr("segue_worker.models.download.tensor_identities", lambda _: first_hashed.set())
 
     def after_the_first(name: str) -> None:
-        assert name == "0.safetensors" or first_hashed.wait(TIMEOUT_S)
+        if name != "0.safetensors":
+            assert first_hashed.wait(TIMEOUT_S)
 
     assert download(repository_that(tmp_path, after_the_first), SHARDS, lambda *_: None).keys() == SHARDS.keys()
 

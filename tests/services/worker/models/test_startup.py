@@ -29,7 +29,7 @@ def http_error(status: int) -> HfHubHTTPError:
 
 @pytest.fixture
 def look_up(monkeypatch: pytest.MonkeyPatch) -> Mock:
-    monkeypatch.setattr("segue_worker.models.repository._BACKOFF", Backoff(0, 0))
+    monkeypatch.setattr("segue_worker.models.repository._BACKOFF", Backoff(initial_s=0, max_s=0))
     monkeypatch.setattr("segue_worker.models.hub.HfApi.model_info", mock := Mock())
     return mock
 

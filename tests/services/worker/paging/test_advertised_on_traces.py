@@ -17,7 +17,7 @@ from segue.continuation.chunking import NATIVE_CHUNKING
 from segue.protocol.messages import AssignmentId, Gone, Tier
 from segue.token_ids import TokenIds
 from segue_router.routing.fleet import Fleet
-from segue_router.routing.match import PrefixMatch, make_variant
+from segue_router.routing.match import make_variant, match_prefix
 from segue_worker.paging.admission import AllocationRequest
 from segue_worker.paging.pool import PagePool
 from segue_worker.paging.sequence import Namespace
@@ -51,13 +51,13 @@ def prompts(requests: Sequence[TraceRequest]) -> Iterator[TokenIds]:
 
 def run(requests: Sequence[TraceRequest], pages: int) -> Iterator[Step]:
     """Run requests one by one on a page pool. No answer comes back unchanged, which is the harder case."""
-    pool = PagePool([GroupSpec("full", 0, pages)], PageSizes())
+    pool = PagePool([GroupSpec("full", window=0, pages=pages)], PageSizes())
     fleet = observe(Fleet(), heartbeat("w"))
     version = 0
     for number, (traced, tokens) in enumerate(zip(requests, prompts(requests), strict=True)):
         request = replace(make_request(1), tokens=tokens)
         assignment = AssignmentId(str(number), 1)
-        matched = PrefixMatch(request, make_variant(MODEL, request), fleet).gpu_tokens("w")
+        matched = match_prefix(request, make_variant(MODEL, request), fleet).gpu_tokens("w")
         pool.reserve(assignment, AllocationRequest(NAMESPACE, tokens, traced.output_tokens + 1), number)
         cached = pool.begin(assignment).start
         pool.computed(assignment, len(tokens) + traced.output_tokens)

@@ -39,7 +39,7 @@ class Worker:
     def fleet(self) -> Fleet:
         """Return this worker and three empty ones, idle and so fast that most choices between them are near ties."""
         resident = self.pool.changes_since(None).added
-        prefill = (PrefillCost(8_192, 0.005),)
+        prefill = (PrefillCost(up_to_tokens=8_192, ms_per_token=0.005),)
         others = [heartbeat(name, prefill=prefill) for name in "abc"]
         return observe(Fleet(), heartbeat("holder", resident=resident, prefill=prefill), *others)
 
