@@ -40,7 +40,7 @@ def check_python() -> None:
 
 def check_gpu(engine: str, python: str) -> None:
     """Exit with the remedy if this machine has a GPU on which the engine could not run with this interpreter."""
-    prerequisites = _prerequisites()
+    prerequisites = _import_from_checkout("segue_cli.embedded.prerequisites")
     if prerequisites.gpus_are_hidden():
         return
     problems = [prerequisites.driver_problem(), prerequisites.old_gpu_problem()]
@@ -50,10 +50,14 @@ def check_gpu(engine: str, python: str) -> None:
         sys.exit("\n".join([*filter(None, problems), prerequisites.USE_THE_CPU]))
 
 
-def _prerequisites() -> ModuleType:
-    """Import the module from the checkout. That comes late, because a very old Python could not parse it."""
-    sys.path.append(str(Path(__file__).resolve().parent))
-    return importlib.import_module("segue_cli.embedded.prerequisites")
+def _import_from_checkout(name: str) -> ModuleType:
+    """Import a module of Segue that needs only the standard library.
+
+    Call this only after `check_python`, because a very old Python could not parse the module.
+    """
+    checkout = Path(__file__).resolve().parent.parent
+    sys.path[:0] = [str(checkout / "cli"), str(checkout / "libs")]  # An installed Segue may be another version.
+    return importlib.import_module(name)
 
 
 def may_erase(folder: Path) -> bool:
@@ -85,8 +89,9 @@ def install_cpu_torch(python: Path, version: str) -> None:
     user's other sources still apply, and pip prefers a build from them such as `+cu130` or `+rocm7.2` to `+cpu`.
     """
     pip = [str(python), "-m", "pip"]
-    prerequisites = _prerequisites()
-    gpu_is_usable = prerequisites.has_nvidia_driver() and not prerequisites.driver_problem()
+    nvidia = _import_from_checkout("segue.nvidia")
+    prerequisites = _import_from_checkout("segue_cli.embedded.prerequisites")
+    gpu_is_usable = nvidia.has_nvidia_driver() and not prerequisites.driver_problem()
     if gpu_is_usable or f"Version: {version}" in _output([*pip, "show", "torch"]):
         return
     if re.search(r"\.(index-url=|no-index='(1|true|yes|on))", _output([*pip, "config", "list"]), re.IGNORECASE):

@@ -20,13 +20,14 @@ import typer
 from rich.console import Console
 
 from segue.contracts.v1 import catalog_pb2_grpc, router_pb2_grpc
+from segue.secrets.definitions import KEYS_FILE
 from segue.service.access import Role
 from segue.service.channel import open_catalog_channel, open_channel
 from segue.service.errors import StartError, read_error
 from segue.service.failover import FailoverChannel
 from segue.service.transport import Transport
 from segue_cli.discovery import DEFAULT_STATE, DiscoveryError, LocalCluster, find_cluster, running_clusters
-from segue_cli.embedded.state import KEYS_FILE, load_tenant_secret
+from segue_cli.embedded.state import load_tenant_secret
 from segue_cli.keys.editor import KeysInFile, KeyStore
 
 T = TypeVar("T")

@@ -17,7 +17,8 @@ from urllib.parse import urlsplit
 
 from rich.progress import BarColumn, Progress, SpinnerColumn, TextColumn, TimeElapsedColumn
 
-from segue.service.settings import is_loopback
+from segue.secrets.definitions import KEYS_FILE
+from segue.service.settings import is_loopback, is_wildcard
 from segue_cli.connection import NO_API_KEY, Target, console
 from segue_cli.discovery import LocalCluster, announce
 from segue_cli.embedded.children import ChildFailedError
@@ -25,10 +26,9 @@ from segue_cli.embedded.cluster import START_ERRORS, Cluster, ClusterSpec, run_c
 from segue_cli.embedded.logs import ClusterLogs
 from segue_cli.embedded.placement import Placement
 from segue_cli.embedded.ports import join_address, port_is_free
-from segue_cli.embedded.state import KEYS_FILE, clear_state, load_api_key, lock_state
+from segue_cli.embedded.state import clear_state, load_api_key, lock_state
 
 DEFAULT_PORT = 8_000
-_WILDCARDS = {"0.0.0.0": "any IPv4 address of this machine", "::": "any IPv6 address of this machine"}  # noqa: S104
 
 
 def default_port(host: str) -> int:
@@ -247,7 +247,10 @@ def _network_note(cluster: Cluster) -> str:
         access = "Other machines reach the API only through a proxy. This one serves it with TLS:"
         proxied = target
     else:
-        address = _WILDCARDS.get(host, host)
+        address = host
+        if is_wildcard(join_address(host, 0)):
+            family = "IPv6" if ":" in host else "IPv4"
+            address = f"any {family} address of this machine"
         access = (
             f"Other machines reach the API at port {port} of {address}. It is plain HTTP, so keys and prompts\n"
             "cross the network unencrypted. For TLS, start with --host 127.0.0.1 instead, behind a proxy such as this:"

@@ -11,6 +11,7 @@ import os
 import subprocess
 from typing import TypedDict
 
+from segue.nvidia import has_nvidia_driver
 from segue_cli.embedded import prerequisites
 from segue_cli.embedded.placement import Gpu
 
@@ -54,7 +55,7 @@ def find_gpus(device: str, python: str, *, needs_compiler: bool) -> tuple[Gpu, .
     """
     if device == "cpu":
         return ()
-    if device == "auto" and (prerequisites.gpus_are_hidden() or not prerequisites.has_nvidia_driver()):
+    if device == "auto" and (prerequisites.gpus_are_hidden() or not has_nvidia_driver()):
         return ()
     listed = _list_gpus(python)
     if needs_compiler:

@@ -17,14 +17,8 @@ _CUDA_VERSION = 13
 """The major version of CUDA in the pinned builds of PyTorch and vLLM."""
 _OLDEST_DRIVER = 580
 _OLDEST_COMPUTE_CAPABILITY = 7.5
-_DRIVER_FILES = ("/dev/nvidiactl", "/usr/lib/wsl/lib/libcuda.so.1")  # A container or WSL2 may lack nvidia-smi.
 _PRINT_HEADERS = "import sysconfig; print(sysconfig.get_python_version(), sysconfig.get_path('include'))"
 _TIMEOUT_S = 60.0
-
-
-def has_nvidia_driver() -> bool:
-    """Return whether this machine has NVIDIA's driver. Its GPUs may still be unusable or missing."""
-    return shutil.which("nvidia-smi") is not None or any(Path(path).exists() for path in _DRIVER_FILES)
 
 
 def gpus_are_hidden() -> bool:

@@ -8,6 +8,7 @@ import urllib.request
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
+from segue.service.settings import is_wildcard
 from segue_cli.embedded.children import ChildSpec
 from segue_cli.embedded.placement import Gpu
 from segue_cli.embedded.ports import LOOPBACK, free_ports, join_address
@@ -17,7 +18,6 @@ _PROBE_TIMEOUT_S = 5.0
 _READY_TIMEOUT_S = 1_800.0
 # A stopping worker first publishes the KV cache of which it has the only copy.
 _STOP_TIMEOUT_S = 40.0
-_LOOPBACK_OF = {"0.0.0.0": LOOPBACK, "[::]": "[::1]"}  # noqa: S104
 
 
 @dataclass(frozen=True)
@@ -41,8 +41,11 @@ class ServiceAddress:
     @property
     def local_target(self) -> str:
         """The address at which a client on this machine reaches `target`, which may stand for all addresses."""
+        if not is_wildcard(self.target):
+            return self.target
         host, _, port = self.target.rpartition(":")
-        return f"{_LOOPBACK_OF.get(host, host)}:{port}"
+        loopback = "[::1]" if ":" in host else LOOPBACK
+        return f"{loopback}:{port}"
 
     @property
     def metrics_url(self) -> str:

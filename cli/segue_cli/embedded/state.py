@@ -27,8 +27,7 @@ from pathlib import Path
 from segue.continuation.keys import KEY_VERSION
 from segue.disk import sync_to_disk
 from segue.secrets.api_keys import first_keys_file, generate_key, key_digest
-
-KEYS_FILE = "keys.toml"
+from segue.secrets.definitions import KEYS_FILE
 
 _KNOWN_ENTRIES = frozenset({"etcd", "s3", "workers", "logs", "tenant.secret", "api.key", KEYS_FILE, "lock"})
 _DISK_SHARE = 0.25

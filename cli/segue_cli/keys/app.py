@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import os
 import re
-import shlex
 from contextlib import suppress
 from dataclasses import asdict, replace
 from typing import Annotated
@@ -18,7 +16,7 @@ from segue.continuation import tenancy
 from segue.secrets.api_keys import DIGEST_PREFIX, KEY_ID_DIGITS, generate_key, key_digest
 from segue.service.settings import SIZE_PATTERN
 from segue_cli.connection import Connection, fail
-from segue_cli.keys.editor import Draft, KeysInFile
+from segue_cli.keys.editor import Draft
 from segue_cli.options import Json, connected
 from segue_cli.output import print_json
 from segue_ingress.tenants.keys_file import MAX_LIMIT, Limits
@@ -40,13 +38,12 @@ def create(cluster: Connection, tenant: TenantId) -> None:
         draft.keys[key_digest(key)] = tenant
 
     store = cluster.keys()
-    is_new_file = isinstance(store, KeysInFile) and not os.path.exists(store.path)  # noqa: PTH110 - never raises
+    setup_note = store.setup_note()  # Ask before the edit, which creates the file.
     store.edit(add_key, create=True)
     print(key)
     _report(f"Created key {key_digest(key)[:KEY_ID_DIGITS]} for {tenant} in {store.name}. It cannot be shown again.")
     _report(store.delay_note)
-    if is_new_file:
-        _report(f"To require keys, start the cluster with `segue up --keys {shlex.quote(store.name)}`.")
+    _report(setup_note)
 
 
 @app.command("list")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import fcntl
 import json
 import os
+import shlex
 import tempfile
 from collections.abc import Callable, Iterator, Mapping, MutableMapping
 from contextlib import contextmanager
@@ -33,17 +34,22 @@ class KeyStoreError(Exception):
 
 
 class KeyStore(Protocol):
-    """The place of a keys file. Its methods raise `KeyStoreError`.
+    """Reads and edits one keys file, wherever it is stored. The methods raise `KeyStoreError`.
+
+    `KeysInFile` implements this for a file on this machine, and `kubernetes.connection.KeysInSecret` for a Secret.
 
     Attributes:
-        name: What messages call it.
-        delay_note: A sentence on when a change takes effect, unless it does so at once.
+        name: How messages refer to the keys file: its path, or its Secret and namespace.
+        delay_note: A sentence that tells the user when a change takes effect. It is empty if there is no delay.
     """
 
     name: str
     delay_note: str
 
     def read(self) -> KeysFile: ...
+
+    def setup_note(self) -> str:
+        """Return a sentence on how to make a cluster use the keys file, if that file is yet to be created, or ""."""
 
     def edit(self, change: Callable[[Draft], T], *, create: bool = False) -> T:
         """Apply a change as `apply_change` does, and return its result. Nothing is written if it raises.
@@ -64,6 +70,11 @@ class KeysInFile:
     def read(self) -> KeysFile:
         with self._reporting_errors():
             return parse(self.path, read_text(self.path))
+
+    def setup_note(self) -> str:
+        if os.path.exists(self.path):  # noqa: PTH110 - unlike `Path.exists`, this never raises
+            return ""
+        return f"To require keys, start the cluster with `segue up --keys {shlex.quote(self.name)}`."
 
     def edit(self, change: Callable[[Draft], T], *, create: bool = False) -> T:
         with self._reporting_errors():

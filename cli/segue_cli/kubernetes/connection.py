@@ -189,6 +189,9 @@ class KeysInSecret:
         except KeysFileError as error:
             raise self._invalid(error) from None
 
+    def setup_note(self) -> str:
+        return ""  # The chart creates the Secret and mounts it.
+
     def edit(self, change: Callable[[Draft], T], *, create: bool = False) -> T:
         for _ in range(_MAX_EDIT_ATTEMPTS):
             secret = self._fetch()

@@ -121,6 +121,12 @@ def _check_http_endpoint(value: str) -> str:
     return value
 
 
+def is_wildcard(address: str) -> bool:
+    """Return whether HOST:PORT stands for all of this machine's addresses, which other machines cannot dial."""
+    host = address.rpartition(":")[0].strip("[]")
+    return host in ("0.0.0.0", "::", "")  # noqa: S104 - compared, not bound
+
+
 def is_loopback(address: str) -> bool:
     """Return whether only this machine can reach HOST:PORT. No hostname counts except localhost."""
     host = address.rpartition(":")[0].strip("[]")

@@ -35,7 +35,9 @@ async def test_the_caches_share_one_limit(
 ) -> None:
     monkeypatch.setattr("shutil.disk_usage", lambda _path: Mock(free=free_gib * GIB))
     catalog, started = await settings_at_start(ClusterSpec(tmp_path, models, workers))
-    bucket_bytes = BUCKET_OVERSHOOT * catalog.cache_budget_bytes + catalog.temporary_image_bytes + catalog.decision_bytes
+    bucket_bytes = (
+        BUCKET_OVERSHOOT * catalog.cache_budget_bytes + catalog.temporary_image_bytes + catalog.decision_bytes
+    )
     ssd_bytes = sum(worker.chunk_dir_cap for worker in started)
     assert 0.9 * limit_gib < (bucket_bytes + ssd_bytes) / GIB < limit_gib
 

@@ -15,11 +15,11 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from typer.testing import CliRunner
 
+from segue import nvidia
 from segue.service.settings import load
 from segue_cli import up
 from segue_cli.__main__ import app
 from segue_cli.demo.command import demo_spec
-from segue_cli.embedded import prerequisites
 from segue_cli.embedded.children import ChildSpec
 from segue_cli.embedded.cluster import Cluster, ClusterSpec
 from segue_cli.embedded.prerequisites import compiler_problem, driver_problem
@@ -65,7 +65,7 @@ def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Machine:
     monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
     monkeypatch.setenv("CC", "true")
-    monkeypatch.setattr(prerequisites, "_DRIVER_FILES", (tmp_path / "nvidiactl",))
+    monkeypatch.setattr(nvidia, "_DRIVER_FILES", (tmp_path / "nvidiactl",))
     # The stand-ins hide a real machine's nvidia-smi only if they include one.
     which = shutil.which
     monkeypatch.setattr(shutil, "which", lambda name: which(name, path=tmp_path if name == "nvidia-smi" else None))

@@ -10,14 +10,14 @@ import socket
 from ipaddress import IPv4Address, IPv6Address, ip_address
 
 from segue.service.errors import StartError
+from segue.service.settings import is_wildcard
 
 _RESOLVE_TIMEOUT_S = 5.0
-_WILDCARDS = ("0.0.0.0", "::", "")  # noqa: S104 - compared, not bound
 
 
 def advertised_address(address: str) -> str:
     """Replace a wildcard host in HOST:PORT, which other machines cannot dial, with this machine's host name."""
-    if _host_of(address) in _WILDCARDS:
+    if is_wildcard(address):
         return f"{socket.gethostname()}:{address.rpartition(':')[2]}"
     return address
 
@@ -32,7 +32,7 @@ async def check_advertised_address(*, listen: str, advertise: str, catalogs: str
 
     # Debian resolves a machine's own name to 127.0.1.1, but other machines resolve it to the real address. So that name
     # is fine, unless the worker also listens only on the address that the name has here.
-    listens_only_on_host = not advertise and _host_of(listen) not in _WILDCARDS
+    listens_only_on_host = not advertise and not is_wildcard(listen)
     if _is_own_name(host) and not listens_only_on_host:
         return
 

@@ -1,21 +1,10 @@
-"""Warnings for a worker that runs, but more slowly than its machine's GPU would allow. Both engines use them."""
+"""Startup warnings of the native and vLLM engines, for a worker that runs more slowly than its GPU would allow."""
 
 from __future__ import annotations
-
-import shutil
-from pathlib import Path
 
 from segue.service.logs import get_logger
 
 log = get_logger(__name__)
-
-_DRIVER_DEVICE = Path("/dev/nvidiactl")
-
-
-def has_nvidia_driver() -> bool:
-    """Return whether this machine or container has NVIDIA's driver, whether or not PyTorch can use it."""
-    # WSL2 has the program, but not the device file.
-    return _DRIVER_DEVICE.exists() or shutil.which("nvidia-smi") is not None
 
 
 def warn_of_unused_gpu(cause: str, remedy: str) -> None:

@@ -7,8 +7,9 @@ from contextlib import contextmanager
 
 import torch
 
+from segue.nvidia import has_nvidia_driver
 from segue.service.errors import StartError
-from segue_worker.engines.gpu_warnings import has_nvidia_driver, warn_of_unused_gpu
+from segue_worker.engines.gpu_warnings import warn_of_unused_gpu
 from segue_worker.engines.native.copies import CUDA_SCRATCH_BYTES
 from segue_worker.engines.native.model.load import resolve_device
 from segue_worker.settings import WorkerSettings

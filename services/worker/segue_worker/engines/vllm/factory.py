@@ -14,6 +14,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from segue.models.errors import ModelError
+from segue.nvidia import has_nvidia_driver
 from segue.protocol.catalog_facts import Model
 from segue.s3.async_client import AsyncS3Client
 from segue.s3.settings import to_s3_config
@@ -22,7 +23,7 @@ from segue.service.errors import StartError
 from segue.service.logs import get_logger
 from segue.service.startup import startup_phase
 from segue_worker.engines.base import EngineInfo, catalog_groups
-from segue_worker.engines.gpu_warnings import has_nvidia_driver, warn_of_unused_gpu
+from segue_worker.engines.gpu_warnings import warn_of_unused_gpu
 from segue_worker.engines.vllm.engine import VllmEngine
 from segue_worker.engines.vllm.host import protocol
 from segue_worker.engines.vllm.identity import identify

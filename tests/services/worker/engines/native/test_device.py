@@ -10,8 +10,8 @@ import pytest
 import torch
 from transformers import LlamaConfig
 
+from segue import nvidia
 from segue.service.errors import StartError
-from segue_worker.engines import gpu_warnings
 from segue_worker.engines.native import factory
 from segue_worker.engines.native.device import choose_device, choose_kv_cache_bytes, explain_cuda_errors
 from segue_worker.engines.native.model.descriptor import describe
@@ -34,7 +34,7 @@ def driver(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Path:
     """The device file of a driver that PyTorch cannot use."""
     (device_file := tmp_path / "nvidiactl").touch()
     monkeypatch.setenv("PATH", str(tmp_path))
-    monkeypatch.setattr(gpu_warnings, "_DRIVER_DEVICE", device_file)
+    monkeypatch.setattr(nvidia, "_DRIVER_FILES", (device_file,))
     monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
     monkeypatch.setattr(torch.cuda, "init", Mock(side_effect=RuntimeError("The NVIDIA driver is too old\nmore advice")))
     return device_file
@@ -68,7 +68,7 @@ def test_the_cpu_gets_no_warning_if_it_was_asked_for_or_there_is_no_driver(
 
 def test_a_driver_is_also_recognized_by_its_program(driver: Path) -> None:
     driver.rename(driver.with_name("nvidia-smi")).chmod(0o755)
-    assert gpu_warnings.has_nvidia_driver()
+    assert nvidia.has_nvidia_driver()
 
 
 def test_loading_a_model_turns_off_cudnn_attention(folders: dict[str, Path]) -> None:
