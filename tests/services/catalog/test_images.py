@@ -147,7 +147,7 @@ async def test_an_temporary_image_goes_after_a_day_and_is_asked_for_well_before(
 
 @pytest.mark.parametrize("limit", ["idle_hours", "max_age_hours"])
 async def test_a_shorter_retention_applies_to_temporary_images(scene: Scene, limit: str) -> None:
-    await scene.set_retention(0, **{limit: 2})
+    await scene.set_retention(tenant=0, **{limit: 2})
     await scene.send(1)
     await scene.send(1, owner=OTHER_OWNER)
     await scene.send(2, **STORED)
@@ -155,7 +155,7 @@ async def test_a_shorter_retention_applies_to_temporary_images(scene: Scene, lim
 
 
 async def test_many_stored_responses_do_not_postpone_the_expiry_of_temporary_images(scene: Scene) -> None:
-    await scene.set_retention(0, idle_hours=2)
+    await scene.set_retention(tenant=0, idle_hours=2)
     await scene.send(1)
     await scene.send(2, **STORED)
     await scene.respond(1)
@@ -204,7 +204,7 @@ async def test_a_copy_of_the_bucket_that_resets_all_times_keeps_the_images_of_re
     assert not await scene.after(HOUR_MS)
 
 
-async def test_a_collection_never_takes_an_image_that_is_being_held() -> None:
+async def test_a_collection_never_takes_an_image_that_is_being_pinned() -> None:
     """The first image is as old as a temporary one may be, and the second is inherited from an expiring response."""
     for number in itertools.count(1):
         scene = Scene()
@@ -221,7 +221,7 @@ async def test_a_collection_never_takes_an_image_that_is_being_held() -> None:
     assert number > 10
 
 
-async def test_held_images_fill_the_quota_and_deleting_their_responses_frees_it(scene: Scene) -> None:
+async def test_pinned_images_fill_the_quota_and_deleting_their_responses_frees_it(scene: Scene) -> None:
     limited = STORED | {"quota_bytes": 3 * UNIT}
     await scene.send(1, **limited)
     await scene.respond(1)
@@ -247,7 +247,7 @@ async def test_uploads_that_the_bucket_refuses_do_not_use_up_the_quota(scene: Sc
     assert await scene.used() == 1
 
 
-async def test_nothing_is_held_if_responses_are_not_stored(scene: Scene) -> None:
+async def test_nothing_is_pinned_if_responses_are_not_stored(scene: Scene) -> None:
     scene.settings["response_days"] = 0
     await scene.send(1, 2, **STORED, quota_bytes=1)
     assert len([key for key in scene.objects if key.startswith("images/")]) == 2
@@ -342,9 +342,9 @@ async def test_a_purge_removes_an_upload_that_races_its_first_pass_and_reports_e
         if not scene.images() and (number := next(numbers)) >= lowest:
             await scene.send(number, **STORED)
 
-    result = await scene.purge(0, partial(upload_once_purged, 999))
+    result = await scene.purge(tenant=0, hook=partial(upload_once_purged, 999))
     assert len(result.collected) == 2 and not result.data_left and scene.is_empty()
-    assert (await scene.purge(0, partial(upload_once_purged, 0))).data_left
+    assert (await scene.purge(tenant=0, hook=partial(upload_once_purged, 0))).data_left
 
 
 async def test_after_a_purge_no_file_holds_the_tenants_images(catalog: RunningCatalog, s3_server: MinioServer) -> None:
@@ -368,7 +368,7 @@ async def test_after_a_purge_no_file_holds_the_tenants_images(catalog: RunningCa
     assert await catalog.objects() == {image_key(OTHER_OWNER, f"{1:034x}")}
 
 
-async def test_maintenance_leaves_held_images_and_foreign_objects_alone(catalog: RunningCatalog) -> None:
+async def test_maintenance_leaves_pinned_images_and_foreign_objects_alone(catalog: RunningCatalog) -> None:
     await catalog.stub.KeepImages(request([1, 2], b"file", **STORED))
     await catalog.stub.PutResponse(responses_pb2.PutResponseRequest(owner=OWNER, id=response_id(1)))
     for key in ("images/logo.png", "images/site/logo.png", image_key(OWNER, "notes.txt")):

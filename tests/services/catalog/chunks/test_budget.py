@@ -22,18 +22,23 @@ SECOND = "22" * 16
 async def test_merging_keeps_the_totals_and_forgets_empty_tenants(etcd: EtcdClient, prefix: str) -> None:
     keys = Keys(prefix)
     counter = UsageCounter(etcd, keys)
-    for change in (Usage(7, 2), Usage(7, 2), Usage(-3, -1)):  # More entries than fit into one transaction.
+    for change in (
+        Usage(bytes=7, chunks=2),
+        Usage(bytes=7, chunks=2),
+        Usage(bytes=-3, chunks=-1),
+    ):  # More entries than fit into one transaction.
         await etcd.transact(success=[write for _ in range(50) for write in counter.writes({FIRST: change})])
-    for change in (Usage(5, 1), Usage(-5, -1)):
+    for change in (Usage(bytes=5, chunks=1), Usage(bytes=-5, chunks=-1)):
         await etcd.transact(success=counter.writes({SECOND: change}))
-    for merge, entries in ((False, 152), (True, 2), (True, 1), (True, 1)):
-        assert await counter.read(merge=merge) == {FIRST: Usage(550, 150)}
+    # The first merge drops the second tenant, and leaves one sum for each of the first tenant's two transactions.
+    for merge, entries in ((False, 3 * 50 + 2), (True, 2), (True, 1), (True, 1)):
+        assert await counter.read(merge=merge) == {FIRST: Usage(bytes=50 * (7 + 7 - 3), chunks=50 * (2 + 2 - 1))}
         assert sum([len(page) async for page in etcd.scan(keys.usage_deltas())]) == entries
 
 
 @pytest.mark.parametrize("safeguarded", [True, False])
 async def test_concurrent_merges_count_each_entry_once(safeguarded: bool) -> None:
-    cluster = MemoryCatalog(unchecked=() if safeguarded else ["ledger"])
+    cluster = MemoryCatalog(unchecked=() if safeguarded else ["usage_deltas"])
     for sequence in ("main", "early_fork"):
         await cluster.checkpoint(chain_of(sequence))
     before = cluster.counted_usage()
@@ -47,22 +52,29 @@ async def test_merge_between_two_pages_does_not_change_a_reading() -> None:
     cluster = MemoryCatalog()
     counter = cluster.process().records.usage_counter
     for _ in range(21):
-        cluster.etcd.transact((), [write for _ in range(100) for write in counter.writes({FIRST: Usage(1, 1)})], ())
-    cluster.etcd.transact((), counter.writes({SECOND: Usage(1, 1)}), ())
+        cluster.etcd.transact(
+            (), [write for _ in range(100) for write in counter.writes({FIRST: Usage(bytes=1, chunks=1)})], ()
+        )
+    cluster.etcd.transact((), counter.writes({SECOND: Usage(bytes=1, chunks=1)}), ())
     hook = BeforeRequest(2, partial(counter.read, merge=True))
-    assert await cluster.process(hook).records.usage_counter.read() == {FIRST: Usage(2_100, 2_100), SECOND: Usage(1, 1)}
+    assert await cluster.process(hook).records.usage_counter.read() == {
+        FIRST: Usage(bytes=2_100, chunks=2_100),
+        SECOND: Usage(bytes=1, chunks=1),
+    }
     assert hook.fired
 
 
 async def test_tenants_share_the_transactions_of_a_merge() -> None:
     cluster = MemoryCatalog()
-    changes = {f"{number:032x}": Usage(1, 1) for number in range(66)}
+    changes = {f"{number:032x}": Usage(bytes=1, chunks=1) for number in range(66)}
     counter = cluster.process().records.usage_counter
     for _ in range(2):
         cluster.etcd.transact((), counter.writes(changes), ())
     revision = cluster.etcd.revision
-    assert await counter.read(merge=True) == cluster.counted_usage() == dict.fromkeys(changes, Usage(2, 2))
-    assert (cluster.etcd.revision - revision, len(cluster.etcd.under(cluster.keys.usage_deltas()))) == (2, 66)
+    assert await counter.read(merge=True) == cluster.counted_usage() == dict.fromkeys(changes, Usage(bytes=2, chunks=2))
+    # A tenant takes two deletions and one write, so 33 tenants fit into a transaction of 100 operations.
+    assert cluster.etcd.revision - revision == 2
+    assert len(cluster.etcd.under(cluster.keys.usage_deltas())) == 66
 
 
 @pytest.mark.parametrize("kept", [0, 3])
@@ -123,4 +135,4 @@ async def test_uploads_are_refused_above_70_percent_of_etcds_quota(
 
 
 def test_small_etcd_lowers_the_budget_in_chunks() -> None:
-    assert MemoryCatalog().process(etcd_quota_bytes=8 << 20).records.budget.limit.chunks == 8_192
+    assert MemoryCatalog().process(etcd_quota_bytes=8 << 20).records.budget.limit.chunks == 8_192  # One per KiB.

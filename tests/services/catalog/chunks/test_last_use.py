@@ -6,8 +6,12 @@ import pytest
 
 from segue.contracts.v1 import chunks_pb2
 from tests.services.catalog.support.factories import FULL, Tenant, make_tokens
-from tests.services.catalog.support.memory_catalog import TENANTS, BeforeRequest, MemoryCatalog, chain_of
-from tests.services.catalog.support.memory_stores import no_hook
+from tests.services.catalog.support.memory_catalog import (
+    TENANTS,
+    MemoryCatalog,
+    RequestCounter,
+    chain_of,
+)
 from tests.services.catalog.support.server import RunningCatalog, invalid_field
 
 
@@ -22,10 +26,11 @@ async def test_search_finds_the_end_of_a_stored_prefix_of_any_length() -> None:
     for stored in range(len(prompt) + 1):
         await cluster.write_records(tenant, prompt[:stored][-1:])
         cluster.now_ms += 1
-        counter = BeforeRequest(0, no_hook)
+        counter = RequestCounter()
         await cluster.use(prompt, counter)
         assert just_used(cluster) == {chunk.hash for chunk in prompt[:stored][-1:]}
-        assert len(cluster.records()) == stored and counter.requests <= 8
+        assert len(cluster.records()) == stored
+        assert counter.requests <= 8  # One probe of the end, five to bisect 17 chunks, one read and one write.
     assert counter.requests == 3, "a stored prompt takes one probe, one read and one write"
     cluster.assert_consistent()
 

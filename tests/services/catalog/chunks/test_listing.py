@@ -63,11 +63,11 @@ async def test_every_filter_selects_the_same_chunks_at_any_page_size(catalog: Ru
 async def test_published_chunks_are_listed_in_full_and_marked_ones_not_at_all(
     catalog: RunningCatalog, chain: list[chunks_pb2.Chunk]
 ) -> None:
-    def condemn(record: Record) -> bool:
+    def mark(record: Record) -> bool:
         record.mark_for_deletion(record.chunk.objects)
         return True
 
-    await catalog.servicer.records.update([catalog.keys.chunk(chain[0].owner, chain[0].hash)], condemn)
+    await catalog.servicer.records.update([catalog.keys.chunk(chain[0].owner, chain[0].hash)], mark)
     found = await list_all(catalog)
     for chunk in found:
         chunk.ClearField("created_ms")

@@ -15,6 +15,7 @@ HASHES = sorted(bytes([first]) + bytes(30) + bytes([last]) for first in (0, 64, 
 HASHES.append(b"\xff" * 32)
 
 
+# A page has 3 records here, and a range is meant to fill 80 % of it, so there is one range per 2.4 counted chunks.
 @pytest.mark.usefixtures("small_batches")
 @pytest.mark.parametrize("owner", ["11" * 16, "11" * 15 + "ff"])
 @pytest.mark.parametrize(("in_counter", "num_ranges"), [(0, 1), (-5, 1), (10, 4), (17, 7), (120, 50)])
@@ -23,7 +24,9 @@ async def test_scan_is_complete_whatever_the_usage_counter_says(owner: str, in_c
     records = cluster.process().records
     neighbours = (f"{int(owner, 16) + step:032x}" for step in (-1, 1))
     writes = [Put(cluster.keys.chunk(name) + raw, b"") for name in (owner, *neighbours) for raw in HASHES]
-    await records.etcd.transact(success=[*writes, *records.usage_counter.writes({owner: Usage(0, in_counter)})])
+    await records.etcd.transact(
+        success=[*writes, *records.usage_counter.writes({owner: Usage(bytes=0, chunks=in_counter)})]
+    )
     keys = [cluster.keys.chunk(owner) + raw for raw in HASHES]
 
     with patch.object(records.etcd, "read", wraps=records.etcd.read) as read:

@@ -46,7 +46,7 @@ async def test_rules_change_with_each_purge_retention_and_collection() -> None:
     retention = maintenance_pb2.SetRetentionRequest(retention=maintenance_pb2.Retention(owner=OWNER, idle_hours=1))
     rules = await servicer.cleanup.rules("")
     assert rules.retentions.default_retention.idle_hours == 72
-    for change in (cluster.purge(0), servicer.retentions.set(retention), cluster.collect()):
+    for change in (cluster.purge(tenant=0), servicer.retentions.set(retention), cluster.collect()):
         assert await servicer.cleanup.rules(rules.version) == cleanup_pb2.CleanupRules(version=rules.version)
         await change
         previous = rules
@@ -54,7 +54,7 @@ async def test_rules_change_with_each_purge_retention_and_collection() -> None:
         assert rules.version != previous.version
     assert list(rules.retentions.owners) == [retention.retention]
 
-    await cluster.purge(0)
+    await cluster.purge(tenant=0)
     (purge,) = (await servicer.cleanup.rules(rules.version)).purges
     assert purge.owner == OWNER and purge.serial != rules.purges[0].serial
 
@@ -63,7 +63,7 @@ async def test_rules_change_with_each_purge_retention_and_collection() -> None:
 @pytest.mark.parametrize("loses_data", [False, True])
 async def test_a_confirmation_never_covers_a_later_purge(jump_ms: int, loses_data: bool) -> None:
     cluster = MemoryCatalog()
-    await cluster.purge(0)
+    await cluster.purge(tenant=0)
     old = await cluster.process().cleanup.rules("")
     late = cleanup_pb2.ConfirmPurgesRequest(worker="w", version=old.version)
     await cluster.process().cleanup.confirm(late)
@@ -71,7 +71,7 @@ async def test_a_confirmation_never_covers_a_later_purge(jump_ms: int, loses_dat
         cluster.etcd = EtcdState()
     cluster.now_ms += jump_ms
     await cluster.process().workers.register(registration("w", make_model(FINGERPRINT)))
-    assert (await cluster.purge(0)).pending
+    assert (await cluster.purge(tenant=0)).pending
     await cluster.process().cleanup.confirm(late)
     assert await pending(cluster) == {"w": PENDING_REASON_UNCONFIRMED}
     assert (await cluster.process().cleanup.rules("")).purges[0].serial != old.purges[0].serial
@@ -90,11 +90,11 @@ async def test_a_new_worker_learns_a_lower_bound_of_each_purges_age() -> None:
         await cleanup.order_purge(f"{number:032x}")
         cluster.etcd.remaining_s[cluster.etcd.last_lease] -= age_s
     cluster.now_ms += HOUR_MS
-    assert await ages_s() == [0, 99, 2_999]
+    assert await ages_s() == [0, 99, 2_999]  # A second is subtracted, because etcd rounds a lease's time down.
     with patch("segue_catalog.facts.cleanup._MAX_AGE_READS", 2):
         assert await ages_s() == [0, 99, 99]
     cluster.etcd.expire_leases()
-    assert await ages_s() == [86_399] * 3
+    assert await ages_s() == [86_399] * 3  # The leases last a day.
 
 
 async def test_purge_is_pending_until_each_worker_and_volume_has_confirmed() -> None:
@@ -107,7 +107,7 @@ async def test_purge_is_pending_until_each_worker_and_volume_has_confirmed() -> 
             await workers.deregister(registration_pb2.DeregisterRequest(worker=worker, epoch=registered.epoch))
     assert not await pending(cluster)
 
-    assert len((await cluster.purge(0)).pending) == 3
+    assert len((await cluster.purge(tenant=0)).pending) == 3
     down = {"stopped-ssd": PENDING_REASON_WORKER_DOWN}
     assert await pending(cluster) == {"ssd": PENDING_REASON_UNCONFIRMED, "ram": PENDING_REASON_UNCONFIRMED} | down
     await confirm(cluster, "ssd", "a", {OWNER: PENDING_REASON_IN_USE})
@@ -132,7 +132,7 @@ async def test_purge_waits_for_a_worker_without_a_lease_while_routers_may_use_it
     assert [call.args for call in extend.call_args_list] == [(registered.lease_id,), (longer_lease,)]
 
     cluster.etcd.revoke(registered.lease_id)
-    await cluster.purge(0)
+    await cluster.purge(tenant=0)
     assert await pending(cluster) == {"w": PENDING_REASON_UNCONFIRMED}
     cluster.etcd.revoke(longer_lease)
     assert await pending(cluster) == ({"w": PENDING_REASON_WORKER_DOWN} if volume_id else {})
@@ -143,7 +143,7 @@ async def test_purge_does_not_wait_for_a_worker_that_deregistered_after_losing_i
     workers = cluster.process().workers
     registered = await workers.register(registration("w", make_model(FINGERPRINT), volume_id=""))
     cluster.etcd.revoke(registered.lease_id)
-    await cluster.purge(0)
+    await cluster.purge(tenant=0)
     await workers.deregister(registration_pb2.DeregisterRequest(worker="w", epoch=registered.epoch - 1))
     assert await pending(cluster) == {"w": PENDING_REASON_UNCONFIRMED}
     await workers.deregister(registration_pb2.DeregisterRequest(worker="w", epoch=registered.epoch))
@@ -153,7 +153,7 @@ async def test_purge_does_not_wait_for_a_worker_that_deregistered_after_losing_i
 async def test_volume_is_forgotten_after_a_week_without_a_worker() -> None:
     cluster = MemoryCatalog()
     await confirm(cluster, "w", "a")
-    await cluster.purge(0)
+    await cluster.purge(tenant=0)
     for elapsed_ms, expected in ((7 * DAY_MS - 1, {"w": PENDING_REASON_WORKER_DOWN}), (1, {})):
         cluster.now_ms += elapsed_ms
         await cluster.collect()
@@ -176,7 +176,7 @@ async def test_purge_removes_what_a_worker_uploads_before_it_confirms() -> None:
 
 async def test_workers_that_ask_together_share_one_reading_of_the_rules() -> None:
     cluster = MemoryCatalog()
-    await cluster.purge(0)
+    await cluster.purge(tenant=0)
     servicer = cluster.process(lambda: asyncio.sleep(0))
     with patch.object(servicer.retentions, "list_all", wraps=servicer.retentions.list_all) as list_all:
         first, *others = await asyncio.gather(*(servicer.cleanup.rules("outdated") for _ in range(5)))

@@ -16,7 +16,7 @@ async def test_stored_keys_and_values_are_stable() -> None:
     (chunk,) = tenant.chain(OTHER_TOKENS[:256], groups=[FULL])
     await servicer.workers.register(registration("w", make_model(FINGERPRINT), volume_id="v"))
     await cluster.checkpoint([chunk])
-    await cluster.set_retention(0, idle_hours=1)
+    await cluster.set_retention(tenant=0, idle_hours=1)
     await cluster.collect()
     await servicer.upkeep.measure_cache()
 

@@ -47,9 +47,11 @@ async def test_dry_run_reports_what_the_real_run_removes(catalog: RunningCatalog
     predicted = await catalog.collect(dry_run=True)
     assert len(await catalog.chunks()) == 4
     actual = await catalog.collect()
-    assert sorted(predicted.collected, key=str) == sorted(actual.collected, key=str) and len(actual.collected) == 6
+    assert sorted(predicted.collected, key=str) == sorted(actual.collected, key=str)
+    # Four chunks have expired. Each has two objects, and so has the chunk that was uploaded but never published.
+    assert len(actual.collected) == 4 + 2
     totals = actual.totals
-    assert (totals.chunks_removed, totals.objects_removed, totals.foreign_objects) == (4, 10, 1)
+    assert (totals.chunks_removed, totals.objects_removed, totals.foreign_objects) == (4, 4 * 2 + 2, 1)
     assert not await catalog.chunks() and await catalog.objects() == {"v1/not-a-chunk"}
     assert catalog.metric("segue_catalog_collected_total", reason="idle") == 4
     assert catalog.metric("segue_catalog_collected_total", reason="orphaned") == 2
@@ -64,7 +66,9 @@ async def test_purge_leaves_no_object_or_upload_of_its_owner(catalog: RunningCat
         await start_upload(catalog, key)
     for dry_run in (True, False):
         result = await job_result(catalog.stub.Purge(maintenance_pb2.PurgeRequest(owner=tenant.owner, dry_run=dry_run)))
-        assert (result.totals.chunks_removed, result.totals.objects_removed, result.totals.uploads_aborted) == (4, 9, 1)
+        assert result.totals.chunks_removed == 4
+        assert result.totals.objects_removed == 4 * 2 + 1  # Two layer groups for each chunk, and the lost model's.
+        assert result.totals.uploads_aborted == 1
     assert not await catalog.objects() and not await catalog.chunks()
     assert await unfinished_uploads(catalog) == [others_key]
 

@@ -8,7 +8,7 @@ from segue.contracts.v1.decisions_pb2 import DecisionRecord
 from segue_catalog.etcd.transaction import DeletePrefix
 from segue_catalog.facts.decision_index import DecisionIndex
 from tests.services.catalog.support.factories import DAY_MS
-from tests.services.catalog.support.memory_catalog import BeforeRequest, MemoryCatalog, crash
+from tests.services.catalog.support.memory_catalog import MemoryCatalog, RequestCounter
 
 
 async def append(cluster: MemoryCatalog, batches: int) -> set[str]:
@@ -49,7 +49,7 @@ async def test_batches_that_stay_add_no_requests_to_a_collection() -> None:
     await cluster.collect()
     for batches in (1, 100):
         await append(cluster, batches)
-        counter = BeforeRequest(0, crash)
+        counter = RequestCounter()
         await cluster.collect(counter)
         requests.append(counter.requests)
     assert requests[0] == requests[1]

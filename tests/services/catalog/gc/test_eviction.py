@@ -39,6 +39,7 @@ async def test_either_budget_is_kept_at_the_expense_of_the_largest_tenants(resou
 
     assert not await cluster.process(**{f"cache_budget_{resource}": 20 * unit}).collector.evict()
     assert await cluster.process(**{f"cache_budget_{resource}": 13 * unit}).collector.evict()
+    # The target is 99 % of 13. The smallest tenant keeps its 2 chunks, and the other two are cut to 5 each.
     assert set(cluster.chunks()) == {chunk.hash for prompts in stored for (chunk,) in prompts[-5:]}
     cluster.assert_clean()
 
@@ -64,6 +65,7 @@ async def test_one_scan_serves_several_evictions_and_later_uses_still_count() ->
         await cluster.checkpoint(TENANTS[0].chain(make_tokens([3, 1, 1]))[1:])
         assert await servicer.collector.evict()
     assert scan.call_count == 1
+    # Each eviction removes two chunks. The second skips prompt 2, which was used, and prompt 3, which has a child.
     assert [number for number, (chunk,) in enumerate(prompts) if chunk.hash not in cluster.chunks()] == [0, 1, 4, 5]
     cluster.assert_clean()
 
@@ -100,7 +102,7 @@ async def test_superseded_states_go_before_any_chunk_but_free_no_record() -> Non
 async def test_responses_and_bundles_are_neither_counted_nor_evicted() -> None:
     cluster = MemoryCatalog()
     calls = Calls(cluster)
-    await calls.new_holder(1)
+    await calls.new_leaseholder(1)
     cluster.objects[BUNDLES_PREFIX + "ab" * 32] = MemoryObject(b"a tokenizer", 0)
     others = dict(cluster.objects)
     assert calls.keys("responses/") and not cluster.counted_usage()
@@ -129,6 +131,8 @@ async def test_two_evictions_at_once_do_not_remove_the_excess_twice() -> None:
         cluster = MemoryCatalog()
         await cluster.store_prompts(TENANTS[0], 12)
         await cluster.evict(hook := BeforeRequest(request, partial(cluster.evict, keep=6)), keep=6)
+        # Depending on the interleaving, the chunks that one run has marked for deletion still count in the other's
+        # usage, which can cost one more chunk. Removing the excess twice would leave none.
         assert len(cluster.chunks()) in (5, 6)
         cluster.assert_clean()
         if not hook.fired:
@@ -144,8 +148,8 @@ async def test_many_tenants_share_one_request_to_delete() -> None:
     assert remove.call_count == 1 and len(cluster.records()) == 20
 
 
-async def test_plan_from_before_the_loss_of_etcd_is_not_used() -> None:
-    """The revisions of the new etcd are lower, so every chunk would seem unused since the plan's scan."""
+async def test_removal_queue_from_before_the_loss_of_etcd_is_not_used() -> None:
+    """The revisions of the new etcd are lower, so every chunk would seem unused since the queue's scan."""
     cluster = MemoryCatalog(etcd=EtcdState(revision=1_000))
     prompts = await cluster.store_prompts(TENANTS[0], 20)
     servicer = cluster.process(cache_budget_chunks=19)

@@ -19,7 +19,7 @@ FORK = chain_of("early_fork")
 @pytest.mark.parametrize(("limit", "reason"), [("idle_hours", "IDLE"), ("max_age_hours", "AGE")])
 async def test_chunk_expires_exactly_at_its_limit(limit: str, reason: str) -> None:
     cluster = MemoryCatalog()
-    await cluster.set_retention(0, **{limit: 2})
+    await cluster.set_retention(tenant=0, **{limit: 2})
     await cluster.checkpoint(MAIN)
     cluster.now_ms += 2 * HOUR_MS - 1
     assert not (await cluster.collect()).collected
@@ -32,7 +32,7 @@ async def test_chunk_expires_exactly_at_its_limit(limit: str, reason: str) -> No
 
 async def test_limits_of_zero_keep_chunks_forever() -> None:
     cluster = MemoryCatalog()
-    await cluster.set_retention(0, idle_hours=0, max_age_hours=0)
+    await cluster.set_retention(tenant=0, idle_hours=0, max_age_hours=0)
     await cluster.checkpoint(MAIN + chain_of("main", tenant=1))
     cluster.now_ms += 10_000 * DAY_MS
     await cluster.collect()
@@ -70,7 +70,7 @@ async def test_maximum_age_removes_younger_and_used_descendants_and_applies_to_o
     cluster = MemoryCatalog()
     other_owners_chunk = chain_of("early_fork", tenant=1)[0]
     await cluster.checkpoint([FORK[0], other_owners_chunk])
-    await cluster.set_retention(0, max_age_hours=48)
+    await cluster.set_retention(tenant=0, max_age_hours=48)
     cluster.now_ms += DAY_MS
     await cluster.checkpoint(FORK)
     assert not (await cluster.collect()).collected
@@ -88,6 +88,6 @@ async def test_purge_removes_one_owners_chunks_and_orphans_immediately() -> None
     other_owners = chain_of("main", tenant=1) + chain_of("early_fork", tenant=1)
     await cluster.checkpoint(MAIN + FORK + other_owners)
     cluster.upload(chain_of("late_fork", seed=1))
-    assert not (await cluster.purge(0)).data_left
+    assert not (await cluster.purge(tenant=0)).data_left
     assert set(cluster.chunks()) == set(hashes(other_owners))
     cluster.assert_clean()

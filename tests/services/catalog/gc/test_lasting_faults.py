@@ -70,7 +70,7 @@ async def test_store_that_refuses_every_key_does_not_drain_the_cache(undeletable
 async def test_collection_removes_everything_else_and_then_fails(undeletable: set[str]) -> None:
     cluster = MemoryCatalog()
     calls = Calls(cluster)
-    await calls.new_holder(1)
+    await calls.new_leaseholder(1)
     await cluster.checkpoint(MAIN + chain_of("main", tenant=1))
     undeletable.add(MAIN[0].receipts[0].key)
     cluster.now_ms += 40 * DAY_MS
@@ -112,7 +112,7 @@ async def test_undeletable_chunk_does_not_have_many_responses_listed_at_each_ret
 ) -> None:
     monkeypatch.setattr("segue_catalog.gc.collector._LISTED_RESPONSES_PER_HOUR", 1)
     cluster = MemoryCatalog()
-    await Calls(cluster).new_holder(1)
+    await Calls(cluster).new_leaseholder(1)
     await cluster.checkpoint(MAIN)
     undeletable.add(MAIN[0].receipts[0].key)
     cluster.now_ms += 4 * DAY_MS
@@ -127,11 +127,11 @@ async def test_undeletable_chunk_does_not_have_many_responses_listed_at_each_ret
 async def test_purge_removes_everything_else_and_then_fails(undeletable: set[str]) -> None:
     cluster = MemoryCatalog()
     calls = Calls(cluster)
-    await calls.new_holder(1)
+    await calls.new_leaseholder(1)
     await cluster.checkpoint(MAIN)
     undeletable.add(MAIN[0].receipts[0].key)
     with pytest.raises(StoreDeniedError):
-        await cluster.purge(0)
+        await cluster.purge(tenant=0)
     assert {key for key in cluster.objects if TENANTS[0].owner in key} == undeletable
 
 
@@ -166,7 +166,7 @@ async def test_unreadable_record_counts_as_absent_and_is_removed(job: str) -> No
     ]
     cluster.etcd.transact((), writes, ())
     if job == "purge":
-        assert not (await cluster.purge(0)).data_left and not cluster.records()
+        assert not (await cluster.purge(tenant=0)).data_left and not cluster.records()
     elif job == "evict":
         await cluster.evict(keep=2)
         assert set(cluster.records()) == set(hashes(MAIN[:2]))
@@ -184,11 +184,11 @@ async def test_refused_deletions_are_not_reported_and_stay_in_the_quotas(undelet
     owner = TENANTS[0].owner
     await cluster.checkpoint(MAIN)
     await cluster.process().decisions.append([decisions_pb2.DecisionRecord(request_id="r", decided_ms=cluster.now_ms)])
-    held_image = image_key(owner, "aa" * DIGEST_BYTES)
+    pinned_image = image_key(owner, "aa" * DIGEST_BYTES)
     sizes = {
         response_key(owner, response_id(1)): 100,
-        held_image: MIN_COUNTED_BYTES,
-        f"{held_image}{PINS}{cluster.now_ms + 1}": 0,
+        pinned_image: MIN_COUNTED_BYTES,
+        f"{pinned_image}{PINS}{cluster.now_ms + 1}": 0,
         image_key(owner, "bb" * DIGEST_BYTES): 2 * MIN_COUNTED_BYTES,
     }
     cluster.objects.update({key: MemoryObject(bytes(size), cluster.now_ms) for key, size in sizes.items()})

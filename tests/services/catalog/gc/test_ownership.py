@@ -135,7 +135,7 @@ async def test_etcd_from_before_a_purge_is_noticed(original: MemoryCatalog) -> N
     upkeep = original.process().upkeep
     await upkeep.refresh_ownership()
     snapshot = dict(original.etcd.keys)
-    await original.purge(0)
+    await original.purge(tenant=0)
     await upkeep.refresh_ownership()
     original.etcd.keys = snapshot
     assert not await owns_bucket(original)
@@ -143,7 +143,7 @@ async def test_etcd_from_before_a_purge_is_noticed(original: MemoryCatalog) -> N
 
 async def test_retention_overrides_are_read_only_after_a_change(original: MemoryCatalog) -> None:
     servicer = original.process()
-    await original.set_retention(0, idle_hours=5)
+    await original.set_retention(tenant=0, idle_hours=5)
     await servicer.upkeep.refresh_ownership()
     with patch.object(EtcdState, "_read", autospec=True, side_effect=EtcdState._read) as read:
         await servicer.upkeep.refresh_ownership()

@@ -23,6 +23,7 @@ from tests.services.catalog.support.memory_catalog import (
     TENANTS,
     BeforeRequest,
     MemoryCatalog,
+    RequestCounter,
     SimulatedCrash,
     chain_of,
     crash,
@@ -45,7 +46,7 @@ async def two_tenants() -> MemoryCatalog:
 
 async def purge(cluster: MemoryCatalog, hook: Hook = no_hook) -> None:
     """Purge the first tenant, and assert that nothing is left at the moment at which the purge says so."""
-    result = await cluster.purge(0, hook)
+    result = await cluster.purge(tenant=0, hook=hook)
     assert not result.data_left and not result.pending
     assert not [key for key in cluster.objects if OWNER in key]
     assert not cluster.etcd.under(cluster.keys.chunk(OWNER)) and OWNER not in cluster.counted_usage()
@@ -76,7 +77,7 @@ async def test_a_purge_finishes_what_a_crashed_one_has_marked() -> None:
     for number in count(1):
         cluster = await two_tenants()
         with suppress(SimulatedCrash):
-            await cluster.purge(0, BeforeRequest(number, crash))
+            await cluster.purge(tenant=0, hook=BeforeRequest(number, crash))
             break
         left_marked |= any(record.chunk.deleting for record in cluster.records().values())
         await purge(cluster)
@@ -96,7 +97,8 @@ async def test_a_purge_needs_no_lock(outer: Job, inner: Job) -> None:
             break
         cluster.assert_clean()
         assert all(chunk.owner == OTHER_OWNER for chunk in cluster.chunks().values())
-        assert evict in (outer, inner) or len(cluster.chunks()) == len(OTHERS)
+        if evict not in (outer, inner):  # An eviction may also take the other tenant's chunks.
+            assert len(cluster.chunks()) == len(OTHERS)
     assert number > 10
 
 
@@ -106,7 +108,7 @@ async def test_a_tenant_that_keeps_storing_is_reported() -> None:
     async def upload() -> None:
         cluster.upload(OWN[:1])
 
-    assert (await cluster.purge(0, upload)).data_left
+    assert (await cluster.purge(tenant=0, hook=upload)).data_left
 
 
 @pytest.mark.parametrize("denied", ["", "uploads", "abort"])
@@ -127,15 +129,15 @@ async def test_unfinished_uploads_are_aborted_or_reported(denied: str) -> None:
 
     cluster = await two_tenants()
     with patch.multiple(MemoryStore, uploads=uploads, abort=abort, create=True):
-        result = await cluster.purge(0)
+        result = await cluster.purge(tenant=0)
     assert (result.data_left, unfinished) == ((True, [*own, others]) if denied else (False, [others]))
     assert result.totals.chunks_removed == len(OWN)
 
 
 async def shared_journal() -> tuple[Calls, str]:
-    """Return a holder whose journal and spills have tokens of response 1, and of another tenant's response 2."""
+    """Return a leaseholder whose journal and spills have tokens of response 1, and of another tenant's response 2."""
     calls = Calls(MemoryCatalog())
-    holder = await calls.new_holder(1)
+    holder = await calls.new_leaseholder(1)
     await calls.start(holder, 2, OTHER_OWNER)
     await calls.sync(holder, output(1, 2), output(2, 2))
     await calls.spill(holder, output(1, 3), output(2, 3))
@@ -159,7 +161,7 @@ async def test_a_purge_clears_the_journals_without_an_ingress(state: str) -> Non
     await purge(calls.catalog)
     assert not calls.traces_of(1)
     if state != "empty etcd":
-        holder = holder if state == "idle" else await calls.new_holder()
+        holder = holder if state == "idle" else await calls.new_leaseholder()
         assert list(await calls.sync(holder, claims=2)) == [2]
         await calls.sync(holder, output(2, 5, 4))
         assert (await calls.read(2, owner=OTHER_OWNER)).outputs[0].tokens == tokens(2, 5)
@@ -207,6 +209,6 @@ async def test_the_cost_of_a_purge_does_not_depend_on_other_tenants_chunks() -> 
             await cluster.checkpoint(TENANTS[1].chain(make_tokens([100 + number, 1])))
         costs.append(Counter())
         with patch.object(MemoryEtcd, "transact", counted_transact), patch.object(MemoryStore, "list", counted_list):
-            await purge(cluster, hook := BeforeRequest(0, crash))
+            await purge(cluster, hook := RequestCounter())
         costs[-1].update(all_requests=hook.requests)
     assert costs[0] == costs[1] and costs[0]["keys_read"] >= len(OWN)

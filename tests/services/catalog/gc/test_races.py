@@ -16,6 +16,7 @@ from tests.services.catalog.support.memory_catalog import (
     TENANTS,
     BeforeRequest,
     MemoryCatalog,
+    RequestCounter,
     SimulatedCrash,
     chain_of,
     crash,
@@ -64,7 +65,7 @@ async def evict(cluster: MemoryCatalog, hook: Hook = no_hook) -> None:
 
 
 async def purge(cluster: MemoryCatalog, hook: Hook = no_hook) -> None:
-    await cluster.purge(0, hook)
+    await cluster.purge(tenant=0, hook=hook)
 
 
 @dataclass(frozen=True)
@@ -107,10 +108,10 @@ RACES = {
     "leaf is used during collection": Race(expired_chain, collect, use_leaf, ("chunks",)),
     "leaf is collected during its use": Race(expired_chain, use_leaf, collect, ("chunks",)),
     "orphan is published during collection": Race(old_orphan, collect, publish_child, ("chunks",)),
-    "orphan is collected during publishing": Race(old_orphan, publish_child, collect, ("rounds",)),
-    "parent is collected during publishing": Race(expired_parent, publish_child, collect, ("rounds",)),
-    "parent is evicted during publishing": Race(expired_parent, publish_child, evict, ("rounds",)),
-    "tenant is purged during publishing": Race(expired_parent, publish_child, purge, ("rounds",)),
+    "orphan is collected during publishing": Race(old_orphan, publish_child, collect, ("gc_version",)),
+    "parent is collected during publishing": Race(expired_parent, publish_child, collect, ("gc_version",)),
+    "parent is evicted during publishing": Race(expired_parent, publish_child, evict, ("gc_version",)),
+    "tenant is purged during publishing": Race(expired_parent, publish_child, purge, ("gc_version",)),
     "two collections": Race(expired_chain, collect, collect, ("chunks",)),
 }
 
@@ -147,13 +148,13 @@ async def test_used_leaf_keeps_ancestors_that_are_removed_in_later_transactions(
     await Race(prepare, collect, lambda cluster: cluster.use(chunks), ()).run_all_interleavings()
 
 
-class Paused:
+class Suspended:
     """Runs an operation up to one of its storage requests, so that two others can overlap with its parts."""
 
     def __init__(self, operation: Callable[[Hook], Awaitable[object]], request: int) -> None:
         self._reached = asyncio.Event()
         self._resumed = asyncio.Event()
-        self.hook = BeforeRequest(request, self._pause)
+        self.hook = BeforeRequest(request, self._suspend)
         self._task = asyncio.ensure_future(operation(self.hook))
         self._task.add_done_callback(lambda _: self._reached.set())
 
@@ -164,14 +165,14 @@ class Paused:
         self._resumed.set()
         await self._task
 
-    async def _pause(self) -> None:
+    async def _suspend(self) -> None:
         self._reached.set()
         await self._resumed.wait()
 
 
 async def last_request_of_publishing() -> int:
     cluster = MemoryCatalog()
-    counter = BeforeRequest(0, no_hook)
+    counter = RequestCounter()
     await expired_parent(cluster)
     assert await publish_child(cluster, counter)
     return counter.requests
@@ -183,7 +184,7 @@ async def test_publication_notices_that_an_earlier_collection_has_removed_its_pa
         for request in itertools.count(1):
             cluster = MemoryCatalog(unchecked=unchecked)
             await expired_parent(cluster)
-            eviction = Paused(partial(evict, cluster), request)
+            eviction = Suspended(partial(evict, cluster), request)
             await eviction.start()
             await publish_child(cluster, BeforeRequest(commit, eviction.finish))
             await eviction.finish()
@@ -201,15 +202,15 @@ async def test_publication_notices_that_its_chunk_was_published_and_removed_for_
     commit = await last_request_of_publishing()
     removals = 0
 
-    async def publish_and_finish(cluster: MemoryCatalog, collection: Paused) -> None:
+    async def publish_and_finish(cluster: MemoryCatalog, collection: Suspended) -> None:
         await publish_child(cluster)
         await collection.finish()
 
     for request in range(1, 12):
         cluster = MemoryCatalog()
-        await cluster.set_retention(0, max_age_hours=1)
+        await cluster.set_retention(tenant=0, max_age_hours=1)
         await expired_parent(cluster)
-        collection = Paused(cluster.collect, request)
+        collection = Suspended(cluster.collect, request)
         await collection.start()
         await cluster.use(PARENTS)
         await publish_child(cluster, BeforeRequest(commit, partial(publish_and_finish, cluster, collection)))
@@ -229,7 +230,7 @@ async def test_count_of_a_scan_never_replaces_a_usage_counter_that_has_changed_m
     await race.run_all_interleavings()
     if not removed:
         with pytest.raises(AssertionError, match="usage counter differs"):
-            await race.run_all_interleavings(["ledger"])
+            await race.run_all_interleavings(["usage_deltas"])
 
 
 async def test_publish_can_be_repeated_after_a_crash_at_any_request() -> None:
@@ -247,7 +248,7 @@ async def test_publish_can_be_repeated_after_a_crash_at_any_request() -> None:
         assert await cluster.publish(chunks)
         cluster.assert_consistent()
         assert len(cluster.chunks()) == len(chunks)
-    assert counts == {0, 2, 4}
+    assert counts == {0, 2, 4}  # The six chunks are written in transactions of two.
 
 
 @pytest.mark.slow

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
+from enum import Enum, auto
 
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -91,6 +92,19 @@ def test_selections_agree_with_a_naive_reference(nodes: list[Node], time_ms: int
     assert forest.superseded_windows()[1] == 0
 
 
+class Kind(Enum):
+    """What a chunk of a hybrid model has beside its full-attention object."""
+
+    PLAIN = auto()
+    WINDOW = auto()  # A recurrent state or sliding window.
+    PROMPT_END = auto()  # The same, at the end of a client's prompt.
+
+
+PLAIN = Kind.PLAIN
+WINDOW = Kind.WINDOW
+PROMPT_END = Kind.PROMPT_END
+
+
 class Conversations:
     """Builds the chunks of a hybrid model, five minutes apart."""
 
@@ -98,12 +112,19 @@ class Conversations:
         self.nodes: list[Node] = []
         self.now_ms = 0
 
-    def extend(self, parent: Node | None, pattern: str) -> list[Node]:
-        """Add a chunk with a state for each "S" or "P", which ends a prompt, and one without for each "-"."""
+    def extend(self, parent: Node | None, kinds: Iterable[Kind]) -> list[Node]:
+        """Add a chain of chunks after `parent`, and return them."""
         start = len(self.nodes)
-        for symbol in pattern:
+        for kind in kinds:
             self.now_ms += 5 * MINUTE_MS
-            parent = Node(len(self.nodes) + 1, parent, self.now_ms, self.now_ms, symbol != "-", symbol == "P")
+            parent = Node(
+                id=len(self.nodes) + 1,
+                parent=parent,
+                created_ms=self.now_ms,
+                used_ms=self.now_ms,
+                has_state=kind is not PLAIN,
+                ends_prompt=kind is PROMPT_END,
+            )
             self.nodes.append(parent)
         return self.nodes[start:]
 
@@ -115,37 +136,42 @@ class Conversations:
 
 def test_conversation_keeps_the_states_of_its_last_two_turns() -> None:
     chats = Conversations()
-    states = [node for node in chats.extend(None, "-S-S-SS") if node.has_state]
-    assert not chats.superseded()
-    chats.extend(states[-1], "-S-S--")
+    states = [
+        node for node in chats.extend(None, [PLAIN, WINDOW, PLAIN, WINDOW, PLAIN, WINDOW, WINDOW]) if node.has_state
+    ]
+    assert not chats.superseded()  # Two turns leave four states.
+    chats.extend(states[-1], [PLAIN, WINDOW, PLAIN, WINDOW, PLAIN, PLAIN])
     assert chats.superseded() == states[:2]
 
 
 def test_states_after_the_last_two_prompts_are_kept_however_long_the_answers_were() -> None:
     chats = Conversations()
-    first, second, third = (chats.extend(chats.nodes[-1] if turn else None, "PSSSSSS") for turn in range(3))
+    first, second, third = (
+        chats.extend(chats.nodes[-1] if turn else None, [PROMPT_END] + [WINDOW] * 6) for turn in range(3)
+    )
+    # The last two turns keep the state after their prompt, and the last four states stay as always.
     assert chats.superseded() == first + second[1:] + third[1:-4]
 
 
 def test_last_state_of_a_shared_prefix_is_kept() -> None:
     chats = Conversations()
-    early, last, fork = chats.extend(None, "SS-")
-    chats.extend(fork, "SSSS")
+    early, last, fork = chats.extend(None, [WINDOW, WINDOW, PLAIN])
+    chats.extend(fork, [WINDOW] * 4)
     assert chats.superseded() == [early, last]
-    chats.extend(fork, "-")  # Another conversation has the same system prompt.
+    chats.extend(fork, [PLAIN])  # Another conversation has the same system prompt.
     assert chats.superseded() == [early]
 
 
 def test_answer_that_the_next_turn_has_rewritten_does_not_make_a_prefix_shared() -> None:
     chats = Conversations()
-    prompt, _answer = chats.extend(None, "SS")
-    chats.extend(prompt, "SSSS")
+    prompt, _answer = chats.extend(None, [WINDOW, WINDOW])
+    chats.extend(prompt, [WINDOW] * 4)
     assert chats.superseded() == [prompt]
 
 
 def test_state_is_kept_if_a_prompt_ends_there_after_its_conversation_has_moved_on() -> None:
     chats = Conversations()
-    first, second, third, *_ = chats.extend(None, "SSSSSS")
+    first, second, third, *_ = chats.extend(None, [WINDOW] * 6)
     first.used_ms = second.created_ms + MINUTE_MS  # This can be the late report of the conversation's own turn.
     second.used_ms = third.created_ms + MINUTE_MS + 1
     assert chats.superseded() == [first]
@@ -153,28 +179,34 @@ def test_state_is_kept_if_a_prompt_ends_there_after_its_conversation_has_moved_o
 
 def test_a_window_of_several_chunks_is_kept_or_superseded_whole() -> None:
     chats = Conversations()
-    window = chunks_pb2.StoredObject(group="w512-raw-p256-b100", size=100)
-    *shared, fork = chats.extend(None, "-SS-")
-    old = chats.extend(fork, "SP-SS")
-    chats.extend(old[-1], "-SP-SS-SS-SS-SS-SP-SS")
-    chats.extend(fork, "-")
+    window = chunks_pb2.StoredObject(group="w512-raw-p256-b100", size=100)  # It spans two chunks.
+    prompt = [PLAIN, WINDOW, PROMPT_END]
+    answer = [PLAIN, WINDOW, WINDOW]
+    *shared, fork = chats.extend(None, [PLAIN, WINDOW, WINDOW, PLAIN])
+    first_turn = chats.extend(fork, [WINDOW, PROMPT_END, *answer])
+    second_prompt = chats.extend(first_turn[-1], prompt)
+    long_answer = chats.extend(second_prompt[-1], answer * 4)
+    chats.extend(long_answer[-1], prompt + answer)
+    chats.extend(fork, [PLAIN])  # Another conversation shares the prefix.
+
+    # The last four windows stay, of which two are in the long answer. So does the window after the second prompt.
     superseded = chats.superseded(window)
-    assert superseded == [chats.nodes[at] for at in (4, 5, 7, 8, 13, 14, 16, 17)]
+    assert superseded == [node for node in first_turn + long_answer[: 2 * len(answer)] if node.has_state]
     assert not set(superseded) & set(shared)
 
 
 def test_a_short_conversation_keeps_the_part_of_its_window_that_a_longer_one_shares() -> None:
     chats = Conversations()
-    window = chunks_pb2.StoredObject(group="w768-raw-p256-b100", size=100)
-    first, *_, fork = chats.extend(None, "SSS")
-    chats.extend(fork, "S")
-    chats.extend(fork, "S" * 12)
+    window = chunks_pb2.StoredObject(group="w768-raw-p256-b100", size=100)  # It spans three chunks.
+    first, *_, fork = chats.extend(None, [WINDOW, WINDOW, WINDOW])
+    chats.extend(fork, [WINDOW])
+    chats.extend(fork, [WINDOW] * 12)
     assert chats.superseded(window) == [first]
 
 
 def test_native_sliding_windows_are_never_superseded() -> None:
     chats = Conversations()
-    chats.extend(None, "S" * 20)
+    chats.extend(None, [WINDOW] * 20)
     assert not chats.superseded(chunks_pb2.StoredObject(group="w256-kv1-d256-float32", size=100))
 
 

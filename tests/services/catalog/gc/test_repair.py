@@ -150,4 +150,4 @@ async def test_crash_at_any_request_of_a_repair_leaves_a_prefix_of_the_chain() -
         await cluster.repair()
         assert set(cluster.chunks()) == set(hashes(chunks[:2]))
         cluster.assert_clean()
-    assert lengths == {7, 5, 4, 2}
+    assert lengths == {7, 5, 4, 2}  # Five chunks go, in steps of three and transactions of two.

@@ -23,9 +23,9 @@ async def crash_before_commit(calls: Calls, holder: str) -> None:
         await calls.hooked(hook).sync(holder, output(1, 4))
 
 
-async def test_an_uncommitted_journal_of_an_idle_holder_is_collected() -> None:
+async def test_an_uncommitted_journal_of_an_idle_leaseholder_is_collected() -> None:
     calls = await new_cluster()
-    holder = await calls.new_holder(1)
+    holder = await calls.new_leaseholder(1)
     await crash_before_commit(calls, holder)
     await calls.delete(1)
     await calls.sync(holder)
@@ -42,7 +42,7 @@ async def test_an_uncommitted_journal_of_an_idle_holder_is_collected() -> None:
 
 async def test_a_journal_that_was_collected_cannot_be_committed() -> None:
     calls = await new_cluster()
-    holder = await calls.new_holder(1)
+    holder = await calls.new_leaseholder(1)
     await calls.sync(holder, output(1, 2))
     collections = 0
 
@@ -61,7 +61,7 @@ async def test_a_journal_that_was_collected_cannot_be_committed() -> None:
 
 async def test_a_spill_is_collected_once_its_response_has_ended() -> None:
     calls = await new_cluster()
-    holder = await calls.new_holder(1, 2)
+    holder = await calls.new_leaseholder(1, 2)
     await calls.sync(holder, output(1, 4, ended=True), output(2, 4))
     await calls.spill(holder)
     await calls.finish(holder, 1)
@@ -75,12 +75,12 @@ async def test_a_spill_is_collected_once_its_response_has_ended() -> None:
 async def test_a_purge_leaves_the_other_tenants_of_a_journal() -> None:
     calls = await new_cluster()
     other_owner = TENANTS[1].owner
-    holder = await calls.new_holder(1)
+    holder = await calls.new_leaseholder(1)
     await calls.start(holder, 2, other_owner)
     await calls.sync(holder, output(1, 2), output(2, 2))
     await calls.spill(holder, output(1, 4), output(2, 4))
     calls.catalog.now_ms += 3_600_000
-    assert (await calls.catalog.purge(0)).totals.responses_removed == 1
+    assert (await calls.catalog.purge(tenant=0)).totals.responses_removed == 1
     assert list(await calls.sync(holder)) == [2] and not calls.traces_of(1) and not calls.keys(f"responses/{OWNER}")
     assert (await calls.read(1)).deleted_ids == [response_id(1)]
     assert list((await calls.read(2, owner=other_owner)).outputs) == [output(2, 4)]

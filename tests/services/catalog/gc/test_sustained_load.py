@@ -62,7 +62,7 @@ async def catalog(
             await asyncio.wait([task])
 
 
-async def when_there_is_room(call: Callable[[], Awaitable[Any]]) -> Any:
+async def when_there_is_space(call: Callable[[], Awaitable[Any]]) -> Any:
     async for _ in poll("the catalog takes chunks again"):
         try:
             return await call()
@@ -76,9 +76,9 @@ async def converse(catalog: RunningCatalog, tenant: Tenant, tokens: Sequence[int
     chunks = tenant.chain(tokens, groups=[FULL])
     lookup = tenant.lookup(tokens)
     lookup.verify_objects = True
-    await when_there_is_room(lambda: catalog.stub.Lookup(lookup))
+    await when_there_is_space(lambda: catalog.stub.Lookup(lookup))
     await catalog.upload(tenant, chunks)
-    await when_there_is_room(lambda: catalog.publish(tenant, chunks))
+    await when_there_is_space(lambda: catalog.publish(tenant, chunks))
     return chunks
 
 

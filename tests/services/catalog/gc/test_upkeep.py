@@ -103,15 +103,15 @@ async def test_failed_collection_is_overdue_and_repeated_after_five_minutes(
 
 
 @pytest.mark.parametrize(
-    ("error", "pass_s", "pause_s"),
+    ("error", "pass_s", "backoff_s"),
     [
-        (StoreDeniedError("store:1", "AccessDenied"), 20, 200),
-        (StoreDeniedError("store:1", "AccessDenied"), 60, 300),
+        (StoreDeniedError("store:1", "AccessDenied"), 20, 200),  # Ten times the duration of the pass.
+        (StoreDeniedError("store:1", "AccessDenied"), 60, 300),  # At most five minutes.
         (StoreUnavailableError("store:1", "connection refused"), 20, 0),
     ],
 )
-async def test_eviction_pauses_between_scans_if_the_store_refuses_but_not_if_it_is_down(
-    clock: SimpleNamespace, error: StoreError, pass_s: float, pause_s: float
+async def test_eviction_backs_off_between_scans_if_the_store_refuses_but_not_if_it_is_down(
+    clock: SimpleNamespace, error: StoreError, pass_s: float, backoff_s: float
 ) -> None:
     async def fail() -> bool:
         clock.now_s += pass_s
@@ -124,7 +124,7 @@ async def test_eviction_pauses_between_scans_if_the_store_refuses_but_not_if_it_
     with patch.object(Collector, "evict", side_effect=fail), pytest.raises(StoreError):
         await upkeep.evict_while_exceeded()
     with patch.object(Collector, "evict", return_value=False) as evict:
-        for clock.now_s in (pass_s + pause_s - 1, pass_s + pause_s) if pause_s else (pass_s,):
+        for clock.now_s in (pass_s + backoff_s - 1, pass_s + backoff_s) if backoff_s else (pass_s,):
             evict.assert_not_called()
             await upkeep.measure_cache()
             await upkeep.evict_while_exceeded()
@@ -148,7 +148,9 @@ async def test_usage_counter_of_many_tenants_is_merged_although_one_call_in_twen
     records = catalog.servicer.records
     upkeep = catalog.servicer.upkeep
     for _ in range(2):
-        await catalog.etcd.transact(success=records.usage_counter.writes({f"{n:032x}": Usage(1, 1) for n in range(30)}))
+        await catalog.etcd.transact(
+            success=records.usage_counter.writes({f"{n:032x}": Usage(bytes=1, chunks=1) for n in range(30)})
+        )
     await upkeep.lock.renew()
     call_once = EtcdClient._call_once
     numbers = itertools.count(1)
@@ -160,7 +162,7 @@ async def test_usage_counter_of_many_tenants_is_merged_although_one_call_in_twen
 
     with patch.object(EtcdClient, "_call_once", call_or_fail):
         await upkeep.measure_cache()
-    assert records.budget.total == Usage(60, 60)
+    assert records.budget.total == Usage(bytes=60, chunks=60)
     assert [len(entries) async for _, entries in records.usage_counter.scan()] == [1] * 30
 
 
@@ -172,11 +174,11 @@ async def test_history_is_compacted_after_five_minutes_or_at_once_after_a_burst(
     servicer = cluster.process(etcd_compaction=enabled, etcd_quota_bytes=1_000)
     for clock.now_s, used_bytes, cluster.etcd.revision, expected in (
         (0, 200, 10, []),
-        (300, 200, 20, []),
+        (300, 200, 20, []),  # The first interval only notes the revision.
         (599, 250, 30, []),
-        (600, 250, 40, [20]),
+        (600, 250, 40, [20]),  # The history from before the previous interval goes.
         (602, 100, 50, []),
-        (604, 210, 60, [60]),
+        (604, 210, 60, [60]),  # etcd has grown by more than a tenth of its quota, so all history goes.
         (606, 220, 70, []),
         (904, 220, 5, [5]),  # etcd has been restored.
     ):

@@ -36,7 +36,7 @@ async def calls() -> Calls:
 
 
 async def test_output_is_read_from_any_position_across_spills(calls: Calls) -> None:
-    holder = await calls.new_holder(1)
+    holder = await calls.new_leaseholder(1)
     assert await calls.tokens(1) == b""
     await calls.sync(holder, output(1, 2))
     await calls.spill(holder, output(1, 4, 2))
@@ -50,7 +50,7 @@ async def test_output_is_read_from_any_position_across_spills(calls: Calls) -> N
 
 
 async def test_stored_tokens_and_the_ending_are_final_and_the_variant_follows_new_tokens(calls: Calls) -> None:
-    holder = await calls.new_holder(1)
+    holder = await calls.new_leaseholder(1)
     name = response_id(1)
     await calls.sync(holder, pb.Output(id=name, tokens=b"aaaa", fingerprint="first", weights_hash="w", cached_tokens=1))
     await calls.sync(
@@ -66,7 +66,7 @@ async def test_stored_tokens_and_the_ending_are_final_and_the_variant_follows_ne
 
 
 async def test_a_finished_response_leaves_one_counted_object(calls: Calls) -> None:
-    holder = await calls.new_holder(1)
+    holder = await calls.new_leaseholder(1)
     await calls.sync(holder, output(1, 2))
     await calls.spill(holder, output(1, 4, ended=True))
     await calls.assert_bytes_are_counted()
@@ -82,7 +82,7 @@ async def test_a_finished_response_leaves_one_counted_object(calls: Calls) -> No
 
 @pytest.mark.parametrize(("responses", "length"), [(1, 1), (30, 1_000)])
 async def test_a_sync_writes_one_object_however_many_tokens_it_has(calls: Calls, responses: int, length: int) -> None:
-    holder = await calls.new_holder(*range(responses))
+    holder = await calls.new_leaseholder(*range(responses))
     outputs = [output(number, length) for number in range(responses)]
     revision = calls.catalog.etcd.revision
     with patch.object(MemoryStore, "put", autospec=True, side_effect=MemoryStore.put) as put:
@@ -91,9 +91,9 @@ async def test_a_sync_writes_one_object_however_many_tokens_it_has(calls: Calls,
     assert put.call_count == calls.catalog.etcd.revision - revision == 1
 
 
-async def test_only_the_holder_can_write_and_only_the_tenant_can_read_or_cancel(calls: Calls) -> None:
-    holder = await calls.new_holder(1)
-    other = await calls.new_holder()
+async def test_only_the_leaseholder_can_write_and_only_the_tenant_can_read_or_cancel(calls: Calls) -> None:
+    holder = await calls.new_leaseholder(1)
+    other = await calls.new_leaseholder()
     assert not await calls.sync(other, output(1, 4, ended=True), claims=10)
     await calls.finish(other, 1)
     with pytest.raises(BackgroundConflictError):
@@ -107,7 +107,7 @@ async def test_only_the_holder_can_write_and_only_the_tenant_can_read_or_cancel(
 
 
 async def test_a_repeated_start_changes_nothing(calls: Calls) -> None:
-    holder = await calls.new_holder(1)
+    holder = await calls.new_leaseholder(1)
     await calls.cancel(1)
     await calls.start(holder, 1)
     assert (await calls.sync(holder))[1].cancelled
@@ -116,8 +116,8 @@ async def test_a_repeated_start_changes_nothing(calls: Calls) -> None:
 
 async def test_claims_are_limited_and_keep_tokens_and_cancellations(calls: Calls) -> None:
     numbers = range(MAX_CLAIMS + 3)
-    former = await calls.new_holder(*numbers)
-    claimant = await calls.new_holder()
+    former = await calls.new_leaseholder(*numbers)
+    claimant = await calls.new_leaseholder()
     await calls.sync(former, output(0, 2))
     await calls.spill(former, output(0, 3), output(1, 2))
     await calls.release(former)
@@ -131,7 +131,7 @@ async def test_claims_are_limited_and_keep_tokens_and_cancellations(calls: Calls
 
 
 @pytest.mark.slow
-async def test_an_expired_lease_passes_the_response_on_and_fences_its_holder(catalog: RunningCatalog) -> None:
+async def test_an_expired_lease_passes_the_response_on_and_fences_its_leaseholder(catalog: RunningCatalog) -> None:
     stub = catalog.stub
     renewal = pb.RenewBackgroundLeaseRequest()
     async with catalog.second_instance(background_lease_s=3_600) as patient:
@@ -165,8 +165,8 @@ def damage(calls: Calls, key: str, how: str) -> None:
 
 @pytest.mark.parametrize("how", ["lost", "corrupt"])
 async def test_the_responses_of_a_damaged_journal_end_and_do_not_start_again(calls: Calls, how: str) -> None:
-    holder = await calls.new_holder(1)
-    claimant = await calls.new_holder()
+    holder = await calls.new_leaseholder(1)
+    claimant = await calls.new_leaseholder()
     await calls.sync(holder, output(1, 2))
     damage(calls, calls.keys("journals/").pop(), how)
     assert await calls.read(1) == pb.ReadBackgroundResponse()
@@ -179,7 +179,7 @@ async def test_the_responses_of_a_damaged_journal_end_and_do_not_start_again(cal
 
 @pytest.mark.parametrize("how", ["lost", "corrupt"])
 async def test_a_damaged_spill_affects_only_the_readers_that_need_it(calls: Calls, how: str) -> None:
-    holder = await calls.new_holder(1, 2)
+    holder = await calls.new_leaseholder(1, 2)
     await calls.sync(holder, output(1, 2), output(2, 2))
     await calls.spill(holder)
     damage(calls, min(calls.spills()), how)
@@ -189,7 +189,7 @@ async def test_a_damaged_spill_affects_only_the_readers_that_need_it(calls: Call
 
 
 async def test_invalid_requests_change_nothing(calls: Calls) -> None:
-    holder = await calls.new_holder(1)
+    holder = await calls.new_leaseholder(1)
     name = response_id(1)
     background = calls.process.background
     before = (dict(calls.catalog.objects), calls.catalog.etcd.revision)
@@ -219,12 +219,12 @@ async def test_invalid_requests_change_nothing(calls: Calls) -> None:
 async def test_claims_stop_at_the_memory_limit_except_for_some_cancelled_responses() -> None:
     calls = await new_cluster()
     size = 10 << 20
-    former = await calls.new_holder()
-    holder = await calls.new_holder()
+    former = await calls.new_leaseholder()
+    holder = await calls.new_leaseholder()
     for number in range(MAX_CLAIMS + 5):
         await calls.start(former, number, memory_bytes=size)
     await calls.release(former)
-    for _ in range(2):  # The second call is that of a holder which has missed the first reply.
+    for _ in range(2):  # The second call is that of a leaseholder which has missed the first reply.
         assert list(await calls.sync(holder, claims=100, full_at_bytes=size + 1)) == [0, 1]
 
     last = [MAX_CLAIMS + 2, MAX_CLAIMS + 3, MAX_CLAIMS + 4]

@@ -40,7 +40,7 @@ class Scene:
     @classmethod
     async def create(cls) -> Scene:
         calls = await new_cluster()
-        scene = cls(calls, await calls.new_holder(1, 2), [await calls.new_holder() for _ in range(2)])
+        scene = cls(calls, await calls.new_leaseholder(1, 2), [await calls.new_leaseholder() for _ in range(2)])
         await calls.sync(scene.holder, output(1, 1))
         await calls.spill(scene.holder, output(1, 2))
         await calls.sync(scene.holder, output(1, 3))
@@ -90,7 +90,7 @@ async def delete(scene: Scene, calls: Calls) -> None:
 
 
 async def purge(scene: Scene, calls: Calls) -> None:
-    await calls.catalog.purge(0, hook=calls.hook)
+    await calls.catalog.purge(tenant=0, hook=calls.hook)
 
 
 async def interleavings(first: Action, second: Action, crash_after: int = 0) -> AsyncIterator[Scene]:
@@ -126,7 +126,9 @@ WRITES = (append, spill, claim)
     ("first", "second", "crash_after"),
     [*itertools.product(WRITES, (*WRITES, rival_claim, collect), (0, 1)), (collect, spill, 0), (collect, claim, 0)],
 )
-async def test_output_that_was_read_stays_and_has_one_holder(first: Action, second: Action, crash_after: int) -> None:
+async def test_output_that_was_read_stays_and_has_one_leaseholder(
+    first: Action, second: Action, crash_after: int
+) -> None:
     seen = b""
 
     async def second_then_read(scene: Scene, calls: Calls) -> None:
@@ -204,7 +206,7 @@ async def test_of_two_starts_with_one_id_only_one_gets_the_response() -> None:
 
 
 @pytest.mark.parametrize("crash_after", [1, 2, 3])
-async def test_the_next_holder_completes_a_finish_that_crashed(crash_after: int) -> None:
+async def test_the_next_leaseholder_completes_a_finish_that_crashed(crash_after: int) -> None:
     async for scene in interleavings(finish, claim, crash_after):
         calls = scene.calls
         claimant = scene.others[0]
@@ -227,7 +229,8 @@ async def test_a_removed_response_leaves_no_trace(
     async for scene in interleavings(first, second, crash_after):
         calls = scene.calls
         assert not any(1 in held for held in (await scene.settle()).values())
-        assert crash_after or not calls.traces_of(1) - calls.spills()
+        if not crash_after:  # A crash can leave any object to the collection. Otherwise only spills can be left.
+            assert not calls.traces_of(1) - calls.spills()
         await calls.catalog.collect()
         assert not calls.traces_of(1)
         await calls.assert_bytes_are_counted()
@@ -256,7 +259,7 @@ async def test_a_removed_response_that_a_crash_has_stored_again_is_never_served(
 
 
 @pytest.mark.parametrize("removal", [delete, purge])
-async def test_a_stalled_finish_does_not_restore_what_the_next_holder_finished(removal: Action) -> None:
+async def test_a_stalled_finish_does_not_restore_what_the_next_leaseholder_finished(removal: Action) -> None:
     async def finish_and_remove(scene: Scene, calls: Calls) -> None:
         await claim(scene, calls)
         await calls.sync(scene.others[0], output(1, 4, 3, ended=True))
@@ -314,9 +317,9 @@ async def test_random_interleavings_and_crashes_never_change_output(seed: int) -
             await check(disturbed)
 
     disturbed = steady.hooked(disturb)
-    holders = [await steady.new_holder(*numbers)]
+    holders = [await steady.new_leaseholder(*numbers)]
     for _ in range(4):
-        holders += [await steady.new_holder() for _ in range(3 - len(holders))]
+        holders += [await steady.new_leaseholder() for _ in range(3 - len(holders))]
         await asyncio.gather(*map(write, holders * 2), meddle(holders.pop(0)))
     await check(steady)
     assert [await steady.tokens(number) for number in numbers] == list(seen.values())

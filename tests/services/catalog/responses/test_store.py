@@ -82,7 +82,7 @@ async def test_responses_do_not_need_etcd(catalog: RunningCatalog) -> None:
 
 async def test_a_finished_background_response_is_read_without_etcd() -> None:
     calls = Calls(MemoryCatalog())
-    await calls.finish(await calls.new_holder(1), 1)
+    await calls.finish(await calls.new_leaseholder(1), 1)
     with patch.object(MemoryEtcd, "transact", side_effect=EtcdUnavailableError("etcd", "down")) as transact:
         assert await calls.body(1) == FINISHED and transact.called
 
@@ -136,7 +136,7 @@ async def test_a_clock_that_was_ahead_does_not_suspend_the_expiry_of_responses()
 async def test_a_deleted_response_that_was_stored_again_goes_before_the_next_listing() -> None:
     """Garbage collection may list a large bucket only once a day, so it must find the object by its tombstone."""
     calls = Calls(MemoryCatalog())
-    await calls.new_holder(1, 2)
+    await calls.new_leaseholder(1, 2)
     collector = calls.process.collector
     objects = calls.catalog.objects
     with patch("segue_catalog.gc.collector._LISTED_RESPONSES_PER_HOUR", 0.01):

@@ -59,8 +59,8 @@ class Calls:
     def hooked(self, hook: Hook) -> Calls:
         return Calls(self.catalog, hook)
 
-    async def new_holder(self, *numbers: int) -> str:
-        """Return a new holder that has started these responses."""
+    async def new_leaseholder(self, *numbers: int) -> str:
+        """Return a new leaseholder that has started these responses."""
         holder = (await self.process.background.renew_lease(pb.RenewBackgroundLeaseRequest())).holder
         for number in numbers:
             await self.start(holder, number)
@@ -84,7 +84,7 @@ class Calls:
         return {int(response.id.removeprefix("resp_"), 16): response for response in held}
 
     async def spill(self, holder: str, *outputs: pb.Output) -> None:
-        """Sync after so much time that the holder's tokens move to spills."""
+        """Sync after so much time that the leaseholder's tokens move to spills."""
         self.catalog.now_ms += SPILL_MS
         await self.sync(holder, *outputs)
 

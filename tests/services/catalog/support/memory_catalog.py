@@ -53,6 +53,16 @@ async def crash() -> None:
 
 
 @dataclass
+class RequestCounter:
+    """A hook that only counts the storage requests."""
+
+    requests: int = 0
+
+    async def __call__(self) -> None:
+        self.requests += 1
+
+
+@dataclass
 class BeforeRequest:
     """A hook that runs `action` before the storage request with the given number, counted from 1."""
 

@@ -113,8 +113,9 @@ class EtcdState:
 class MemoryEtcd(EtcdClient):
     """An etcd client without a connection.
 
-    It skips the comparisons on the kinds of keys in `unchecked`: "chunks", "rounds" or "ledger". With "rewrites", it
-    skips the writes that leave a chunk's record as it is.
+    A test can switch off safeguards, to show that they are necessary. "chunks", "gc_version" and "usage_deltas" in
+    `unchecked` skip the comparisons on that kind of key. "rewrites" skips the writes that leave a chunk's record
+    unchanged.
     """
 
     def __init__(self, state: EtcdState, hook: Hook = no_hook, unchecked: Collection[str] = ()) -> None:
@@ -164,7 +165,8 @@ class MemoryEtcd(EtcdClient):
 
 def _kind(item: Comparison | Put) -> str:
     key = item.prefix if isinstance(item, NoneWrittenAfter) else item.key
-    return key.partition(b"/cache/")[2].partition(b"/")[0].decode()
+    folder = key.partition(b"/cache/")[2].partition(b"/")[0].decode()
+    return {"rounds": "gc_version", "ledger": "usage_deltas"}.get(folder, folder)
 
 
 @dataclass(frozen=True)
