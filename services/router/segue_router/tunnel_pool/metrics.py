@@ -1,4 +1,8 @@
-"""Export the state of the router's tunnel pool as the `segue_router_pool_*` Prometheus metrics."""
+"""Export the state of the router's tunnel pool as the `segue_router_pool_*` Prometheus metrics.
+
+The server calls `export_pool_metrics` once. Each field of `PoolMetrics` declares one metric with its label and help
+text. An endpoint is "listed" while it is in the catalog's map, and "vanished" for a grace period after it leaves.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +42,7 @@ def measure(status: PoolStatus) -> PoolMetrics:
     """Reduce a snapshot of the pool to its metrics."""
     pool = status.pool
     metrics = PoolMetrics(
-        degraded=sum(bool(writer.degraded) for writer in pool.writers),
+        degraded=len([writer for writer in pool.writers if writer.degraded]),
         routes={"bound": status.routes, "held": status.held},
         missing_cell_families=len(pool.missing_groups),
         map_current=pool.map.hash == pool.map.committed_hash,

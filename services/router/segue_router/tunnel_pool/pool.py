@@ -1,8 +1,11 @@
 """`TunnelPool`: the tunnel pool's public interface and all of its I/O.
 
-The pool keeps a few writers open to each worker endpoint, and `bind` opens a route for one request on one of them. All
-decisions are made by `PoolCore`. This module sends it events and applies the effects that it returns. Dials,
-probes and generation commits run in their own tasks and report back with further events.
+The pool keeps a few writers (tunnels) open to each worker endpoint. `workers.tunnels` gives it the endpoint map, and
+`workers.assignments` calls `bind` to open a route for one request on one writer.
+
+All decisions are made by the state machine `PoolCore`. `_feed` passes it an event, and `_apply` performs the effects
+that it returns. Dials, probes and generation commits run in their own tasks and report back with further events. A
+tunnel that has connected is published, which means that the core adds it to the pool.
 
 Everything runs on one event loop. `bind` selects a writer and opens the route in one synchronous step under the
 registry's binding lock, so it never sees a half-finished change to the set of writers.
@@ -83,7 +86,7 @@ _CLOSE_TIMEOUT_S = 3.0  # Time after the shutdown deadline for tunnels to close 
 # A closing tunnel costs the event loop about a millisecond, and a swap retires hundreds of them at once.
 _CLOSES_PER_BATCH = 8
 _CLOSE_INTERVAL_S = 0.02
-_LEAVING = frozenset({CloseReason.SHUTDOWN, CloseReason.RETIRED, CloseReason.DONE})
+_SHUTDOWN_REASONS = frozenset({CloseReason.SHUTDOWN, CloseReason.RETIRED, CloseReason.DONE})
 
 
 class PoolClosingError(Exception):
@@ -142,9 +145,9 @@ class Hooks:
 class PublicationGuard:
     """The locks that are held while a writer is published or a generation is committed.
 
-    They are always acquired in the order writers, registry binding, reinit. The holder must not await, so a
-    cancellation arrives either before the change or after all of it. A bind takes only the binding lock, and removing a
-    tunnel or route takes no lock.
+    They are always acquired in this order: `writers` for the set of writers, the registry's `binding` for the routes,
+    and `reinit` for the generations. The holder must not await, so a cancellation arrives either before the change or
+    after all of it. A bind takes only the binding lock, and removing a tunnel or route takes no lock.
     """
 
     def __init__(self, binding: asyncio.Lock) -> None:
@@ -180,9 +183,9 @@ class PoolStatus:
     """A snapshot of the core together with the route registry's counts."""
 
     pool: PoolSnapshot
-    routes: int
-    bindings: int
-    permits: int
+    routes: int  # Open routes.
+    bindings: int  # Entries that tie a route to its tunnel.
+    permits: int  # Places in the registry's cleanup queue. Each route holds one until it has been cleaned up.
     held: int  # Binds that are waiting for a tunnel.
     route_ends: dict[str, int]  # Cumulative count of closed routes, by reason.
     dropped: dict[str, int]  # Cumulative count of dropped or refused messages, by reason.
@@ -227,17 +230,17 @@ class TunnelPool:
             on_tunnel_lost=self._on_tunnel_lost,
         )
         self._writers: dict[WriterId, Writer] = {}
-        self._by_tunnel: dict[int, Writer] = {}
-        self._writer_tasks: dict[WriterId, asyncio.Task[None]] = {}
-        self._background_tasks: set[asyncio.Task[None]] = set()
+        self._by_tunnel: dict[int, Writer] = {}  # The same writers, by tunnel id.
+        self._writer_tasks: dict[WriterId, asyncio.Task[None]] = {}  # Each runs from a dial to the end of its tunnel.
+        self._background_tasks: set[asyncio.Task[None]] = set()  # Probes and the commit.
         self._commit_task: asyncio.Task[None] | None = None
-        self._timer: asyncio.TimerHandle | None = None
-        self._closes: deque[CloseWriter] = deque()  # At most one for each writer.
-        self._close_timer: asyncio.TimerHandle | None = None
-        self._state_changed = asyncio.Event()
-        self._released = asyncio.Event()
-        self._held = 0
-        self._crashed = False
+        self._timer: asyncio.TimerHandle | None = None  # Sends the next `Tick`.
+        self._closes: deque[CloseWriter] = deque()  # The writers that wait to be closed, each at most once.
+        self._close_timer: asyncio.TimerHandle | None = None  # Closes the next batch of them.
+        self._state_changed = asyncio.Event()  # Wakes the binds that wait for a writer. It is replaced each time.
+        self._released = asyncio.Event()  # Set when shutdown is complete.
+        self._held = 0  # The number of binds that wait for a writer.
+        self._crashed = False  # The core has raised an exception, and gets no more events.
         registry.max_connections = policy.max_connections
 
     async def __aenter__(self) -> Self:
@@ -249,7 +252,7 @@ class TunnelPool:
     ) -> None:
         """Abort all remaining tunnels. Call `shutdown` first to close them gracefully."""
         if not self._crashed:
-            self._feed(BeginShutdown(0.0))
+            self._feed(BeginShutdown(grace_s=0.0))
         if self._timer is not None:
             self._timer.cancel()
         tasks = [*self._writer_tasks.values(), *self._background_tasks]
@@ -289,11 +292,11 @@ class TunnelPool:
                 return route
             if not self._core.running:
                 raise PoolClosingError(f"no route to worker {target.worker}: the pool is shutting down")
-            await self._hold(target)
+            await self._wait_for_writer(target)
 
     def can_bind(self, target: WorkerTarget) -> bool:
         """Return whether a tunnel to the target is available now."""
-        return bool(self._core.candidates(target, self._load_of))
+        return bool(self._core.usable_writers(target, self._load_of))
 
     def drained(self, worker: str) -> frozenset[str]:
         """Return the worker's addresses that an operator has drained."""
@@ -345,13 +348,13 @@ class TunnelPool:
         usage = self._registry.snapshot()
         counters = self._registry.counters
         return PoolStatus(
-            take_snapshot(self._core, self._clock()),
-            usage.routes,
-            usage.bindings,
-            usage.permits,
-            self._held,
-            dict(counters.routes_closed),
-            dict(counters.dropped),
+            pool=take_snapshot(self._core, self._clock()),
+            routes=usage.routes,
+            bindings=usage.bindings,
+            permits=usage.permits,
+            held=self._held,
+            route_ends=dict(counters.routes_closed),
+            dropped=dict(counters.dropped),
         )
 
     async def shutdown(self, grace_s: float) -> bool:
@@ -422,15 +425,20 @@ class TunnelPool:
         assert self._guard.held
         if tunnel.closed is not None:
             raise TunnelClosedError(tunnel.closed)
+
         writer = Writer(dial.writer, tunnel, dial.endpoint)
-        self._writers[dial.writer] = self._by_tunnel[tunnel.tunnel_id] = writer
+        self._writers[dial.writer] = writer
+        self._by_tunnel[tunnel.tunnel_id] = writer
         effects = self._handle(Connected(dial.writer))
-        if dial.writer in effects.refused:
-            del self._writers[dial.writer], self._by_tunnel[tunnel.tunnel_id]
+
+        accepted = dial.writer not in effects.refused
+        if not accepted:
+            del self._writers[dial.writer]
+            del self._by_tunnel[tunnel.tunnel_id]
         elif self._hooks.on_writer_up is not None:
             run_callback(self._hooks.on_writer_up, writer)
         self._apply(effects)
-        return dial.writer not in effects.refused
+        return accepted
 
     # --- Driving the core ---
 
@@ -449,7 +457,7 @@ class TunnelPool:
             raise
 
     def _apply(self, effects: Effects) -> None:
-        hooks = self._hooks
+        # End tunnels and dials. While the pool is running, closes wait for a batch that is already scheduled.
         self._closes += effects.closes
         if self._closes and (self._close_timer is None or not self._core.running):
             self._close_batch()
@@ -457,14 +465,20 @@ class TunnelPool:
             task = self._writer_tasks.get(cancelled)
             if task is not None and not task.cancelling():
                 task.cancel()
+
+        # Start new work.
         for dial in effects.dials:
             task = spawn(self._run_writer(dial), name=f"writer {dial.writer}")
             self._writer_tasks[dial.writer] = task
             task.add_done_callback(partial(self._on_writer_task_done, dial.writer))
         for endpoint in effects.probes:
             self._spawn(self._probe(endpoint), f"probe of {endpoint.worker}")
-        if effects.commit is not None and (self._commit_task is None or self._commit_task.done()):
+        is_committing = self._commit_task is not None and not self._commit_task.done()
+        if effects.commit is not None and not is_committing:
             self._commit_task = self._spawn(self._commit(effects.commit), "generation commit")
+
+        # Notify the owner and any waiting tasks.
+        hooks = self._hooks
         if hooks.on_notice is not None:
             for notice in effects.notices:
                 run_callback(hooks.on_notice, notice)
@@ -483,9 +497,15 @@ class TunnelPool:
         if self._close_timer is not None:
             self._close_timer.cancel()
             self._close_timer = None
-        running = self._core.running
-        reason = CloseReason.RETIRED if running else CloseReason.SHUTDOWN
-        for _ in range(min(len(self._closes), _CLOSES_PER_BATCH) if running else len(self._closes)):
+
+        if self._core.running:
+            reason = CloseReason.RETIRED
+            count = min(len(self._closes), _CLOSES_PER_BATCH)
+        else:
+            reason = CloseReason.SHUTDOWN
+            count = len(self._closes)
+
+        for _ in range(count):
             close = self._closes.popleft()
             writer = self._writers.get(close.writer)
             if writer:
@@ -500,9 +520,16 @@ class TunnelPool:
     # --- Binding and callbacks ---
 
     def _try_bind(self, target: WorkerTarget, first_payload: bytes, on_closed: OnClosed | None) -> Route | None:
-        """Open a route on the best writer with room, or return None if there is no writer. Needs the binding lock."""
+        """Open a route on the best writer whose send queue is not full. The caller holds the binding lock.
+
+        Returns:
+            The route, or None if the worker has no writer.
+
+        Raises:
+            ChannelFullError: If every writer's send queue is full.
+        """
         full: ChannelFullError | None = None
-        for record in self._core.candidates(target, self._load_of):
+        for record in self._core.usable_writers(target, self._load_of):
             writer = self._writers[record.writer]
             try:
                 route = writer.tunnel.open_locked(
@@ -524,6 +551,8 @@ class TunnelPool:
         return tunnel.routes + tunnel.writer.waiting_items
 
     def _track_close(self, unbound: RouteUnbound, on_closed: OnClosed | None) -> OnClosed:
+        """Return a route's close callback, which informs the core and then calls `on_closed`."""
+
         def on_route_closed(route: Route, closed: Closed) -> None:
             self._feed(unbound)
             if on_closed is not None:
@@ -531,7 +560,7 @@ class TunnelPool:
 
         return on_route_closed
 
-    async def _hold(self, target: WorkerTarget) -> None:
+    async def _wait_for_writer(self, target: WorkerTarget) -> None:
         state_changed = self._state_changed
         self._held += 1
         try:
@@ -562,6 +591,7 @@ class TunnelPool:
         self._timer = asyncio.get_running_loop().call_later(delay, self._tick)
 
     def _tick(self) -> None:
+        """Report changes in the tunnels' health to the core, and let it act on the time that has passed."""
         self._timer = None
         for writer in tuple(self._writers.values()):
             reasons = frozenset(reason.value for reason in writer.tunnel.health.reasons)
@@ -590,4 +620,4 @@ def _end_reason(closed: Closed) -> EndReason:
         return EndReason.CLOSED if closed.reason in EXPECTED_ENDS else EndReason.LOST
     if closed.reason is CloseReason.IDLE:
         return EndReason.IDLE
-    return EndReason.LEAVING if closed.reason in _LEAVING else EndReason.LOST
+    return EndReason.WORKER_SHUTDOWN if closed.reason in _SHUTDOWN_REASONS else EndReason.LOST

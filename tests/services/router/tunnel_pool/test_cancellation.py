@@ -159,7 +159,7 @@ async def test_cancelled_replacement_restores_the_victim(monkeypatch: pytest.Mon
                         assert victim.contour is Contour.DRAINING
                         assert victim.last_transition is Transition.REPLACED
                     else:
-                        # The victim returned to Open, although another successor may have reserved it since.
+                        # The victim returned to Open, although another dial may have reserved it since.
                         assert dial.writer not in dict(core.replacements), "the victim is not Open again"
                         core.replacements.check()
                         assert victim.active

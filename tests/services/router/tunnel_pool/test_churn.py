@@ -32,6 +32,7 @@ async def test_routes_end_once_and_lose_no_tokens_under_churn(soak: bool) -> Non
                         received += payload
                 except RouteClosedError as error:
                     ends[error.closed.reason.label] += 1
+                    # The reason depends on which random fault hit the route, and on when it did.
                     assert error.closed.reason in (CloseReason.PEER_LOST, CloseReason.RETIRED, CloseReason.NO_ROUTE)
                     assert received == bytes(range(TOKENS))[: len(received)]
                 else:

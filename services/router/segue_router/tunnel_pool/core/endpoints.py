@@ -1,14 +1,17 @@
 """Decide which worker endpoints the tunnel pool should be connected to.
 
-The input is the endpoint map from service discovery (the catalog). Two stages keep a discovery glitch from closing
-healthy tunnels:
+`PoolCore` passes each endpoint map that it reads from the catalog through two stages, so that a glitch in the catalog
+does not close healthy tunnels:
 
 1. `MapDebouncer` accepts a changed map only once it is stable.
-2. `EndpointSet` keeps an endpoint that vanished from the map for a grace period of `endpoint_grace_s`. Each heartbeat
-   starts that period again, because a worker that has only lost the catalog can still serve. But such a worker misses
-   purges, so the period ends `MAX_UNLISTED_S` after the endpoint vanished, even if the map is empty.
+2. `EndpointSet` tracks the accepted endpoints, and keeps an endpoint that has left the map for a grace period:
 
-A worker process that a newer one has replaced gets no grace period, and a map that still lists it is out of date.
+       listed --leaves the map--> vanished --`endpoint_grace_s`--> removed
+          ^-----is listed again------'
+
+Each heartbeat starts the grace period again, because a worker that has only lost the catalog can still serve. But such
+a worker misses purges, so the period ends `MAX_UNLISTED_S` after the endpoint vanished at the latest. There is no grace
+period if the endpoint was expected to go: an operator drained it, or its worker shut down or restarted elsewhere.
 
 Times are the caller's monotonic seconds.
 """
@@ -19,6 +22,7 @@ import hashlib
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
+from typing import NamedTuple
 
 from cachetools import LRUCache
 
@@ -59,7 +63,7 @@ class DesiredMap:
 
 
 @dataclass(frozen=True, slots=True)
-class CandidateMap:
+class UnstableMap:
     """A map that was read but not yet accepted, with the number and times of its consecutive reads."""
 
     map: DesiredMap
@@ -71,9 +75,17 @@ class CandidateMap:
 class MapDebouncer:
     """Accepts a changed endpoint map once it has stopped changing.
 
-    A map is stable after `MAP_STABLE_READS` equal reads and `MAP_COALESCE_S` since the first of them. A watch
-    reports only changes, so every `MAP_COALESCE_S` of silence counts as another equal read. A map that keeps changing
-    is accepted after `MAP_UNSETTLED_S`.
+    A map is stable after `MAP_STABLE_READS` equal reads and `MAP_COALESCE_S` since the first of them. The catalog sends
+    only changes, so every `MAP_COALESCE_S` without a read counts as another equal read. A map that keeps changing is
+    accepted after `MAP_UNSETTLED_S`.
+
+    Attributes:
+        accepted: The map that the pool uses, or None before the first.
+        accepted_at: When that map was accepted.
+        read_at: When any map was last read.
+        revision_read: The catalog's revision at that read.
+        unstable: The latest map, if it differs from the accepted one.
+        unsettled_since: When a read first differed from the accepted map.
     """
 
     def __init__(self) -> None:
@@ -81,7 +93,7 @@ class MapDebouncer:
         self.accepted_at = 0.0
         self.read_at: float | None = None
         self.revision_read = 0
-        self.candidate: CandidateMap | None = None
+        self.unstable: UnstableMap | None = None
         self.unsettled_since: float | None = None
 
     def read(self, desired: DesiredMap, now: float) -> None:
@@ -89,45 +101,53 @@ class MapDebouncer:
         self.read_at = now
         self.revision_read = desired.revision
         if self.accepted is not None and desired.hash == self.accepted.hash:
-            self.candidate = self.unsettled_since = None
+            self._forget_unstable_map()
             return
-        candidate = self.candidate
-        if candidate is not None and candidate.map.hash == desired.hash:
-            self.candidate = CandidateMap(desired, candidate.reads + 1, candidate.first_read, now)
+        unstable = self.unstable
+        if unstable is not None and unstable.map.hash == desired.hash:
+            self.unstable = UnstableMap(
+                desired, reads=unstable.reads + 1, first_read=unstable.first_read, last_read=now
+            )
         else:
-            self.candidate = CandidateMap(desired, 1, now, now)
+            self.unstable = UnstableMap(desired, reads=1, first_read=now, last_read=now)
         if self.unsettled_since is None:
             self.unsettled_since = now
 
     def settle(self, now: float) -> DesiredMap | None:
-        """Accept and return the candidate map if it is stable; otherwise return None."""
-        candidate = self.candidate
-        if candidate is None or not self._settled(candidate, now):
+        """Accept and return the latest map if it has become stable. Otherwise return None."""
+        unstable = self.unstable
+        if unstable is None or not self._settled(unstable, now):
             return None
-        self.accepted = candidate.map
+        self.accepted = unstable.map
         self.accepted_at = now
-        self.candidate = self.unsettled_since = None
+        self._forget_unstable_map()
         return self.accepted
 
     def wake_at(self) -> float | None:
         """Return when to call `settle` again if no further map is read, or None if there is no need."""
-        candidate = self.candidate
-        if candidate is None:
+        unstable = self.unstable
+        if unstable is None:
             return None
-        reads_needed = max(1, MAP_STABLE_READS - candidate.reads)
-        return candidate.last_read + reads_needed * MAP_COALESCE_S
+        reads_needed = max(1, MAP_STABLE_READS - unstable.reads)
+        return unstable.last_read + reads_needed * MAP_COALESCE_S
 
-    def _settled(self, candidate: CandidateMap, now: float) -> bool:
+    def _forget_unstable_map(self) -> None:
+        self.unstable = None
+        self.unsettled_since = None
+
+    def _settled(self, unstable: UnstableMap, now: float) -> bool:
         if self.accepted is None or not self.accepted.endpoints:
             return True  # The change can only add endpoints, or bring back vanished ones.
         if self.unsettled_since is not None and now - self.unsettled_since >= MAP_UNSETTLED_S:
             return True
-        # Use the same arithmetic as `wake_at`, so that rounding cannot make the wake-up come too early.
+
+        # Count the intervals without a read. Use the same arithmetic as `wake_at`,
+        # so that rounding cannot make the wake-up come too early.
         implied_reads = 0
-        while implied_reads < MAP_STABLE_READS and now >= candidate.last_read + (implied_reads + 1) * MAP_COALESCE_S:
+        while implied_reads < MAP_STABLE_READS and now >= unstable.last_read + (implied_reads + 1) * MAP_COALESCE_S:
             implied_reads += 1
-        window_elapsed = now >= candidate.first_read + MAP_COALESCE_S
-        return window_elapsed and candidate.reads + implied_reads >= MAP_STABLE_READS
+        window_elapsed = now >= unstable.first_read + MAP_COALESCE_S
+        return window_elapsed and unstable.reads + implied_reads >= MAP_STABLE_READS
 
 
 @dataclass(frozen=True, slots=True)
@@ -138,7 +158,7 @@ class EndpointEntry:
     vanished_at: float | None = None  # When the endpoint left the map; None while it is listed.
     heartbeat_at: float | None = None  # The worker's last heartbeat since the endpoint vanished.
     drained: bool = False  # An operator took the endpoint out of use.
-    leaving: bool = False  # The worker closed a tunnel because it is shutting down.
+    shutting_down: bool = False  # The worker closed a tunnel because it is shutting down.
 
     @property
     def listed(self) -> bool:
@@ -164,20 +184,25 @@ class MapChanges:
     removed: list[EndpointKey] = field(default_factory=list)  # No longer listed, as expected; no grace period.
 
 
+class _SortedViews(NamedTuple):
+    entries: tuple[EndpointEntry, ...]
+    dialable: tuple[Endpoint, ...]
+    listed: tuple[Endpoint, ...]
+
+
 class EndpointSet:
     """The endpoints of the accepted map, plus vanished endpoints in their grace period, sorted by key.
 
-    An endpoint that is drained or leaving gets no grace period. A worker restart clears both flags.
+    An endpoint that is drained or shutting down gets no grace period. A worker restart clears both flags.
     """
 
     def __init__(self) -> None:
         self._entries: dict[EndpointKey, EndpointEntry] = {}
         self._newest_epochs: LRUCache[str, int] = LRUCache(_WORKERS_REMEMBERED)  # By worker id.
-        # Cache of (all entries, dialable endpoints, listed endpoints). Every mutation resets it.
-        self._views: tuple[tuple[EndpointEntry, ...], tuple[Endpoint, ...], tuple[Endpoint, ...]] | None = None
+        self._views: _SortedViews | None = None  # A cache, which every change to the entries resets.
 
     def __iter__(self) -> Iterator[EndpointEntry]:
-        return iter(self._sorted_views()[0])
+        return iter(self._sorted_views().entries)
 
     def get(self, key: EndpointKey) -> EndpointEntry | None:
         """Return the endpoint's entry, or None if it is not tracked."""
@@ -185,14 +210,14 @@ class EndpointSet:
 
     def dialable(self) -> tuple[Endpoint, ...]:
         """Return the endpoints that should have tunnels: all that are not drained."""
-        return self._sorted_views()[1]
+        return self._sorted_views().dialable
 
     def listed(self) -> tuple[Endpoint, ...]:
         """Return the dialable endpoints that are in the accepted map."""
-        return self._sorted_views()[2]
+        return self._sorted_views().listed
 
-    def fence(self, endpoints: Sequence[Endpoint]) -> list[Endpoint]:
-        """Remember the epochs in a map that was read, and return its endpoints without those of replaced processes."""
+    def without_old_processes(self, endpoints: Sequence[Endpoint]) -> list[Endpoint]:
+        """Remember the epochs in a map, and drop the endpoints of workers that any map has listed with a newer one."""
         for endpoint in endpoints:
             self._newest_epochs[endpoint.worker] = max(endpoint.epoch, self._newest_epochs.get(endpoint.worker, 0))
         return [endpoint for endpoint in endpoints if not self.is_superseded(endpoint.worker, endpoint.epoch)]
@@ -205,6 +230,8 @@ class EndpointSet:
         """Update the set to a newly accepted map and return the differences. Grace periods start at `changed_at`."""
         self._views = None
         changes = MapChanges()
+
+        # Add or update the endpoints that are in the map.
         for key, endpoint in accepted.by_key.items():
             entry = self._entries.get(key)
             if entry is None:
@@ -220,12 +247,14 @@ class EndpointSet:
             self._entries[key] = EndpointEntry(
                 endpoint,
                 drained=entry.drained and not is_restart,
-                leaving=entry.leaving and entry.listed and not is_restart,
+                shutting_down=entry.shutting_down and entry.listed and not is_restart,
             )
+
+        # Remove the other endpoints, or start their grace period.
         for key, entry in sorted(self._entries.items()):
             if key in accepted.by_key:
                 continue
-            if entry.drained or entry.leaving:
+            if entry.drained or entry.shutting_down:
                 changes.removed.append(key)
                 del self._entries[key]
             elif entry.listed:
@@ -244,24 +273,24 @@ class EndpointSet:
         else:
             self._entries[key] = replace(entry, drained=drained)
 
-    def mark_leaving(self, key: EndpointKey) -> bool:
+    def mark_shutting_down(self, key: EndpointKey) -> bool:
         """Record that the worker is shutting down. Return True if it had already vanished and is now removed."""
         self._views = None
         entry = self._entries.get(key)
         if entry is None:
             return False
         if entry.listed:
-            self._entries[key] = replace(entry, leaving=True)
+            self._entries[key] = replace(entry, shutting_down=True)
             return False
         del self._entries[key]
         return True
 
     def mark_reachable(self, key: EndpointKey) -> None:
-        """Clear the `leaving` flag after a successful dial."""
+        """Clear the `shutting_down` flag after a successful dial."""
         entry = self._entries.get(key)
-        if entry is not None and entry.leaving:
+        if entry is not None and entry.shutting_down:
             self._views = None
-            self._entries[key] = replace(entry, leaving=False)
+            self._entries[key] = replace(entry, shutting_down=False)
 
     def extend_grace(self, key: EndpointKey, now: float) -> None:
         """Start a vanished endpoint's grace period again, because its worker has sent a heartbeat."""
@@ -294,12 +323,12 @@ class EndpointSet:
             if entry.drained and not entry.listed:
                 raise PoolBugError(f"endpoint {key} was drained and has left the map, but is still tracked")
 
-    def _sorted_views(self) -> tuple[tuple[EndpointEntry, ...], tuple[Endpoint, ...], tuple[Endpoint, ...]]:
+    def _sorted_views(self) -> _SortedViews:
         if self._views is None:
             entries = tuple(self._entries[key] for key in sorted(self._entries))
-            self._views = (
-                entries,
-                tuple(entry.endpoint for entry in entries if not entry.drained),
-                tuple(entry.endpoint for entry in entries if entry.listed and not entry.drained),
+            self._views = _SortedViews(
+                entries=entries,
+                dialable=tuple(entry.endpoint for entry in entries if not entry.drained),
+                listed=tuple(entry.endpoint for entry in entries if entry.listed and not entry.drained),
             )
         return self._views

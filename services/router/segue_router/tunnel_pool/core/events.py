@@ -1,7 +1,12 @@
 """The inputs (`PoolEvent`) and outputs (`Effects`) of the tunnel pool's state machine, `machine.PoolCore`.
 
-The *publication guard* is the set of locks that `TunnelPool` holds while it adds a writer or commits a new generation
-of writers.
+`pool.TunnelPool` sends each event and performs the effects that come back. For example, a writer (a tunnel in the pool)
+that carries one request causes this exchange:
+
+    Effects.dials -> Connected -> RouteBound -> RouteUnbound -> Effects.closes -> WriterEnded
+
+To publish a writer is to add it to the pool. Two events must be sent while the caller holds `pool.PublicationGuard`, a
+set of locks that keeps routes from being opened while the set of writers changes.
 """
 
 from __future__ import annotations
@@ -22,7 +27,7 @@ class EndReason(Enum):
 
     LOST = "lost"  # The connection broke.
     IDLE = "idle"  # The peer closed an idle connection, which is not a failure.
-    LEAVING = "leaving"  # The worker is shutting down gracefully.
+    WORKER_SHUTDOWN = "worker-shutdown"  # The worker is shutting down gracefully.
     CLOSED = "closed"  # This process closed the tunnel.
 
 
@@ -63,7 +68,7 @@ class DialAbandoned:
 
 @dataclass(frozen=True, slots=True)
 class ProbeEnded:
-    """A test connection to an unused endpoint finished."""
+    """A test connection to a quarantined endpoint finished."""
 
     endpoint: EndpointKey
     succeeded: bool
@@ -93,7 +98,7 @@ class RouteUnbound:
 
 @dataclass(frozen=True, slots=True)
 class BindHeld:
-    """A bind is waiting because its target has no writer. This counts as traffic for the adaptive floor."""
+    """A request waits for a route because its worker has no writer. This counts as traffic for the adaptive floor."""
 
     target: WorkerTarget
 
@@ -182,12 +187,12 @@ class NoticeKind(StrEnum):
     """The conditions that the pool reports to the operator."""
 
     DRAIN_TTL = "drain-ttl"  # A writer has been draining for longer than `drain_ttl_s`.
-    ENDPOINT_VANISHED = "endpoint-vanished"
+    ENDPOINT_VANISHED = "endpoint-vanished"  # It left the map unexpectedly, and keeps its writers for a grace period.
     ENDPOINT_EXPIRED = "endpoint-expired"  # The grace period of a vanished endpoint ended.
     ENDPOINT_RETURNED = "endpoint-returned"
     UNREACHABLE = "worker-unreachable"  # Reported once, until a dial succeeds or the worker restarts.
     QUARANTINED = "quarantined"
-    PENDING_EXPIRED = "pending-expired"
+    PENDING_EXPIRED = "pending-expired"  # A new generation of writers could not be committed in time.
     COMMIT_LEFT_MISSING = "commit-left-missing"  # A generation was committed with incomplete coverage.
     SWAP_REFUSED = "swap-refused"  # A generation was requested before the first endpoint map.
 
@@ -221,7 +226,7 @@ class Effects:
         commit: A generation for which to acquire the publication guard and send `CommitGeneration`.
         notices: Messages for the operator.
         readiness: The new readiness, if it changed.
-        retry_binds: Whether held binds should try again.
+        retry_binds: Whether the requests that wait for a writer should try again.
         released: Whether shutdown is complete.
         wake_at: The latest time for the next `Tick`, in monotonic seconds. None keeps the current timer.
     """

@@ -1,11 +1,16 @@
-"""Compute the *floor*: the number of writers that each worker endpoint should have right now.
+"""Compute the *floor*: the number of writers (tunnels) that each worker endpoint should have right now.
 
-In static mode the floor is `writers_per_endpoint`. In adaptive mode it drops to `IDLE_WRITERS` once all of the
-endpoint's cells have had no traffic for `IDLE_S`, and it rises again with the next request. After rising, it stays up
-for `RECOVERY_GRACE_S`, so that intermittent load does not cause reconnects.
+`PoolCore` recomputes the floors in every reconciliation, in these steps:
 
-Floors are then raised until each cell has `survivability_min` writers, and reduced to fit the policy's cap. That
-minimum and each endpoint's first writer take priority over the cap. Times are the caller's monotonic seconds.
+1. Start from `writers_per_endpoint`. In adaptive mode, use `IDLE_WRITERS` instead once all of the endpoint's cells have
+   had no traffic for `IDLE_S`. The next request raises the floor again, and it then stays up for `RECOVERY_GRACE_S`, so
+   that intermittent load does not cause reconnects.
+2. Add `shadow_writers` if the endpoint is the only one of a cell.
+3. Raise the floors until each cell has `survivability_min` writers.
+4. Lower the floors to fit the policy's cap, but not below that minimum or one writer per endpoint.
+5. Give the writers that an unreachable endpoint lacks to the other endpoints of its cell.
+
+Steps 1 to 4 are `Floors.targets`, and step 5 is `compensate_for_unreachable`. Times are the caller's monotonic seconds.
 """
 
 from __future__ import annotations
@@ -14,6 +19,7 @@ from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
+from typing import NamedTuple
 
 from segue_router.tunnel_pool.core.model import Cell, Endpoint, EndpointKey, Family
 from segue_router.tunnel_pool.core.policy import FloorMode, PoolPolicy
@@ -33,7 +39,7 @@ class FloorReason(StrEnum):
     CAPPED = "capped"
     SURVIVABILITY = "survivability"
     SHADOW = "shadow"  # The only endpoint of a cell gets spare writers.
-    STAND_IN = "stand-in"  # The endpoint compensates for an unreachable one in the same cell.
+    COMPENSATING = "compensating"  # The endpoint makes up for an unreachable one in the same cell.
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,10 +52,10 @@ class FloorTarget:
 
 @dataclass(slots=True)
 class CellActivity:
-    """Recent traffic of one cell. Its recovery grace period starts at `restored_at`."""
+    """Recent traffic of one cell."""
 
-    last_active: float
-    restored_at: float
+    last_active: float  # When it last had a request or an open route.
+    restored_at: float  # When it last stopped being idle or an endpoint recovered. The grace period starts then.
     idle: bool = False
 
 
@@ -80,8 +86,9 @@ class Floors:
         for cell in [cell for cell in self.cells if cell not in cells]:
             del self.cells[cell]
         for cell in sorted(cells):
-            self.cells.setdefault(cell, CellActivity(now, now))
+            self.cells.setdefault(cell, CellActivity(last_active=now, restored_at=now))
         self.record_demand([cell for cell in busy if cell in self.cells], now)
+
         for activity in self.cells.values():
             long_idle = now - activity.last_active >= IDLE_S
             past_grace = now - activity.restored_at >= RECOVERY_GRACE_S
@@ -89,7 +96,7 @@ class Floors:
                 activity.idle = True
 
     def set_unreachable(self, unreachable: Collection[EndpointKey], endpoints: Sequence[Endpoint], now: float) -> None:
-        """Record the unreachable endpoints. A recovery restarts the grace period, so stand-ins stay for a while."""
+        """Record the unreachable endpoints. A recovery restarts the grace period, so extra writers stay a while."""
         for endpoint in endpoints:
             if endpoint.key in self._unreachable and endpoint.key not in unreachable:
                 for cell in endpoint.cells:
@@ -109,7 +116,8 @@ class Floors:
         requested = {
             endpoint.key: self._base_target(policy, endpoint, endpoint.key in sole, now) for endpoint in endpoints
         }
-        return _apply_cap(policy, policy.cap(self._cpus), endpoints, _ensure_minimum(policy, endpoints, requested))
+        with_minimum = _ensure_minimum(policy, endpoints, requested)
+        return _apply_cap(policy, policy.cap(self._cpus), endpoints, with_minimum)
 
     def _base_target(self, policy: PoolPolicy, endpoint: Endpoint, sole: bool, now: float) -> FloorTarget:
         target = self._by_activity(policy, endpoint, now)
@@ -127,14 +135,23 @@ class Floors:
         return FloorTarget(policy.writers_per_endpoint, FloorReason.ACTIVE if busy else FloorReason.GRACE)
 
 
-def add_stand_ins(
+class _ExtraWriter(NamedTuple):
+    """A writer that an endpoint could add. Sorting spreads them evenly, and then prefers the lost address family."""
+
+    earlier_extras: int
+    is_other_family: bool
+    key: EndpointKey
+
+
+def compensate_for_unreachable(
     targets: Mapping[EndpointKey, FloorTarget],
     endpoints: Sequence[Endpoint],
     unreachable: Mapping[EndpointKey, int],
 ) -> dict[EndpointKey, FloorTarget]:
     """Raise the floors of reachable endpoints to make up for unreachable ones in the same cell.
 
-    No floor is more than doubled.
+    No floor is more than doubled. If three endpoints have a floor of 2 and one of them has no writer, the other two get
+    a floor of 3.
 
     Args:
         targets: The floors before compensation.
@@ -146,16 +163,19 @@ def add_stand_ins(
     for endpoint in endpoints:
         if endpoint.key in unreachable:
             missing[endpoint.cells, endpoint.family] += unreachable[endpoint.key]
+
     for (cells, family), count in missing.items():
-        # Spread the extra writers evenly. Prefer the same address family, because that group lost capacity.
-        places = sorted(
-            (extra, other.family != family, other.key)
-            for other in endpoints
-            if other.key not in unreachable and not set(cells).isdisjoint(other.cells)
-            for extra in range(result[other.key].count - targets[other.key].count, targets[other.key].count)
-        )
-        for _, _, key in places[:count]:
-            result[key] = FloorTarget(result[key].count + 1, FloorReason.STAND_IN)
+        # List every writer that a reachable endpoint of these cells could still add, and take the best `count`.
+        options = []
+        for other in endpoints:
+            if other.key in unreachable or set(cells).isdisjoint(other.cells):
+                continue
+            own_floor = targets[other.key].count
+            already_added = result[other.key].count - own_floor
+            is_other_family = other.family != family
+            options += [_ExtraWriter(extras, is_other_family, other.key) for extras in range(already_added, own_floor)]
+        for option in sorted(options)[:count]:
+            result[option.key] = FloorTarget(result[option.key].count + 1, FloorReason.COMPENSATING)
     return result
 
 
@@ -177,11 +197,15 @@ def _apply_cap(
     """Fit the floors under the cap: grant one writer per endpoint, each cell's minimum, and then more in rounds."""
     if sum(target.count for target in requested.values()) <= cap:
         return requested
+
+    # These writers are granted even if they exceed the cap.
     granted = dict.fromkeys(requested, 1)
     for members in _endpoints_by_cell(endpoints).values():
         while sum(granted[key] for key in members) < policy.survivability_min:
             below_target = [key for key in members if granted[key] < requested[key].count]
             granted[min(below_target, key=lambda member: (granted[member], member))] += 1
+
+    # Give each endpoint a second writer, then a third, and so on, until the cap is reached.
     spare = cap - sum(granted.values())
     for level in range(2, max(target.count for target in requested.values()) + 1):
         for key, target in requested.items():

@@ -1,14 +1,18 @@
-"""Generations: switch the pool atomically from one set of writers to the next.
+"""Generations: switch the pool atomically from one set of writers (tunnels) to the next.
 
-A new generation is requested when the endpoint map changes, by an operator, or periodically. It is *pending* while its
-writers are dialed and is *committed* in one step once they cover enough of the map. The old writers then drain. At most
-one generation is pending, and further requests for the same map join it.
+`PoolCore` requests a generation when the endpoint map changes, when an operator asks, or periodically. The generation
+is pending while its writers are dialed. Once `assess` finds that they cover enough of the map, `PoolCore` commits it:
+the new writers start to take routes, and the old writers drain. At most one generation is pending, and further requests
+for the same map join it.
 
-A writer is *fresh* if it counts towards the pending generation's coverage. If only the map changed, Active writers to
+A writer is called fresh if it counts towards the pending generation. If only the map changed, the existing writers to
 unchanged endpoints are fresh too, so adding or removing a worker does not disturb the others.
 
-Coverage is counted per endpoint and per *group*: the endpoints of one cell that share an address family. `PoolCore`
-applies the commit to the writers. Times are the caller's monotonic seconds.
+For example, a swap of five endpoints can be committed when four have a new writer, because `min_fresh_ratio` is 0.8.
+The fifth endpoint's old writers then remain as a fallback.
+
+Coverage is counted per endpoint, per cell, and per group (`CellFamily`), which is the IPv4 or the IPv6 part of a cell.
+Times are the caller's monotonic seconds.
 """
 
 from __future__ import annotations
@@ -19,10 +23,10 @@ from enum import StrEnum
 
 from segue_router.tunnel_pool.core.endpoints import DesiredMap
 from segue_router.tunnel_pool.core.inventory import Coverage, WriterRecord, count_coverage, groups_of
-from segue_router.tunnel_pool.core.model import CellFamily, Endpoint, EndpointKey, PoolBugError
+from segue_router.tunnel_pool.core.model import Cell, CellFamily, Endpoint, EndpointKey, PoolBugError
 from segue_router.tunnel_pool.core.policy import PoolPolicy, StaleMode
 
-PENDING_TTL_S = 1800.0
+PENDING_TTL_S = 1800.0  # A generation that is still pending after this long is abandoned.
 
 
 class Trigger(StrEnum):
@@ -40,6 +44,10 @@ class GenerationKey:
     generation: int
     map_hash: str
     revision: int
+
+    def is_for(self, endpoint_map: DesiredMap) -> bool:
+        """Return whether the generation was requested for this version of the map."""
+        return self.map_hash == endpoint_map.hash and self.revision == endpoint_map.revision
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,7 +73,9 @@ class PendingGeneration:
     def lists(self, record: WriterRecord) -> bool:
         """Return whether the writer's endpoint is in this generation's map and its worker has not restarted."""
         endpoint = self.map.by_key.get(record.key)
-        return endpoint is not None and not 0 < record.epoch < endpoint.epoch
+        if endpoint is None:
+            return False
+        return record.epoch == 0 or record.epoch >= endpoint.epoch  # An epoch of 0 is unknown.
 
 
 class CommitObstacle(StrEnum):
@@ -81,8 +91,13 @@ class CommitObstacle(StrEnum):
 class Assessment:
     """How well the fresh writers cover the pending generation's map.
 
-    `ratio` is the smaller of two fractions: the covered groups, and the covered endpoints among those that have a
-    serving writer. An unreachable endpoint therefore does not block a commit while its group is covered.
+    Attributes:
+        fresh: The counts of fresh writers.
+        missing_groups: The groups that a commit would leave without a writer, or in a cell with too few writers.
+        missing_endpoints: The endpoints that have a writer now, but no fresh one. An endpoint that is unreachable
+            anyway is not among them, so it does not block a commit while its group is covered.
+        ratio: The covered fraction of the groups or of the endpoints, whichever is smaller.
+        obstacle: Why the generation cannot be committed, or NONE if it can.
     """
 
     fresh: Coverage
@@ -97,7 +112,7 @@ class Generations:
 
     def __init__(self) -> None:
         self.active = 0
-        self.committed: DesiredMap | None = None
+        self.committed: DesiredMap | None = None  # The active generation's map.
         self.pending: PendingGeneration | None = None
         # The groups that the last commit left to fallback writers and that still have no Active writer.
         self.missing_at_commit: frozenset[CellFamily] = frozenset()
@@ -107,35 +122,38 @@ class Generations:
     @property
     def current(self) -> frozenset[int]:
         """The numbers of the active generation and, if there is one, the pending generation."""
-        return frozenset((self.active, *([self.pending.key.generation] if self.pending is not None else ())))
+        if self.pending is None:
+            return frozenset({self.active})
+        return frozenset({self.active, self.pending.key.generation})
 
     def bootstrap(self, accepted: DesiredMap) -> None:
         """Activate generation 1 for the first map. It needs no commit because there is nothing to replace."""
         if self.active:
             raise PoolBugError("the pool has a generation already")
-        self._last_number = self.active = 1
+        self.active = 1
+        self._last_number = 1
         self.committed = accepted
 
     def request(self, trigger: Trigger, accepted: DesiredMap, now: float) -> PendingGeneration | None:
         """Request a generation for the accepted map. Return the pending generation that it supersedes, if any."""
         previous = self.pending
         replace_all = trigger is not Trigger.MAP
-        if previous is not None and (previous.key.map_hash, previous.key.revision) == (
-            accepted.hash,
-            accepted.revision,
-        ):
-            self.pending = replace(
-                previous, replace_all=previous.replace_all or replace_all, triggers=previous.triggers | {trigger}
-            )
+        triggers = frozenset({trigger})
+        requested_at = now
+        if previous is not None:  # The earlier requests have not been served yet, so they carry over.
+            replace_all = replace_all or previous.replace_all
+            triggers |= previous.triggers
+            requested_at = previous.requested_at
+
+        # A pending generation for the same map serves this request too.
+        if previous is not None and previous.key.is_for(accepted):
+            self.pending = replace(previous, replace_all=replace_all, triggers=triggers)
             return None
+
         self._last_number += 1
+        key = GenerationKey(self._last_number, accepted.hash, accepted.revision)
         self.pending = PendingGeneration(
-            GenerationKey(self._last_number, accepted.hash, accepted.revision),
-            accepted,
-            replace_all or (previous is not None and previous.replace_all),
-            frozenset({trigger}) | (previous.triggers if previous is not None else frozenset()),
-            now,
-            previous.requested_at if previous is not None else now,
+            key, accepted, replace_all, triggers, created_at=now, requested_at=requested_at
         )
         return previous
 
@@ -166,7 +184,7 @@ class Generations:
         """Return whether `key` still identifies the unexpired pending generation and the accepted map."""
         if self.pending is None or self.pending.key != key:
             return False
-        if accepted is None or (accepted.hash, accepted.revision) != (key.map_hash, key.revision):
+        if accepted is None or not key.is_for(accepted):
             return False
         return not self.has_expired(now)
 
@@ -195,7 +213,8 @@ def is_fresh(record: WriterRecord, pending: PendingGeneration) -> bool:
     """Return whether the writer counts towards the pending generation's coverage."""
     if not record.in_generation or not pending.lists(record):
         return False
-    return record.generation == pending.key.generation or (not pending.replace_all and record.active)
+    is_carried_over = record.active and not pending.replace_all
+    return is_carried_over or record.generation == pending.key.generation
 
 
 def assess(
@@ -210,32 +229,37 @@ def assess(
     Args:
         pending: The generation to assess.
         records: All writers.
-        used: The listed endpoints that should have at least one writer (those that are not drained).
-        dialable: The endpoints whose cells must stay covered, including vanished ones in their grace period.
+        used: The endpoints that are in the map and that no operator has drained.
+        dialable: Those endpoints, and the ones that have left the map but are still in their grace period.
         policy: The current policy.
     """
+    serving = count_coverage(records)
     fresh = count_coverage(records, lambda record: is_fresh(record, pending))
     endpoints = [endpoint for endpoint in pending.map.endpoints if endpoint.key in used]
     groups = groups_of(endpoints)
-    serving = count_coverage(records)
-    # A commit must not take a cell below its minimum, or reduce a cell that is already below it.
-    minimum = {cell: min(policy.survivability_min, count) for cell, count in serving.cells.items()}
-    short_cells = {group.cell for group in groups if fresh.cells[group.cell] < minimum.get(group.cell, 0)}
-    # The same applies to cells that only vanished endpoints still require.
+
+    # An endpoint that has left the map keeps its Active writers through a commit.
     in_grace = {endpoint.key for endpoint in dialable} - pending.map.by_key.keys()
-    kept = count_coverage(
+    after_commit = count_coverage(
         records, lambda record: is_fresh(record, pending) or (record.active and record.key in in_grace)
     )
-    required = groups_of(dialable)
-    exposed_cells = {group.cell for group in required if kept.cells[group.cell] < minimum.get(group.cell, 0)}
-    missing_groups = frozenset(
-        [group for group in groups if not fresh.groups[group] or group.cell in short_cells]
-        + [group for group in required if group.cell in exposed_cells]
-    )
-    in_use = [endpoint.key for endpoint in endpoints if serving.endpoints[endpoint.key]]
-    missing_endpoints = frozenset(key for key in in_use if not fresh.endpoints[key])
-    total = len(groups | missing_groups)
-    ratio = min(_covered_fraction(len(missing_groups), total), _covered_fraction(len(missing_endpoints), len(in_use)))
+
+    def is_short(cell: Cell, coverage: Coverage) -> bool:
+        # A commit must not take a cell below its minimum, or reduce a cell that is already below it.
+        return coverage.cells[cell] < min(policy.survivability_min, serving.cells[cell])
+
+    # Fresh writers must cover the new map. A cell that has left the map must also stay covered for its grace period.
+    missing_in_map = {group for group in groups if not fresh.groups[group] or is_short(group.cell, fresh)}
+    missing_in_grace = {group for group in groups_of(dialable) if is_short(group.cell, after_commit)}
+    missing_groups = frozenset(missing_in_map | missing_in_grace)
+
+    connected = [endpoint.key for endpoint in endpoints if serving.endpoints[endpoint.key]]
+    missing_endpoints = frozenset(key for key in connected if not fresh.endpoints[key])
+
+    group_ratio = _covered_fraction(len(missing_groups), total=len(groups | missing_groups))
+    endpoint_ratio = _covered_fraction(len(missing_endpoints), total=len(connected))
+    ratio = min(group_ratio, endpoint_ratio)
+
     obstacle = CommitObstacle.NONE
     if not pending.map.endpoints and any(serving.endpoints.values()):
         obstacle = CommitObstacle.EMPTY_MAP

@@ -1,15 +1,17 @@
 """The pool's writers (tunnels to worker endpoints): their lifecycle, the coverage they provide, and draining.
 
-A writer's *contour* is its lifecycle state, and it only moves forward:
+`PoolCore` adds a writer to the `Inventory` when its dial connects, and removes it when its tunnel has ended. In
+between, its *contour* (lifecycle state) only moves forward. `TRANSITIONS` lists every allowed change.
 
-    Warm      Connected and validated, but not yet used for routes (requests).
+    Warm      Connected, but waiting for its generation to be committed. It has no routes (requests).
     Active    Accepts new routes.
-    Draining  Accepts no new routes, except as a fallback. Open routes continue.
+    Draining  Open routes continue. It accepts no new ones, unless it is a fallback.
 
-`TRANSITIONS` lists every allowed change. *Coverage* is the number of writers that can accept a route, counted per cell,
-per cell and address family, and per endpoint. Times are the caller's monotonic seconds.
+A fallback is an old writer whose endpoint a new generation of writers failed to reach. It gets routes only if no Active
+writer can take them.
 
-A writer is *published* when it is added to the inventory.
+*Coverage* is the number of writers that accept routes. It is counted per endpoint, per cell, and per group, which is
+the IPv4 or the IPv6 part of a cell. Times are the caller's monotonic seconds.
 """
 
 from __future__ import annotations
@@ -42,7 +44,7 @@ class Transition(Enum):
     COVERED = "covered"  # A newer generation replaces it.
     LEFT_STALE = "left-stale"  # A newer generation has no replacement for it, so it becomes a fallback.
     ENDPOINT_GONE = "endpoint-gone"  # Its endpoint was removed.
-    REPLACED = "replaced"  # A successor writer or a new worker process replaces it.
+    REPLACED = "replaced"  # A new writer or a new worker process replaces it.
     SHRUNK = "shrunk"  # Its endpoint has more writers than the target.
     OPERATOR = "operator"  # An operator drained its endpoint.
     SHUTDOWN = "shutdown"  # The pool is shutting down.
@@ -88,7 +90,7 @@ K = TypeVar("K")
 
 @dataclass(slots=True, eq=False)
 class WriterRecord:
-    """The state of one writer, from its publication until its tunnel has ended."""
+    """The state of one writer, from the time it connects until its tunnel has ended."""
 
     writer: WriterId
     endpoint: Endpoint  # As last listed in the endpoint map.
@@ -100,7 +102,7 @@ class WriterRecord:
     since: float = 0.0  # When the writer entered its contour.
     last_transition: Transition | None = None
     bound: int = 0  # The number of open routes.
-    routine: bool = False  # Whether it drains only because a timer replaced it.
+    replaced_by_timer: bool = False  # It drains only because of a periodic replacement, so it has no deadline.
     idle_since: float | None = 0.0  # None while a route is open.
     degraded: frozenset[str] = frozenset()  # The reasons for poor health; empty if healthy.
     closing: Transition | None = None  # Set from the decision to close the tunnel until it has ended.
@@ -136,14 +138,14 @@ class WriterRecord:
 
 
 class Inventory:
-    """All writer records, indexed by endpoint and by worker. Iteration is in order of publication."""
+    """All writer records, indexed by endpoint and by worker. Iteration is in the order in which they connected."""
 
     def __init__(self) -> None:
         self._writers: dict[WriterId, WriterRecord] = {}
         self._endpoints: dict[EndpointKey, dict[WriterId, WriterRecord]] = {}
         self._workers: dict[str, dict[WriterId, WriterRecord]] = {}
-        self.removals: Counter[Transition] = Counter()
-        self.version = 0  # Incremented by every change that invalidates the selector's cached candidates.
+        self.removals: Counter[Transition] = Counter()  # How many writers have ended, by reason.
+        self.version = 0  # Grows with every change that affects the choice of a writer, so that `selection` can cache.
 
     def __len__(self) -> int:
         return len(self._writers)
@@ -161,6 +163,10 @@ class Inventory:
     def of_endpoint(self, key: EndpointKey) -> tuple[WriterRecord, ...]:
         """Return the writers to one endpoint."""
         return tuple(self._endpoints.get(key, {}).values())
+
+    def active(self, key: EndpointKey) -> list[WriterRecord]:
+        """Return the Active writers to one endpoint."""
+        return [record for record in self.of_endpoint(key) if record.active]
 
     def of_worker(self, worker: str) -> tuple[WriterRecord, ...]:
         """Return the writers to any address of a worker."""
@@ -205,7 +211,7 @@ class Inventory:
         if record is None:
             return None
         transition = record.closing or Transition.LOST
-        next_contour(record.contour, transition)
+        next_contour(record.contour, transition)  # Raises if the writer cannot end in this way.
         self._unindex(record)
         self.removals[transition] += 1
         self.version += 1
@@ -278,6 +284,9 @@ def _remove_from_index(index: dict[K, dict[WriterId, WriterRecord]], key: K, wri
         del index[key]
 
 
+# --- Coverage ---
+
+
 @dataclass(slots=True)
 class Coverage:
     """Writer counts. A writer to an endpoint that serves several models counts in each of their cells."""
@@ -287,11 +296,15 @@ class Coverage:
     endpoints: Counter[EndpointKey] = field(default_factory=Counter)
 
     def add(self, record: WriterRecord, change: int = 1) -> None:
-        """Count a writer, or subtract it if `change` is -1."""
+        """Count a writer `change` times."""
         self.endpoints[record.key] += change
         for group in record.endpoint.groups:
             self.groups[group] += change
             self.cells[group.cell] += change
+
+    def subtract(self, record: WriterRecord) -> None:
+        """Stop counting a writer."""
+        self.add(record, change=-1)
 
     def can_spare(self, records: Iterable[WriterRecord], required: Collection[Cell], minimum: int) -> bool:
         """Return whether `records` can be removed without leaving one of their required cells below `minimum`."""
@@ -337,6 +350,9 @@ def sole_endpoints(endpoints: Collection[Endpoint]) -> frozenset[EndpointKey]:
     return frozenset(keys[0] for keys in by_cell.values() if len(keys) == 1)
 
 
+# --- Draining ---
+
+
 @dataclass(frozen=True, slots=True)
 class DrainSweep:
     """The draining writers to close, each with the reason, and those to warn about."""
@@ -356,7 +372,7 @@ def fallback_can_end(
 ) -> bool:
     """Return whether a fallback writer should stop accepting routes.
 
-    It stops once Active writers replace it or its stale TTL expires, unless a cell would fall below its minimum.
+    It stops once Active writers replace it or `stale_until` has passed, unless a cell would fall below its minimum.
 
     Args:
         record: The fallback writer.
@@ -367,40 +383,49 @@ def fallback_can_end(
         policy: The current policy.
         now: The current time.
     """
-    covered = all(active.groups[group] for group in record.endpoint.groups if group in required)
-    expired = record.stale_until is not None and now >= record.stale_until
-    if not (covered and (active.endpoints[record.key] or record.key not in listed)) and not expired:
+    groups_are_covered = all(active.groups[group] for group in record.endpoint.groups if group in required)
+    endpoint_needs_it = record.key in listed and not active.endpoints[record.key]
+    is_replaced = groups_are_covered and not endpoint_needs_it
+    has_expired = record.stale_until is not None and now >= record.stale_until
+    if not is_replaced and not has_expired:
         return False
+
     # The checks above are per address family. The cell as a whole must also keep its minimum.
     return serving.can_spare((record,), {group.cell for group in required}, policy.survivability_min)
 
 
 def sweep_draining(records: Sequence[WriterRecord], policy: PoolPolicy, now: float) -> DrainSweep:
-    """Select the draining writers to close or warn about. Fallbacks are exempt.
+    """Select the draining writers to close or warn about. Fallbacks are exempt."""
+    draining = [
+        record for record in records if record.contour is Contour.DRAINING and record.live and not record.fallback
+    ]
 
-    A writer is closed when it has no routes, at the force-close deadline, or when it is among the oldest of an endpoint
-    that exceeds `drain_threshold`. Reaching `drain_ttl_s` only causes a warning. A writer that a timer replaced has no
-    deadline, since an answer can run for an hour. It is also the last to be closed for the threshold.
-    """
-    draining = [r for r in records if r.contour is Contour.DRAINING and r.live and not r.fallback]
+    # There are four cases:
+    # 1. The writer has no routes left. It is closed.
+    # 2. Only a timer replaced it. It has no deadline, because an answer can run for an hour.
+    # 3. It has reached the force-close deadline. It is closed, and its routes end.
+    # 4. It has reached `drain_ttl_s`. The operator is warned once.
     close: dict[WriterRecord, Transition] = {}
     warn = []
     for record in draining:
-        age = now - record.since
+        draining_s = now - record.since
         if not record.bound:
             close[record] = Transition.EMPTIED
-        elif record.routine:
+        elif record.replaced_by_timer:
             continue
-        elif age >= policy.force_close_after_s:
+        elif draining_s >= policy.force_close_after_s:
             close[record] = Transition.DEADLINE
-        elif age >= policy.drain_ttl_s and not record.warned:
+        elif draining_s >= policy.drain_ttl_s and not record.warned:
             warn.append(record)
-    by_endpoint: dict[EndpointKey, list[WriterRecord]] = {}
+
+    # An endpoint keeps at most `drain_threshold` draining writers. The oldest go first, and those of case 2 last.
+    remaining_by_endpoint: dict[EndpointKey, list[WriterRecord]] = {}
     for record in draining:
         if record not in close:
-            by_endpoint.setdefault(record.key, []).append(record)
-    for staying in by_endpoint.values():
-        excess = len(staying) - policy.drain_threshold
-        for record in sorted(staying, key=lambda r: (r.routine, r.since, r.writer))[: max(0, excess)]:
+            remaining_by_endpoint.setdefault(record.key, []).append(record)
+    for remaining in remaining_by_endpoint.values():
+        excess = max(0, len(remaining) - policy.drain_threshold)
+        remaining.sort(key=lambda record: (record.replaced_by_timer, record.since, record.writer))
+        for record in remaining[:excess]:
             close[record] = Transition.THRESHOLD
-    return DrainSweep(tuple(close.items()), tuple(warn))
+    return DrainSweep(close=tuple(close.items()), warn=tuple(warn))

@@ -1,22 +1,35 @@
 """The tunnel pool's state machine. It takes an event and the time, returns effects, and performs no I/O.
 
-The pool keeps writers open to worker endpoints so that every cell stays reachable. It fills each endpoint up to its
-floor, moves each writer from Warm to Active to Draining, and swaps generations.
+`pool.TunnelPool` calls `PoolCore.handle` for each event, and then dials and closes tunnels as the effects say. The goal
+is that each worker endpoint has its floor (a target number) of writers (tunnels), on which requests open routes.
+
+A writer's life:
+
+    dial --> Warm -------------> Active ----------------> Draining ---------> closed
+             connected, but      accepts new routes       finishes its routes
+             not used yet
+
+A writer of the active generation becomes Active as soon as it connects. When the endpoint map changes or all tunnels
+are to be swapped, a pending generation is dialed. Its writers stay Warm until it covers enough endpoints to be
+committed. In that one step they become Active, and the writers that they replace begin to drain. An old writer that has
+no replacement drains as a fallback: it still accepts routes if no Active writer can.
+
+An endpoint is in one of three states:
+
+    listed     It is in the catalog's endpoint map.
+    vanished   It has left the map, but keeps its writers for a grace period, in case the catalog is wrong.
+    drained    It is in the map, but an operator has taken it out of use.
 
 The machine is level-triggered, like a Kubernetes controller. An event updates only the state that it is about. Then
-`_reconcile` compares the whole state with the policy, in the same order of steps for every event. Opening and closing
-a route are the hot path: they only change a count, unless they wake an idle cell or empty a draining writer.
-
-A reconciliation takes time in proportion to the number of endpoints, and a start or a swap causes several events per
-endpoint. In a large pool, events about single writers therefore share a reconciliation. Meanwhile, the dials that the
-last one could not start yet take the places of those that finish.
+`_reconcile` compares the whole state with the policy, in the same order of steps for every event. A reconciliation
+visits every endpoint, so `handle` skips or postpones it for the frequent events.
 """
 
 from __future__ import annotations
 
-from collections import Counter, deque
 from collections.abc import Iterable
 
+from segue_router.tunnel_pool.core.dialing import Dialer
 from segue_router.tunnel_pool.core.endpoints import DesiredMap, EndpointSet, MapChanges, MapDebouncer
 from segue_router.tunnel_pool.core.events import (
     BeginShutdown,
@@ -44,7 +57,7 @@ from segue_router.tunnel_pool.core.events import (
     Tick,
     WriterEnded,
 )
-from segue_router.tunnel_pool.core.floor import Floors, FloorTarget, add_stand_ins
+from segue_router.tunnel_pool.core.floor import Floors, FloorTarget, compensate_for_unreachable
 from segue_router.tunnel_pool.core.generation import (
     Assessment,
     CommitObstacle,
@@ -72,6 +85,7 @@ from segue_router.tunnel_pool.core.inventory import (
 )
 from segue_router.tunnel_pool.core.model import (
     Cell,
+    CellFamily,
     Endpoint,
     EndpointKey,
     PoolBugError,
@@ -81,8 +95,8 @@ from segue_router.tunnel_pool.core.model import (
 )
 from segue_router.tunnel_pool.core.policy import PoolPolicy, StaleMode
 from segue_router.tunnel_pool.core.readiness import Readiness, ReadinessGate, Shutdown, ShutdownStage
-from segue_router.tunnel_pool.core.refill import UNREACHABLE_FAILURES, Dial, DialRequest, Probes, Refill
-from segue_router.tunnel_pool.core.replacement import ReplacementPhase, Replacements, Rotation
+from segue_router.tunnel_pool.core.refill import UNREACHABLE_FAILURES, Dial, Probes, Refill
+from segue_router.tunnel_pool.core.replacement import ReplacementPhase, Replacements
 from segue_router.tunnel_pool.core.selection import LoadOf, WriterSelector
 
 TICK_S = 1.0
@@ -103,6 +117,26 @@ class PoolCore:
     """Decides which tunnels to dial, use, drain and close.
 
     Not reentrant. Times are the caller's monotonic seconds. The components are public so that telemetry can read them.
+
+    Args:
+        policy: The initial settings.
+        rng: The source of jitter.
+        now: The current time.
+        tick_s: The maximum time between two reconciliations.
+        cpus: The router's CPU cores, which set the default cap on writers.
+
+    Attributes:
+        debouncer: Holds a changed endpoint map back until it is stable.
+        endpoints: The listed, vanished and drained endpoints.
+        inventory: The connected writers.
+        floors: The recent traffic of each cell, from which the floors are computed.
+        targets: Each endpoint's floor, as of the last reconciliation.
+        refill: The dials in flight, and each endpoint's backoff and quarantine.
+        probes: Test connections to quarantined endpoints.
+        replacements: The single writers that are being replaced.
+        generations: The active and the pending generation.
+        selector: Ranks the writers for a new route.
+        shutdown: The progress of a shutdown.
     """
 
     def __init__(
@@ -120,13 +154,12 @@ class PoolCore:
         self.generations = Generations()
         self.selector = WriterSelector()
         self.shutdown = Shutdown()
-        self._rotation = Rotation()
+        self._dialer = Dialer(self.endpoints, self.inventory, self.generations, self.refill, self.replacements)
         self._gate = ReadinessGate()
         self._rng = rng
         self._tick_s = tick_s
-        self._wake_at = now
-        self._deferred_events = 0
-        self._waiting_dials: dict[tuple[Cell, ...], deque[DialRequest]] = {}  # By the endpoint's cells.
+        self._wake_at = now  # When the caller will send the next `Tick`.
+        self._deferred_events = 0  # The events since the last reconciliation that are waiting for the next one.
         # The time and the effects of the event that is being handled.
         self._now = now
         self._effects = Effects()
@@ -143,7 +176,7 @@ class PoolCore:
         """Whether shutdown has not begun."""
         return self.shutdown.stage is ShutdownStage.RUNNING
 
-    def candidates(self, target: WorkerTarget, load_of: LoadOf) -> list[WriterRecord]:
+    def usable_writers(self, target: WorkerTarget, load_of: LoadOf) -> list[WriterRecord]:
         """Return the writers that can carry a new route to `target`, best first."""
         if not self.running:
             return []
@@ -182,21 +215,6 @@ class PoolCore:
     def _has_failed(self, key: EndpointKey) -> bool:
         return self.refill.failures(key) > 0 or self.refill.quarantined(key, self._now)
 
-    def _active_writers(self, key: EndpointKey) -> list[WriterRecord]:
-        return [record for record in self.inventory.of_endpoint(key) if record.active]
-
-    def _unreserved_writers(self, key: EndpointKey) -> list[WriterRecord]:
-        """Return the endpoint's Active writers that are not being replaced."""
-        active = self._active_writers(key)
-        return [record for record in active if self.replacements.phase(record.writer) is ReplacementPhase.OPEN]
-
-    def _outage_endpoints(self) -> frozenset[EndpointKey]:
-        """Return the endpoints to redial urgently: the only endpoint of a cell, and all of a cell without writers."""
-        counts = self.coverage().cells
-        endpoints = self.endpoints.dialable()
-        in_empty_cell = {endpoint.key for endpoint in endpoints if not all(counts[cell] for cell in endpoint.cells)}
-        return sole_endpoints(endpoints) | in_empty_cell
-
     # --- Event handling ---
 
     def handle(self, event: PoolEvent, now: float) -> Effects:
@@ -207,21 +225,77 @@ class PoolCore:
         """
         self._now = now
         self._effects = Effects()
-        if self._dispatch(event) and not self._defer(event):
+        needs_reconciliation = self._dispatch(event)
+
+        # There are three cases:
+        # 1. The event changed only a count or a time. That is usual for routes and heartbeats, the hot path.
+        # 2. The event concerns one writer in a large pool. A start or a swap causes several such events per endpoint,
+        #    and reconciling after each would take quadratic time, so they share a reconciliation.
+        # 3. Any other event is reconciled at once.
+        if not needs_reconciliation:
+            pass
+        elif self._may_defer(event):
+            self._defer_reconciliation(event)
+        else:
             self._reconcile()
             self.check_integrity()
         return self._effects
 
-    def _defer(self, event: PoolEvent) -> bool:
-        """Leave the event's consequences to a later reconciliation if that is allowed, and return whether it was."""
-        size = len(self.targets)
-        if not isinstance(event, _WRITER_EVENTS) or self._deferred_events >= size // ENDPOINTS_PER_DEFERRED_EVENT:
-            return False
+    def _reconcile(self) -> None:
+        """Bring the whole state in line with the policy, and schedule the next wake-up."""
+        if not self.running:
+            self._sweep_draining_writers()
+            self._advance_shutdown()
+            self._finish_reconciliation([self.shutdown.deadline])
+            return
+
+        # Decide which endpoints should be connected, with how many writers, and whether a swap is due.
+        self._accept_stable_map()
+        self._remove_superseded_endpoints()
+        self._expire_vanished_endpoints()
+        self._update_floors()
+        self._run_generation_timers()
+
+        # Adjust the existing writers. Promoting comes first, so that draining sees the coverage that it adds.
+        self._promote_needed_writers()
+        self._shrink_to_floors()
+        self._sweep_draining_writers()
+
+        # Dial the missing writers, and ask to commit the pending generation once it has enough of them.
+        self._cancel_dials(self._dialer.obsolete())
+        started = self._dialer.start_needed(self.targets, self.policy, self._now)
+        self._effects.dials += started.dials
+        self._start_probes()
+        self._propose_commit()
+
+        grace_period_ends = [entry.expires_at(self.policy) for entry in self.endpoints]
+        self._finish_reconciliation([started.retry_at, self.debouncer.wake_at(), *grace_period_ends])
+
+    def _finish_reconciliation(self, deadlines: Iterable[float | None]) -> None:
+        """Report a change of readiness, and ask for a `Tick` at the next of the `deadlines`, or after `tick_s`."""
+        has_map = self.debouncer.accepted is not None
+        if self._gate.update(self.policy, self.served_cells(), self.coverage(), has_map, self._now):
+            self._effects.readiness = self.readiness
+
+        upcoming = [at for at in deadlines if at is not None and at > self._now]
+        self._wake_at = min([self._now + self._tick_s, *upcoming])
+        self._effects.wake_at = self._wake_at
+        self._deferred_events = 0
+
+    def _may_defer(self, event: PoolEvent) -> bool:
+        """Return whether the event can wait for a later reconciliation. In a small pool, none does."""
+        max_deferred = len(self.targets) // ENDPOINTS_PER_DEFERRED_EVENT
+        return isinstance(event, _WRITER_EVENTS) and self._deferred_events < max_deferred
+
+    def _defer_reconciliation(self, event: PoolEvent) -> None:
         self._deferred_events += 1
-        self._effects.wake_at = self._wake_at = min(self._wake_at, self._now + size * DEFERRAL_PER_ENDPOINT_S)
+        max_delay_s = len(self.targets) * DEFERRAL_PER_ENDPOINT_S
+        self._wake_at = min(self._wake_at, self._now + max_delay_s)
+        self._effects.wake_at = self._wake_at
+
+        # Dialing must not stop until then, so a queued dial takes the place of the finished one.
         if self.running and isinstance(event, Connected | DialFailed):
-            self._start_waiting_dials()
-        return True
+            self._effects.dials += self._dialer.start_queued(self._now)
 
     def _dispatch(self, event: PoolEvent) -> bool:
         """Apply the event itself. Return whether a reconciliation is needed."""
@@ -239,7 +313,8 @@ class PoolCore:
             case Tick():
                 pass
             case MapRead():
-                self.debouncer.read(DesiredMap.of(self.endpoints.fence(event.endpoints), event.revision), self._now)
+                current = self.endpoints.without_old_processes(event.endpoints)
+                self.debouncer.read(DesiredMap.of(current, event.revision), self._now)
             case Connected():
                 self._on_connected(event.writer)
             case DialFailed():
@@ -270,38 +345,11 @@ class PoolCore:
                 self._begin_shutdown(event.grace_s)
         return True
 
-    def _reconcile(self) -> None:
-        """Bring the whole state in line with the policy and schedule the next wake-up."""
-        wake_times = [self._now + self._tick_s, self.shutdown.deadline]
-        if self.running:
-            self._accept_stable_map()
-            self._remove_superseded_endpoints()
-            self._expire_vanished_endpoints()
-            self._update_floors()
-            self._run_generation_timers()
-            self._promote_needed_writers()
-            self._shrink_to_floors()
-            self._sweep_draining_writers()
-            self._cancel_obsolete_dials()
-            wake_times.append(self._start_dials())
-            self._start_probes()
-            self._propose_commit()
-            wake_times.append(self.debouncer.wake_at())
-            wake_times.extend(entry.expires_at(self.policy) for entry in self.endpoints)
-        else:
-            self._sweep_draining_writers()
-            self._advance_shutdown()
-        has_map = self.debouncer.accepted is not None
-        if self._gate.update(self.policy, self.served_cells(), self.coverage(), has_map, self._now):
-            self._effects.readiness = self.readiness
-        self._effects.wake_at = self._wake_at = min(at for at in wake_times if at is not None and at > self._now)
-        self._deferred_events = 0
-
     def _set_policy(self, policy: PoolPolicy) -> None:
         previous = self.policy
         self.policy = policy
         if policy.reinit_interval_s != previous.reinit_interval_s:
-            self.generations.reinit_at = None
+            self.generations.reinit_at = None  # The reconciliation schedules it with the new interval.
 
     def _notify(self, kind: NoticeKind, detail: object) -> None:
         self._effects.notices.append(Notice(kind, str(detail)))
@@ -309,6 +357,7 @@ class PoolCore:
     # --- Routes ---
 
     def _on_route_bound(self, event: RouteBound) -> bool:
+        """Count a new route. Return True if it ends a cell's idle time, which raises the cell's floors."""
         record = self.inventory.get(event.writer)
         if record is None:
             return False
@@ -316,6 +365,7 @@ class PoolCore:
         return self.floors.record_demand(record.endpoint.cells, self._now)
 
     def _on_route_unbound(self, event: RouteUnbound) -> bool:
+        """Count a route as ended. Return True if it was the last route of a draining writer, which can now close."""
         record = self.inventory.get(event.writer)
         if record is None:
             return False
@@ -327,6 +377,9 @@ class PoolCore:
         self.floors.record_demand(cells, self._now)
 
     # --- Writer transitions ---
+    #
+    # `_activate`, `_drain` and `_close` make one transition each. The other three take a writer in any state out of
+    # use, with increasing force: `_retire`, `_withdraw` and `_evict`.
 
     def _activate(self, record: WriterRecord, reason: Transition) -> None:
         self.inventory.transition(record, reason, self._now)
@@ -348,10 +401,10 @@ class PoolCore:
             self._close(record, Transition.ABANDONED)
 
     def _restore_deadline(self, record: WriterRecord) -> None:
-        """Apply the force-close deadline to a writer that is now retired for more than a routine reason."""
-        if record.routine:
+        """Start the force-close deadline of a writer that was exempt from it, because only a timer had replaced it."""
+        if record.replaced_by_timer:
             record.since = self._now
-        record.routine = False
+        record.replaced_by_timer = False
 
     def _withdraw(self, record: WriterRecord, reason: Transition) -> None:
         """Retire a writer and stop using it even as a fallback."""
@@ -368,40 +421,48 @@ class PoolCore:
     # --- Dial results and lost tunnels ---
 
     def _on_connected(self, writer: WriterId) -> None:
-        """Publish a new writer, and retire the writer that it replaces in the same step."""
+        """Add a new writer to the inventory, unless it is no longer wanted."""
         dial = self.refill.end(writer)
         if dial is None or not self._dial_is_current(dial):
             self.replacements.release(writer)
             self._effects.refused.append(writer)
             return
+
         key = dial.endpoint.key
         self.refill.connected(key)
         self.endpoints.mark_reachable(key)
         entry = self.endpoints.get(key)
         assert entry is not None
         # The endpoint's cells may have changed during the dial, so use the current entry.
-        record = WriterRecord(writer, entry.endpoint, dial.generation, self._now, dial.endpoint.epoch)
+        record = WriterRecord(writer, entry.endpoint, dial.generation, opened_at=self._now, epoch=dial.endpoint.epoch)
+
+        # A replaced writer drains in the same step, so a new route finds exactly one of the two.
         replaced = self._retire_predecessor(dial)
         self.inventory.add(record, self._now)
+
+        # Only an additional writer of the pending generation stays Warm.
         if replaced or record.generation == self.generations.active:
             self._activate(record, Transition.COMMITTED)
 
     def _dial_is_current(self, dial: Dial) -> bool:
         """Return whether the endpoint, worker process and generation that a dial was started for are still valid."""
-        entry = self.endpoints.get(dial.endpoint.key)
-        if not self.running or entry is None or entry.drained or dial.endpoint.epoch < entry.endpoint.epoch:
+        if not self.running:
             return False
+        entry = self.endpoints.get(dial.endpoint.key)
+        if entry is None or entry.drained:
+            return False
+        if dial.endpoint.epoch < entry.endpoint.epoch:
+            return False  # The worker has restarted since the dial began.
+
         if dial.generation == self.generations.active:
             return True
         pending = self.generations.pending
-        return (
-            pending is not None
-            and dial.generation == pending.key.generation
-            and dial.endpoint.key in pending.map.by_key
-        )
+        if pending is None or dial.generation != pending.key.generation:
+            return False
+        return dial.endpoint.key in pending.map.by_key
 
     def _retire_predecessor(self, dial: Dial) -> bool:
-        """Drain the writer that this dial replaces, if it is still reserved. Return whether it was."""
+        """Drain the writer that this dial replaces, if that writer still needs replacing. Return whether it did."""
         if dial.replaces is None:
             return False
         victim = self.inventory.get(dial.replaces)
@@ -411,7 +472,7 @@ class PoolCore:
         if self.replacements.commit(dial.writer) != victim.writer:
             return False
         self._drain(victim, Transition.REPLACED)
-        victim.routine = True
+        victim.replaced_by_timer = True
         return True
 
     def _end_dial(self, writer: WriterId) -> Dial | None:
@@ -426,36 +487,48 @@ class PoolCore:
         entry = self.endpoints.get(key)
         if entry is None:
             return
-        if self.refill.failed(key, self.policy, key in self._outage_endpoints(), self._rng, self._now):
+
+        outage = key in self._dialer.outage_endpoints()
+        is_quarantined = self.refill.failed(key, self.policy, outage, self._rng, self._now)
+        if is_quarantined:
             self._notify_quarantined(key)
-        is_departing = entry.leaving or not entry.listed
+
+        # Failed dials to a departing worker are expected, so they need no warning.
+        is_departing = entry.shutting_down or not entry.listed
         if self.refill.failures(key) == UNREACHABLE_FAILURES and not is_departing:
             self._notify(NoticeKind.UNREACHABLE, f"{key}: {reason}")
 
     def _on_writer_ended(self, writer: WriterId, reason: EndReason) -> None:
+        """Remove a writer whose tunnel has ended. The next reconciliation redials its endpoint if it needs to."""
         record = self.inventory.remove(writer)
         if record is None:
             return
         self.replacements.writer_removed(writer)
+
+        # What the end means for the endpoint:
+        # 1. Nothing, if the endpoint is no longer tracked or the pool closed the tunnel itself.
+        # 2. If the worker is shutting down, the redial is delayed and the endpoint gets no grace period.
+        # 3. If the tunnel broke, that counts towards a quarantine.
         key = record.key
         entry = self.endpoints.get(key)
-        if entry is None:
+        if entry is None or record.closing is not None:
             return
-        if record.closing is not None:
-            return  # The pool closed it, which says nothing about the endpoint's health.
-        if reason is EndReason.LEAVING:
+        if reason is EndReason.WORKER_SHUTDOWN:
             self.refill.worker_left(key, self._now)
-            if self.endpoints.mark_leaving(key):
+            was_removed = self.endpoints.mark_shutting_down(key)
+            if was_removed:
                 self._release_endpoint(key)
         elif reason is EndReason.LOST and not entry.drained:
-            outage = key in self._outage_endpoints()
-            if self.refill.writer_lost(key, record.opened_at, self.policy, outage, self._rng, self._now):
+            outage = key in self._dialer.outage_endpoints()
+            is_quarantined = self.refill.writer_lost(key, record.opened_at, self.policy, outage, self._rng, self._now)
+            if is_quarantined:
                 self._notify_quarantined(key)
 
     def _notify_quarantined(self, key: EndpointKey) -> None:
         self._notify(NoticeKind.QUARANTINED, f"{key} for {self.policy.quarantine_s:g} s")
 
     def _on_identified(self, writer: WriterId, epoch: int) -> None:
+        """Record which worker process a writer leads to, and close the writer if the map has a newer process."""
         record = self.inventory.get(writer)
         if record is None or epoch <= 0:
             return
@@ -474,6 +547,7 @@ class PoolCore:
     # --- Endpoint map ---
 
     def _accept_stable_map(self) -> None:
+        """Apply the latest endpoint map, once it has stopped changing."""
         changed_at = self.debouncer.unsettled_since  # Waiting for a stable map must not lengthen a grace period.
         accepted = self.debouncer.settle(self._now)
         if accepted is not None:
@@ -497,7 +571,7 @@ class PoolCore:
 
     def _remove_superseded_endpoints(self) -> None:
         """End the grace period of a process whose worker has restarted at another address, and close its writers."""
-        if self.debouncer.candidate is not None:
+        if self.debouncer.unstable is not None:
             return  # The next map may list the new process at the same address.
         for key in self.endpoints.superseded():
             self.endpoints.expire(key)
@@ -535,36 +609,39 @@ class PoolCore:
         self._cancel_dials(self.refill.of_endpoint(key))
         for record in self.inventory.of_endpoint(key):
             self._withdraw(record, Transition.ENDPOINT_GONE)
-        self.refill.reset(key)
-        self._rotation.forget(key)
+        self._dialer.forget(key)
 
     # --- Floors and draining ---
 
     def _update_floors(self) -> None:
+        """Compute `targets`, the number of writers that each endpoint should have now."""
         endpoints = self.endpoints.dialable()
-        busy = cells_of(record.endpoint for record in self.inventory if record.bound)
-        self.floors.update(self.served_cells(), busy, self._now)
-        self.targets = self.floors.targets(self.policy, endpoints, sole_endpoints(endpoints), self._now)
-        unreachable = {}
-        for key, target in self.targets.items():
-            deficit = target.count - len(self._active_writers(key))
+        busy_cells = cells_of(record.endpoint for record in self.inventory if record.bound)
+        self.floors.update(self.served_cells(), busy_cells, self._now)
+        targets = self.floors.targets(self.policy, endpoints, sole_endpoints(endpoints), self._now)
+
+        # The writers that a failing endpoint lacks go to the other endpoints of its cell.
+        missing_writers = {}
+        for key, target in targets.items():
+            deficit = target.count - len(self.inventory.active(key))
             if deficit > 0 and self.refill.failing(key, self._now):
-                unreachable[key] = deficit
-        self.floors.set_unreachable(unreachable, endpoints, self._now)
-        self.targets = add_stand_ins(self.targets, endpoints, unreachable)
+                missing_writers[key] = deficit
+        self.floors.set_unreachable(missing_writers, endpoints, self._now)
+        self.targets = compensate_for_unreachable(targets, endpoints, missing_writers)
 
     def _promote_needed_writers(self) -> None:
-        """Activate Warm writers ahead of their generation's commit if their endpoint, group or cell lacks coverage."""
+        """Activate a Warm writer before its generation is committed if routes would otherwise lack a writer."""
         warm = [record for record in self.inventory if record.contour is Contour.WARM and record.live]
         if not warm:
             return
+
         coverage = self.coverage()
         for record in warm:
-            needed = not coverage.endpoints[record.key] or any(
-                not coverage.groups[group] or coverage.cells[group.cell] < self.policy.survivability_min
-                for group in record.endpoint.groups
-            )
-            if needed:
+            endpoint = record.endpoint
+            endpoint_has_none = not coverage.endpoints[endpoint.key]
+            address_family_has_none = any(not coverage.groups[group] for group in endpoint.groups)
+            cell_has_too_few = any(coverage.cells[cell] < self.policy.survivability_min for cell in endpoint.cells)
+            if endpoint_has_none or address_family_has_none or cell_has_too_few:
                 self._activate(record, Transition.LACKED_COVERAGE)
                 coverage.add(record)
 
@@ -573,19 +650,22 @@ class PoolCore:
         coverage: Coverage | None = None  # Computed only if some endpoint has a surplus.
         required = self.served_cells()
         for endpoint in self.endpoints.dialable():
-            surplus = len(self._active_writers(endpoint.key)) - self.targets[endpoint.key].count
+            active = self.inventory.active(endpoint.key)
+            surplus = len(active) - self.targets[endpoint.key].count
             if surplus <= 0 or not self.floors.past_grace(endpoint.cells, self._now):
                 continue
             if coverage is None:
                 coverage = self.coverage()
-            idle = [record for record in self._unreserved_writers(endpoint.key) if not record.bound]
+
+            idle = [record for record in self.replacements.unreserved(active) if not record.bound]
             # Drain degraded writers first, then the newest, because old tunnels have proven stable.
             for record in sorted(idle, key=lambda record: (not record.degraded, -record.writer))[:surplus]:
                 if coverage.can_spare((record,), required, self.policy.survivability_min):
-                    coverage.add(record, -1)
+                    coverage.subtract(record)
                     self._drain(record, Transition.SHRUNK)
 
     def _sweep_draining_writers(self) -> None:
+        """Close the draining writers that have finished their routes or run out of time."""
         self._end_unneeded_fallbacks()
         sweep = sweep_draining(tuple(self.inventory), self.policy, self._now)
         for record in sweep.warn:
@@ -595,9 +675,11 @@ class PoolCore:
             self._close(record, reason)
 
     def _end_unneeded_fallbacks(self) -> None:
+        """Stop binding routes to old writers once the gaps that they filled are covered, or their time is up."""
         fallbacks = [record for record in self.inventory if record.fallback]
         if not fallbacks and not self.generations.missing_at_commit:
             return
+
         required = groups_of(self.endpoints.dialable())
         listed = {endpoint.key for endpoint in self.endpoints.listed()}
         active = count_coverage(self.inventory, lambda record: record.active)
@@ -605,7 +687,7 @@ class PoolCore:
         for record in fallbacks:
             if fallback_can_end(record, active, serving, listed, required, self.policy, self._now):
                 self.inventory.set_fallback(record, False)
-                serving.add(record, -1)
+                serving.subtract(record)
         self.generations.missing_at_commit = uncovered(self.generations.missing_at_commit & required, active)
 
     # --- Dials and probes ---
@@ -613,143 +695,38 @@ class PoolCore:
     def _cancel_dials(self, dials: Iterable[Dial]) -> None:
         self._effects.cancels.extend(dial.writer for dial in dials)
 
-    def _cancel_obsolete_dials(self) -> None:
-        """Cancel dials whose generation was discarded or whose predecessor no longer needs replacing."""
-        current = self.generations.current
-        successors = {successor for successor, _victim in self.replacements}
-        self._cancel_dials(
-            dial
-            for dial in self.refill.dials.values()
-            if dial.generation not in current or (dial.replaces is not None and dial.writer not in successors)
-        )
-
-    def _start_dials(self) -> float | None:
-        """Start the dials that are needed and allowed. Return when the next backoff ends, if a dial waits for one."""
-        requests = [*self._active_generation_dials(), *self._pending_generation_dials(), *self._replacement_dials()]
-        self._waiting_dials = {}
-        if not requests:
-            return None
-        requests = self._in_dial_order(requests)
-        allowed, wake_at = self.refill.allowed(requests, self._now, self._outage_endpoints())
-        started = Counter(allowed)
-        for request in requests:
-            if started[request]:
-                started[request] -= 1
-            elif request.replaces is None and not self.refill.failures(request.endpoint.key):
-                self._waiting_dials.setdefault(request.endpoint.cells, deque()).append(request)
-        self._begin_dials(allowed)
-        return wake_at
-
-    def _in_dial_order(self, requests: list[DialRequest]) -> list[DialRequest]:
-        """Order requests so that every endpoint gets its first writer before any endpoint gets a second.
-
-        Endpoints that have failed come last, because a dial to a hung worker holds its place until it times out.
-        """
-        counts = Counter(record.key for record in self.inventory if record.in_generation)
-        counts.update(dial.endpoint.key for dial in self.refill.dials.values())
-
-        def rank(request: DialRequest) -> tuple[int, int]:
-            key = request.endpoint.key
-            counts[key] += 1
-            return self.refill.failures(key), counts[key]
-
-        return sorted(requests, key=rank)
-
-    def _start_waiting_dials(self) -> None:
-        """Start dials that the last reconciliation left over. The next one finds any that are dropped here."""
-        for cells, waiting in self._waiting_dials.items():
-            while waiting and self.refill.has_capacity(cells):
-                request = waiting.popleft()
-                if self.endpoints.get(request.endpoint.key) is not None:
-                    self._begin_dials(self.refill.allowed([request], self._now)[0])
-
-    def _begin_dials(self, requests: Iterable[DialRequest]) -> None:
-        for request in requests:
-            dial = self.refill.begin(request)
-            if dial.replaces is not None:
-                self.replacements.reserve(dial.replaces, dial.writer)
-                self._rotation.record_started(dial.endpoint.key, self._now)
-            self._effects.dials.append(dial)
-
-    def _active_generation_dials(self) -> list[DialRequest]:
-        """Return the dials that bring committed endpoints, and vanished ones in their grace period, to their floor."""
-        number = self.generations.active
-        committed = self.generations.committed.by_key if self.generations.committed is not None else {}
-        requests = []
-        for entry in self.endpoints:
-            key = entry.endpoint.key
-            if entry.drained or (entry.listed and key not in committed):
-                continue
-            in_flight = sum(
-                dial.generation == number and dial.replaces is None for dial in self.refill.of_endpoint(key)
-            )
-            deficit = self.targets[key].count - len(self._active_writers(key)) - in_flight
-            requests += [DialRequest(entry.endpoint, number)] * max(0, deficit)
-        return requests
-
-    def _pending_generation_dials(self) -> list[DialRequest]:
-        """Return the dials that bring the pending generation to every endpoint's floor."""
-        pending = self.generations.pending
-        if pending is None:
-            return []
-        number = pending.key.generation
-        counted_generations = {number} if pending.replace_all else {number, self.generations.active}
-        requests = []
-        for endpoint in self.endpoints.listed():
-            if endpoint.key not in pending.map.by_key:
-                continue
-            fresh = sum(is_fresh(record, pending) for record in self.inventory.of_endpoint(endpoint.key))
-            in_flight = sum(
-                dial.generation in counted_generations
-                and dial.replaces is None
-                and dial.endpoint.epoch >= endpoint.epoch
-                for dial in self.refill.of_endpoint(endpoint.key)
-            )
-            deficit = self.targets[endpoint.key].count - fresh - in_flight
-            requests += [DialRequest(endpoint, number)] * max(0, deficit)
-        return requests
-
-    def _replacement_dials(self) -> list[DialRequest]:
-        """Return the dials for successors of rotated writers, at most one at a time per endpoint."""
-        if not self.policy.shadow_writers:
-            return []
-        sole = sole_endpoints(self.endpoints.dialable())
-        preparing = {self.refill.dials[successor].endpoint.key for successor, _victim in self.replacements}
-        requests = []
-        for endpoint in self.endpoints.listed():
-            key = endpoint.key
-            if key in preparing:
-                continue
-            victim = self._rotation.choose_victim(
-                self.policy, key, self._unreserved_writers(key), key in sole, self._now
-            )
-            if victim is not None:
-                requests.append(DialRequest(endpoint, self.generations.active, victim.writer))
-        return requests
-
     def _start_probes(self) -> None:
-        unused = {
-            endpoint.key: endpoint
-            for endpoint in self.endpoints.dialable()
-            if not any(record.live for record in self.inventory.of_endpoint(endpoint.key))
-            and not self.refill.of_endpoint(endpoint.key)
-            and self.refill.quarantined(endpoint.key, self._now)
-        }
+        """Test the quarantined endpoints that have neither a writer nor a dial. A success ends the quarantine."""
+        unused = {}
+        for endpoint in self.endpoints.dialable():
+            key = endpoint.key
+            if not self.refill.quarantined(key, self._now):
+                continue
+            has_writer = any(record.live for record in self.inventory.of_endpoint(key))
+            if not has_writer and not self.refill.of_endpoint(key):
+                unused[key] = endpoint
         self._effects.probes.extend(unused[key] for key in self.probes.due(unused, self._now))
 
     # --- Generations ---
 
     def _update_generation_for(self, accepted: DesiredMap) -> None:
+        """Start, retarget or drop the pending generation after a new endpoint map was accepted."""
         committed = self.generations.committed
         pending = self.generations.pending
+        swap_is_pending = pending is not None and pending.replace_all
+
+        # There are three cases:
+        # 1. The pool has no generation yet. The first map with endpoints becomes generation 1 at once.
+        # 2. The map differs from the committed one, or a swap is under way. A generation must be built for this map.
+        # 3. The map has changed back before its generation was committed, so that generation is not needed.
         if committed is None:
             if accepted.endpoints:
                 self.generations.bootstrap(accepted)
-        elif committed.hash != accepted.hash or (pending is not None and pending.replace_all):
+        elif committed.hash != accepted.hash or swap_is_pending:
             self._request_generation(Trigger.MAP)
-        elif pending is not None:  # The map changed back before its generation was committed.
+        elif pending is not None:
             self.generations.drop()
-            self._reassign_writers(pending, successor=None)
+            self._reassign_writers(pending, next_generation=None)
 
     def _request_generation(self, trigger: Trigger) -> None:
         accepted = self.debouncer.accepted
@@ -758,18 +735,19 @@ class PoolCore:
             return
         superseded = self.generations.request(trigger, accepted, self._now)
         if superseded is not None:
-            self._reassign_writers(superseded, successor=self.generations.pending)
+            self._reassign_writers(superseded, next_generation=self.generations.pending)
 
-    def _reassign_writers(self, discarded: PendingGeneration, successor: PendingGeneration | None) -> None:
-        """Move the writers of a discarded generation to its successor where possible.
-
-        Of the others, those that are already Active join the active generation, and Warm ones are closed.
-        """
+    def _reassign_writers(self, discarded: PendingGeneration, next_generation: PendingGeneration | None) -> None:
+        """Find a new generation for each writer of a pending generation that will never be committed."""
         for record in self.inventory:
             if record.generation != discarded.key.generation or not record.in_generation:
                 continue
-            if successor is not None and successor.lists(record):
-                record.generation = successor.key.generation
+
+            # 1. The next pending generation takes the writer if it has the writer's endpoint.
+            # 2. A writer that was activated early may have routes, so it joins the active generation.
+            # 3. Any other writer is still Warm, and is closed.
+            if next_generation is not None and next_generation.lists(record):
+                record.generation = next_generation.key.generation
             elif record.active:
                 record.generation = self.generations.active
             else:
@@ -781,7 +759,8 @@ class PoolCore:
         if generations.has_expired(self._now):
             expired = generations.expire(self._now)
             self._notify(NoticeKind.PENDING_EXPIRED, f"generation {expired.key.generation}")
-            self._reassign_writers(expired, successor=None)
+            self._reassign_writers(expired, next_generation=None)
+
         if not self.policy.reinit_interval_s or not generations.active:
             generations.reinit_at = None
         elif generations.reinit_at is None:
@@ -796,58 +775,76 @@ class PoolCore:
         self.generations.reinit_at = self._now + self.policy.reinit_interval_s + self._rng.uniform(-jitter_s, jitter_s)
 
     def _propose_commit(self) -> None:
+        """Ask the caller to take its locks and send `CommitGeneration`, if the pending generation is ready."""
         pending = self.generations.pending
         assessment = self.assess_pending()
         if pending is None or assessment is None or assessment.obstacle is not CommitObstacle.NONE:
             return
-        # A periodic swap is in no hurry, so it does not leave an endpoint uncovered before it has tried to dial it.
-        if pending.triggers != {Trigger.PERIODIC} or all(map(self._has_failed, assessment.missing_endpoints)):
-            self._effects.commit = pending.key
+
+        # A periodic swap is not urgent, so it waits until each endpoint has a new writer or has failed a dial.
+        is_only_periodic = pending.triggers == {Trigger.PERIODIC}
+        if is_only_periodic and not all(map(self._has_failed, assessment.missing_endpoints)):
+            return
+        self._effects.commit = pending.key
 
     def _commit_generation(self, key: GenerationKey) -> None:
         """Switch all writers to the pending generation, or change nothing if it no longer qualifies."""
-        # The state may have changed while the caller waited for the publication guard.
+        # The state may have changed while the caller waited for its locks.
         if not self.generations.is_valid(key, self.debouncer.accepted, self._now):
             return
         pending = self.generations.pending
         assessment = self.assess_pending()
         if pending is None or assessment is None or assessment.obstacle is not CommitObstacle.NONE:
             return
+
         for record in self.inventory:
             if record.in_generation:
                 self._commit_writer(record, pending, assessment)
             elif Trigger.OPERATOR in pending.triggers:
-                self._restore_deadline(record)
-        missing = assessment.missing_groups
-        self.generations.commit(missing)
-        if missing or assessment.missing_endpoints:
-            names = ", ".join(f"{group.cell}/{group.family}" for group in sorted(missing))
-            with_fallback = missing & groups_of(record.endpoint for record in self.inventory if record.fallback)
-            suffix = f", {len(with_fallback)} of them served by stale tunnels" if with_fallback else ""
-            self._notify(NoticeKind.COMMIT_LEFT_MISSING, f"generation {key.generation}: {names}{suffix}")
+                self._restore_deadline(record)  # An operator's swap also ends the writers that are already draining.
+        self.generations.commit(assessment.missing_groups)
+
+        if assessment.missing_groups or assessment.missing_endpoints:
+            self._notify_incomplete_commit(key.generation, assessment.missing_groups)
         if self.policy.reinit_interval_s:
             self._schedule_reinit()
+
+    def _notify_incomplete_commit(self, generation: int, missing: frozenset[CellFamily]) -> None:
+        names = ", ".join(f"{group.cell}/{group.family}" for group in sorted(missing))
+        with_fallback = missing & groups_of(record.endpoint for record in self.inventory if record.fallback)
+        suffix = f", {len(with_fallback)} of them served by stale tunnels" if with_fallback else ""
+        self._notify(NoticeKind.COMMIT_LEFT_MISSING, f"generation {generation}: {names}{suffix}")
 
     def _commit_writer(self, record: WriterRecord, pending: PendingGeneration, assessment: Assessment) -> None:
         """Give one Warm or Active writer its role under the generation that is being committed."""
         entry = self.endpoints.get(record.key)
-        routine = pending.triggers - {Trigger.MAP} == {Trigger.PERIODIC} and pending.lists(record)
+        has_vanished = entry is not None and not entry.listed
+        # A periodic swap must not break a long answer, so a writer that it replaces drains without a deadline.
+        is_periodic = Trigger.PERIODIC in pending.triggers and Trigger.OPERATOR not in pending.triggers
+        replaced_by_timer = is_periodic and pending.lists(record)
+
+        # There are five cases:
+        # 1. The writer was dialed for the new generation, or is carried over into it. It becomes or stays Active.
+        # 2. Any other Warm writer was never used, and is closed.
+        # 3. Its endpoint has vanished from the map. It stays Active for the endpoint's grace period.
+        # 4. New writers cover its endpoint. It drains.
+        # 5. Nothing replaces it. It drains, but goes on accepting routes as a fallback.
         if is_fresh(record, pending):
             record.generation = pending.key.generation
             if record.contour is Contour.WARM:
                 self._activate(record, Transition.COMMITTED)
         elif record.contour is Contour.WARM:
             self._close(record, Transition.ABANDONED)
-        elif entry is not None and not entry.listed:  # A vanished endpoint keeps its writers for its grace period.
+        elif has_vanished:
             record.generation = pending.key.generation
         elif is_replaced(assessment, record):
             self._drain(record, Transition.COVERED)
-            record.routine = routine
-            if self.policy.close_covered and not routine:
+            record.replaced_by_timer = replaced_by_timer
+            if self.policy.close_covered and not replaced_by_timer:
                 self._close(record, Transition.EVICTED)
         else:
             self._drain(record, Transition.LEFT_STALE)
-            record.routine = routine
+            record.replaced_by_timer = replaced_by_timer
             until = self._now + STALE_TTL_S if self.policy.stale_mode is StaleMode.TTL else None
             self.inventory.set_fallback(record, True, until)
 
@@ -864,6 +861,7 @@ class PoolCore:
             self._withdraw(record, Transition.SHUTDOWN)
 
     def _advance_shutdown(self) -> None:
+        """Close all writers once their routes or the grace period have ended, and report when nothing is left."""
         remaining = len(self.inventory) + len(self.refill.dials) + len(self.probes.in_flight)
         stage = self.shutdown.step(self.inventory.bound(), remaining, self._now)
         if stage is ShutdownStage.CLOSING:
@@ -880,6 +878,7 @@ class PoolCore:
         self.refill.check()
         self.replacements.check()
         self.generations.check(self.debouncer.accepted)
+
         current = self.generations.current
         for record in self.inventory:
             if record.in_generation and record.generation not in current:
@@ -888,14 +887,15 @@ class PoolCore:
                 raise PoolBugError(f"writer {record.writer} is Active, but endpoint {record.key} is not tracked")
             if record.writer in self.refill.dials:
                 raise PoolBugError(f"writer {record.writer} is published but still being dialed")
+
         for writer, phase in self.replacements.phases().items():
             victim = self.inventory.get(writer)
             if victim is None:
                 raise PoolBugError(f"writer {writer} is {phase.value} but not in the inventory")
             if phase is ReplacementPhase.RETIRING and victim.contour is not Contour.DRAINING:
                 raise PoolBugError(f"writer {writer} is Retiring but {victim.contour.value}")
-        for successor, writer in self.replacements:
-            if successor not in self.refill.dials:
-                raise PoolBugError(f"writer {writer} is reserved for {successor}, which is not being dialed")
+        for new_writer, writer in self.replacements:
+            if new_writer not in self.refill.dials:
+                raise PoolBugError(f"writer {writer} is reserved for {new_writer}, which is not being dialed")
         if self.generations.active and self.generations.committed is None:
             raise PoolBugError("a generation is active without a map")

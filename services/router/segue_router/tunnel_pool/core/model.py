@@ -13,7 +13,7 @@ Family = str
 WriterId = int
 
 
-# The next two are tuples, because each reconciliation hashes them several times per writer.
+# The next two are tuples instead of dataclasses, because the pool hashes them several times per writer and event.
 class EndpointKey(NamedTuple):
     """The identity of an endpoint. One worker can listen on several addresses."""
 
@@ -25,7 +25,7 @@ class EndpointKey(NamedTuple):
 
 
 class CellFamily(NamedTuple):
-    """The group of a cell's endpoints that share an address family."""
+    """The IPv4 or the IPv6 endpoints of a cell. The pool calls this a group, and keeps a writer to each group."""
 
     cell: Cell
     family: Family

@@ -1,8 +1,8 @@
-"""Decide whether the tunnel pool accepts traffic: readiness and shutdown.
+"""Decide whether the tunnel pool accepts traffic: readiness and shutdown. `PoolCore` updates both after each change.
 
-The pool is ready once every cell has `survivability_min` writers. It does not wait for the full target count. With
-`serve_partial`, it is also ready while only some cells are covered, except during the first `PARTIAL_AFTER_S` of
-startup. Times are the caller's monotonic seconds.
+The pool is ready once every cell has `survivability_min` writers (tunnels), even if it is still dialing more. With
+`serve_partial`, it is also ready while only some cells have writers, except during the first `PARTIAL_AFTER_S` of
+startup. The router's `/readyz` depends on this. Times are the caller's monotonic seconds.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ class ReadinessGate:
 
     def __init__(self) -> None:
         self.ever_ready = False
-        self.map_since: float | None = None
+        self.map_since: float | None = None  # When the pool first had endpoints to connect to.
         self.current: Readiness = Readiness(ReadinessState.NO_MAP)
 
     def update(
@@ -69,18 +69,21 @@ class ReadinessGate:
     ) -> Readiness:
         if self.current.state is ReadinessState.CLOSING:
             return self.current
+
         missing = tuple(cell for cell in sorted(cells) if coverage.cells[cell] < policy.survivability_min)
         if not has_map:
             return Readiness(ReadinessState.NO_MAP, missing)
         if not cells and not sum(coverage.endpoints.values()):
             return Readiness(ReadinessState.LOST if self.ever_ready else ReadinessState.EMPTY_MAP, missing)
+
         if self.map_since is None:
             self.map_since = now
         if not missing:
             return Readiness(ReadinessState.READY)
-        served = any(coverage.cells.values())
-        waiting_for_all = not self.ever_ready and now - self.map_since < PARTIAL_AFTER_S
-        if policy.serve_partial and served and not waiting_for_all:
+
+        some_cell_is_covered = any(coverage.cells.values())
+        is_starting_up = not self.ever_ready and now - self.map_since < PARTIAL_AFTER_S
+        if policy.serve_partial and some_cell_is_covered and not is_starting_up:
             return Readiness(ReadinessState.DEGRADED, missing)
         return Readiness(ReadinessState.LOST if self.ever_ready else ReadinessState.STARTING, missing)
 
@@ -115,7 +118,8 @@ class Shutdown:
 
     def step(self, bound: int, remaining: int, now: float) -> ShutdownStage:
         """Advance and return the stage. `bound` counts open routes; `remaining` counts writers, dials and probes."""
-        if self.stage is ShutdownStage.DRAINING and (not bound or (self.deadline is not None and now >= self.deadline)):
+        is_overdue = self.deadline is not None and now >= self.deadline
+        if self.stage is ShutdownStage.DRAINING and (is_overdue or not bound):
             self._advance(ShutdownStage.CLOSING)
         if self.stage is ShutdownStage.CLOSING and not remaining:
             self._advance(ShutdownStage.RELEASED)

@@ -1,8 +1,15 @@
-"""Refill: pace the dials that bring each worker endpoint up to its target number of writers.
+"""Refill: pace the dials that bring each worker endpoint up to its target number of writers (tunnels).
 
-A failing endpoint is first retried quickly, then with exponential backoff, and finally quarantined. It is also
-quarantined if it *flaps*, that is, if its tunnels repeatedly break soon after connecting. An endpoint that its cell
-cannot do without is in *outage mode* instead: it gets a short backoff and no quarantine.
+`dialing.Dialer` asks which dials may start, and `PoolCore` reports how each dial and tunnel ended. The delay before the
+next dial grows with the endpoint's consecutive failures:
+
+    failures   1 to 16      up to 0.2 s
+    failures   17 to 23     exponential backoff, from 0.5 s to 30 s
+    failures   24 or more   quarantine: no dial for `quarantine_s`
+
+An endpoint is also quarantined if it *flaps*, that is, if its tunnels repeatedly break soon after connecting. The only
+endpoint of a cell, or any endpoint of a cell without writers, is in *outage mode* instead. Its backoff is at most 2 s,
+and it is never quarantined.
 
 This module only keeps state; `TunnelPool` performs the dials. Times are the caller's monotonic seconds.
 """
@@ -12,6 +19,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from segue.backoff import Backoff
 from segue_router.tunnel_pool.core.model import Cell, Endpoint, EndpointKey, PoolBugError, RandomSource, WriterId
@@ -44,7 +52,7 @@ def redial_delay_s(failures: int, outage: bool, rng: RandomSource) -> float:
 
 @dataclass(frozen=True, slots=True)
 class Dial:
-    """A dial in flight. The new writer may join only `generation`; `replaces` is its predecessor, if any."""
+    """A dial in flight. The new writer may join only `generation`. `replaces` is the writer that it will replace."""
 
     writer: WriterId
     endpoint: Endpoint
@@ -59,6 +67,13 @@ class DialRequest:
     endpoint: Endpoint
     generation: int
     replaces: WriterId | None = None
+
+
+class AllowedDials(NamedTuple):
+    """The requests that may start now, in order, and when the next backoff ends if a request waits for one."""
+
+    requests: list[DialRequest]
+    retry_at: float | None
 
 
 @dataclass(slots=True)
@@ -128,7 +143,8 @@ class Refill:
         history.next_at = now + redial_delay_s(history.failures, outage, rng)
         if outage or history.failures < QUARANTINE_FAILURES:
             return False
-        return self._quarantine(history, policy, now)
+        self._quarantine(history, policy, now)
+        return True
 
     def writer_lost(
         self, key: EndpointKey, opened_at: float, policy: PoolPolicy, outage: bool, rng: RandomSource, now: float
@@ -140,18 +156,25 @@ class Refill:
         history = self._history(key)
         history.failed_at = now
         history.next_at = max(history.next_at, now + rng.uniform(0.0, FAST_RETRY_S))
+
         if now - opened_at >= FLAP_S:
-            history.flaps = 0
+            history.flaps = 0  # The tunnel was stable.
             return False
         if opened_at < history.last_flap:
-            return False
+            return False  # This flap has been counted.
+
         self.counts.flaps += 1
         history.flaps += 1
         history.last_flap = now
         if outage:
-            history.next_at = max(history.next_at, now + redial_delay_s(FAST_RETRIES + history.flaps, True, rng))
+            # In place of a quarantine, skip the fast retries and back off further with each flap.
+            delay_s = redial_delay_s(FAST_RETRIES + history.flaps, outage=True, rng=rng)
+            history.next_at = max(history.next_at, now + delay_s)
             return False
-        return history.flaps >= QUARANTINE_FLAPS and self._quarantine(history, policy, now)
+        if history.flaps < QUARANTINE_FLAPS:
+            return False
+        self._quarantine(history, policy, now)
+        return True
 
     def worker_left(self, key: EndpointKey, now: float) -> None:
         """Delay the redial of a worker that is shutting down, because it may briefly still accept connections."""
@@ -193,38 +216,41 @@ class Refill:
 
     def has_capacity(self, cells: Collection[Cell]) -> bool:
         """Return whether each of these cells has fewer than `DIALS_PER_CELL` dials in flight."""
-        return all(sum(cell in dial.endpoint.cells for dial in self.dials.values()) < DIALS_PER_CELL for cell in cells)
+        for cell in cells:
+            in_flight = [dial for dial in self.dials.values() if cell in dial.endpoint.cells]
+            if len(in_flight) >= DIALS_PER_CELL:
+                return False
+        return True
 
     def allowed(
         self, requests: Sequence[DialRequest], now: float, outage: Collection[EndpointKey] = ()
-    ) -> tuple[list[DialRequest], float | None]:
-        """Apply backoff and concurrency limits to dial requests.
-
-        A cell has at most `DIALS_PER_CELL` dials in flight, and an endpoint whose last dial failed has at most one.
-        `outage` lists the endpoints that are currently in outage mode.
-
-        Returns:
-            The requests that may start now, in order, and the time when the next backoff ends, if there is one.
-        """
+    ) -> AllowedDials:
+        """Apply backoff and concurrency limits to dial requests. `outage` lists the endpoints in outage mode."""
         per_cell: Counter[Cell] = Counter(cell for dial in self.dials.values() for cell in dial.endpoint.cells)
-        in_flight: Counter[EndpointKey] = Counter(dial.endpoint.key for dial in self.dials.values())
+        per_endpoint: Counter[EndpointKey] = Counter(dial.endpoint.key for dial in self.dials.values())
         chosen: list[DialRequest] = []
-        wake_at: float | None = None
+        retry_at: float | None = None
         for request in requests:
             key = request.endpoint.key
             cells = request.endpoint.cells
-            until = self.blocked_until(key, key in outage)
+
+            # A request must wait if:
+            # 1. its endpoint is in backoff or quarantine;
+            # 2. one of its cells has `DIALS_PER_CELL` dials in flight; or
+            # 3. the endpoint's last dial failed and another is in flight. One at a time shows whether it is back.
+            until = self.blocked_until(key, outage=key in outage)
             if now < until:
-                wake_at = until if wake_at is None else min(wake_at, until)
+                retry_at = until if retry_at is None else min(retry_at, until)
                 continue
             if any(per_cell[cell] >= DIALS_PER_CELL for cell in cells):
                 continue
-            if in_flight[key] and self.failures(key):
+            if per_endpoint[key] and self.failures(key):
                 continue
+
             per_cell.update(cells)
-            in_flight[key] += 1
+            per_endpoint[key] += 1
             chosen.append(request)
-        return chosen, wake_at
+        return AllowedDials(chosen, retry_at)
 
     def check(self) -> None:
         """Raise PoolBugError if the dials and their index disagree."""
@@ -238,11 +264,10 @@ class Refill:
     def _history(self, key: EndpointKey) -> DialHistory:
         return self._histories.setdefault(key, DialHistory())
 
-    def _quarantine(self, history: DialHistory, policy: PoolPolicy, now: float) -> bool:
+    def _quarantine(self, history: DialHistory, policy: PoolPolicy, now: float) -> None:
         history.quarantined_until = now + policy.quarantine_s
         history.flaps = 0
         self.counts.quarantines += 1
-        return True
 
 
 class Probes:
@@ -258,11 +283,13 @@ class Probes:
     def due(self, unused: Iterable[EndpointKey], now: float) -> list[EndpointKey]:
         """Return the unused endpoints to probe now, and mark their probes as in flight.
 
-        The first probe is due one interval after an endpoint becomes unused.
+        An endpoint is unused if it is quarantined and has neither a writer nor a dial. Its first probe is due
+        `PROBE_INTERVAL_S` after it becomes unused.
         """
         unused = dict.fromkeys(unused)
         for key in [key for key in self._last_probe_at if key not in unused and key not in self.in_flight]:
             del self._last_probe_at[key]
+
         due = []
         for key in unused:
             since = self._last_probe_at.setdefault(key, now)

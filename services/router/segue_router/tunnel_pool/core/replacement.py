@@ -1,18 +1,19 @@
-"""Replace a single writer without a gap in service.
+"""Replace a single writer (tunnel) without a gap in service.
 
-`Rotation` chooses the writer to replace, called the *victim*. `Replacements` tracks it through three phases:
+`dialing.Dialer` asks `Rotation` which writer to replace, and dials a new writer for that victim. `Replacements` tracks
+the victim through three phases:
 
     Open       The writer is not being replaced.
-    Preparing  Its successor is being dialed. It still accepts routes but cannot be reserved a second time.
-    Retiring   Its successor is connected, and it drains.
+    Preparing  The new writer is being dialed. The victim still accepts routes, but cannot be reserved a second time.
+    Retiring   The new writer is connected, and the victim drains.
 
-The victim retires in the same synchronous step that publishes the successor, so a new route always finds exactly one of
-the two. If the dial fails or is cancelled, the victim returns to Open.
+`PoolCore` retires the victim in the same step in which it adds the new writer, so a new route always finds exactly one
+of the two. If the dial fails or is cancelled, the victim returns to Open.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from enum import Enum
 
@@ -36,7 +37,7 @@ class Replacements:
 
     def __init__(self) -> None:
         self._phases: dict[WriterId, ReplacementPhase] = {}
-        self._successors: dict[WriterId, WriterId] = {}  # Maps each successor being dialed to its victim.
+        self._victims: dict[WriterId, WriterId] = {}  # By the id of the new writer that is being dialed.
 
     def phase(self, victim: WriterId) -> ReplacementPhase:
         """Return the writer's phase."""
@@ -46,50 +47,53 @@ class Replacements:
         """Return the phases of all writers that are not Open."""
         return self._phases
 
-    def reserve(self, victim: WriterId, successor: WriterId) -> None:
+    def unreserved(self, records: Iterable[WriterRecord]) -> list[WriterRecord]:
+        """Return the writers among `records` that are not being replaced."""
+        return [record for record in records if self.phase(record.writer) is ReplacementPhase.OPEN]
+
+    def reserve(self, victim: WriterId, new_writer: WriterId) -> None:
         """Move the victim from Open to Preparing. Raises PoolBugError if it is already being replaced."""
         if self.phase(victim) is not ReplacementPhase.OPEN:
             raise PoolBugError(f"writer {victim} is {self.phase(victim).value} and cannot be reserved again")
         self._phases[victim] = ReplacementPhase.PREPARING
-        self._successors[successor] = victim
+        self._victims[new_writer] = victim
 
-    def commit(self, successor: WriterId) -> WriterId | None:
-        """Move the successor's victim to Retiring and return it, or return None if there is no reservation."""
-        victim = self._successors.pop(successor, None)
+    def commit(self, new_writer: WriterId) -> WriterId | None:
+        """Move the new writer's victim to Retiring and return it, or return None if there is no reservation."""
+        victim = self._victims.pop(new_writer, None)
         if victim is None:
             return None
         self._phases[victim] = ReplacementPhase.RETIRING
         return victim
 
-    def release(self, successor: WriterId) -> None:
-        """Return the successor's victim to Open. Does nothing after a commit or an earlier release."""
-        victim = self._successors.pop(successor, None)
+    def release(self, new_writer: WriterId) -> None:
+        """Return the new writer's victim to Open. Does nothing after a commit or an earlier release."""
+        victim = self._victims.pop(new_writer, None)
         if victim is not None:
             del self._phases[victim]
 
     @contextmanager
-    def reservation(self, successor: WriterId) -> Iterator[None]:
-        """Release the successor's reservation when the block exits without a commit, including by cancellation."""
+    def reservation(self, new_writer: WriterId) -> Iterator[None]:
+        """Release the new writer's reservation when the block exits without a commit, including by cancellation."""
         try:
             yield
         finally:
-            self.release(successor)
+            self.release(new_writer)
 
     def writer_removed(self, writer: WriterId) -> None:
         """Forget a writer that left the inventory, including any reservation on it."""
         if self._phases.pop(writer, None) is ReplacementPhase.PREPARING:
-            for successor in [candidate for candidate, victim in self._successors.items() if victim == writer]:
-                del self._successors[successor]
+            self._victims = {new_writer: victim for new_writer, victim in self._victims.items() if victim != writer}
 
     def __iter__(self) -> Iterator[tuple[WriterId, WriterId]]:
-        """Iterate over the (successor, victim) pairs that are in preparation."""
-        return iter(tuple(self._successors.items()))
+        """Iterate over the (new writer, victim) pairs that are in preparation."""
+        return iter(tuple(self._victims.items()))
 
     def check(self) -> None:
         """Raise PoolBugError if the phases and the reservations disagree."""
         preparing = sorted(victim for victim, phase in self._phases.items() if phase is ReplacementPhase.PREPARING)
-        if preparing != sorted(self._successors.values()):
-            raise PoolBugError(f"writers {preparing} are Preparing, but the reservations are {self._successors}")
+        if preparing != sorted(self._victims.values()):
+            raise PoolBugError(f"writers {preparing} are Preparing, but the reservations are {self._victims}")
 
 
 class Rotation:
@@ -99,7 +103,7 @@ class Rotation:
         self._last_rotated_at: dict[EndpointKey, float] = {}
 
     def choose_victim(
-        self, policy: PoolPolicy, key: EndpointKey, candidates: Sequence[WriterRecord], sole: bool, now: float
+        self, policy: PoolPolicy, key: EndpointKey, writers: Sequence[WriterRecord], sole: bool, now: float
     ) -> WriterRecord | None:
         """Return the endpoint's writer to replace now, if any.
 
@@ -108,7 +112,7 @@ class Rotation:
         Args:
             policy: The current policy.
             key: The endpoint.
-            candidates: The endpoint's Active writers in phase Open.
+            writers: The endpoint's Active writers in phase Open.
             sole: Whether it is the only endpoint of a cell. Only such endpoints have spares.
             now: The current time, in monotonic seconds.
         """
@@ -117,8 +121,11 @@ class Rotation:
             return None
         if now - self._last_rotated_at.setdefault(key, now) < SHADOW_ROTATION_S:
             return None
-        idle = [record for record in candidates if not record.bound]
-        return min(idle, key=lambda record: (record.opened_at, record.writer)) if len(candidates) > 1 and idle else None
+
+        idle = [record for record in writers if not record.bound]
+        if len(writers) < 2 or not idle:
+            return None
+        return min(idle, key=lambda record: (record.opened_at, record.writer))
 
     def record_started(self, key: EndpointKey, now: float) -> None:
         """Restart the endpoint's rotation interval because a replacement has started."""

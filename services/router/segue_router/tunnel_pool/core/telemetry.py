@@ -1,6 +1,7 @@
 """An immutable snapshot of the tunnel pool's state, used by metrics, the GetPool RPC and tests.
 
-Fields that end in `_s` are durations in seconds.
+`take_snapshot` copies it out of the `PoolCore`. A writer is one tunnel, and a group (`CellFamily`) is the IPv4 or the
+IPv6 part of a cell. Fields that end in `_s` are durations in seconds.
 """
 
 from __future__ import annotations
@@ -33,11 +34,11 @@ class WriterView:
     age_s: float
     contour_age_s: float
     bound: int  # Open routes.
-    idle_s: float | None
-    degraded: tuple[str, ...]
+    idle_s: float | None  # None while a route is open.
+    degraded: tuple[str, ...]  # The reasons for poor health.
     replacement: ReplacementPhase
-    fallback: bool
-    closing: Transition | None
+    fallback: bool  # It is draining, but accepts routes because nothing has replaced it.
+    closing: Transition | None  # Why the pool is closing it.
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,9 +52,9 @@ class EndpointView:
     drained: bool
     floor: int  # The target number of writers.
     reason: FloorReason
-    active: int
-    dialing: int
-    failures: int
+    active: int  # Active writers.
+    dialing: int  # Dials in flight.
+    failures: int  # Consecutive failed dials.
     quarantined: bool
 
 
@@ -81,7 +82,7 @@ class PendingView:
     waiting_s: float  # Time since the request, including expired and superseded attempts.
     writers: int
     deficit: int  # Writers still needed to reach every endpoint's floor.
-    ratio: float
+    ratio: float  # The fraction of the endpoint map that its writers cover.
     missing_groups: tuple[CellFamily, ...]
     missing_endpoints: tuple[EndpointKey, ...]
     obstacle: CommitObstacle
@@ -120,6 +121,7 @@ def take_snapshot(core: PoolCore, now: float) -> PoolSnapshot:
     writers = tuple(_writer_view(core, record, now) for record in inventory)
     serving = core.coverage()
     current = generations.current
+    warm = [record for record in inventory if record.contour is Contour.WARM]
     phases = Counter(core.replacements.phases().values())
     groups = {group for endpoint in core.endpoints.dialable() for group in endpoint.groups}
     return PoolSnapshot(
@@ -132,8 +134,8 @@ def take_snapshot(core: PoolCore, now: float) -> PoolSnapshot:
         missing_groups=tuple(sorted(group for group in groups if not serving.groups[group])),
         writers=writers,
         endpoints=_endpoint_views(core, now),
-        by_cell=+serving.cells,
-        orphan_warm=sum(r.contour is Contour.WARM and r.generation not in current for r in inventory),
+        by_cell={cell: count for cell, count in serving.cells.items() if count},
+        orphan_warm=len([record for record in warm if record.generation not in current]),
         preparing=phases[ReplacementPhase.PREPARING],
         retiring=phases[ReplacementPhase.RETIRING],
         bound=inventory.bound(),
@@ -147,22 +149,22 @@ def take_snapshot(core: PoolCore, now: float) -> PoolSnapshot:
 
 def _writer_view(core: PoolCore, record: WriterRecord, now: float) -> WriterView:
     return WriterView(
-        record.writer,
-        record.key.worker,
-        record.key.address,
-        record.endpoint.family,
-        record.endpoint.cells,
-        record.contour,
-        record.generation,
-        record.epoch,
-        now - record.opened_at,
-        now - record.since,
-        record.bound,
-        None if record.idle_since is None else now - record.idle_since,
-        tuple(sorted(record.degraded)),
-        core.replacements.phase(record.writer),
-        record.fallback,
-        record.closing,
+        writer=record.writer,
+        worker=record.key.worker,
+        address=record.key.address,
+        family=record.endpoint.family,
+        cells=record.endpoint.cells,
+        contour=record.contour,
+        generation=record.generation,
+        epoch=record.epoch,
+        age_s=now - record.opened_at,
+        contour_age_s=now - record.since,
+        bound=record.bound,
+        idle_s=None if record.idle_since is None else now - record.idle_since,
+        degraded=tuple(sorted(record.degraded)),
+        replacement=core.replacements.phase(record.writer),
+        fallback=record.fallback,
+        closing=record.closing,
     )
 
 
@@ -173,17 +175,17 @@ def _endpoint_views(core: PoolCore, now: float) -> tuple[EndpointView, ...]:
         target = core.targets.get(key)
         views.append(
             EndpointView(
-                key,
-                entry.endpoint.cells,
-                entry.listed,
-                None if entry.vanished_at is None else now - entry.vanished_at,
-                entry.drained,
-                target.count if target else 0,
-                target.reason if target else FloorReason.STATIC,
-                sum(record.active for record in core.inventory.of_endpoint(key)),
-                len(core.refill.of_endpoint(key)),
-                core.refill.failures(key),
-                core.refill.quarantined(key, now),
+                key=key,
+                cells=entry.endpoint.cells,
+                listed=entry.listed,
+                vanished_s=None if entry.vanished_at is None else now - entry.vanished_at,
+                drained=entry.drained,
+                floor=target.count if target else 0,
+                reason=target.reason if target else FloorReason.STATIC,
+                active=len(core.inventory.active(key)),
+                dialing=len(core.refill.of_endpoint(key)),
+                failures=core.refill.failures(key),
+                quarantined=core.refill.quarantined(key, now),
             )
         )
     return tuple(views)
@@ -194,13 +196,13 @@ def _map_view(core: PoolCore, now: float) -> MapView:
     committed = core.generations.committed
     accepted = debouncer.accepted
     return MapView(
-        accepted.hash if accepted else "",
-        accepted.revision if accepted else 0,
-        now - debouncer.accepted_at if accepted else 0.0,
-        committed.hash if committed else "",
-        committed.revision if committed else 0,
-        debouncer.revision_read,
-        None if debouncer.read_at is None else now - debouncer.read_at,
+        hash=accepted.hash if accepted else "",
+        revision=accepted.revision if accepted else 0,
+        age_s=now - debouncer.accepted_at if accepted else 0.0,
+        committed_hash=committed.hash if committed else "",
+        committed_revision=committed.revision if committed else 0,
+        revision_read=debouncer.revision_read,
+        read_age_s=None if debouncer.read_at is None else now - debouncer.read_at,
     )
 
 
@@ -214,17 +216,19 @@ def _pending_view(core: PoolCore, now: float) -> PendingView | None:
     deficit = 0
     for key in pending.map.by_key:
         target = core.targets.get(key)
-        deficit += max(0, (target.count if target else 0) - assessment.fresh.endpoints[key])
+        if target is not None:
+            deficit += max(0, target.count - assessment.fresh.endpoints[key])
+
     return PendingView(
-        number,
-        pending.replace_all,
-        tuple(sorted(trigger.value for trigger in pending.triggers)),
-        now - pending.created_at,
-        now - pending.requested_at,
-        len(members),
-        deficit,
-        assessment.ratio,
-        tuple(sorted(assessment.missing_groups)),
-        tuple(sorted(assessment.missing_endpoints)),
-        assessment.obstacle,
+        generation=number,
+        replace_all=pending.replace_all,
+        triggers=tuple(sorted(trigger.value for trigger in pending.triggers)),
+        age_s=now - pending.created_at,
+        waiting_s=now - pending.requested_at,
+        writers=len(members),
+        deficit=deficit,
+        ratio=assessment.ratio,
+        missing_groups=tuple(sorted(assessment.missing_groups)),
+        missing_endpoints=tuple(sorted(assessment.missing_endpoints)),
+        obstacle=assessment.obstacle,
     )

@@ -11,8 +11,8 @@ from tests.services.router.tunnel_pool.support.simulation import endpoint
 
 def test_changed_map_is_accepted_once_stable() -> None:
     debouncer = MapDebouncer()
-    first = DesiredMap.of([endpoint(0)], 1)
-    second = DesiredMap.of([endpoint(0), endpoint(1)], 2)
+    first = DesiredMap.of([endpoint(0)], revision=1)
+    second = DesiredMap.of([endpoint(0), endpoint(1)], revision=2)
     debouncer.read(first, 0.0)
     assert debouncer.settle(0.0) is first  # The first map is accepted immediately.
     debouncer.read(second, 10.0)
@@ -25,7 +25,7 @@ def test_changed_map_is_accepted_once_stable() -> None:
 @given(st.lists(st.integers(0, 2), min_size=1, max_size=30), st.floats(0.01, 1.0))
 def test_last_map_is_accepted_when_the_source_goes_silent(reads: list[int], gap: float) -> None:
     debouncer = MapDebouncer()
-    debouncer.read(DesiredMap.of([endpoint(9)], 0), 0.0)
+    debouncer.read(DesiredMap.of([endpoint(9)], revision=0), 0.0)
     debouncer.settle(0.0)
     now = 100.0
     for revision, kind in enumerate(reads):
@@ -38,14 +38,14 @@ def test_last_map_is_accepted_when_the_source_goes_silent(reads: list[int], gap:
             break
         now = max(now, wake)
         debouncer.settle(now)
-    assert debouncer.candidate is None
+    assert debouncer.unstable is None
     assert debouncer.accepted is not None
     assert len(debouncer.accepted.endpoints) == reads[-1] + 1
 
 
 def test_unstable_map_is_accepted_after_a_timeout() -> None:
     debouncer = MapDebouncer()
-    debouncer.read(DesiredMap.of([endpoint(9)], 0), 0.0)
+    debouncer.read(DesiredMap.of([endpoint(9)], revision=0), 0.0)
     debouncer.settle(0.0)
     accepted_at = None
     for step in range(200):
@@ -55,7 +55,7 @@ def test_unstable_map_is_accepted_after_a_timeout() -> None:
             accepted_at = now
             break
     assert accepted_at is not None
-    assert accepted_at == pytest.approx(11.0, abs=0.11)
+    assert accepted_at == pytest.approx(11.0, abs=0.11)  # The changes began at 1 s, and the timeout is 10 s.
 
 
 def test_endpoint_derives_its_key_and_family() -> None:

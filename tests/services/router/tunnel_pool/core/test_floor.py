@@ -5,7 +5,7 @@ from collections import Counter
 from hypothesis import given
 from hypothesis import strategies as st
 
-from segue_router.tunnel_pool.core.floor import FloorReason, Floors, FloorTarget, add_stand_ins
+from segue_router.tunnel_pool.core.floor import FloorReason, Floors, FloorTarget, compensate_for_unreachable
 from segue_router.tunnel_pool.core.model import Endpoint
 from segue_router.tunnel_pool.core.policy import FloorMode, PoolPolicy
 from tests.services.router.tunnel_pool.support.simulation import endpoint
@@ -44,31 +44,32 @@ def test_floors_respect_the_minimum_and_the_cap(
 def test_floor_shrinks_after_a_delay_and_recovers_immediately() -> None:
     floors = Floors()
     cells = {"A"}
-    floors.update(cells, (), 0.0)
+    floors.update(cells, (), now=0.0)
 
     def count(now: float) -> int:
         return floors.targets(POLICY, [endpoint(0)], (), now)[endpoint(0).key].count
 
-    floors.update(cells, (), 179.0)
+    # A floor drops after 90 s without traffic, but no sooner than 180 s after it last rose.
+    floors.update(cells, (), now=179.0)
     assert count(179.0) == 2  # The cell has no traffic but is in its grace period.
-    floors.update(cells, (), 180.0)
+    floors.update(cells, (), now=180.0)
     assert count(180.0) == 1
     assert floors.record_demand(cells, 200.0)
     assert count(200.0) == 2
-    floors.update(cells, (), 379.0)
+    floors.update(cells, (), now=379.0)
     assert count(379.0) == 2
-    floors.update(cells, {"A"}, 385.0)
-    floors.update(cells, (), 474.0)
+    floors.update(cells, {"A"}, now=385.0)
+    floors.update(cells, (), now=474.0)
     assert count(474.0) == 2
-    floors.update(cells, (), 475.0)
+    floors.update(cells, (), now=475.0)
     assert count(475.0) == 1
 
 
 @given(ENDPOINTS, st.data())
-def test_stand_ins_are_bounded_and_in_the_same_cell(endpoints: list[Endpoint], data: st.DataObject) -> None:
+def test_compensation_is_bounded_and_in_the_same_cell(endpoints: list[Endpoint], data: st.DataObject) -> None:
     base = {entry.key: FloorTarget(2, FloorReason.STATIC) for entry in endpoints}
     unreachable = data.draw(st.sets(st.sampled_from([entry.key for entry in endpoints])))
-    result = add_stand_ins(base, endpoints, dict.fromkeys(unreachable, 2))
+    result = compensate_for_unreachable(base, endpoints, dict.fromkeys(unreachable, 2))
     by_key = {entry.key: entry for entry in endpoints}
     for key, target in result.items():
         assert 2 <= target.count <= 4

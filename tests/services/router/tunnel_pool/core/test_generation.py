@@ -21,9 +21,14 @@ POLICY = PoolPolicy()
 
 
 def test_a_commit_must_not_leave_a_cell_below_its_minimum() -> None:
-    desired = DesiredMap.of([endpoint(0)], 1)
+    desired = DesiredMap.of([endpoint(0)], revision=1)
     pending = PendingGeneration(
-        GenerationKey(2, desired.hash, 1), desired, True, frozenset({Trigger.OPERATOR}), 0.0, 0.0
+        GenerationKey(generation=2, map_hash=desired.hash, revision=1),
+        desired,
+        replace_all=True,
+        triggers=frozenset({Trigger.OPERATOR}),
+        created_at=0.0,
+        requested_at=0.0,
     )
     old = [record(1), record(2)]
     fresh = record(3, contour=Contour.WARM, generation=2)
@@ -50,8 +55,15 @@ def test_commit_protects_cells_of_vanished_endpoints() -> None:
     a = endpoint(0, "A")
     b = endpoint(1, "B", epoch=2)
     vanished = endpoint(2, "B")
-    desired = DesiredMap.of([a, b], 2)
-    pending = PendingGeneration(GenerationKey(2, desired.hash, 2), desired, False, frozenset({Trigger.MAP}), 0.0, 0.0)
+    desired = DesiredMap.of([a, b], revision=2)
+    pending = PendingGeneration(
+        GenerationKey(generation=2, map_hash=desired.hash, revision=2),
+        desired,
+        replace_all=False,
+        triggers=frozenset({Trigger.MAP}),
+        created_at=0.0,
+        requested_at=0.0,
+    )
     records = [record(1, a), record(2, b)]  # Writer 2 leads to an outdated epoch.
     assessment = assess(pending, records, {a.key}, [a, b, vanished], POLICY)
     assert assessment.obstacle is CommitObstacle.RATIO and assessment.missing_groups == {CellFamily("B", "ipv4")}
@@ -79,18 +91,30 @@ def test_commit_protects_cells_of_vanished_endpoints() -> None:
     ],
 )
 def test_only_current_writers_of_the_generation_are_fresh(change: dict[str, object], fresh: bool) -> None:
-    desired = DesiredMap.of([endpoint(0, epoch=2)], 1)
+    desired = DesiredMap.of([endpoint(0, epoch=2)], revision=1)
     pending = PendingGeneration(
-        GenerationKey(2, desired.hash, 1), desired, True, frozenset({Trigger.OPERATOR}), 0.0, 0.0
+        GenerationKey(generation=2, map_hash=desired.hash, revision=1),
+        desired,
+        replace_all=True,
+        triggers=frozenset({Trigger.OPERATOR}),
+        created_at=0.0,
+        requested_at=0.0,
     )
     writer = record(1, **{"contour": Contour.WARM, "generation": 2, "epoch": 2} | change)  # type: ignore[arg-type]
     assert is_fresh(writer, pending) is fresh
 
 
 def test_map_change_carries_over_writers_to_unchanged_endpoints() -> None:
-    desired = DesiredMap.of([endpoint(0), endpoint(1)], 2)
+    desired = DesiredMap.of([endpoint(0), endpoint(1)], revision=2)
     carried = record(1)
     for replace_all, counts in ((False, True), (True, False)):
-        pending = PendingGeneration(GenerationKey(2, desired.hash, 2), desired, replace_all, frozenset(), 0.0, 0.0)
+        pending = PendingGeneration(
+            GenerationKey(generation=2, map_hash=desired.hash, revision=2),
+            desired,
+            replace_all,
+            frozenset(),
+            created_at=0.0,
+            requested_at=0.0,
+        )
         assert is_fresh(carried, pending) is counts
         assert not is_fresh(record(2, endpoint(7)), pending)

@@ -122,7 +122,9 @@ class PoolMachine(RuleBasedStateMachine):
     def endpoint_changes(self, index: int, up: bool) -> None:
         self.sim.fail(ENDPOINTS[index].key, up)
 
-    @rule(data=st.data(), end=st.sampled_from([EndReason.LOST, EndReason.LOST, EndReason.IDLE, EndReason.LEAVING]))
+    @rule(
+        data=st.data(), end=st.sampled_from([EndReason.LOST, EndReason.LOST, EndReason.IDLE, EndReason.WORKER_SHUTDOWN])
+    )
     def writer_ends(self, data: st.DataObject, end: EndReason) -> None:
         if self.sim.tunnels:
             self.sim.end(data.draw(st.sampled_from(sorted(self.sim.tunnels))), end)
@@ -225,19 +227,19 @@ class PoolMachine(RuleBasedStateMachine):
         if session is not None:
             session.stopped = True
 
-    @rule(tokens=st.sampled_from([1, 5, 40]), pauses=st.booleans())
-    def stream_tokens(self, tokens: int, pauses: bool) -> None:
-        """Send tokens to every open route. With `pauses`, consumers skip the first few reads."""
+    @rule(tokens=st.sampled_from([1, 5, 40]), lags=st.booleans())
+    def stream_tokens(self, tokens: int, lags: bool) -> None:
+        """Send tokens to every open route. With `lags`, consumers skip the first few reads."""
         for number in range(tokens):
             live = [session for session in self.sim.sessions if session.route.closed is None]
             self.sim.deliver((session, bytes([number])) for session in live)
             for session in live:
-                if not pauses or number == min(tokens, 7) - 1 or number > 7:
+                if not lags or number == min(tokens, 7) - 1 or number > 7:
                     self.sim.consume(session)
 
     @rule(worker=WORKERS)
     def flood(self, worker: str) -> None:
-        """Stream to three routes of one worker, whose consumers stall, pause and keep up, respectively."""
+        """Stream to three routes of one worker, whose consumers stall, lag and keep up, respectively."""
         bound = [self.sim.bind(WorkerTarget(worker)) for _ in range(3)]
         sessions = [session for session in bound if session is not None]
         if len(sessions) < 3:
@@ -248,7 +250,7 @@ class PoolMachine(RuleBasedStateMachine):
             for session in sessions[1 if number % 12 == 11 else 2 :]:
                 self.sim.consume(session)
         assert sessions[0].route.closed is not None
-        # Catch up before time advances; otherwise the paused consumer would count as stalled.
+        # Catch up before time advances; otherwise the lagging consumer would count as stalled.
         for session in sessions[1:]:
             self.sim.consume(session)
 
@@ -287,7 +289,7 @@ class PoolMachine(RuleBasedStateMachine):
             if self.shutting_down:
                 sim.run(60)
                 assert not sim.records
-                assert sim.recent_effects[-1].released or any(effects.released for effects in sim.recent_effects)
+                assert any(effects.released for effects in sim.recent_effects)
             else:
                 self.assert_recovers()
         finally:
@@ -308,8 +310,7 @@ class PoolMachine(RuleBasedStateMachine):
         assert sim.core.readiness.ready
         assert sim.core.generations.pending is None
         for entry in ENDPOINTS:
-            degraded = any(record.degraded for record in sim.active(entry.key))
-            assert len(sim.active(entry.key)) >= 2 or degraded
+            assert len(sim.active(entry.key)) >= 2  # This is the floor, towards which degraded writers count too.
         sim.assert_no_leaks()
 
 

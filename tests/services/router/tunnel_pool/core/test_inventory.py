@@ -61,8 +61,8 @@ def test_writers_follow_a_change_of_cells() -> None:
 def test_an_endpoint_counts_in_each_of_its_cells() -> None:
     coverage = count_coverage([record(1, endpoint(0, "A", "B")), record(2, endpoint(1, "B"))])
     assert coverage.cells == {"A": 1, "B": 2}
-    assert not coverage.can_spare([record(1, endpoint(0, "A", "B"))], {"A", "B"}, 1)
-    assert coverage.can_spare([record(2, endpoint(1, "B"))], {"A", "B"}, 1)
+    assert not coverage.can_spare([record(1, endpoint(0, "A", "B"))], {"A", "B"}, minimum=1)
+    assert coverage.can_spare([record(2, endpoint(1, "B"))], {"A", "B"}, minimum=1)
     assert sole_endpoints([endpoint(0, "A", "B"), endpoint(1, "B")]) == {endpoint(0).key}
 
 

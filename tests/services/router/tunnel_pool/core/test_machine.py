@@ -275,7 +275,8 @@ def test_periodic_generations_replace_every_tunnel_and_lose_no_coverage() -> Non
         sim.run(60)
         assert len(sim.active()) >= 3
         commits.append(sim.core.generations.active)
-    assert 14 <= commits[-1] <= 19
+    assert 14 <= commits[-1] <= 19  # Four hours have about 16 intervals of 15 minutes, each with up to 10 % of jitter.
+    # A minute has either no swap or one.
     assert all(after - before in (0, 1) for before, after in pairwise(commits))
     assert not original & {record.writer for record in sim.active()}
     sim.close()
@@ -511,10 +512,10 @@ def test_replacement_is_cancelled_when_its_victim_is_lost(sim: Simulation) -> No
     sim.run(1)
     sim.latency_s = 5
     sim.run(901)
-    ((successor, victim),) = sim.core.replacements
+    ((new_writer, victim),) = sim.core.replacements
     sim.end(victim)
     sim.run(10)
-    assert successor not in sim.tunnels and not sim.core.replacements.phases()
+    assert new_writer not in sim.tunnels and not sim.core.replacements.phases()
     assert len(sim.active()) == 3
 
 
@@ -535,7 +536,7 @@ def test_a_departing_worker_is_not_reported_as_unreachable(sim: Simulation, depa
     leaving, *others = connect_workers(sim)
     if departure == "closes its tunnels":
         for record in sim.active(leaving.key):
-            sim.end(record.writer, EndReason.LEAVING, CloseReason.SHUTDOWN)
+            sim.end(record.writer, EndReason.WORKER_SHUTDOWN, CloseReason.SHUTDOWN)
     else:
         sim.publish_map(*others)
         sim.run(1)

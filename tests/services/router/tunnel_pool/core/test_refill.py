@@ -29,38 +29,40 @@ def test_redial_delay_grows_to_its_maximum(failures: int, outage: bool, seed: in
 
 def test_concurrent_dials_are_limited_per_cell_and_failing_endpoint() -> None:
     refill = Refill()
-    requests = [DialRequest(endpoint(index), 1) for index in range(5) for _ in range(2)]
+    requests = [DialRequest(endpoint(index), generation=1) for index in range(5) for _ in range(2)]
     chosen, _ = refill.allowed(requests, 0.0)
-    assert len(chosen) == 8
-    other = [DialRequest(endpoint(9, "B"), 1)] * 2
-    assert len(refill.allowed([*requests, *other], 0.0)[0]) == 10
-    refill.failed(endpoint(9).key, POLICY, False, Random(1), 0.0)
+    assert len(chosen) == 8  # The limit for one cell.
+    other = [DialRequest(endpoint(9, "B"), generation=1)] * 2
+    assert len(refill.allowed([*requests, *other], 0.0).requests) == 10
+    refill.failed(endpoint(9).key, POLICY, outage=False, rng=Random(1), now=0.0)
     chosen, wake_at = refill.allowed(other, 0.0)
     assert not chosen
     assert wake_at is not None
-    assert len(refill.allowed(other, wake_at)[0]) == 1
+    assert len(refill.allowed(other, wake_at).requests) == 1
 
 
 def test_failures_and_flaps_quarantine_except_in_outage_mode() -> None:
     key = endpoint(0).key
     rng = Random(1)
     refill = Refill()
-    assert [refill.failed(key, POLICY, False, rng, 0.0) for _ in range(24)] == [False] * 23 + [True]
+    assert [refill.failed(key, POLICY, outage=False, rng=rng, now=0.0) for _ in range(24)] == [False] * 23 + [True]
     assert refill.quarantined(key, 24.9)
     assert not refill.quarantined(key, 25.0)
     refill.reset(key)
     assert not refill.quarantined(key, 1.0)
     outage = Refill()
-    assert not any(outage.failed(key, POLICY, True, rng, 0.0) for _ in range(60))
+    assert not any(outage.failed(key, POLICY, outage=True, rng=rng, now=0.0) for _ in range(60))
     assert outage.blocked_until(key, outage=False) <= 2.0
     flapping = Refill()
-    assert not flapping.writer_lost(key, 0.0, POLICY, False, rng, 10.0)
-    assert not flapping.writer_lost(key, 0.0, POLICY, False, rng, 10.0)  # Tunnels that break together are one flap.
-    assert flapping.writer_lost(key, 10.0, POLICY, False, rng, 20.0)
+    assert not flapping.writer_lost(key, opened_at=0.0, policy=POLICY, outage=False, rng=rng, now=10.0)
+    assert not flapping.writer_lost(
+        key, opened_at=0.0, policy=POLICY, outage=False, rng=rng, now=10.0
+    )  # Tunnels that break together are one flap.
+    assert flapping.writer_lost(key, opened_at=10.0, policy=POLICY, outage=False, rng=rng, now=20.0)
     steady = Refill()
-    steady.writer_lost(key, 0.0, POLICY, False, rng, 10.0)
-    steady.writer_lost(key, 10.0, POLICY, False, rng, 40.0)
-    assert not steady.writer_lost(key, 40.0, POLICY, False, rng, 50.0)
+    steady.writer_lost(key, opened_at=0.0, policy=POLICY, outage=False, rng=rng, now=10.0)
+    steady.writer_lost(key, opened_at=10.0, policy=POLICY, outage=False, rng=rng, now=40.0)
+    assert not steady.writer_lost(key, opened_at=40.0, policy=POLICY, outage=False, rng=rng, now=50.0)
 
 
 def test_probes_come_at_their_interval_one_at_a_time() -> None:

@@ -12,19 +12,19 @@ POLICY = PoolPolicy()
 
 def test_a_reservation_restores_open_unless_committed() -> None:
     replacements = Replacements()
-    replacements.reserve(1, 10)
+    replacements.reserve(victim=1, new_writer=10)
     with pytest.raises(PoolBugError):
-        replacements.reserve(1, 11)
+        replacements.reserve(victim=1, new_writer=11)
     with pytest.raises(ZeroDivisionError), replacements.reservation(10):
         raise ZeroDivisionError
     assert replacements.phase(1) is ReplacementPhase.OPEN
     assert replacements.commit(10) is None
-    replacements.reserve(1, 12)
+    replacements.reserve(victim=1, new_writer=12)
     with replacements.reservation(12):
         assert replacements.commit(12) == 1
     assert replacements.phase(1) is ReplacementPhase.RETIRING
     with pytest.raises(PoolBugError):
-        replacements.reserve(1, 13)
+        replacements.reserve(victim=1, new_writer=13)
     replacements.writer_removed(1)
     replacements.check()
     assert not replacements.phases()
@@ -35,7 +35,7 @@ def test_rotation_chooses_the_oldest_idle_writer() -> None:
     rotation = Rotation()
     key = endpoint(0).key
     writers = [record(1, opened_at=0.0, bound=1), record(2, opened_at=1.0), record(3, opened_at=2.0)]
-    assert rotation.choose_victim(policy, key, writers, True, 0.0) is None
-    chosen = rotation.choose_victim(policy, key, writers, True, 900.0)
+    assert rotation.choose_victim(policy, key, writers, sole=True, now=0.0) is None
+    chosen = rotation.choose_victim(policy, key, writers, sole=True, now=900.0)
     assert chosen is writers[1]
-    assert rotation.choose_victim(policy, key, writers, False, 1800.0) is None
+    assert rotation.choose_victim(policy, key, writers, sole=False, now=1800.0) is None

@@ -40,7 +40,7 @@ class InvariantChecker:
         leaving = {
             record.writer
             for record in core.inventory
-            if (entry := core.endpoints.get(record.key)) is not None and entry.leaving
+            if (entry := core.endpoints.get(record.key)) is not None and entry.shutting_down
         }
         vanished = {
             record.writer
@@ -57,7 +57,7 @@ class InvariantChecker:
         if not isinstance(event, BeginShutdown | DrainWorker | SetPolicy):
             lost = leaving | ({event.writer} if isinstance(event, WriterEnded) else set())
             # This applies to all tunnels of the endpoint.
-            if isinstance(event, WriterEnded) and event.reason is EndReason.LEAVING:
+            if isinstance(event, WriterEnded) and event.reason is EndReason.WORKER_SHUTDOWN:
                 lost |= {writer for writer, key in keys.items() if key == keys.get(event.writer)}
             # The end of a grace period does not depend on coverage.
             lost |= {writer for writer in vanished if core.endpoints.get(keys[writer]) is None}

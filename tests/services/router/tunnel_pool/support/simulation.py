@@ -43,7 +43,9 @@ def record(
     writer: int, target: Endpoint | None = None, contour: Contour = Contour.ACTIVE, **fields: object
 ) -> WriterRecord:
     """Return a writer record of generation 1 and epoch 1."""
-    return replace(WriterRecord(writer, target or endpoint(0), 1, 0.0, 1, contour=contour), **fields)
+    return replace(
+        WriterRecord(writer, target or endpoint(0), generation=1, opened_at=0.0, epoch=1, contour=contour), **fields
+    )
 
 
 def merge(first: bytes, second: bytes) -> bytes | None:
@@ -233,10 +235,10 @@ class Simulation:
 
     def bind(self, target: WorkerTarget) -> Session | None:
         """Open a route as `TunnelPool.bind` does, or return None if there is no writer."""
-        candidates = self.core.candidates(target, lambda writer: len(self.tunnels[writer].entry.routes))
-        if not candidates:
+        writers = self.core.usable_writers(target, lambda writer: len(self.tunnels[writer].entry.routes))
+        if not writers:
             return None
-        writer = candidates[0].writer
+        writer = writers[0].writer
         tunnel = self.tunnels[writer]
         permit = self.registry.reserve_permit()
         route = Route(self.registry.next_conn_id(), tunnel, LIMITS, merge, 4096, permit)  # type: ignore[arg-type]
