@@ -1,9 +1,16 @@
 """Send offers to workers and relay their responses to the router's state machine.
 
-Each assignment has its own route on a tunnel to the worker. The router sends an `Offer`. The worker sends an
-`OfferReply` and, if it accepts, a `Delta` with the first tokens, `TokenRun`s and a final `Result`. The runs bypass the
-state machine and go to the requester as the same bytes. A route that ends early is reported as `RouteDropped`, so that
-the request can be retried or resumed.
+The router's interpreter calls `Assignments` for the machine's effects `SendOffer`, `SendCancel` and `CloseRoute`. Each
+assignment has its own task, and its own route on a tunnel to the worker:
+
+    router                worker
+      |------ Offer ------->|
+      |<--- OfferReply -----|   After a decline, nothing follows.
+      |<------ Delta -------|   The first tokens.
+      |<----- TokenRun -----|   All later tokens. They bypass the state machine, and are forwarded as the same bytes.
+      |<------ Result ------|
+
+A route that ends early is reported as `RouteDropped`, so that the machine can retry or resume the request.
 """
 
 from __future__ import annotations
@@ -48,7 +55,7 @@ from segue_router.tunnel_pool.pool import PoolClosingError, TunnelPool
 from segue_router.workers.direct_calls import DirectCallError, DirectCalls
 from segue_router.workers.heartbeat_order import HeartbeatOrder
 
-_CANCEL_LINGER_S = 5.0
+_CANCEL_LINGER_S = 5.0  # How long a cancelled assignment's route stays open for the worker's last messages.
 _SETTLE_S = 0.1
 
 log = get_logger(__name__)
@@ -61,13 +68,13 @@ class _Assignment:
     id: AssignmentId
     candidate: Candidate
     epoch: int
-    output: Output
+    output: Output  # The request's position in its token stream, which rejects late or repeated token runs.
     forward: Callable[[bytes], None]  # Sends a token run to the requester.
     route: Route | None = None  # None while the route is opening, and for a direct call.
     task: asyncio.Task[None] | None = None  # Set once the assignment's task has started.
     closed: asyncio.Event = field(default_factory=asyncio.Event)  # The state machine expects no more messages.
     cancelled: bool = False
-    linger_timer: asyncio.TimerHandle | None = None
+    linger_timer: asyncio.TimerHandle | None = None  # Closes the route after a cancellation.
 
     @property
     def worker(self) -> str:
@@ -76,9 +83,11 @@ class _Assignment:
     def relay(self, payload: bytes) -> bool:
         """Return whether the payload is a token run. If so, forward it unless the output fences it."""
         run = read_run(payload)
-        if run is not None and self.output.relay(self.id.attempt, run):
+        if run is None:
+            return False
+        if self.output.relay(self.id.attempt, run):
             self.forward(payload)
-        return run is not None
+        return True
 
 
 class Assignments:
@@ -143,7 +152,9 @@ class Assignments:
         if assignment is None or assignment.closed.is_set():
             return
         assignment.closed.set()
+
         if assignment.route is None:
+            # The task is still waiting for a route, or is running a direct call.
             if assignment.task is not None and assignment.task is not asyncio.current_task():
                 assignment.task.cancel()
         elif assignment.cancelled:
@@ -160,15 +171,14 @@ class Assignments:
             if assignment.closed.is_set():
                 return
             target = WorkerTarget(assignment.worker, offer.epoch)
-            # If the worker has just lost its tunnels, `bind` waits for one, unless the policy says otherwise.
-            action = self._pool.policy.no_coverage
-            match NoCoverage.HOLD if action is NoCoverage.HOLD or self._pool.can_bind(target) else action:
-                case NoCoverage.DIRECT:
-                    await self._relay_direct_call(assignment, offer)
-                    return
-                case NoCoverage.FAIL:
-                    self._report_dropped(assignment, f"no tunnel to worker {assignment.worker}")
-                    return
+            # The worker may have just lost its tunnels. With the default policy, `bind` waits for a new one.
+            no_coverage = self._pool.policy.no_coverage
+            if no_coverage is NoCoverage.DIRECT and not self._pool.can_bind(target):
+                await self._relay_direct_call(assignment, offer)
+                return
+            if no_coverage is NoCoverage.FAIL and not self._pool.can_bind(target):
+                self._report_dropped(assignment, f"no tunnel to worker {assignment.worker}")
+                return
             assignment.route = await self._pool.bind(target, self._codec.encode(offer))
         except (PoolClosingError, ChannelFullError, TooManyRoutesError, PayloadTooLargeError) as error:
             self._report_dropped(assignment, str(error))
@@ -201,9 +211,12 @@ class Assignments:
     async def _relay_route(self, assignment: _Assignment, route: Route) -> None:
         try:
             while True:
+                # While this task waits, the tunnel passes token runs to `relay` without waking it. Only the runs that
+                # arrived while it had other work are returned here.
                 payload = await route.receive(intercept=assignment.relay)
-                if assignment.relay(payload):  # A run is buffered if it arrives while this task has other work.
+                if assignment.relay(payload):
                     continue
+
                 message = self._codec.decode(payload)
                 if isinstance(message, Result):
                     await self._dispatch_after_heartbeat(assignment, message)
@@ -221,9 +234,11 @@ class Assignments:
             self._report_dropped(assignment, f"route closed: {closed.reason.label} {closed.detail}".rstrip())
 
     async def _dispatch_after_heartbeat(self, assignment: _Assignment, result: Result) -> None:
+        """Delay a result until the heartbeat that reports the request's new KV cache has arrived."""
         dispatched: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
-        # Dispatching inside the callback puts the result ahead of a `WorkerUnavailable` event that releases it.
+        # If the worker is lost meanwhile, the callback runs just before the machine learns of the loss. Dispatching
+        # here, and not after the `await`, lets the request complete instead of being resumed.
         def dispatch() -> None:
             if not dispatched.done():
                 dispatched.set_result(None)

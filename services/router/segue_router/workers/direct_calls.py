@@ -1,6 +1,6 @@
-"""Run an offer through a dedicated `Worker.Generate` call instead of a tunnel.
+"""Run an offer through a dedicated `Worker.Generate` gRPC call instead of a tunnel.
 
-This is the fallback when no tunnel reaches the worker and the pool's `no_coverage` policy is `direct`.
+`assignments` uses this when no tunnel reaches the worker and the pool's `no_coverage` setting is `direct`.
 """
 
 from __future__ import annotations
@@ -86,4 +86,6 @@ def _decline_reply(offer: Offer, error: grpc.aio.AioRpcError) -> OfferReply | No
     reason = DeclineReason.__members__.get(details.values.get("reason", ""))
     if details.reason != "DECLINED" or reason is None:
         return None
-    return OfferReply(offer.assignment, offer.epoch, False, reason, details.values.get("detail", ""))
+    return OfferReply(
+        offer.assignment, offer.epoch, accepted=False, reason=reason, detail=details.values.get("detail", "")
+    )

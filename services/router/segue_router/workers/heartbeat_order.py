@@ -3,6 +3,8 @@
 That heartbeat reports the prefix that the request left in the worker's KV cache. The client may send its next turn as
 soon as it has the result, and the router needs the prefix to send that turn to the same worker. The two messages can
 travel on different tunnels, so each result carries the sequence number of its heartbeat.
+
+`assignments` registers each result with `call_after`, and `monitor` calls `release` after each heartbeat.
 """
 
 from __future__ import annotations
@@ -19,6 +21,8 @@ _TIMEOUT_S = 0.05
 
 @dataclass(slots=True, eq=False)
 class _Waiter:
+    """A callback that waits for heartbeat number `sequence` of the worker process `epoch`, or for `timer`."""
+
     epoch: int
     sequence: int
     callback: Callable[[], None]
@@ -49,6 +53,7 @@ class HeartbeatOrder:
                 self._waiters.setdefault(worker, []).append(waiter)
             else:
                 ready.append(waiter)
+
         for waiter in ready:
             waiter.timer.cancel()
             waiter.callback()

@@ -1,7 +1,15 @@
 """Track the liveness, load and cached prefixes of workers from their tunnels and heartbeats.
 
+`tunnels.WorkerTunnels` calls the monitor when a tunnel opens, closes or delivers a heartbeat, and `run` checks for
+workers that have stopped sending. The monitor passes each of these to `routing.discovery.WorkerRegistry`, which decides
+which worker processes are alive, and then updates:
+
+- the fleet, from which routing reads each worker's load and cache;
+- the router machine, when a worker is lost or leaving, or when queued requests should be planned again;
+- the tunnel pool, with the worker process that each tunnel leads to.
+
 A worker process is identified by its worker id and its epoch, which grows with each restart. The router has several
-tunnels (long-lived gRPC streams) to each process and elects one of them to carry the heartbeats.
+tunnels to each process and elects one of them to carry the heartbeats.
 """
 
 from __future__ import annotations
@@ -82,14 +90,14 @@ class WorkerMonitor:
         self._machine = machine  # Only read here; changes go through `feed`.
         self._feed = feed
         self._clock = ListeningClock(config.expiry_ms / 1_000 / STEPS)
-        self._tunnels: dict[int, _OpenTunnel] = {}
+        self._tunnels: dict[int, _OpenTunnel] = {}  # By tunnel id.
         self._unidentified: dict[int, _OpenTunnel] = {}  # The tunnels without an epoch.
         self._covered: set[tuple[str, str]] = set()  # The fingerprints and tokenizers that have a ready worker.
-        self._leaving = LeavingWorkers()
+        self._leaving = LeavingWorkers()  # The draining and unresponsive workers at the last check.
         self._reported_lost_epochs: LRUCache[str, int] = LRUCache(config.workers_remembered)
 
     def listening_ms(self) -> float:
-        """Return the time on the registry's clock, which leaves out this router's own delays."""
+        """Return the time for heartbeat timeouts. Its clock stops while this router is stalled and cannot receive."""
         return self._clock.now() * 1_000
 
     def tunnel_opened(self, pool: TunnelPool, tunnel: Tunnel, worker: str, address: str, epoch: int) -> None:
@@ -97,7 +105,10 @@ class WorkerMonitor:
         record = self.registry.record(worker)
         if record is not None and record.epoch > epoch and address in self._addresses(record):
             epoch = record.epoch  # Heartbeats from this address have already shown a newer process.
-        self._tunnels[tunnel.tunnel_id] = self._unidentified[tunnel.tunnel_id] = _OpenTunnel(tunnel, worker, address)
+
+        entry = _OpenTunnel(tunnel, worker, address)
+        self._tunnels[tunnel.tunnel_id] = entry
+        self._unidentified[tunnel.tunnel_id] = entry
         self._apply(self.registry.tunnel_opened(tunnel.tunnel_id, worker, self.listening_ms(), epoch))
         self._identify_tunnels(pool, worker)
 
@@ -120,6 +131,7 @@ class WorkerMonitor:
         if not isinstance(message, Heartbeat):
             self.codec.counts["out-of-place"] += 1
             return
+
         for effect in self.registry.heartbeat_received(tunnel.tunnel_id, message, self.listening_ms()):
             if isinstance(effect, HeartbeatAccepted):
                 self._on_heartbeat(pool, effect)
@@ -135,10 +147,11 @@ class WorkerMonitor:
         self._replan_if_coverage_changed()
 
     async def run(self) -> None:
-        """Check for silent workers until cancelled."""
+        """Check for workers that have stopped sending, until cancelled."""
         while True:
             await self._clock.step()
             now = self.listening_ms()
+            # Any frame shows that a worker is alive. Comparing counts here keeps that check off the hot path.
             for tunnel_id, entry in self._tunnels.items():
                 if entry.frames != entry.tunnel.frames_received:
                     entry.frames = entry.tunnel.frames_received
@@ -184,19 +197,23 @@ class WorkerMonitor:
         self.fleet.withhold(heartbeat.worker, not pool.can_bind(WorkerTarget(heartbeat.worker)))
         if not heartbeat.draining:
             pool.note_heartbeat(heartbeat.worker)
-        view = self.fleet.view(heartbeat.worker)
-        if view is not None:
-            view.expired = not pool.has_endpoint(heartbeat.worker)
-        if view is not None and (view.draining or not self._covered.issuperset(_coverage(heartbeat))):
+
+        view = self.fleet.views()[heartbeat.worker]
+        view.expired = not pool.has_endpoint(heartbeat.worker)
+        # These two checks visit every worker, so they run only if this heartbeat may have changed their result.
+        serves_new_model = not self._covered.issuperset(_coverage(heartbeat))
+        if view.draining or serves_new_model:
             self._replan_if_coverage_changed()
-        if heartbeat.draining or (view is not None and view.expired):
+        if heartbeat.draining or view.expired:
             self._report_leaving_workers()
+
         if self._machine.waiting:
             # Wake at least one request on every heartbeat. A needless wake-up only costs one plan.
-            self._feed(CapacityFreed(max(1, heartbeat.lanes - heartbeat.load.active)))
+            free_lanes = heartbeat.lanes - heartbeat.load.active
+            self._feed(CapacityFreed(max(1, free_lanes)))
 
     def _report_leaving_workers(self) -> None:
-        """Tell the machine which workers are leaving. While any is, each report also lets it retry handovers."""
+        """Send the machine the draining and unresponsive workers. Each report also lets it retry their handovers."""
         self.fleet.set_unresponsive(self.registry.unresponsive(self.listening_ms()))
         before = self._leaving
         self._leaving = self.fleet.leaving()
@@ -220,10 +237,12 @@ class WorkerMonitor:
         """
         record = self.registry.record(worker)
         if record is None or not record.sequence:
-            return
+            return  # No heartbeat has confirmed the worker's epoch yet.
+
         for tunnel_id, entry in self._unidentified.items():
             if entry.worker == worker and entry.address in self._addresses(record):
                 self._apply(self.registry.rebind_tunnel(tunnel_id, record.epoch))
+
         for tunnel_id in record.tunnels:
             entry = self._tunnels[tunnel_id]
             if entry.epoch != record.epoch:
@@ -248,4 +267,5 @@ class WorkerMonitor:
 
 
 def _coverage(heartbeat: Heartbeat) -> list[tuple[str, str]]:
+    """Return the pairs of fingerprint and tokenizer that a worker serves."""
     return [(fingerprint, heartbeat.tokenizer) for fingerprint in heartbeat.models]

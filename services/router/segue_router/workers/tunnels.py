@@ -41,7 +41,17 @@ log = get_logger(__name__)
 
 
 class WorkerTunnels:
-    """The router's tunnels to its workers. The owner must enter `pool` as an async context manager."""
+    """The router's tunnels to its workers. The owner must enter `pool` as an async context manager.
+
+    Args:
+        transport: The TLS settings for dialing workers.
+        registry: Tracks the routes on all tunnels.
+        monitor: Receives tunnel events and heartbeats.
+        policy: The pool's initial settings.
+        router_id: Identifies this router process to the workers.
+        crashed: Called if the pool's state machine raises, after which the process should exit.
+        readiness: Called when the pool's readiness changes.
+    """
 
     def __init__(
         self,
@@ -83,8 +93,9 @@ class WorkerTunnels:
 
     @asynccontextmanager
     async def _connect(self, endpoint: Endpoint) -> AsyncIterator[Carrier]:
-        # A worker keeps one stream of heartbeats per value. A dead worker's address may now belong to another worker,
-        # whose heartbeats must not move to a tunnel that was meant for the dead one.
+        # A worker sends one stream of heartbeats for each value of `ROUTER_KEY`. The value includes the intended
+        # worker, because a dead worker's address may now belong to another worker. That worker's heartbeats must not
+        # move to a tunnel that the router believes leads to the dead one.
         metadata = ((ROUTER_KEY, f"{self._router_id}/{endpoint.worker}"),)
         channel = open_channel(endpoint.address, self._transport, Role.WORKER, one_call=True)
         try:
@@ -101,9 +112,9 @@ class WorkerTunnels:
         self._monitor.tunnel_opened(self.pool, writer.tunnel, endpoint.worker, endpoint.address, endpoint.epoch)
 
     def _on_writer_lost(self, writer: Writer, loss: WriterLoss) -> None:
-        emit, message = (log.info, "tunnel retired") if loss.orderly else (log.warning, "worker disconnected")
+        emit = log.info if loss.orderly else log.warning
         emit(
-            message,
+            "tunnel retired" if loss.orderly else "worker disconnected",
             worker=writer.endpoint.worker,
             writer=writer.writer,
             reason=loss.closed.reason.label,

@@ -258,7 +258,7 @@ async def test_resume_keeps_the_model_variant() -> None:
 async def test_load_is_balanced_between_heartbeats() -> None:
     async with running(None, None, config={"max_inflight_offers": 40, "max_queue_wait_ms": math.inf}) as harness:
         # Assumed load drains in real time, so each prompt must take far longer than this test.
-        slow_prefill = (PrefillCost(100_000, 1_000.0),)
+        slow_prefill = (PrefillCost(up_to_tokens=100_000, ms_per_token=1_000.0),)
         for worker in harness.workers:
             worker.heartbeat = replace(worker.heartbeat, prefill=slow_prefill)
             worker.send_heartbeat()
@@ -323,7 +323,11 @@ async def test_offer_closed_before_sending_is_never_sent() -> None:
     async with running(Job.run) as harness:
         assignments = harness.router.assignments
         offer = Offer(
-            AssignmentId("early", 1), 1, request(request_id="early"), FINGERPRINT, Candidate("w0", 1, "", Tier.NONE)
+            AssignmentId("early", 1),
+            1,
+            request(request_id="early"),
+            FINGERPRINT,
+            Candidate("w0", epoch=1, fingerprint="", tier=Tier.NONE),
         )
         assignments.offer(SendOffer("w0", offer, Output(Fence(), 0, 0, 4)), [].append)
         assignments.close(CloseRoute("w0", offer.assignment, Outcome.CANCELLED, ""))
