@@ -105,9 +105,9 @@ def is_not_suspended(view: WorkerView, context: FilterContext) -> bool:
 
 def respects_starvation_reservations(view: WorkerView, context: FilterContext) -> bool:
     """Accept a worker unless the request would take capacity that the worker has reserved for a starved request."""
-    reservations = view.load.starvation_reservations
-    if not reservations or view.worker in context.capacity_exempt:
+    if not view.load.starvation_reservations or view.worker in context.capacity_exempt:
         return True
+    reservations = view.load.starvation_reservations
     return not any(reservation.holds_back(context.request, context.reservation_tokens) for reservation in reservations)
 
 

@@ -34,9 +34,9 @@ the copies. `score` decides whether a restore is faster than a prefill.
 >>> match.gpu_tokens("a"), match.gpu_tokens("b"), match.stored_tokens
 (512, 256, 1024)
 
-On vLLM, a layer group with a sliding window or recurrent state is *sparse*: it is stored only at some chunk boundaries,
+On vLLM, a layer group with a sliding window or recurrent state is sparse: it is stored only at some chunk boundaries,
 and a restore can end only at those boundaries. Other matches of such a model cannot be reused. They still show how much
-of the prompt is shared with earlier requests, and the worker stores the sparse groups at that position.
+of the prompt is shared with earlier requests, which tells the worker where those groups are worth storing.
 """
 
 from __future__ import annotations

@@ -127,19 +127,17 @@ def _cheapest_source(copies: Copies, view: WorkerView) -> Tier:
     """Return the tier from which the worker would read one object, or else `_BOTH_REMOTE` or `_MISSING`."""
     in_ram = view.worker in copies.ram
     on_ssd = view.worker in copies.ssd
-    own_copies = (in_ram, on_ssd).count(True)
     available = {
         Tier.RAM: in_ram,
         Tier.SSD: on_ssd,
-        Tier.PEER: len(copies.ram) + len(copies.ssd) > own_copies,
+        Tier.PEER: len(copies.ram) + len(copies.ssd) > in_ram + on_ssd,  # There are more copies than the worker's own.
         Tier.OBJECT: copies.in_object_store,
     }
     tiers = [tier for tier in view.costs.source_tiers if available[tier]]  # Cheapest first.
     if not tiers:
         return _MISSING
-    cheapest_is_remote = tiers[0] >= Tier.PEER
-    if cheapest_is_remote and Tier.PEER in tiers and Tier.OBJECT in tiers:
-        return _BOTH_REMOTE
+    if tiers[0] >= Tier.PEER and Tier.PEER in tiers and Tier.OBJECT in tiers:
+        return _BOTH_REMOTE  # The cheapest tier is remote, and the other remote tier has the object too.
     return tiers[0]
 
 

@@ -183,7 +183,9 @@ def _estimate_ttfts_ms(
 
     A worker's own copies count as free, and it either prefills the rest or fetches all that is stored elsewhere.
     """
+    prompt_tokens = match.prompt_tokens
     stored_tokens = match.stored_tokens
+    unstored = prompt_tokens - stored_tokens
     remote_tiers = set()
     last_chunk_copies = match.stored[-1].copies if match.stored else ()
     for copies in last_chunk_copies:
@@ -198,29 +200,21 @@ def _estimate_ttfts_ms(
         rate = terms.prefill_ms_per_token
         cached = local_tokens.get(view.worker, 0)
         load_ms = restore_ms = 0.0
-        uncached = match.prompt_tokens - cached
-        best_ms = predict_ttft_ms(terms.queue_ms, load_ms, restore_ms, uncached, rate, view.first_step_ms)
+        best_ms = predict_ttft_ms(terms.queue_ms, load_ms, restore_ms, prompt_tokens - cached, rate, view.first_step_ms)
 
         # Compare that prefill with a restore from the worker's cheapest remote tier that has the last stored chunk.
-        for tier in view.costs.source_tiers:
-            if tier in remote_tiers and stored_tokens > cached:
-                size = match.restore_bytes(stored_tokens - cached)
-                load_ms = view.costs.transfer_ms(tier, size)
-                restore_ms = view.costs.device_copy_ms(size)
-                uncached = match.prompt_tokens - stored_tokens
-                fetch_ms = predict_ttft_ms(terms.queue_ms, load_ms, restore_ms, uncached, rate, view.first_step_ms)
-                best_ms = fetch_ms if fetch_ms < best_ms else best_ms
-                break
+        if stored_tokens > cached:
+            for tier in view.costs.source_tiers:
+                if tier in remote_tiers:
+                    size = match.restore_bytes(stored_tokens - cached)
+                    load_ms = view.costs.transfer_ms(tier, size)
+                    restore_ms = view.costs.device_copy_ms(size)
+                    fetch_ms = predict_ttft_ms(terms.queue_ms, load_ms, restore_ms, unstored, rate, view.first_step_ms)
+                    if fetch_ms < best_ms:
+                        best_ms = fetch_ms
+                    break
         estimates[view.worker] = best_ms
     return estimates
-
-
-@dataclass(slots=True)
-class _ScoredRestore:
-    """A restore and the time by which it is compared with other restores on the same worker."""
-
-    cost_ms: float
-    restore: Restore
 
 
 class Scorer:
@@ -288,7 +282,8 @@ class Scorer:
         prefill_factor = prefill_weight(view.batch_size, prefetch=self.match.request.prefetch)
         peer_readers = len(self._peer_readers | {view.worker})
 
-        best: dict[Tier, _ScoredRestore] = {}
+        best: dict[Tier, Restore] = {}
+        best_cost_ms: dict[Tier, float] = {}
         worthwhile = 0
         for restore in possible_restores(self.match, view, resident_tokens, peer_readers):
             copy_ms = view.costs.device_copy_ms(restore.size)
@@ -303,14 +298,14 @@ class Scorer:
             cost_ms = predict_ttft_ms(
                 terms.queue_ms, restore.load_ms, copy_ms, uncached, prefill_factor * rate, first_token_ms=0.0
             )
-            if restore.tier not in best or cost_ms < best[restore.tier].cost_ms:
-                best[restore.tier] = _ScoredRestore(cost_ms, restore)
+            if restore.tier not in best or cost_ms < best_cost_ms[restore.tier]:
+                best[restore.tier] = restore
+                best_cost_ms[restore.tier] = cost_ms
         self._pruned["dominated"] += worthwhile - len(best)
         self._restore_starts[view.worker] = resident_tokens
 
         candidates = []
-        for tier, scored in best.items():
-            restore = scored.restore
+        for tier, restore in best.items():
             prefix = Prefix(restore.tokens, restore.prefix_hash)
             load_ms = restore.load_ms + self._sharing_ms(view, restore)
             candidates.append(self._candidate(terms, tier, prefix, resident_tokens, load_ms, restore.size))

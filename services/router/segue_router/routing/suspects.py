@@ -26,7 +26,7 @@ WAIT_AFTER_START_MS = 1_000.0
 
 @dataclass(frozen=True, slots=True)
 class Suspect:
-    """What routing must know about a suspect.
+    """The router machine's facts about a suspect, from which routing chooses its worker.
 
     Attributes:
         crashed_at_ms: When the crash was reported, on the router's clock.

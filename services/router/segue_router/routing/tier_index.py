@@ -72,14 +72,8 @@ class TierIndex:
             return []
 
         lowest_entry = (key & _HASH_MASK) << _LOCATION_BITS
-        start = bisect_left(bucket, lowest_entry)
-        end = bisect_left(bucket, lowest_entry + _LOCATION_MASK + 1)
-        location_ids = []
-        for entry in bucket[start:end]:
-            location_id = entry - lowest_entry
-            if location_id in self._locations:
-                location_ids.append(location_id)
-
+        entries = bucket[bisect_left(bucket, lowest_entry) : bisect_left(bucket, lowest_entry + _LOCATION_MASK + 1)]
+        location_ids = [location_id for entry in entries if (location_id := entry - lowest_entry) in self._locations]
         if self.hidden:
             return [each for each in location_ids if self._locations[each].worker not in self.hidden]
         return location_ids

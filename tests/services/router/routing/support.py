@@ -34,9 +34,9 @@ from segue_router.routing.plan import Plan
 from segue_router.routing.planner import plan_request
 from segue_router.routing.prefix_index import PrefixIndex
 
-FULL = LayerGroup("full-kv1-d64-float32", (1, 3), 0, 1, 64, "float32")
-WINDOW = LayerGroup("w300-kv1-d64-float32", (0, 2), 300, 1, 64, "float32")
-MODEL = Model("ab" * 32, (WINDOW, FULL), 256, max_context=8_192)
+FULL = LayerGroup("full-kv1-d64-float32", (1, 3), window=0, kv_heads=1, head_dim=64, dtype="float32")
+WINDOW = LayerGroup("w300-kv1-d64-float32", (0, 2), window=300, kv_heads=1, head_dim=64, dtype="float32")
+MODEL = Model("ab" * 32, (WINDOW, FULL), chunk_tokens=256, max_context=8_192)
 SALT = "cd" * 32
 
 
@@ -58,13 +58,13 @@ def heartbeat(worker: str, **changes: Any) -> Heartbeat:
         worker=worker,
         epoch=1,
         sequence=1,
-        load=Load(pages=Pages(1_000, 1_000)),
+        load=Load(pages=Pages(total=1_000, free=1_000)),
         lanes=8,
         page_tokens=16,
         max_context=8_192,
         models=(MODEL.fingerprint,),
-        prefill=(PrefillCost(8_192, 1.0),),
-        decode=(DecodeCost(8, 20.0),),
+        prefill=(PrefillCost(up_to_tokens=8_192, ms_per_token=1.0),),
+        decode=(DecodeCost(lanes=8, step_ms=20.0),),
         bytes_per_token=2_048,
         max_num_batched_tokens=512,
         snapshot=True,
@@ -110,7 +110,7 @@ def held_objects(tier: Tier, group: LayerGroup, *chunks: chains.Node) -> HeldObj
 
 def stored_variant(request: GenerationRequest, tail: bool = False) -> Variant:
     """Hash a prompt whose chunks are all in the object store."""
-    receipts = tuple(Receipt(group.name, "b", "k", 0, "c") for group in MODEL.groups)
+    receipts = tuple(Receipt(group.name, "b", "k", size=0, content_id="c") for group in MODEL.groups)
 
     def entry(chunk: chains.Node) -> ChunkEntry:
         return ChunkEntry(
@@ -194,8 +194,11 @@ def _random_heartbeat(worker: str, request: GenerationRequest, rng: random.Rando
         worker,
         load=Load(rng.choice([0.0, 5.0, rng.uniform(0, 900)]), active=rng.randint(0, 3), pages=pages),
         draining=rng.random() < 0.1,
-        prefill=(PrefillCost(512, rng.uniform(0.2, 2)), PrefillCost(8_192, rng.uniform(0.2, 3))),
-        decode=(DecodeCost(1, 10.0), DecodeCost(8, 30.0)),
+        prefill=(
+            PrefillCost(up_to_tokens=512, ms_per_token=rng.uniform(0.2, 2)),
+            PrefillCost(up_to_tokens=8_192, ms_per_token=rng.uniform(0.2, 3)),
+        ),
+        decode=(DecodeCost(lanes=1, step_ms=10.0), DecodeCost(lanes=8, step_ms=30.0)),
         tiers=tuple(
             TierCost(tier, rng.uniform(0, 60), 10 ** rng.uniform(2.7, 6))
             for tier in (Tier.GPU, Tier.RAM, Tier.SSD, Tier.PEER, Tier.OBJECT)

@@ -27,10 +27,10 @@ from tests.services.router.routing.support import (
     plan_for,
 )
 
-LOCAL_TIERS = tuple(TierCost(tier, 1.0, 20_000.0) for tier in (Tier.GPU, Tier.RAM, Tier.SSD))
-PEER = TierCost(Tier.PEER, 1.0, 20_000.0)
+LOCAL_TIERS = tuple(TierCost(tier, latency_ms=1.0, bytes_per_ms=20_000.0) for tier in (Tier.GPU, Tier.RAM, Tier.SSD))
+PEER = TierCost(Tier.PEER, latency_ms=1.0, bytes_per_ms=20_000.0)
 TIERS = (*LOCAL_TIERS, PEER)
-FOLLOWERS = ROUTING_CONFIG.burst_min_requests
+REQUESTS_BEFORE_SPREADING = ROUTING_CONFIG.burst_min_requests
 
 
 def member(index: int, unique_tokens: int = 40) -> GenerationRequest:
@@ -82,7 +82,7 @@ def test_different_prefixes_get_different_workers() -> None:
 def test_late_requests_follow_the_prefix_at_first_and_are_then_spread() -> None:
     fleet = idle_fleet()
     chosen = [finish_first_prefill(fleet), *(offer(fleet, member(index), 2_200).worker for index in range(1, 40))]
-    assert len(set(chosen[:FOLLOWERS])) == 1
+    assert len(set(chosen[:REQUESTS_BEFORE_SPREADING])) == 1
     assert all(4 <= chosen.count(f"w{index}") <= 8 for index in range(8))
     assert plan_for(fleet, member(40), 2_200).tiebreak.window_ms == pytest.approx(2_048 / 2, rel=0.05)
     assert plan_for(fleet, member(40), ROUTING_CONFIG.burst_window_ms).tiebreak == DEFAULT_TIEBREAK
@@ -104,14 +104,14 @@ def test_spread_decisions_are_balanced_and_reproducible(workers: int, max_share:
 def test_without_peer_transfer_a_second_worker_prefills_and_shares_the_burst(workers: int) -> None:
     fleet = idle_fleet(workers, LOCAL_TIERS)
     chosen = [offer(fleet, member(0)), *(offer(fleet, member(index), 800 + index) for index in range(1, 40))]
-    assert len({candidate.worker for candidate in chosen[:FOLLOWERS]}) == 1
+    assert len({candidate.worker for candidate in chosen[:REQUESTS_BEFORE_SPREADING]}) == 1
     assert sum(candidate.tier is Tier.NONE for candidate in chosen) == ROUTING_CONFIG.prefix_copies
     assert list(Counter(candidate.worker for candidate in chosen).values()) == [20, 20]
 
 
 @pytest.mark.parametrize(("ms_per_token", "is_used"), [(1.3, True), (1.7, False)])
 def test_a_much_slower_worker_does_not_get_a_copy(ms_per_token: float, is_used: bool) -> None:
-    slow = heartbeat("slow", tiers=LOCAL_TIERS, prefill=(PrefillCost(8_192, ms_per_token),))
+    slow = heartbeat("slow", tiers=LOCAL_TIERS, prefill=(PrefillCost(up_to_tokens=8_192, ms_per_token=ms_per_token),))
     fleet = observe(idle_fleet(1, LOCAL_TIERS), slow)
     assert offer(fleet, member(0)).worker == "w0"
     assert ("slow" in {offer(fleet, member(index), 800 + 20 * index).worker for index in range(1, 40)}) is is_used
@@ -122,8 +122,8 @@ def test_a_worker_with_part_of_the_prefix_prefills_the_rest_only_once() -> None:
     offer(fleet, member(0))
     observe(fleet, heartbeat("w1", tiers=LOCAL_TIERS, resident=cached_chunks(member(0), Tier.RAM, count=1)))
     chosen = [offer(fleet, member(index), 800 + index) for index in range(1, 40)]
-    second_copy = chosen.pop(FOLLOWERS)
-    assert (second_copy.worker, second_leader.cached_tokens) == ("w1", 256)
+    second_copy = chosen.pop(REQUESTS_BEFORE_SPREADING)
+    assert (second_copy.worker, second_copy.cached_tokens) == ("w1", 256)
     assert {candidate.cached_tokens for candidate in chosen} == {2_048}
 
 
@@ -142,7 +142,7 @@ def test_a_retried_request_counts_only_for_its_last_worker() -> None:
     fleet = idle_fleet(2)
     plan = plan_for(fleet, member(0))
     for attempt, option in enumerate(plan.ranked, 1):
-        fleet.account(LoadAssumed(AssignmentId("r0", attempt), option.candidate, plan.prompt), 0)
-        fleet.account(LoadReleased(AssignmentId("r0", attempt)), 0)
+        fleet.account(LoadAssumed(AssignmentId("r0", attempt), option.candidate, plan.prompt), now_ms=0)
+        fleet.account(LoadReleased(AssignmentId("r0", attempt)), now_ms=0)
         burst = fleet.active_burst(CHUNKS, 0)
         assert burst is not None and +burst.counts == {option.candidate.worker: 1}

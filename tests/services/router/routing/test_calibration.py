@@ -15,14 +15,15 @@ from segue_router.routing.feedback import AttemptMeasured, LoadAssumed, LoadRele
 from segue_router.routing.fleet import Fleet
 from tests.services.router.routing.support import MODEL, best_of, fleet_of, heartbeat, make_request, observe, plan_for
 
-HIT = Candidate("w", 1, "f", Tier.GPU, compute_tokens=40, prefill_ms_per_token=0.1)
+# It predicts a prefill of 4 ms, and `train` adds a first step of 5 ms. Any time beyond those is overhead.
+HIT = Candidate("w", epoch=1, fingerprint="f", tier=Tier.GPU, compute_tokens=40, prefill_ms_per_token=0.1)
 
 
 def complete(fleet: Fleet, candidate: Candidate, timings: Timings) -> None:
     assignment = AssignmentId("measured", 1)
-    fleet.account(LoadAssumed(assignment, candidate), 0)
-    fleet.account(AttemptMeasured(assignment, candidate, timings), 0)
-    fleet.account(LoadReleased(assignment), 0)
+    fleet.account(LoadAssumed(assignment, candidate), now_ms=0)
+    fleet.account(AttemptMeasured(assignment, candidate, timings), now_ms=0)
+    fleet.account(LoadReleased(assignment), now_ms=0)
 
 
 def train(estimator: OverheadEstimator, candidate: Candidate, timings: Timings, samples: int = 20) -> float:
@@ -36,12 +37,12 @@ def test_reports_are_averaged_until_their_buckets_change() -> None:
     costs = CostModel()
     assert costs.prefill_ms_per_token(1) == calibration.DEFAULT_PREFILL_MS_PER_TOKEN
     for value in (1.0, 2.0):
-        prefill = (PrefillCost(512, value), PrefillCost(4_096, 3.0))
+        prefill = (PrefillCost(up_to_tokens=512, ms_per_token=value), PrefillCost(up_to_tokens=4_096, ms_per_token=3.0))
         costs.update(heartbeat("w", prefill=prefill, tiers=(TierCost(Tier.RAM, value, 100 / value),)))
     assert [costs.prefill_ms_per_token(length) for length in (1, 512, 513, 4_096)] == [1.5, 1.5, 3.0, 3.0]
     assert 5.0 < costs.prefill_ms_per_token(100_000) < 6.0, "attention makes a longer prompt cost more per token"
     assert costs.transfer_ms(Tier.RAM, 1_000) == pytest.approx(1.5 + 15)
-    costs.update(heartbeat("w", prefill=(PrefillCost(9, 5.0),)))
+    costs.update(heartbeat("w", prefill=(PrefillCost(up_to_tokens=9, ms_per_token=5.0),)))
     assert costs.prefill_ms_per_token(1) == 5.0
 
 
@@ -59,7 +60,7 @@ def test_a_persistent_error_is_learned_within_bounds_and_not_in_overload(
 
 
 def test_a_worker_may_report_zero_costs() -> None:
-    fleet = fleet_of(heartbeat("w", prefill=(PrefillCost(8_192, 0.0),)))
+    fleet = fleet_of(heartbeat("w", prefill=(PrefillCost(up_to_tokens=8_192, ms_per_token=0.0),)))
     complete(fleet, best_of(plan_for(fleet, make_request(500))), Timings(prefill_ms=600))
     assert fleet.views()["w"].costs.prefill_correction == 1.0
 
@@ -75,10 +76,12 @@ def test_equal_workers_share_new_prompts_despite_wrong_reports_and_a_slow_one_ge
     for worker in ["slow", *(f"w{index}" for index in range(39))]:
         reported = 0.15 * rng.uniform(0.7, 1.3)
         actual = 0.15 * (1.5 if worker == "slow" else 1.0)
-        observe(fleet, heartbeat(worker, prefill=(PrefillCost(8_192, reported),)))
+        observe(fleet, heartbeat(worker, prefill=(PrefillCost(up_to_tokens=8_192, ms_per_token=reported),)))
         for _ in range(40):
             tokens = rng.randint(500, 12_000)
-            candidate = Candidate(worker, 1, "f", Tier.NONE, compute_tokens=tokens, prefill_ms_per_token=reported)
+            candidate = Candidate(
+                worker, epoch=1, fingerprint="f", tier=Tier.NONE, compute_tokens=tokens, prefill_ms_per_token=reported
+            )
             complete(fleet, candidate, Timings(prefill_ms=tokens * actual * rng.uniform(0.85, 1.25)))
     wins = Counter(best_of(plan_for(fleet, make_request(7_000, first_token=index))).worker for index in range(80))
     assert "slow" not in wins
@@ -95,44 +98,58 @@ def test_overhead_makes_predictions_converge_despite_outliers() -> None:
 
 def test_overhead_needs_three_samples_and_is_kept_per_model() -> None:
     estimator = OverheadEstimator()
-    assert [train(estimator, HIT, Timings(0, 0, 4, 25), samples=1) for _ in range(3)] == [0, 0, 20]
+    assert [train(estimator, HIT, Timings(prefill_ms=4, first_token_ms=25), samples=1) for _ in range(3)] == [0, 0, 20]
     assert estimator.overhead_ms("other", Tier.GPU) == 0
 
 
 def test_overhead_is_bounded_and_ignores_a_mispredicted_queue() -> None:
-    assert train(OverheadEstimator(), HIT, Timings(0, 0, 4, 9_000)) == calibration.MAX_OVERHEAD_MS
-    assert train(OverheadEstimator(), replace(HIT, queue_ms=50), Timings(900, 0, 4, 11)) == 6
+    assert train(OverheadEstimator(), HIT, Timings(prefill_ms=4, first_token_ms=9_000)) == calibration.MAX_OVERHEAD_MS
+    assert (
+        train(OverheadEstimator(), replace(HIT, queue_ms=50), Timings(queue_ms=900, prefill_ms=4, first_token_ms=11))
+        == 6
+    )
 
 
 def test_a_negative_overhead_leaves_part_of_the_first_step() -> None:
     fleet = fleet_of(heartbeat("w"))
-    train(fleet.overhead, replace(HIT, fingerprint=MODEL.fingerprint, compute_tokens=900), Timings(0, 0, 1, 5))
-    assert best_of(plan_for(fleet, make_request(10))).first_token_ms == 2.0
+    train(
+        fleet.overhead,
+        replace(HIT, fingerprint=MODEL.fingerprint, compute_tokens=900),
+        Timings(prefill_ms=1, first_token_ms=5),
+    )
+    assert best_of(plan_for(fleet, make_request(10))).first_token_ms == 2.0  # A tenth of the step of 20 ms.
 
 
 def test_a_restore_never_has_less_overhead_than_a_gpu_hit() -> None:
     estimator = OverheadEstimator()
     restore = replace(HIT, tier=Tier.RAM, load_ms=2.0)
     # No restore time was measured, so these samples count as GPU hits.
-    assert train(estimator, restore, Timings(0, 0, 4, 9)) == estimator.overhead_ms("f", Tier.GPU) == 4
-    assert train(estimator, restore, Timings(0, 12, 4, 9)) == 14
-    assert train(estimator, restore, Timings(0, 0.1, 4, 5)) == 4
+    assert (
+        train(estimator, restore, Timings(prefill_ms=4, first_token_ms=9)) == estimator.overhead_ms("f", Tier.GPU) == 4
+    )
+    # The restore takes 10 ms longer than predicted, and the first token 4 ms.
+    assert train(estimator, restore, Timings(restore_ms=12, prefill_ms=4, first_token_ms=9)) == 14
+    # A restore that is faster than predicted still has the overhead of a GPU hit.
+    assert train(estimator, restore, Timings(restore_ms=0.1, prefill_ms=4, first_token_ms=5)) == 4
 
 
 def test_the_overhead_of_an_unused_tier_expires() -> None:
     estimator = OverheadEstimator()
     restore = replace(HIT, tier=Tier.SSD, load_ms=2.0)
-    assert train(estimator, restore, Timings(0, 82, 4, 5)) == 80
-    train(estimator, replace(HIT, fingerprint="other"), Timings(0, 0, 4, 9), samples=300)
-    train(estimator, HIT, Timings(0, 0, 4, 9), samples=200)
+    assert (
+        train(estimator, restore, Timings(restore_ms=82, prefill_ms=4, first_token_ms=5)) == 80
+    )  # The restore was predicted to take 2 ms.
+    # The samples expire after 256 newer ones of the same model. Those of another model do not count.
+    train(estimator, replace(HIT, fingerprint="other"), Timings(prefill_ms=4, first_token_ms=9), samples=300)
+    train(estimator, HIT, Timings(prefill_ms=4, first_token_ms=9), samples=200)
     assert estimator.overhead_ms("f", Tier.SSD) == 80
-    train(estimator, HIT, Timings(0, 0, 4, 9), samples=100)
+    train(estimator, HIT, Timings(prefill_ms=4, first_token_ms=9), samples=100)
     assert estimator.overhead_ms("f", Tier.SSD) == estimator.overhead_ms("f", Tier.GPU) == 4
 
 
 def test_the_overhead_of_a_retired_model_is_forgotten_after_many_rollouts() -> None:
     estimator = OverheadEstimator()
-    timings = Timings(0, 0, 4, 9)
+    timings = Timings(prefill_ms=4, first_token_ms=9)
     train(estimator, HIT, timings)
     train(estimator, replace(HIT, fingerprint="retired"), timings)
     assert estimator.overhead_ms("retired", Tier.GPU) == 4

@@ -32,61 +32,77 @@ def type_names(effects: list[object]) -> list[str]:
 
 def test_the_first_election_is_the_only_request_for_a_snapshot() -> None:
     registry = WorkerRegistry()
-    assert registry.tunnel_opened(1, "w", 0) == [Elect(1, 1, sequence=0)]
+    assert registry.tunnel_opened(tunnel=1, worker="w", now_ms=0) == [Elect(tunnel=1, term=1, sequence=0)]
     first = heartbeat(1, snapshot=True, held_reset=True)
-    assert registry.heartbeat_received(1, first, 2) == [HeartbeatAccepted(first, True, True)]
-    assert registry.heartbeat_received(1, heartbeat(2), 3) == [HeartbeatAccepted(heartbeat(2), False, True)]
+    assert registry.heartbeat_received(tunnel=1, heartbeat=first, now_ms=2) == [
+        HeartbeatAccepted(first, reset=True, apply_resident=True)
+    ]
+    assert registry.heartbeat_received(tunnel=1, heartbeat=heartbeat(2), now_ms=3) == [
+        HeartbeatAccepted(heartbeat(2), reset=False, apply_resident=True)
+    ]
 
 
 def test_a_crash_report_counts_once_and_removes_the_process_for_good() -> None:
     registry = WorkerRegistry()
     for tunnel in (1, 2):
-        registry.tunnel_opened(tunnel, "w", 0, epoch=2)
-    registry.heartbeat_received(1, heartbeat(1, epoch=2, snapshot=True), 1)
+        registry.tunnel_opened(tunnel, "w", now_ms=0, epoch=2)
+    registry.heartbeat_received(tunnel=1, heartbeat=heartbeat(1, epoch=2, snapshot=True), now_ms=1)
     assert registry.crash_reported(1, CrashReport(epoch=1, prompts=(7,))) == []
     report = CrashReport(epoch=2, prompts=(7,))
     unavailable = WorkerUnavailable("w", 2, Loss.ENGINE, named_prompts=(7,))
-    assert registry.crash_reported(2, report) == [WorkerRemoved("w", 2), unavailable]
-    assert registry.heartbeat_received(1, heartbeat(2, epoch=2), 2) == []
+    assert registry.crash_reported(2, report) == [WorkerRemoved("w", epoch=2), unavailable]
+    assert registry.heartbeat_received(tunnel=1, heartbeat=heartbeat(2, epoch=2), now_ms=2) == []
     assert registry.crash_reported(1, report) == []
-    assert "HeartbeatAccepted" in type_names(registry.heartbeat_received(1, heartbeat(1, epoch=3, snapshot=True), 3))
+    assert "HeartbeatAccepted" in type_names(
+        registry.heartbeat_received(tunnel=1, heartbeat=heartbeat(1, epoch=3, snapshot=True), now_ms=3)
+    )
 
 
 def test_heartbeats_that_are_lost_in_an_election_and_repeated_leave_no_gap() -> None:
     registry = WorkerRegistry()
     for tunnel in (1, 2, 3):
-        registry.tunnel_opened(tunnel, "w", 0, epoch=1)
-    registry.heartbeat_received(1, heartbeat(1, snapshot=True, held_reset=True), 1)
-    assert registry.tunnel_closed(1, 2, orderly=True) == [RoutesEnded(1), Elect(2, 2, sequence=1)]
-    assert registry.tunnel_closed(2, 2, orderly=True) == [RoutesEnded(2), Elect(3, 3, sequence=1)]
+        registry.tunnel_opened(tunnel, "w", now_ms=0, epoch=1)
+    registry.heartbeat_received(tunnel=1, heartbeat=heartbeat(1, snapshot=True, held_reset=True), now_ms=1)
+    assert registry.tunnel_closed(tunnel=1, now_ms=2, orderly=True) == [
+        RoutesEnded(1),
+        Elect(tunnel=2, term=2, sequence=1),
+    ]
+    assert registry.tunnel_closed(tunnel=2, now_ms=2, orderly=True) == [
+        RoutesEnded(2),
+        Elect(tunnel=3, term=3, sequence=1),
+    ]
     repeated = heartbeat(4, repeats=2)
-    assert registry.heartbeat_received(3, repeated, 3) == [HeartbeatAccepted(repeated, False, True)]
-    assert registry.heartbeat_received(3, heartbeat(7, repeats=1), 4)[0] == AskSnapshot(3)
+    assert registry.heartbeat_received(tunnel=3, heartbeat=repeated, now_ms=3) == [
+        HeartbeatAccepted(repeated, reset=False, apply_resident=True)
+    ]
+    assert registry.heartbeat_received(tunnel=3, heartbeat=heartbeat(7, repeats=1), now_ms=4)[0] == AskSnapshot(3)
 
 
 def test_the_loss_of_a_draining_worker_says_so() -> None:
     registry = WorkerRegistry()
-    registry.tunnel_opened(1, "w", 0)
-    registry.heartbeat_received(1, heartbeat(1, draining=True), 1)
-    assert registry.tunnel_closed(1, 2)[-1] == WorkerUnavailable("w", 1, Loss.PROCESS, draining=True)
+    registry.tunnel_opened(tunnel=1, worker="w", now_ms=0)
+    registry.heartbeat_received(tunnel=1, heartbeat=heartbeat(1, draining=True), now_ms=1)
+    assert registry.tunnel_closed(tunnel=1, now_ms=2)[-1] == WorkerUnavailable("w", 1, Loss.PROCESS, draining=True)
 
 
 def test_sequence_gap_discards_prefixes_until_a_snapshot() -> None:
     registry = WorkerRegistry()
-    registry.tunnel_opened(1, "w", 0)
-    registry.heartbeat_received(1, heartbeat(1, snapshot=True), 1)
-    effects = registry.heartbeat_received(1, heartbeat(3), 2)
-    assert effects == [AskSnapshot(1), HeartbeatAccepted(heartbeat(3), True, False)]
-    assert registry.heartbeat_received(1, heartbeat(4), 3) == [HeartbeatAccepted(heartbeat(4), False, False)]
-    assert registry.heartbeat_received(1, heartbeat(5, snapshot=True), 4) == [
-        HeartbeatAccepted(heartbeat(5, snapshot=True), True, True)
+    registry.tunnel_opened(tunnel=1, worker="w", now_ms=0)
+    registry.heartbeat_received(tunnel=1, heartbeat=heartbeat(1, snapshot=True), now_ms=1)
+    effects = registry.heartbeat_received(tunnel=1, heartbeat=heartbeat(3), now_ms=2)
+    assert effects == [AskSnapshot(1), HeartbeatAccepted(heartbeat(3), reset=True, apply_resident=False)]
+    assert registry.heartbeat_received(tunnel=1, heartbeat=heartbeat(4), now_ms=3) == [
+        HeartbeatAccepted(heartbeat(4), reset=False, apply_resident=False)
+    ]
+    assert registry.heartbeat_received(tunnel=1, heartbeat=heartbeat(5, snapshot=True), now_ms=4) == [
+        HeartbeatAccepted(heartbeat(5, snapshot=True), reset=True, apply_resident=True)
     ]
 
 
 def test_stale_and_invalid_heartbeats_are_counted_and_ignored() -> None:
     registry = WorkerRegistry()
-    registry.tunnel_opened(1, "w", 0)
-    registry.heartbeat_received(1, heartbeat(5, epoch=3, snapshot=True), 1)
+    registry.tunnel_opened(tunnel=1, worker="w", now_ms=0)
+    registry.heartbeat_received(tunnel=1, heartbeat=heartbeat(5, epoch=3, snapshot=True), now_ms=1)
     for tunnel, value, reason in (
         (9, heartbeat(6, 3), Rejection.UNKNOWN_TUNNEL),
         (1, heartbeat(6, 3, "other"), Rejection.OTHER_WORKER),
@@ -95,7 +111,7 @@ def test_stale_and_invalid_heartbeats_are_counted_and_ignored() -> None:
         (1, heartbeat(4, 3), Rejection.OLD_SEQUENCE),
     ):
         before = registry.rejected[reason]
-        assert registry.heartbeat_received(tunnel, value, 2) == []
+        assert registry.heartbeat_received(tunnel, value, now_ms=2) == []
         assert registry.rejected[reason] == before + 1
     record = registry.record("w")
     assert record is not None and record.sequence == 5 and record.last_heartbeat_ms == 1
@@ -103,55 +119,60 @@ def test_stale_and_invalid_heartbeats_are_counted_and_ignored() -> None:
 
 def test_losing_one_of_two_tunnels_ends_its_routes_and_elects_the_other() -> None:
     registry = WorkerRegistry()
-    registry.tunnel_opened(1, "w", 0, epoch=1)
-    assert registry.tunnel_opened(2, "w", 0, epoch=1) == []
-    registry.heartbeat_received(1, heartbeat(1, snapshot=True), 1)
-    assert registry.tunnel_closed(1, 2) == [RoutesEnded(1), Elect(2, 2, sequence=1)]
+    registry.tunnel_opened(tunnel=1, worker="w", now_ms=0, epoch=1)
+    assert registry.tunnel_opened(tunnel=2, worker="w", now_ms=0, epoch=1) == []
+    registry.heartbeat_received(tunnel=1, heartbeat=heartbeat(1, snapshot=True), now_ms=1)
+    assert registry.tunnel_closed(tunnel=1, now_ms=2) == [RoutesEnded(1), Elect(tunnel=2, term=2, sequence=1)]
     record = registry.record("w")
     assert record is not None and record.elected == 2
-    assert registry.tunnel_closed(2, 3) == [WorkerRemoved("w", 1), WorkerUnavailable("w", 1, Loss.PROCESS)]
+    assert registry.tunnel_closed(tunnel=2, now_ms=3) == [
+        WorkerRemoved("w", epoch=1),
+        WorkerUnavailable("w", 1, Loss.PROCESS),
+    ]
     assert registry.record("w") is None
 
 
 def test_graceful_close_retires_the_worker() -> None:
     registry = WorkerRegistry()
-    registry.tunnel_opened(1, "w", 0, epoch=1)
-    assert registry.tunnel_closed(1, 1, orderly=True)[-1] == WorkerUnavailable("w", 1, Loss.RETIRED)
+    registry.tunnel_opened(tunnel=1, worker="w", now_ms=0, epoch=1)
+    assert registry.tunnel_closed(tunnel=1, now_ms=1, orderly=True)[-1] == WorkerUnavailable("w", 1, Loss.RETIRED)
 
 
 def test_old_tunnel_cannot_affect_a_new_process() -> None:
     registry = WorkerRegistry()
-    registry.tunnel_opened(1, "w", 0, epoch=1)
-    registry.heartbeat_received(1, heartbeat(1, snapshot=True), 1)
-    effects = registry.tunnel_opened(2, "w", 2, epoch=2)
-    assert effects[:2] == [WorkerRemoved("w", 1), WorkerUnavailable("w", 1, Loss.PROCESS)]
-    registry.heartbeat_received(2, heartbeat(1, epoch=2, snapshot=True), 3)
-    assert registry.heartbeat_received(1, heartbeat(2, epoch=1), 4) == []
-    assert registry.tunnel_closed(1, 5) == [RoutesEnded(1)]
+    registry.tunnel_opened(tunnel=1, worker="w", now_ms=0, epoch=1)
+    registry.heartbeat_received(tunnel=1, heartbeat=heartbeat(1, snapshot=True), now_ms=1)
+    effects = registry.tunnel_opened(tunnel=2, worker="w", now_ms=2, epoch=2)
+    assert effects[:2] == [WorkerRemoved("w", epoch=1), WorkerUnavailable("w", 1, Loss.PROCESS)]
+    registry.heartbeat_received(tunnel=2, heartbeat=heartbeat(1, epoch=2, snapshot=True), now_ms=3)
+    assert registry.heartbeat_received(tunnel=1, heartbeat=heartbeat(2, epoch=1), now_ms=4) == []
+    assert registry.tunnel_closed(tunnel=1, now_ms=5) == [RoutesEnded(1)]
     record = registry.record("w")
     assert record is not None and record.epoch == 2 and record.tunnels == [2]
 
 
 def test_first_heartbeat_corrects_an_outdated_epoch() -> None:
     registry = WorkerRegistry()
-    registry.tunnel_opened(1, "w", 0, epoch=1)
-    effects = registry.heartbeat_received(1, heartbeat(1, epoch=2, snapshot=True), 1)
+    registry.tunnel_opened(tunnel=1, worker="w", now_ms=0, epoch=1)
+    effects = registry.heartbeat_received(tunnel=1, heartbeat=heartbeat(1, epoch=2, snapshot=True), now_ms=1)
     assert WorkerUnavailable("w", 1, Loss.PROCESS) in effects
     record = registry.record("w")
     assert record is not None and record.epoch == 2 and record.tunnels == [1] and record.elected == 1
-    assert registry.tunnel_closed(1, 2)[-1] == WorkerUnavailable("w", 2, Loss.PROCESS)
+    assert registry.tunnel_closed(tunnel=1, now_ms=2)[-1] == WorkerUnavailable("w", 2, Loss.PROCESS)
 
 
 def test_tunnel_opened_under_an_old_epoch_can_be_rebound() -> None:
     registry = WorkerRegistry()
-    registry.tunnel_opened(1, "w", 0, 1)
-    registry.tunnel_opened(2, "w", 0, 1)
-    registry.heartbeat_received(1, heartbeat(1, 2, snapshot=True), 1)  # The endpoint map was out of date.
+    registry.tunnel_opened(tunnel=1, worker="w", now_ms=0, epoch=1)
+    registry.tunnel_opened(tunnel=2, worker="w", now_ms=0, epoch=1)
+    registry.heartbeat_received(
+        tunnel=1, heartbeat=heartbeat(1, 2, snapshot=True), now_ms=1
+    )  # The endpoint map was out of date.
     assert registry.rebind_tunnel(2, 2) == [] and registry.rebind_tunnel(2, 2) == []
     record = registry.record("w")
     assert record is not None and (record.epoch, record.tunnels, record.elected) == (2, [1, 2], 1)
     # The process now has two tunnels, so it survives the loss of the first.
-    assert registry.tunnel_closed(1, 2) == [RoutesEnded(1), Elect(2, 2, sequence=1)]
+    assert registry.tunnel_closed(tunnel=1, now_ms=2) == [RoutesEnded(1), Elect(tunnel=2, term=2, sequence=1)]
     for tunnel, epoch in ((9, 2), (2, 1), (2, 3)):
         assert registry.rebind_tunnel(tunnel, epoch) == []
     assert registry.record("w") is record and record.tunnels == [2]
@@ -159,33 +180,43 @@ def test_tunnel_opened_under_an_old_epoch_can_be_rebound() -> None:
 
 def test_heartbeat_timeout_is_reported_once_and_the_worker_can_recover() -> None:
     registry = WorkerRegistry()
-    registry.tunnel_opened(1, "w", 0, epoch=1)
-    registry.heartbeat_received(1, heartbeat(1, snapshot=True), 1_000)
-    assert registry.tick(5_999) == []
-    assert registry.tick(6_000) == [WorkerRemoved("w", 1), WorkerUnavailable("w", 1, Loss.SILENCE)]
-    assert registry.tick(7_000) == []
-    assert type_names(registry.heartbeat_received(1, heartbeat(2), 8_000)) == ["AskSnapshot", "HeartbeatAccepted"]
+    registry.tunnel_opened(tunnel=1, worker="w", now_ms=0, epoch=1)
+    registry.heartbeat_received(tunnel=1, heartbeat=heartbeat(1, snapshot=True), now_ms=1_000)
+    assert registry.tick(now_ms=5_999) == []
+    assert registry.tick(now_ms=6_000) == [WorkerRemoved("w", epoch=1), WorkerUnavailable("w", 1, Loss.SILENCE)]
+    assert registry.tick(now_ms=7_000) == []
+    assert type_names(registry.heartbeat_received(tunnel=1, heartbeat=heartbeat(2), now_ms=8_000)) == [
+        "AskSnapshot",
+        "HeartbeatAccepted",
+    ]
 
 
 def test_an_election_replaces_a_request_that_may_have_been_lost() -> None:
     registry = WorkerRegistry()
     for tunnel in (1, 2, 3):
-        registry.tunnel_opened(tunnel, "w", 0, epoch=1)
-    registry.heartbeat_received(1, heartbeat(1, snapshot=True, held_reset=True), 1)
-    assert registry.heartbeat_received(1, heartbeat(3, snapshot=True), 2)[0] == AskSnapshot(1)  # For RAM and SSD.
-    assert type_names(registry.heartbeat_received(1, heartbeat(4), 3)) == ["HeartbeatAccepted"]
-    assert registry.tunnel_closed(1, 4)[-1] == Elect(2, 2, sequence=0)
-    assert len(registry.heartbeat_received(2, heartbeat(6, snapshot=True, held_reset=True), 5)) == 1
-    assert registry.tunnel_closed(2, 6)[-1] == Elect(3, 3, sequence=6)
+        registry.tunnel_opened(tunnel, "w", now_ms=0, epoch=1)
+    registry.heartbeat_received(tunnel=1, heartbeat=heartbeat(1, snapshot=True, held_reset=True), now_ms=1)
+    assert registry.heartbeat_received(tunnel=1, heartbeat=heartbeat(3, snapshot=True), now_ms=2)[0] == AskSnapshot(
+        1
+    )  # For RAM and SSD.
+    assert type_names(registry.heartbeat_received(tunnel=1, heartbeat=heartbeat(4), now_ms=3)) == ["HeartbeatAccepted"]
+    assert registry.tunnel_closed(tunnel=1, now_ms=4)[-1] == Elect(tunnel=2, term=2, sequence=0)
+    assert (
+        len(registry.heartbeat_received(tunnel=2, heartbeat=heartbeat(6, snapshot=True, held_reset=True), now_ms=5))
+        == 1
+    )
+    assert registry.tunnel_closed(tunnel=2, now_ms=6)[-1] == Elect(tunnel=3, term=3, sequence=6)
 
-    registry.tick(10_000)
-    assert registry.heartbeat_received(3, heartbeat(7, snapshot=True), 10_001)[0] == AskSnapshot(3)
+    registry.tick(now_ms=10_000)
+    assert registry.heartbeat_received(tunnel=3, heartbeat=heartbeat(7, snapshot=True), now_ms=10_001)[
+        0
+    ] == AskSnapshot(3)
 
 
 def test_worker_that_never_sends_a_heartbeat_expires() -> None:
     registry = WorkerRegistry()
-    registry.tunnel_opened(1, "w", 0, epoch=1)
-    assert registry.tick(5_000)[-1] == WorkerUnavailable("w", 1, Loss.SILENCE)
+    registry.tunnel_opened(tunnel=1, worker="w", now_ms=0, epoch=1)
+    assert registry.tick(now_ms=5_000)[-1] == WorkerUnavailable("w", 1, Loss.SILENCE)
 
 
 class RegistryMachine(RuleBasedStateMachine):
@@ -257,11 +288,11 @@ TestRegistryMachine.settings = settings(max_examples=80, stateful_step_count=30,
 
 def test_any_frame_from_the_current_process_postpones_its_expiry() -> None:
     registry = WorkerRegistry()
-    registry.tunnel_opened(1, "w", 0, epoch=2)
-    registry.tunnel_opened(2, "w", 0, epoch=2)
-    registry.tunnel_opened(3, "w", 0, epoch=1)
-    registry.frame_received(2, 4_000)
+    registry.tunnel_opened(tunnel=1, worker="w", now_ms=0, epoch=2)
+    registry.tunnel_opened(tunnel=2, worker="w", now_ms=0, epoch=2)
+    registry.tunnel_opened(tunnel=3, worker="w", now_ms=0, epoch=1)
+    registry.frame_received(tunnel=2, now_ms=4_000)
     for old_or_unknown_tunnel in (3, 4):
-        registry.frame_received(old_or_unknown_tunnel, 8_000)
-    assert registry.tick(8_999) == []
-    assert registry.tick(9_000) == [WorkerRemoved("w", 2), WorkerUnavailable("w", 2, Loss.SILENCE)]
+        registry.frame_received(old_or_unknown_tunnel, now_ms=8_000)
+    assert registry.tick(now_ms=8_999) == []
+    assert registry.tick(now_ms=9_000) == [WorkerRemoved("w", epoch=2), WorkerUnavailable("w", 2, Loss.SILENCE)]

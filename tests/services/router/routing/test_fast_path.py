@@ -30,7 +30,11 @@ from tests.services.router.routing.support import (
 REQUEST = make_request(6_000)
 VARIANT = make_variant(MODEL, REQUEST)
 # Fetching the prompt from a peer takes about 600 ms.
-PEERS = (TierCost(Tier.RAM, 0.1, 1e7), TierCost(Tier.PEER, 1.0, 1e4), TierCost(Tier.OBJECT, 9.0, 1e3))
+PEERS = (
+    TierCost(Tier.RAM, latency_ms=0.1, bytes_per_ms=1e7),
+    TierCost(Tier.PEER, latency_ms=1.0, bytes_per_ms=1e4),
+    TierCost(Tier.OBJECT, latency_ms=9.0, bytes_per_ms=1e3),
+)
 
 
 def fleet_with(tokens: int, **changes: Any) -> Fleet:
@@ -80,7 +84,7 @@ def test_a_short_rest_counts_as_new(tokens: int, is_new: bool) -> None:
 def test_a_rest_that_was_offered_to_another_worker_is_not_new() -> None:
     fleet = fleet_with(5_200)
     plan = plan_for(fleet, make_request(5_700, "earlier"), avoid=["holder"])
-    fleet.account(LoadAssumed(AssignmentId("earlier", 1), best_of(plan), plan.prompt), 0.0)
+    fleet.account(LoadAssumed(AssignmentId("earlier", 1), best_of(plan), plan.prompt), now_ms=0.0)
     observe(fleet, heartbeat("other", epoch=2))
     assert not rest_is_new(REQUEST, VARIANT, fleet, 5_200)
 
@@ -95,7 +99,7 @@ def test_the_plan_offers_only_the_holder_and_reads_no_older_chunk_from_the_tiers
 
 
 def test_there_is_no_plan_if_another_candidate_wins() -> None:
-    assert fast_plan(fleet_with(5_200, prefill=(PrefillCost(8_192, 50.0),))) is None
+    assert fast_plan(fleet_with(5_200, prefill=(PrefillCost(up_to_tokens=8_192, ms_per_token=50.0),))) is None
     longer_in_ram = heartbeat(
         "holder", resident=device_pages(REQUEST, 4_608) + cached_chunks(REQUEST, Tier.RAM), tiers=PEERS
     )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -10,10 +11,10 @@ from hypothesis import strategies as st
 
 from segue.protocol.messages import Load, Pages, pages_needed
 from segue_router.routing import filters
-from segue_router.routing.fleet import Fleet
+from segue_router.routing.fleet import Fleet, WorkerView
 from segue_router.routing.plan import ObstacleKind
 from segue_router.routing.planner import plan_request
-from tests.services.router.routing.support import fleet_of, heartbeat, make_request, plan_for, pruned_counts
+from tests.services.router.routing.support import fleet_of, heartbeat, make_request, observe, plan_for, pruned_counts
 
 
 @pytest.mark.parametrize(
@@ -22,8 +23,8 @@ from tests.services.router.routing.support import fleet_of, heartbeat, make_requ
         ({"models": ("other",)}, ObstacleKind.NO_WORKER, {}),
         ({"draining": True}, ObstacleKind.NO_WORKER, {"draining": 1}),
         ({"max_context": 64}, ObstacleKind.TOO_LONG, {"context": 1}),
-        ({"load": Load(pages=Pages(3, 3))}, ObstacleKind.TOO_LONG, {"too-large": 1}),
-        ({"load": Load(pages=Pages(100, 2))}, ObstacleKind.NO_CAPACITY, {"capacity": 1}),
+        ({"load": Load(pages=Pages(total=3, free=3))}, ObstacleKind.TOO_LONG, {"too-large": 1}),
+        ({"load": Load(pages=Pages(total=100, free=2))}, ObstacleKind.NO_CAPACITY, {"capacity": 1}),
     ],
 )
 def test_a_rejection_determines_the_obstacle(
@@ -42,11 +43,38 @@ def test_impossible_requests_fail_even_without_workers() -> None:
 
 
 def test_a_new_filter_only_needs_to_be_listed(monkeypatch: pytest.MonkeyPatch) -> None:
-    canary = filters.Filter("canary", lambda view, _match: view.worker != "canary")
+    canary = filters.Filter("canary", lambda view, _context: view.worker != "canary")
     monkeypatch.setattr(filters, "FILTERS", (*filters.FILTERS, canary))
     plan = plan_for(fleet_of(heartbeat("w"), heartbeat("canary")), make_request(100))
     assert [option.candidate.worker for option in plan.ranked] == ["w"]
     assert pruned_counts(plan) == {"canary": 1}
+
+
+@pytest.mark.parametrize(
+    ("options", "obstacle"),
+    [
+        ({}, ObstacleKind.NO_CAPACITY),
+        ({"checks_capacity": True}, ObstacleKind.NO_CAPACITY),
+        ({"is_soft": True}, None),
+    ],
+)
+def test_a_new_filter_that_rejects_every_worker_makes_a_request_wait_unless_it_is_soft(
+    options: dict[str, bool], obstacle: ObstacleKind | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """This is the example in docs/routing.md."""
+
+    def has_lane_for_background_work(view: WorkerView, context: filters.FilterContext) -> bool:
+        return not context.request.is_background or view.batch_size < 4
+
+    background = filters.Filter("background", has_lane_for_background_work, **options)
+    monkeypatch.setattr(filters, "FILTERS", (background,))
+    fleet = fleet_of(heartbeat("busy", load=Load(active=4)))
+    request = replace(make_request(100), priority=1)
+    plan = plan_for(fleet, request)
+    assert (plan.obstacle and plan.obstacle.kind) is obstacle
+
+    observe(fleet, heartbeat("idle"))
+    assert pruned_counts(plan_for(fleet, request)) == {"background": 1}
 
 
 @given(st.integers(1, 500), st.integers(0, 500), st.integers(1, 64), st.integers(0, 500))

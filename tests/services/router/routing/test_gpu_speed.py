@@ -25,19 +25,23 @@ from segue_router.routing.planner import plan_request
 from tests.services.router.routing import support
 from tests.services.router.routing.support import best_of, fleet_of, heartbeat, held_objects, make_request
 
-GROUP = LayerGroup("full-kv8-d128-bfloat16", tuple(range(32)), 0, 8, 128, "bfloat16")
+GROUP = LayerGroup("full-kv8-d128-bfloat16", tuple(range(32)), window=0, kv_heads=8, head_dim=128, dtype="bfloat16")
 MODEL = replace(support.MODEL, groups=(GROUP,), max_context=131_072)
 REQUEST = make_request(65_025)
 HISTORY_BYTES = 65_024 * 131_072
-MEASURED = (PrefillCost(65_536, 0.083),)
+MEASURED = (PrefillCost(up_to_tokens=65_536, ms_per_token=0.083),)
 
 
 def worker(name: str = "w", *, s3: float, peer: float = 1.0, active: int = 0, **changes: object) -> Heartbeat:
     """Build a heartbeat with bandwidths in GB/s."""
-    tiers = (TierCost(Tier.GPU, 0.1, 25e6), TierCost(Tier.PEER, 2, peer * 1e6), TierCost(Tier.OBJECT, 30, s3 * 1e6))
+    tiers = (
+        TierCost(Tier.GPU, latency_ms=0.1, bytes_per_ms=25e6),
+        TierCost(Tier.PEER, latency_ms=2, bytes_per_ms=peer * 1e6),
+        TierCost(Tier.OBJECT, latency_ms=30, bytes_per_ms=s3 * 1e6),
+    )
     fields = {
         "tiers": tiers,
-        "load": Load(active=active, pages=Pages(26_000, 26_000)),
+        "load": Load(active=active, pages=Pages(total=26_000, free=26_000)),
         "prefill": MEASURED,
         "max_context": 131_072,
         "max_num_batched_tokens": 8_192,
@@ -55,13 +59,13 @@ def route(fleet: Fleet, request: GenerationRequest = REQUEST, *, in_s3: bool = T
     """Plan a request, and account for its best candidate as offered."""
     variant = make_variant(MODEL, request)
     if in_s3:
-        receipts = (Receipt(GROUP.name, "b", "k", 0, "c"),)
+        receipts = (Receipt(GROUP.name, "b", "k", size=0, content_id="c"),)
         chunks = (
             Chunk(node.hash, node.parent, node.start, node.end, receipts=receipts) for node in variant.chain.chunks
         )
         variant = replace(variant, entries=tuple(map(ChunkEntry, chunks)))
     plan = plan_request(request, [variant], fleet, 0.0)
-    fleet.account(LoadAssumed(AssignmentId(request.request_id, 1), best_of(plan), plan.prompt), 0.0)
+    fleet.account(LoadAssumed(AssignmentId(request.request_id, 1), best_of(plan), plan.prompt), now_ms=0.0)
     return best_of(plan)
 
 
@@ -89,7 +93,7 @@ def test_a_prefetch_with_nothing_to_restore_is_prefilled() -> None:
 
 
 def test_a_fresh_and_idle_worker_tries_the_object_store() -> None:
-    fresh = worker(s3=3.0, prefill=(PrefillCost(512, 0.04),))
+    fresh = worker(s3=3.0, prefill=(PrefillCost(up_to_tokens=512, ms_per_token=0.04),))
     assert route(fleet_of(fresh)).tier is Tier.OBJECT
 
 
@@ -111,5 +115,5 @@ def test_restores_are_spread_over_the_survivors_links() -> None:
     fleet = fleet_of(worker("w0", s3=2.0), worker("w1", s3=1.8))
     requests = [make_request(65_025, f"r{index}", index) for index in range(3)]
     assert [route(fleet, request).worker for request in requests[:2]] == ["w0", "w1"]
-    fleet.account(LoadReleased(AssignmentId("r1", 1)), 0.0)
+    fleet.account(LoadReleased(AssignmentId("r1", 1)), now_ms=0.0)
     assert route(fleet, requests[2]).load_ms == pytest.approx(HISTORY_BYTES / 1.8e6, rel=0.02)

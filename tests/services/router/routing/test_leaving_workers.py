@@ -40,7 +40,7 @@ def test_a_model_with_only_draining_workers_has_no_worker() -> None:
 
 def test_an_unresponsive_worker_is_no_destination_and_no_peer_until_it_responds() -> None:
     holder = heartbeat("old", resident=cached_chunks(NEXT_TURN, Tier.GPU, Tier.RAM))
-    fleet = fleet_of(holder, heartbeat("new", tiers=(TierCost(Tier.PEER, 1.0, 1e6),)))
+    fleet = fleet_of(holder, heartbeat("new", tiers=(TierCost(Tier.PEER, latency_ms=1.0, bytes_per_ms=1e6),)))
 
     def options() -> set[tuple[str, Tier]]:
         return {(option.candidate.worker, option.candidate.tier) for option in plan_for(fleet, NEXT_TURN).ranked}
@@ -58,7 +58,7 @@ def test_the_only_worker_gets_requests_although_it_is_unresponsive() -> None:
 
 
 def test_a_prefetch_goes_to_no_worker_that_would_have_to_pause_an_answer() -> None:
-    fleet = fleet_of(heartbeat("full", load=Load(pages=Pages(1_000), dominant_tenant="other")))
+    fleet = fleet_of(heartbeat("full", load=Load(pages=Pages(total=1_000), dominant_tenant="other")))
     assert best_of(plan_for(fleet, NEXT_TURN)).worker == "full"
     obstacle = plan_for(fleet, replace(NEXT_TURN, prefetch=True)).obstacle
     assert obstacle is not None and obstacle.kind is ObstacleKind.NO_CAPACITY

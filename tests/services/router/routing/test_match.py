@@ -21,9 +21,9 @@ from tests.services.router.routing.support import (
     stored_variant,
 )
 
-FULL = LayerGroup("full-raw-p400-b4000", (), 0, page_tokens=400, page_bytes=4_000)
-STATE = LayerGroup("state-raw-p400-b30000", (), 1, page_tokens=400, page_bytes=30_000)
-HYBRID = Model(MODEL.fingerprint, (FULL, STATE), 400)
+FULL = LayerGroup("full-raw-p400-b4000", (), window=0, page_tokens=400, page_bytes=4_000)
+STATE = LayerGroup("state-raw-p400-b30000", (), window=1, page_tokens=400, page_bytes=30_000)
+HYBRID = Model(MODEL.fingerprint, (FULL, STATE), chunk_tokens=400)
 REQUEST = make_request(1_700)
 UNSTORED = make_variant(HYBRID, REQUEST)
 
@@ -39,7 +39,7 @@ def stored(*states: int, sparse: LayerGroup = STATE) -> Variant:
 
 
 def fleet_with(*resident: Resident) -> Fleet:
-    return fleet_of(heartbeat("w", tiers=(TierCost(Tier.OBJECT, 1.0, 1e6),), resident=resident))
+    return fleet_of(heartbeat("w", tiers=(TierCost(Tier.OBJECT, latency_ms=1.0, bytes_per_ms=1e6),), resident=resident))
 
 
 def resident(end: int, tier: Tier) -> Resident:
@@ -58,8 +58,8 @@ def test_chunks_without_a_state_are_shared_but_not_reused() -> None:
 
 
 def test_a_restore_ends_only_where_every_chunk_of_its_window_is_stored() -> None:
-    window = LayerGroup("w800-raw-p400-b30000", (), 800, page_tokens=400, page_bytes=30_000)
-    model = Model(MODEL.fingerprint, (FULL, window), 400)
+    window = LayerGroup("w800-raw-p400-b30000", (), window=800, page_tokens=400, page_bytes=30_000)
+    model = Model(MODEL.fingerprint, (FULL, window), chunk_tokens=400)
     variant = replace(stored(400, 800, 1_600, sparse=window), model=model)
     best = plan_request(REQUEST, [variant], fleet_with(), 0.0).ranked[0]
     assert (best.candidate.cached_tokens, best.candidate.cached_bytes) == (800, 2 * 4_000 + 2 * 30_000)
@@ -90,7 +90,11 @@ def test_a_model_without_state_has_no_shared_prefix() -> None:
 
 
 def test_a_tail_is_matched_where_another_model_would_end_a_chunk() -> None:
-    model = Model(MODEL.fingerprint, (LayerGroup("full-raw-p48-b96", (), 0, page_tokens=48, page_bytes=96),), 288)
+    model = Model(
+        MODEL.fingerprint,
+        (LayerGroup("full-raw-p48-b96", (), window=0, page_tokens=48, page_bytes=96),),
+        chunk_tokens=288,
+    )
     variant = make_variant(model, REQUEST)
     nodes = plan(variant.chain.base, REQUEST.tokens[:768], model.chunking).nodes
     fleet = fleet_with(*(Resident(node.hash, node.end, Tier.GPU, model.fingerprint) for node in nodes))

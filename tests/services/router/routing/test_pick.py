@@ -14,7 +14,10 @@ from segue_router.routing.plan import TieBreak
 
 
 def scored(*ttfts_ms: float) -> list[Candidate]:
-    return [Candidate(f"w{index}", 1, "f", Tier.NONE, ttft_ms=ttft) for index, ttft in enumerate(ttfts_ms)]
+    return [
+        Candidate(f"w{index}", epoch=1, fingerprint="f", tier=Tier.NONE, ttft_ms=ttft)
+        for index, ttft in enumerate(ttfts_ms)
+    ]
 
 
 def test_candidates_within_two_ms_share_the_requests() -> None:
@@ -50,9 +53,12 @@ def test_the_least_used_tied_worker_ranks_first(
     scores: dict[Candidate, float], counts: dict[str, int], avoid: set[str], window_ms: float, min_tokens: int
 ) -> None:
     candidates = [
-        Candidate(key.worker, 1, "f", key.tier, key.cached_tokens, ttft_ms=ttft) for key, ttft in scores.items()
+        Candidate(key.worker, epoch=1, fingerprint="f", tier=key.tier, cached_tokens=key.cached_tokens, ttft_ms=ttft)
+        for key, ttft in scores.items()
     ]
-    tiebreak = favor_least_used(candidates, avoid, TieBreak("prefix", 0, window_ms, min_tokens), counts)
+    tiebreak = favor_least_used(
+        candidates, avoid, TieBreak("prefix", offset=0, window_ms=window_ms, min_cached_tokens=min_tokens), counts
+    )
     ranked = rank("r", candidates, avoid, tiebreak)
     assert Counter(ranked) == Counter(candidates)
     assert ranked == rank("r", candidates[::-1], avoid, tiebreak)

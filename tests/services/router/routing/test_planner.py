@@ -44,7 +44,7 @@ def test_a_match_extends_into_the_next_chunk_page_by_page() -> None:
 
 
 def test_one_cached_page_attracts_a_request_in_a_large_fast_fleet() -> None:
-    fast = (PrefillCost(8_192, 0.005),)
+    fast = (PrefillCost(up_to_tokens=8_192, ms_per_token=0.005),)
     fleet = fleet_of(*(heartbeat(f"w{index}", prefill=fast) for index in range(100)))
     observe(fleet, heartbeat("holder", prefill=fast, resident=(prefix_of(16),)))
     assert {best_of(plan_for(fleet, make_request(700, name))).worker for name in "abcde"} == {"holder"}
@@ -52,7 +52,7 @@ def test_one_cached_page_attracts_a_request_in_a_large_fast_fleet() -> None:
 
 def test_all_variants_of_a_model_compete() -> None:
     other = replace(MODEL, fingerprint="ef" * 32)
-    fleet = fleet_of(heartbeat("busy", load=Load(500.0)), heartbeat("idle", models=(other.fingerprint,)))
+    fleet = fleet_of(heartbeat("busy", load=Load(queue_ms=500.0)), heartbeat("idle", models=(other.fingerprint,)))
     plan = plan_request(REQUEST, [make_variant(model, REQUEST) for model in (MODEL, other)], fleet, 0.0)
     assert [option.candidate.fingerprint for option in plan.ranked] == [other.fingerprint, MODEL.fingerprint]
 
@@ -70,7 +70,7 @@ def test_plans_do_not_depend_on_pythons_hash_seed() -> None:
 
 
 def test_the_preferred_worker_wins_unless_it_is_unusable() -> None:
-    fleet = fleet_of(heartbeat("idle"), heartbeat("busy", load=Load(500)), heartbeat("leaving", draining=True))
+    fleet = fleet_of(heartbeat("idle"), heartbeat("busy", load=Load(queue_ms=500)), heartbeat("leaving", draining=True))
     plan = plan_for(fleet, replace(REQUEST, preferred_worker="busy"))
     assert best_of(plan).worker == "busy" and plan.is_fast_path
     for worker in ("busy", "leaving", "unknown"):

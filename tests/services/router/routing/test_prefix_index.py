@@ -43,5 +43,9 @@ def test_the_index_agrees_with_a_plain_set(operations: list[tuple[str, str, str,
 
 def test_a_prefix_can_be_evicted_and_return_within_one_heartbeat() -> None:
     index = PrefixIndex()
-    index.apply(heartbeat("w", resident=(Resident("p", 256, Tier.GPU, "f"),), gone=(Gone("p", Tier.GPU),)), 0, False)
+    index.apply(
+        heartbeat("w", resident=(Resident("p", end=256, tier=Tier.GPU, fingerprint="f"),), gone=(Gone("p", Tier.GPU),)),
+        0,
+        False,
+    )
     assert "w" in index.in_gpu("p")

@@ -25,10 +25,10 @@ REQUEST = make_request(1_100)
 UNSTORED = make_variant(MODEL, REQUEST)
 CHUNKS = UNSTORED.chain.chunks
 TIERS = (
-    TierCost(Tier.GPU, 0.1, 1e7),
-    TierCost(Tier.RAM, 0.1, 1e7),
-    TierCost(Tier.PEER, 1.0, 1e6),
-    TierCost(Tier.OBJECT, 50.0, 1e5),
+    TierCost(Tier.GPU, latency_ms=0.1, bytes_per_ms=1e7),
+    TierCost(Tier.RAM, latency_ms=0.1, bytes_per_ms=1e7),
+    TierCost(Tier.PEER, latency_ms=1.0, bytes_per_ms=1e6),
+    TierCost(Tier.OBJECT, latency_ms=50.0, bytes_per_ms=1e5),
 )
 
 
@@ -42,15 +42,16 @@ def candidates_with_ram(*groups: LayerGroup) -> dict[tuple[str, Tier], RankedCan
 def test_a_stored_tail_extends_the_restore() -> None:
     plan = Case(REQUEST, stored_variant(REQUEST, tail=True), [heartbeat("w")]).plan()
     best = best_of(plan)
+    # Four chunks of 256 tokens, and a tail of four pages of 16.
     assert (best.tier, best.cached_tokens, best.compute_tokens) == (Tier.OBJECT, 1_088, 12)
     assert plan.ranked[0].chain[-1].chunk.tail
 
 
 def test_nothing_is_restored_below_the_break_even_length() -> None:
-    worker = heartbeat("w", tiers=(TierCost(Tier.OBJECT, 2_000.0, 1e6),))
+    worker = heartbeat("w", tiers=(TierCost(Tier.OBJECT, latency_ms=2_000.0, bytes_per_ms=1e6),))
     plan = Case(REQUEST, stored_variant(REQUEST, tail=True), [worker]).plan()
     assert [option.candidate.tier for option in plan.ranked] == [Tier.NONE]
-    assert pruned_counts(plan) == {"break-even": 5}
+    assert pruned_counts(plan) == {"break-even": 5}  # A restore could have ended at four chunks or the tail.
 
 
 def test_a_gpu_hit_has_a_full_restore_as_its_fallback() -> None:
@@ -85,6 +86,7 @@ def test_a_draining_peer_serves_its_ssd_and_its_longest_tail_without_the_catalog
     best = Case(REQUEST, UNSTORED, workers).plan().ranked[0]
     assert (best.candidate.worker, best.candidate.tier, best.candidate.cached_tokens) == ("other", Tier.PEER, 1_072)
     assert best.chain[-1].chunk.tail and best.chain[-1].chunk.parent == CHUNKS[-1].hash
+    # There is one replica per layer group, and the holder has the window only for the last two chunks and the tail.
     assert [len(entry.replicas) for entry in best.chain] == [1, 1, 2, 2, 2]
 
 

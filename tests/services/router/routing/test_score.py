@@ -78,7 +78,7 @@ class BruteForce:
         return max(self.queue_ms, load_ms) + restore_ms + (self.length - cached) * self.rate + self.first_ms
 
     def transfer_ms(self, tier: Tier, size: float) -> float:
-        cost = self.costs.get(tier, TierCost(tier, 1.0, 1e6))
+        cost = self.costs.get(tier, TierCost(tier, latency_ms=1.0, bytes_per_ms=1e6))
         return cost.latency_ms + size / cost.bytes_per_ms
 
     def source(self, entry: ChunkEntry, group: str) -> tuple[Tier, ...]:
@@ -103,7 +103,7 @@ class BruteForce:
             {group.name: tier for group in MODEL.groups if (tier := self.source(entry, group.name))}
             for entry in self.entries
         ]
-        weight = 2 if self.worker.load.active else 1
+        factor = 2 if self.worker.load.active else 1
         best: dict[Tier, tuple[float, float]] = {}
         for last in chunks:
             objects = [
@@ -119,9 +119,9 @@ class BruteForce:
                 sizes[tiers] += group.bytes_per_token * (chunk.end - chunk.start)
             load_ms = self.load_ms(sizes)
             copy_ms = self.transfer_ms(Tier.GPU, sizes.total())
-            if load_ms + copy_ms <= self.queue_ms + weight * (last.end - resident) * self.rate:
+            if load_ms + copy_ms <= self.queue_ms + factor * (last.end - resident) * self.rate:
                 ttft_ms = self.ttft_ms(last.end, load_ms, copy_ms)
-                option = (ttft_ms + (weight - 1) * (self.length - last.end) * self.rate, ttft_ms)
+                option = (ttft_ms + (factor - 1) * (self.length - last.end) * self.rate, ttft_ms)
                 farthest = max(tiers[0] for tiers in sizes)
                 best[farthest] = min(option, best.get(farthest, option))
         yield from (ttft_ms for _, ttft_ms in best.values())
@@ -183,7 +183,7 @@ def test_a_running_prefill_counts_from_its_arrival_time() -> None:
 
 @pytest.mark.parametrize(("batch_tokens", "extra_steps"), [(512, 15), (2_048, 3), (0, 0)])
 def test_a_decoding_batch_delays_and_slows_a_prefill(batch_tokens: int, extra_steps: int) -> None:
-    decode = (DecodeCost(1, 10.0), DecodeCost(8, 24.0))
+    decode = (DecodeCost(lanes=1, step_ms=10.0), DecodeCost(lanes=8, step_ms=24.0))
     worker = heartbeat("w", max_num_batched_tokens=batch_tokens, load=Load(active=1), decode=decode)
     best = best_of(plan_for(fleet_of(worker), make_request(8_000)))
     assert (best.queue_ms, best.first_token_ms) == (5.0, 24.0)
@@ -212,14 +212,14 @@ def test_recomputing_a_prefix_must_pay_for_up_to_four_delayed_requests(
 @pytest.mark.parametrize("rate", [1e9, math.inf, math.nan])
 def test_one_workers_absurd_prefill_rate_leaves_plans_that_can_be_recorded(rate: float) -> None:
     request = make_request(1_100)
-    broken = heartbeat("broken", prefill=(PrefillCost(8_192, rate),), load=Load(active=1))
+    broken = heartbeat("broken", prefill=(PrefillCost(up_to_tokens=8_192, ms_per_token=rate),), load=Load(active=1))
     plan = plan_for(fleet_of(heartbeat("holder", resident=cached_chunks(request, Tier.GPU)), broken), request)
     assert {to_proto(option.candidate).worker for option in plan.ranked} == {"holder", "broken"}
 
 
 def test_a_prefill_that_no_usable_worker_avoids_has_no_penalty() -> None:
     request = make_request(1_100)
-    fleet = fleet_of(heartbeat("w0", load=Load(active=7)), heartbeat("w1", load=Load(100.0)))
+    fleet = fleet_of(heartbeat("w0", load=Load(active=7)), heartbeat("w1", load=Load(queue_ms=100.0)))
     assert not any(option.candidate.penalty_ms for option in plan_for(fleet, request).ranked)
     observe(fleet, heartbeat("failed", resident=cached_chunks(request, Tier.GPU)))
     assert not any(option.candidate.penalty_ms for option in plan_for(fleet, request, avoid=["failed"]).ranked)

@@ -19,7 +19,7 @@ REQUEST = make_request(1_000)
 CRASHED_AT_MS = 100.0
 RESTARTED_AT_MS = CRASHED_AT_MS + WAIT_AFTER_CRASH_MS
 NOW_MS = RESTARTED_AT_MS + WAIT_AFTER_START_MS
-FULL = Load(pages=Pages(1_000, free=0), queue_full=True)
+FULL = Load(pages=Pages(total=1_000, free=0), queue_full=True)
 
 
 def plan_suspect(fleet: Fleet, *, may_wait: bool = True, reserve_if_declined: bool = False) -> Plan:
@@ -49,7 +49,7 @@ def test_a_worker_that_cannot_run_it_is_neither_chosen_nor_a_spare(unsuitable: d
     assert outcome(plan_suspect(observe(fleet, heartbeat("new", epoch=2)))) == {"new"}
 
 
-def test_it_waits_for_room_on_the_newest_worker() -> None:
+def test_it_waits_for_capacity_on_the_newest_worker() -> None:
     fleet = fleet_of(heartbeat("old"), heartbeat("new", epoch=2, load=FULL))
     assert outcome(plan_suspect(fleet)) is ObstacleKind.NO_CAPACITY
     starved = plan_suspect(fleet, reserve_if_declined=True)

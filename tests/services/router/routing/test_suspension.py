@@ -36,7 +36,9 @@ class Site:
 
     def attempt(self, worker: str, request_id: str, *, completed: bool, tenant: str = "a") -> None:
         assignment = AssignmentId(request_id, next(self._numbers))
-        self.fleet.account(LoadAssumed(assignment, Candidate(worker, 1, MODEL.fingerprint, Tier.NONE)), self.now)
+        self.fleet.account(
+            LoadAssumed(assignment, Candidate(worker, epoch=1, fingerprint=MODEL.fingerprint, tier=Tier.NONE)), self.now
+        )
         self.fleet.account(AttemptJudged(assignment, tenant, completed), self.now)
         self.fleet.account(LoadReleased(assignment), self.now)
 
@@ -68,7 +70,7 @@ def test_only_failures_in_a_row_that_succeed_elsewhere_suspend_a_worker() -> Non
 @pytest.mark.parametrize(("tenant", "later_ms"), [("b", 0.0), ("a", SHARED_MS)])
 def test_one_tenant_cannot_suspend_a_worker_that_serves_another(tenant: str, later_ms: float) -> None:
     site = Site(2)
-    for served in "baa":
+    for served in ("b", "a", "a"):
         site.attempt("w1", "good", completed=True, tenant=served)
     site.fail("w1", 10)
     assert not site.suspended
@@ -93,7 +95,7 @@ def test_the_limit_follows_the_workers_that_leave_and_join(how: str) -> None:
     site.fail("w2")
     for worker, expected in (("w0", ["w1"]), ("w3", ["w1"]), ("w4", ["w1"]), ("w5", ["w1"]), ("w2", [])):
         if how == "removed":
-            site.fleet.forget(WorkerRemoved(worker, 1))
+            site.fleet.forget(WorkerRemoved(worker, epoch=1))
         elif how == "draining":
             observe(site.fleet, heartbeat(worker, draining=True))
         else:
@@ -113,7 +115,7 @@ def test_a_suspended_worker_gets_a_request_that_no_other_could_hold() -> None:
     assert site.ranked() == {"w1"}
 
 
-def test_a_suspended_worker_saves_no_room() -> None:
+def test_a_suspended_worker_makes_no_starvation_reservation() -> None:
     site = Site(2)
     site.fail("w1")
     observe(site.fleet, heartbeat("w0", load=Load(queue_full=True)))
@@ -126,7 +128,7 @@ def test_a_suspended_worker_saves_no_room() -> None:
 def test_probes_back_off_until_one_completes() -> None:
     site = Site(2)
     site.fail("w1")
-    # A probe that fails everywhere says nothing about the worker.
+    # The backoff doubles up to 60 s, which is 12 times the first. A probe that fails everywhere does not double it.
     for factor, elsewhere in ((1, True), (2, False), (2, True), (4, True), (8, True), (12, True)):
         site.now += factor * FIRST_BACKOFF_MS - 1
         assert site.ranked() == {"w0"}

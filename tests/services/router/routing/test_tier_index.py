@@ -30,11 +30,11 @@ def test_the_index_agrees_with_a_plain_set(operations: list[tuple[str, str, Tier
         if operation == "forget":
             index.forget(worker)
         elif operation == "remove":
-            index.apply(Heartbeat(worker, 1, 1, held=(HeldObjects(tier, group, removed=(key,)),)))
+            index.apply(Heartbeat(worker, epoch=1, sequence=1, held=(HeldObjects(tier, group, removed=(key,)),)))
             expected.discard((worker, tier, group, key))
         else:
             held = (HeldObjects(tier, group, (key,)),)
-            index.apply(Heartbeat(worker, 1, 1, held=held, held_reset=operation == "reset"))
+            index.apply(Heartbeat(worker, epoch=1, sequence=1, held=held, held_reset=operation == "reset"))
             expected.add((worker, tier, group, key))
 
     found = {key: index.holders(index.find(f"{key:014x}")) for key in KEYS}
@@ -47,10 +47,10 @@ def test_a_forgotten_worker_is_swept_out_over_several_heartbeats() -> None:
     rng = random.Random(1)
     held = (HeldObjects(Tier.SSD, "full", tuple(rng.getrandbits(48) for _ in range(10_000))),)
     for worker in "ab":
-        index.apply(Heartbeat(worker, 1, 1, held=held))
+        index.apply(Heartbeat(worker, epoch=1, sequence=1, held=held))
     index.forget("a")
     records = []
     for sequence in range(8):
         records.append(sum(map(len, index._buckets.values())))
-        index.apply(Heartbeat("b", 1, sequence))
+        index.apply(Heartbeat("b", epoch=1, sequence=sequence))
     assert 20_000 == records[0] > records[1] > records[2] > records[-1] == 10_000
