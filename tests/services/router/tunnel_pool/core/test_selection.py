@@ -4,7 +4,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from segue_router.tunnel_pool.core.inventory import Contour
-from segue_router.tunnel_pool.core.selection import FULL_LOAD, split_by_preference, rank_writers
+from segue_router.tunnel_pool.core.selection import FULL_LOAD, rank_writers, split_by_preference
 from tests.services.router.tunnel_pool.support.simulation import record
 
 
