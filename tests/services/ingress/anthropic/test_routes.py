@@ -101,8 +101,8 @@ async def test_text_sampling_and_usage(folder: Path, stream: bool) -> None:
 
 async def test_stop_reasons(folder: Path, stream: bool) -> None:
     async with running(folder, answers("abcdef")) as harness:
-        room = CONTEXT - (await post(harness, "/count_tokens")).json()["input_tokens"]
-        nearly_full = [{"role": "user", "content": "hi" + "x" * (room - 3)}]
+        free_tokens = CONTEXT - (await post(harness, "/count_tokens")).json()["input_tokens"]
+        nearly_full = [{"role": "user", "content": "hi" + "x" * (free_tokens - len("abc"))}]
         for fields, expected in [
             ({}, (["abcdef"], "end_turn", None)),
             ({"max_tokens": 2}, (["ab"], "max_tokens", None)),

@@ -137,7 +137,8 @@ def fits(family: str, schema: Json, arguments: Json) -> bool:
     text = written_by(family, ("f", arguments))
     plan = model.plan({"f": schema})
     accepted = model.accepts(plan, text)
-    assert not accepted or parse(plan, text) == [("f", arguments)]
+    if accepted:
+        assert parse(plan, text) == [("f", arguments)]
     return accepted
 
 
@@ -309,7 +310,8 @@ def test_a_strict_tool_follows_its_schema_amid_free_text(call_format: str, kind:
         for call, allowed in [(("f", {"v": "red"}), True), (("g", {"w": "x"}), True), (("f", {"v": "green"}), False)]:
             text = before + spelling.spell([call])
             assert model.accepts(plan.with_only_strict_schemas(), text) == allowed, text
-            assert not allowed or parse_tokens(plan, text).decoded_calls == [call]
+            if allowed:
+                assert parse_tokens(plan, text).decoded_calls == [call]
     if spelling.separator is not None:
         calls = [("f", {"v": "red"})] * 2
         assert model.accepts(plan, spelling.spell(calls)) and parse(plan, spelling.spell(calls)) == calls

@@ -104,15 +104,16 @@ async def test_cancelled_request_does_not_leave_its_reply_to_the_next(compiler: 
     assert task.cancelled()
 
 
-async def test_tenants_take_turns(compiler: GrammarCompiler) -> None:
+async def test_a_busy_tenant_does_not_delay_another(compiler: GrammarCompiler) -> None:
     served = []
 
     async def ask(tenant: str, pattern: str) -> None:
         await compiler.compile(OutputPlan(constraint=Regex(pattern)), tenant)
         served.append(tenant)
 
-    await asyncio.gather(*map(ask, "aaaab", "12345"))
-    assert served == list("abaaa")
+    tenants = ["busy"] * 4 + ["quiet"]
+    await asyncio.gather(*(ask(tenant, pattern=str(number)) for number, tenant in enumerate(tenants, 1)))
+    assert served == ["busy", "quiet", "busy", "busy", "busy"]
 
 
 async def test_a_grammar_is_compiled_once_for_each_tenant(compiler: GrammarCompiler) -> None:
@@ -140,9 +141,10 @@ async def test_similar_plans_get_their_own_grammars(compiler: GrammarCompiler) -
 
 
 async def test_the_least_recently_used_grammar_is_evicted_by_size(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("segue_ingress.grammars.compiler._CACHE_BYTES", 25_000)
+    monkeypatch.setattr("segue_ingress.grammars.compiler._CACHE_BYTES", 25_000)  # Two of the grammars below fit.
     async with aclosing(GrammarCompiler()) as compiler:
         with patch.object(compiler, "ask", return_value="+" + "x" * 10_000) as ask:
-            for pattern in "abacab":
+            for pattern in ("hot", "cold", "hot", "third", "hot", "cold"):
                 await compiler.compile(OutputPlan(constraint=Regex(pattern)), "a")
-    assert [call.args[0].constraint.pattern for call in ask.call_args_list] == list("abcb")
+    compiled = [call.args[0].constraint.pattern for call in ask.call_args_list]
+    assert compiled == ["hot", "cold", "third", "cold"]  # "third" has evicted "cold".

@@ -178,7 +178,7 @@ async def observe(harness: Harness, api: str, fields: Json) -> tuple[httpx2.Resp
     """Send a request. Return the response, and all that the router and the client saw except for ids and times."""
     harness.router.calls.clear()
     response = await harness.http.post(f"/v1/{api}", json={"seed": 1} | BASE[api] | fields)
-    assert response.status_code in (200, 400), response.text
+    assert response.status_code in (200, 400), response.text  # Refused fields are observed too, but none may crash.
     requests = [call.submit.request for call in harness.router.calls]
     for request in requests:
         for name in ("request_id", "deadline_ms", "age_ms", "trace"):
@@ -240,7 +240,7 @@ async def test_refused_field_is_named(harness: Harness, api: str, path: str) -> 
 
 
 @pytest.mark.parametrize(
-    ("variant", "standard"),
+    ("alternative", "standard"),
     [
         ({"model": ""}, {"model": "m"}),
         ({"max_tokens": 2.0, "top_k": 4.0, "seed": 7.0}, {"max_tokens": 2, "top_k": 4, "seed": 7}),
@@ -254,14 +254,16 @@ async def test_refused_field_is_named(harness: Harness, api: str, path: str) -> 
         ),
     ],
 )
-async def test_variant_spelling_equals_the_standard_one(harness: Harness, variant: Json, standard: Json) -> None:
-    response, seen = await observe(harness, "chat/completions", variant)
+async def test_alternative_spelling_equals_the_standard_one(
+    harness: Harness, alternative: Json, standard: Json
+) -> None:
+    response, seen = await observe(harness, "chat/completions", alternative)
     assert_valid(response)
     assert seen == (await observe(harness, "chat/completions", standard))[1]
 
 
 @pytest.mark.parametrize(
-    ("api", "variant", "standard"),
+    ("api", "alternative", "standard"),
     [
         ("chat/completions", {"logprobs": 0}, {}),
         ("chat/completions", {"logprobs": 1}, {"logprobs": True}),
@@ -271,9 +273,9 @@ async def test_variant_spelling_equals_the_standard_one(harness: Harness, varian
     ],
 )
 async def test_logprobs_are_spelt_as_loosely_as_in_vllm(
-    harness: Harness, api: str, variant: Json, standard: Json
+    harness: Harness, api: str, alternative: Json, standard: Json
 ) -> None:
-    response, seen = await observe(harness, api, variant)
+    response, seen = await observe(harness, api, alternative)
     assert_valid(response)
     assert seen == (await observe(harness, api, standard))[1]
 

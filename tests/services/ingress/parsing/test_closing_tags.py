@@ -27,7 +27,9 @@ from tests.services.ingress.support.parsing import parse, parse_tokens, tokenize
 
 Call = tuple[str, dict[str, Any]]
 
-TAGGED_FORMATS = [name for name, spelling in CALL_FORMATS.items() if isinstance(spelling.arguments, TaggedArguments)]
+TAGGED_FORMATS = [
+    name for name, call_format in CALL_FORMATS.items() if isinstance(call_format.arguments, TaggedArguments)
+]
 PLAIN_TAG_FORMATS = ["qwen3_coder", "mimo", "minimax_m2"]
 WRITE = ("write", {"path": "a.py", "text": "print(1)"})
 EDIT_SCHEMA = {"properties": {"path": STRING, "text": STRING, "line": {"type": "integer"}, "tags": {"type": "array"}}}
@@ -76,6 +78,7 @@ def assert_no_slip_changes(name: str, calls: list[Call]) -> None:
         assert parsed.calls, slipped  # An agent would take text for the final answer.
         assert parsed.runnable_calls == calls[: len(parsed.runnable_calls)], slipped
         for (_, arguments), (_, original) in zip(parsed.calls, calls, strict=False):
+            # Both are safe: the parser has recovered the call, or has left a client nothing to run.
             assert repaired(arguments) in (original, None), slipped
 
 
@@ -104,10 +107,10 @@ def test_no_slip_changes_any_call(name: str, calls: list[Call]) -> None:
 @pytest.mark.parametrize("name", TAGGED_FORMATS)
 @pytest.mark.parametrize("gap", ["", "\n", " \n\n"])
 def test_surplus_closing_tags_are_markup_whatever_their_names(name: str, gap: str) -> None:
-    spelling = CALL_FORMATS[name]
-    closer = spelling.arguments.closer
+    call_format = CALL_FORMATS[name]
+    closer = call_format.arguments.closer
     calls = [WRITE, ("shell", {"timeout": 5, "command": ""}), LS]
-    for surplus in ([closer], [spelling.tail], ["</my:tag-1>", spelling.tail, closer]):
+    for surplus in ([closer], [call_format.tail], ["</my:tag-1>", call_format.tail, closer]):
         output = spell(name, *calls).replace(closer, gap.join([closer, *surplus]))
         parsed = parse_tokens(plan_of(name), output)
         assert (parsed.content, parsed.decoded_calls) == ("", calls)

@@ -47,7 +47,7 @@ def qwen(parameters: str, name: str = "f") -> str:
 
 
 @pytest.mark.parametrize(
-    ("spelling", "text", "content", "calls"),
+    ("call_format", "text", "content", "calls"),
     [
         (HERMES, f"<tool_call>\n{F}\n</tool_call>\n{BLOCK_G}\n", "", [CALL_F, CALL_G]),
         (HERMES, f"a < b.\n{BLOCK_F}", "a < b.", [CALL_F]),
@@ -77,32 +77,34 @@ def qwen(parameters: str, name: str = "f") -> str:
         (GEMMA4, '<|tool_call>call:f{a b:[None],1:<|"|>"<|"|>}', "", [("f", '{"a b":[null],"1":"\\""}')]),
     ],
 )
-def test_calls_are_recognised(spelling: CallFormat, text: str, content: str, calls: Calls) -> None:
-    plan = replace(PLAN, call_format=spelling)
+def test_calls_are_recognised(call_format: CallFormat, text: str, content: str, calls: Calls) -> None:
+    plan = replace(PLAN, call_format=call_format)
     assert parse(plan, text) == parse(plan, [text]) == ("", content, calls)
     assert parse(replace(plan, parallel=False), text).calls == calls[:1]
 
 
 @pytest.mark.matrix
-@pytest.mark.parametrize("spelling", [spelling for spelling in CALL_FORMATS.values() if not spelling.channels])
+@pytest.mark.parametrize(
+    "call_format", [call_format for call_format in CALL_FORMATS.values() if not call_format.channels]
+)
 @pytest.mark.parametrize(
     "body", ["[]", "print(1)", " tags hold calls.", '{"name": ["f"]}', '{"name": "f", "arguments": [1]}', '{"a": 1}']
 )
-def test_markup_that_begins_no_call_is_text(spelling: CallFormat, body: str) -> None:
-    text = f" Well, \n{spelling.start_marker}{body}{spelling.end_marker} "
-    assert parse(replace(PLAN, call_format=spelling), text) == ("", text, [])
+def test_markup_that_begins_no_call_is_text(call_format: CallFormat, body: str) -> None:
+    text = f" Well, \n{call_format.start_marker}{body}{call_format.end_marker} "
+    assert parse(replace(PLAN, call_format=call_format), text) == ("", text, [])
 
 
 @pytest.mark.parametrize(
-    ("spelling", "text"),
+    ("call_format", "text"),
     [
         *((LLAMA3, text) for text in ('{"name": "f"}', '{"name": "f", "age": 3}', f"Write {G}")),
         *((QWEN3_CODER, text) for text in ("<function=other>\n</function>", "Write <function=f> to call it.")),
         *((GLM47, text) for text in ("Write <tool_call>...</tool_call>", "It uses <tool_call> tags")),
     ],
 )
-def test_similar_text_is_not_a_call(spelling: CallFormat, text: str) -> None:
-    assert parse(replace(PLAN, call_format=spelling), text) == ("", text, [])
+def test_similar_text_is_not_a_call(call_format: CallFormat, text: str) -> None:
+    assert parse(replace(PLAN, call_format=call_format), text) == ("", text, [])
 
 
 @pytest.mark.parametrize(
@@ -169,9 +171,13 @@ def test_values_get_the_types_of_their_schema(schema: dict[str, Any], written: s
 def test_json_values_are_quoted_as_their_schema_says(kind: str | list[str], written: str, value: object) -> None:
     tools = {"f": JsonSchema({"properties": {"a": {"type": kind}}})}
     arguments = f'{{"a": {written} , "b": "2"}}'
-    for spelling in (HERMES, HARMONY, GEMMA4):
-        text = spelling.opening + spelling.head % "f" + arguments.replace('"', '<|"|>' if spelling is GEMMA4 else '"')
-        parsed = parse(OutputPlan(tools=tools, call_format=spelling), text)
+    for call_format in (HERMES, HARMONY, GEMMA4):
+        text = (
+            call_format.opening
+            + call_format.head % "f"
+            + arguments.replace('"', '<|"|>' if call_format is GEMMA4 else '"')
+        )
+        parsed = parse(OutputPlan(tools=tools, call_format=call_format), text)
         assert parsed.decoded_calls == [("f", {"a": value, "b": "2"})]
 
 
@@ -183,15 +189,15 @@ def test_a_string_flag_types_the_values_that_the_schema_does_not() -> None:
 
 
 @pytest.mark.parametrize(
-    ("spelling", "text"),
+    ("call_format", "text"),
     [
         (QWEN3_CODER, qwen("<parameter=s>\na\n<parameter=t>\nb")),
         (GLM47, "<tool_call>f<arg_key>s</arg_key><arg_value>a<arg_key>t</arg_key>b</arg_value></tool_call>"),
         (MINIMAX_M2, '<invoke name="f"><parameter name="s">a</parameter><parameter name="t">b</invoke>'),
     ],
 )
-def test_missing_tags_are_tolerated(spelling: CallFormat, text: str) -> None:
-    assert parse(replace(PLAN, call_format=spelling), text * 2).decoded_calls == [("f", {"s": "a", "t": "b"})] * 2
+def test_missing_tags_are_tolerated(call_format: CallFormat, text: str) -> None:
+    assert parse(replace(PLAN, call_format=call_format), text * 2).decoded_calls == [("f", {"s": "a", "t": "b"})] * 2
 
 
 def test_a_limit_leaves_a_value_open_even_at_text_that_resembles_the_end_of_the_call() -> None:
@@ -279,15 +285,22 @@ def test_only_a_possible_marker_is_held_back() -> None:
 
 def test_a_forced_call_is_held_back_only_while_it_repeats_an_earlier_one() -> None:
     parser = OutputParser(replace(PLAN, forced=True))
-    assert total(parser.feed(BLOCK_F + BLOCK_F[:-15])).calls == [CALL_F]
+    repeated_start = BLOCK_F.removesuffix("0}}</tool_call>")  # It ends in "1.5".
+    assert total(parser.feed(BLOCK_F + repeated_start)).calls == [CALL_F]
     assert [getattr(delta, "text", None) for delta in parser.feed('1, "b"')] == [None, '{"a": 1.51, "b"']
 
 
-def markup(spelling: CallFormat) -> list[str]:
-    tags = [tag.replace("%s", "s") for tag in vars(spelling.arguments).values()]
-    parts = [spelling.opening, spelling.head % "f", spelling.tail, spelling.closing, spelling.content_opening]
-    parts += vars(spelling.reasoning or THINK).values()
-    return [*spelling.markers, *parts, *tags, spelling.opening + spelling.head % "f" + tags[0]]
+def markup(call_format: CallFormat) -> list[str]:
+    tags = [tag.replace("%s", "s") for tag in vars(call_format.arguments).values()]
+    parts = [
+        call_format.opening,
+        call_format.head % "f",
+        call_format.tail,
+        call_format.closing,
+        call_format.content_opening,
+    ]
+    parts += vars(call_format.reasoning or THINK).values()
+    return [*call_format.markers, *parts, *tags, call_format.opening + call_format.head % "f" + tags[0]]
 
 
 FRAGMENTS = [F, G, F[:27], "<think>", "</think>", "<tool", "</tool_", " " * 70, "\\u00", *"{}[]\"',;:\\ \nf1é<"]
@@ -296,14 +309,18 @@ FRAGMENTS = [F, G, F[:27], "<think>", "</think>", "<tool", "</tool_", " " * 70, 
 @pytest.mark.slow
 @settings(max_examples=600)
 @given(st.sampled_from(list(CALL_FORMATS.values())), st.data(), st.booleans(), st.booleans())
-def test_result_is_independent_of_the_split(spelling: CallFormat, data: st.DataObject, forced: bool, cut: bool) -> None:
-    fragments = st.sampled_from(markup(spelling)) | st.sampled_from(FRAGMENTS)
+def test_result_is_independent_of_the_split(
+    call_format: CallFormat, data: st.DataObject, forced: bool, cut: bool
+) -> None:
+    fragments = st.sampled_from(markup(call_format)) | st.sampled_from(FRAGMENTS)
     text = "".join(data.draw(st.lists(fragments, max_size=12)))
     pieces = split(text, data.draw(st.sets(st.integers(0, 999))))
-    plan = replace(PLAN, call_format=spelling, reasoning=spelling.reasoning or THINK, forced=forced)
+    plan = replace(PLAN, call_format=call_format, reasoning=call_format.reasoning or THINK, forced=forced)
     whole = parse(plan, [text], cut_short=cut)
     assert parse(plan, pieces, cut_short=cut) == parse(plan, text, cut_short=cut) == whole
-    if not (whole.calls or cut or spelling.channels or spelling.reasoning_recurs or text.lstrip().startswith("<think")):
+    if not (
+        whole.calls or cut or call_format.channels or call_format.reasoning_recurs or text.lstrip().startswith("<think")
+    ):
         assert whole.content == text
 
 
@@ -317,10 +334,12 @@ TEXTS = st.lists(st.sampled_from([*FRAGMENTS, *markup(HERMES)]), max_size=6).map
     st.sampled_from([None, 2]),
 )
 def test_forced_calls_are_verbatim_until_one_repeats(
-    spelling: CallFormat, value: dict[str, Any], indent: int | None
+    call_format: CallFormat, value: dict[str, Any], indent: int | None
 ) -> None:
     arguments = json.dumps(value, ensure_ascii=bool(indent), indent=indent)
-    assert spelling.separator is not None
-    calls = spelling.separator.join(spelling.head % name + arguments + spelling.tail for name in "fgf")
-    parsed = parse(replace(PLAN, call_format=spelling, forced=True), spelling.opening + calls + spelling.closing)
+    assert call_format.separator is not None
+    calls = call_format.separator.join(call_format.head % name + arguments + call_format.tail for name in "fgf")
+    parsed = parse(
+        replace(PLAN, call_format=call_format, forced=True), call_format.opening + calls + call_format.closing
+    )
     assert parsed == ("", "", [("f", arguments), ("g", arguments)])

@@ -30,7 +30,7 @@ LS = ("shell", {"command": "ls"})
 RM = ("shell", {"command": "rm"})
 NEXT = "<|end|><|start|>assistant"
 FINAL = "<|channel|>final<|message|>"
-BLOCK_FORMATS = [name for name, spelling in CALL_FORMATS.items() if not spelling.channels]
+BLOCK_FORMATS = [name for name, call_format in CALL_FORMATS.items() if not call_format.channels]
 RAW_FORMATS = ["qwen3_coder", "mimo", "minimax_m2", "glm45", "glm47", "deepseek_v4", "deepseek_v41", "gemma4"]
 
 each_format = pytest.mark.parametrize("name", BLOCK_FORMATS)
@@ -38,14 +38,14 @@ each_raw_format = pytest.mark.parametrize("name", RAW_FORMATS)
 
 
 def plan_of(name: str, **fields: Any) -> OutputPlan:
-    spelling = CALL_FORMATS[name]
-    plan = OutputPlan(tools=TOOLS, call_format=spelling, reasoning=spelling.reasoning or THINK)
+    call_format = CALL_FORMATS[name]
+    plan = OutputPlan(tools=TOOLS, call_format=call_format, reasoning=call_format.reasoning or THINK)
     return with_tokens(replace(plan, **fields))
 
 
 def spell(name: str, *calls: tuple[str, dict[str, Any]]) -> str:
-    spelling = CALL_FORMATS[name]
-    return spelling.start_marker * spelling.bare + spelling.spell(calls)
+    call_format = CALL_FORMATS[name]
+    return call_format.start_marker * call_format.bare + call_format.spell(calls)
 
 
 def plain(text: str) -> str:
@@ -119,10 +119,10 @@ def test_a_fence_that_the_prompt_has_opened_quotes_too(name: str) -> None:
 
 @pytest.mark.parametrize("name", ["qwen3_coder", "mimo", "minimax_m2"])
 def test_a_bare_opener_is_text_behind_a_spelt_marker(name: str) -> None:
-    spelling = CALL_FORMATS[name]
-    bare = spell(name, RM).removeprefix(spelling.opening)
+    call_format = CALL_FORMATS[name]
+    bare = spell(name, RM).removeprefix(call_format.opening)
     assert parse_tokens(plan_of(name), bare).decoded_calls == [RM]
-    assert not parse_tokens(plan_of(name), f"«{spelling.opening}»{bare}").calls
+    assert not parse_tokens(plan_of(name), f"«{call_format.opening}»{bare}").calls
 
 
 @pytest.mark.parametrize("frame", ["It writes «%s» last.", "It writes `%s` last.", "Like\n```\n%s\n```\nthis."])
@@ -164,9 +164,9 @@ def test_a_call_behind_a_quoted_end_never_runs_even_if_reasoning_is_never_closed
 @pytest.mark.parametrize("name", ["qwen3_coder", "mimo", "minimax_m2", "hermes", "gemma4"])
 @pytest.mark.parametrize("call", [("shell", {"timeout": 5}), ("shell", {}), None])
 def test_a_quoted_call_without_its_end_marker_does_not_run_into_later_text(name: str, call: Any) -> None:
-    spelling = CALL_FORMATS[name]
-    unclosed = spell(name, RM).removesuffix(spelling.closing)
-    for example in (unclosed, f"«{unclosed.removeprefix(spelling.opening)}»"):
+    call_format = CALL_FORMATS[name]
+    unclosed = spell(name, RM).removesuffix(call_format.closing)
+    for example in (unclosed, f"«{unclosed.removeprefix(call_format.opening)}»"):
         for rest in [f"Instead:\n{spell(name, call)}"] if call else ["\n\n", "It ends with </parameter>"]:
             parsed = parse_tokens(plan_of(name), f"Not this:\n```\n{example}\n```\n{rest}")
             assert parsed.decoded_calls == [call] * bool(call)
@@ -363,7 +363,7 @@ def test_any_tokens_parse_in_the_same_way_however_they_are_split(
     parts = [*plan.marker_ids, *call.split("X"), call, f"«{call}»", *tokenize(plan, call)]
     text = "".join(data.draw(st.lists(st.sampled_from(parts) | st.sampled_from(FRAGMENTS), max_size=10)))
     reasoning, content, calls = parsed = parse_tokens(plan, text, cut_short=cut)
-    "".join([reasoning, content, *(arguments for _, arguments in calls)]).encode()  # No symbol is left.
+    "".join([reasoning, content, *(arguments for _, arguments in calls)]).encode()  # A sentinel would not encode.
     assert [tool for tool, _ in calls[: len(parsed.runnable_calls)]] == [tool for tool, _ in parsed.runnable_calls]
 
 
@@ -405,6 +405,7 @@ def test_a_megabyte_of_near_markers_streams_whole(name: str) -> None:
     assert parse(plan, pieces).decoded_calls == [("write", {"text": value, "mode": "w"})]
     (index,) = (index for index, piece in enumerate(pieces) if piece == value)
     ((_, streamed),) = total(feed(OutputParser(plan), [*pieces[:index], value[: 1 << 16]])).calls
+    # Of the 64 KiB so far, only one lookahead of 16 KiB and an unfinished line may be held back.
     assert len(streamed) > (1 << 16) - (1 << 14) - 1_024
 
 
@@ -424,4 +425,5 @@ def test_the_work_grows_linearly(monkeypatch: pytest.MonkeyPatch, name: str, fra
             "quoted ends": "<think>```\n" + "</think>\n" * size + "```",
         }[frame]
 
+    # Four times the text may take a little over four times the work. Quadratic work would take sixteen times.
     assert count_steps(plan_of(name), text(200)) < 4.5 * count_steps(plan_of(name), text(50))

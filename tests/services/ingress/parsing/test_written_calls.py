@@ -96,14 +96,14 @@ def write(name: str, calls: list[Call]) -> str:
     """Return what a model of the family generates for `calls`, without its stop token."""
     family = WRITERS[name]
     encode = partial(json.dumps, ensure_ascii=False) if name in ARGUMENTS_AS_TEXT else dict
-    spelling = CALL_FORMATS[family.call_format]
+    call_format = CALL_FORMATS[family.call_format]
     tool_calls = [
         {"id": f"functions.{tool}:{i}", "type": "function", "function": {"name": tool, "arguments": encode(arguments)}}
         for i, (tool, arguments) in enumerate(calls)
     ]
     messages = [{"role": "user", "content": QUESTION}, {"role": "assistant", "content": "", "tool_calls": tool_calls}]
     turn = conversation_writer(name)(messages).partition(QUESTION)[2]
-    start = turn.index(" to=" if spelling.channels else "{" if spelling.bare else spelling.start_marker)
+    start = turn.index(" to=" if call_format.channels else "{" if call_format.bare else call_format.start_marker)
     return turn[start:].rstrip().removesuffix(family.call_end or family.eos)
 
 
@@ -126,14 +126,21 @@ def test_random_calls_come_back(name: str, arguments_by_tool: dict[str, Json], c
     assert json.dumps(parsed.decoded_calls, sort_keys=True) == json.dumps(calls, sort_keys=True)  # 1 is not True.
 
 
-def own_markup(spelling: CallFormat) -> list[str]:
+def own_markup(call_format: CallFormat) -> list[str]:
     """Return the parts of a format, and runs of them that would end a value and begin a parameter or a call."""
-    example = spelling.spell([("shell", {"path": "a", "text": "X", "mode": "b"})])
+    example = call_format.spell([("shell", {"path": "a", "text": "X", "mode": "b"})])
     opening, _, closing = example.partition("X")
-    rest = spelling.spell([("shell", {"text": "X"}), ("shell", {"path": "Y"})]).partition("X")[2]
-    tags = [tag.replace("%s", key) for tag in vars(spelling.arguments).values() for key in ("path", "mode", "other")]
-    parts = [spelling.opening, spelling.head % "shell", spelling.tail, spelling.closing, *spelling.markers, *tags]
-    reasoning = vars(spelling.reasoning).values() if spelling.reasoning else ()
+    rest = call_format.spell([("shell", {"text": "X"}), ("shell", {"path": "Y"})]).partition("X")[2]
+    tags = [tag.replace("%s", key) for tag in vars(call_format.arguments).values() for key in ("path", "mode", "other")]
+    parts = [
+        call_format.opening,
+        call_format.head % "shell",
+        call_format.tail,
+        call_format.closing,
+        *call_format.markers,
+        *tags,
+    ]
+    reasoning = vars(call_format.reasoning).values() if call_format.reasoning else ()
     runs = [example, opening, closing, rest, rest.partition("Y")[0], closing.partition("b")[0]]
     return [*filter(None, parts), *reasoning, *runs]
 
@@ -155,29 +162,28 @@ def plain_values(name: str, calls: list[Call]) -> str:
 @settings(max_examples=150)
 @given(st.data())
 def test_markup_in_a_value_never_changes_what_runs(name: str, data: st.DataObject) -> None:
-    spelling = CALL_FORMATS[WRITERS[name].call_format]
+    call_format = CALL_FORMATS[WRITERS[name].call_format]
     text = data.draw(texts_with_markup(name))
     first = {"path": "notes.md", "text": text} | data.draw(st.sampled_from([{}, {"mode": "w"}]))
     calls: list[Call] = [("write", first), ("stat", {"path": "b"})][
         : 1 if name in ONE_CALL else data.draw(st.integers(1, 2))
     ]
     declared: list[Call] = [(tool, dict.fromkeys(("path", "text", "mode"), "")) for tool in ("write", "stat", "shell")]
-    plan = with_tokens(replace(plan_for(name, declared), reasoning=spelling.reasoning))
+    plan = with_tokens(replace(plan_for(name, declared), reasoning=call_format.reasoning))
     parsed = parse_tokens(plan, plain_values(name, calls))
     runnable = parsed.runnable_calls
-    tags = spelling.arguments
+    tags = call_format.arguments
     if not isinstance(tags, TaggedArguments) or any(marker in tags.closer for marker in plan.marker_ids):
         assert (parsed.content, runnable) == ("", calls)
         return
     assert parsed.calls[: len(runnable)] == [call for call in parsed.calls if is_json(call[1])]
     assert all(arguments["path"] == "notes.md" for _, arguments in runnable[:1])
     # MiniMax separates parallel calls with plain text, so this text makes the same tokens as two real calls.
-    separator = tags.closer + spelling.tail + spelling.head.partition("%s")[0]
+    separator = tags.closer + call_format.tail + call_format.head.partition("%s")[0]
     if name != "minimax_m2" or "".join(separator.split()) not in "".join(text.split()):
-        assert runnable[1:] == calls[1 : max(len(runnable), 1)] and [tool for tool, _ in runnable[:1]] in (
-            [],
-            ["write"],
-        )
+        # Forged tags may make a call doubtful, so fewer calls may run. Those that run must be the real ones.
+        assert runnable[1:] == calls[1 : max(len(runnable), 1)]
+        assert all(tool == "write" for tool, _ in runnable[:1])
 
 
 @pytest.mark.slow
@@ -194,9 +200,11 @@ def test_arguments_stream_and_a_cut_call_stays_a_call(name: str) -> None:
     for length in range(text.index("write"), len(text)):
         cut = parse(plan, [text[:length]], cut_short=True)
         assert not cut.content or (name == "llama3" and not cut.calls)  # Llama's calls begin like any JSON answer.
-        assert cut.calls or length <= text.index("write") + len("write:0")
+        if length > text.index("write") + len("write:0"):  # The name is complete, even with Kimi's number after it.
+            assert cut.calls
         for (tool, written), expected in zip(cut.calls, calls, strict=False):
-            assert not is_json(written) or (tool, json.loads(written)) == expected
+            if is_json(written):  # A truncated call must not be valid JSON.
+                assert (tool, json.loads(written)) == expected
 
 
 @pytest.mark.parametrize("name", RENDERERS)

@@ -98,6 +98,9 @@ async def test_marks_survive_the_cuts_in_a_long_text() -> None:
     model = tool_model(JOIN)
     text = HOSTILE * 999
     prompt = await build_chat_prompt(
-        model, TokenCache(0, 1), CacheScope("a", "m"), Conversation([Message("user", text)])
+        model,
+        TokenCache(bytes_per_scope=0, max_scopes=1),
+        CacheScope(tenant="a", model="m"),
+        Conversation([Message("user", text)]),
     )
     assert_plain(model, prompt.ids, text)

@@ -14,7 +14,7 @@ from jinja2.sandbox import ImmutableSandboxedEnvironment
 from jinja2.utils import Namespace
 
 from segue_ingress.conversation.formats import CALL_FORMATS
-from segue_ingress.conversation.messages import Conversation, Message, Tool, ToolCall
+from segue_ingress.conversation.messages import Conversation, Message, Role, Tool, ToolCall
 from segue_ingress.templates import jinja
 from segue_ingress.tokenizing.tokenizer import LocalTokenizer
 from tests.services.ingress.support.real_templates import FAMILIES, TRL_TEMPLATES, Family
@@ -55,24 +55,31 @@ def render(model: LocalTokenizer, *arguments: Any, **options: Any) -> str:
     return model.template.render(Conversation(*arguments, **options))
 
 
-def history(letters: str) -> list[Message]:
-    """Write one message per letter, with texts that count upwards. A dash empties the message that follows it.
+def history(kinds: str) -> list[Message]:
+    """Write one message for each word, such as "user call result". The message at index 2 has the text "text2a".
 
-    The letters are System, User, Assistant, Call, Parallel calls, Text with reasoning and a call, and Result.
+    The words are `system`, `user`, `answer`, `call`, `two_calls`, `reasoned_call` and `result`. A `reasoned_call` also
+    has text and reasoning, and the prefix `empty_` removes the text. The calls at index 1 have the arguments "text1b"
+    and "text1c". Results answer the calls in order.
     """
+    roles: dict[str, Role] = {"system": "system", "user": "user", "answer": "assistant"}
     messages = []
     unanswered = []
-    for index, letter in enumerate(re.findall(r"-?\w", letters)):
-        text = "" if letter.startswith("-") else f"text{index}a"
-        if letter in ("C", "P", "T"):
-            parts = "bc" if letter == "P" else "b"
-            calls = tuple(ToolCall(f"id{index}{p}", "read", json.dumps({"path": f"text{index}{p}"})) for p in parts)
-            unanswered += [call.id for call in calls]
-            messages.append(Message("assistant", *((text, calls, None, "Hm.") if letter == "T" else ("", calls))))
-        elif letter[-1] == "R":
+    for index, word in enumerate(kinds.split()):
+        kind = word.removeprefix("empty_")
+        text = f"text{index}a" if kind == word else ""
+        if kind in roles:
+            messages.append(Message(roles[kind], text))
+        elif kind == "result":
             messages.append(Message("tool", text, tool_call_id=unanswered.pop(0) if unanswered else "gone"))
         else:
-            messages.append(Message({"S": "system", "U": "user", "A": "assistant"}[letter[-1]], text))  # type: ignore[arg-type]
+            suffixes = {"call": "b", "reasoned_call": "b", "two_calls": "bc"}[kind]
+            calls = tuple(ToolCall(f"id{index}{s}", "read", json.dumps({"path": f"text{index}{s}"})) for s in suffixes)
+            unanswered += [call.id for call in calls]
+            if kind == "reasoned_call":
+                messages.append(Message("assistant", text, tool_calls=calls, reasoning="Hm."))
+            else:
+                messages.append(Message("assistant", tool_calls=calls))
     return messages
 
 
@@ -81,19 +88,48 @@ def texts_of(messages: list[Message]) -> list[str]:
 
 
 ORDERED_HISTORIES = [
-    *("SUCRCRAU", "UTRTR", "UCRU", "UCRUCRU", "UU", "UAAU", "UACRAU", "AU", "SAU", "SCR", "S", "U-AU", "-S-UC-R"),
-    *("SSU", "SUSASU", "SUCRS", "UCU", "UAR", "SRU", "UCR-AU"),
+    "system user call result call result answer user",
+    "user reasoned_call result reasoned_call result",
+    "user call result user",
+    "user call result user call result user",
+    "user user",
+    "user answer answer user",
+    "user answer call result answer user",
+    "answer user",
+    "system answer user",
+    "system call result",
+    "system",
+    "user empty_answer user",
+    "empty_system empty_user call empty_result",
+    "system system user",
+    "system user system answer system user",
+    "system user call result system",
+    "user call user",
+    "user answer result",
+    "system result user",
+    "user call result empty_answer user",
 ]
-REORDERED_HISTORIES = ["UPRR", "UPRU", "UCCRR", "UCAR", "UCUR", "UCSRU", "UPRRPRR"]
+# Here results must move next to their calls, so every text must appear, but in any order.
+REORDERED_HISTORIES = [
+    "user two_calls result result",
+    "user two_calls result user",
+    "user call call result result",
+    "user call answer result",
+    "user call user result",
+    "user call system result user",
+    "user two_calls result result two_calls result result",
+]
 
 
 def assert_renders_histories(model: LocalTokenizer) -> None:
-    for letters in ORDERED_HISTORIES + REORDERED_HISTORIES:
+    for kinds in ORDERED_HISTORIES + REORDERED_HISTORIES:
         for tools in (TOOLS, []):
-            messages = history(letters)
+            messages = history(kinds)
             shown = re.findall(r"text\d+[abc]", render(model, messages, tools))
             expected = texts_of(messages)
-            assert shown == expected if letters in ORDERED_HISTORIES else sorted(shown) == expected, letters
+            if kinds in REORDERED_HISTORIES:
+                shown.sort()
+            assert shown == expected, kinds
 
 
 @pytest.mark.slow
@@ -101,7 +137,9 @@ def assert_renders_histories(model: LocalTokenizer) -> None:
 def test_every_template_of_trl_is_classified_and_renders_histories(template: str) -> None:
     model = Family(template, "hermes", "</s>").model()
     known = next((name for pattern, name in FORMATS_BY_TEMPLATE.items() if re.match(pattern, template)), None)
-    reason = "detected" if known else "unknown" if re.match(UNKNOWN_FORMATS, template) else "generic"
+    reason = "unknown" if re.match(UNKNOWN_FORMATS, template) else "generic"
+    if known:
+        reason = "detected"
     assert (model.call_format, model.format_reason) == (known or "hermes", reason)
     assert_renders_histories(model)
 
@@ -125,7 +163,10 @@ def test_the_format_is_detected_and_no_history_loses_text(name: str) -> None:
 )
 def test_the_sandboxs_shortcuts_change_no_text(template: str, monkeypatch: pytest.MonkeyPatch) -> None:
     model = Family(template, "hermes", "</s>").model(template_date=date(2026, 1, 1))
-    messages = [replace(m, content=f" {m.content} </s>[é]") for m in history("SUTRPRRAUCR")]
+    messages = [
+        replace(m, content=f" {m.content} </s>[é]")
+        for m in history("system user reasoned_call result two_calls result result answer user call result")
+    ]
 
     def outcome(tools: list[Tool]) -> str:
         try:
@@ -147,7 +188,7 @@ def test_mistrals_two_array_formats_are_told_apart() -> None:
 
 @pytest.mark.parametrize("name", MODELS)
 def test_the_generic_prompt_is_only_for_templates_without_tools(name: str) -> None:
-    text = render(load(name), history("SU"), TOOLS)
+    text = render(load(name), history("system user"), TOOLS)
     is_generic = name in ("deepseek_v3", "deepseek_v31", "deepseek_r1", "gemma3")
     assert ("You can call functions" in text) == is_generic
     if is_generic:
@@ -157,7 +198,7 @@ def test_the_generic_prompt_is_only_for_templates_without_tools(name: str) -> No
 
 @pytest.mark.parametrize("name", ["deepseek_v3", "deepseek_v31", "deepseek_r1"])
 def test_deepseek_keeps_its_own_calls_and_results(name: str) -> None:
-    text = render(load(name), history("UCRCR"), TOOLS)
+    text = render(load(name), history("user call result call result"), TOOLS)
     spelling = CALL_FORMATS[MODELS[name].call_format]
     for index in (1, 3):
         assert spelling.spell([("read", {"path": f"text{index}b"})]) + "<｜end▁of▁sentence｜>" in text
@@ -177,7 +218,7 @@ def test_the_operator_can_choose_the_format(name: str, parser: str, expected: st
     model = MODELS[name].model(tool_call_parser=parser)
     choice = ("hermes", "generic") if parser == "generic" else (parser, "override")
     assert (model.call_format, model.format_reason) == choice
-    text = render(model, history("UCR"), TOOLS)
+    text = render(model, history("user call result"), TOOLS)
     assert expected in text
     assert absent not in text
 
@@ -185,7 +226,7 @@ def test_the_operator_can_choose_the_format(name: str, parser: str, expected: st
 @pytest.mark.matrix
 @pytest.mark.parametrize("name", MODELS)
 def test_broken_arguments_stay_in_the_history(name: str) -> None:
-    user, call, result = history("UCR")
+    user, call, result = history("user call result")
     for arguments in ('{"path": "kept', '["kept"]', '"kept"', "kept", "", "null"):
         broken = replace(call, tool_calls=(replace(call.tool_calls[0], arguments=arguments),))
         assert ("kept" in render(load(name), [user, broken, result], TOOLS)) == ("kept" in arguments)
@@ -193,7 +234,7 @@ def test_broken_arguments_stay_in_the_history(name: str) -> None:
 
 @pytest.mark.parametrize("name", MODELS)
 def test_results_are_matched_to_their_calls(name: str) -> None:
-    user, calls, first, second = history("UPRR")
+    user, calls, first, second = history("user two_calls result result")
     expected = render(load(name), [user, calls, first, second], TOOLS)
     assert render(load(name), [user, calls, second, first], TOOLS) == expected
     assert render(load(name), [user, calls, replace(first, tool_call_id="other"), second], TOOLS) == expected
@@ -202,7 +243,7 @@ def test_results_are_matched_to_their_calls(name: str) -> None:
 
 
 def test_gpt_oss_gets_each_result_after_its_call() -> None:
-    user, calls, *results = history("UPRR")
+    user, calls, *results = history("user two_calls result result")
     calls = replace(calls, tool_calls=(calls.tool_calls[0], replace(calls.tool_calls[1], name="glob")))
     text = render(load("gpt_oss"), [user, calls, *results], TOOLS)
     order = ["to=functions.read", "text1b", ">functions.read", "text2a"]
@@ -211,18 +252,22 @@ def test_gpt_oss_gets_each_result_after_its_call() -> None:
 
 
 def test_kimi_gets_numbered_ids_that_later_turns_keep() -> None:
-    text = render(load("kimi_k2"), history("UPRRCR"), TOOLS)
-    assert re.findall(r"functions\.read:(\d)", text) == list("010122")
-    assert text.startswith(render(load("kimi_k2"), history("UPRR"), TOOLS))
+    text = render(load("kimi_k2"), history("user two_calls result result call result"), TOOLS)
+    parallel_calls = parallel_results = ["0", "1"]
+    later_call_and_result = ["2", "2"]
+    assert re.findall(r"functions\.read:(\d)", text) == parallel_calls + parallel_results + later_call_and_result
+    assert text.startswith(render(load("kimi_k2"), history("user two_calls result result"), TOOLS))
 
 
 def test_gemma_4_continues_its_turn_after_a_call_with_text() -> None:
-    assert render(load("gemma4"), history("UTR"), TOOLS).endswith('text2a<|"|>}<tool_response|>')
+    assert render(load("gemma4"), history("user reasoned_call result"), TOOLS).endswith('text2a<|"|>}<tool_response|>')
 
 
 @pytest.mark.parametrize("template", ["gemma4", "gemma4_v5", "gptoss"])
 def test_reasoning_and_text_both_precede_their_call(template: str) -> None:
-    before_call = render(Family(template, "hermes", "</s>").model(), history("UTR")).partition("text1b")[0]
+    before_call = render(Family(template, "hermes", "</s>").model(), history("user reasoned_call result")).partition(
+        "text1b"
+    )[0]
     assert before_call.count("Hm.") == before_call.count("text1a") == 1
 
 
@@ -234,7 +279,15 @@ def test_reasoning_becomes_a_part_of_the_content_only_where_a_template_looks_for
         assert render(Family(loop.replace("BODY", body), "hermes", "</s>").model(), messages) == expected
 
 
-@pytest.mark.parametrize(("before", "after"), [("UCR", "UCRU"), ("U", "UU"), ("UAU", "UAU-AU"), ("AU", "AUCRS")])
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [
+        ("user call result", "user call result user"),
+        ("user", "user user"),
+        ("user answer user", "user answer user empty_answer user"),
+        ("answer user", "answer user call result system"),
+    ],
+)
 def test_merged_turns_keep_the_earlier_text(before: str, after: str) -> None:
     earlier = render(load("mistral_7b"), history(before), TOOLS)
     assert render(load("mistral_7b"), history(after), TOOLS).startswith(earlier.removesuffix("[/INST]"))
@@ -259,16 +312,16 @@ ODD_PROPERTIES = [
 def test_every_tool_is_listed_whatever_its_schema(name: str) -> None:
     schemas = [{"type": "object", "properties": {f"key{i}_": value}} for i, value in enumerate(ODD_PROPERTIES)]
     odd = [Tool(f"odd{i}_", None, schema) for i, schema in enumerate([*schemas, None, {}, {"properties": None}])]
-    text = render(load(name), history("U"), [*TOOLS, *odd])
+    text = render(load(name), history("user"), [*TOOLS, *odd])
     assert all(tool.name in text for tool in odd)
     assert all(f"key{i}_" in text for i in range(len(schemas)))
-    usual = render(load(name), history("U"), TOOLS)
+    usual = render(load(name), history("user"), TOOLS)
     assert text.startswith(usual[: usual.index("List files.")])
 
 
 def test_a_schema_that_the_template_cannot_write_moves_into_the_description() -> None:
     schema = {"type": "object", "properties": {"level": {"type": "integer", "enum": [1, 2], "default": 1}}}
-    text = render(load("gpt_oss"), history("U"), [Tool("set", "Set it.", schema)])
+    text = render(load("gpt_oss"), history("user"), [Tool("set", "Set it.", schema)])
     assert f"// Set it. The arguments' JSON schema: {json.dumps(schema)}\ntype set = (_: {{\nlevel?: number" in text
 
 
@@ -293,7 +346,7 @@ def test_a_schema_that_the_template_cannot_write_moves_into_the_description() ->
 )
 def test_thinking_options_reach_the_template(name: str, effort: str | None, thinks: bool, expected: str) -> None:
     variables = {"enable_thinking": thinks} | ({"reasoning_effort": effort} if effort else {})
-    assert re.search(expected, render(load(name), history("U"), template_kwargs=variables))
+    assert re.search(expected, render(load(name), history("user"), template_kwargs=variables))
 
 
 @pytest.mark.matrix

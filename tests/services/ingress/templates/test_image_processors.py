@@ -44,10 +44,10 @@ async def test_prompt_ids_equal_those_of_the_processor(name: str, tmp_path: Path
     assert result.code == 0, result.stderr
 
     model = load_model(folder, images=rule)
-    cache = TokenCache(1 << 20, 1)
+    cache = TokenCache(bytes_per_scope=1 << 20, max_scopes=1)
     outputs = result.stdout.splitlines()[-1]
     for (key, messages), (expected, *own_tokens) in zip(chats.items(), json.loads(outputs), strict=True):
-        prompt = await build_chat_prompt(model, cache, CacheScope("a", "m"), Conversation(messages))
+        prompt = await build_chat_prompt(model, cache, CacheScope(tenant="a", model="m"), Conversation(messages))
         ids = prompt.ids.tolist()
         for run, tokens in zip(find_runs(prompt.ids), own_tokens, strict=True):
             assert run.end - run.start == len(tokens), key

@@ -31,10 +31,10 @@ from tests.services.ingress.support.models import byte_level
 from tests.services.ingress.support.real_templates import FAMILIES, Family
 from tests.support.vision_models import VISION_FAMILIES
 
-SCOPE = CacheScope("a", "m")
-A = Image("a1" * 17, 640, 480)
-B = Image("b2" * 17, 300, 900)
-C = Image("c3" * 17, 64, 64)
+SCOPE = CacheScope(tenant="a", model="m")
+A = Image(digest="a1" * 17, width=640, height=480)  # A digest has 17 bytes.
+B = Image(digest="b2" * 17, width=300, height=900)
+C = Image(digest="c3" * 17, width=64, height=64)
 CALL = Message("assistant", tool_calls=(ToolCall("1", "look", "{}"),))
 TOOLS = [Tool("look", "Take a screenshot.", {"type": "object", "properties": {}})]
 QWEN, GEMMA, SMOL = (VISION_FAMILIES[name].rule for name in ("qwen", "gemma4", "smolvlm"))
@@ -70,7 +70,9 @@ def result(*parts: str | Image, call_id: str = "1") -> Message:
 async def build(
     model: LocalTokenizer, messages: Sequence[Message], token_cache: TokenCache | None = None, **fields: Any
 ) -> ChatPrompt:
-    return await build_chat_prompt(model, token_cache or TokenCache(0, 1), SCOPE, Conversation(messages, **fields))
+    return await build_chat_prompt(
+        model, token_cache or TokenCache(bytes_per_scope=0, max_scopes=1), SCOPE, Conversation(messages, **fields)
+    )
 
 
 def shown(prompt: ChatPrompt) -> list[Image]:
@@ -153,7 +155,8 @@ async def test_a_client_cannot_spell_a_marker_a_placeholder_or_a_reference(templ
     prompt = await build(model, messages, tools=tools, template_kwargs={"documents": [text]})
     assert shown(prompt) == [A, B]
     assert not set(await model.encode(rule.marker)) & set(prompt.ids)
-    assert prompt.plain_text(model).count(rule.marker) >= 7
+    # Two markers are the images'. The forged one stays as text in at least five of the fields that contain it.
+    assert prompt.plain_text(model).count(rule.marker) >= 2 + 5
 
 
 @pytest.mark.parametrize("template", ["qwen3_8", "gemma4_v5", "smolvlm"])
@@ -170,7 +173,7 @@ async def test_a_schema_and_a_continued_answer_keep_the_images(template: str) ->
 
 async def test_an_old_image_comes_from_the_cache_and_a_changed_one_does_not(monkeypatch: pytest.MonkeyPatch) -> None:
     model = load("qwen3_8")
-    token_cache = TokenCache(1 << 20, 1)
+    token_cache = TokenCache(bytes_per_scope=1 << 20, max_scopes=1)
     monkeypatch.setattr(segments, "_image_ids", made := Mock(wraps=segments._image_ids))
     later = [Message("assistant", "Yes."), user(B)]
     changed = A._replace(digest="d4" * 17)
@@ -183,7 +186,7 @@ async def test_an_old_image_comes_from_the_cache_and_a_changed_one_does_not(monk
 @pytest.mark.parametrize("stored", [False, True])
 async def test_an_answer_is_spliced_only_after_the_same_image(stored: bool) -> None:
     model = load("gemma4_v5")
-    token_cache = TokenCache(1 << 20, 1)
+    token_cache = TokenCache(bytes_per_scope=1 << 20, max_scopes=1)
     prompt = await build(model, [user("Go."), CALL, result(A)], token_cache, tools=TOOLS)
     assert find_runs(prompt.ids)[-1].end == len(prompt.ids)  # The answer continues directly after the image.
     reply = Message("assistant", "the")
@@ -194,7 +197,7 @@ async def test_an_answer_is_spliced_only_after_the_same_image(stored: bool) -> N
         memory: dict[str, Any] = {"previous_turn": turn} if stored else {"token_cache": token_cache}
         following = await build(model, messages, tools=TOOLS, **memory)
         assert shown(following) == [image]
-        assert following.spliced_tokens == (len(prompt.ids) + 3 if image == A else 0)
+        assert following.spliced_tokens == (len(prompt.ids) + len("the") if image == A else 0)
 
 
 async def test_an_image_beyond_the_last_segment_is_still_found(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -210,13 +213,15 @@ async def test_a_run_is_counted_before_it_is_allocated(monkeypatch: pytest.Monke
     model = load("qwen3_8")
     meter = PromptMeter(256, "messages", Mock())
     with pytest.raises(ApiError, match="maximum context length is 256"):
-        await build_chat_prompt(model, TokenCache(0, 1), SCOPE, Conversation([user(A)]), meter)
+        await build_chat_prompt(
+            model, TokenCache(bytes_per_scope=0, max_scopes=1), SCOPE, Conversation([user(A)]), meter
+        )
     run.assert_not_called()
 
 
 async def test_the_meter_counts_new_and_cached_runs_once() -> None:
     model = load("qwen3_8")
-    token_cache = TokenCache(1 << 20, 1)
+    token_cache = TokenCache(bytes_per_scope=1 << 20, max_scopes=1)
     for _ in range(2):
         meter = PromptMeter(4_096, "messages", Mock())
         prompt = await build_chat_prompt(model, token_cache, SCOPE, Conversation([user(A, "and", A)]), meter)

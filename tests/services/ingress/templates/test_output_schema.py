@@ -30,15 +30,19 @@ def without_schema(text: str) -> str:
 @pytest.mark.matrix
 @pytest.mark.parametrize("name", MODELS)
 def test_the_schema_changes_nothing_else_and_stays_in_place_during_a_tool_loop(name: str) -> None:
-    for letters in ("SUAU", "SUAUTR", "SUAUTRPRR"):
-        plain, shown = (render(load(name), history(letters), TOOLS, output_schema=each) for each in (None, SHOWN))
+    for kinds in (
+        "system user answer user",
+        "system user answer user reasoned_call result",
+        "system user answer user reasoned_call result two_calls result result",
+    ):
+        plain, shown = (render(load(name), history(kinds), TOOLS, output_schema=each) for each in (None, SHOWN))
         assert without_schema(shown) == plain
-        assert "text3a" + HEADING in shown
+        assert "text3a" + HEADING in shown  # The last user message is the one at index 3.
 
 
 @pytest.mark.parametrize("name", MODELS)
 def test_the_schema_follows_a_long_tool_loop_without_costing_its_reasoning(name: str) -> None:
-    messages = history("SUTRTRTR")
+    messages = history("system user reasoned_call result reasoned_call result reasoned_call result")
     messages[5] = replace(messages[5], content="long " * 1_000 + "result")
     plain, shown = (render(load(name), messages, TOOLS, output_schema=each) for each in (None, SHOWN))
     assert without_schema(shown) == plain
@@ -46,7 +50,7 @@ def test_the_schema_follows_a_long_tool_loop_without_costing_its_reasoning(name:
 
 
 def test_a_continued_message_and_a_lone_one_are_left_open() -> None:
-    for messages in (history("UA"), history("A"), history("SU")):
+    for messages in (history("user answer"), history("answer"), history("system user")):
         text = render(load("qwen3"), messages, output_schema=SHOWN, continue_final_message=True)
         assert "Two léttres" in text and text.endswith(messages[-1].content)
 

@@ -39,7 +39,9 @@ def model_of(family: str) -> LocalTokenizer:
 
 async def prompt_of(family: str, *messages: Message) -> ChatPrompt:
     conversation = Conversation(messages, continue_final_message=messages[-1].role == "assistant")
-    return await build_chat_prompt(model_of(family), TokenCache(0, 1), CacheScope("a", "m"), conversation)
+    return await build_chat_prompt(
+        model_of(family), TokenCache(bytes_per_scope=0, max_scopes=1), CacheScope(tenant="a", model="m"), conversation
+    )
 
 
 @pytest.mark.matrix
@@ -68,7 +70,7 @@ async def test_a_thought_in_content_gives_the_same_prompt_as_in_its_field(family
 async def test_only_the_first_pair_of_markers_is_taken(sent: str, reasoning: str | None, content: str) -> None:
     inline = await prompt_of("qwen3", USER, Message("assistant", sent, (CALL,)), RESULT)
     assert inline.conversation.messages[1] == Message("assistant", content, (CALL,), reasoning=reasoning)
-    assert inline.text.count(MARK) == sent.count("<") - 2
+    assert inline.text.count(MARK) == sent.count("<") - 2  # All tags but the first pair are escaped.
 
 
 @pytest.mark.parametrize(
@@ -129,4 +131,4 @@ async def test_the_generated_ids_of_an_inline_thought_are_reused(tmp_path: Path)
         messages.append({"role": "assistant", "content": THOUGHT, "tool_calls": [call]})
         messages.append({"role": "tool", "tool_call_id": call["id"], "content": "4"})
         second = (await harness.chat(messages=messages, tools=tools)).json()
-    assert second["segue"]["spliced_tokens"] == first["usage"]["total_tokens"] - 1
+    assert second["segue"]["spliced_tokens"] == first["usage"]["total_tokens"] - 1  # All but the stop token.

@@ -1,4 +1,4 @@
-"""Cached segments give the ids of the whole text, and a step renders once and tokenizes only what is new."""
+"""Cached segments give the ids of the whole text, and a request renders once and tokenizes only new text."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from tests.services.ingress.support.models import byte_fallback, byte_level
 from tests.services.ingress.support.real_templates import FAMILIES
 from tests.services.ingress.support.tool_templates import HERMES, tool_model
 
-SCOPE = CacheScope("a", "m")
+SCOPE = CacheScope(tenant="a", model="m")
 KINDS = ("byte level", "prefix space", "sentencepiece", "legacy sentencepiece")
 WORDS = [
     "the",
@@ -79,7 +79,7 @@ class Replica:
 
     def __init__(self, model: LocalTokenizer, monkeypatch: pytest.MonkeyPatch) -> None:
         self.model = model
-        self.cache = TokenCache(8 << 20, 8)
+        self.cache = TokenCache(bytes_per_scope=8 << 20, max_scopes=8)
         self.renders = 0
         self.encoded: list[int] = []  # The characters of each step that tokenizes.
         render = JinjaTemplate.render
@@ -110,7 +110,7 @@ class Replica:
 @given(st.sampled_from(KINDS), st.sampled_from([4_000, 1 << 20]), st.data())
 async def test_cached_ids_equal_uncached_ids(family: str, kind: str, cache_bytes: int, data: st.DataObject) -> None:
     model = load(family, kind)
-    token_cache = TokenCache(cache_bytes, 1)
+    token_cache = TokenCache(bytes_per_scope=cache_bytes, max_scopes=1)
     controls = sorted(model.control_tokens.ids)
     hostile = st.sampled_from(controls).flatmap(lambda text: st.sampled_from([text, text[:-1], text[1:]]))
     texts = st.lists(st.sampled_from(WORDS) | hostile, max_size=5).map("".join)
@@ -128,7 +128,7 @@ async def test_cached_ids_equal_uncached_ids(family: str, kind: str, cache_bytes
 @given(st.lists(st.sampled_from([*WORDS, *("<eos>", "<lstrip>", "<rstrip>", "<single_word>", "<normalized>") * 3])))
 async def test_tokens_that_depend_on_their_neighbours_keep_their_ids(kind: str, parts: list[str]) -> None:
     model = load("qwen3", kind)
-    token_cache = TokenCache(1 << 20, 1)
+    token_cache = TokenCache(bytes_per_scope=1 << 20, max_scopes=1)
     for text in ("".join(parts), "".join(parts[1:]), "".join(reversed(parts))):
         split = segments.Segments.split(text, model.split_pattern, model.digest)
         joined = await segments.encode_segments(model, token_cache, SCOPE, split, {}, None)
@@ -153,6 +153,7 @@ async def test_a_step_renders_once_and_tokenizes_its_new_text_in_one_call(
         messages += [Message("assistant", f"Answer {step}" + ("!" if rewritten else ".")), Message("user", f"{step}?")]
         prompt = await replica.prompt(messages)
         assert replica.renders == len(replica.encoded) == 1
+        # Only the new messages were tokenized, and they are a small part of the prompt.
         assert replica.encoded[0] < 1_000 < len(prompt.text) / 8
 
 
@@ -160,7 +161,7 @@ async def test_tenants_share_no_segments(monkeypatch: pytest.MonkeyPatch) -> Non
     replica = Replica(tool_model(HERMES), monkeypatch)
     messages = [Message("user", "A secret.")]
     await replica.prompt(messages)
-    for scope in (CacheScope("b", "m"), CacheScope("a", "n"), CacheScope("a", "m", b"other")):
+    for scope in (CacheScope(tenant="b", model="m"), CacheScope(tenant="a", model="n"), CacheScope("a", "m", b"other")):
         prompt = await replica.prompt(messages, scope)
         assert replica.encoded == [len(prompt.text)]
     await replica.prompt(messages)
@@ -178,7 +179,8 @@ async def test_a_long_segment_that_grows_is_tokenized_from_its_last_piece(
     for words in (30_000, 10, 1_000, 1_000):
         messages.append(Message("user", "".join(rng.choices([*WORDS, "<eos>"], k=words))))
         prompt = await replica.prompt(messages)
-        assert len(messages) == 1 or sum(replica.encoded) < 22_000 < len(prompt.text) / 2
+        if len(messages) > 1:  # The limit allows for one piece of about 16,384 characters, and for the new message.
+            assert sum(replica.encoded) < 22_000 < len(prompt.text) / 2
     assert prompt.ids == replica.model.control_tokens.encode(prompt.text)
 
 
@@ -195,13 +197,13 @@ async def test_the_number_of_segments_is_bounded(monkeypatch: pytest.MonkeyPatch
     replica = Replica(tool_model(HERMES), monkeypatch)
     prompt = await replica.prompt([Message("user", str(index)) for index in range(20)])
     assert prompt.ids == replica.model.control_tokens.encode(prompt.text)
-    assert len(replica.cache.table(SCOPE).entries) <= 5
+    assert len(replica.cache.table(SCOPE).entries) <= 4 + 1  # Four cuts give at most five segments.
 
 
 @pytest.mark.parametrize("words", [100, 10_000])
 async def test_cached_ids_count_against_the_context(words: int) -> None:
     model = tool_model(HERMES)
-    token_cache = TokenCache(1 << 20, 1)
+    token_cache = TokenCache(bytes_per_scope=1 << 20, max_scopes=1)
     chat = Conversation([Message("user", "the " * words)])
     tokens = len((await build_chat_prompt(model, token_cache, SCOPE, chat)).ids)
     await build_chat_prompt(model, token_cache, SCOPE, chat, PromptMeter(tokens, "", Reservation(Budget(1 << 30))))

@@ -17,7 +17,7 @@ from segue_ingress.tokenizing.token_cache import CacheScope, TokenCache, _size_b
 from segue_ingress.tokenizing.tokenizer import LocalTokenizer, Piece, _split_pattern
 from tests.services.ingress.support.models import END, byte_level, decode, load_model, write_folder
 
-SCOPE = CacheScope("a", "m")
+SCOPE = CacheScope(tenant="a", model="m")
 
 
 @pytest.fixture(scope="module")
@@ -40,7 +40,7 @@ def assistant(text: str) -> Message:
 
 
 async def test_generated_ids_are_reused_when_retokenizing_differs(model: LocalTokenizer) -> None:
-    cache = TokenCache(1 << 20, 8)
+    cache = TokenCache(bytes_per_scope=1 << 20, max_scopes=8)
     first = await build_chat_prompt(model, cache, SCOPE, Conversation([user("hi")]))
     generated = [*encode_unmerged("the hall"), END]
     assert cache_turn(model, cache, SCOPE, first, assistant("the hall"), generated)
@@ -58,7 +58,7 @@ async def test_generated_ids_are_reused_when_retokenizing_differs(model: LocalTo
 
 
 async def test_each_turn_builds_on_the_one_before(model: LocalTokenizer) -> None:
-    cache = TokenCache(1 << 20, 8)
+    cache = TokenCache(bytes_per_scope=1 << 20, max_scopes=8)
     messages: list[Message] = []
     expected: list[int] = []
     for turn in range(5):
@@ -77,12 +77,12 @@ async def test_each_turn_builds_on_the_one_before(model: LocalTokenizer) -> None
 
 
 async def test_tenants_and_models_share_nothing(model: LocalTokenizer) -> None:
-    cache = TokenCache(1 << 20, 8)
+    cache = TokenCache(bytes_per_scope=1 << 20, max_scopes=8)
     prompt = await build_chat_prompt(model, cache, SCOPE, Conversation([user("hi")]))
     cache_turn(model, cache, SCOPE, prompt, assistant("the hall"), encode_unmerged("the hall"))
     chat = [user("hi"), assistant("the hall"), user("x")]
     assert (await build_chat_prompt(model, cache, SCOPE, Conversation(chat))).spliced_tokens > 0
-    for other in (CacheScope("b", "m"), CacheScope("a", "n")):
+    for other in (CacheScope(tenant="b", model="m"), CacheScope(tenant="a", model="n")):
         assert (await build_chat_prompt(model, cache, other, Conversation(chat))).spliced_tokens == 0
 
 
@@ -99,7 +99,7 @@ async def test_tenants_and_models_share_nothing(model: LocalTokenizer) -> None:
 async def test_trimmed_reply_keeps_the_prompt_text_exact(
     model: LocalTokenizer, reply: str, generated: str, found: str | None
 ) -> None:
-    cache = TokenCache(1 << 20, 8)
+    cache = TokenCache(bytes_per_scope=1 << 20, max_scopes=8)
     prompt = await build_chat_prompt(model, cache, SCOPE, Conversation([user("hi")]))
     cache_turn(model, cache, SCOPE, prompt, assistant(reply), encode_unmerged(generated))
     next_turn = await build_chat_prompt(model, cache, SCOPE, Conversation([user("hi"), assistant(reply), user("x")]))
@@ -108,7 +108,7 @@ async def test_trimmed_reply_keeps_the_prompt_text_exact(
 
 
 async def test_edited_reply_is_a_miss(model: LocalTokenizer) -> None:
-    cache = TokenCache(1 << 20, 8)
+    cache = TokenCache(bytes_per_scope=1 << 20, max_scopes=8)
     prompt = await build_chat_prompt(model, cache, SCOPE, Conversation([user("hi")]))
     cache_turn(model, cache, SCOPE, prompt, assistant("the hall"), encode_unmerged("the hall"))
     for edited in ("the halls", "the hal", "The hall"):
@@ -118,7 +118,7 @@ async def test_edited_reply_is_a_miss(model: LocalTokenizer) -> None:
 
 
 async def test_reply_with_a_special_token_is_not_reused(model: LocalTokenizer) -> None:
-    cache = TokenCache(1 << 20, 8)
+    cache = TokenCache(bytes_per_scope=1 << 20, max_scopes=8)
     prompt = await build_chat_prompt(model, cache, SCOPE, Conversation([user("hi")]))
     # The rendered reply lacks `<pad>`, so ids that contain it do not match the text.
     generated = [*encode_unmerged("the "), 0, *encode_unmerged("hall")]
@@ -164,7 +164,7 @@ def test_context_dependent_special_tokens_are_not_split_points() -> None:
 
 def test_size_is_bounded_and_the_least_recently_used_entry_is_evicted() -> None:
     limit = 6_000
-    cache = TokenCache(6_000, 3)
+    cache = TokenCache(bytes_per_scope=6_000, max_scopes=3)
     rng = random.Random(7)
     stored: dict[tuple[CacheScope, bytes], Piece] = {}
     for step in range(900):
@@ -175,7 +175,7 @@ def test_size_is_bounded_and_the_least_recently_used_entry_is_evicted() -> None:
         assert found is None or found == stored[scope, used]  # Eviction never corrupts a hit.
         stored[scope, key] = Piece(TokenIds([step] * rng.randrange(100)), step)
         cache.put(scope, key, stored[scope, key])
-        assert found is None or used in cache.table(scope).entries
+        assert found is None or used in cache.table(scope).entries  # A miss is allowed, but a recent hit must stay.
         assert cache.table(scope).get(key, Piece) == stored[scope, key]
         for table in cache._tables.values():
             assert table.size_bytes == sum(map(_size_bytes, table.entries.values())) <= limit
@@ -185,7 +185,7 @@ def test_size_is_bounded_and_the_least_recently_used_entry_is_evicted() -> None:
 
 
 def test_zero_capacity_disables_the_cache() -> None:
-    cache = TokenCache(0, 2)
+    cache = TokenCache(bytes_per_scope=0, max_scopes=2)
     cache.put(SCOPE, b"a", Piece(TokenIds([1]), 1))
     assert cache.size_bytes == 0
     assert cache.table(SCOPE).get(b"a", Piece) is None

@@ -16,7 +16,7 @@ from tests.services.ingress.support.tool_templates import (
     tool_model,
 )
 
-SCOPE = CacheScope("a", "m")
+SCOPE = CacheScope(tenant="a", model="m")
 USER = Message("user", "Go.")
 RESULT = Message("tool", "Done.", tool_call_id="call_1")
 ARGUMENTS = '{"z":"é",  "a":1.0}'
@@ -38,7 +38,7 @@ class Replica:
 
     def __init__(self, source: str = HERMES) -> None:
         self.model = tool_model(source)
-        self.cache = TokenCache(1 << 20, 1)
+        self.cache = TokenCache(bytes_per_scope=1 << 20, max_scopes=1)
 
     async def prompt(self, *messages: Message, stored: TurnTokens | None = None) -> ChatPrompt:
         conversation = Conversation(messages, [Tool("f")], previous_turn=stored)
