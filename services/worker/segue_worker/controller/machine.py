@@ -576,7 +576,7 @@ class WorkerMachine:
             refused = ReservationRefused(state.offer.assignment, reason, detail, event.queue_ms, event.pages)
             self._on_refused(state, refused)
         else:
-            self._effects.append(Reserve(state.offer, state.reserved_tokens))
+            self._effects.append(Reserve(event.offer, state.reserved_tokens))
 
     def _on_reserved(self, state: AssignmentState, event: ReservationMade) -> None:
         """Accept the offer, and start its restore if it needs one."""
