@@ -6,7 +6,7 @@ the same requests, with SmolLM2's tokenizer and Qwen3-Coder's chat template.
 - `step` resends a history of about 95,000 tokens with 16 tools and 140 tool calls. It adds the last answer and a tool
   result of about 400 tokens, and asks for 16 tokens.
 - `rewritten_step` does the same, but sends the last answer back in another form.
-- `busy_step` has eight agents take rewritten steps without a pause. Its TTFT is mostly queueing for two cores.
+- `busy_step` has eight agents take rewritten steps without a delay. Its TTFT is mostly queueing for two cores.
 - `short_step` is a step after a history of 2,000 tokens without tools, which shows the fixed cost of a request.
 - `screenshot_step` is a step in which 50 of the earlier tool results are screenshots of 450 kB. It runs only on
   `segue-images`, which has Qwen3.8's template and rule for images. Its `excess` is the CPU time that the ingress takes
@@ -14,8 +14,8 @@ the same requests, with SmolLM2's tokenizer and Qwen3-Coder's chat template.
   `excess_once_received` leaves out the time that the ingress takes to read as many bytes and refuse them.
 - `token` streams 128 answers of 400 tokens at once. Its cost includes that of starting the requests.
 
-CPU time is that of whole processes, including their children and the work that they put off, less what they use in the
-same time while idle. Reading it needs Linux. Segue writes its request log.
+CPU time is that of whole processes, including their children and their deferred work, minus the CPU time that they use
+while idle for as long. Reading it needs Linux. Segue writes its request log.
 """
 
 from __future__ import annotations
@@ -68,21 +68,26 @@ SYSTEMS = ("segue", "dynamo", "segue-tls", "segue-traced", "segue-images")
 IMAGE_CASES = ("step", "screenshot_step")
 VISION = VISION_FAMILIES["qwen"]
 PREFILL_MS = 0.002  # For each token. If prefill were free, a router would have no reason to prefer a cached prefix.
-STEP_MS = 20
+STEP_MS = 20  # A worker's decode step.
 LANES = 128
 MAX_CONTEXT = 131_072
+
+# The cases with an agent's steps.
 TOOLS = 16
-EARLIER_CALLS = 140
-STEPS = 5
-STEP_TOKENS = 16
+EARLIER_CALLS = 140  # The tool calls in the history.
+STEPS = 5  # The measured steps of each agent in a round.
+STEP_TOKENS = 16  # The length of a step's answer.
 BUSY_AGENTS = 8
 SCREENSHOTS = 50
 SCREENSHOT_BYTES = 450_000
-SCREEN = (1_280, 720)
+SCREEN = (1_280, 720)  # Width and height, in pixels.
+STEP_DELAY_S = 0.3  # Between the steps of a lone agent.
+
+# The case `token`.
 STREAMS = 128
 STREAM_TOKENS = 400
-PAUSE_S = 0.3
-IDLE_S = 2.0
+
+IDLE_S = 2.0  # One measurement of the idle CPU use.
 SETTLE_S = 1.5  # Long enough for checkpoints and batched records to be written.
 WARM_UP_S = 10.0  # Long enough for the history's chunks to be stored.
 MAX_COMPUTED_TOKENS = 1_024  # A step that computes more has missed the prefix cache.
@@ -348,29 +353,31 @@ async def measure_steps(
 ) -> dict[str, float]:
     """Let each agent branch off the history with one step that is not measured, and return the cost of a further step.
 
-    A lone agent pauses between its steps. Several agents do not, so the processes' CPU caches stay warm.
+    A lone agent waits between its steps. Several agents do not, so the processes' CPU caches stay warm.
     """
 
     async def step(messages: list[Json], text: str, rng: random.Random, *, calls: bool) -> Answer:
         messages += tool_turn(rng, text, 300, calls=calls)
         return await chat(system.address, history | {"messages": messages}, STEP_TOKENS)
 
-    async def go_on(messages: list[Json], answer: Answer, rng: random.Random) -> None:
+    async def take_steps(messages: list[Json], answer: Answer, rng: random.Random) -> None:
         for _ in range(STEPS):
             answer = await step(messages, answer.text.upper() if rewrite else answer.text, rng, calls=rewrite)
             if answer.computed_tokens > MAX_COMPUTED_TOKENS:
                 raise RuntimeError(f"a step missed the prefix cache: {answer.stream[-1_000:]!r}")
             answers.append(answer)
-            await asyncio.sleep(PAUSE_S if agents == 1 else 0)
+            await asyncio.sleep(STEP_DELAY_S if agents == 1 else 0)
 
     answers: list[Answer] = []
     branches = []
     for _ in range(agents):
         messages = list(history["messages"])
-        branches.append((messages, await step(messages, prose(rng, 20), rng, calls=True), random.Random(rng.random())))
+        first_answer = await step(messages, prose(rng, 20), rng, calls=True)
+        branches.append((messages, first_answer, random.Random(rng.random())))
     await asyncio.sleep(SETTLE_S)
+
     with system.cpu_ms() as cpu_ms:
-        await asyncio.gather(*(go_on(*branch) for branch in branches))
+        await asyncio.gather(*(take_steps(*branch) for branch in branches))
         await asyncio.sleep(SETTLE_S)
     return {
         "prompt_tokens": statistics.median(answer.count("prompt_tokens") for answer in answers),
@@ -413,7 +420,7 @@ async def measure_tokens(system: System, rng: random.Random) -> dict[str, float]
     tokens = STREAMS * STREAM_TOKENS
     return {
         "ms_per_token": 1_000 * elapsed_s / STREAM_TOKENS,
-        # A system that falls behind sends several tokens in one event, which flatters its cost.
+        # A system that falls behind sends several tokens in one event, which makes its cost look lower.
         "tokens_per_event": tokens / sum(answer.stream.count(b"data: ") for answer in answers),
         **{f"{name}_cpu_us": 1_000 * used / tokens for name, used in cpu_ms.items()},
     }
@@ -426,9 +433,12 @@ async def measure(system: System, history: Json, cases: list[str], seed: int) ->
     if system.image_log:  # Its template would otherwise make the whole answer reasoning.
         history = history | {"chat_template_kwargs": {"enable_thinking": False}}
     await system.measure_idle()
-    for case in cases:
-        if (case not in IMAGE_CASES) if system.image_log else (case == "screenshot_step"):
-            continue
+
+    if system.image_log:
+        supported_cases = [case for case in cases if case in IMAGE_CASES]
+    else:
+        supported_cases = [case for case in cases if case != "screenshot_step"]
+    for case in supported_cases:
         if case == "screenshot_step":
             figures = await measure_screenshots(system, history, rng)
         elif case == "token":
@@ -441,9 +451,11 @@ async def measure(system: System, history: Json, cases: list[str], seed: int) ->
         else:
             figures = await measure_steps(system, history, rng, rewrite=case == "rewritten_step")
         results |= {f"{case}.{name}": value for name, value in figures.items()}
+
     if system.image_log and set(IMAGE_CASES) <= set(cases):
         excess_ms = results["screenshot_step.ingress_cpu_ms"] - results["step.ingress_cpu_ms"]
-        baseline_ms, read_ms = (results[f"screenshot_step.{name}_cpu_ms"] for name in ("parse_and_hash", "receive"))
+        baseline_ms = results["screenshot_step.parse_and_hash_cpu_ms"]
+        read_ms = results["screenshot_step.receive_cpu_ms"]
         results["screenshot_step.excess"] = excess_ms / baseline_ms
         results["screenshot_step.excess_once_received"] = (excess_ms - read_ms) / baseline_ms
     return results
@@ -454,7 +466,8 @@ def summarize(rounds: dict[str, list[dict[str, float]]]) -> dict[str, Json]:
     if "segue" in rounds and "dynamo" in rounds:
         pairs = zip(rounds["segue"], rounds["dynamo"], strict=True)
         ratios = [{key: ours[key] / theirs[key] for key in ours if key in theirs} for ours, theirs in pairs]
-        if any(abs(value - 1) > 0.01 for row in ratios for key, value in row.items() if key.endswith("prompt_tokens")):
+        length_ratios = [value for row in ratios for key, value in row.items() if key.endswith("prompt_tokens")]
+        if any(abs(ratio - 1) > 0.01 for ratio in length_ratios):
             raise RuntimeError(f"the systems' prompts differ in length by more than 1 %: {rounds}")
         rounds = rounds | {"segue/dynamo": ratios}
     return {name: {key: spread(row[key] for row in rows) for key in rows[0]} for name, rows in rounds.items()}
@@ -470,7 +483,7 @@ def table(results: dict[str, Json]) -> str:
 
 
 async def run(names: list[str], cases: list[str], rounds: int) -> None:
-    """Start the systems, warm them up, and let them take turns."""
+    """Start the systems, warm them up, and measure one at a time, in an order that reverses with each round."""
     history = make_history(random.Random(0))
     samples: dict[str, list[dict[str, float]]] = defaultdict(list)
     async with AsyncExitStack() as stack:

@@ -1,11 +1,12 @@
 """Measure what background responses cost: the delay of their tokens, the time to take them over, and the writes.
 
 The cluster has etcd, MinIO, two ingresses and one echo worker. All requests have the same prompt and answer, so the
-worker's checkpoints, which foreground requests cause as well, are written once and hardly count.
+worker's checkpoints, which foreground requests cause as well, are written once and hardly count. "The holder" is the
+ingress that runs a background response and holds its lease.
 
 - Delay: a foreground and a background request are sent at the same moment, and share the worker's steps. The background
   response has a reader on each ingress. A token's added delay is its arrival there less its arrival in the foreground.
-- Takeover: the holder gets SIGKILL or SIGTERM, in turns, while each response has a reader on the other ingress. A
+- Takeover: the holder gets SIGKILL and SIGTERM alternately, while each response has a reader on the other ingress. A
   response has continued when its reader gets the first token that the new holder generated.
 - Steady state: one ingress holds all responses, and the other serves a reader for each. None starts or ends in a
   measured window, which is as long as the interval between a response's spills. Each token rate has its own cluster.
@@ -29,7 +30,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequen
 from contextlib import asynccontextmanager, closing
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 from urllib.parse import urlsplit
 
 import httpx2
@@ -49,7 +50,7 @@ DELAY_ANSWERS = 5
 DELAY_TOKENS = 25
 MAX_TOKENS = 30_000  # No response gets this far before it is cancelled.
 MAX_CONTEXT = 1 << 19  # The echo engine's KV cache holds four contexts.
-SPILL_INTERVAL_S = 20.0
+SPILL_INTERVAL_S = 20.0  # The catalog moves each response's older tokens to an object of their own this often.
 MIN_PACE = 0.5  # Below this fraction of the worker's token rate, a steady state measures an overloaded machine.
 CONCURRENT_CALLS = 16
 TIMEOUT_S = 120.0
@@ -70,10 +71,13 @@ Figures = dict[str, float]
 
 @dataclass
 class Stream:
-    """What one reader has received. Times are in seconds on the monotonic clock.
+    """The events that one reader has received. Times are in seconds on the monotonic clock.
 
     Attributes:
         response: The response object of the latest event that had one.
+        token_times: When each token arrived.
+        ended: When the final event arrived, or 0.
+        events: The number of events, which is also the next sequence number.
     """
 
     response: Json = field(default_factory=dict)
@@ -98,9 +102,12 @@ class Stream:
             status = await reader.readuntil(b"\r\n\r\n")
             if not status.startswith(b"HTTP/1.1 200"):
                 raise RuntimeError(f"a stream was refused: {status + await reader.read(1_000)!r}")
+
+            # In HTTP's chunked encoding, each piece is a line with its size in hex, its data, and a line break.
             rest = b""
             while size := int(await reader.readuntil(b"\r\n"), 16):
-                *events, rest = (rest + (await reader.readexactly(size + 2))[:-2]).split(b"\n\n")
+                data = (await reader.readexactly(size + 2))[:-2]
+                *events, rest = (rest + data).split(b"\n\n")
                 self._add(events, time.monotonic())
         if not self.ended or len(self.token_times) != self.response["usage"]["output_tokens"]:
             raise RuntimeError(f"a stream had {len(self.token_times)} tokens, and ended with {self.response}")
@@ -115,7 +122,10 @@ class Stream:
             self.events += 1
             if event.startswith(b"event: response.output_text.delta"):
                 self.token_times.append(now)
-            elif response := json.loads(event.partition(b"data: ")[2]).get("response"):
+                continue
+
+            response = json.loads(event.partition(b"data: ")[2]).get("response")
+            if response:
                 self.response = response
                 self._opened.set()
                 if response["status"] not in ("queued", "in_progress"):
@@ -203,6 +213,7 @@ async def start_bench(tokens_per_s: int, responses: int) -> AsyncIterator[Bench]
 
 
 async def for_each(items: Sequence[T], call: Callable[[T], Awaitable[object]]) -> None:
+    """Call a function on each item, with `CONCURRENT_CALLS` calls at a time."""
     remaining = iter(items)
 
     async def work() -> None:
@@ -220,16 +231,28 @@ async def wait_for_tokens(streams: Sequence[Stream], tokens: int) -> None:
             return
 
 
-async def stream_both_ways(bench: Bench) -> tuple[Stream, Stream, Stream]:
-    """Return one answer as read in the foreground, on the background response's holder, and on the other ingress."""
+class Readers(NamedTuple):
+    """The same answer from a foreground request, and from a background response with a reader on each ingress."""
+
+    foreground: Stream
+    on_holder: Stream
+    on_other_ingress: Stream
+
+
+async def stream_both_ways(bench: Bench) -> Readers:
+    """Send a foreground and a background request at the same moment, and read them to their end."""
     urls = bench.cluster.base_urls
     body = REQUEST | {"max_output_tokens": DELAY_TOKENS, "stream": True}
-    streams = foreground, local, remote = Stream(), Stream(), Stream()
+    foreground = Stream()
+    local = Stream()
+    remote = Stream()
     async with asyncio.timeout(TIMEOUT_S), asyncio.TaskGroup() as tasks:
         tasks.create_task(foreground.read(urls[0], "/responses", body))
         tasks.create_task(local.read(urls[0], "/responses", body | {"background": True}))
         await local.wait_opened()
         await remote.read(urls[1], f"/responses/{local.response['id']}?stream=true")
+
+    streams = Readers(foreground, on_holder=local, on_other_ingress=remote)
     if {len(stream.token_times) for stream in streams} != {DELAY_TOKENS} or not remote.response["background"]:
         raise RuntimeError(f"expected three answers of {DELAY_TOKENS} tokens, but got {streams}")
     return streams
@@ -241,9 +264,13 @@ async def measure_delay(bench: Bench, rng: random.Random) -> dict[str, Figures]:
     for _ in range(DELAY_ANSWERS):
         await asyncio.sleep(rng.uniform(0, 0.2))  # Otherwise each answer would start at the same point of a batch.
         answers.append(await stream_both_ways(bench))
+
+    pairs_by_place = {
+        "Reader on the holder": [(answer.foreground, answer.on_holder) for answer in answers],
+        "Reader on another ingress": [(answer.foreground, answer.on_other_ingress) for answer in answers],
+    }
     results = {}
-    for index, place in enumerate(("Reader on the holder", "Reader on another ingress"), 1):
-        pairs = [(streams[0], streams[index]) for streams in answers]
+    for place, pairs in pairs_by_place.items():
         delays = [
             [1_000 * (late - early) for early, late in zip(base.token_times, stream.token_times, strict=True)]
             for base, stream in pairs
@@ -350,7 +377,7 @@ async def run(cases: Sequence[str], responses: int, rounds: int, load_rounds: in
                 samples["Added delay, ms"][place].append(figures)
         for name, signum in [*SIGNALS.items()] * (rounds if "takeover" in cases else 0):
             progress(f"takeover of one response after {name}")
-            (alone,) = await measure_takeover(bench, 1, 1, signum)
+            (alone,) = await measure_takeover(bench, count=1, min_tokens=1, signum=signum)
             samples["Time to continue, s"][f"After {name}"].append({"One response": alone})
         for name, signum in [*SIGNALS.items()] * (load_rounds if "takeover" in cases else 0):
             progress(f"takeover of {responses} responses after {name}")

@@ -1,7 +1,7 @@
 """Calculate what a budget for the bucket costs and saves per GPU-day, for GPUs that a trace's traffic keeps busy.
 
 Nothing is measured. The models and the formula for prefill are those of docs/sizing.md. The traffic is scaled by adding
-independent copies of the trace, which keeps its pauses.
+independent copies of the trace, which keeps the intervals between its requests.
 """
 
 from __future__ import annotations
@@ -60,7 +60,10 @@ class Model:
         return request.output_tokens * request.input_tokens * self.kv_bytes_per_token / kv_share / MEMORY_BYTES_PER_S
 
 
-MODELS = {"8B": Model(8e9, 32, 4_096, 128 << 10, gpus=1), "70B": Model(70e9, 80, 8_192, 320 << 10, gpus=4)}
+MODELS = {
+    "8B": Model(parameters=8e9, layers=32, hidden_size=4_096, kv_bytes_per_token=128 << 10, gpus=1),
+    "70B": Model(parameters=70e9, layers=80, hidden_size=8_192, kv_bytes_per_token=320 << 10, gpus=4),
+}
 
 
 class Traffic:
@@ -68,30 +71,30 @@ class Traffic:
 
     def __init__(self, requests: Sequence[TraceRequest], model: Model) -> None:
         last_use_s: dict[int, float] = {}
-        pauses_s = []
+        reuse_intervals_s = []
         starts = []
         for request in requests:
             for index, block in enumerate(request.blocks[: request.input_tokens // BLOCK_TOKENS]):
-                pauses_s.append(request.arrival_ms / 1e3 - last_use_s.get(block, -np.inf))
+                reuse_intervals_s.append(request.arrival_ms / 1e3 - last_use_s.get(block, -np.inf))
                 starts.append(index * BLOCK_TOKENS)
                 last_use_s[block] = request.arrival_ms / 1e3
-        self._pauses_s = np.array(pauses_s)  # Infinite for a block's first use.
+        self._reuse_intervals_s = np.array(reuse_intervals_s)  # Infinite for a block's first use.
         tokens = np.array(starts, float)
         self._prefill_s = model.prefill_gpu_s(tokens + BLOCK_TOKENS) - model.prefill_gpu_s(tokens)
-        is_new = np.isinf(self._pauses_s)
+        is_new = np.isinf(self._reuse_intervals_s)
         self._busy_s = self._prefill_s[is_new].sum() + sum(map(model.decode_gpu_s, requests))
         self._block_bytes = BLOCK_TOKENS * model.kv_bytes_per_token
-        # This overstates what the SSD alone holds, which allows for the device and RAM.
+        # How long a block stays on its worker. This overstates the SSD's share, which allows for the device and RAM.
         self._local_s = SSD_BYTES_PER_GPU * self._busy_s / (is_new.sum() * self._block_bytes)
 
     def history_s(self, budget_bytes: int) -> int:
         """Return for how long LRU keeps an unused block, up to 30 days.
 
-        Each use keeps a block until the next use or for that time, so blocks that are reused take room for longer.
+        Each use keeps a block until the next use or for that time, so blocks that are reused take space for longer.
         """
 
         def stored_bytes(history_s: int) -> float:
-            return float(np.minimum(self._pauses_s, history_s).sum() / self._busy_s * self._block_bytes)
+            return float(np.minimum(self._reuse_intervals_s, history_s).sum() / self._busy_s * self._block_bytes)
 
         return bisect.bisect(range(30 * DAY_S), budget_bytes * TARGET_RATIO, key=stored_bytes)
 
@@ -99,20 +102,21 @@ class Traffic:
         """Return the costs and the saving. A block that is needed after its eviction is uploaded again."""
         history_s = self.history_s(budget_bytes)
         traces_per_day = DAY_S / self._busy_s
-        is_wanted = np.isfinite(self._pauses_s) & (self._pauses_s > self._local_s)
-        is_stored = self._pauses_s <= history_s
-        uploads, restores = (
-            blocks.sum() * traces_per_day * BLOCK_TOKENS / CHUNK_TOKENS
-            for blocks in (~is_stored, is_wanted & is_stored)
-        )
-        saved, saved_without_limit = (
-            self._prefill_s[blocks].sum() * traces_per_day * GPU_DOLLARS_PER_S
-            for blocks in (is_wanted & is_stored, is_wanted)
-        )
+
+        # A use needs the bucket if the block has left its worker. It is a hit if the bucket has not evicted the block.
+        is_wanted = np.isfinite(self._reuse_intervals_s) & (self._reuse_intervals_s > self._local_s)
+        is_stored = self._reuse_intervals_s <= history_s
+        is_restored = is_wanted & is_stored
+
+        uploads = (~is_stored).sum() * traces_per_day * BLOCK_TOKENS / CHUNK_TOKENS
+        restores = is_restored.sum() * traces_per_day * BLOCK_TOKENS / CHUNK_TOKENS
+        saved = self._prefill_s[is_restored].sum() * traces_per_day * GPU_DOLLARS_PER_S
+        saved_without_limit = self._prefill_s[is_wanted].sum() * traces_per_day * GPU_DOLLARS_PER_S
         costs = {
             "storage_dollars": budget_bytes * DOLLARS_PER_BYTE_DAY,
             "upload_dollars": uploads * (PUT_DOLLARS + HEADS_PER_UPLOAD * GET_DOLLARS),
             "restore_dollars": restores * GETS_PER_RESTORE * GET_DOLLARS,
+            # Each catalog reads and rewrites the bucket's ownership record.
             "marker_dollars": DAY_S / TICK_S * (PUT_DOLLARS + GET_DOLLARS) / GPUS_PER_CATALOG,
         }
         figures = {

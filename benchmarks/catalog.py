@@ -1,6 +1,6 @@
 """Measure a catalog process with a large cache against local etcd and MinIO: lookups, publishing, collection, eviction.
 
-All records belong to one tenant, which is the worst case for memory. Only those that are evicted have objects.
+All records belong to one tenant, which is the worst case for memory. Only the records to be evicted have objects.
 """
 
 from __future__ import annotations
@@ -41,9 +41,9 @@ CHUNKS_PER_WORKER = 48
 CHUNKS_PER_CALL = (1, 16)
 """A worker sends the chunks that are ready, up to 16, so its calls grow when the catalog falls behind."""
 CHUNKS_PER_CONVERSATION = 250
+# The layer group of an 8B model, and the size of its object for one chunk.
 GROUP = "full-kv8-d128-bfloat16"
 OBJECT_BYTES = 33_560_912
-"""Those of an 8B model."""
 OWNER = hex_id(16)
 BATCH_KEYS = 1_000
 
@@ -142,7 +142,7 @@ async def count_chunks(setup: RunningCatalog) -> int:
 async def time_eviction(address: ServiceAddress, setup: RunningCatalog, count: int, remaining: int) -> dict[str, float]:
     """Time a catalog that has just started over its budget. It scans, and evicts `count` chunks to leave `remaining`.
 
-    One scan serves for evicting a quarter of the chunks, which is the share of it that the sustained rate includes.
+    One scan finds `QUEUED_FRACTION` of all chunks to evict, so the sustained rate spreads its time over that many.
     """
     started = time.perf_counter()
 

@@ -1,7 +1,7 @@
 """Measure how much checkpointing to SSD and a local MinIO slows down decode on one CPU thread.
 
 The prompts' checkpoints are held back until every lane is decoding, so that they overlap the measured steps. Two
-workers take turns: one without storage, and one with it.
+workers run alternately: one without storage, and one with it.
 """
 
 from __future__ import annotations
@@ -34,13 +34,13 @@ async def token_gaps_ms(worker: ModelWorker, prompts: list[list[int]], steps: in
     checkpointer = worker.storage.checkpointer
     held_back: list[CheckpointRange] = []
     with patch.object(checkpointer, "enqueue", held_back.append):
-        turns = [worker.submit(prompt, steps) for prompt in prompts]
-        await until(lambda: all(turn.output for turn in turns))
+        answers = [worker.submit(prompt, steps) for prompt in prompts]
+        await until(lambda: all(answer.output for answer in answers))
     for token_range in held_back:
         checkpointer.enqueue(token_range)
-    await asyncio.gather(*turns)
+    await asyncio.gather(*answers)
     await worker.wait_idle()
-    return [(later - earlier) * 1e3 for earlier, later in pairwise(turns[-1].token_times_s)]
+    return [(later - earlier) * 1e3 for earlier, later in pairwise(answers[-1].token_times_s)]
 
 
 async def measure(folder: Path, args: argparse.Namespace) -> dict[str, object]:

@@ -13,6 +13,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from typing import NamedTuple
 from unittest.mock import patch
 
 from benchmarks.support.report import spread, write_report
@@ -75,18 +76,28 @@ class _Handler(BaseHTTPRequestHandler):
         pass
 
 
-def policies(size_mib: int) -> dict[str, tuple[int, dict[str, int]]]:
-    """Return each policy's number of concurrent uploads, and its arguments for the tier."""
-    is_window = size_mib == STATE_MIB
-    layers = range(32 if is_window else size_mib)  # A layer adds 1 MiB to a chunk.
+class Policy(NamedTuple):
+    """The number of concurrent uploads, and the keyword arguments of `ObjectStoreTier`."""
+
+    concurrency: int
+    options: dict[str, int]
+
+
+def policies(size_mib: int) -> dict[str, Policy]:
+    """Return the policies for objects of this size, by name."""
+    is_recurrent_state = size_mib == STATE_MIB
+    layers = range(32 if is_recurrent_state else size_mib)  # A layer adds 1 MiB to a chunk.
     layout = Layout.from_layers([LayerSpec(index, None, 8, 128, "bfloat16") for index in layers])
     with patch("segue.service.machine.usable_cores", return_value=8):
         settings = storage_settings(WorkerSettings.model_validate({}), layout).checkpoint
-    uploads, few = (_STATES_AT_ONCE,) * 2 if is_window else (settings.upload_concurrency, settings.capture_threads)
+
+    default_uploads = _STATES_AT_ONCE if is_recurrent_state else settings.upload_concurrency
+    split_uploads = _STATES_AT_ONCE if is_recurrent_state else settings.capture_threads
+    small_parts = {"part_threads": 4 * split_uploads, "max_put_bytes": 16 * MIB, "part_bytes": 16 * MIB}
     return {
-        "parts": (few, {"part_threads": 4 * few, "max_put_bytes": 16 * MIB, "part_bytes": 16 * MIB}),
-        "single": (16, {"max_put_bytes": 5 << 30}),
-        "default": (uploads, {"part_threads": 4 * settings.upload_concurrency}),
+        "parts": Policy(split_uploads, small_parts),
+        "single": Policy(concurrency=16, options={"max_put_bytes": 5 << 30}),
+        "default": Policy(default_uploads, {"part_threads": 4 * settings.upload_concurrency}),
     }
 
 
@@ -120,7 +131,7 @@ def main() -> None:
             results[workload] = {
                 name: {
                     "seconds": spread(upload_s(sink, count, body, *policy) for _ in range(args.rounds)),
-                    "concurrency": policy[0],
+                    "concurrency": policy.concurrency,
                     "writes_per_object": len(sink.writes) / count,
                 }
                 for name, policy in policies(size_mib).items()

@@ -1,8 +1,8 @@
 """Compare one Segue worker on its native engine with vLLM and llama.cpp, through their HTTP APIs on the CPU.
 
-The servers start once and take turns on the same prompts. While one is measured, the others are stopped with SIGSTOP.
-docs/benchmarks.md describes the rows. The report is saved after each turn, and a run with the same settings replaces
-only the systems that it measures.
+The servers start once and get the same prompts. While one is measured, the others are stopped with SIGSTOP.
+docs/benchmarks.md describes the rows. The report is saved after each system's round, and a run with the same settings
+replaces only the systems that it measures. In this module, the peers are vLLM and llama.cpp.
 """
 
 from __future__ import annotations
@@ -144,7 +144,9 @@ async def start(
         (handle,) = cluster.workers.values()
         children = (cluster.etcd, cluster.s3, cluster.catalog, *cluster.routers, handle.child, cluster.ingress)
         return Server(Client(http, cluster.base_url, model), children, handle)
-    (port,), batch = free_ports(1), str(settings.peer_batch_tokens)
+
+    (port,) = free_ports(1)
+    batch = str(settings.peer_batch_tokens)
     if system == "vllm":
         worker = vllm_settings(settings.vllm_args) | worker | {"max_num_batched_tokens": batch}
         spec = plain_vllm(http, folder, model, WorkerSettings.model_validate(worker), port)
@@ -187,7 +189,7 @@ async def measure_round(server: Server, settings: Settings, text: PromptGenerato
 
 
 async def longest_gap_ms(client: Client, short_prompt: list[int], long_prompt: list[int]) -> float:
-    """Return the longest pause in a stream while another request is prefilled, and then cancel that stream."""
+    """Return the longest gap in a stream while another request is prefilled, and then cancel that stream."""
     arrivals_s: asyncio.Queue[float | None] = asyncio.Queue()
 
     async def next_arrival_s() -> float:
@@ -203,7 +205,8 @@ async def longest_gap_ms(client: Client, short_prompt: list[int], long_prompt: l
             client.complete(short_prompt, length, lambda stream: arrivals_s.put_nowait(stream.arrivals_s[-1]))
         )
         decode.add_done_callback(lambda _: arrivals_s.put_nowait(None))
-        times_s = [await next_arrival_s() for _ in range(4)][-1:]
+        first_arrivals_s = [await next_arrival_s() for _ in range(4)]
+        times_s = [first_arrivals_s[-1]]  # The stream is now decoding steadily.
         prefilled_s = (await client.complete(long_prompt, 1)).arrivals_s[0]
         while times_s[-1] <= prefilled_s:
             times_s.append(await next_arrival_s())
@@ -261,9 +264,13 @@ def versus(metric: Metric, medians: Mapping[str, float], system: str, peers: Seq
     """Compare a system's median with the best of the peers, if they were all measured."""
     if not medians.keys() >= {system, *peers}:
         return "not measured"
-    best = (max if metric.higher_is_better else min)(medians[peer] for peer in peers)
-    ratio = medians[system] / best
-    met = ratio >= metric.target if metric.higher_is_better else ratio <= metric.target
+    peer_medians = [medians[peer] for peer in peers]
+    if metric.higher_is_better:
+        ratio = medians[system] / max(peer_medians)
+        met = ratio >= metric.target
+    else:
+        ratio = medians[system] / min(peer_medians)
+        met = ratio <= metric.target
     return f"{ratio:.2f}x, {'met' if met else 'missed'}"
 
 

@@ -123,17 +123,21 @@ async def run_agent(ingress: Ingress, started: asyncio.Event, steps: Counter[str
     while True:
         step = request(1, ANSWER_TOKENS, tokens=tokens, output_start=len(tokens), tenant_salt=SALT)
         route = (await ingress.submit(step)).route
-        while not isinstance(end := ingress.codec.decode(await route.receive()), CompletedDelivery | ErrorDelivery):
+        while True:
+            delivery = ingress.codec.decode(await route.receive())
             started.set()
-        started.set()
-        steps["completed" if isinstance(end, CompletedDelivery) and end.served.attempts == 1 else "disturbed"] += 1
+            if isinstance(delivery, CompletedDelivery | ErrorDelivery):
+                break
+
+        took_one_attempt = isinstance(delivery, CompletedDelivery) and delivery.served.attempts == 1
+        steps["completed" if took_one_attempt else "disturbed"] += 1
         tokens += random_tokens(STEP_TOKENS)
 
 
 async def measure(
     router: RouterProcess, ingress: Ingress, sent: Counter[str], args: argparse.Namespace
 ) -> dict[str, float]:
-    """Run the phases on a router that has just become ready."""
+    """Run the phases on a router that has just become ready. `sent` counts the workers' heartbeats and snapshots."""
     results = {"workers_known_when_ready": await router.metric("workers")}
     await until(lambda: router.metric("workers"), args.workers)
     results["start_cpu_s"] = router.cpu_s()
@@ -154,7 +158,8 @@ async def measure(
     async with asyncio.TaskGroup() as tasks:
         agents = []
         for _ in range(args.agents):  # A first step is all new, and costs the workers' shared event loop much more.
-            agents.append(tasks.create_task(run_agent(ingress, started := asyncio.Event(), steps)))
+            started = asyncio.Event()
+            agents.append(tasks.create_task(run_agent(ingress, started, steps)))
             await asyncio.wait_for(started.wait(), TIMEOUT_S)
         await asyncio.sleep(SETTLE_S)
         before = steps.total()
@@ -187,10 +192,11 @@ async def run(args: argparse.Namespace) -> dict[str, float]:
         progress(f"filling the caches of {args.workers} workers")
         workers = []
         for number in range(args.workers):
-            workers.append(worker := await stack.enter_async_context(light_worker(f"w{number:03}", sent)))
+            worker = await stack.enter_async_context(light_worker(f"w{number:03}", sent))
+            workers.append(worker)
             endpoint = worker.observer.endpoint()
             catalog.endpoints[endpoint.worker] = cast(registration_pb2.Endpoint, to_proto(endpoint))
-            gc.freeze()  # A collection that scanned all these caches would silence the fleet for seconds.
+            gc.freeze()  # A collection that scanned all these caches would stop all heartbeats for seconds.
         catalog.names["m"] = [cast(registration_pb2.Model, to_proto(worker.observer.info.model))]
         tasks = await stack.enter_async_context(asyncio.TaskGroup())
         for worker in workers:

@@ -1,4 +1,4 @@
-"""Compare the vLLM engine with stock vLLM on the paper GPU of tests/support/paper_gpu.
+"""Compare the vLLM engine with stock vLLM on tests/support/paper_gpu, a stand-in for GPUs that runs no kernel.
 
 Both sides run vLLM's real scheduler on the KV cache that vLLM lays out for full-size models, and Segue's side is a real
 worker. **No figure is measured on a GPU.** Counts of tokens, bytes and conversations are exact for the
@@ -17,7 +17,7 @@ from contextlib import AbstractAsyncContextManager
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from benchmarks.support.cpu import cpu_seconds
 from benchmarks.support.report import progress, spread, write_report
@@ -112,11 +112,15 @@ async def small_gpu(folder: Path, _rounds: int) -> Figures:
     }
 
 
-async def step_cpu_ms(server: Server, tokens: int, requests: Awaitable[object]) -> tuple[float, float]:
-    """Await requests for that many tokens, and return the CPU time for a token of each stream.
+class StepCpu(NamedTuple):
+    """The CPU time for one token of each of `STREAMS` streams."""
 
-    The first time is that of the engine core's process, and the second that of this one.
-    """
+    core_ms: float  # In the process of vLLM's engine core.
+    driver_ms: float  # In this process, which has the clients and Segue's worker.
+
+
+async def step_cpu_ms(server: Server, tokens: int, requests: Awaitable[object]) -> StepCpu:
+    """Await requests that generate `tokens` tokens in all, and return their CPU times."""
     marks = []
     first = server.gpu.totals["generated_tokens"]
 
@@ -132,10 +136,10 @@ async def step_cpu_ms(server: Server, tokens: int, requests: Awaitable[object]) 
     if isinstance(server, servers.Segue):
         await server.wait_idle()
     generated, core_s, driver_s = (last - first for first, last in zip(marks[0], marks[-1], strict=True))
-    return core_s / generated * STREAMS * 1e3, driver_s / generated * STREAMS * 1e3
+    return StepCpu(core_ms=core_s / generated * STREAMS * 1e3, driver_ms=driver_s / generated * STREAMS * 1e3)
 
 
-async def decoding_cpu_ms(server: Server, source: random.Random, grammar: str = "") -> tuple[float, float]:
+async def decoding_cpu_ms(server: Server, source: random.Random, grammar: str = "") -> StepCpu:
     """Measure streams that start together, and are too short to complete a chunk."""
     # The first tokens are special ones, which a grammar forbids, so the limit ends these answers.
     prompts = [workloads.text(20, source, answer_tokens=10_000) for _ in range(STREAMS)]
@@ -143,7 +147,7 @@ async def decoding_cpu_ms(server: Server, source: random.Random, grammar: str = 
     return await step_cpu_ms(server, STREAMS * STREAM_TOKENS, asyncio.gather(*answers))
 
 
-async def serving_cpu_ms(server: Server, source: random.Random) -> tuple[float, float]:
+async def serving_cpu_ms(server: Server, source: random.Random) -> StepCpu:
     """Measure streams that end and are replaced, with prompts of about 1,000 tokens whose chunks Segue captures."""
     prompts = workloads.random_prompts(3 * STREAMS, (500, 1_500), ARRIVING_ANSWER_TOKENS, source)
     tokens = sum(prompt[-1] - servers.STOP_TOKEN for prompt in prompts)
@@ -151,11 +155,11 @@ async def serving_cpu_ms(server: Server, source: random.Random) -> tuple[float, 
 
 
 async def cpu(folder: Path, rounds: int) -> Figures:
-    """Measure CPU time on both sides in turns. Segue captures its KV cache, but the bytes would be the GPU's work."""
+    """Measure CPU time on both sides alternately. Segue captures its KV cache, but a GPU would move the bytes."""
     family = families.QWEN3_8B
     results = {}
     family.write(folder, full_vocabulary=True)
-    measures: dict[str, Callable[[Server, random.Random], Awaitable[tuple[float, float]]]] = {
+    measures: dict[str, Callable[[Server, random.Random], Awaitable[StepCpu]]] = {
         "serving": serving_cpu_ms,
         "decoding": decoding_cpu_ms,
         "grammars": partial(decoding_cpu_ms, grammar=GRAMMAR),
@@ -172,12 +176,12 @@ async def cpu(folder: Path, rounds: int) -> Figures:
                 times.append([await measure(server, random.Random(seed)) for server in (segue, stock)])
             results[name] = {
                 "captured_objects": len(segue.store.objects) - objects_before,
-                "segue_host_ms": spread(host for (host, _), _ in times),
+                "segue_host_ms": spread(ours.core_ms for ours, _ in times),
                 # Stock's counterpart of the worker is its API server, which does not run here.
-                "segue_worker_ms": spread(worker for (_, worker), _ in times),
-                "stock_core_ms": spread(core for _, (core, _) in times),
-                "host_ratio": spread(host / core for (host, _), (core, _) in times),
-                "host_and_worker_ratio": spread(sum(ours) / core for ours, (core, _) in times),
+                "segue_worker_ms": spread(ours.driver_ms for ours, _ in times),
+                "stock_core_ms": spread(theirs.core_ms for _, theirs in times),
+                "host_ratio": spread(ours.core_ms / theirs.core_ms for ours, theirs in times),
+                "host_and_worker_ratio": spread(sum(ours) / theirs.core_ms for ours, theirs in times),
             }
     return results
 

@@ -13,9 +13,9 @@ network: `slow`, `hybrid`, `mla`, `four` (workers) or `backlog` (the fault direc
 each worker has four agents with 65,000 tokens on the hybrid shape, and the drain has 90 s. `vllm-drain` runs real vLLM
 on the CPU, with a 135M model and one stream of 1,500 tokens.
 
-A gap is given in the stream's normal token times, which is its median gap before the fault. Recomputed tokens are all
-that the survivors' engines prefill after the fault, against the prompts of the lost worker. The report keeps the
-earlier results of the scenarios that a call does not run.
+A gap is given as a multiple of the stream's median gap before the fault. Recomputed tokens are the tokens that the
+survivors' engines prefill after the fault, as a percentage of the lost worker's prompts. The report keeps the earlier
+results of the scenarios that a call does not run.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ KILL = Scenario(Fault.KILL)
 SILENCE = Scenario(Fault.SILENCE)
 RECOMPUTE = Scenario(Fault.KILL, restores=False)
 AGENTS = Scenario(Fault.DRAIN, shape="hybrid", prompts=(65_000,) * 4, agents=True, grace_s=90)
-HYBRID_PROMPTS = (30_000, 45_000, 100_000)  # A survivor must have room for twice these.
+HYBRID_PROMPTS = (30_000, 45_000, 100_000)  # A survivor must have the capacity for twice these.
 
 SCENARIOS = {
     "drain": DRAIN,
@@ -82,7 +82,7 @@ REFERENCES = {
     "four-kill": "four-recompute",
     "backlog-kill": "recompute",
 }
-"""The scenario with whose longest gap a scenario's own is compared."""
+"""For each of these scenarios, the table compares its longest gap with that of the other scenario."""
 
 _STATE_FOLDER = "/dev/shm"  # A disk would add its own delays to the assumed ones.
 _VLLM_SETTINGS = {"kv_cache_bytes": "224MiB", "ram_bytes": "400MiB", "max_context": "4096", "threads": "1"}
@@ -136,7 +136,7 @@ async def measure_batch(batch: Sequence[tuple[str, int]], *, details: bool) -> l
 
 
 def batches(names: Sequence[str], runs: int, parallel: int) -> Iterator[list[tuple[str, int]]]:
-    """Group the runs that take place together. Those with agents take longest, and real vLLM needs the machine."""
+    """Group the runs that take place together. Runs with agents take longest, and real vLLM needs the machine."""
     streams = [name for name in names if SCENARIOS[name].shape and not SCENARIOS[name].agents]
     agents = [name for name in names if SCENARIOS[name].agents]
     on_vllm = [name for name in names if not SCENARIOS[name].shape]

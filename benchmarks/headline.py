@@ -1,9 +1,9 @@
 """Compare Segue with vLLM behind vllm-router, on agents whose histories grow with every step, served by two nodes.
 
 Every system gets the same requests, cores and device KV cache. Segue and LMCache also get the same RAM on each node,
-and a MinIO. Each system starts once, and is stopped with SIGSTOP while another one has its turn. docs/benchmarks.md
-describes the method. The report is saved after every turn, and a run with the same settings replaces only the systems
-and conditions that it measures.
+and a MinIO. Each system starts once, and is stopped with SIGSTOP while another one is measured. docs/benchmarks.md
+describes the method. The report is saved after each system's round, and a run with the same settings replaces only the
+systems and conditions that it measures.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import httpx2
 from matplotlib.figure import Figure
@@ -65,11 +65,11 @@ class Settings:
     vllm_args: str = ""  # For all three systems that run vLLM, which is eager unless these say --no-enforce-eager.
     system_tokens: int = 384
     task_tokens: int = 800  # Must exceed `system_tokens`, or vllm-router sends all agents to one node.
-    tool_tokens: int = 32  # This and the pause are means. Each is drawn from half to one and a half times its mean.
-    pause_s: float = 0.4
+    tool_tokens: int = 32  # This and `pause_s` are means. Each is drawn from half to one and a half times its mean.
+    pause_s: float = 0.4  # The time that an agent's tool takes.
     answer_tokens: int = 16
     agents: int = 4
-    # When steady, the systems differ by less than a shared machine's speed drifts, so they take several turns.
+    # When steady, the systems differ by less than a shared machine's speed drifts, so they run several rounds.
     steady_rounds: int = 4
     steady_steps: int = 4
     overflow_agents: int = 12  # Their histories grow from 1.4 to 1.5 times the KV cache of both nodes.
@@ -102,22 +102,32 @@ class Step:
     @property
     def ttft_ms(self) -> float:
         """The wait for the first token. A resumed stream counts its longest wait, as a retry counts its own."""
-        times_s = [self.stream.sent_s, *self.stream.arrivals_s[: None if self.attempts[1:] else 1]]
+        was_resumed = len(self.attempts) > 1
+        arrivals_s = self.stream.arrivals_s if was_resumed else self.stream.arrivals_s[:1]
+        times_s = [self.stream.sent_s, *arrivals_s]
         return max(later - earlier for earlier, later in itertools.pairwise(times_s)) * 1e3
 
     @property
     def recomputed_tokens(self) -> int:
         """Tokens that were prefilled although the system had seen them before."""
-        missed = self.stream.usage["prompt_tokens"] - self.stream.cached_tokens - (0 if self.broke else self.new_tokens)
+        unseen_tokens = 0 if self.broke else self.new_tokens  # The broken request had already sent the new tokens.
+        missed = self.stream.usage["prompt_tokens"] - self.stream.cached_tokens - unseen_tokens
         return max(0, missed) + sum(resume["computed_tokens"] for resume in self.attempts[1:])
 
 
-Script = list[tuple[Agent, float, str]]
-"""The steps to run: the agent, the seconds that its tool takes, and the tool's result."""
+class PlannedStep(NamedTuple):
+    """A step that has yet to run: an agent waits for its tool, and then sends the tool's result."""
+
+    agent: Agent
+    tool_s: float
+    tool_result: str
+
+
+Script = list[PlannedStep]
 
 
 class Workload:
-    """Drives one system. The seeds give every system the same texts, pauses and order."""
+    """Drives one system. The seeds give every system the same texts, delays and order."""
 
     def __init__(self, settings: Settings, folder: Path, fleet: Fleet, client: Client) -> None:
         self._settings = settings
@@ -138,7 +148,9 @@ class Workload:
             if condition == "node_loss":
                 self._agents = []  # Each history must be in the KV cache of one node, and only there.
             await self._open_agents(settings.overflow_agents if condition == "overflow" else settings.agents)
-            self._steps, before = [], await self._fleet.counters()
+
+            before = await self._fleet.counters()
+            self._steps = []
             if condition == "node_loss":
                 await self._lose_node()
             else:
@@ -179,19 +191,19 @@ class Workload:
         rng = self._rng
         order = [agent for _ in range(steps) for agent in rng.sample(self._agents, len(self._agents))]
         results = [self._passage(round(settings.tool_tokens * rng.uniform(0.5, 1.5))) for _ in order]
-        return list(zip(order, [settings.pause_s * rng.uniform(0.5, 1.5) for _ in order], results, strict=True))
+        tool_times_s = [settings.pause_s * rng.uniform(0.5, 1.5) for _ in order]
+        return [PlannedStep(*parts) for parts in zip(order, tool_times_s, results, strict=True)]
 
     async def _run(self, script: Script, clients: int, on_token: OnToken | None = None) -> None:
         """Run the script with at most `clients` agents active. Each client takes the next step of an idle agent."""
 
         async def run_client() -> None:
-            while entry := next((entry for entry in script if not entry[0].is_active), None):
-                script.remove(entry)
-                agent, pause_s, result = entry
-                agent.is_active = True
-                await asyncio.sleep(pause_s)
-                await self._step(agent, f"\n\nTool:{result}\n\nAgent:", on_token)
-                agent.is_active = False
+            while planned := next((step for step in script if not step.agent.is_active), None):
+                script.remove(planned)
+                planned.agent.is_active = True
+                await asyncio.sleep(planned.tool_s)
+                await self._step(planned.agent, f"\n\nTool:{planned.tool_result}\n\nAgent:", on_token)
+                planned.agent.is_active = False
 
         async with asyncio.TaskGroup() as tasks:
             for _ in range(clients):
@@ -211,7 +223,7 @@ class Workload:
 
 
 def summarize(steps: Sequence[Step], paths: Counter[str]) -> Summary:
-    """Summarize a round. Throughput is over the time that agents waited for answers, so pauses do not dilute it."""
+    """Summarize a round. Throughput is over the time that agents waited for answers, without their tools' time."""
     for attempt in (attempt for step in steps for attempt in step.attempts):
         paths[f"requests_on_{attempt['worker']}"] += 1
         paths.update({f"tokens_from_{tier}": part["tokens"] for tier, part in attempt["restored_by_tier"].items()})
@@ -249,7 +261,8 @@ def failed_checks(system: str, condition: str, summary: Summary) -> list[str]:
     else:
         claims = {"histories were restored from S3": paths["tokens_from_object"] > 0}
     interrupted = summary["broken_streams"] + summary["resumed_streams"]
-    claims["only a lost node interrupted a stream"] = interrupted == (condition == "node_loss")
+    expected_interruptions = 1 if condition == "node_loss" else 0
+    claims["only a lost node interrupted a stream"] = interrupted == expected_interruptions
     return [claim for claim, holds in claims.items() if not holds]
 
 
@@ -281,7 +294,7 @@ async def start(system: str, settings: Settings, http: httpx2.AsyncClient) -> As
 
 
 async def measure(systems: Sequence[str], conditions: Sequence[str], settings: Settings, results: Results) -> list[str]:
-    """Add the systems' rounds to `results`, and return the problems. A system that fails takes no further turns.
+    """Add the systems' rounds to `results`, and return the problems. A system that fails runs no further rounds.
 
     Any error counts as that system's failure, because the others' rounds take minutes and can only be compared within
     one run. Its traceback is printed, and the benchmark exits with an error.
@@ -308,7 +321,8 @@ async def measure(systems: Sequence[str], conditions: Sequence[str], settings: S
                     problems.append(f"{system} failed in {condition}")
                     del workloads[system]
                     continue
-                summary["failed_checks"] = failed = failed_checks(system, condition, summary)
+                failed = failed_checks(system, condition, summary)
+                summary["failed_checks"] = failed
                 problems += [f"{system}, {condition}: it is not true that {claim}" for claim in failed]
                 results[system].setdefault(condition, []).append(summary)
                 save_report("headline", {"settings": asdict(settings), "systems": results})
@@ -352,7 +366,12 @@ def show(settings: Settings, results: Results) -> None:
         for system in SYSTEMS:
             if condition in results.get(system, {}):
                 print(table_row(system, condition, results), flush=True)
-    losses = {name: rounds for system, name in SYSTEMS.items() if (rounds := results.get(system, {}).get("node_loss"))}
+
+    losses = {}
+    for system, name in SYSTEMS.items():
+        rounds = results.get(system, {}).get("node_loss")
+        if rounds:
+            losses[name] = rounds
     if losses:
         plot_node_loss(settings, losses)
 

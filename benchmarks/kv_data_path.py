@@ -8,8 +8,8 @@ This process holds a worker's real storage, with default threads, around one eng
 
 The peer is another worker process, which serves from its RAM. The catalog, etcd and MinIO run locally. A capture is
 timed from the checkpointer's `enqueue` until every chunk is hashed and in RAM. A restore is timed from the engine's
-`reserve` to its `finish_load`. Each row runs alone, so nothing is written behind it. It takes turns with its baseline,
-after one round of warm-up.
+`reserve` to its `finish_load`. Each kind of transfer is a row of the results. A row runs without background writes,
+and alternates with its baseline, after one round of warm-up.
 
 With `--tls`, the workers use mutual TLS and MinIO serves HTTPS. The peer's baseline stays unencrypted.
 """
@@ -281,13 +281,15 @@ class Rig:
             await self._restore("ram_restore", Tier.RAM, baselines.copy)
 
     async def _restore(self, row: str, tier: Tier, baseline: Callable[[], None]) -> None:
-        chain = [
-            ChunkEntry(
-                Chunk(part.hash, part.parent, part.start, part.end, receipts=(receipt,) * (tier is Tier.OBJECT)),
-                (Replica(PEER, receipt.group),) * (tier is Tier.PEER),
-            )
-            for part, receipt in zip(self._ranges, self._receipts, strict=True)
-        ]
+        """Time one restore of the whole prompt from `tier`, and then its baseline."""
+        # The chain names a remote copy only in that tier, so that the restore cannot choose another.
+        chain = []
+        for part, receipt in zip(self._ranges, self._receipts, strict=True):
+            receipts = (receipt,) if tier is Tier.OBJECT else ()
+            replicas = (Replica(PEER, receipt.group),) if tier is Tier.PEER else ()
+            chunk = Chunk(part.hash, part.parent, part.start, part.end, receipts=receipts)
+            chain.append(ChunkEntry(chunk, replicas))
+
         engine = self.engine
         last = self._ranges[-1]
         assignment = next(self._assignments)
@@ -384,7 +386,8 @@ async def open_rig(name: str, chunks: int, scratch: Path, services: Services, st
     if isinstance(engine, VllmEngine):
         pids["vllm"] = [engine.process.pid, *descendants(engine.process.pid)]
         copy_threads = COPY_THREADS
-    (files := scratch / "bare").mkdir()
+    files = scratch / "bare"
+    files.mkdir()
     copy_threads = min(copy_threads, settings.restore.concurrent_loads)
     baselines = Baselines(chunks, CHUNK_BYTES, settings, copy_threads, files, services.minio, settings.s3.ca_file)
     return Rig(engine, storage, settings, baselines, Meter(pids), chunks)
@@ -425,7 +428,7 @@ async def measure_engine(name: str, args: argparse.Namespace, scratch: Path, ser
         rig = await open_rig(name, args.chunks, scratch, services, stack)
         await repeat(rig.prefill, 1)
         await repeat(rig.capture)
-        # The engine has no part in a store, so only the first one measures them.
+        # Writes to the SSD and to S3 do not involve the engine, so they are measured only with the first engine.
         is_first = name == args.engines[0]
         for store in (rig.store_on_ssd, rig.store_in_s3):
             await repeat(store, args.rounds + 1 if is_first else 1)
@@ -475,7 +478,7 @@ def table(results: dict[str, dict[str, Any]]) -> Iterator[str]:
 
     yield "| Transfer | Engine | GB/s | Baseline, GB/s | Ratio | CPU s/GB | Baseline, CPU s/GB | Host copies |"
     yield "|---" * 8 + "|"
-    rows = [(row, engine, of[row]) for row in HOST_COPIES for engine, of in results.items() if row in of]
+    rows = [(row, engine, by_row[row]) for row in HOST_COPIES for engine, by_row in results.items() if row in by_row]
     for row, engine, own in rows:
         bare = own["baseline"]
         speeds = map(ranged, (own["gb_per_s"], bare["gb_per_s"], bare["ratio"]))

@@ -75,12 +75,13 @@ class Clients:
     async def open_loop(self, tenant: str, gaps_s: Iterator[float], duration_s: float) -> list[Request]:
         """Send requests at the given intervals. A late request does not delay the following ones."""
         start = time.monotonic()
-        offset_s = 0.0
+        offset_s = next(gaps_s)
         sending = []
         async with asyncio.TaskGroup() as tasks:
-            while (offset_s := offset_s + next(gaps_s)) < duration_s:
+            while offset_s < duration_s:
                 await asyncio.sleep(start + offset_s - time.monotonic())
                 sending.append(tasks.create_task(self._send(tenant)))
+                offset_s += next(gaps_s)
         return [task.result() for task in sending]
 
     async def closed_loop(self, tenant: str, clients: int, duration_s: float) -> list[Request]:

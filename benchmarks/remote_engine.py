@@ -1,5 +1,8 @@
 """Measure what the remote engine costs: a resumed answer, one redraw after a long prompt, and a relayed token.
 
+The server cannot resume a grammar, so the worker checks a resumed answer's tokens itself. If the server samples a token
+that the grammar forbids, the worker requests that token again, which is a redraw.
+
 All parts call the real engine as a worker does. A proxy counts requests and bytes on the wire.
 
 - `resume` runs a real `vllm serve` in float32 with one thread. Each greedy answer is generated undisturbed, and then
@@ -253,7 +256,9 @@ async def measure_resume(args: argparse.Namespace) -> dict[str, object]:
 def forbidding_request(base: GenerationRequest, tokenizer: Tokenizer, mask: str) -> GenerationRequest:
     """Return a resumed request whose most likely token is always a line feed, which no JSON string may contain."""
     schema, allowed_text = MASKS[mask]
-    (quote,), (allowed,), (forbidden,) = (tokenizer.encode(text).ids for text in ('"', allowed_text, "\n"))
+    (quote,) = tokenizer.encode('"').ids
+    (allowed,) = tokenizer.encode(allowed_text).ids
+    (forbidden,) = tokenizer.encode("\n").ids
     bias = tuple(sorted({forbidden: 100.0, allowed: 50.0}.items()))
     sampling = Sampling(grammar=json_grammar(schema), logit_bias=bias)
     earlier_output = [quote, allowed]

@@ -116,7 +116,7 @@ def _heartbeat(worker: str, resident: Sequence[Resident], on_ssd: Sequence[int],
 
 
 def main() -> None:
-    """Measure the fleet sizes in turns and write the report."""
+    """Measure every fleet size in each round, and write the report."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--workers", type=int, nargs="+", default=[8, 100, 1_000])
     parser.add_argument("--prompts", type=int, default=8)

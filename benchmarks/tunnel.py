@@ -134,7 +134,7 @@ async def measure(client: BareClient | TunnelClient, payloads: int) -> dict[str,
 
 
 async def run(rounds: int, payloads: int) -> None:
-    """Start the server process and measure the variants in turns, after one warm-up round."""
+    """Start the server process and measure every variant in each round, after one warm-up round."""
     async with AsyncExitStack() as stack:
         pipe = asyncio.subprocess.PIPE
         server = await asyncio.create_subprocess_exec(

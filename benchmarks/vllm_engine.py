@@ -1,6 +1,6 @@
 """Compare a Segue cluster on the vLLM engine with plain `vllm serve`, through their HTTP APIs.
 
-Both servers get the same interpreter, engine arguments, threads and prompts, and they take turns. Segue checkpoints to
+Both servers get the same interpreter, engine arguments, threads and prompts, and run alternately. Segue checkpoints to
 RAM, SSD and a local MinIO throughout.
 
 - Decode throughput counts the tokens that arrive while every stream of a batch is decoding. Each answer completes a

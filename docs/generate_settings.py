@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable, Iterator
 from pathlib import Path
+from typing import NamedTuple
 
 from segue.service.settings import SHARED_SETTINGS, ServiceSettings, describe_default, is_secret, is_table, table_keys
 from segue_catalog.settings import CatalogSettings
@@ -34,6 +35,14 @@ For example, the router's `log_level` is the flag `--log-level`, the variable `S
 [Tune](tune.md) says which setting to change for which symptom."""
 
 
+class _Row(NamedTuple):
+    """The cells of one setting's row, in Markdown."""
+
+    setting: str
+    default: str
+    description: str
+
+
 def render() -> str:
     """Return the text of the settings reference."""
     blocks = [INTRODUCTION]
@@ -43,31 +52,46 @@ def render() -> str:
 
 
 def _section(settings: type[ServiceSettings]) -> Iterator[str]:
+    """Yield the headings and tables of one service, or of all services for the base class."""
     yield f"## {settings.service.capitalize() or 'All services'}"
-    inherited = {_row(ServiceSettings, name) for name in ServiceSettings.model_fields} if settings.service else set()
+
+    # A service repeats a common setting only if it changes the default or the description.
+    inherited = set()
+    if settings.service:
+        inherited = {_row(ServiceSettings, name) for name in ServiceSettings.model_fields}
     for group, names in settings.groups().items():
-        rows = [row for name in names if (row := _row(settings, name)) not in inherited]
-        if rows:
+        all_rows = [_row(settings, name) for name in names]
+        own_rows = [row for row in all_rows if row not in inherited]
+        if own_rows:
             yield f"### {group.title}"
-            yield _table(rows)
+            yield _table(own_rows)
+
+    # A nested TOML table, such as [router.pool], gets a section of its own.
     for name, field in settings.model_fields.items():
         if is_table(field):
             yield f"### `[{settings.service}.{name}]`"
             yield f"{str(field.description).rstrip('.')}. These keys have no flags or environment variables."
             yield _table(
-                (f"`{key}`", f"`{json.dumps(schema.get('default'))}`", schema["description"])
+                _Row(f"`{key}`", f"`{json.dumps(schema.get('default'))}`", schema["description"])
                 for key, schema in table_keys(field).items()
             )
 
 
-def _row(settings: type[ServiceSettings], name: str) -> tuple[str, str, str]:
+def _row(settings: type[ServiceSettings], name: str) -> _Row:
     field = settings.model_fields[name]
-    label = f"`{name}`" + (" *shared*" if name in SHARED_SETTINGS else "") + (" *secret*" if is_secret(field) else "")
+    label = f"`{name}`"
+    if name in SHARED_SETTINGS:
+        label += " *shared*"
+    if is_secret(field):
+        label += " *secret*"
+
     default = describe_default(field).removeprefix("default: ").replace(f"{Path.home()}/", "~/")
-    return label, default if default in ("required", "none") else f"`{default}`", str(field.description)
+    if default not in ("required", "none"):
+        default = f"`{default}`"
+    return _Row(label, default, str(field.description))
 
 
-def _table(rows: Iterable[tuple[str, str, str]]) -> str:
+def _table(rows: Iterable[_Row]) -> str:
     lines = ["| Setting | Default | Description |", "|---|---|---|"]
     lines += ("| " + " | ".join(cell.replace("|", r"\|") for cell in row) + " |" for row in rows)
     return "\n".join(lines)

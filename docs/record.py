@@ -29,7 +29,10 @@ PICTURE = DOCS / "images" / "failover.svg"
 DOCUMENT = DOCS.parent / "cli" / "segue_cli" / "demo" / "text.txt"
 COLUMNS = 106
 ROWS = 29
-CHAT, TOP, SHELL = "%0", "%1", "%2"  # tmux numbers its panes in the order of their creation.
+# The ids of the three panes. tmux numbers them in the order of their creation.
+CHAT = "%0"
+TOP = "%1"
+SHELL = "%2"
 FIRST_QUESTION = "Where is the lighthouse? Answer in one sentence."
 SECOND_QUESTION = "Tell the story of the clock in one paragraph."
 TIMEOUT_S = 300.0
@@ -90,16 +93,20 @@ class Terminal:
         self.tmux("send-keys", "-t", pane, "-l", f"{text}\r")
 
     def wait_for(self, pane: str, pattern: str) -> re.Match[str]:
+        """Wait until a pane's text, including its scrollback, matches. Raises `RuntimeError` if it does not."""
         deadline = time.monotonic() + TIMEOUT_S
-        while not (match := re.search(pattern, text := self.tmux("capture-pane", "-p", "-J", "-S-", "-t", pane), re.S)):
+        while True:
+            text = self.tmux("capture-pane", "-p", "-J", "-S-", "-t", pane)
+            match = re.search(pattern, text, re.S)
+            if match:
+                return match
             if time.monotonic() > deadline or "[failed" in text:
                 raise RuntimeError(f"expected {pattern!r}, but the terminal shows:\n{text}")
             time.sleep(0.2)
-        return match
 
 
 def record(terminal: Terminal, pids: dict[str, int | None], termtosvg: Path) -> None:
-    """Hold a first turn, record the second one with the kill, and write the picture."""
+    """Run a conversation's first turn, record the second turn with the kill, and write the picture."""
     shutil.copy(DOCUMENT, terminal.folder / "logbook.txt")
     terminal.enter(TOP, "segue top")
     terminal.enter(CHAT, 'segue chat --temperature 0 --system "$(cat logbook.txt)"')
@@ -125,6 +132,7 @@ def record(terminal: Terminal, pids: dict[str, int | None], termtosvg: Path) -> 
         finally:
             terminal.tmux("detach-client", "-s", "0")
         recorder.wait(TIMEOUT_S)
+    # The chat's status line must name the victim, and then another worker that restored its KV cache from S3.
     if not re.fullmatch(rf"\[{victim} [^→]*→ (?!{victim})worker-\d · tier object · [1-9]\d* cached[^→]*", status):
         raise RuntimeError(f"the answer did not move from {victim} to another worker through S3: {status}")
 

@@ -28,12 +28,15 @@ def stage(root: Path, output: Path) -> None:
     docs = root / "docs"
     config = (docs / "zensical.toml").read_text()
     pages = {path.relative_to(docs).as_posix() for path in docs.rglob("*.md")}
-    differing = pages ^ {name for name in re.findall(r'"(\S+\.md)"', config) if not name.startswith("repository/")}
+    in_navigation = {name for name in re.findall(r'"(\S+\.md)"', config) if not name.startswith("repository/")}
+    differing = pages ^ in_navigation
     if differing:
         raise ValueError(f"{', '.join(sorted(differing))}: `nav` in docs/zensical.toml must list each page in docs/")
+
     shutil.rmtree(output, ignore_errors=True)
     output.mkdir(parents=True)
     (output / "zensical.toml").write_text(config)
+
     sources = [*docs.rglob("*.md"), *root.glob("*.md"), docs / "site.css"]
     for source in sources:  # The list grows with the files that its pages link to.
         copy = output / "pages" / _site_path(root, source)
@@ -50,6 +53,7 @@ def stage(root: Path, output: Path) -> None:
 
 
 def _site_path(root: Path, source: Path) -> str:
+    """Return where a file or folder goes on the site. Anything but a page or a picture becomes a listing."""
     if source.is_relative_to(root / "docs") and source.suffix in {".md", ".css", *_PICTURES}:
         return source.relative_to(root / "docs").as_posix()
     # The generator skips names that begin with a dot.

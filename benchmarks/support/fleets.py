@@ -202,8 +202,8 @@ async def vllm_fleet(
                 await fleet.supervisor.start(minio)
             ports = free_ports(2 * NODES)
             for port, lmcache_port in zip(ports[:NODES], ports[NODES:], strict=True):
-                # The router has the workers tokenize each prompt. Without that endpoint, it routes by load alone.
                 specs = []
+                # The router has the workers tokenize each prompt. Without that endpoint, it routes by load alone.
                 arguments = ["--enable-scale-out"]
                 if lmcache:
                     server, connector = lmcache_server(lmcache_port, worker.ram_bytes or 0, store)

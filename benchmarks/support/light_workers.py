@@ -121,7 +121,7 @@ async def keep_busy(worker: Worker) -> None:
 @asynccontextmanager
 async def light_worker(name: str, sent: Counter[str]) -> AsyncIterator[Worker]:
     """Run a worker with full caches on a loopback port. `sent` counts its heartbeats and snapshots."""
-    # With this context, any running request leaves too little room for the largest one, as on a saturated GPU.
+    # With this context, any running request leaves too little capacity for the largest one, as on a saturated GPU.
     settings = WorkerSettings.model_validate(
         {
             "engine": "echo",

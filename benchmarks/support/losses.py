@@ -1,4 +1,4 @@
-"""One run of the `handover` benchmark: load a fresh cluster, lose its first worker, and measure what clients see."""
+"""One run of the `handover` benchmark: load a fresh cluster, lose its first worker, and measure the clients' gaps."""
 
 from __future__ import annotations
 
@@ -38,8 +38,8 @@ MIN_STEADINESS = 0.5
 """The least ratio of a stream's median to its mean token time before the fault. A busy machine delivers bursts."""
 TURN_INPUT_TOKENS = 700
 TURN_OUTPUT_TOKENS = 216
-MAX_PAUSE_S = 15.0
-"""An agent pauses between its turns for at least a third of this."""
+MAX_IDLE_S = 15.0
+"""The longest time between two turns of an agent. The shortest is a third of this."""
 AGENTS_WATCH_S = 45.0
 """Agents are watched for this long after the fault, or until each has had a turn on another worker."""
 
@@ -87,13 +87,14 @@ class Scenario:
 
 @dataclass
 class Conversation:
-    """A prompt that was computed on the worker `home`, and those of its answers that have begun."""
+    """A prompt that was computed on the worker `home`, and its answers that have begun."""
 
     home: WorkerHandle
     tokens: list[int]
     answers: list[Stream] = field(default_factory=list)
 
     def note(self, stream: Stream) -> None:
+        """Add a stream to `answers` at its first token. The client calls this whenever tokens arrive."""
         if not self.answers or self.answers[-1] is not stream:
             self.answers.append(stream)
 
@@ -179,12 +180,12 @@ class Run(ABC):
     async def _prefill(self) -> None:
         """Compute each prompt on its worker, and wait until the router knows where they are."""
 
-        async def prefill_in_turn(worker: WorkerHandle) -> None:
+        async def prefill_one_by_one(worker: WorkerHandle) -> None:
             for conversation in self._conversations:
                 if conversation.home is worker:
                     await prefill_on(self._cluster, worker, conversation.tokens)
 
-        await asyncio.gather(*map(prefill_in_turn, self._cluster.workers.values()))
+        await asyncio.gather(*map(prefill_one_by_one, self._cluster.workers.values()))
         async with aclosing(AdminClient(self._cluster, self._client.model)) as admin:
             for conversation in self._conversations:
                 await admin.wait_until_resident(conversation.tokens)
@@ -247,7 +248,7 @@ class StreamsRun(Run):
             yield f"{name}: {normal_s * 1e3:.0f} ms a token; longest gaps {gaps}"
 
     def _create_clients(self) -> list[Coroutine[Any, Any, None]]:
-        # The limit must outlast the run, but leave a survivor room for all streams.
+        # The limit must outlast the run, but leave a survivor the capacity for all streams.
         output_tokens = 4_000 if self._scenario.shape else 600
 
         async def stream(conversation: Conversation) -> None:
@@ -304,7 +305,7 @@ class StreamsRun(Run):
 
 
 class AgentsRun(Run):
-    """Each conversation is an agent that adds a tool's result, gets an answer, and pauses."""
+    """Each conversation is an agent that adds a tool's result, gets an answer, and is then idle for a while."""
 
     _last_turn_s = math.inf
     """Turns that are sent after this time are not measured."""
@@ -326,14 +327,14 @@ class AgentsRun(Run):
     async def _take_turns(self, index: int) -> None:
         conversation = self._conversations[index]
         rng = random.Random(index + 1)
-        await asyncio.sleep(rng.uniform(0, 2 * MAX_PAUSE_S / 3))
+        await asyncio.sleep(rng.uniform(0, 2 * MAX_IDLE_S / 3))
         while time.perf_counter() < self._last_turn_s:
             conversation.tokens += rng.choices(self._token_ids, k=TURN_INPUT_TOKENS)
             self._running.add(index)
             await self._client.complete(conversation.tokens, TURN_OUTPUT_TOKENS, conversation.note)
             self._running.remove(index)
             conversation.tokens += conversation.tokens[:TURN_OUTPUT_TOKENS]  # The engine repeats the prompt.
-            await asyncio.sleep(rng.uniform(MAX_PAUSE_S / 3, MAX_PAUSE_S))
+            await asyncio.sleep(rng.uniform(MAX_IDLE_S / 3, MAX_IDLE_S))
         await asyncio.Event().wait()
 
     async def _wait_for_baseline(self) -> None:

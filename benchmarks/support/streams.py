@@ -83,7 +83,10 @@ class Client:
                     stream.error = f"HTTP {response.status_code}: {(await response.aread()).decode()}"
                     return stream
                 async for line in response.aiter_lines():
-                    if line.startswith("data: {") and _record(stream, json.loads(line[6:])) and on_token:
+                    if not line.startswith("data: {"):
+                        continue
+                    had_tokens = _record(stream, json.loads(line.removeprefix("data: ")))
+                    if had_tokens and on_token:
                         on_token(stream)
         except httpx2.TransportError as error:
             stream.error = repr(error)
@@ -118,7 +121,9 @@ def _record(stream: Stream, event: Mapping[str, Any]) -> bool:
     tokens = 0
     for choice in event["choices"]:
         stream.text += choice["text"]
-        # llama-server returns no token ids, but sends one event for each token.
-        tokens += len(choice.get("token_ids") or ()) if "token_ids" in choice else bool(choice["text"])
+        if "token_ids" in choice:
+            tokens += len(choice["token_ids"] or ())
+        elif choice["text"]:  # llama-server returns no token ids, but sends one event for each token.
+            tokens += 1
     stream.arrivals_s += [time.perf_counter()] * tokens
     return tokens > 0

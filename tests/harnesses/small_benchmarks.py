@@ -105,7 +105,7 @@ RUNS = {
         "--rounds 1 --systems segue segue-images",
         ("segue", "token.tokens_per_event", "median"),
         {"EARLIER_CALLS": 1, "STEPS": 1, "BUSY_AGENTS": 2, "STREAMS": 2, "STREAM_TOKENS": 4, "STEP_MS": 1}
-        | {"PAUSE_S": 0, "IDLE_S": 0.01, "SETTLE_S": 0, "WARM_UP_S": 0, "MAX_COMPUTED_TOKENS": math.inf}
+        | {"STEP_DELAY_S": 0, "IDLE_S": 0.01, "SETTLE_S": 0, "WARM_UP_S": 0, "MAX_COMPUTED_TOKENS": math.inf}
         | {"SCREENSHOTS": 1},
     ),
     "background": SmallRun(
@@ -146,7 +146,7 @@ RUNS = {
     "handover": SmallRun(
         "--scenarios drain kill recompute agents --runs 1 --parallel 4 --details",
         ("scenarios", "kill", "moved_gap", "median"),
-        {"benchmarks.support.losses.MAX_PAUSE_S": 0, "benchmarks.support.losses.AGENTS_WATCH_S": 0}
+        {"benchmarks.support.losses.MAX_IDLE_S": 0, "benchmarks.support.losses.AGENTS_WATCH_S": 0}
         | {"benchmarks.support.losses.TURN_OUTPUT_TOKENS": 4, "benchmarks.support.losses.MIN_STEADINESS": 0},
         {"SCENARIOS": lambda full: {name: replace(scenario, prompts=(3_000,)) for name, scenario in full.items()}},
     ),

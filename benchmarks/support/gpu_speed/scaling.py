@@ -63,7 +63,7 @@ def _scale_bytes(value: Any, scale: float) -> Any:
     if isinstance(value, float):
         return value / scale
     if isinstance(value, int):
-        return value and max(1, round(value / scale))
+        return max(1, round(value / scale)) if value else 0
     if isinstance(value, tuple):
         return tuple(_scale_bytes(item, scale) for item in value)
     changes = {}

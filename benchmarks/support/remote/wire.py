@@ -42,7 +42,9 @@ async def counting_proxy(server_url: str) -> AsyncIterator[tuple[str, Counter[st
 async def _copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, counts: Counter[str], name: str) -> None:
     """Forward one direction, and then close the other side, which is how the server learns of an aborted request."""
     with suppress(ConnectionError):
-        while (data := await reader.read(_READ_BYTES)) and not writer.is_closing():
+        while data := await reader.read(_READ_BYTES):
+            if writer.is_closing():
+                break
             counts[name] += len(data)
             writer.write(data)
             await writer.drain()

@@ -1,7 +1,7 @@
 """Replay a trace for every combination of tier set, load, report error, policy and seed, using all cores.
 
-*Load* is the share of the workers' capacity that round robin would use. *Report error* is how the costs in workers'
-heartbeats deviate from their true costs.
+The load is the share of the workers' capacity that round robin would use. The report error says how the costs in
+workers' heartbeats deviate from their true costs.
 """
 
 from __future__ import annotations

@@ -40,7 +40,7 @@ class Shape:
         opening_tokens: The rest of a conversation's first request.
         added_tokens: Growth of the input from one request to the next, including the previous answer.
         output_tokens: Length of an answer.
-        pause_ms: Time between two requests of a client.
+        interval_ms: Time between two requests of a client.
         mean_turns: Mean number of requests in a conversation, unless it reaches `max_input_tokens` first.
         max_input_tokens: Limit on the length of an input.
     """
@@ -50,7 +50,7 @@ class Shape:
     opening_tokens: LogNormal
     added_tokens: LogNormal
     output_tokens: LogNormal
-    pause_ms: LogNormal
+    interval_ms: LogNormal
     mean_turns: float
     max_input_tokens: int
 
@@ -61,7 +61,7 @@ CHAT = Shape(
     opening_tokens=LogNormal(10_500, 0.8),
     added_tokens=LogNormal(150, 1.0),
     output_tokens=LogNormal(69, 1.2),
-    pause_ms=LogNormal(15_000, 0.8),
+    interval_ms=LogNormal(15_000, 0.8),
     mean_turns=3.3,
     max_input_tokens=128_000,
 )
@@ -71,7 +71,7 @@ AGENT = Shape(
     opening_tokens=LogNormal(65_000, 0.4),
     added_tokens=LogNormal(705, 1.2),
     output_tokens=LogNormal(216, 1.0),
-    pause_ms=LogNormal(10_000, 2.3),
+    interval_ms=LogNormal(10_000, 2.3),
     mean_turns=100,
     max_input_tokens=200_000,
 )
@@ -88,7 +88,7 @@ def generate_trace(shape: Shape, requests: int = DEFAULT_REQUESTS, seed: int = 0
 
 def _client_requests(shape: Shape, rng: random.Random, block_ids: Iterator[int]) -> Iterator[TraceRequest]:
     """Yield one client's requests without end. `block_ids` supplies ids that no request has used."""
-    arrival_ms = rng.random() * shape.pause_ms.sample(rng)
+    arrival_ms = rng.random() * shape.interval_ms.sample(rng)
     while True:
         reused_blocks = tuple(range(shape.shared_tokens // BLOCK_TOKENS))
         input_tokens = shape.shared_tokens + shape.opening_tokens.sample(rng)
@@ -96,7 +96,7 @@ def _client_requests(shape: Shape, rng: random.Random, block_ids: Iterator[int])
             new_blocks = -(-input_tokens // BLOCK_TOKENS) - len(reused_blocks)
             blocks = (*reused_blocks, *itertools.islice(block_ids, new_blocks))
             yield TraceRequest(arrival_ms, input_tokens, shape.output_tokens.sample(rng), blocks)
-            arrival_ms += shape.pause_ms.sample(rng)
+            arrival_ms += shape.interval_ms.sample(rng)
             if rng.random() < 1 / shape.mean_turns:
                 break
             # A partial last block gets a new id once tokens are appended to it.

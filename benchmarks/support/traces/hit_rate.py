@@ -46,7 +46,7 @@ def untimed_hit_rate(requests: Sequence[TraceRequest], policy: str, workers: int
         mean_work = max(1.0, sum(work) / len(work))
         loads = [blocks / mean_work for blocks in work]
         if policy == "segue":
-            # Without time there is no queue. This stand-in weighs load against hits as "balanced" does.
+            # Without time there is no queue. This stand-in trades load against hits as "balanced" does.
             for worker, cache in enumerate(caches):
                 queue_ms = request.input_tokens * _COSTS.prefill_ms_per_token * loads[worker]
                 segue.on_report(WorkerReport(worker, queue_ms, device=cache.take_changes()), index)

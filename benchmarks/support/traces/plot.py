@@ -1,6 +1,6 @@
 """The figure of `trace_replay --plot`: TTFT distributions, and a heat map of work per worker for each policy.
 
-The *report error* is how the costs that simulated workers report deviate from their true costs.
+The report error says how the costs that simulated workers report deviate from their true costs.
 """
 
 from __future__ import annotations

@@ -57,7 +57,7 @@ def replay(requests: Sequence[TraceRequest], config: ReplayConfig) -> ReplayResu
 
 
 def scale_to_load(requests: Sequence[TraceRequest], load: float, tiers: TierSet, workers: int) -> list[TraceRequest]:
-    """Stretch or compress a trace until round robin uses the share `load` of the workers' capacity.
+    """Scale a trace's arrival times until round robin uses the share `load` of the workers' capacity.
 
     This takes several replays, because the amount of work depends on cache hits and those depend on timing.
     """

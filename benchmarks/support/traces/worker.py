@@ -5,11 +5,10 @@ and do not slow each other. A block that both a peer and the object store have c
 Once the load is done and a lane (a slot in the batch) is free, the prefix is copied to the device and the rest of the
 prompt is prefilled, first come first served. The job then decodes one token per step.
 
-As on a real worker, a job keeps the device pages that it matched on arrival, and it shares the prefix that an earlier
-job, its *leader*, is about to compute or restore.
+As on a real worker, a job keeps the device pages that it matched on arrival. It can also share a prefix that an earlier
+job is about to compute or restore.
 
-To keep replays fast, consecutive decode-only steps are simulated as one *decode run* that lasts until the batch can
-change.
+To keep replays fast, a run of decode-only steps is simulated as one event, which lasts until the batch can change.
 """
 
 from __future__ import annotations
@@ -41,7 +40,7 @@ class Job:
     finished_ms: float = -1.0
 
     # The load that was planned on arrival.
-    resident_blocks: int = 0  # On the device, or shared with the leader.
+    resident_blocks: int = 0  # On the device, or shared with an earlier job.
     sources: list[str] = field(default_factory=list)  # The tier of each block after the resident ones.
     load_ms: float = 0.0
 
@@ -201,7 +200,7 @@ class Worker:
         return prefill_tokens, restore_tokens
 
     def _pop_startable(self, now_ms: float) -> Job | None:
-        """Take the first job whose load is done. A leader therefore always starts before its followers."""
+        """Take the first job whose load is done. A job thus starts after any job whose prefix it shares."""
         if self.active >= self._costs.lanes:
             return None
         for index, job in enumerate(self._waiting):
@@ -236,7 +235,11 @@ class Worker:
         prefill_rate = self._prefill_ms_per_token()
         job.resident_blocks = self.cache.device.matched_blocks(request.blocks)
         resident_tokens = request.prefix_tokens(job.resident_blocks)
+
+        # The first option is to load nothing, and prefill everything that is not on the device.
         best_ms = queue_ms + (request.input_tokens - resident_tokens) * prefill_rate
+
+        # Try each longer prefix. Reads from RAM and the SSD add up, and those from a peer and the object store overlap.
         sources: list[str] = []
         best_count = 0
         busy_ms: dict[str, float] = {}  # By tier.
@@ -262,16 +265,18 @@ class Worker:
                 job.load_ms = load_ms
         job.sources = sources[:best_count]
         job.loaded_ms = now_ms + job.load_ms
-        for leader in (*self._prefilling, *self._waiting):
-            shared = _shared_blocks(request, leader.request)
+
+        # Waiting for an earlier job with the same prefix can be faster than any load.
+        for earlier in (*self._prefilling, *self._waiting):
+            shared = _shared_blocks(request, earlier.request)
             uncached = request.input_tokens - request.prefix_tokens(shared)
-            total_ms = max(queue_ms, leader.loaded_ms - now_ms) + uncached * prefill_rate
+            total_ms = max(queue_ms, earlier.loaded_ms - now_ms) + uncached * prefill_rate
             if total_ms < best_ms:
                 best_ms = total_ms
                 job.resident_blocks = shared
                 job.sources = []
                 job.load_ms = 0.0
-                job.loaded_ms = max(now_ms, leader.loaded_ms)
+                job.loaded_ms = max(now_ms, earlier.loaded_ms)
 
     def _nearest_sources(self, block: int, now_ms: float) -> dict[str, Transfer]:
         """Return the nearest local tier that has a block, or else the remote ones."""

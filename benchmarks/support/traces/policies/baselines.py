@@ -13,7 +13,7 @@ from benchmarks.support.traces.worker import Job
 
 
 class RoundRobin(Policy):
-    """Sends requests to the workers in turn."""
+    """Sends requests to each worker in order, regardless of load and caches."""
 
     def __init__(self, workers: int) -> None:
         self._workers = workers
@@ -123,10 +123,10 @@ class CacheAware(LowestCostPolicy):
 class WeightedOverlap(LowestCostPolicy):
     """Minimizes a weighted sum of the blocks to prefill and the blocks of running requests."""
 
-    PREFILL_WEIGHT = 8
+    PREFILL_FACTOR = 8
 
     def worker_costs(self, request: TraceRequest) -> Sequence[float]:
         return [
-            self.PREFILL_WEIGHT * (len(request.blocks) - matched) + running
+            self.PREFILL_FACTOR * (len(request.blocks) - matched) + running
             for matched, running in zip(self.matched_blocks(request), self.running_blocks, strict=True)
         ]

@@ -82,12 +82,17 @@ class SeguePolicy(Policy):
         generation = GenerationRequest(self._request_id(index), "m", tokens, len(tokens), max(1, request.output_tokens))
         chain = chains.Chain(_ROOT_HASH, 0, tuple(_chunks(request)), chunking=_CHUNKING)
         steps = plan_steps(generation, [Variant(_MODEL, chain)], self._fleet, lambda: now_ms)
-        while not isinstance(step := next(steps), Plan):
+
+        # The planner yields its questions for the catalog, which are answered in place, and finally the plan.
+        step = next(steps)
+        while not isinstance(step, Plan):
             entries = tuple(self._catalog_entries(request, chain, now_ms))
             if isinstance(step, LookUp):
                 step.variants = [Variant(_MODEL, chain, entries)]
             else:
                 step.answer = len(entries) * BLOCK_TOKENS > step.tokens
+            step = next(steps)
+
         assignment = AssignmentId(generation.request_id, 1)
         best = step.ranked[0].candidate
         self._fleet.account(LoadAssumed(assignment, best, step.prompt), now_ms)
