@@ -39,13 +39,13 @@ worker:
     # How long demand must stay low before a worker is removed. A held request is demand.
     idleSeconds: 900
   # Where scaling.min is at most 1, `maxUnavailable` defaults to 0: the old pod serves until the new one is ready, so
-  # a mistake cannot take the model down. That needs room for a second pod. Without a spare GPU, set it to 1.
+  # a mistake cannot take the model down. That needs capacity for a second pod. Without a spare GPU, set it to 1.
   # Otherwise, and with `maxSurge: 0`, it defaults to 1: one old pod stops at once, and no spare GPU is needed.
   rollout: {maxSurge: 1}
   # How many of a model's workers may be evicted at once.
   disruptionBudget: 1
   disk:
-    # `modelGiB` is the room for the weights and compiled kernels, and `ssdTierGiB` for the SSD tier of the KV cache.
+    # `modelGiB` is the space for the weights and compiled kernels, and `ssdTierGiB` for the SSD tier of the KV cache.
     # By default a pod uses its node's disk. With a class, it gets a volume that is deleted with it.
     storageClass: ""
     # Keep each volume for the next pod, in a StatefulSet. That ties the pod to a node or zone.

@@ -469,7 +469,7 @@ data:
           "id": 14,
           "type": "timeseries",
           "title": "Queues",
-          "description": "Requests wait at a router mostly because no worker has room or there is none, and on a worker for a lane.",
+          "description": "Requests wait at a router mostly because the workers are full or absent, and on a worker for a lane.",
           "gridPos": {"x": 16, "y": 14, "w": 8, "h": 8},
           "datasource": {"type": "prometheus", "uid": "${datasource}"},
           "fieldConfig": {"defaults": {"unit": "none", "min": 0}, "overrides": []},
@@ -599,7 +599,7 @@ data:
           "id": 26,
           "type": "timeseries",
           "title": "Resumes per minute",
-          "description": "Streams that continued on another worker or through another router.",
+          "description": "Streams that continued after a failed or preempted attempt, or through another router.",
           "gridPos": {"x": 16, "y": 41, "w": 8, "h": 8},
           "datasource": {"type": "prometheus", "uid": "${datasource}"},
           "fieldConfig": {"defaults": {"unit": "short", "min": 0}, "overrides": []},
@@ -1605,6 +1605,7 @@ spec:
             summary: A catalog gets no updates from etcd.
             runbook: docs/runbook.md#seguecatalogwatchstale
         - alert: SegueEnginePreempted
+          # Segue's own preemptions, segue_worker_results_total{status="preempted"}, are routine and have no alert.
           expr: increase(segue_worker_engine_preemptions_total[15m]) > 0
           labels: {severity: warning}
           annotations:

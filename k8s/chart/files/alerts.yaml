@@ -101,6 +101,7 @@ groups:
           summary: A catalog gets no updates from etcd.
           runbook: docs/runbook.md#seguecatalogwatchstale
       - alert: SegueEnginePreempted
+        # Segue's own preemptions, segue_worker_results_total{status="preempted"}, are routine and have no alert.
         expr: increase(segue_worker_engine_preemptions_total[15m]) > 0
         labels: {severity: warning}
         annotations:

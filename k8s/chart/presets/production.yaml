@@ -15,7 +15,7 @@ worker:
   disruptionBudget: 50%
 
 ingress:
-  # Room for about 200 prompts of 100,000 tokens on each replica.
+  # Enough for about 200 prompts of 100,000 tokens on each replica.
   settings: {request_memory_bytes: 1536MiB}
   resources:
     requests: {memory: 3Gi}

@@ -33,7 +33,7 @@ segue-{{ index . 1 }}:{{ $root.Values.images.tag | default $root.Chart.AppVersio
 
 {{/*
 The bundled etcd's quota in bytes. Takes the root context. Defragmentation writes a second copy of the database, and
-the write-ahead log needs room too, so the default is a quarter of the volume, up to etcd's suggested maximum of 8 GiB.
+the write-ahead log needs space too, so the default is a quarter of the volume, up to etcd's suggested maximum of 8 GiB.
 */}}
 {{- define "segue.etcdQuota" -}}
 {{- $default := min (div (include "segue.bytes" .Values.etcd.storage) 4) 8589934592 }}

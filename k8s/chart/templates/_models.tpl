@@ -176,7 +176,7 @@ volumes:
   - {name: shm, emptyDir: {medium: Memory, sizeLimit: 4Gi}}
   {{- end }}
   {{- if not (or $disk.persistent $disk.storageClass) }}
-  # The pod requests its room below. A size limit would get it evicted for weights that exceed modelGiB.
+  # The pod requests this space below. A size limit would get it evicted for weights that exceed modelGiB.
   - {name: data, emptyDir: {}}
   {{- else if not $disk.persistent }}
   - name: data

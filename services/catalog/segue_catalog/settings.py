@@ -24,7 +24,10 @@ class CatalogSettings(ServiceSettings):
         15, ge=2, le=3_600, description="Seconds that a worker stays registered after its last keepalive."
     )
     background_lease_s: int = Field(
-        5, ge=2, le=3_600, description="Seconds after an ingress's last renewal until others take its background work."
+        5,
+        ge=2,
+        le=3_600,
+        description="Seconds after an ingress last renewed its lease until others take over its background responses.",
     )
 
     etcd_endpoint: Annotated[AnyAddress, ETCD] = Field(
@@ -73,7 +76,7 @@ class CatalogSettings(ServiceSettings):
         3.0,
         ge=0.05,
         le=60,
-        description="Connect and read timeout of S3 requests, in seconds. Early attempts get a quarter.",
+        description="Connect and read timeout of S3 requests, in seconds. Early attempts get a quarter of it.",
     )
 
     cache_budget_bytes: Annotated[ByteSize, GC] = Field(

@@ -63,7 +63,9 @@ class RouterSettings(ServiceSettings):
         200_000, ge=0, description="Capacity of the LRU cache of catalog chunk entries"
     )
     prefix_copies: Annotated[int, ROUTING] = Field(
-        ROUTING_CONFIG.prefix_copies, ge=1, description="Workers that share a burst whose prefix is slow to fetch"
+        ROUTING_CONFIG.prefix_copies,
+        ge=1,
+        description="Workers that each prefill the common prefix of a burst of requests, if fetching it is slow",
     )
 
     offer_timeout_ms: Annotated[float, FAILURES] = Field(

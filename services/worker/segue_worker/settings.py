@@ -108,7 +108,7 @@ class WorkerSettings(ServiceSettings):
     quantization: Annotated[Literal["none", "float16", "auto"], MODEL] = Field(
         "none",
         description="Native engine on an x86-64 CPU: float16 stores the weights in 16 bits, for faster decode; "
-        "auto does so if the checkpoint fits them",
+        "auto does so if float16 can represent the model's weights",
     )
     threads: Annotated[int, MODEL] = Field(
         0, ge=0, le=1_024, description="Compute threads on a CPU; 0: all cores, up to the container's CPU limit"
@@ -252,7 +252,8 @@ class WorkerSettings(ServiceSettings):
         300.0,
         ge=0,
         le=600_000,
-        description="Milliseconds that a restore may lag both its prediction and prefill; at least 10% of prefill",
+        description="Milliseconds that a restore may lag both its predicted time and a prefill before it is stopped; "
+        "10% of the prefill time applies if that is more",
     )
 
     @property

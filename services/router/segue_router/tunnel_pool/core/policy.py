@@ -84,7 +84,8 @@ class PoolPolicy(BaseModel):
         default=0.8, ge=0, le=1, description="Fraction of the endpoint map that a new generation must cover"
     )
     stale_mode: StaleMode = Field(
-        default=StaleMode.TTL, description="Whether old tunnels fill a new generation's gaps: never, ttl or always"
+        default=StaleMode.TTL,
+        description="Whether old tunnels serve the endpoints that a new generation lacks: never, ttl (90 s) or always",
     )
     reinit_interval_s: float = Field(
         default=900.0, ge=0, description="Interval at which all tunnels are replaced; 0 means never"
