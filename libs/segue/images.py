@@ -1,12 +1,18 @@
 """Images inside token ids, and the rules that give their number of tokens (docs/decisions/0012-images-in-token-ids.md).
 
-An image travels as a *run* of ids that no vocabulary reaches. The run is as long as the model's own tokens for the
-image, and its first ids spell the image's digest and size. Every hash over token ids therefore tells images apart, and
-nothing between the ingress and the engine knows about them. The bytes are in the bucket, under `image_key`.
+An image travels as a span of placeholder ids, which lie beyond every vocabulary. The span is as long as the model's own
+tokens for the image, and its first ids encode the image's digest and size. Every hash over token ids therefore tells
+images apart, and nothing between the ingress and the engine knows about them. The file itself is in the bucket, under
+`image_key`.
+
+    >>> image = Image(digest="ab" * DIGEST_BYTES, width=640, height=480)
+    >>> prompt = TokenIds([11, 12, *image.placeholder_ids(300), 13])
+    >>> find_image_spans(prompt) == [ImageSpan(start=2, end=302, image=image)]
+    True
 
 This module needs only the standard library, because the vLLM host imports it.
 
-Frozen (stored caches depend on it): the spelling of a run.
+Frozen (stored caches depend on it): the encoding of the placeholder ids.
 """
 
 from __future__ import annotations
@@ -36,10 +42,10 @@ KEEP_IMAGES_INTERVAL_S = 3_600
 # Six ids of 28 bits hold the digest, and 16 bits each for the width and the height. The top four bits mark the ids.
 _ID_BITS = 28
 _ID_MASK = (1 << _ID_BITS) - 1
-_SPELLING_IDS = 6
+_ENCODING_IDS = 6
 _FIRST_ID = 0x5000_0000
 _LATER_ID = 0x4000_0000
-_RUN = re.compile(rb"[\x50-\x5f][\x40-\x4f]{5,}")  # It is matched against the top byte of each id.
+_SPAN = re.compile(rb"[\x50-\x5f][\x40-\x4f]{5,}")  # It is matched against the top byte of each id.
 
 
 class Image(NamedTuple):
@@ -55,18 +61,18 @@ class Image(NamedTuple):
     width: int
     height: int
 
-    def run(self, length: int) -> list[int]:
-        """Return the `length` ids that stand for the image. Raises `ValueError` if they are too few to spell it."""
-        if length < _SPELLING_IDS:
-            raise ValueError(f"an image needs at least {_SPELLING_IDS} tokens, but the model gives it {length}")
+    def placeholder_ids(self, length: int) -> list[int]:
+        """Return the `length` ids that stand for the image. Raises `ValueError` if they are too few to encode it."""
+        if length < _ENCODING_IDS:
+            raise ValueError(f"an image needs at least {_ENCODING_IDS} tokens, but the model gives it {length}")
         value = (int(self.digest, 16) << 32) | (self.width << 16) | self.height
-        shifts = [_ID_BITS * position for position in reversed(range(_SPELLING_IDS))]
+        shifts = [_ID_BITS * position for position in reversed(range(_ENCODING_IDS))]
         first, *later = ((value >> shift) & _ID_MASK for shift in shifts)
-        padding = [_LATER_ID] * (length - _SPELLING_IDS)
+        padding = [_LATER_ID] * (length - _ENCODING_IDS)
         return [_FIRST_ID | first, *(_LATER_ID | bits for bits in later), *padding]
 
 
-class Run(NamedTuple):
+class ImageSpan(NamedTuple):
     """An image, and the positions [start, end) of its ids."""
 
     start: int
@@ -74,17 +80,17 @@ class Run(NamedTuple):
     image: Image
 
 
-def find_runs(tokens: TokenIds) -> list[Run]:
-    """Return the runs in order. The ids of a malformed one are skipped, and stay beyond every vocabulary."""
-    runs = []
-    for match in _RUN.finditer(tokens.data[3::4]):
+def find_image_spans(tokens: TokenIds) -> list[ImageSpan]:
+    """Return the images of a prompt in order. Malformed placeholder ids are skipped, and the engine refuses them."""
+    spans = []
+    for match in _SPAN.finditer(tokens.data[3::4]):
         value = 0
-        for token in tokens[match.start() : match.start() + _SPELLING_IDS]:
+        for token in tokens[match.start() : match.start() + _ENCODING_IDS]:
             value = (value << _ID_BITS) | (token & _ID_MASK)
         digest = (value >> 32).to_bytes(DIGEST_BYTES).hex()
         image = Image(digest, width=(value >> 16) & 0xFFFF, height=value & 0xFFFF)
-        runs.append(Run(*match.span(), image))
-    return runs
+        spans.append(ImageSpan(*match.span(), image))
+    return spans
 
 
 def check_size(width: int, height: int, max_pixels: int = MAX_PIXELS) -> None:
@@ -116,7 +122,7 @@ class ImageRule:
     Attributes:
         family: A key of `FAMILIES`.
         settings: The arguments of that family's `layout`, from the model's image processor.
-        marker: The text that the chat template writes for an image. A run replaces all of it.
+        marker: The text that the chat template writes for an image. A span replaces all of it.
     """
 
     family: str
@@ -124,12 +130,19 @@ class ImageRule:
     marker: str
 
     def tokens(self, width: int, height: int) -> int:
-        """Return the length of the run of an image of this size in pixels, which includes the model's delimiters."""
+        """Return the length of the span of an image of this size in pixels, which includes the model's delimiters."""
         return sum(count for _, count in self.layout(width, height).tokens)
 
     def layout(self, width: int, height: int) -> Layout:
-        """Return the tokens that the run of an image of this size in pixels stands for."""
+        """Return the tokens that the span of an image of this size in pixels stands for."""
         return FAMILIES[self.family].layout(width, height, **self.settings)
+
+
+@dataclass(frozen=True)
+class TextOnly:
+    """A model takes no images. `reason` is a clause that clients see, such as "it has no vision encoder"."""
+
+    reason: str
 
 
 class Family(NamedTuple):

@@ -24,7 +24,7 @@ STEPS = 50
 """Steps per timeout. A gRPC round trip takes about ten iterations of the loop, and a full send window up to 30 more."""
 
 
-class ListeningClock:
+class SilenceClock:
     """A clock for a task that checks for silence periodically. It stands still while that task's `step` is overdue.
 
     Args:

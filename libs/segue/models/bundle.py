@@ -17,7 +17,7 @@ from typing import Literal
 from google.protobuf.message import DecodeError
 
 from segue.contracts.v1 import registration_pb2
-from segue.images import ImageRule
+from segue.images import ImageRule, TextOnly
 from segue.models.errors import ModelFilesError, NoTokenizerError
 
 TOKENIZER = "tokenizer.json"
@@ -110,7 +110,7 @@ def read_bundle(
     tokenizer: Path | None = None,
     aliases: Iterable[str] = (),
     default_chat_template_kwargs: Mapping[str, object] | None = None,
-    images: ImageRule | str = "",
+    images: ImageRule | TextOnly | None = None,
 ) -> Bundle:
     """Pack the files of a Hugging Face model folder, and the worker's settings of the same names.
 
@@ -141,8 +141,9 @@ def read_bundle(
     overrides = {name: value for name, value in settings.items() if value}
     if overrides:
         files[OVERRIDES] = json.dumps(overrides, default=date.isoformat).encode()
-    if images:
-        files[IMAGES] = json.dumps(images, default=asdict, sort_keys=True).encode()
+    if images is not None:
+        value = images.reason if isinstance(images, TextOnly) else asdict(images)
+        files[IMAGES] = json.dumps(value, sort_keys=True).encode()
     bundle = replace(pack(files), aliases=aliases)
     _check_size(f"the tokenizer and configuration in {folder}", len(bundle.data), MAX_BUNDLE_BYTES)
     return bundle

@@ -179,7 +179,7 @@ class GenerationRequest:
         """Whether the request is background work, which yields to its tenant's other requests."""
         return self.priority > 0
 
-    def first_step(self, growth_tokens: int = GROWTH_TOKENS) -> int:
+    def initial_reserved_tokens(self, growth_tokens: int = GROWTH_TOKENS) -> int:
         """Return the output tokens that a worker reserves at first."""
         if self.prefetch:
             return growth_tokens  # Its worker must have capacity for the stream that follows.
@@ -204,7 +204,7 @@ class GenerationRequest:
         return self.sampling.prompt_logprobs > 0 and not self.resumed
 
     @property
-    def processed(self) -> int:
+    def max_cached_tokens(self) -> int:
         """The longest prefix that can come from the cache. The last token must be run to obtain its logits."""
         return 0 if self.scores_prompt else len(self.tokens) - 1
 

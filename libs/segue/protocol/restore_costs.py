@@ -27,7 +27,7 @@ class LinearCost(Protocol):
     def bytes_per_ms(self) -> float: ...
 
 
-def prefill_weight(other_requests: int, *, prefetch: bool) -> int:
+def prefill_cost_factor(other_requests: int, *, prefetch: bool) -> int:
     """Return how many times the duration of a prefill counts against that of a restore.
 
     No client waits for a prefetch, because its stream usually still runs elsewhere. It therefore prefers a restore
@@ -44,7 +44,7 @@ def max_restore_ms(prefill_ms: float, queue_ms: float, factor: int) -> float:
     Args:
         prefill_ms: The time to prefill them.
         queue_ms: The wait before that prefill could start. A restore overlaps with it.
-        factor: The result of `prefill_weight`.
+        factor: The result of `prefill_cost_factor`.
     """
     return queue_ms + factor * prefill_ms
 

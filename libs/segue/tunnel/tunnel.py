@@ -16,7 +16,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 
-from segue.silence import ListeningClock, silence_timeout
+from segue.silence import SilenceClock, silence_timeout
 
 from .carrier import Carrier
 from .channel import Merge, never_merge
@@ -95,7 +95,7 @@ class Tunnel:
         self.config = config if config is not None else TunnelConfig()
         self.side = side
         self.health = Health(self.config.health)
-        self._clock = ListeningClock(_check_interval_s(self.config), clock)
+        self._clock = SilenceClock(_check_interval_s(self.config), clock)
         self.now = self._clock.now
         self._carrier = carrier
         self._registry = registry

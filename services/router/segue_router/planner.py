@@ -225,7 +225,7 @@ class Planner:
         # Each step before the plan is a question for the catalog, whose answer is written into the step.
         while not isinstance(step, Plan):
             if isinstance(step, LookUp):
-                budget_s += _LOOKUP_S_PER_TOKEN * request.processed
+                budget_s += _LOOKUP_S_PER_TOKEN * request.max_cached_tokens
                 step.variants, revision = await self._look_up_chunks(step.variants, effect, budget_s)
             elif effect.query_catalog:
                 step.answer = await self._lookups.has_more(step.variant, request, step.tokens, budget_s)

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING
 import grpc
 
 from segue.contracts.v1 import worker_pb2_grpc
-from segue.images import ImageRule
+from segue.images import ImageRule, TextOnly
 from segue.models.bundle import Bundle, read_bundle
 from segue.models.errors import ModelError
 from segue.service.access import Role
@@ -113,7 +113,7 @@ async def build(settings: WorkerSettings, service: Service, engine: Engine | Non
         fingerprint=info.model.fingerprint[:16],
         tokenizer=bundle.tokenizer[:16],
         bundle=bundle.digest[:16],
-        images=f"none ({info.images})" if isinstance(info.images, str) else info.images.family,
+        images=f"none ({info.images.reason})" if isinstance(info.images, TextOnly) else info.images.family,
     )
 
 
@@ -177,7 +177,7 @@ async def _create_engine(settings: WorkerSettings, service: Service) -> Engine:
     return await load_native_engine(settings)
 
 
-def _read_bundle(settings: WorkerSettings, folder: Path | None, images: ImageRule | str = "") -> Bundle:
+def _read_bundle(settings: WorkerSettings, folder: Path | None, images: ImageRule | TextOnly | None = None) -> Bundle:
     """Pack the files that the ingress needs. An echo engine without a model folder borrows the tiny model's."""
     if folder is None:
         with tempfile.TemporaryDirectory() as scratch:

@@ -25,7 +25,7 @@ from blake3 import blake3
 
 from segue.continuation import tenancy
 from segue.contracts.v1.images_pb2 import ImageFile, KeepImagesRequest
-from segue.images import MAX_IMAGES, Image, find_runs
+from segue.images import MAX_IMAGES, Image, find_image_spans
 from segue.token_ids import TokenIds
 from segue_ingress.errors import ApiError, unavailable
 from segue_ingress.http.endpoint import Exchange
@@ -132,7 +132,7 @@ class RequestImages:
 
         note = await tokenizer.encode(image_note(_LOST))
         gone = digests - self._shown().keys()
-        for start, end, image in reversed(find_runs(prompt)):
+        for start, end, image in reversed(find_image_spans(prompt)):
             if image.digest in gone:
                 prompt = prompt[:start] + note[: end - start] + prompt[end:]  # A longer prompt might not fit.
         return prompt

@@ -9,7 +9,7 @@ import asyncio
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
-from segue.images import find_runs
+from segue.images import find_image_spans
 from segue.token_ids import TokenIds
 from segue_ingress.conversation.constraints import ANY_OBJECT, JsonSchema
 from segue_ingress.conversation.messages import Conversation
@@ -118,7 +118,7 @@ def _truncate(ids: TokenIds, request: InferenceRequest, max_context: int) -> Tok
 
     from_left = request.truncation_side == "left"
     cut = len(ids) - keep if from_left else keep
-    for image_run in find_runs(ids):
-        if image_run.start < cut < image_run.end:  # An image is dropped whole.
-            cut = image_run.end if from_left else image_run.start
+    for image_span in find_image_spans(ids):
+        if image_span.start < cut < image_span.end:  # An image is dropped whole.
+            cut = image_span.end if from_left else image_span.start
     return ids[cut:] if from_left else ids[:cut]

@@ -7,7 +7,7 @@ from typing import Annotated, Self
 
 from pydantic import Field, model_validator
 
-from segue.images import MAX_IMAGES, find_runs
+from segue.images import MAX_IMAGES, find_image_spans
 from segue.token_ids import TokenIds
 from segue_ingress.http.endpoint import Exchange, JsonResponse
 from segue_ingress.http.fields import Body, Items, invalid
@@ -100,9 +100,9 @@ async def detokenize(api: ApiContext, exchange: Exchange) -> JsonResponse:
     rule = model.tokenizer.image_rule
     if rule and max(tokens, default=0) >= model.vocab_size:
         marker = await model.tokenizer.encode(rule.marker)
-        runs = await exchange.offload(lambda: find_runs(TokenIds(tokens))[:MAX_IMAGES])
-        for run in reversed(runs):
-            tokens[run.start : run.end] = marker
+        spans = await exchange.offload(lambda: find_image_spans(TokenIds(tokens))[:MAX_IMAGES])
+        for span in reversed(spans):
+            tokens[span.start : span.end] = marker
 
     check_token_ids(tokens, model, "tokens")
     return JsonResponse({"prompt": await decode_prompt(model, tokens, exchange.memory)})

@@ -11,6 +11,7 @@ from __future__ import annotations
 from functools import partial
 from typing import Any, Literal
 
+from segue.images import TextOnly
 from segue.models.template_variables import SHOW_SCHEMA
 from segue_ingress.conversation.formats import CALL_FORMATS
 from segue_ingress.conversation.messages import Conversation
@@ -18,7 +19,7 @@ from segue_ingress.templates import fallbacks
 from segue_ingress.templates.control_tokens import ControlTokens
 from segue_ingress.templates.images import images_of, render_parts, with_placeholders, with_references
 from segue_ingress.templates.jinja import JinjaTemplate, TemplateRenderError
-from segue_ingress.templates.model_files import ModelFiles, TextOnly
+from segue_ingress.templates.model_files import ModelFiles
 from segue_ingress.templates.output_schema import show_schema
 from segue_ingress.templates.probes import Probe
 from segue_ingress.templates.template_input import TemplateData, TemplateInput

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple, get_args
 
 from tokenizers import Tokenizer
 
-from segue.images import MAX_SIDE, ImageRule
+from segue.images import MAX_SIDE, ImageRule, TextOnly
 from segue.models.bundle import (
     CHAT_TEMPLATE,
     IMAGES,
@@ -54,13 +54,6 @@ _SAMPLING_RANGES = {
 
 class BundleError(ValueError):
     """A bundle's files are unusable, or fail on one input. The message names the problem."""
-
-
-@dataclass(frozen=True)
-class TextOnly:
-    """The model takes no images. `reason` is a clause that clients see, such as "it has no vision encoder"."""
-
-    reason: str
 
 
 _TEXT_ONLY_ENGINE = TextOnly("its engine takes only text")

@@ -21,7 +21,7 @@ model generated for "Hello" may be used instead of the tokenizer's:
     >>> second.prefix_digest(len(first.text)) == first.prefixes[-1]
     True
 
-An image is a segment too: the text has a short reference to it, and its ids are the placeholder ids of `Image.run`.
+An image is a segment too: the text has a short reference to it, and its ids are `Image.placeholder_ids`.
 
 A `Piece` is some ids with the length of their text. The token cache holds three kinds:
 
@@ -243,7 +243,7 @@ def _image_ids(rule: ImageRule, image: Image, meter: PromptMeter | None) -> Toke
     if meter is not None:
         meter.add(length)
     try:
-        return TokenIds(image.run(length))
+        return TokenIds(image.placeholder_ids(length))
     except ValueError as error:
         raise bad_request(f"The model cannot show an image of this size: {error}.", code="invalid_value") from None
 

@@ -24,7 +24,7 @@ from typing import Any, NamedTuple, TypeVar, cast
 
 from tokenizers import AddedToken
 
-from segue.images import ImageRule
+from segue.images import ImageRule, TextOnly
 from segue.token_ids import TokenIds
 from segue_ingress.conversation.formats import CALL_FORMATS, REASONING_FORMATS, ReasoningFormat
 from segue_ingress.conversation.messages import Conversation, Message, Role, Tool, ToolCall
@@ -33,7 +33,7 @@ from segue_ingress.limits import PromptMeter
 from segue_ingress.templates.chat_template import ChatTemplate, FormatReason
 from segue_ingress.templates.control_tokens import ControlTokens, trie_pattern
 from segue_ingress.templates.jinja import InvalidTemplateError, TemplateRenderError
-from segue_ingress.templates.model_files import BundleError, ModelFiles, TextOnly
+from segue_ingress.templates.model_files import BundleError, ModelFiles
 from segue_ingress.tokenizing.detokenizer import TokenBytes, UnsupportedDecoderError
 
 T = TypeVar("T")

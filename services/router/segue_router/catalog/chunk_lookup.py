@@ -142,7 +142,7 @@ class ChunkLookup:
 
         # Fetch the rest, and let other requests join.
         start = 0 if refresh_all else _end_of(usable.entries)
-        fetch = self._start_fetch(variant, request, start, request.processed, budget_s)
+        fetch = self._start_fetch(variant, request, start, request.max_cached_tokens, budget_s)
         first_hash = _first_uncached_hash(variant, usable.entries)
         if first_hash and first_hash not in self._fetches:
             self._fetches[first_hash] = fetch
@@ -180,7 +180,7 @@ class ChunkLookup:
     def _cached_tail(self, variant: Variant, request: GenerationRequest, start: int) -> ChunkEntry | None:
         """Return the longest cached tail that begins at `start`, which is the end of a full chunk or 0."""
         chain = variant.chain
-        rest = request.tokens[start : min(request.processed, start + chain.chunking.chunk_tokens)]
+        rest = request.tokens[start : min(request.max_cached_tokens, start + chain.chunking.chunk_tokens)]
         for tail in reversed(tails_after(chain.hash_at(start), rest, start, chain.chunking)):
             entry = self.cache.entry(variant.model.fingerprint, tail.hash)
             if entry is not None:
@@ -194,7 +194,7 @@ class ChunkLookup:
 
         # A tail's length is a multiple of `tail_tokens`. `processed` is the most tokens that may come from the cache.
         step = variant.chain.chunking.tail_tokens
-        longest = (request.processed - variant.chain.full_end) // step * step
+        longest = (request.max_cached_tokens - variant.chain.full_end) // step * step
         if not longest:
             return True
         tail = self._cached_tail(variant, request, _end_of(entries))

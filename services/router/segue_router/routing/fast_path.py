@@ -8,8 +8,7 @@ tiers can change the decision in only two ways:
    router asks the catalog about one chunk.
 
 `plan_on_device` then ranks only the workers that have the prefix on their device. If all of them decline, the router
-machine requests a full plan. `request.processed` is the part of a prompt that can come from a cache: all tokens but
-the last.
+machine requests a full plan.
 """
 
 from __future__ import annotations
@@ -55,7 +54,7 @@ def device_prefix(
     longest = next((prefix for prefix in with_pages if holders(prefix.hash)), whole_chunks)
 
     # Every worker soon holds the chat template's first pages. Such a short match must not hide a stored conversation.
-    if not longest.tokens or longest.tokens < request.processed // 2:
+    if not longest.tokens or longest.tokens < request.max_cached_tokens // 2:
         return 0
 
     queue_ms = min(views[worker].queue_ms(now_ms) for worker in holders(longest.hash))
@@ -66,11 +65,11 @@ def device_prefix(
 
 def rest_is_new(request: GenerationRequest, variant: Variant, fleet: Fleet, device_tokens: int) -> bool:
     """Return whether the tokens after a device prefix are few, and no earlier prompt is known to have had them."""
-    rest = request.processed - device_tokens
+    rest = request.max_cached_tokens - device_tokens
     chunk_tokens = variant.chain.chunking.chunk_tokens
     if rest < chunk_tokens:
         return True  # At most a tail could be stored.
-    if rest > min(_MAX_NEW_TOKENS, _MAX_NEW_SHARE * request.processed):
+    if rest > min(_MAX_NEW_TOKENS, _MAX_NEW_SHARE * request.max_cached_tokens):
         return False
     later_chunks = variant.chain.chunks[device_tokens // chunk_tokens :]
     return not any(fleet.prefix_index.was_offered(chunk.hash) for chunk in later_chunks)

@@ -88,7 +88,7 @@ def make_variant(model: Model, request: GenerationRequest) -> Variant:
     """
     chunking = model.chunking
     root = chains.root(model.fingerprint, request.tenant_salt or _NO_TENANT_SALT, chunking)
-    return Variant(model, chains.plan(root, request.tokens[: request.processed], chunking))
+    return Variant(model, chains.plan(root, request.tokens[: request.max_cached_tokens], chunking))
 
 
 class Prefix(NamedTuple):
@@ -226,7 +226,7 @@ def match_prefix(request: GenerationRequest, variant: Variant, fleet: Fleet) -> 
         variant=variant,
         fingerprint=variant.model.fingerprint,
         prompt_tokens=len(request.tokens),
-        reserved_output_tokens=request.first_step(),
+        reserved_output_tokens=request.initial_reserved_tokens(),
         gpu=gpu,
         inflight=inflight,
         stored=stored,
@@ -282,7 +282,7 @@ def page_prefixes(
     To save hashes, this skips the lengths at which no worker has any prefix.
     """
     start = parent.tokens
-    limit = min(request.processed, start + chunking.chunk_tokens - 1)
+    limit = min(request.max_cached_tokens, start + chunking.chunk_tokens - 1)
     for end in reversed(range(start + chunking.tail_tokens, limit + 1, chunking.tail_tokens)):
         if end in index.ends:
             yield Prefix(end, chains.node_hash(parent.hash, request.tokens[start:end], chunking))
@@ -338,7 +338,7 @@ def _longest_tail(
     # Look for a longer tail on the workers. There is nothing to find if none of them has reported RAM or an SSD.
     chunking = variant.chain.chunking
     if index and start % chunking.chunk_tokens == 0:
-        tokens = request.tokens[start : min(request.processed, start + chunking.chunk_tokens)]
+        tokens = request.tokens[start : min(request.max_cached_tokens, start + chunking.chunk_tokens)]
         for tail in reversed(chains.tails_after(parent_hash, tokens, start, chunking)):
             if catalog_tail is not None and catalog_tail.chunk.end >= tail.end:
                 break

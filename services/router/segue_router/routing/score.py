@@ -21,7 +21,7 @@ from heapq import nsmallest
 
 from segue.protocol.catalog_facts import ChunkEntry
 from segue.protocol.messages import Candidate, RankedCandidate, Tier, pages_needed
-from segue.protocol.restore_costs import max_restore_ms, prefill_weight
+from segue.protocol.restore_costs import max_restore_ms, prefill_cost_factor
 from segue_router.routing.calibration import RESTORE_TIERS, snap_to_median
 from segue_router.routing.filters import FilterContext, can_allocate
 from segue_router.routing.fleet import Fleet, WorkerView
@@ -89,7 +89,7 @@ def penalize_recomputation(
     for candidate in candidates:
         batch_size = views[candidate.worker].batch_size
         if prefetch:
-            delayed = prefill_weight(batch_size, prefetch=True) - 1  # The TTFT already counts the prefill once.
+            delayed = prefill_cost_factor(batch_size, prefetch=True) - 1  # The TTFT already counts the prefill once.
             avoidable_tokens = longest - candidate.cached_tokens
         else:
             delayed = min(batch_size, _MAX_DELAYED_REQUESTS)
@@ -279,7 +279,7 @@ class Scorer:
         view = terms.view
         rate = terms.prefill_ms_per_token
         # A prefill slows the worker's other streams and a restore does not, so prefill time may count several times.
-        prefill_factor = prefill_weight(view.batch_size, prefetch=self.match.request.prefetch)
+        prefill_factor = prefill_cost_factor(view.batch_size, prefetch=self.match.request.prefetch)
         peer_readers = len(self._peer_readers | {view.worker})
 
         best: dict[Tier, Restore] = {}

@@ -25,7 +25,7 @@ from segue.protocol.errors import WireError
 from segue.protocol.messages import CrashReport, ElectTunnel, Heartbeat, SnapshotRequest
 from segue.protocol.wire.codec import TunnelCodec
 from segue.service.logs import get_logger
-from segue.silence import STEPS, ListeningClock
+from segue.silence import STEPS, SilenceClock
 from segue.tunnel import ChannelFullError, Tunnel, TunnelClosedError
 from segue_router.clock import now_ms
 from segue_router.controller.events import CapacityFreed, CoverageChanged, RouterEvent
@@ -89,7 +89,7 @@ class WorkerMonitor:
         self.codec = codec
         self._machine = machine  # Only read here; changes go through `feed`.
         self._feed = feed
-        self._clock = ListeningClock(config.expiry_ms / 1_000 / STEPS)
+        self._clock = SilenceClock(config.expiry_ms / 1_000 / STEPS)
         self._tunnels: dict[int, _OpenTunnel] = {}  # By tunnel id.
         self._unidentified: dict[int, _OpenTunnel] = {}  # The tunnels without an epoch.
         self._covered: set[tuple[str, str]] = set()  # The fingerprints and tokenizers that have a ready worker.

@@ -488,7 +488,7 @@ class WorkerMachine:
             arrival=self._arrivals,
             received_at_ms=self._now - request.age_ms,
             max_tokens=max_tokens,
-            reserved_tokens=min(request.first_step(self.config.growth_tokens), max_tokens),
+            reserved_tokens=min(request.initial_reserved_tokens(self.config.growth_tokens), max_tokens),
         )
 
     def _check_admission(self, state: AssignmentState, event: OfferReceived) -> _Refusal | None:

@@ -464,7 +464,7 @@ def _send_last(sink: ResponseSink, response: OfferReply | Result) -> None:
 def _expected_cached_tokens(offer: Offer) -> int:
     """Return the prefix length that the router assumed to be on this worker's device."""
     if offer.candidate.tier in (Tier.GPU, Tier.INFLIGHT):
-        return min(offer.candidate.cached_tokens, offer.request.processed)
+        return min(offer.candidate.cached_tokens, offer.request.max_cached_tokens)
     if offer.chain:  # The chunks to restore are useless without everything before them.
-        return min(offer.chain[0].chunk.start, offer.request.processed)
+        return min(offer.chain[0].chunk.start, offer.request.max_cached_tokens)
     return 0

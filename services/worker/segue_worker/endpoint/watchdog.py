@@ -20,7 +20,7 @@ jobs 1, 2 and 3 in order of submission, and no token for job 2:
     job 3        job 2 has been overtaken                   runs
     no job       job 1 has ended, but job 2 has no token    runs
 
-Times come from a `segue.silence.ListeningClock`, which stands still while this process is frozen or overloaded. Such a
+Times come from a `segue.silence.SilenceClock`, which stands still while this process is frozen or overloaded. Such a
 delay is therefore not blamed on the engine.
 """
 
@@ -30,7 +30,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
 from segue.protocol.messages import AssignmentId
-from segue.silence import STEPS, ListeningClock
+from segue.silence import STEPS, SilenceClock
 from segue_worker.engines.base import (
     Engine,
     EngineEvent,
@@ -114,7 +114,7 @@ class EngineWatchdog:
 
     async def wait_for_hang(self) -> str:
         """Return a description of the hang, with a remedy. While the engine is healthy, this does not return."""
-        clock = ListeningClock(self._timeout_s / STEPS)
+        clock = SilenceClock(self._timeout_s / STEPS)
         while (hang := self.check(clock.now())) is None:
             await clock.step()
         return hang

@@ -31,7 +31,7 @@ from segue.continuation.chain import chunk_hashes, root
 from segue.continuation.layout import GroupRange
 from segue.continuation.objects import ObjectView
 from segue.continuation.tenancy import owner
-from segue.images import find_runs
+from segue.images import find_image_spans
 from segue.protocol.catalog_facts import ChunkEntry
 from segue.protocol.messages import (
     AssignmentId,
@@ -352,7 +352,7 @@ class VllmEngine(Engine):
 
         An image inside a pinned prefix need not be fetched.
         """
-        spans = [span for span in find_runs(job.request.tokens) if span.end > job.computed]
+        spans = [span for span in find_image_spans(job.request.tokens) if span.end > job.computed]
         # A longer prefix pins a second window. The reservation covers that, unless a restore has already pinned one.
         has_restored = any(job.loaded.values())
         if spans and not has_restored:

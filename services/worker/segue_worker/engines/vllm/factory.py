@@ -13,6 +13,7 @@ import sys
 from collections.abc import Mapping
 from pathlib import Path
 
+from segue.images import TextOnly
 from segue.models.errors import ModelError
 from segue.nvidia import has_nvidia_driver
 from segue.protocol.catalog_facts import Model
@@ -63,7 +64,7 @@ async def load_vllm_engine(settings: WorkerSettings) -> VllmEngine:
     sizes = {"block_size": info.page_size, "chunk_tokens": info.model.chunk_tokens}
     device = process.ready.model.variant.device
     log.info("model loaded", model=settings.model_name, device=device, context=context, blocks=blocks, **sizes)
-    images = None if isinstance(info.images, str) else ImageFetcher(AsyncS3Client(to_s3_config(settings)))
+    images = None if isinstance(info.images, TextOnly) else ImageFetcher(AsyncS3Client(to_s3_config(settings)))
     return VllmEngine(info, process, images)
 
 

@@ -28,7 +28,7 @@ from segue.continuation.layout import restorable_chunks
 from segue.continuation.tenancy import owner
 from segue.protocol.catalog_facts import ChunkEntry
 from segue.protocol.messages import AssignmentId, Offer, Tier, TierTokens
-from segue.protocol.restore_costs import prefill_weight
+from segue.protocol.restore_costs import prefill_cost_factor
 from segue.service import telemetry
 from segue.service.logs import get_logger
 from segue.supervision import spawn
@@ -175,7 +175,7 @@ class RestoreManager:
             chunks=self._engine.plan_load(offer.assignment, chunks),
             spent_ms=(now - restore.last_progress) * 1e3,
             queue_ms=max(0.0, offer.candidate.queue_ms - (now - restore.started) * 1e3),
-            prefill_factor=prefill_weight(other_requests, prefetch=offer.request.prefetch),
+            prefill_factor=prefill_cost_factor(other_requests, prefetch=offer.request.prefetch),
             prefetch=offer.request.prefetch,
         )
         try:

@@ -21,7 +21,7 @@ from typing import Any
 import PIL.Image
 
 from segue.image_orientation import open_image, upright
-from segue.images import Image, Run
+from segue.images import Image, ImageSpan
 from segue_worker.engines.base import InvalidJobError
 from segue_worker.engines.vllm.host.protocol import Ended
 
@@ -63,7 +63,7 @@ class JobImages:
         inputs: The encoder's inputs for the next images, starting at `first`.
     """
 
-    def __init__(self, spans: Sequence[Run], files: Mapping[str, bytes], position: int, tenant: bytes) -> None:
+    def __init__(self, spans: Sequence[ImageSpan], files: Mapping[str, bytes], position: int, tenant: bytes) -> None:
         self.spans = spans
         self.files = files
         self.tenant = tenant
@@ -93,7 +93,7 @@ class JobImages:
         while len(self.inputs) > keep and self.inputs[-1].cancel():
             self.inputs.pop()
 
-    def waits_for(self) -> Run | None:
+    def waits_for(self) -> ImageSpan | None:
         """Return the first image that the job has yet to compute and whose input is not ready."""
         index = self.first
         for future in self.inputs:

@@ -43,7 +43,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO
 
 import segue
 import segue_worker
-from segue.images import ImageRule
+from segue.images import ImageRule, TextOnly
 from segue.protocol.messages import FinishReason, PromptLogprobs, Sampling, TokenLogprobs
 from segue.token_ids import TOKEN_BYTES, TokenIds
 from segue_worker.engines.vllm.host.block_usage import BlockUsage
@@ -92,6 +92,8 @@ def stored_blocks(window: int | None, page_size: int, block_size: int) -> int:
 
 
 # --- Start-up ---
+
+_NO_ENCODER = TextOnly("it has no vision encoder")
 
 
 def host_command(python: str, socket_fd: int, memory_fd: int) -> list[str]:
@@ -174,7 +176,7 @@ class Ready:
     vocab_size: int
     max_num_seqs: int
     max_num_batched_tokens: int
-    images: ImageRule | str = "it has no vision encoder"
+    images: ImageRule | TextOnly = _NO_ENCODER
     overrides: Mapping[str, Any] = field(default_factory=dict)
 
 

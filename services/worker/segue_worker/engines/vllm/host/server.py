@@ -27,6 +27,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from segue.images import TextOnly
 from segue_worker.engines.base import NAN_ERROR
 from segue_worker.engines.vllm.host import protocol
 from segue_worker.engines.vllm.host.arguments import model_overrides
@@ -135,7 +136,7 @@ class Server:
         # vLLM then waits for the blocks that copies have pinned, instead of preempting a request.
         core.connector.has_pending_block_frees = self._pages.is_copying
 
-        images = processor.rule if processor else setup.text_only_reason
+        images = processor.rule if processor else TextOnly(setup.text_only_reason)
         overrides = model_overrides(parse_arguments(start.arguments).values)
         worker.send(replace(core.describe(), images=images, overrides=overrides))
 

@@ -31,7 +31,7 @@ from vllm.multimodal.inputs import (
 )
 from vllm.multimodal.processing import ProcessorInputs, TimingContext
 
-from segue.images import FAMILIES, MAX_IMAGES, ImageRule, Run, check_size, find_runs
+from segue.images import FAMILIES, MAX_IMAGES, ImageRule, ImageSpan, check_size, find_image_spans
 from segue.token_ids import TokenIds
 from segue_worker.engines.base import InvalidJobError
 from segue_worker.engines.vllm.host.images import JobImages
@@ -176,7 +176,7 @@ class ImageProcessor:
             ValueError: If the images are too many or too large, or their ids do not match their sizes.
         """
         tokens = TokenIds(submit.tokens)
-        spans = find_runs(tokens)
+        spans = find_image_spans(tokens)
         if not spans:
             return ExpandedPrompt(tokens, features=[], images=None)
         if len(spans) > MAX_IMAGES or spans[-1].end > submit.output_start:
@@ -204,7 +204,7 @@ class ImageProcessor:
             # The root differs between tenants and after a purge, which keeps their entries in the encoder cache apart.
             identifier = submit.root.hex() + image.digest
             features.append(MultiModalFeatureSpec(grid, "image", identifier, place))
-            embedding_spans.append(Run(start + first, start + stop, image))
+            embedding_spans.append(ImageSpan(start + first, start + stop, image))
 
         images = JobImages(embedding_spans, files, submit.pinned_tokens, tenant=submit.root)
         return ExpandedPrompt(TokenIds.from_bytes(expanded.tobytes()), features, images)
