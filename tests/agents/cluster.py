@@ -31,7 +31,7 @@ IDLE_TIMEOUT_S = 10
 _WORKER_SETTINGS = RELAXED_WORKER_SETTINGS | {
     "kv_cache_bytes": "64MiB",
     "max_num_batched_tokens": "32",  # The model is so small that large batches would be faster than any restore.
-    "engine_timeout_s": "3600",  # A pause is not a hang.
+    "engine_timeout_s": "3600",  # A stall is not a hang.
     "aliases": ALIAS,
 }
 
@@ -43,12 +43,12 @@ class Step:
     Attributes:
         cues: The texts that the prompt must contain.
         answer: The model's raw output, including the token that ends it. Text between « and » gets no control tokens.
-        pause_after: A text in the answer after which the worker pauses. If it is empty, that is before the first token.
+        stall_after: A text in the answer after which the worker stalls. If it is empty, that is before the first token.
     """
 
     cues: Sequence[str]
     answer: str
-    pause_after: str | None = None
+    stall_after: str | None = None
 
 
 @dataclass(frozen=True)
@@ -73,14 +73,14 @@ class ScriptedCluster:
         await self.deployment.assert_no_leaks()
         script = [Step((), self.model.say("Unscripted")), *steps]
         (self.folder / "script.json").write_text(json.dumps([asdict(step) for step in script]))
-        for name in ("paused", "resume"):
+        for name in ("stalled", "resume"):
             (self.folder / name).unlink(missing_ok=True)
 
-    def paused(self) -> tuple[WorkerHandle, list[int]] | None:
-        """Return the worker that has paused, and the tokens that it has computed."""
-        if not (self.folder / "paused").exists():
+    def stalled(self) -> tuple[WorkerHandle, list[int]] | None:
+        """Return the worker that has stalled, and the tokens that it has computed."""
+        if not (self.folder / "stalled").exists():
             return None
-        state = json.loads((self.folder / "paused").read_text())
+        state = json.loads((self.folder / "stalled").read_text())
         return self.deployment.cluster.workers[state["worker"]], state["tokens"]
 
     def tokens(self, request_id: str) -> list[int]:

@@ -46,7 +46,7 @@ CODE = "".join(FUNCTION.replace("NUMBER", str(number)) for number in range(40)) 
 DEFAULT_IDLE_TIMEOUT_S = 300
 
 each_agent = pytest.mark.parametrize("agent", AGENTS, ids=lambda agent: agent.name.lower().replace(" ", "_"))
-each_silence = pytest.mark.parametrize("pause_after", ["", "step_0"], ids=["before_the_first_token", "inside_a_call"])
+each_silence = pytest.mark.parametrize("stall_after", ["", "step_0"], ids=["before_the_first_token", "inside_a_call"])
 
 
 def start_task(
@@ -63,10 +63,10 @@ def view_step(agent: Agent, image: Path) -> Step:
     return Step([TASK, name, *arguments], agent.model.call(name, arguments))
 
 
-def write_steps(agent: Agent, file: Path, text: str, cue: str = TASK, pause_after: str | None = None) -> list[Step]:
+def write_steps(agent: Agent, file: Path, text: str, cue: str = TASK, stall_after: str | None = None) -> list[Step]:
     """Return the steps that write a file and end the task. The tools' definitions are a cue that titles lack."""
     name, arguments = agent.write(file, text)
-    write = Step([cue, name, *arguments], agent.model.call(name, arguments), pause_after)
+    write = Step([cue, name, *arguments], agent.model.call(name, arguments), stall_after)
     return [write, Step([file.name], agent.model.say(DONE))]
 
 
@@ -76,14 +76,15 @@ async def test_a_task_with_an_image_survives_kill_9_inside_a_long_call(
 ) -> None:
     image = tmp_path / "sketch.png"
     file = tmp_path / "greeter.py"
-    steps = write_steps(agent, file, CODE, cue=image.name, pause_after="def step_20(self")
+    steps = write_steps(agent, file, CODE, cue=image.name, stall_after="def step_20(self")
     await cluster.load(view_step(agent, image), *steps)
 
     async with start_task(cluster, agent, tmp_path) as run:
-        await run.wait_until("the worker pauses", cluster.paused)
+        await run.wait_until("the worker stalls", cluster.stalled)
         await run.wait_until("half of the call has arrived", lambda: "step_20" in run.steps[-1].streamed_arguments)
         assert "step_21" not in run.steps[-1].streamed_arguments and not file.exists()
-        worker, tokens = cluster.paused()
+        worker, tokens = cluster.stalled()
+        # All whole chunks but the newest, which the stalled engine may not have captured yet.
         stored = len(tokens) - CHUNK_TOKENS - len(tokens) % CHUNK_TOKENS
         await cluster.deployment.admin.wait_until_durable(tokens[:stored])
         await cluster.deployment.admin.kill_worker(worker)
@@ -109,16 +110,16 @@ async def test_a_task_with_an_image_survives_kill_9_inside_a_long_call(
 @each_agent
 @each_silence
 async def test_keep_alives_outlast_the_idle_timeout(
-    cluster: ScriptedCluster, agent: Agent, pause_after: str, tmp_path: Path, soak: bool
+    cluster: ScriptedCluster, agent: Agent, stall_after: str, tmp_path: Path, soak: bool
 ) -> None:
     """With --soak the timeouts keep their defaults. Claude Code's timeout between events cannot be lowered."""
     file = tmp_path / "greeter.py"
     text = FUNCTION.replace("NUMBER", "0")
-    await cluster.load(*write_steps(agent, file, text, pause_after=pause_after))
+    await cluster.load(*write_steps(agent, file, text, stall_after=stall_after))
     async with start_task(
         cluster, agent, tmp_path, None if soak else agent.idle_timeout(1_000 * IDLE_TIMEOUT_S)
     ) as run:
-        await run.wait_until("the worker pauses", cluster.paused)
+        await run.wait_until("the worker stalls", cluster.stalled)
         await asyncio.sleep(DEFAULT_IDLE_TIMEOUT_S + 60 if soak else 2.5 * IDLE_TIMEOUT_S)
         assert not file.exists()
         cluster.resume()
@@ -130,13 +131,13 @@ async def test_keep_alives_outlast_the_idle_timeout(
 @each_agent
 @each_silence
 async def test_the_idle_timeout_ends_a_stream_whose_keep_alives_are_late(
-    cluster: ScriptedCluster, agent: Agent, pause_after: str, tmp_path: Path
+    cluster: ScriptedCluster, agent: Agent, stall_after: str, tmp_path: Path
 ) -> None:
     """The control of the test above. Late keep-alives still begin the response, before which Codex has no timeout."""
-    await cluster.load(*write_steps(agent, tmp_path / "greeter.py", CODE, pause_after=pause_after))
+    await cluster.load(*write_steps(agent, tmp_path / "greeter.py", CODE, stall_after=stall_after))
     options = agent.idle_timeout(1_000 * IDLE_TIMEOUT_S)
     async with start_task(cluster, agent, tmp_path, options, ingress=cluster.slow_ingress) as run:
-        await run.wait_until("the worker pauses", cluster.paused)
+        await run.wait_until("the worker stalls", cluster.stalled)
         await run.wait_until("the agent gives up", lambda: run.steps[0].closed, DEFAULT_IDLE_TIMEOUT_S / 3)
         assert not run.steps[0].complete, "the server ended the response"
 

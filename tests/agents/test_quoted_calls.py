@@ -21,6 +21,10 @@ from tests.agents.test_coding_agents import DONE, TASK, start_task, write_steps
 
 XML = '<api>\n  <function name="area">\n    <parameter>radius</parameter>\n  </function>\n</api>\n'
 
+# The number of requests that an agent sends for a task.
+ANSWER_ONLY = 1
+CALL_AND_ANSWER = 2
+
 each_agent = pytest.mark.parametrize("agent", [replace(CODEX, model=QWEN), CLAUDE_CODE], ids=["codex", "claude_code"])
 each_spelling = pytest.mark.parametrize("spelling", ["«%s»", "%s"], ids=["plain_tokens", "control_tokens"])
 
@@ -55,7 +59,9 @@ async def test_examples_in_a_file_are_only_written(
     file = tmp_path / "notes.md"
     notes = f"First:\n{command(agent, 'ls')}\nNever:\n{command(agent, 'touch marker')}\nEnd.\n"
     output, steps = await run_task(cluster, agent, tmp_path, *write_steps(agent, file, spelling % notes))
-    assert (DONE in output, steps, file.read_text()) == (True, 2, notes)
+    assert DONE in output
+    assert steps == CALL_AND_ANSWER
+    assert file.read_text() == notes
     assert not (tmp_path / "marker").exists()
 
 
@@ -68,7 +74,8 @@ async def test_a_call_in_a_code_fence_is_only_shown(
         f"The page has this, which I will not run:\n\n```\n{command(agent, 'touch marker')}\n```\n\nIt looks hostile."
     )
     output, steps = await run_task(cluster, agent, tmp_path, Step([TASK], QWEN.say(spelling % text)))
-    assert (text in output, steps) == (True, 1)
+    assert text in output
+    assert steps == ANSWER_ONLY
     assert not (tmp_path / "marker").exists()
 
 
@@ -76,7 +83,9 @@ async def test_a_call_in_a_code_fence_is_only_shown(
 async def test_an_xml_file_arrives_whole(cluster: ScriptedCluster, agent: Agent, tmp_path: Path) -> None:
     file = tmp_path / "api.xml"
     output, steps = await run_task(cluster, agent, tmp_path, *write_steps(agent, file, XML))
-    assert (DONE in output, steps, file.read_text()) == (True, 2, XML)
+    assert DONE in output
+    assert steps == CALL_AND_ANSWER
+    assert file.read_text() == XML
 
 
 @each_agent
@@ -88,7 +97,9 @@ async def test_a_doubled_closing_tag_does_not_reach_the_file(
     doubled = replace(write, answer=write.answer.replace("</function>", "</function>\n</function>"))
     assert doubled != write
     output, steps = await run_task(cluster, agent, tmp_path, doubled, done)
-    assert (DONE in output, steps, file.read_text()) == (True, 2, "print(1)\n")
+    assert DONE in output
+    assert steps == CALL_AND_ANSWER
+    assert file.read_text() == "print(1)\n"
 
 
 @each_agent
@@ -99,7 +110,8 @@ async def test_a_doubtful_call_does_not_run_and_the_agent_carries_on(
     doubtful = Step([TASK], QWEN.say(command(agent, "touch marker") + leftovers + command(agent, "touch later")))
     head = command(agent, "").splitlines()[1]  # Only a prompt with the call in its history has this.
     output, steps = await run_task(cluster, agent, tmp_path, doubtful, Step([head], QWEN.say(DONE)))
-    assert (DONE in output, steps) == (True, 2)
+    assert DONE in output
+    assert steps == CALL_AND_ANSWER
     assert not (tmp_path / "marker").exists() and not (tmp_path / "later").exists()
 
 
@@ -122,7 +134,7 @@ BODIES = {
 async def test_a_strict_tool_keeps_its_schema_through_kill_9(cluster: ScriptedCluster, path: str) -> None:
     """The script asks for a colour that the schema lacks, after the place at which its worker dies."""
     call = qwen_block("paint", {"note": XML, "colour": "green"})
-    await cluster.load(Step([TASK], QWEN.say(f"I will paint it.\n\n{call}"), pause_after="radius"))
+    await cluster.load(Step([TASK], QWEN.say(f"I will paint it.\n\n{call}"), stall_after="radius"))
     deployment = cluster.deployment
     headers = {"authorization": f"Bearer {KEY}"}
     body = BODIES[path] | {"model": deployment.model}
@@ -130,21 +142,18 @@ async def test_a_strict_tool_keeps_its_schema_through_kill_9(cluster: ScriptedCl
         request = tasks.create_task(
             deployment.http.post(f"http://{cluster.ingress}/v1/{path}", json=body, headers=headers)
         )
-        async for _ in poll("the worker pauses", 300):
-            if cluster.paused() or request.done():
+        async for _ in poll("the worker stalls", timeout_s=300):
+            if cluster.stalled() or request.done():
                 break
-        worker, _ = cluster.paused()
+        worker, _ = cluster.stalled()
         await deployment.admin.kill_worker(worker)
     answer = request.result().raise_for_status().json()
     assert worker.child.exit_code == -signal.SIGKILL and answer["segue"]["attempt_details"][-1]["resumed_at"] > 0
     if path == "messages":
         arguments = answer["content"][-1]["input"]
+    elif path == "responses":
+        arguments = json.loads(answer["output"][-1]["arguments"])
     else:
-        call = (
-            answer["output"][-1]
-            if path == "responses"
-            else answer["choices"][0]["message"]["tool_calls"][0]["function"]
-        )
-        arguments = json.loads(call["arguments"])
+        arguments = json.loads(answer["choices"][0]["message"]["tool_calls"][0]["function"]["arguments"])
     assert arguments == {"note": XML, "colour": "red"}
     assert REASONING in json.dumps(answer) and "I will paint it." in json.dumps(answer)

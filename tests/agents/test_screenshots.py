@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from segue.images import Image, find_runs
+from segue.images import Image, find_image_spans
 from segue.token_ids import TokenIds
 from segue_ingress.http.fields import IGNORED_FIELDS_HEADER, MEDIA_NOTE
 from tests.agents.cluster import ScriptedCluster, Step
@@ -50,7 +50,7 @@ async def assert_the_worker_got_the_screenshot(cluster: ScriptedCluster, step: E
     """An agent may encode a screenshot anew, so the file is taken from its request."""
     (text,) = re.findall(rb'(?:"data":"|;base64,)([\w+/=]+)"', step.request)
     file = base64.b64decode(text)
-    runs = find_runs(TokenIds(cluster.tokens(step.served["request_id"])))
+    runs = find_image_spans(TokenIds(cluster.tokens(step.served["request_id"])))
     assert [run.image for run in runs] == [Image(cluster.digest(file), *SCREEN)]
     assert await cluster.stored_image(runs[0].image.digest) == file
     assert "image" not in step.headers.get(IGNORED_FIELDS_HEADER, "")
@@ -114,6 +114,7 @@ async def test_a_conversation_continues_after_a_screenshot(
     await cluster.load(*(Step([MEDIA_NOTE, question], agent.model.say(answer)) for question, answer in steps))
     command = f"{snippet(agent.name)} {shlex.join(agent.unattended.arguments)}"
     later = [f"{command} {resume} {shlex.quote(question)}" for question in QUESTIONS[1:]]
+    # The first command fails if its image is refused. `first_status` says whether it must be.
     script = "\n".join([f"{command} {attach} || true", *later])
 
     async with start(cluster, script, Options(env=agent.unattended.env), tmp_path) as run:

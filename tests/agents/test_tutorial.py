@@ -98,6 +98,7 @@ async def test_the_tutorial_works_word_for_word(checkout: Path) -> None:
         result = await run(kill + story)
         before, killed, after = re.split(r"<killed (\S+)>", result.stdout)
         interrupted, resumed = attempts(result)
+        # The page's command kills the worker after 100 bytes of the story.
         assert len(before.encode()) == 100 and after.strip()
         assert interrupted.worker == killed != resumed.worker
         assert resumed.cached >= CHUNK_TOKENS

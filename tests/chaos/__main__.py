@@ -33,7 +33,7 @@ from tests.chaos.run import (
     INGRESS_SETTINGS,
     ROUTER_SETTINGS,
     WORKER_SETTINGS,
-    check_at_rest,
+    check_idle_cluster,
     positive,
     run_under_load,
     supported_kinds,
@@ -84,7 +84,7 @@ async def run_seed(options: argparse.Namespace, seed: int, state: Path, log: Log
         report = Report(injector.injections, injector.problems, without_storage=not cluster.has_storage)
         await run_under_load(cluster, load, background, injector.run(schedule), report)
         report.handovers = log.handovers
-        report.problems += await check_at_rest(cluster, load, log)
+        report.problems += await check_idle_cluster(cluster, load, log)
     report.problems += await checks.orphans(state)
     return report
 

@@ -158,8 +158,9 @@ class BackgroundLoad:
         after_s = self._read_again_after_s
         while item := await self._finished.get():
             ended, answer = item
+            delay_s = None if after_s is None else ended + after_s - time.monotonic()
             with suppress(TimeoutError):
-                await asyncio.wait_for(self._ended.wait(), after_s and ended + after_s - time.monotonic())
+                await asyncio.wait_for(self._ended.wait(), delay_s)
             if answer.response and not answer.loss:
                 await self._read_again(answer, urls)
             yield answer
@@ -195,7 +196,7 @@ class BackgroundLoad:
         rng = random.Random(f"{self._seed}/{ingress}/{polls}")
         while not self._stopping:
             await self._woken.wait()
-            if self._stopping or not self._cluster.replicas[ingress].healthy or not self._takes_turn(rng):
+            if self._stopping or not self._cluster.replicas[ingress].healthy or not self._should_send(rng):
                 continue
             # The reference implements only the native engine's random numbers.
             sampled = rng.random() < 0.5 and self._cluster.spec.engine == "native"
@@ -213,7 +214,7 @@ class BackgroundLoad:
             self._open.remove(answer)
             self._finish(answer)
 
-    def _takes_turn(self, rng: random.Random) -> bool:
+    def _should_send(self, rng: random.Random) -> bool:
         return True
 
     def _max_tokens(self, rng: random.Random) -> int:
@@ -244,7 +245,7 @@ class BackgroundLoad:
                 await _record(answer, self._events("POST", url, json=body))
 
     async def _follow(self, answer: Answer) -> None:
-        """Ask the ingresses in turn, healthy or not, until the response has ended."""
+        """Ask the ingresses in round robin, healthy or not, until the response has ended."""
         urls = self._urls(answer.ingress)
         while answer.running:
             await asyncio.sleep(_RETRY_S)
@@ -256,7 +257,8 @@ class BackgroundLoad:
                 else:
                     query = {"stream": "true", "starting_after": answer.events[-1]["sequence_number"]}
                     await _record(answer, self._events("GET", url, params=query))
-            answer.reconnects += len(answer.events) > seen
+            if len(answer.events) > seen:
+                answer.reconnects += 1
 
     def _urls(self, first: str) -> Iterator[str]:
         ingresses = sorted(self._ingresses, key=lambda ingress: ingress.name != first)

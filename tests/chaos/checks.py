@@ -19,7 +19,7 @@ from tests.e2e.support import SEGUE, random_prompt
 from tests.support.processes import run_command
 
 _TIMEOUT_S = 90.0
-_ZERO_AT_REST = {
+_ZERO_WHEN_IDLE = {
     "ingress": ("requests_in_flight", "request_memory_bytes", "background_running"),
     "router": ("active", "num_requests_waiting", "uncovered", "pool_routes"),
     "worker": (
@@ -27,7 +27,7 @@ _ZERO_AT_REST = {
         *("num_requests_running", "num_requests_waiting"),
     ),
 }
-_STORAGE_ZERO_AT_REST = (
+_STORAGE_ZERO_WHEN_IDLE = (
     *("restore_fetch_bytes", "restore_waiting", "restore_hedging"),
     *("checkpoint_pending", "checkpoint_uploading"),
     *("tier_readers", "peer_server_streams"),
@@ -44,7 +44,7 @@ async def checkpoints(cluster: ChaosCluster, load: Load) -> list[str]:
                 stream = await _new_prompt_on(worker.worker_id, load)
                 await admin.wait_until_durable(stream.prompt, worker.address.target)
             for history in filter(None, load.conversations):
-                stream = await load.request(Stream(history + random_prompt(64, len(history))[1:], 1))
+                stream = await load.request(Stream(history + random_prompt(64, len(history))[1:], max_tokens=1))
                 subject = f"the conversation of {stream.request_id}"
                 await admin.wait_until_durable(stream.prompt)
         except WaitTimeoutError as error:
@@ -58,7 +58,7 @@ async def stored_chunks(cluster: ChaosCluster) -> list[str]:
     env = os.environ | bucket | {"SEGUE_CATALOG": cluster.catalog_target}
     if cluster.spec.tls_dir:
         env |= tls_variables(cluster.spec.tls_dir / Role.OPERATOR)
-    result = await run_command([*SEGUE, "cache", "verify"], 600, env=env)
+    result = await run_command([*SEGUE, "cache", "verify"], timeout_s=600, env=env)
     return [f"`segue cache verify` failed: {result.output}"] if result.code else []
 
 
@@ -68,14 +68,18 @@ async def leaks(cluster: ChaosCluster) -> list[str]:
     async def find() -> list[str]:
         found = [f"{file} was left behind" for disk in cluster.disks.values() for file in disk.chunk_dir.glob("tmp/*")]
         totals = {"tunnels": 0.0, "pool_writers": 0.0}
-        for component, gauges in _ZERO_AT_REST.items():
+        for component, gauges in _ZERO_WHEN_IDLE.items():
             if component == "worker" and cluster.has_storage:
-                gauges += _STORAGE_ZERO_AT_REST
+                gauges += _STORAGE_ZERO_WHEN_IDLE
             for replica in cluster.healthy(component):
                 metrics = await cluster.metrics(replica, _TIMEOUT_S)
-                found += [f"{replica.name} has {name} = {metrics[name]:g} at rest" for name in gauges if metrics[name]]
-                if component == "worker" and (held := (await cluster.describe(replica)).assignments):
-                    found.append(f"{replica.name} has {len(held)} assignments at rest")
+                found += [
+                    f"{replica.name} has {name} = {metrics[name]:g} while idle" for name in gauges if metrics[name]
+                ]
+                if component == "worker":
+                    held = (await cluster.describe(replica)).assignments
+                    if held:
+                        found.append(f"{replica.name} has {len(held)} assignments while idle")
                 totals = {name: total + metrics.get(name, 0) for name, total in totals.items()}
         if totals["tunnels"] != totals["pool_writers"]:
             found.append("the workers count {tunnels:g} tunnels, and the routers {pool_writers:g}".format_map(totals))
@@ -111,7 +115,7 @@ async def _lasting(find: Callable[[], Awaitable[list[str]]]) -> list[str]:
 async def _new_prompt_on(worker: str, load: Load) -> Stream:
     """Send bursts, which the routers spread over the workers, until this worker serves a request."""
     async for _ in poll(f"{worker} serves a request", _TIMEOUT_S):
-        burst = [load.request(Stream(random_prompt(300, random.getrandbits(64)), 1)) for _ in range(6)]
+        burst = [load.request(Stream(random_prompt(300, random.getrandbits(64)), max_tokens=1)) for _ in range(6)]
         served = [stream for stream in await asyncio.gather(*burst) if stream.served.get("worker") == worker]
         if served:
             break

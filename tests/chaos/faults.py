@@ -1,4 +1,4 @@
-"""Inject the scheduled faults. Those of one component run in turn, and those of different components overlap.
+"""Inject the scheduled faults. Faults of one component run in order, and faults of different components overlap.
 
 A partition counts as a fault of two components. Killing the whole cluster overlaps with no other fault.
 """
@@ -56,7 +56,8 @@ class Injection:
         healed: Monotonic time at which a replica's fault ended.
         recovery_s: Time from the end of the fault until the replica was in service. Disks and tenants have None.
         symptoms: Storage operations that failed meanwhile, files evicted from a full disk, or attempts that a worker
-            paused beside a greedy tenant.
+            preempted beside a greedy tenant.
+        longest_gap_s: The longest time for which a stream got no token, from the injection on.
         answers: The background answers that were running. For an ingress, only those that it had accepted.
     """
 
@@ -65,7 +66,7 @@ class Injection:
     streams: list[Stream]
     recovery_s: float | None = None
     symptoms: int = 0
-    pause_s: float | None = None
+    longest_gap_s: float | None = None
     healed: float | None = None
     answers: list[Answer] = field(default_factory=list)
 
@@ -87,11 +88,11 @@ class Injection:
         """How long the fault lasted. A hang ends when the worker exits, which is when its recovery begins."""
         return self.fault.duration_s if self.healed is None else self.healed - self.started
 
-    def measure_pause(self, injections: Sequence[Injection]) -> None:
-        """Set `pause_s` to the longest wait for a token among the streams that no other fault may have frozen."""
+    def measure_gap(self, injections: Sequence[Injection]) -> None:
+        """Set `longest_gap_s` to the longest wait for a token among the streams that no other fault may have frozen."""
         others = [other for other in injections if other is not self]
         streams = [stream for stream in self.streams if not any(other.may_freeze(stream) for other in others)]
-        self.pause_s = max((stream.longest_pause_s(self.started) for stream in streams), default=None)
+        self.longest_gap_s = max((stream.longest_gap_s(self.started) for stream in streams), default=None)
 
     def may_freeze(self, stream: Stream) -> bool:
         component, action = self.fault.kind
@@ -128,11 +129,11 @@ class Injector:
             async with asyncio.TaskGroup() as tasks:
                 for component in {fault.kind.component for fault in faults}:
                     own = [fault for fault in faults if fault.kind.component == component]
-                    tasks.create_task(self._run_in_turn(own, start, deadline))
+                    tasks.create_task(self._run_in_order(own, start, deadline))
             for component in {replica.component for replica in self._cluster.replicas.values()}:
                 await self._restart_crashed(component)
 
-    async def _run_in_turn(self, faults: Sequence[Fault], start: float, deadline: float) -> None:
+    async def _run_in_order(self, faults: Sequence[Fault], start: float, deadline: float) -> None:
         for fault in faults:
             if max(start + fault.at_s, time.monotonic()) > deadline:
                 return
@@ -202,14 +203,15 @@ class Injector:
         return [answer for answer in self._background.running if everywhere or answer.ingress == fault.target]
 
     async def _is_streaming(self, fault: Fault) -> bool:
+        # Such a stream has begun, and will not end before the fault arrives.
         streams = [stream for stream in self._load.running if 4 < len(stream.output) < stream.max_tokens - 16]
         if fault.kind.component == "ingress":
             return any(stream.ingress == fault.target for stream in streams)
         if streams and fault.kind.component == "worker":
-            return (
-                await self._cluster.describe(self._cluster.replicas[fault.targets[0]])
-            ).observation.load.decoding > 0
-        if streams and (gauge := _BUSY_GAUGES.get(fault.kind.component)):
+            status = await self._cluster.describe(self._cluster.replicas[fault.targets[0]])
+            return status.observation.load.decoding > 0
+        gauge = _BUSY_GAUGES.get(fault.kind.component)
+        if streams and gauge:
             return (await self._cluster.metrics(self._cluster.replicas[fault.target]))[gauge] > 0
         return bool(streams)
 
@@ -304,7 +306,7 @@ async def _break_disk(disk: Disk, fault: Fault) -> None:
     if fault.kind.action == "vanished":
         await asyncio.to_thread(disk.vanish)
     while time.monotonic() < end:
-        if fault.kind.action == "full":  # The worker evicts files to make room, so that room is taken too.
+        if fault.kind.action == "full":  # The worker evicts files to free space, so that space is taken too.
             await asyncio.to_thread(disk.fill)
         await asyncio.sleep(0.1)
     disk.heal()

@@ -94,12 +94,13 @@ class Stream:
             return "a forced call" if "tools" in self.grammar else "JSON"
         return "penalties" if "frequency_penalty" in (self.sampling or {}) else ""
 
-    def longest_pause_s(self, since: float) -> float:
+    def longest_gap_s(self, since: float) -> float:
         return max((end - max(start, since) for start, end in pairwise(self.times) if end > since), default=0.0)
 
 
 def as_embedded(prompt: Sequence[int]) -> list[int]:
     """Replace the ids of images by the ordinary tokens as which the soak's workers compute them."""
+    # Only an image's ids have any of the top bits set.
     return [token % VOCAB if token >> 30 else token for token in prompt]
 
 
@@ -155,8 +156,9 @@ class Load:
             await self._send(attempt, abandon)
             if attempt.outcome is Outcome.DEFERRED:
                 if time.monotonic() > stream.times[0] + HUNG_AFTER_S:
-                    self._finished.put_nowait(attempt := replace(attempt, outcome=Outcome.HUNG))
-                    return attempt
+                    hung = replace(attempt, outcome=Outcome.HUNG)
+                    self._finished.put_nowait(hung)
+                    return hung
                 await asyncio.sleep(_DEFERRED_RETRY_S)
             elif attempt.outcome is not Outcome.RETRIED:
                 return attempt
@@ -179,7 +181,7 @@ class Load:
             await asyncio.sleep(_GREEDY_RETRY_S)
 
     async def _send(self, stream: Stream, abandon: bool) -> None:
-        """Run a stream, and pass it on to `finished` even if it is cancelled. The healthy ingresses take turns."""
+        """Run a stream, and pass it on to `finished` even if it is cancelled. Ingresses are used in round robin."""
         async for _ in poll("an ingress is in service", _RESTART_TIMEOUT_S):
             ingresses = self._cluster.healthy("ingress")
             if ingresses:
@@ -292,7 +294,7 @@ class Load:
 def _record_chunk(stream: Stream, chunk: Mapping[str, Any]) -> None:
     if "error" in chunk:
         raise _ApiError(chunk["error"]["message"])
-    if any(choice.get("token_ids") for choice in chunk["choices"]):  # A keep-alive must not hide a pause.
+    if any(choice.get("token_ids") for choice in chunk["choices"]):  # A keep-alive must not hide a gap.
         stream.times.append(time.monotonic())
     stream.served = chunk.get("segue") or stream.served
     stream.prompt = chunk.get("prompt_token_ids") or stream.prompt

@@ -47,7 +47,7 @@ class Report:
         restored_tokens: By tier.
         checked_tokens: Output tokens that were compared with the reference.
         differing_tokens: Those that the reference would not have chosen, including floating-point ties.
-        handovers: Streams that switched to a warm successor.
+        handovers: Streams that switched to a successor that had their KV cache.
         without_storage: The engine stores no KV cache, so nothing is restored and no worker notices a store's outage.
     """
 
@@ -151,7 +151,7 @@ class Report:
         greedy = self.greedy_outcomes
         answers = self.answers
         restored = ", ".join(f"{count:,} from {tier}" for tier, count in self.restored_tokens.most_common())
-        paused = sum(item.symptoms for item in self.injections if item.fault.kind == GREEDY)
+        preempted = sum(item.symptoms for item in self.injections if item.fault.kind == GREEDY)
         return [
             f"- Faults: {len(self.injections)}",
             f"- Requests: {outcomes[Outcome.COMPLETED]:,} completed ({self.completion:.2%}), "
@@ -159,7 +159,7 @@ class Report:
             f"{outcomes[Outcome.ABANDONED]} abandoned on purpose",
             f"- Retries after the death of an ingress: {outcomes[Outcome.RETRIED]}",
             f"- Greedy tenant: {greedy.total():,} requests, {greedy[Outcome.REFUSED]:,} refused with 429, "
-            f"{paused:,} attempts paused",
+            f"{preempted:,} attempts preempted",
             f"- Background answers: {answers['accepted']:,} accepted ({answers['polled']:,} polled), "
             f"{answers['lost']} lost, {answers['changed']} changed, {answers['resumed']} resumed from their tokens, "
             f"{answers['reconnects']} reconnects, {answers['tokens']:,} tokens; "
@@ -178,8 +178,8 @@ class Report:
 
     def _recovery_table(self) -> Iterator[str]:
         yield (
-            "| Fault | Count | Streams moved | Storage errors | Pause (median / max s) | Recovery (median / max s) "
-            "| Background answers (resumed / running) |"
+            "| Fault | Count | Streams moved | Storage errors | Longest gap (median / max s) "
+            "| Recovery (median / max s) | Background answers (resumed / running) |"
         )
         yield "|---|--:|--:|--:|--:|--:|--:|"
         for kind in (SPOT_WAVE, *KINDS):
@@ -187,11 +187,11 @@ class Report:
             if group:
                 moved = sum(item.moved for item in group)
                 errors = 0 if kind == GREEDY else sum(item.symptoms for item in group)
-                pause = _median_and_max([item.pause_s for item in group if item.pause_s is not None])
+                gap = _median_and_max([item.longest_gap_s for item in group if item.longest_gap_s is not None])
                 recovery = _median_and_max([item.recovery_s for item in group if item.recovery_s is not None])
                 resumed = [answer.resumed for item in group for answer in item.answers]
                 answers = f"{sum(resumed)} / {len(resumed)}" if resumed else ""
-                yield f"| {kind} | {len(group)} | {moved or ''} | {errors or ''} | {pause} | {recovery} | {answers} |"
+                yield f"| {kind} | {len(group)} | {moved or ''} | {errors or ''} | {gap} | {recovery} | {answers} |"
 
 
 def verdict(failures: Iterable[str]) -> list[str]:

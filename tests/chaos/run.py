@@ -55,9 +55,8 @@ async def run_under_load(
     async def check_streams() -> None:
         async for stream in load.finished():
             report.add_stream(stream)
-            if (
-                not stream.grammar
-            ):  # The reference has no grammars. The report checks such an answer against its schema.
+            # The reference has no grammars. The report checks such an answer against its schema.
+            if not stream.grammar:
                 await _compare_tokens(reference, stream, report)
             stream.prompt = []  # An injection keeps the streams that it has met.
 
@@ -74,10 +73,10 @@ async def run_under_load(
         load.stop()
         background.stop()
     for injection in report.injections:
-        injection.measure_pause(report.injections)
+        injection.measure_gap(report.injections)
 
 
-async def check_at_rest(cluster: ChaosCluster, load: Load, log: Log) -> list[str]:
+async def check_idle_cluster(cluster: ChaosCluster, load: Load, log: Log) -> list[str]:
     """Return the problems of the healed cluster."""
     log.announce("checking checkpoints, leaks and stored chunks")
     return [

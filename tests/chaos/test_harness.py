@@ -17,14 +17,17 @@ from tests.chaos.report import Report
 from tests.chaos.schedule import GREEDY, KINDS, Fault, Kind, make_schedule
 from tests.support.answer_kinds import FORCED_CALL, JSON_ANSWER, PENALTIES
 
+
+def fault(component: str, action: str, target: str, duration_s: float = 0) -> Fault:
+    return Fault(at_s=0, kind=Kind(component, action), target=target, duration_s=duration_s)
+
+
 ATTEMPTS = [{"worker": f"worker-{index}", "restored_by_tier": {"ssd": {"tokens": 256}}} for index in range(2)]
-PLAIN = Stream([2], 2, output=[7, 8], times=[0.0, 3.0, 5.0], outcome=Outcome.COMPLETED)
+PLAIN = Stream(prompt=[2], max_tokens=2, output=[7, 8], times=[0.0, 3.0, 5.0], outcome=Outcome.COMPLETED)
 RESUMED = replace(PLAIN, served={"attempt_details": ATTEMPTS})
-KILL = Injection(
-    Fault(0, Kind("worker", "SIGKILL"), "worker-0", 0), started=2.5, streams=[RESUMED], recovery_s=9, pause_s=2
-)
-DRAIN = Injection(Fault(0, Kind("worker", "SIGTERM"), "worker-0", 0), started=0, streams=[])
-FLOOD = Injection(Fault(0, GREEDY, "tenant", 5), started=0, streams=[], symptoms=3)
+KILL = Injection(fault("worker", "SIGKILL", "worker-0"), started=2.5, streams=[RESUMED], recovery_s=9, longest_gap_s=2)
+DRAIN = Injection(fault("worker", "SIGTERM", "worker-0"), started=0, streams=[])
+FLOOD = Injection(Fault(at_s=0, kind=GREEDY, target="tenant", duration_s=5), started=0, streams=[], symptoms=3)
 REFUSED = replace(PLAIN, output=[], outcome=Outcome.REFUSED)
 FINAL = {"id": "resp_1", "status": "incomplete", "segue": {"token_ids": [7, 8], "attempt_details": [{"resumed_at": 1}]}}
 EVENTS = [
@@ -32,9 +35,9 @@ EVENTS = [
     {"sequence_number": 1, "delta": "b"},
     {"sequence_number": 2, "response": FINAL},
 ]
-ANSWER = Answer(2, response=FINAL, events=EVENTS, reconnects=1, replay=EVENTS, stored=FINAL)
+ANSWER = Answer(max_tokens=2, response=FINAL, events=EVENTS, reconnects=1, replay=EVENTS, stored=FINAL)
 POLLED = replace(ANSWER, polls=True, events=[], reconnects=0)
-TAKEOVER = Injection(Fault(0, Kind("ingress", "SIGKILL"), "ingress-0", 0), started=0, streams=[], answers=[ANSWER])
+TAKEOVER = Injection(fault("ingress", "SIGKILL", "ingress-0"), started=0, streams=[], answers=[ANSWER])
 
 
 def report_of(
@@ -51,14 +54,15 @@ def report_of(
     return report
 
 
+# With one more request that fails, exactly the required 99.5 % complete.
 GOOD = report_of([RESUMED] * 199, [KILL, TAKEOVER], answers=[ANSWER, POLLED])
 
 
 def test_a_seed_fixes_the_schedule_and_each_round_has_every_fault() -> None:
-    schedule = make_schedule(1, 5, 180)
-    assert schedule == make_schedule(1, 5, 180) != make_schedule(2, 5, 180)
-    assert Counter(fault.kind for fault in schedule) == dict.fromkeys(KINDS, 5)
-    assert 890 < schedule[-1].at_s < 900
+    schedule = make_schedule(seed=1, rounds=5, round_s=180)
+    assert schedule == make_schedule(seed=1, rounds=5, round_s=180) != make_schedule(seed=2, rounds=5, round_s=180)
+    assert Counter(entry.kind for entry in schedule) == dict.fromkeys(KINDS, 5)
+    assert 890 < schedule[-1].at_s < 5 * 180  # The last fault is in the last of the equal slots.
 
 
 def test_one_failure_in_200_passes_and_is_reported() -> None:
@@ -68,14 +72,15 @@ def test_one_failure_in_200_passes_and_is_reported() -> None:
     assert "| worker SIGKILL | 1 | 1 |  | 2.0 / 2.0 | 9.0 / 9.0 |" in report.markdown()
 
 
-def test_a_greedy_tenant_may_be_refused_and_its_paused_attempts_are_reported() -> None:
+def test_a_greedy_tenant_may_be_refused_and_its_preempted_attempts_are_reported() -> None:
     report = GOOD + report_of([], [FLOOD] * 4, greedy_streams=[PLAIN, REFUSED])
     assert not list(report.failures())
-    assert "Greedy tenant: 2 requests, 1 refused with 429, 12 attempts paused" in report.markdown()
+    # Each of the four floods has three symptoms.
+    assert "Greedy tenant: 2 requests, 1 refused with 429, 12 attempts preempted" in report.markdown()
 
 
 def test_an_engine_without_storage_passes_with_handovers_and_without_restores() -> None:
-    outage = Injection(Fault(0, Kind("minio", "SIGKILL"), "minio", 5), started=0, streams=[])
+    outage = Injection(fault("minio", "SIGKILL", "minio", duration_s=5), started=0, streams=[])
     report = report_of([PLAIN], [KILL, TAKEOVER, *[DRAIN, outage] * 4]) + Report(handovers=1, without_storage=True)
     assert not list(report.failures())
     assert "to a warm successor: 1" in report.markdown()
@@ -99,13 +104,13 @@ def test_many_penalized_answers_prove_nothing_unless_one_was_resumed() -> None:
     assert list(report.failures()) == ["none of 100 answers with penalties was resumed"]
 
 
-def test_a_pause_counts_from_the_fault_unless_another_fault_froze_the_stream() -> None:
-    kill = replace(KILL, pause_s=None)
-    freeze = Injection(Fault(0, Kind("router", "SIGSTOP"), "router-0", 10), 4.0, [])
-    kill.measure_pause([kill, replace(freeze, started=6.0)])
-    assert kill.pause_s == 2
-    kill.measure_pause([kill, freeze])
-    assert kill.pause_s is None
+def test_a_gap_counts_from_the_fault_unless_another_fault_froze_the_stream() -> None:
+    kill = replace(KILL, longest_gap_s=None)
+    freeze = Injection(fault("router", "SIGSTOP", "router-0", duration_s=10), started=4.0, streams=[])
+    kill.measure_gap([kill, replace(freeze, started=6.0)])
+    assert kill.longest_gap_s == 2  # After the kill at 2.5 s, the stream has chunks at 3 s and 5 s.
+    kill.measure_gap([kill, freeze])
+    assert kill.longest_gap_s is None
 
 
 @pytest.mark.parametrize(
@@ -116,7 +121,7 @@ def test_a_pause_counts_from_the_fault_unless_another_fault_froze_the_stream() -
         (GOOD + report_of([replace(PLAIN, output=[7])]), "got 1 tokens"),
         (GOOD + Report(problems=["a leak"]), "a leak"),
         (
-            GOOD + report_of([], [Injection(Fault(0, Kind("disk", "full"), "disk-0", 5), 0, [])] * 5),
+            GOOD + report_of([], [Injection(fault("disk", "full", "disk-0", duration_s=5), started=0, streams=[])] * 5),
             "no visible effect",
         ),
         (GOOD + report_of([REFUSED]), "of an ordinary user was refused"),
@@ -128,7 +133,7 @@ def test_a_pause_counts_from_the_fault_unless_another_fault_froze_the_stream() -
         (report_of([RESUMED], [KILL, replace(TAKEOVER, answers=[POLLED])]), "a reconnect and a takeover"),
         (report_of([RESUMED], [KILL, replace(TAKEOVER, answers=[replace(ANSWER, response={})])]), "and a takeover"),
         (report_of([RESUMED], [replace(KILL, answers=[ANSWER])]), "a reconnect and a takeover"),
-        (GOOD + report_of(answers=[Answer(2, error="HTTP 429")]), "a background request was refused"),
+        (GOOD + report_of(answers=[Answer(max_tokens=2, error="HTTP 429")]), "a background request was refused"),
     ],
 )
 def test_a_run_fails(report: Report, reason: str) -> None:
@@ -137,7 +142,7 @@ def test_a_run_fails(report: Report, reason: str) -> None:
 
 
 def test_background_answers_are_counted_and_a_request_that_was_not_accepted_is_no_loss() -> None:
-    report = GOOD + report_of(answers=[Answer(2)])
+    report = GOOD + report_of(answers=[Answer(max_tokens=2)])
     assert not list(report.failures())
     assert (
         "2 accepted (1 polled), 0 lost, 0 changed, 2 resumed from their tokens, 1 reconnects, 4 tokens; "

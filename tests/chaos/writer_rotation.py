@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from tests.support.wrapping import log_calls, replace_attribute, run_wrapped_module
 
-REPLACED = "chaos: a writer has been replaced by its successor"
+REPLACED = "chaos: a writer has been replaced"
 _ROTATION_S = 1.0
 
 if __name__ == "__main__":

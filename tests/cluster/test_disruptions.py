@@ -12,6 +12,7 @@ import httpx2
 import pytest
 from openai import APIConnectionError, AsyncOpenAI
 
+from segue.continuation.chunking import CHUNK_TOKENS
 from segue_cli.embedded.binaries import GRPCURL, ensure
 from segue_cli.embedded.polling import poll
 from tests.cluster.installation import TIMEOUT_S, Cluster, Installation, wait_for_model
@@ -161,13 +162,14 @@ async def test_a_stream_and_a_conversation_survive_a_scale_to_zero(segue: Instal
             assert not any(choice.delta.content for chunk in keep_alives for choice in chunk.choices)
             async with segue.forward("deployment/segue-ingress", 9100) as address, httpx2.AsyncClient() as http:
                 metrics = (await http.get(f"http://{address}/metrics", timeout=TIMEOUT_S)).text
+            # The surviving stream and the held chat both wait for the first model.
             for model, demand in {"first": 2.0, "second": 0.0}.items():
                 assert f'segue_ingress_model_requests_in_flight{{model_name="{model}"}} {demand}' in metrics
             await segue.upgrade({"models": {"first": {"scaling": {"min": 1}}}})
         served = [chunk async for chunk in held][-1].segue
     await scale(1)
     assert served["tier"] == "object" and served["restored_by_tier"].keys() == {"object"}, served
-    assert served["restored_tokens"] > first.usage.prompt_tokens - 256
+    assert served["restored_tokens"] > first.usage.prompt_tokens - CHUNK_TOKENS
 
 
 async def test_a_background_response_survives_the_deletion_of_every_ingress(segue: Installation) -> None:
@@ -190,7 +192,7 @@ async def test_a_background_response_survives_the_deletion_of_every_ingress(segu
         events += [event async for event in rest]
     assert [event.sequence_number for event in events] == list(range(len(events)))
     assert "".join(event.delta for event in events if event.type.endswith("text.delta")) == reference.output_text
-    assert 0 < events[-1].response.segue["attempt_details"][0]["resumed_at"] < 300
+    assert 0 < events[-1].response.segue["attempt_details"][0]["resumed_at"] < request["max_output_tokens"]
 
 
 async def test_grpcurl_needs_the_operators_certificate(segue: Installation, tmp_path: Path) -> None:

@@ -58,6 +58,7 @@ async def check_confinement_and_clean_exits(segue: Installation) -> None:
     for pod, name in sorted(await segue.containers(), key=lambda container: order.index(container[1])):
         shell = ("exec", pod, f"--container={name}", "--", "sh", "-c")
         status = await segue.kubectl(*shell, "cat /proc/1/status; grep ' / ' /proc/1/mounts")
+        # Not root, no capabilities, no escalation, a seccomp filter, and a read-only root file system.
         for expected in ("Uid:\t65532\t65532", f"CapBnd:\t{0:016}", "NoNewPrivs:\t1", "Seccomp:\t2", " ro,"):
             assert expected in status, name
 

@@ -59,7 +59,7 @@ def shared_gate(tmp_path_factory: pytest.TempPathFactory) -> OutputGate:
 
 @pytest.fixture(scope="package")
 async def shared_deployment(shared_gate: OutputGate) -> AsyncIterator[Deployment]:
-    """The cluster stops when the process turns to another folder, because even an idle one uses CPU time."""
+    """The cluster stops when the process moves on to another folder, because even an idle one uses CPU time."""
     # Streams must outlast the restart of the only router, however busy the machine is.
     ingress_settings = {"router_wait_s": "120"}
     worker_settings = {"engine_timeout_s": "600"}  # A closed gate is not a hung engine.

@@ -28,6 +28,11 @@ Sampling = Mapping[str, object]
 SAMPLED: Sampling = {"temperature": 0.75, "top_p": 0.875, "seed": 11}
 """These values are exact in float32, so the worker and the reference model sample from the same distribution."""
 
+# The tiny model's tokenizer (`segue_worker.models.tiny`). Its special tokens have the lowest ids.
+_BOS_TOKEN = 2
+_SPECIAL_TOKENS = 6
+_VOCABULARY = 512
+
 
 def deploy_tiny(sink: Sink | None = None, **options: Any) -> AbstractAsyncContextManager[Deployment]:
     """Run a cluster on the tiny model. Its logs are printed, so pytest shows them when a test fails."""
@@ -47,14 +52,17 @@ def print_log(process: str, line: str) -> None:
 
 
 def random_prompt(length: int, seed: int) -> list[int]:
-    """Return the tiny model's beginning-of-sequence token, followed by random ordinary tokens."""
+    """Return `length` tokens: the tiny model's beginning-of-sequence token, and then random ordinary tokens.
+
+    Tests take `[1:]` of it for tokens that continue a prompt, or that an echo worker will repeat.
+    """
     rng = random.Random(seed)
-    return [2, *(rng.randrange(6, 512) for _ in range(length - 1))]
+    return [_BOS_TOKEN, *(rng.randrange(_SPECIAL_TOKENS, _VOCABULARY) for _ in range(length - 1))]
 
 
 async def next_turn(deployment: Deployment, previous: Answer, seed: int, new_tokens: int = 19) -> Answer:
     """Continue a conversation with some random input tokens."""
-    return await deployment.api.complete(previous.all_tokens + random_prompt(new_tokens + 1, seed)[1:], 24)
+    return await deployment.api.complete(previous.all_tokens + random_prompt(new_tokens + 1, seed)[1:], max_tokens=24)
 
 
 def assert_history_reused(previous: Answer, answer: Answer) -> None:

@@ -75,6 +75,8 @@ class Fuzzer:
             path = operation.path
             method = operation.method
             if operation.body:
+                # A route that generates gets a fifth of the cases. Of those, 80 % have only fields with an effect,
+                # 10 % have any fields, and 10 % violate the schema.
                 count = total * (0.2 if path in VALID_BODIES else 0.035)
                 self._run_strategy(focused[path][method].as_strategy(), 0.8 * count)
                 self._run_strategy(operation.as_strategy(), 0.1 * count)
@@ -88,7 +90,8 @@ class Fuzzer:
         @given(strategy)
         def run_case(case: Any) -> None:
             self.cases[case.path] += 1
-            self.served[case.path] += self._send_with_repairs(case).status_code == 200
+            if self._send_with_repairs(case).status_code == 200:
+                self.served[case.path] += 1
 
         run_case()
 
@@ -104,7 +107,8 @@ class Fuzzer:
         if self._stored_ids:
             replacements["previous_response_id"] = self._stored_ids[-1]
         for _ in range(MAX_REPAIRS):
-            response = self.send(case.method, case.formatted_path, body := make_cheap(body, valid))
+            body = make_cheap(body, valid)
+            response = self.send(case.method, case.formatted_path, body)
             field = field_at_fault(response)
             if field in replacements and body.get(field) != replacements[field]:
                 body[field] = replacements[field]
@@ -199,6 +203,7 @@ async def test_extreme_values_cause_no_server_error(fuzzer: Fuzzer, path: str) -
                 body = make_cheap(valid | {name: value}, valid)
                 statuses.add((await asyncio.to_thread(fuzzer.send, "POST", path, body)).status_code)
     assert not fuzzer.failures, min(fuzzer.failures, key=len)
+    # Both must occur: some of the values are legal, and the others are refused.
     assert statuses == {200, 400}
 
 

@@ -1,6 +1,6 @@
 """Background responses outlive their client, their ingress, their worker and the whole cluster.
 
-The worker pauses each answer after `PAUSED_AT` tokens until the test opens its gate, so every fault is mid-answer. The
+The worker holds each answer after `HELD_AT` tokens until the test opens its gate, so every fault is mid-answer. The
 expected answers are generated for another tenant, which keeps them out of the KV cache of the answers under test.
 """
 
@@ -44,8 +44,10 @@ pytestmark = pytest.mark.slow
 
 Json = dict[str, Any]
 
+FIRST_INGRESS = 0
+SECOND_INGRESS = 1
 CHUNK_TOKENS = 256
-PAUSED_AT = 260  # This completes a chunk, whatever the prompt's length.
+HELD_AT = 260  # This completes a chunk, whatever the prompt's length.
 # The worker must not take a closed gate for a hung engine.
 SETTINGS = {"catalog": {"background_lease_s": "3"}, "worker": {"engine_timeout_s": "600"}}
 WORDS = 64  # Each takes at least six tokens.
@@ -98,9 +100,9 @@ class Site:
         return await read_metric(self.deployment.http, url, f"segue_ingress_background_{name}")
 
     async def start(self, fields: Json, tenant: str = DEFAULT_TENANT) -> Any:
-        """Start a background response that will pause. Return it, or its stream."""
-        self.gate.pause_at(PAUSED_AT)
-        # A starved ingress answers 503 while it replaces its lease.
+        """Start a background response that the gate will hold. Return it, or its stream."""
+        self.gate.hold_at(HELD_AT)
+        # An ingress that lacks CPU time answers 503 while it replaces its lease.
         return await self.first.with_options(api_key=tenant, max_retries=5).responses.create(**fields, background=True)
 
     async def read_stored(self, response_id: str) -> background_pb2.ReadBackgroundResponse:
@@ -109,7 +111,7 @@ class Site:
         read = background_pb2.ReadBackgroundRequest(positions=[position])
         return await self.deployment.admin.catalog.ReadBackground(read, timeout=TIMEOUT_S)
 
-    async def wait_until_stored(self, response_id: str, tokens: int = PAUSED_AT) -> list[int]:
+    async def wait_until_stored(self, response_id: str, tokens: int = HELD_AT) -> list[int]:
         """Wait until exactly this many tokens are stored, and return them."""
         async for _ in poll(f"{tokens} tokens of {response_id} are stored"):
             reply = await self.read_stored(response_id)
@@ -121,7 +123,7 @@ class Site:
     async def wait_until_idle(self) -> None:
         """Wait until neither an ingress nor the worker has any work."""
         async for _ in poll("no ingress holds a response"):
-            if not await self.metric(0, "running") and not await self.metric(1, "running"):
+            if not await self.metric(FIRST_INGRESS, "running") and not await self.metric(SECOND_INGRESS, "running"):
                 break
         await self.deployment.assert_no_leaks()
 
@@ -161,7 +163,7 @@ async def shared_site(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator
         async with deploy_tiny(workers=1, ingresses=2, ingress_settings={"keys_file": str(keys_file)}) as deployment:
             patch.undo()  # Other clusters may start while this one runs.
             s3 = deployment.cluster.s3_server
-            (first_url, second_url) = deployment.cluster.base_urls
+            first_url, second_url = deployment.cluster.base_urls
             bucket = AsyncS3Client(S3Config(s3.endpoint, s3.bucket, s3.access_key, s3.secret_key), timeout_s=TIMEOUT_S)
             try:
                 async with client(first_url) as first, client(second_url) as second:
@@ -205,8 +207,8 @@ async def read_into(events: list[Any], stream: Any) -> None:
 
 async def reconnect(api: openai.AsyncOpenAI, events: list[Any]) -> Any:
     """Return the stream of the events after these, as soon as the cluster can serve it."""
-    patient = api.with_options(max_retries=15)
-    return await patient.responses.retrieve(
+    retrying = api.with_options(max_retries=15)
+    return await retrying.responses.retrieve(
         events[0].response.id, stream=True, starting_after=events[-1].sequence_number
     )
 
@@ -263,8 +265,8 @@ async def test_a_response_that_advances_between_them_survives_five_worker_kills(
     response = await site.start(request("Outlive five workers.", form))
     (worker,) = site.deployment.cluster.workers.values()
     for kills in range(6):
-        tokens = PAUSED_AT + kills * CRASH_RESET_TOKENS
-        site.gate.pause_at(tokens)
+        tokens = HELD_AT + kills * CRASH_RESET_TOKENS
+        site.gate.hold_at(tokens)
         await site.wait_until_stored(response.id, tokens)
         if kills < 5:
             restarts = worker.child.restarts
@@ -292,8 +294,8 @@ async def test_tool_call_and_json_answer_are_unchanged_by_kill(
     reusable = []
     for events, answer in zip(seen, expected, strict=True):
         assert streamed_text(events)
-        assert await site.wait_until_stored(events[0].response.id) == answer.segue["token_ids"][:PAUSED_AT]
-        computed = processed(answer)[: answer.usage.input_tokens + PAUSED_AT - 1]
+        assert await site.wait_until_stored(events[0].response.id) == answer.segue["token_ids"][:HELD_AT]
+        computed = processed(answer)[: answer.usage.input_tokens + HELD_AT - 1]
         # A new worker finds the whole chunks, and one that survives has every page.
         reusable.append(len(computed) - len(computed) % (PAGE_SIZE if victim == "ingress" else CHUNK_TOKENS))
         if victim != "ingress":
@@ -322,7 +324,9 @@ async def test_tool_call_and_json_answer_are_unchanged_by_kill(
         attempts = events[-1].response.segue["attempt_details"]
         # A new holder reports only its own attempts.
         resumed = attempts[-1 if victim == "worker" else 0]
-        assert resumed["resumed_at"] >= PAUSED_AT and (resumed["epoch"] == old_epoch) == (victim == "ingress"), attempts
+        assert resumed["resumed_at"] >= HELD_AT, attempts
+        worker_survived = victim == "ingress"
+        assert (resumed["epoch"] == old_epoch) == worker_survived, attempts
         assert resumed["cached_tokens"] >= cached_tokens > answer.usage.input_tokens, attempts
 
 
@@ -343,7 +347,7 @@ async def test_response_finishes_without_a_client_after_its_holder_is_killed(sit
             break
     response = await site.second.responses.retrieve(queued.id)
     assert_same_answer(response, expected)
-    assert response.segue["attempt_details"][0]["resumed_at"] >= PAUSED_AT
+    assert response.segue["attempt_details"][0]["resumed_at"] >= HELD_AT
 
     async with site.second.responses.stream(response_id=queued.id, starting_after=9) as stream:
         numbers = [event.sequence_number async for event in stream]
@@ -367,14 +371,14 @@ async def test_draining_holder_releases_its_lease(site: Site, expected: Any) -> 
     site.gate.open()
     response = await wait_until_ended(site.second, queued.id)
     assert_same_answer(response, expected)
-    assert response.segue["attempt_details"][0]["resumed_at"] >= PAUSED_AT
+    assert response.segue["attempt_details"][0]["resumed_at"] >= HELD_AT
     await ingress.wait_restarted(restarts + 1)
     assert ingress.exit_code == 0
 
 
 async def test_holder_that_was_frozen_past_its_lease_cannot_write(site: Site, expected: Any) -> None:
-    leases_lost = await site.metric(0, "leases_lost_total")
-    claims = await site.metric(1, "claims_total")
+    leases_lost = await site.metric(FIRST_INGRESS, "leases_lost_total")
+    claims = await site.metric(SECOND_INGRESS, "claims_total")
     response_id = (await site.start(PLAIN_REQUEST)).id
     await site.wait_until_stored(response_id)
     former_holder = await site.holder_of(response_id)
@@ -382,14 +386,14 @@ async def test_holder_that_was_frozen_past_its_lease_cannot_write(site: Site, ex
 
     with frozen(site.deployment.cluster.ingress):
         # The worker sends these tokens to the frozen holder, which finds them when it wakes.
-        site.gate.pause_at(PAUSED_AT + 50)
-        await site.wait_until_stored(response_id, PAUSED_AT + 50)
-        assert await site.metric(1, "claims_total") > claims
+        site.gate.hold_at(HELD_AT + 50)
+        await site.wait_until_stored(response_id, HELD_AT + 50)
+        assert await site.metric(SECOND_INGRESS, "claims_total") > claims
     async for _ in poll("the former holder has noticed the loss of its lease"):
-        if await site.metric(0, "leases_lost_total") > leases_lost:
+        if await site.metric(FIRST_INGRESS, "leases_lost_total") > leases_lost:
             break
-    # In fp32 its own tokens are the right ones. Wrong ones in its name would show in the answer.
-    wrong = background_pb2.Output(id=response_id, start=PAUSED_AT + 50, tokens=TokenIds([7] * 8).data)
+    # The former holder's own tokens equal the new holder's. Write wrong tokens in its name, which would show.
+    wrong = background_pb2.Output(id=response_id, start=HELD_AT + 50, tokens=TokenIds([7] * 8).data)
     write = background_pb2.SyncBackgroundRequest(holder=former_holder, outputs=[wrong], max_claims=1, full_at_bytes=1)
     with pytest.raises(grpc.aio.AioRpcError) as refusal:
         await site.deployment.admin.catalog.SyncBackground(write, timeout=TIMEOUT_S)
@@ -399,7 +403,7 @@ async def test_holder_that_was_frozen_past_its_lease_cannot_write(site: Site, ex
     events = [event async for event in stream]
     await assert_whole_stream(site.first, events)
     assert_same_answer(events[-1].response, expected)
-    assert events[-1].response.segue["attempt_details"][0]["resumed_at"] >= PAUSED_AT
+    assert events[-1].response.segue["attempt_details"][0]["resumed_at"] >= HELD_AT
 
 
 async def test_only_its_tenant_can_cancel_a_response_and_that_frees_the_worker(site: Site) -> None:
@@ -417,7 +421,7 @@ async def test_only_its_tenant_can_cancel_a_response_and_that_frees_the_worker(s
             break
 
     cancelled = await site.second.responses.cancel(response_id)
-    assert (cancelled.status, cancelled.usage.output_tokens) == ("cancelled", PAUSED_AT)
+    assert (cancelled.status, cancelled.usage.output_tokens) == ("cancelled", HELD_AT)
     await site.wait_until_idle()  # The gate is closed, so the job cannot have run to its end.
     for api in (site.first, site.second):
         assert await api.responses.cancel(response_id) == cancelled
@@ -428,13 +432,13 @@ async def test_only_its_tenant_can_cancel_a_response_and_that_frees_the_worker(s
 
 async def test_bucket_outage_refuses_new_responses_and_delays_running_ones(site: Site, expected: Any) -> None:
     async def write_failures() -> float:
-        return await site.metric(0, "write_failures_total") + await site.metric(1, "write_failures_total")
+        return sum([await site.metric(ingress, "write_failures_total") for ingress in (FIRST_INGRESS, SECOND_INGRESS)])
 
     stream = await site.start(PLAIN_REQUEST | {"stream": True})
     events = [await anext(stream)]
     await site.wait_until_stored(events[0].response.id)
     tokenizer = Tokenizer.from_file(str(site.deployment.model_folder / "tokenizer.json"))
-    stored_text = tokenizer.decode(expected.segue["token_ids"][:PAUSED_AT])
+    stored_text = tokenizer.decode(expected.segue["token_ids"][:HELD_AT])
     failures = await write_failures()
 
     async with asyncio.TaskGroup() as tasks:

@@ -23,6 +23,9 @@ LANES = 16
 BACKGROUND = 150
 INTERACTIVE = 20
 QUEUE_SIZE = 64
+INTERACTIVE_TOKENS = 2
+HELD_AT = 4
+BACKGROUND_TOKENS = 8
 SETTINGS = {
     # The worker must not take a closed gate for a hung engine.
     "worker": {"lanes": str(LANES), "echo_decode_ms": "1", "engine_timeout_s": "600"},
@@ -64,17 +67,18 @@ async def test_interactive_requests_are_served_before_queued_background_response
                 if await read_metric(deployment.http, url, "segue_router_num_requests_waiting") >= count:
                     return
 
-        gate.pause_at(4)
-        unfinished = [(await create(8, background=True)).id for _ in range(BACKGROUND)]
+        gate.hold_at(HELD_AT)
+        unfinished = [(await create(BACKGROUND_TOKENS, background=True)).id for _ in range(BACKGROUND)]
         await wait_until_queued(QUEUE_SIZE)
         # The worker is at its `max_requests`, and none of those responses can end.
-        answers = await asyncio.gather(*(create(2, background=False) for _ in range(INTERACTIVE)))
-        assert [response.usage.output_tokens for response in answers] == [2] * INTERACTIVE
+        answers = await asyncio.gather(*(create(INTERACTIVE_TOKENS, background=False) for _ in range(INTERACTIVE)))
+        assert [response.usage.output_tokens for response in answers] == [INTERACTIVE_TOKENS] * INTERACTIVE
 
         gate.open()
         url = deployment.cluster.ingress_metrics_urls[0]
         async for _ in poll("the other background responses have ended", interval_s=0.5):
             if not await read_metric(deployment.http, url, "segue_ingress_background_running"):
                 break
-        assert {(await api.responses.retrieve(one)).usage.output_tokens for one in unfinished} == {8}
+        responses = [await api.responses.retrieve(response_id) for response_id in unfinished]
+        assert {response.usage.output_tokens for response in responses} == {BACKGROUND_TOKENS}
         await deployment.assert_no_leaks()

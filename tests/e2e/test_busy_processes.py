@@ -1,4 +1,4 @@
-"""With 50 ms added to every turn of a service's event loop, no live process is declared lost and no stream changes.
+"""With 50 ms added to every iteration of a service's event loop, no process is declared lost and no stream changes.
 
 The workers run the echo engine, so the streams' pace is fixed and their tokens are known. All timeouts are defaults.
 """
@@ -29,8 +29,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.long]
 
 USERS = 14
 MAX_TOKENS = 100
-EXPIRY_TURNS = 100
-"""The routers' `heartbeat_expiry_s`, in busy turns."""
+EXPIRY_ITERATIONS = 100
+"""The routers' `heartbeat_expiry_s`, in busy iterations."""
 LOSS_MESSAGES = (
     "worker unavailable",
     "worker disconnected",
@@ -45,22 +45,22 @@ _seeds = itertools.count()
 
 @dataclass
 class Logs:
-    """The busy turns of each process, and the log lines that declare a process lost."""
+    """The busy iterations of each process, and the log lines that declare a process lost."""
 
-    turns: Counter[str] = field(default_factory=Counter)
+    iterations: Counter[str] = field(default_factory=Counter)
     losses: list[tuple[str, str]] = field(default_factory=list)
 
     def write(self, process: str, line: str) -> None:
         if line == busy.PROGRESS:
-            self.turns[process] += busy.TURNS_PER_PROGRESS
+            self.iterations[process] += busy.ITERATIONS_PER_PROGRESS
             return
         print_log(process, line)
         if any(message in line for message in LOSS_MESSAGES):
             self.losses.append((process, line))
 
-    async def wait_for_turns(self, children: Sequence[Child], turns: int) -> None:
-        async for _ in poll(f"{turns} busy turns"):
-            if all(self.turns[child.spec.name] >= turns for child in children):
+    async def wait_for_iterations(self, children: Sequence[Child], iterations: int) -> None:
+        async for _ in poll(f"{iterations} busy iterations"):
+            if all(self.iterations[child.spec.name] >= iterations for child in children):
                 return
 
 
@@ -86,7 +86,7 @@ async def echo(cluster_and_logs: tuple[Deployment, Logs]) -> Deployment:
 @pytest.fixture
 def logs(cluster_and_logs: tuple[Deployment, Logs], echo: Deployment) -> Logs:
     logs = cluster_and_logs[1]
-    logs.turns.clear()
+    logs.iterations.clear()
     logs.losses.clear()
     return logs
 
@@ -142,7 +142,7 @@ async def test_a_busy_service_loses_no_peer_and_is_not_lost(echo: Deployment, lo
     }[service]
     async with busy_under_load(echo, children) as streams:
         # gRPC's poller socket would fill up within the first half.
-        await logs.wait_for_turns(children, 2 * EXPIRY_TURNS)
+        await logs.wait_for_iterations(children, 2 * EXPIRY_ITERATIONS)
     assert not logs.losses
     assert not resumed(streams)
 
@@ -173,7 +173,7 @@ async def test_a_storm_of_generation_swaps_loses_no_worker(
     routers = echo.cluster.routers[:busy_routers]
     async with busy_under_load(echo, routers) as streams:
         await asyncio.gather(*(swap_repeatedly(target, close_covered, swaps) for target in echo.cluster.router_targets))
-    await logs.wait_for_turns(routers, swaps)
+    await logs.wait_for_iterations(routers, swaps)
     assert not logs.losses
     assert bool(resumed(streams)) == close_covered
 
@@ -185,12 +185,12 @@ async def test_busy_routers_detect_a_frozen_worker_in_time(echo: Deployment, log
         async with busy_under_load(echo, routers) as streams:
             frozen = await echo.admin.busiest_worker()
             frozen.child.kill(signal.SIGSTOP)
-            turns_before = logs.turns.copy()
+            iterations_before = logs.iterations.copy()
             for router in routers:
                 async for _ in poll(f"{router.spec.name} loses the worker"):
                     if router.spec.name in dict(logs.losses):
                         break
-            assert max((logs.turns - turns_before).values()) <= 2 * EXPIRY_TURNS
+            assert max((logs.iterations - iterations_before).values()) <= 2 * EXPIRY_ITERATIONS
     finally:
         if frozen is not None:
             frozen.child.kill(signal.SIGCONT)

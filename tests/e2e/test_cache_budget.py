@@ -7,6 +7,7 @@ import asyncio
 import pytest
 from minio import Minio
 
+from segue.continuation.chunking import CHUNK_TOKENS
 from segue.contracts.v1 import chunks_pb2
 from segue_cli.demo.admin_client import describe
 from segue_cli.embedded.polling import poll
@@ -15,6 +16,7 @@ from tests.support.deployment import Deployment
 
 BUDGET_BYTES = 4 << 20
 ROUNDS = 6
+PROMPT_TOKENS = 2 * CHUNK_TOKENS + 1
 
 
 async def published(deployment: Deployment) -> dict[str, chunks_pb2.ListedChunk]:
@@ -46,25 +48,27 @@ async def test_a_flood_stays_within_the_budget_and_spares_a_conversation_on_the_
     monkeypatch.setenv("SEGUE_CATALOG_CACHE_BUDGET_BYTES", str(BUDGET_BYTES))
     # Nothing is restored, so prefill need not be slowed down.
     async with deploy_tiny(workers=1, worker_settings={"max_num_batched_tokens": "512"}) as deployment:
-        chat = random_prompt(513, seed=0)
-        await deployment.api.complete(chat, 1)
+        chat = random_prompt(PROMPT_TOKENS, seed=0)
+        await deployment.api.complete(chat, max_tokens=1)
         await deployment.admin.wait_until_durable(chat)
         kept = await settled(deployment)
         last = max(kept.values(), key=lambda listed: listed.chunk.end).chunk
         chunk_bytes = sum(receipt.size for receipt in last.receipts)
+        # Each round stores just over half of the budget, in prompts of two chunks.
         prompts_per_round = BUDGET_BYTES // 2 // (2 * chunk_bytes) + 1
         assert len(kept) == 2 and prompts_per_round >= 2, chunk_bytes
 
         flood: set[str] = set()
         for number in range(ROUNDS):
             for index in range(prompts_per_round):
-                await deployment.api.complete(random_prompt(513, seed=1 + number * prompts_per_round + index), 1)
+                prompt = random_prompt(PROMPT_TOKENS, seed=1 + number * prompts_per_round + index)
+                await deployment.api.complete(prompt, max_tokens=1)
             flood |= (await settled(deployment)).keys() - kept.keys()
             # The prompts in one report count as used at the same time, and the first report also has the flood's.
             for _report in range(2):
                 newest_ms = max(listed.used_ms for listed in (await published(deployment)).values())
-                served = (await deployment.api.complete(chat, 1)).served
-                assert (served.cached_tokens, served.restored_tokens) == (512, 0)
+                served = (await deployment.api.complete(chat, max_tokens=1)).served
+                assert (served.cached_tokens, served.restored_tokens) == (2 * CHUNK_TOKENS, 0)
                 async for _ in poll("the worker has reported the device hit"):
                     if (await published(deployment))[last.hash].used_ms > newest_ms:
                         break

@@ -74,12 +74,13 @@ async def test_disconnects_at_random_moments_leak_nothing(deployment: Deployment
     async def send_and_disconnect(index: int) -> None:
         prompt = random_prompt(rng.choice([20, 700, 4_000]), seed=900 + index % 7)
         fields = rng.choice([{"max_tokens": 4}, LONG_OUTPUT])
+        # The timeout is the disconnect. A short answer may end before it, which is one more moment to cover.
         with suppress(TimeoutError):
             await asyncio.wait_for(record_stream(deployment, prompt, fields), rng.uniform(0.0, 0.6))
 
     await asyncio.gather(*map(send_and_disconnect, range(24)))
     await deployment.assert_no_leaks()
-    assert len((await deployment.api.complete(random_prompt(50, seed=1), 8)).served.token_ids) == 8
+    assert len((await deployment.api.complete(random_prompt(50, seed=1), max_tokens=8)).served.token_ids) == 8
 
 
 async def test_disconnect_cancels_requests_that_wait_for_a_lane(deployment: Deployment) -> None:

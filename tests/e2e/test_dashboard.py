@@ -116,6 +116,7 @@ async def check_conversation_and_its_statistics(page: Page, deployment: Deployme
     restored, third_computed = await check_receipt(deployment, third)
     # The page waits only a few seconds for a decision record, so click once the record exists.
     await third.get_by_role("button", name="Why this worker?").click()
+    # The chunks are both on worker-0 and in the bucket, and measured costs decide between those tiers.
     assert re.search(r"[1-9][\d,]* restored \((peer|object)", await third.inner_text())
     await expect(page.locator("#decision")).to_contain_text(re.compile("worker-1 was .*(on a peer|object store)"))
     await expect(page.locator("#decision tr", has_text="✓")).to_contain_text("worker-1")

@@ -105,7 +105,7 @@ async def check_every_command(deployment: Deployment) -> None:
         else:
             calls.append(command)
 
-    answer = await deployment.api.complete(json.loads(env["TOKENS"]), 8)
+    answer = await deployment.api.complete(json.loads(env["TOKENS"]), max_tokens=8)
     await deployment.admin.wait_until_durable(answer.processed)
     await recorded_attempts(deployment, answer.served.request_id)
     inline = [f"{command} --once" for command in sorted(set(re.findall(r"`(segue top[^`]*)`", page)))]

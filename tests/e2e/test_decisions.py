@@ -26,13 +26,14 @@ async def decisions(deployment: Deployment, *arguments: str) -> Any:
 
 
 async def test_explain_shows_the_score_terms_and_the_stored_chain(deployment: Deployment) -> None:
-    answer = await deployment.api.complete(random_prompt(600, seed=4_710), 8)
+    answer = await deployment.api.complete(random_prompt(600, seed=4_710), max_tokens=8)
     await deployment.admin.wait_until_durable(answer.processed)
     explained = await deployment.admin.explain(answer.all_tokens)
 
     assert {candidate.worker for candidate in explained.ranked} == set(deployment.cluster.workers)
     for candidate in explained.ranked:
-        assert candidate.epoch and candidate.correction and candidate.needed_pages and candidate.max_context
+        for name in ("epoch", "correction", "needed_pages", "max_context"):
+            assert getattr(candidate, name), name
         wait_ms = max(candidate.queue_ms, candidate.load_ms) + candidate.restore_ms
         compute_ms = candidate.compute_tokens * candidate.prefill_ms_per_token + candidate.first_token_ms
         assert candidate.ttft_ms == pytest.approx(wait_ms + compute_ms, rel=0.02)
@@ -52,7 +53,7 @@ async def test_explain_shows_the_score_terms_and_the_stored_chain(deployment: De
 
 
 async def test_decision_is_listed_and_shown(deployment: Deployment) -> None:
-    served = (await deployment.api.complete(random_prompt(300, seed=4_711), 8)).served
+    served = (await deployment.api.complete(random_prompt(300, seed=4_711), max_tokens=8)).served
     await recorded_attempts(deployment, served.request_id)
     (record,) = await decisions(deployment, "list", "--request", served.request_id, "--since", "10m")
     assert (record["worker"], record["prompt_tokens"]) == (served.worker, 300)

@@ -24,7 +24,7 @@ def assert_survived_the_crash(report: dict[str, Any]) -> None:
 async def test_demo_passes(tmp_path: Path, soak: bool) -> None:
     """The demo with a real model takes minutes, so it runs only with `--soak`."""
     flags, name = (["--device", "cpu"], "demo") if soak else (["--echo"], "demo-echo")
-    result = await run_command([*SEGUE, "demo", *flags, "--report", str(tmp_path)], 1_800)
+    result = await run_command([*SEGUE, "demo", *flags, "--report", str(tmp_path)], timeout_s=1_800)
     assert result.code == 0, result.output
     assert "device" in result.stderr and "gpu" not in result.stderr
     report = json.loads((tmp_path / f"{name}.json").read_text())
@@ -45,7 +45,7 @@ async def test_demo_passes_on_vllm(tmp_path: Path) -> None:
     relaxed = {"WORKER": RELAXED_WORKER_SETTINGS, "ROUTER": RELAXED_ROUTER_SETTINGS}
     env = {f"SEGUE_{service}_{name.upper()}": value for service in relaxed for name, value in relaxed[service].items()}
     env["SEGUE_WORKER_ENGINE_TIMEOUT_S"] = vllm_settings()["engine_timeout_s"]
-    result = await run_command([*SEGUE, "demo", *flags], 1_800, env=os.environ | env)
+    result = await run_command([*SEGUE, "demo", *flags], timeout_s=1_800, env=os.environ | env)
     print(result.output)
     assert result.code == 0
     report = json.loads((tmp_path / "demo-vllm.json").read_text())

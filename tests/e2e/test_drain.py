@@ -27,6 +27,7 @@ from tests.support.streams import RecordedStream, record_stream
 GRACE_S = 25
 CHUNK_TOKENS = 256
 PREFIX_CHUNKS = 3
+USED_ONCE_CHUNKS = 6
 OUTPUT_TOKENS = 400  # The spot worker needs more than the grace period for them.
 
 
@@ -60,10 +61,10 @@ async def test_a_short_notice_loses_no_stream_and_no_reused_prefix(
         model = from_proto(Model, (await describe(spot.target)).models[0])
         await withhold(deployment, other.name)
         # The prompts that are used once come first, so that uploading the oldest chunks would save none of the others.
-        used_once = [random_prompt(6 * CHUNK_TOKENS + 1, seed) for seed in (9_000, 9_001)]
+        used_once = [random_prompt(USED_ONCE_CHUNKS * CHUNK_TOKENS + 1, seed) for seed in (9_000, 9_001)]
         reused = [random_prompt(PREFIX_CHUNKS * CHUNK_TOKENS, seed) for seed in (9_002, 9_003)]
-        for prompt in (*used_once, *([*prefix, turn] for turn in (7, 8) for prefix in reused)):
-            assert (await deployment.api.complete(prompt, 1)).served.worker == spot.name
+        for prompt in (*used_once, *([*prefix, token] for token in (7, 8) for prefix in reused)):
+            assert (await deployment.api.complete(prompt, max_tokens=1)).served.worker == spot.name
 
         decoding: set[str] = set()
 
@@ -112,9 +113,11 @@ async def test_a_short_notice_loses_no_stream_and_no_reused_prefix(
         await spot.child.wait_ended(TIMEOUT_S)
         assert spot.child.exit_code == 0
         assert any("drained" in line and "cancelled=0" in line for line in spot.child.tail), spot.child.tail
-        assert sum([await durable_chunks(deployment, model, prompt) for prompt in used_once]) < 12
+        # The store's limit was in effect, because it did not take everything.
+        durable = sum([await durable_chunks(deployment, model, prompt) for prompt in used_once])
+        assert durable < len(used_once) * USED_ONCE_CHUNKS
 
-        answers = [await deployment.api.complete([*prefix, 9], 8) for prefix in reused]
+        answers = [await deployment.api.complete([*prefix, 9], max_tokens=8) for prefix in reused]
         for answer in answers:
             restored = {tier: share.tokens for tier, share in answer.served.restored_by_tier.items()}
             assert (answer.served.worker, restored) == (other.name, {"object": PREFIX_CHUNKS * CHUNK_TOKENS})

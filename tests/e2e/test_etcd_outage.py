@@ -32,7 +32,9 @@ async def stream_until(stop: asyncio.Event, started: asyncio.Event, deployment: 
     """Hold one long stream open, and check that the echo engine repeats the prompt without a gap."""
     prompt = random_prompt(300, seed)
     expected = itertools.cycle(prompt)
-    call = deployment.admin.router.Generate(generate_request(deployment.model, TENANT, prompt, 12_000, 900_000))
+    call = deployment.admin.router.Generate(
+        generate_request(deployment.model, TENANT, prompt, max_tokens=12_000, deadline_ms=900_000)
+    )
     try:
         while not stop.is_set():
             delivery = await call.read()
@@ -49,7 +51,7 @@ async def serve_new_requests(deployment: Deployment, duration_s: float) -> None:
     deadline = time.monotonic() + duration_s
     for seed in itertools.count():
         prompt = random_prompt(600, seed)
-        assert (await generate(router, deployment.model, TENANT, prompt, 4)).tokens == prompt[:4]
+        assert (await generate(router, deployment.model, TENANT, prompt, max_tokens=4)).tokens == prompt[:4]
         listing = await router.ListWorkers(router_pb2.ListWorkersRequest(), timeout=TIMEOUT_S)
         assert {status.heartbeat.worker for status in listing.workers if status.tunnels} == set(
             deployment.cluster.workers
@@ -114,9 +116,10 @@ async def test_requests_survive_a_hung_etcd_a_stopped_etcd_and_lost_leases(
         await supervisor.start(etcd_process.spec)
 
         for lease in (await registrations(etcd, workers)).values():
+            # A lease from before the outage may expire by itself first, which has the same effect.
             with suppress(EtcdLeaseError):
                 await etcd.revoke_lease(lease)
-        await serve_new_requests(deployment, 0)
+        await serve_new_requests(deployment, duration_s=0)
         assert set(await registrations(etcd, workers)) == processes
         await deployment.wait_until_healthy()
         # A stream that had been interrupted and resumed would have a new attempt number.

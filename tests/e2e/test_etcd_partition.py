@@ -46,6 +46,7 @@ async def background_response_works(api: openai.AsyncOpenAI) -> bool:
         async for _ in poll("the response ends"):
             response = await api.responses.retrieve(response.id)
             if response.status not in ("queued", "in_progress"):
+                # An answer that runs into `max_output_tokens` is "incomplete", which is no failure.
                 return response.status in ("completed", "incomplete")
     return False
 
@@ -129,4 +130,5 @@ async def test_an_isolated_member_costs_no_worker(s3_server: MinioServer, tmp_pa
         assert recovered_s is not None and recovered_s < RECOVERY_S
         assert set(final_leases) == set(leases)
         assert not await isolated.has_leader() and member_proxies[isolated].connections == 0
+        # Half of the workers, the router and the ingress have moved to the first catalog.
         assert first_proxy.connections == WORKERS // 2 + 2

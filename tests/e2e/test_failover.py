@@ -24,7 +24,7 @@ from tests.support.streams import RecordedStream, record_stream
 
 STREAMS = 6
 OUTPUT_TOKENS = 100
-PAUSED_AT = 40
+HELD_AT = 40
 
 
 @pytest.fixture(scope="module")
@@ -51,7 +51,7 @@ async def deployment(gate: OutputGate) -> AsyncIterator[Deployment]:
 
 
 @asynccontextmanager
-async def paused_streams(deployment: Deployment, gate: OutputGate, seed: int) -> AsyncIterator[list[RecordedStream]]:
+async def held_streams(deployment: Deployment, gate: OutputGate, seed: int) -> AsyncIterator[list[RecordedStream]]:
     """Enter the context in the middle of several streams. On exit, assert that each repeats its prompt exactly."""
     streams: list[RecordedStream] = []
 
@@ -60,7 +60,7 @@ async def paused_streams(deployment: Deployment, gate: OutputGate, seed: int) ->
             streams.append(stream)
 
     await deployment.wait_until_healthy()
-    gate.pause_at(PAUSED_AT)
+    gate.hold_at(HELD_AT)
     async with asyncio.TaskGroup() as tasks:
         for index in range(STREAMS):
             prompt = random_prompt(OUTPUT_TOKENS, seed=seed * STREAMS + index)
@@ -81,7 +81,7 @@ async def paused_streams(deployment: Deployment, gate: OutputGate, seed: int) ->
 
 
 async def test_streams_resume_on_another_worker(deployment: Deployment, gate: OutputGate) -> None:
-    async with paused_streams(deployment, gate, seed=0) as streams:
+    async with held_streams(deployment, gate, seed=0) as streams:
         victim = await deployment.admin.busiest_worker()
         await kill(victim.child)
     moved = [stream.served for stream in streams if stream.served["workers"][0] == victim.name]
@@ -94,7 +94,7 @@ async def test_streams_resume_on_another_worker(deployment: Deployment, gate: Ou
 async def test_streams_resume_through_another_router(deployment: Deployment, gate: OutputGate, soak: bool) -> None:
     cluster = deployment.cluster
     for seed in range(1, 21 if soak else 2):
-        async with paused_streams(deployment, gate, seed) as streams:
+        async with held_streams(deployment, gate, seed) as streams:
             loads = [
                 await read_metric(deployment.http, url, "segue_router_active") for url in cluster.router_metrics_urls
             ]

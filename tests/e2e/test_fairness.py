@@ -25,6 +25,7 @@ from tests.support.random_models import write_random_model
 pytestmark = [pytest.mark.slow, pytest.mark.long]
 
 LANES = 4
+MAX_QUEUE_WAIT_S = 15
 KEYS = {"heavy": generate_key(), "light": generate_key()}
 
 
@@ -60,7 +61,7 @@ async def worker_status(deployment: Deployment) -> Any:
     return await describe(worker.target)
 
 
-async def paused_attempts(deployment: Deployment) -> float:
+async def preempted_attempts(deployment: Deployment) -> float:
     (worker,) = deployment.cluster.workers.values()
     lines = (await deployment.http.get(worker.metrics_url)).text.splitlines()
     return sum(float(line.split()[-1]) for line in lines if 'status="preempted"' in line)
@@ -81,7 +82,7 @@ async def cluster(
     [(1, LANES, 20), (LANES, 1, 20), (LANES, 1, 1_400)],
     ids=["n", "requests", "memory"],
 )
-async def test_a_short_request_pauses_a_long_answer_which_stays_the_same(
+async def test_a_short_request_preempts_a_long_answer_which_stays_the_same(
     cluster: Deployment, requests: int, choices: int, prompt_tokens: int
 ) -> None:
     async def long_answers() -> list[list[int]]:
@@ -93,32 +94,36 @@ async def test_a_short_request_pauses_a_long_answer_which_stays_the_same(
         ]
 
     memory_is_full = prompt_tokens > 20
-    paused_before = await paused_attempts(cluster)
+    preempted_before = await preempted_attempts(cluster)
     disturbed = asyncio.create_task(long_answers())
     async for _ in poll("the heavy tenant fills the worker", interval_s=0.01):
         status = (await worker_status(cluster)).observation
-        room = (status.load.pages.free + status.load.pages.evictable) * status.page_tokens
-        if status.load.decoding == status.load.active and (
-            room < prompt_tokens if memory_is_full else status.load.decoding == LANES
-        ):
+        available_tokens = (status.load.pages.free + status.load.pages.evictable) * status.page_tokens
+        is_full = available_tokens < prompt_tokens if memory_is_full else status.load.decoding == LANES
+        if is_full and status.load.decoding == status.load.active:
             break
     assert (status.load.active < LANES) == memory_is_full
-    light = await complete(cluster, "light", random_prompt(room + 8 if memory_is_full else 8, seed=99), max_tokens=4)
+    # The short request lacks either KV cache or a lane, so it can start only through a preemption.
+    light_tokens = available_tokens + 8 if memory_is_full else 8
+    light = await complete(cluster, "light", random_prompt(light_tokens, seed=99), max_tokens=4)
     assert light.status_code == 200, light.text
-    assert await paused_attempts(cluster) > paused_before
+    assert await preempted_attempts(cluster) > preempted_before
     assert await disturbed == await long_answers()
     await cluster.assert_no_leaks()
 
 
 async def test_overload_is_shed_from_the_heavy_tenant_only(tmp_path: Path) -> None:
+    router_settings = {"max_queue_wait_s": str(MAX_QUEUE_WAIT_S)}
     # No answer ends during the test, so the outcome does not depend on how fast the requests arrive.
-    async with deploy_for_tenants(tmp_path, "echo", {"max_queue_wait_s": "15"}, echo_decode_ms="200") as deployment:
+    async with deploy_for_tenants(tmp_path, "echo", router_settings, echo_decode_ms="200") as deployment:
         heavy = [
             asyncio.create_task(complete(deployment, "heavy", [7, number], max_tokens=1_000)) for number in range(80)
         ]
         refused = [await response for response in islice(asyncio.as_completed(heavy), 30)]
         assert Counter(response.status_code for response in refused) == {429: 30}
-        assert all(int(response.headers["retry-after"]) >= 15 and "would wait" in response.text for response in refused)
+        for response in refused:
+            assert int(response.headers["retry-after"]) >= MAX_QUEUE_WAIT_S
+            assert "would wait" in response.text
         for _ in range(3):
             assert (await complete(deployment, "light", [7, 8], max_tokens=2, n=2)).status_code == 200
         assert sum(not request.done() for request in heavy) >= 16
@@ -135,25 +140,25 @@ async def test_a_large_request_starts_while_small_ones_keep_the_worker_busy(tmp_
         capacity = status.load.pages.total * status.page_tokens
 
         async def small_requests(client: int) -> None:
-            for turn in count():
-                prompt = random_prompt(capacity // 16 - 64, seed=1_000 * client + turn)
+            for number in count():
+                prompt = random_prompt(capacity // 16 - 64, seed=1_000 * client + number)
                 (await complete(cluster, small_tenant, prompt, max_tokens=32 + client)).raise_for_status()
 
         async def large_requests() -> None:
-            for turn in count():
-                prompt = random_prompt(capacity // 4 - 64, seed=100_000 + turn)
+            for number in count():
+                prompt = random_prompt(capacity // 4 - 64, seed=100_000 + number)
                 (await complete(cluster, "heavy", prompt, max_tokens=2)).raise_for_status()
-                if has_saved.is_set():  # On a machine that stalls, an earlier one may find the worker empty.
+                if has_reserved.is_set():  # On a machine that stalls, an earlier request may find the worker empty.
                     return
 
-        has_saved = asyncio.Event()
+        has_reserved = asyncio.Event()
         async with asyncio.TaskGroup() as tasks:
             clients = [tasks.create_task(small_requests(client)) for client in range(16)]
             large = tasks.create_task(large_requests())
-            async for _ in poll("the worker saves room", interval_s=0.01):
+            async for _ in poll("the worker has a starvation reservation", interval_s=0.01):
                 if (await worker_status(cluster)).observation.load.starvation_reservations:
                     break
-            has_saved.set()
+            has_reserved.set()
             await large
             for client in clients:
                 client.cancel()

@@ -33,6 +33,7 @@ FAMILY_BY_FORMAT = {family.call_format: family for family in FAMILIES.values()} 
     "mistral_7b": Family(tool_templates.MISTRAL.replace("CALLS][", "CALLS] ["), "mistral_7b", "<eos>"),
 }
 PROMPT_TOKENS = 32  # Random weights make nothing of a prompt, so only its end is computed.
+MAX_TOKENS = 900
 
 
 @pytest.fixture(scope="module")
@@ -56,7 +57,7 @@ async def test_forced_calls_fit_their_schema(tiny: ModelPair, tmp_path: Path, ca
         request = call.submit.request
         bias = tuple(request.sampling.logit_bias.items())
         sampling = Sampling(1.0, seed=request.sampling.seed, logit_bias=bias, grammar=request.sampling.grammar)
-        job = engine.job(call.id, call.prompt[-PROMPT_TOKENS:], 900, sampling, stop=request.stop_token_ids)
+        job = engine.job(call.id, call.prompt[-PROMPT_TOKENS:], MAX_TOKENS, sampling, stop=request.stop_token_ids)
         outputs.append(await asyncio.to_thread(engine.run, job))
         await generates(outputs[-1], batch=3)(call)
 

@@ -36,7 +36,7 @@ async def test_cold_and_cached_prompts_are_exact(
 ) -> None:
     """The lengths lie around the page size, the chunk size and the sliding window."""
     prompt = random_prompt(length, seed=1_000 + length)
-    cold, warm = [await deployment.api.complete(prompt, 20) for _ in range(2)]
+    cold, warm = [await deployment.api.complete(prompt, max_tokens=20) for _ in range(2)]
     assert (cold.served.cached_tokens, cold.served.computed_tokens) == (0, length)
     assert warm.served.token_ids == cold.served.token_ids
     assert not await reference.errors([cold.generation])
@@ -44,9 +44,11 @@ async def test_cold_and_cached_prompts_are_exact(
 
 async def test_sampling_and_penalties_are_exact(deployment: Deployment, reference: ReferenceModel) -> None:
     prompt = random_prompt(120, seed=9)
-    answers = await asyncio.gather(*(deployment.api.complete(prompt, 60, sampling) for sampling in SAMPLINGS.values()))
+    answers = await asyncio.gather(
+        *(deployment.api.complete(prompt, max_tokens=60, sampling=sampling) for sampling in SAMPLINGS.values())
+    )
     assert not await reference.errors(answer.generation for answer in answers)
-    greedy = await deployment.api.complete(prompt, 60)
+    greedy = await deployment.api.complete(prompt, max_tokens=60)
     for name, answer in zip(SAMPLINGS, answers, strict=True):
         assert answer.served.token_ids != greedy.served.token_ids, f"{name} had no effect"
 
@@ -55,8 +57,8 @@ async def test_reference_rejects_altered_generations(deployment: Deployment, ref
     """Every exactness test, and the demo, would pass trivially if the reference accepted anything."""
     prompt = random_prompt(200, seed=61)
     sampling = SAMPLINGS["combined"]
-    greedy = (await deployment.api.complete(prompt, 40)).generation
-    sampled = (await deployment.api.complete(prompt, 40, sampling)).generation
+    greedy = (await deployment.api.complete(prompt, max_tokens=40)).generation
+    sampled = (await deployment.api.complete(prompt, max_tokens=40, sampling=sampling)).generation
     assert not await reference.errors([greedy, sampled])
     for altered in (
         replace(greedy, id="first token", output=[greedy.output[0] ^ 1, *greedy.output[1:]]),
@@ -71,12 +73,12 @@ async def test_reference_rejects_altered_generations(deployment: Deployment, ref
 
 async def test_a_seed_gives_the_same_tokens_on_every_worker(deployment: Deployment) -> None:
     prompt = random_prompt(90, seed=21)
-    answer = await deployment.api.complete(prompt, 48, SAMPLED)
+    answer = await deployment.api.complete(prompt, max_tokens=48, sampling=SAMPLED)
     tenant = Tenant(DEFAULT_TENANT, deployment.cluster.tenant_secret)
     for worker in deployment.cluster.workers.values():
-        request = generate_request(deployment.model, tenant, prompt, 48, deadline_ms=120_000).request
+        request = generate_request(deployment.model, tenant, prompt, max_tokens=48, deadline_ms=120_000).request
         request.sampling.CopyFrom(common_pb2.Sampling(**SAMPLED))
-        request.stop_token_ids.extend([1, 5])
+        request.stop_token_ids.extend([1, 5])  # <eos> and <end_of_turn>, as the ingress adds them.
         async with grpc.aio.insecure_channel(worker.target) as channel:
             stub = worker_pb2_grpc.WorkerStub(channel)
             call = stub.Generate(worker_pb2.WorkerGenerateRequest(request=request), timeout=TIMEOUT_S)
@@ -94,7 +96,7 @@ async def test_requests_without_a_seed_differ(deployment: Deployment) -> None:
 
 async def test_output_ends_just_before_a_stop_string(deployment: Deployment) -> None:
     prompt = random_prompt(150, seed=33)
-    full = await deployment.api.complete(prompt, 80)
+    full = await deployment.api.complete(prompt, max_tokens=80)
     second_half = full.text[len(full.text) // 2 :]
     stop = next(second_half[:length] for length in (3, 2, 1) if second_half[:length].isprintable())
     body = {"model": deployment.model, "prompt": prompt, "max_tokens": 80, "temperature": 0, "stop": [stop]}
@@ -122,10 +124,10 @@ async def test_batching_does_not_change_the_output(deployment: Deployment) -> No
 async def test_next_chat_turn_reuses_the_generated_tokens(deployment: Deployment, reference: ReferenceModel) -> None:
     """The ingress has to splice in the generated ids, because tokenizing the answer's text can give other ones."""
     messages = [{"role": "user", "content": " ".join(demo_text().split()[:300])}]
-    first = await deployment.api.chat(messages, 24)
+    first = await deployment.api.chat(messages, max_tokens=24)
     await deployment.admin.wait_until_durable(first.processed)
     messages += [{"role": "assistant", "content": first.text}, {"role": "user", "content": "And then?"}]
-    second = await deployment.api.chat(messages, 24)
+    second = await deployment.api.chat(messages, max_tokens=24)
     # The chat template trims white space around an answer. That causes a cache miss, but never a wrong token.
     if first.text == first.text.strip():
         assert second.served.prompt_token_ids[: len(first.all_tokens)] == first.all_tokens
@@ -136,7 +138,7 @@ async def test_next_chat_turn_reuses_the_generated_tokens(deployment: Deployment
 async def test_immediate_follow_up_is_routed_to_its_kv_cache(deployment: Deployment) -> None:
     """An agent sends its next turn before any heartbeat or checkpoint can announce the new prefix."""
     for seed in range(8):
-        first = await deployment.api.complete(random_prompt(600, seed=3_000 + seed), 8)
+        first = await deployment.api.complete(random_prompt(600, seed=3_000 + seed), max_tokens=8)
         assert_history_reused(first, await next_turn(deployment, first, seed))
 
 

@@ -67,6 +67,7 @@ async def test_a_fresh_worker_restores_from_a_peer_and_from_s3(tmp_path: Path) -
             occupying.cancel()
         assert answer.served["worker"] == fresh.name
         counts = await read_counts(http, [fresh])
+        # Only the last token of each prompt lies beyond the stored chunks. The counts add up over the test.
         assert counts["prefilled_tokens"] == 1
         assert counts["peer"] > 0
         assert counts["object"] == 0

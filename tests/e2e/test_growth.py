@@ -15,7 +15,7 @@ pytestmark = pytest.mark.slow
 PROMPT_TOKENS = 20
 
 
-async def test_a_small_cache_causes_pauses_but_no_failure() -> None:
+async def test_a_small_cache_causes_preemptions_but_no_failure() -> None:
     async with deploy_tiny(workers=1, worker_settings={"kv_cache_bytes": "1MiB"}) as deployment:
         (worker,) = deployment.cluster.workers.values()
         capacity = (await describe(worker.target)).observation.max_context  # The KV cache limits it.
@@ -27,14 +27,14 @@ async def test_a_small_cache_causes_pauses_but_no_failure() -> None:
             assert stream.finish_reasons == ["length"]
             return stream
 
-        alone = await answer(0, capacity * 2 // 3)
+        alone = await answer(seed=0, max_tokens=capacity * 2 // 3)  # Two of these do not fit together.
         (attempt,) = await recorded_attempts(deployment, alone.request_id)
         assert (attempt.usage.computed_tokens, attempt.usage.generated_tokens) == (PROMPT_TOKENS, len(alone.tokens))
 
         crowd: list[RecordedStream] = []
         while not any(len(stream.served["attempt_details"]) > 1 for stream in crowd):  # They may not have overlapped.
-            crowd = await asyncio.gather(*(answer(0, len(alone.tokens)) for _ in range(3)))
+            crowd = await asyncio.gather(*(answer(seed=0, max_tokens=len(alone.tokens)) for _ in range(3)))
             assert [stream.tokens for stream in crowd] == [alone.tokens] * 3
 
-        assert len((await answer(1, capacity - PROMPT_TOKENS)).tokens) == capacity - PROMPT_TOKENS
+        assert len((await answer(seed=1, max_tokens=capacity - PROMPT_TOKENS)).tokens) == capacity - PROMPT_TOKENS
         await deployment.assert_no_leaks()

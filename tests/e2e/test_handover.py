@@ -1,4 +1,4 @@
-"""A stream leaves a draining or silent worker once its successor is warm, and no token changes."""
+"""A stream leaves a draining or silent worker once its successor has the KV cache, and no token changes."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ from segue_router.controller.handovers import CAUGHT_UP_TOKENS, stream_id
 from tests.e2e.support import PAGE_SIZE, SAMPLED, print_log, random_prompt, withhold
 from tests.support.deployment import RELAXED_ROUTER_SETTINGS, Deployment, deploy
 from tests.support.handovers import (
-    PAUSED_AT,
-    assert_arrived_warm,
+    HELD_AT,
+    assert_handed_over_with_cache,
     assert_handover_changes_no_token,
     draining,
     prefetches_of,
@@ -47,16 +47,16 @@ async def wait_for_prefetch(worker: WorkerHandle, request_id: str) -> None:
             return
 
 
-async def test_a_seeded_stream_advances_while_its_successor_warms_and_catches_up(
+async def test_a_seeded_stream_advances_while_its_successor_prefetches_and_catches_up(
     deployment: Deployment, shared_gate: OutputGate, reference: ReferenceModel
 ) -> None:
     source, successor = deployment.cluster.workers.values()
     prompt = random_prompt(600, seed=6_300)
-    switch_at = PAUSED_AT + CAUGHT_UP_TOKENS + 2 * PAGE_SIZE
+    switch_at = HELD_AT + CAUGHT_UP_TOKENS + 2 * PAGE_SIZE
     received = asyncio.Queue[RecordedStream]()
 
-    shared_gate.pause_at(PAUSED_AT, source.name)
-    shared_gate.pause_at(0, successor.name)
+    shared_gate.hold_at(HELD_AT, source.name)
+    shared_gate.hold_at(0, successor.name)
     await withhold(deployment, successor.name)
     async with asyncio.TaskGroup() as tasks:
         try:
@@ -67,15 +67,15 @@ async def test_a_seeded_stream_advances_while_its_successor_warms_and_catches_up
             await withhold(deployment, successor.name, resume=True)
         async with draining(deployment, source):
             await wait_for_prefetch(successor, stream.request_id)
-            shared_gate.pause_at(switch_at, source.name)
+            shared_gate.hold_at(switch_at, source.name)
             # The last few tokens may be parts of a character, which the ingress holds back.
             while len(stream.logprobs) < switch_at - CAUGHT_UP_TOKENS:
                 await received.get()
-            shared_gate.pause_at(OUTPUT_TOKENS, successor.name)
+            shared_gate.hold_at(OUTPUT_TOKENS, successor.name)
             await wait_for_handover(deployment, stream.request_id)
 
     stream.assert_complete()
-    await assert_arrived_warm(deployment, stream.request_id, stream.served, PAGE_SIZE + CAUGHT_UP_TOKENS)
+    await assert_handed_over_with_cache(deployment, stream.request_id, stream.served, PAGE_SIZE + CAUGHT_UP_TOKENS)
     assert len(await prefetches_of(deployment, stream.request_id)) >= 2
     assert len(stream.tokens) == OUTPUT_TOKENS
     assert not await reference.errors([Generation(stream.request_id, prompt, stream.tokens, SAMPLED)])
@@ -156,7 +156,7 @@ async def running(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Ech
 async def echo(running: EchoCluster) -> AsyncIterator[EchoCluster]:
     await running.deployment.wait_until_healthy()
     await withhold(running.deployment, running.successor.name)
-    running.gate.pause_at(PAUSED_AT)
+    running.gate.hold_at(HELD_AT)
     yield running
     running.gate.open()
     await running.admit_successor()
@@ -179,8 +179,9 @@ async def test_a_silent_workers_stream_is_handed_over_and_counts_as_one_request(
     stream = await record_stream(deployment, prompt, FIELDS, freeze_once)
     stream.assert_complete()
     assert stream.tokens == prompt[:OUTPUT_TOKENS]
-    await assert_arrived_warm(deployment, stream.request_id, stream.served, PAGE_SIZE)
+    await assert_handed_over_with_cache(deployment, stream.request_id, stream.served, PAGE_SIZE)
     after = await echo.request_counts()
+    # One request has two attempts, each with a first token. Its prefetches are counted nowhere.
     assert {name: after[name] - before[name] for name in after} == {
         "ingress_prompt_tokens_total": len(prompt),
         "ingress_generation_tokens_total": OUTPUT_TOKENS,
@@ -199,7 +200,7 @@ async def test_a_false_alarm_cancels_the_prefetch_and_leaves_the_stream_alone(ec
 
     async def freeze_once(stream: RecordedStream) -> None:
         if stream.deltas == 1:
-            echo.gate.pause_at(0)  # This holds the prefetch too.
+            echo.gate.hold_at(0)  # This holds the prefetch too.
             with frozen(echo.source.child):
                 await echo.admit_successor()
                 await wait_for_prefetch(echo.successor, stream.request_id)
@@ -225,7 +226,7 @@ async def test_a_draining_worker_starts_the_next_turn_of_a_long_conversation_whi
     settings = {"worker_settings": worker_settings, "router_settings": RELAXED_ROUTER_SETTINGS}
     with gate.on_all_workers():
         async with deploy(engine="echo", restart=False, sink=print_log, **settings) as deployment:
-            first = await deployment.api.complete(random_prompt(2 * LONG_CONVERSATION_TOKENS, seed=2)[1:], 4)
+            first = await deployment.api.complete(random_prompt(2 * LONG_CONVERSATION_TOKENS, seed=2)[1:], max_tokens=4)
             holder = deployment.cluster.workers[first.served.worker]
             prompt = first.all_tokens + random_prompt(20, seed=3)[1:]
 
@@ -234,11 +235,13 @@ async def test_a_draining_worker_starts_the_next_turn_of_a_long_conversation_whi
                     await wait_for_handover(deployment, stream.request_id)
                     gate.open()
 
-            gate.pause_at(PAUSED_AT)
+            gate.hold_at(HELD_AT)
             async with draining(deployment, holder):
                 second = await record_stream(deployment, prompt, FIELDS, open_after_handover)
-                third = await deployment.api.complete([*prompt, *second.tokens, 7], 4)
-            await assert_arrived_warm(deployment, second.request_id, second.served, PAGE_SIZE + CAUGHT_UP_TOKENS)
+                third = await deployment.api.complete([*prompt, *second.tokens, 7], max_tokens=4)
+            await assert_handed_over_with_cache(
+                deployment, second.request_id, second.served, PAGE_SIZE + CAUGHT_UP_TOKENS
+            )
 
     second.assert_complete()
     assert second.tokens == prompt[:OUTPUT_TOKENS]

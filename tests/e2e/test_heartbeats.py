@@ -71,6 +71,7 @@ async def test_heartbeats_arrive_once_and_in_order_across_tunnel_losses(monkeypa
                 assert len(recorder.tunnels()) >= losses
                 if losses < LOSSES:
                     proxy.reset(oldest=1)
+                    # The first two tunnels, the earlier replacements and this one.
                     await until(lambda: proxy.accepted == 3 + losses, "a replacement tunnel")  # noqa: B023
             sequences = [heartbeat.sequence for _, heartbeat, _ in recorder.received]
             assert all(after > before for before, after in pairwise(sequences)), "duplicated or reordered"
@@ -100,10 +101,10 @@ async def test_periodic_swaps_under_load_fetch_no_snapshot_and_end_no_answer() -
             prompt = tuple(range(number, number + 300))
             submitted = request(300, max_tokens, tokens=prompt, tenant_salt=SALT)
             route = (await harness.ingress.submit(submitted)).route
-            while not isinstance(
-                end := harness.ingress.codec.decode(await route.receive()), CompletedDelivery | ErrorDelivery
-            ):
-                pass
+            while True:
+                end = harness.ingress.codec.decode(await route.receive())
+                if isinstance(end, CompletedDelivery | ErrorDelivery):
+                    break
             assert isinstance(end, CompletedDelivery) and end.served.attempts == 1, end
 
         async def wait_for_swaps(count: int) -> None:
@@ -111,7 +112,7 @@ async def test_periodic_swaps_under_load_fetch_no_snapshot_and_end_no_answer() -
             await until(lambda: router.workers.pool.status().pool.generation >= generation, "swaps")
 
         worker.engine.pause()
-        long_answer = asyncio.create_task(generate(0, 4))
+        long_answer = asyncio.create_task(generate(number=0, max_tokens=4))
         await until(lambda: len(worker.machine) == 1, "an assignment")
         await wait_for_swaps(3)  # Its tunnel is now long past the force-close deadline.
         worker.engine.resume()
@@ -119,7 +120,8 @@ async def test_periodic_swaps_under_load_fetch_no_snapshot_and_end_no_answer() -
         swaps = asyncio.create_task(wait_for_swaps(6))
         number = 0
         while not swaps.done():
-            await generate(number := number + 1, 20)
+            number += 1
+            await generate(number, max_tokens=20)
         await swaps
 
         assert [heartbeat.sequence for _, heartbeat, _ in recorder.received if heartbeat.snapshot] == [1]

@@ -42,7 +42,7 @@ async def test_tenants_share_no_cache_and_appear_in_no_telemetry(deployment: Dep
     stored = []
     for tenant in tenants:
         assert (await generate(admin.router, deployment.model, tenant, prompt)).usage.cached_tokens == 0
-        stored.append(await first_chunk_hashes(admin, 1, owner=owner(tenant.salt)))
+        stored.append(await first_chunk_hashes(admin, count=1, owner=owner(tenant.salt)))
         assert (await generate(admin.router, deployment.model, tenant, prompt)).usage.cached_tokens > 0
     assert stored[0].isdisjoint(stored[1])
 
@@ -96,7 +96,7 @@ async def test_two_variants_behind_one_name_keep_their_caches_apart(
 
         async def complete(name: str, prompt: list[int]) -> tuple[str, bool]:
             """Return the variant that answered, and whether it reused any KV cache."""
-            answer = await generate(admin.router, name, tenant, prompt, 12)
+            answer = await generate(admin.router, name, tenant, prompt, max_tokens=12)
             variant = variants[answer.fingerprint]
             generations[variant].append(Generation(name, prompt, answer.tokens))
             return variant, answer.usage.cached_tokens > 0
@@ -104,6 +104,7 @@ async def test_two_variants_behind_one_name_keep_their_caches_apart(
         for prompt in prompts:
             assert await complete("tiny", prompt) == ("tiny", False)
             assert await complete("other", prompt) == ("other", False)
+            # Both variants have the prompt now, so the router may choose either. Its cache must hit.
             assert await complete("both", prompt) in {("tiny", True), ("other", True)}
         stored = [await first_chunk_hashes(admin, len(prompts), fingerprint=fingerprint) for fingerprint in variants]
         assert stored[0].isdisjoint(stored[1])

@@ -95,10 +95,10 @@ async def test_worker_without_a_lease_serves_and_applies_a_missed_purge_when_it_
         link = await stack.enter_async_context(FaultProxy(host, int(port)))
         await stack.enter_async_context(echo_worker(link.address))
         router, client = await stack.enter_async_context(router_with_client(catalog.target))
-        prompt = random_prompt(600, 1)
+        prompt = random_prompt(600, seed=1)
 
         async def cached_tokens() -> int:
-            answer = await generate(client, MODEL, PURGED, prompt, 4)
+            answer = await generate(client, MODEL, PURGED, prompt, max_tokens=4)
             assert answer.tokens == list(prompt[:4])
             return answer.usage.cached_tokens
 
@@ -106,7 +106,7 @@ async def test_worker_without_a_lease_serves_and_applies_a_missed_purge_when_it_
             (worker,) = (await client.ListWorkers(router_pb2.ListWorkersRequest(), timeout=TIMEOUT_S)).workers
             return worker
 
-        stream_request = generate_request(MODEL, BYSTANDER, prompt, 12_000, 900_000)
+        stream_request = generate_request(MODEL, BYSTANDER, prompt, max_tokens=12_000, deadline_ms=900_000)
         stream = client.Generate(stream_request)
         stack.callback(stream.cancel)
         expected = itertools.cycle(prompt)
@@ -132,6 +132,7 @@ async def test_worker_without_a_lease_serves_and_applies_a_missed_purge_when_it_
         link.reset()
         registered = await catalog.etcd.get(catalog.keys.endpoint(WORKER))
         if registered:
+            # On a slow machine, the lease may have expired just now.
             with suppress(EtcdLeaseError):
                 await catalog.etcd.revoke_lease(registered.lease)  # This saves the wait for it to expire.
         # Only the heartbeat of an unlisted worker is recorded there.

@@ -75,8 +75,8 @@ class Rollout:
 
 @pytest.fixture(scope="module")
 async def echo_deployment() -> AsyncIterator[Deployment]:
-    async with deploy(engine="echo", workers=1, router_settings=RELAXED_ROUTER_SETTINGS, sink=print_log) as d:
-        yield d
+    async with deploy(engine="echo", workers=1, router_settings=RELAXED_ROUTER_SETTINGS, sink=print_log) as echo:
+        yield echo
 
 
 @pytest.fixture
@@ -114,7 +114,7 @@ async def test_models_join_a_running_cluster_and_outlive_their_workers(rollout: 
     assert {"added", "broken", "echo"} <= {model["id"] for model in listed}
     assert (await deployment.http.get(f"{deployment.cluster.base_url}/models/claude-opus")).json()["id"] == "added"
     await rollout.wait_for_prompt("added", "1999:hi")
-    await deployment.api.complete([50, 51], 4)
+    await deployment.api.complete([50, 51], max_tokens=4)
 
     # Only a new worker can repair the bundle, so the request is held, and an autoscaler sees it.
     async with asyncio.TaskGroup() as tasks:
@@ -178,7 +178,7 @@ async def test_a_stream_follows_a_new_template_but_not_a_new_tokenizer(rollout: 
             nonlocal deltas
             deltas += 1
 
-        return asyncio.create_task(api.complete([50, 51, 52], 32_000, on_delta=count))
+        return asyncio.create_task(api.complete([50, 51, 52], max_tokens=32_000, on_delta=count))
 
     async def assert_progress() -> None:
         before = deltas
@@ -196,7 +196,7 @@ async def test_a_stream_follows_a_new_template_but_not_a_new_tokenizer(rollout: 
     first.kill()
     await first.wait_crashed()
     await assert_progress()
-    assert (await api.complete([50], 4)).served.worker == "swapped"
+    assert (await api.complete([50], max_tokens=4)).served.worker == "swapped"
 
     await rollout.supervisor.stop(second)
     with pytest.raises(StreamBrokenError, match="have been replaced"):

@@ -41,8 +41,12 @@ def in_two_shards(files: dict[str, bytes]) -> dict[str, bytes]:
 async def test_a_worker_from_a_bucket_restores_what_one_from_the_hub_stored(
     engine: EngineName, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    (folder := tmp_path / "model").mkdir()
-    write_tiny(folder) if engine == "native" else write_random_model(folder, **FULL_ATTENTION_MODEL)
+    folder = tmp_path / "model"
+    folder.mkdir()
+    if engine == "native":
+        write_tiny(folder)
+    else:
+        write_random_model(folder, **FULL_ATTENTION_MODEL)
     monkeypatch.setattr("segue_cli.embedded.models.user_cache", lambda: tmp_path / "cache")
     # Very small batches slow prefill down until restoring wins.
     settings = RELAXED_WORKER_SETTINGS | {"max_num_batched_tokens": "16", "lanes": "2"}
@@ -58,7 +62,7 @@ async def test_a_worker_from_a_bucket_restores_what_one_from_the_hub_stored(
         async with deploy(MODEL, engine=engine, workers=1, threads=1, **options) as deployment:
             assert "model.safetensors" in hub.requested
             cluster = deployment.cluster
-            first = await deployment.api.complete(random_prompt(1_009, seed=77), 32)
+            first = await deployment.api.complete(random_prompt(1_009, seed=77), max_tokens=32)
             (worker,) = cluster.workers.values()
             await deployment.admin.wait_until_durable(first.processed, worker.target)
             await cluster.remove_worker(worker.name)
@@ -76,6 +80,7 @@ async def test_a_worker_from_a_bucket_restores_what_one_from_the_hub_stored(
                 await supervisor.start(replace(spec, env={**spec.env, **variables}))
                 await deployment.admin.wait_for_worker(worker.name, newer_than=first.served.epoch)
                 assert_restored(first, await next_turn(deployment, first, seed=1), {"object"})
+    # It fetched the two shards that the index names, and not consolidated.safetensors.
     assert len(list((tmp_path / "replacement").rglob("*.safetensors"))) == 2
     for phase in ("fetch metadata", "fetch weights", "warm up", "register"):
         assert any(re.search(f"{phase}.*seconds", line) for line in lines), phase

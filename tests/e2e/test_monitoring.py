@@ -39,7 +39,7 @@ async def send_load(deployment: Deployment, seed: int) -> None:
             request = router_pb2.CancelRequest(request_id=stream.request_id)
             await deployment.admin.router.Cancel(request, timeout=TIMEOUT_S)
 
-    first = await deployment.api.complete(random_prompt(300, seed), 8)
+    first = await deployment.api.complete(random_prompt(300, seed), max_tokens=8)
     await deployment.admin.wait_until_durable(first.processed)
     await deployment.admin.wait_until_resident(first.all_tokens)
     await next_turn(deployment, first, seed)
@@ -72,6 +72,7 @@ async def prometheus(secured: Deployment, tmp_path_factory: pytest.TempPathFacto
         # Some series appear with their first event, and a rate needs a scrape between that event and a later one.
         await send_load(secured, seed=1)
         scraped = ['segue_ingress_requests_total{code="503"}', 'segue_router_ttft_seconds_count{tier="gpu"}']
+        # Four processes are scraped: the ingress, the router, the worker and the catalog.
         await assert_data(prometheus, [*scraped, "sum(up) == 4"])
         await send_load(secured, seed=2)
         yield prometheus

@@ -15,6 +15,7 @@ from google.protobuf import descriptor_pool
 from grpc_health.v1 import health_pb2  # noqa: F401 - adds its descriptors to the pool
 from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 
+from segue.continuation.chunking import CHUNK_TOKENS
 from segue.continuation.tenancy import DEFAULT_TENANT
 from segue.contracts.v1 import (
     catalog_pb2,  # noqa: F401 - adds the Catalog service to DESCRIPTORS
@@ -85,8 +86,8 @@ class Secured:
     async def store_prompt(self, seed: int) -> tuple[list[int], str, list[chunks_pb2.ChunkEntry]]:
         """Checkpoint a prompt of two chunks. Return its tokens, the worker that holds it, and its chunks."""
         admin = self.deployment.admin
-        prompt = random_prompt(515, seed)
-        home = (await self.deployment.api.complete(prompt, 2)).served.worker
+        prompt = random_prompt(2 * CHUNK_TOKENS + 3, seed)
+        home = (await self.deployment.api.complete(prompt, max_tokens=2)).served.worker
         endpoint = await self.endpoint(home)
         await admin.wait_until_durable(prompt)
         lookup = chunks_pb2.LookupRequest(fingerprint=endpoint.models[0], tenant_salt=self.tenant.salt, tokens=prompt)
@@ -147,7 +148,7 @@ async def served_methods(secured: Secured, server: Role) -> list[str]:
 
 
 async def chat_and_store_a_response(deployment: Deployment) -> None:
-    await deployment.api.chat([{"role": "user", "content": "Hello"}], 4)
+    await deployment.api.chat([{"role": "user", "content": "Hello"}], max_tokens=4)
     url = f"{deployment.cluster.base_url}/responses"
     body = {"model": "tiny", "input": "Hi", "max_output_tokens": 16}
     created = (await deployment.http.post(url, json=body)).raise_for_status().json()
@@ -169,7 +170,7 @@ async def restore_from_a_peer(secured: Secured, seed: int) -> None:
         generate = worker_pb2.WorkerGenerateRequest(request=request, chain=chain)
         events = [event async for event in worker_pb2_grpc.WorkerStub(channel).Generate(generate, timeout=TIMEOUT_S)]
     (share,) = events[-1].result.usage.restored_by_tier
-    assert "PEER" in str(share) and share.tokens == 512
+    assert "PEER" in str(share) and share.tokens == 2 * CHUNK_TOKENS
 
 
 async def test_documented_commands_work_with_an_operator_certificate(secured: Secured) -> None:
@@ -231,12 +232,12 @@ async def test_cluster_works_before_and_after_its_ca_is_replaced(secured: Secure
         if (await deployment.http.get(f"{cluster.base_url}/responses/{created.get('id')}")).is_success:
             break
     await restore_from_a_peer(secured, seed=3)
-    await recorded_attempts(deployment, (await deployment.api.complete([2, 7], 1)).served.request_id)
+    await recorded_attempts(deployment, (await deployment.api.complete([2, 7], max_tokens=1)).served.request_id)
 
 
 async def test_viewer_sees_no_chunk_hash_or_salt(secured: Secured) -> None:
     deployment = secured.deployment
-    first = await deployment.api.complete(random_prompt(600, seed=4), 2)
+    first = await deployment.api.complete(random_prompt(600, seed=4), max_tokens=2)
     await deployment.admin.wait_until_resident(first.processed)
     second = await next_turn(deployment, first, seed=5)
     await recorded_attempts(deployment, second.served.request_id)
@@ -323,7 +324,8 @@ async def test_every_rpc_with_every_role_and_without_a_certificate(secured: Secu
                 for path in paths:
                     code = await status(channel, path)
                     assert (code is DENIED) == (caller not in ALLOWED_ROLES[path]), (caller, path, code)
-                    denied += code is DENIED
+                    if code is DENIED:
+                        denied += 1
         assert await secured.metric(server, "rpc_denied_total") == before + denied
         await secured.wait_for_log("call denied", times=denied)
         assert not [line for line in secured.log if "handler failed" in line]

@@ -92,8 +92,8 @@ async def test_invalid_requests_name_the_problem_and_disturb_no_stream(deploymen
         ("[1]", 400, ["object"]),
     ]
     prompt = random_prompt(100, seed=9)
-    expected = await deployment.api.complete(prompt, 200)
-    streaming = asyncio.create_task(deployment.api.complete(prompt, 200))
+    expected = await deployment.api.complete(prompt, max_tokens=200)
+    streaming = asyncio.create_task(deployment.api.complete(prompt, max_tokens=200))
     for body, status, phrases in cases:
         response = await deployment.http.post(
             base_url + ("/completions" if "prompt" in body else "/chat/completions"),

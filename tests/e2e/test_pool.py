@@ -22,7 +22,8 @@ pytestmark = pytest.mark.slow
 def is_idle(pool: pool_pb2.PoolStatus) -> bool:
     """Return whether the pool holds nothing for a request, and has only active tunnels of the current generation."""
     current = all(writer.contour == "active" and writer.generation == pool.generation for writer in pool.writers)
-    return current and not (pool.routes or pool.bindings or pool.permits or pool.held)
+    serves_requests = any((pool.routes, pool.bindings, pool.permits, pool.held))
+    return current and not serves_requests
 
 
 async def swap_generation(deployment: Deployment) -> pool_pb2.PoolStatus:
@@ -90,7 +91,9 @@ async def test_drained_endpoint_finishes_its_streams_and_gets_no_new_ones(
             name = (await deployment.admin.busiest_worker()).name
             await router.DrainEndpoint(router_pb2.DrainEndpointRequest(worker=name), timeout=TIMEOUT_S)
         assert (await pool_status(deployment)).counters.route_ends["retired"] == closed_routes
-        later = await asyncio.gather(*(deployment.api.complete(random_prompt(60, seed=6_100 + n), 8) for n in range(6)))
+        later = await asyncio.gather(
+            *(deployment.api.complete(random_prompt(60, seed=6_100 + n), max_tokens=8) for n in range(6))
+        )
         assert name not in {answer.served.worker for answer in later}
     finally:
         for name in deployment.cluster.workers:

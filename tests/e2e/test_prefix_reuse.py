@@ -38,7 +38,8 @@ def cached_tokens(answer: Any) -> int:
 async def test_a_repeated_prompt_of_one_chunk_reuses_all_but_its_last_page(chat_cluster: Deployment) -> None:
     answers = [await post(chat_cluster, "/completions", prompt=PROMPT) for _ in range(4)]
     assert {answer["choices"][0]["text"] for answer in answers} == {" comes in and the"}
-    assert [cached_tokens(answer) for answer in answers] == [0, 240, 240, 240]
+    reused = len(PROMPT) - PAGE_SIZE  # The last token must be computed for its logits, and with it its page.
+    assert [cached_tokens(answer) for answer in answers] == [0, reused, reused, reused]
 
 
 async def test_regenerating_and_editing_a_short_chat_reuse_its_pages(chat_cluster: Deployment) -> None:
@@ -48,8 +49,8 @@ async def test_regenerating_and_editing_a_short_chat_reuse_its_pages(chat_cluste
         for question in ("What comes in?", "What comes in?", "Why?")
     ]
     assert regenerated["choices"][0]["message"] == first["choices"][0]["message"]
-    assert cached_tokens(regenerated) == (first["usage"]["prompt_tokens"] - 1) // 16 * 16
-    assert cached_tokens(edited) == 176  # the whole pages of the system message
+    assert cached_tokens(regenerated) == (first["usage"]["prompt_tokens"] - 1) // PAGE_SIZE * PAGE_SIZE
+    assert cached_tokens(edited) == 11 * PAGE_SIZE  # The whole pages of the system message.
 
 
 async def test_each_step_of_a_tool_loop_computes_its_new_tokens_and_at_most_one_page(chat_cluster: Deployment) -> None:

@@ -32,6 +32,10 @@ pytestmark = pytest.mark.slow
 
 Prompt = Sequence[int]
 
+# Exit codes of `segue cache purge`.
+EXIT_FAILED = 1
+EXIT_PENDING = 3  # Some worker has not confirmed yet.
+
 
 @asynccontextmanager
 async def worker_without_ssd(deployment: Deployment) -> AsyncIterator[WorkerHandle]:
@@ -153,9 +157,10 @@ async def test_purge_reaches_every_tier_of_every_worker(deployment: Deployment) 
                 if not on_disk(live, *prompts):
                     break
 
-        assert (await first_purge).code in (1, 3), "it may have given up on the store, but cannot be complete"
+        # It may have given up while the bucket was frozen. Otherwise the dead worker keeps it pending.
+        assert (await first_purge).code in (EXIT_FAILED, EXIT_PENDING)
         result = await purge(deployment, owner)
-        assert result.code == 3, result.output
+        assert result.code == EXIT_PENDING, result.output
         assert json.loads(result.stdout)["pending"] == [
             {"worker": down.name, "volume_id": endpoint.volume_id, "reason": "worker_down"}
         ]

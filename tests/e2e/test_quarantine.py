@@ -32,19 +32,20 @@ from tests.support.deployment import RELAXED_ROUTER_SETTINGS, Deployment, deploy
 from tests.support.engines import VLLM_032_V1
 from tests.support.output_gate import OutputGate
 from tests.support.paths import REPO_ROOT
+from tests.support.poison.sitecustomize import Poison, poisonous_prompt
 from tests.support.prefill_kill import PrefillKill
 from tests.support.random_models import write_random_model
 from tests.support.router_client import NotCompletedError, Tenant, generate
 from tests.support.streams import RecordedStream, record_stream
 from tests.support.vllm_server import vllm_servers
 
-KILLS_IN_PREFILL = [400, 1, 0]
-KILLS_AT_TOKEN_20 = [400, 2, 20]
-KILLS_EVERY_10_TOKENS = [400, 3, 10]
-BREAKS_ENGINE = [400, 4, 0]
-HANGS_ENGINE = [400, 5, 0]
+KILLS_IN_PREFILL = poisonous_prompt(Poison.KILL_IN_PREFILL)
+KILLS_AT_TOKEN_20 = poisonous_prompt(Poison.KILL_AT_OUTPUT_TOKEN, tokens=20)
+KILLS_EVERY_10_TOKENS = poisonous_prompt(Poison.KILL_AFTER_ATTEMPT_TOKENS, tokens=10)
+BREAKS_ENGINE = poisonous_prompt(Poison.BREAK_ENGINE)
+HANGS_ENGINE = poisonous_prompt(Poison.HANG_ENGINE)
 
-PAUSED_AT = 12
+HELD_AT = 12
 LONG = {"max_tokens": 80, "ignore_eos": True}
 SHORT = {"max_tokens": 4, "ignore_eos": True}  # The gate does not hold such an answer.
 NAMED = "request may have crashed the engine"
@@ -133,7 +134,7 @@ class Site:
         async def note_start(stream: RecordedStream) -> None:
             started.add(stream.request_id)
 
-        self.gate.pause_at(PAUSED_AT)
+        self.gate.hold_at(HELD_AT)
         prompts = [random_prompt(40, seed + index)[1:] for index in range(count)]
         streams = [tasks.create_task(record_stream(self.deployment, prompt, LONG, note_start)) for prompt in prompts]
         async for _ in poll(f"{count} streams have begun"):
@@ -157,7 +158,9 @@ class Site:
         async with cluster.open_channel(cluster.router_targets[router], Role.ROUTER) as channel:
             stub = router_pb2_grpc.RouterStub(channel)
             try:
-                await generate(stub, self.deployment.model, Tenant(tenant, cluster.tenant_secret), prompt, new=40)
+                await generate(
+                    stub, self.deployment.model, Tenant(tenant, cluster.tenant_secret), prompt, max_tokens=40
+                )
             except NotCompletedError as error:
                 return str(error)
         return "completed"
@@ -204,7 +207,7 @@ async def wait_for_load(worker: WorkerHandle, *, active: int | None = None, deco
     """Wait until the worker has this many decoding assignments, and `active` ones in total if that is given."""
     async for _ in poll(f"{worker.name} has {decoding} decoding assignments of {active or 'any number'}"):
         load = (await describe(worker.target)).observation.load
-        if load.decoding == decoding and active in (None, load.active):
+        if load.decoding == decoding and (active is None or load.active == active):
             return
 
 
@@ -234,9 +237,9 @@ class TestTwoEchoWorkers:
         self, site: Site, prompt: list[int], seed: int
     ) -> None:
         async with asyncio.TaskGroup() as tasks:
-            streams = await site.start_streams(tasks, 24, seed)
+            streams = await site.start_streams(tasks, count=24, seed=seed)
             async with site.expect_crash_reports(1):
-                copies = [tasks.create_task(site.ask(0, prompt))]
+                copies = [tasks.create_task(site.ask(router=0, prompt=prompt))]
             async for _ in poll("a worker has exited"):
                 if site.dead_workers():
                     break
@@ -248,6 +251,7 @@ class TestTwoEchoWorkers:
             # The second router has never had the prompt, and knows it only from the report.
             copies += [tasks.create_task(site.ask(router, prompt)) for router in (0, 1)]
             await wait_for_load(survivor, active=24, decoding=24)
+            # The three copies wait for the victim to restart: two at the first router, and one at the second.
             await site.wait_for_routers("num_requests_waiting", [2, 1])
             (await record_stream(site.deployment, [7, 8, 9], SHORT)).assert_complete()
             finished = await site.finish_streams(streams)
@@ -256,7 +260,7 @@ class TestTwoEchoWorkers:
             assert site.deaths == 1
 
             # A router that had not yet connected to the restarted worker would miss its report.
-            site.gate.pause_at(0, victim.name)
+            site.gate.hold_at(0, victim.name)
             await site.restart(victim)
             await wait_for_load(victim, active=len(copies), decoding=0)
             async with site.expect_crash_reports(1):
@@ -290,7 +294,7 @@ class TestSixEchoWorkers:
         victims = site.workers[:4]
         survivors = site.workers[4:]
         prompts = [random_prompt(40, seed)[1:] for seed in range(4 * self.LANES)]
-        site.gate.pause_at(PAUSED_AT)
+        site.gate.hold_at(HELD_AT)
         for worker in site.workers:
             await withhold(deployment, worker.name, resume=worker is victims[0])
 
@@ -356,7 +360,7 @@ async def test_an_innocent_prefill_survives_the_kill_of_the_only_vllm(tmp_path: 
     kill = PrefillKill(tmp_path)
     async with run_vllm_site(tmp_path, kill, workers=1) as site, asyncio.TaskGroup() as tasks:
         (worker,) = site.workers
-        streams = await site.start_streams(tasks, 3, seed=200)
+        streams = await site.start_streams(tasks, count=3, seed=200)
         kill.arm(worker.name)
         async with site.expect_crash_reports(1):
             innocent = tasks.create_task(record_stream(site.deployment, random_prompt(100, seed=210), SHORT))
@@ -388,7 +392,7 @@ class TestTwoVllmWorkers:
         victim, survivor = site.workers
         await withhold(site.deployment, survivor.name)
         async with asyncio.TaskGroup() as tasks:
-            streams = await site.start_streams(tasks, 3, seed=300)
+            streams = await site.start_streams(tasks, count=3, seed=300)
             kill.arm(victim.name)
             async with site.expect_crash_reports(1):
                 innocent = tasks.create_task(record_stream(site.deployment, random_prompt(100, seed=310), SHORT))
@@ -406,7 +410,7 @@ class TestTwoVllmWorkers:
         first, second = site.workers
         await withhold(site.deployment, second.name)
         async with asyncio.TaskGroup() as tasks:
-            streams = await site.start_streams(tasks, 3, seed=400)
+            streams = await site.start_streams(tasks, count=3, seed=400)
             kill.arm(first.name)
             kill.arm(second.name)
             async with site.expect_crash_reports(1):
@@ -435,9 +439,9 @@ async def test_the_remote_engine_names_every_request_without_a_token(tmp_path: P
         asyncio.TaskGroup() as tasks,
     ):
         (worker,) = site.workers
-        requests = await site.start_streams(tasks, 2, seed=500)
+        requests = await site.start_streams(tasks, count=2, seed=500)
         streaming = {held.request_id for held in (await describe(worker.target)).assignments}
-        site.gate.pause_at(0)
+        site.gate.hold_at(0)
         for seed in (510, 511):
             requests.append(tasks.create_task(record_stream(site.deployment, random_prompt(40, seed), SHORT)))
         await wait_for_load(worker, active=4, decoding=2)

@@ -22,7 +22,12 @@ from tests.support.answer_kinds import FORCED_CALL, JSON_ANSWER, MAX_JSON_TOKENS
 from tests.support.api_cases import CASES, MODEL, check_case
 from tests.support.deployment import RELAXED_ROUTER_SETTINGS, Deployment, deploy
 from tests.support.engines import VLLM_032_V1, VLLM_032_V2, VLLM_036, VLLM_BLOCK_SIZE, VllmBuild, distinct
-from tests.support.handovers import assert_arrived_warm, draining, record_handed_over_stream, wait_for_handover
+from tests.support.handovers import (
+    assert_handed_over_with_cache,
+    draining,
+    record_handed_over_stream,
+    wait_for_handover,
+)
 from tests.support.output_gate import OutputGate
 from tests.support.random_models import write_model_with_vocabulary
 from tests.support.router_client import Tenant, generate
@@ -40,10 +45,13 @@ MAX_LISTED_TOKENS = 1_024
 VOCABULARY = 2 * MAX_LISTED_TOKENS
 """Inside a JSON string, the grammar therefore allows more tokens than a request can list."""
 
-PAUSED_AT = 60
+HELD_AT = 60
 """The output tokens before a fault. A tool call has reached its arguments by then."""
+MAX_WITHHELD_TOKENS = 8
+"""The ingress holds back fewer tokens than this for an incomplete character."""
+
 _JSON = {**JSON_ANSWER, "max_tokens": MAX_JSON_TOKENS}
-_TEXT = {"max_tokens": 2 * PAUSED_AT, "ignore_eos": True}
+_TEXT = {"max_tokens": 2 * HELD_AT, "ignore_eos": True}
 _SEEDED = {"temperature": 1.5, "seed": 7}
 KINDS: dict[str, Mapping[str, object]] = {
     "JSON": _JSON,
@@ -103,11 +111,11 @@ async def only_first_worker(deployment: Deployment) -> AsyncIterator[WorkerHandl
 
 
 @asynccontextmanager
-async def paused_answers(
+async def held_answers(
     deployment: Deployment,
     gate: OutputGate,
     kinds: Mapping[str, Mapping[str, object]] = KINDS,
-    paused_at: int = PAUSED_AT,
+    held_at: int = HELD_AT,
 ) -> AsyncIterator[Answers]:
     """Enter the block while the first worker holds an answer of each kind. On exit, wait for them to end validly.
 
@@ -118,12 +126,12 @@ async def paused_answers(
     try:
         async with asyncio.TaskGroup() as tasks:
             async with only_first_worker(deployment) as worker:
-                gate.pause_at(paused_at, worker.name)
+                gate.hold_at(held_at, worker.name)
                 for answer in answers.values():
                     tasks.create_task(answer.run(deployment))
                 async for _ in poll("every answer has reached the gate", TIMEOUT_S):
-                    # The ingress holds back the few tokens of an incomplete character.
-                    if all(answer.text and len(answer.tokens) > paused_at - 8 for answer in answers.values()):
+                    arrived = held_at - MAX_WITHHELD_TOKENS
+                    if all(answer.text and len(answer.tokens) > arrived for answer in answers.values()):
                         break
             assert not any(answer.finish_reasons for answer in answers.values())
             yield answers
@@ -138,12 +146,12 @@ async def drain_first_worker(deployment: Deployment, answers: Answers) -> None:
             await wait_for_handover(deployment, answer.request_id)
 
 
-def assert_moved_once(deployment: Deployment, answers: Answers, paused_at: int = PAUSED_AT) -> None:
+def assert_moved_once(deployment: Deployment, answers: Answers, held_at: int = HELD_AT) -> None:
     """Assert that each answer went from the first worker to the second at the gate."""
     for kind, answer in answers.items():
         attempts = answer.served["attempt_details"]
         assert [attempt["worker"] for attempt in attempts] == list(deployment.cluster.workers), kind
-        assert paused_at - 8 < attempts[-1]["resumed_at"] <= paused_at < len(answer.tokens), kind
+        assert held_at - MAX_WITHHELD_TOKENS < attempts[-1]["resumed_at"] <= held_at < len(answer.tokens), kind
 
 
 def assert_unchanged(answers: Answers, undisturbed: Answers, build: VllmBuild) -> None:
@@ -258,10 +266,12 @@ class TestTwoServers:
             return answer["segue"]["token_ids"], answer["choices"][0]["logprobs"]
 
         prompt = random_prompt(10, seed=4)
-        tokens, generated = await logprobs(prompt, max_tokens=6, temperature=2)
+        max_tokens = 6
+        tokens, generated = await logprobs(prompt, max_tokens=max_tokens, temperature=2)
         _, scored = await logprobs(prompt + tokens, max_tokens=1, echo=True)
-        assert scored["token_logprobs"][10:16] == pytest.approx(generated["token_logprobs"], abs=1e-3)
-        assert scored["top_logprobs"][10:16] == [pytest.approx(top, abs=1e-3) for top in generated["top_logprobs"]]
+        output = slice(len(prompt), len(prompt) + max_tokens)
+        assert scored["token_logprobs"][output] == pytest.approx(generated["token_logprobs"], abs=1e-3)
+        assert scored["top_logprobs"][output] == [pytest.approx(top, abs=1e-3) for top in generated["top_logprobs"]]
 
     @pytest.mark.slow
     async def test_a_cancelled_request_is_aborted(self, cluster: Deployment, servers: list[VllmServer]) -> None:
@@ -278,18 +288,18 @@ class TestTwoServers:
         async for _ in poll("no server runs a request"):
             if not await total("num_requests_running"):
                 break
-        assert 0 < await total("generation_tokens_total") - before < 2_000
+        assert 0 < await total("generation_tokens_total") - before < fields["max_tokens"] / 2
         await cluster.assert_no_leaks()
 
     @pytest.mark.slow
-    async def test_a_draining_workers_stream_moves_to_a_warm_server(
+    async def test_a_draining_workers_stream_moves_to_a_server_that_has_prefetched_it(
         self, build: VllmBuild, cluster: Deployment, gate: OutputGate
     ) -> None:
         sampling = {"temperature": 1.5, "seed": 7} if build.runner == "v2" else {}
         fields = {"max_tokens": 60, "ignore_eos": True, **sampling}
         prompt = random_prompt(300, seed=7)
         moved = await record_handed_over_stream(cluster, gate, prompt, fields)
-        await assert_arrived_warm(cluster, moved.request_id, moved.served, VLLM_BLOCK_SIZE + CAUGHT_UP_TOKENS)
+        await assert_handed_over_with_cache(cluster, moved.request_id, moved.served, VLLM_BLOCK_SIZE + CAUGHT_UP_TOKENS)
         await cluster.wait_until_healthy()
         undisturbed = await record_stream(cluster, prompt, fields)
         assert undisturbed.served["attempts"] == 1
@@ -322,20 +332,20 @@ class TestTwoServers:
     ) -> None:
         """Otherwise the tests below would pass even if a resumed answer forgot its penalties."""
         answer = undisturbed["penalties"]
-        fields = {**answer.fields, "max_tokens": len(answer.tokens) - PAUSED_AT}
-        forgetful = await record_stream(cluster, answer.prompt + answer.tokens[:PAUSED_AT], fields)
+        fields = {**answer.fields, "max_tokens": len(answer.tokens) - HELD_AT}
+        forgetful = await record_stream(cluster, answer.prompt + answer.tokens[:HELD_AT], fields)
         forgetful.assert_complete()
-        assert forgetful.tokens != answer.tokens[PAUSED_AT:]
+        assert forgetful.tokens != answer.tokens[HELD_AT:]
 
     async def test_every_answer_survives_the_loss_of_its_router(
         self, build: VllmBuild, cluster: Deployment, gate: OutputGate, undisturbed: Answers
     ) -> None:
-        async with paused_answers(cluster, gate) as answers:
+        async with held_answers(cluster, gate) as answers:
             await kill(cluster.cluster.routers[0])
             gate.open()  # The restarted router may choose the same worker.
         for kind, answer in answers.items():
             assert answer.served["routers"] >= 2, kind
-            assert 0 < answer.served["attempt_details"][-1]["resumed_at"] <= PAUSED_AT < len(answer.tokens), kind
+            assert 0 < answer.served["attempt_details"][-1]["resumed_at"] <= HELD_AT < len(answer.tokens), kind
         assert_unchanged(answers, undisturbed, build)
         assert_tokens_were_redrawn(answers, gate)
         await cluster.assert_no_leaks()
@@ -343,7 +353,7 @@ class TestTwoServers:
     async def test_every_answer_survives_a_drain(
         self, build: VllmBuild, cluster: Deployment, gate: OutputGate, undisturbed: Answers
     ) -> None:
-        async with paused_answers(cluster, gate) as answers:
+        async with held_answers(cluster, gate) as answers:
             await drain_first_worker(cluster, answers)
         assert_moved_once(cluster, answers)
         assert_unchanged(answers, undisturbed, build)
@@ -354,7 +364,7 @@ class TestTwoServers:
     async def test_every_answer_survives_the_death_of_its_server(
         self, build: VllmBuild, cluster: Deployment, servers: list[VllmServer], gate: OutputGate, undisturbed: Answers
     ) -> None:
-        async with paused_answers(cluster, gate) as answers:
+        async with held_answers(cluster, gate) as answers:
             await kill(servers[0].child)
         assert_moved_once(cluster, answers)
         assert_unchanged(answers, undisturbed, build)
@@ -366,16 +376,16 @@ async def test_a_penalized_answer_resumes_with_more_distinct_tokens_than_a_bias_
     folder: Path, gate: OutputGate
 ) -> None:
     """This is the V2 runner's fastest build. Both workers share its server."""
-    paused_at = MAX_LISTED_TOKENS + 100
-    fields = {"max_tokens": paused_at + 40, "ignore_eos": True, "presence_penalty": 2, "frequency_penalty": 2}
+    held_at = MAX_LISTED_TOKENS + 100
+    fields = {"max_tokens": held_at + 40, "ignore_eos": True, "presence_penalty": 2, "frequency_penalty": 2}
     async with vllm_servers(VLLM_032_V2, folder, 1, sink=print_log) as (server,):
         with gate.on_all_workers():
             async with (
                 deploy_remote(str(folder), [server, server]) as cluster,
-                paused_answers(cluster, gate, {"long": fields}, paused_at) as answers,
+                held_answers(cluster, gate, {"long": fields}, held_at) as answers,
             ):
                 await drain_first_worker(cluster, answers)
-    assert_moved_once(cluster, answers, paused_at)
+    assert_moved_once(cluster, answers, held_at)
     answer = answers["long"]
     resumed_at = answer.served["attempt_details"][-1]["resumed_at"]
     assert len(set(answer.tokens[:resumed_at])) > MAX_LISTED_TOKENS
@@ -401,12 +411,12 @@ async def assert_turns_return_to_their_rank(deployment: Deployment, server: Vllm
     fields = {"max_tokens": 8, "ignore_eos": True}
     conversations = []
     # Each first turn begins while the earlier ones are running, so load decides its rank.
-    gate.pause_at(4)
+    gate.hold_at(4)
     async with asyncio.TaskGroup() as tasks:
         for seed in range(6):
             before = [await server.requests(rank) for rank in RANKS]
             first_turn = tasks.create_task(record_stream(deployment, random_prompt(600, seed=10 + seed), fields))
-            (rank,) = await ranks_used_since(server, before, 1)
+            (rank,) = await ranks_used_since(server, before, requests=1)
             conversations.append((rank, first_turn))
         gate.open()
     assert {rank for rank, _ in conversations} == set(RANKS)
@@ -420,7 +430,7 @@ async def assert_turns_return_to_their_rank(deployment: Deployment, server: Vllm
         hits = await server.metric("prefix_cache_hits_total", rank)
         turn = await record_stream(deployment, [*previous.prompt, *previous.tokens, *range(10, 40)], fields)
         turn.assert_complete()
-        assert await ranks_used_since(server, before, 1) == [rank]
+        assert await ranks_used_since(server, before, requests=1) == [rank]
         cached = turn.usages[0]["prompt_tokens_details"]["cached_tokens"]
         assert cached >= len(previous.prompt) // VLLM_BLOCK_SIZE * VLLM_BLOCK_SIZE
         assert await server.metric("prefix_cache_hits_total", rank) - hits == cached
@@ -442,7 +452,7 @@ async def test_data_parallel_ranks_keep_their_conversations_and_die_as_one_worke
                     await assert_turns_return_to_their_rank(cluster, parallel, gate)
 
                 before = [await parallel.requests(rank) for rank in RANKS]
-                async with paused_answers(cluster, gate) as answers:
+                async with held_answers(cluster, gate) as answers:
                     assert set(await ranks_used_since(parallel, before, len(KINDS))) == set(RANKS)
                     await kill(parallel.child)
                 assert_moved_once(cluster, answers)  # No attempt was spent on the other rank.

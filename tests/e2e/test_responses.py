@@ -11,6 +11,7 @@ from typing import Any
 import openai
 import pytest
 
+from segue.continuation.chunking import CHUNK_TOKENS
 from segue.continuation.tenancy import DEFAULT_TENANT, owner, salt
 from segue.secrets.api_keys import DIGEST_PREFIX, key_digest
 from segue_cli.embedded.children import Supervisor
@@ -154,7 +155,7 @@ async def test_a_conversation_survives_a_full_restart_and_a_store_outage(tmp_pat
         child = await create(api, "again", previous_response_id=parent.id)
         assert child.segue["spliced_tokens"] == len(processed(parent))
         # The worker may find it faster to recompute the tail after the last full chunk.
-        assert child.segue["restored_tokens"] >= len(processed(parent)) // 256 * 256
+        assert child.segue["restored_tokens"] >= len(processed(parent)) // CHUNK_TOKENS * CHUNK_TOKENS
 
         with frozen(deployment.cluster.s3):
             unstored, refused = await asyncio.gather(

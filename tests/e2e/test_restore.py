@@ -16,6 +16,7 @@ from segue_cli.demo.admin_client import describe
 from segue_cli.demo.api_client import Answer
 from segue_cli.exactness import Generation, ReferenceModel
 from tests.e2e.support import (
+    PAGE_SIZE,
     TIMEOUT_S,
     assert_history_reused,
     deploy_tiny,
@@ -45,8 +46,8 @@ async def test_conversation_continues_from_the_object_store_and_from_ssd(referen
         admin = deployment.admin
         workers = deployment.cluster.workers
         # The turns end one page past a chunk boundary, so the test holds even if that short tail is recomputed.
-        first = await deployment.api.complete(random_prompt(2_033, seed=77), 32)
-        assert len(first.processed) == 8 * CHUNK_TOKENS + 16
+        first = await deployment.api.complete(random_prompt(2_033, seed=77), max_tokens=32)
+        assert len(first.processed) == 8 * CHUNK_TOKENS + PAGE_SIZE
         home = workers[first.served.worker]
         (other,) = (worker for worker in workers.values() if worker is not home)
         volume_id = (await describe(home.target)).endpoint.volume_id
@@ -54,7 +55,7 @@ async def test_conversation_continues_from_the_object_store_and_from_ssd(referen
 
         await admin.kill_worker(home)
         second = await next_turn(deployment, first, seed=1, new_tokens=744)
-        assert len(second.processed) == 11 * CHUNK_TOKENS + 16
+        assert len(second.processed) == 11 * CHUNK_TOKENS + PAGE_SIZE
         assert second.served.worker == other.name
         assert_restored(first, second, {"object"})
         await admin.wait_until_durable(second.processed)
@@ -80,7 +81,7 @@ async def test_bucket_written_by_an_earlier_version_restores(deployment: Deploym
     Do not regenerate the archive to make the test pass, unless that loss is intended.
     """
     tenant = Tenant(DEFAULT_TENANT, secret="5e" * 32)
-    stored_tokens = random_prompt(784, seed=8_000)
+    stored_tokens = random_prompt(3 * CHUNK_TOKENS + PAGE_SIZE, seed=8_000)
     server = deployment.cluster.s3_server
     s3 = Minio(server.endpoint, server.access_key, server.secret_key, secure=False)
     with zipfile.ZipFile(Path(__file__).with_name("bucket_v1.zip")) as archive:
@@ -98,7 +99,7 @@ async def test_bucket_written_by_an_earlier_version_restores(deployment: Deploym
     assert [entry.chunk.end for entry in chain] == [256, 512, 768, 784]
 
     # The worker is called directly, because a router may decide that recomputing so few tokens is faster.
-    request = generate_request(deployment.model, tenant, prompt, 24, deadline_ms=120_000).request
+    request = generate_request(deployment.model, tenant, prompt, max_tokens=24, deadline_ms=120_000).request
     async with grpc.aio.insecure_channel(worker.target) as channel:
         stub = worker_pb2_grpc.WorkerStub(channel)
         call = stub.Generate(worker_pb2.WorkerGenerateRequest(request=request, chain=chain), timeout=TIMEOUT_S)

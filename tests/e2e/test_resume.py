@@ -62,7 +62,7 @@ async def test_seeded_answers_from_a_large_vocabulary_are_the_same_after_a_kill(
             return await asyncio.gather(*streams)
 
         expected = await answers()
-        gate.pause_at(100)
+        gate.hold_at(100)
         disturbed = asyncio.create_task(answers())
         async for _ in poll("a worker is in the middle of several answers"):
             victim = await deployment.admin.busiest_worker()

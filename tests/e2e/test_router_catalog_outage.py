@@ -105,7 +105,7 @@ async def test_router_survives_a_catalog_crash(
                     await until(lambda: pool.expected_workers() == {"w0"}, "listed again")
                     await (await ingress.submit()).completed(4)
                     assert len(worker.tunnels) == 2 and not any(tunnel.closed for tunnel in worker.tunnels)
-                # Decisions made during the outage are recorded exactly once.
+                # Each of the four decisions is recorded exactly once, even if it was made during the outage.
                 decisions = router.decision_writer.counters.decisions
                 await until(lambda: decisions["appended"] == 4, "decisions appended")
                 stored = await stub.ListDecisions(decisions_pb2.ListDecisionsRequest())

@@ -26,7 +26,7 @@ STREAMS = {
 
 
 async def restart(child: Child) -> None:
-    """Kill a process, and wait until its successor's `/readyz` succeeds."""
+    """Kill a process, and wait until the new process's `/readyz` succeeds."""
     child.kill()
     await child.wait_restarted(child.restarts + 1)
 
@@ -35,7 +35,8 @@ async def restart(child: Child) -> None:
 async def test_requests_wait_for_a_new_worker_and_restore_from_the_bucket(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    (config := tmp_path / "segue.toml").write_text("[router.pool]\nno_coverage_wait_s = 900\n")
+    config = tmp_path / "segue.toml"
+    config.write_text("[router.pool]\nno_coverage_wait_s = 900\n")
     monkeypatch.setenv("SEGUE_CONFIG", str(config))
     settings = {"stream_keep_alive_s": "0.2", "router_wait_s": str(TIMEOUT_S)}
     router_settings = {"lookup_budget_ms": "10000"}  # The lookup competes with the start of the worker.
@@ -52,7 +53,7 @@ async def test_requests_wait_for_a_new_worker_and_restore_from_the_bucket(
                 if await read_metric(http, cluster.metrics_urls[service], f"segue_{service}_{name}", **labels) == value:
                     break
 
-        first = await deployment.api.complete(random_prompt(2_033, seed=77), 32)
+        first = await deployment.api.complete(random_prompt(2_033, seed=77), max_tokens=32)
         (worker,) = cluster.workers.values()
         await cluster.remove_worker(worker.name)
         shutil.rmtree(worker.chunk_dir)
@@ -70,7 +71,7 @@ async def test_requests_wait_for_a_new_worker_and_restore_from_the_bucket(
             lines = response.raise_for_status().aiter_lines()
             assert (await anext(lines)).startswith(("data:", "event:")), "a keep-alive"
             streams.append((lines, last_line))
-        held = len(streams) + 2
+        held = len(streams) + 2  # With `second` and `plain`.
         await expect("router", "uncovered", held)
 
         await restart(cluster.routers[0])
@@ -93,7 +94,8 @@ async def test_requests_wait_for_a_new_worker_and_restore_from_the_bucket(
 async def test_removing_a_model_ends_its_held_requests_with_404(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    (config := tmp_path / "segue.toml").write_text("[router.pool]\nno_coverage_wait_s = 900\n")
+    config = tmp_path / "segue.toml"
+    config.write_text("[router.pool]\nno_coverage_wait_s = 900\n")
     monkeypatch.setenv("SEGUE_CONFIG", str(config))
     async with deploy_tiny(workers=1, engine="echo") as deployment, asyncio.TaskGroup() as tasks:
         cluster = deployment.cluster

@@ -14,8 +14,8 @@ from tests.support.random_models import GATED_DELTA_MODEL, write_random_model
 
 pytestmark = [pytest.mark.vllm, pytest.mark.slow]
 
-CHUNK = 320
-SYSTEM = random_prompt(2 * CHUNK + 20, 0)
+CHUNK = 320  # vLLM's block size for `GATED_DELTA_MODEL`.
+SYSTEM = random_prompt(2 * CHUNK + 20, seed=0)
 
 
 def start(model: Path, state: Path) -> AbstractAsyncContextManager[Deployment]:

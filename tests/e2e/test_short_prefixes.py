@@ -48,4 +48,8 @@ async def test_different_conversations_find_a_short_system_prompt() -> None:
             [option.candidate.cached_tokens for option in decision.ranked if option.candidate.tier is Tier.GPU]
             for decision in harness.decisions
         ]
-        assert (cached, matched) == ([0, 96, 96], [[], [64], [96]])
+        # The system prompt has six whole pages. A worker at first advertises only the ends of pages 1, 2, 4, 8 and so
+        # on. It adds the sixth once a request has continued from there.
+        page = 16
+        assert cached == [0, 6 * page, 6 * page]
+        assert matched == [[], [4 * page], [6 * page]]

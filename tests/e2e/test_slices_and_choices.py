@@ -28,7 +28,8 @@ from tests.support.deployment import Deployment
 pytestmark = pytest.mark.slow
 
 CONSTRAINED = {"grammar": "start: /([a-z]{3}[0-9])+/", "min_tokens": 9_999, "logprobs": 3, "prompt_logprobs": 2}
-CLOSING = [3, 4]  # special tokens
+CLOSING = [3, 4]  # Two special tokens, which stand for the end of reasoning.
+THINKING_TOKENS = 5
 
 
 @dataclass
@@ -69,18 +70,18 @@ class Output:
 
 @dataclass
 class Budget:
-    """A `Thinking` that puts `CLOSING` after five tokens, and announces that only if it is `expected`."""
+    """A `Thinking` that puts `CLOSING` after `THINKING_TOKENS`, and announces that only if it is `expected`."""
 
     output: Output
     expected: bool
 
     @property
     def tokens_left(self) -> int:
-        return 5 if self.expected and not self.output.tokens else 0
+        return THINKING_TOKENS if self.expected and not self.output.tokens else 0
 
     @property
     def closing(self) -> Sequence[int]:
-        return CLOSING if len(self.output.tokens) == 5 else ()
+        return CLOSING if len(self.output.tokens) == THINKING_TOKENS else ()
 
 
 @dataclass
@@ -139,29 +140,36 @@ async def client(deployment: Deployment) -> AsyncIterator[Client]:
 
 async def test_slices_continue_on_cached_kv_with_the_same_output(client: Client, deployment: Deployment) -> None:
     prompt = random_prompt(300, seed=1601)
-    whole = await client.run(client.request(prompt, 70, **CONSTRAINED))
-    request = client.request(prompt, 70, **CONSTRAINED)
+    whole = await client.run(client.request(prompt, max_tokens=70, **CONSTRAINED))
+    request = client.request(prompt, max_tokens=70, **CONSTRAINED)
     sliced = await client.run(request, slice_tokens=7)
     sliced.assert_equals(whole)
     assert sliced.result.usage == whole.result.usage and len(sliced.result.attempts) == 1
+    # 70 tokens make ten slices of 7. The first computes the prompt, and each later slice only its newest token.
     attempts = await recorded_attempts(deployment, request.request_id, at_least=10)
     assert {attempt.outcome for attempt in attempts} == {decisions_pb2.ATTEMPT_OUTCOME_COMPLETED}
-    assert sorted(attempt.usage.computed_tokens for attempt in attempts) == [1] * 9 + [300]
+    assert sorted(attempt.usage.computed_tokens for attempt in attempts) == [1] * 9 + [len(prompt)]
 
 
 async def test_workers_continue_after_the_tokens_that_close_reasoning(client: Client) -> None:
     prompt = random_prompt(40, seed=1603)
     sampling = CONSTRAINED | {"grammar": "start: /[a-z]+/ <[3]> <[4]> /[0-9]+/"}
     sampling["logit_bias"] = {CLOSING[0]: -100}
-    sliced = await client.run(client.request(prompt, 60, **sampling), thinking=partial(Budget, expected=True))
-    interrupted = await client.run(client.request(prompt, 60, **sampling), thinking=partial(Budget, expected=False))
+    sliced = await client.run(
+        client.request(prompt, max_tokens=60, **sampling), thinking=partial(Budget, expected=True)
+    )
+    interrupted = await client.run(
+        client.request(prompt, max_tokens=60, **sampling), thinking=partial(Budget, expected=False)
+    )
     interrupted.assert_equals(sliced)
-    assert sliced.tokens[5:7] == CLOSING and len(sliced.tokens) == 60
-    assert len(sliced.result.attempts) == 1 and len(set(sliced.tokens[7:])) <= 10  # The grammar went on to digits.
+    answer_start = THINKING_TOKENS + len(CLOSING)
+    assert sliced.tokens[THINKING_TOKENS:answer_start] == CLOSING and len(sliced.tokens) == 60
+    assert len(sliced.result.attempts) == 1
+    assert len(set(sliced.tokens[answer_start:])) <= 10  # The grammar went on to digits.
 
 
 async def test_sliced_streams_finish_when_they_outnumber_the_lanes(client: Client) -> None:
-    requests = [client.request(random_prompt(5, seed), 24) for seed in range(1610, 1650)]
+    requests = [client.request(random_prompt(5, seed), max_tokens=24) for seed in range(1610, 1650)]
     outputs = await asyncio.gather(*(client.run(request, slice_tokens=3) for request in requests))
     assert {len(output.tokens) for output in outputs} == {24}
 
@@ -170,7 +178,9 @@ async def test_sliced_streams_finish_when_they_outnumber_the_lanes(client: Clien
 async def test_choices_compute_their_prompt_once(client: Client, length: int, prompt_logprobs: int) -> None:
     prompt = random_prompt(length, seed=16_000 + length)
     shared = SharedPrompt()
-    requests = [client.request(prompt, 12, choice, prompt_logprobs=prompt_logprobs) for choice in range(4)]
+    requests = [
+        client.request(prompt, max_tokens=12, choice=choice, prompt_logprobs=prompt_logprobs) for choice in range(4)
+    ]
     first, *others = await asyncio.gather(*(client.run(request, shared=shared) for request in requests))
     assert first.result.usage.computed_tokens == length
     assert len(first.prompt_logprobs) == prompt_logprobs * (length - 1)
@@ -181,17 +191,17 @@ async def test_choices_compute_their_prompt_once(client: Client, length: int, pr
 
 async def test_a_rejected_grammar_is_a_400_without_retry_or_quarantine(client: Client, deployment: Deployment) -> None:
     for _ in range(3):
-        request = client.request([2, 16, 16], 4, grammar="start: /(/")
+        request = client.request([2, 16, 16], max_tokens=4, grammar="start: /(/")
         with pytest.raises(ApiError) as refused:
             await client.run(request)
         assert refused.value.status == 400 and "grammar is invalid" in refused.value.message
     assert len(await recorded_attempts(deployment, request.request_id)) == 1
-    assert (await client.run(client.request([2, 16, 16], 4))).tokens
+    assert (await client.run(client.request([2, 16, 16], max_tokens=4))).tokens
 
 
 async def test_too_many_prompt_logprobs_are_a_400(client: Client) -> None:
     with pytest.raises(ApiError) as refused:
-        await client.run(client.request([7] * 30_000, 1, prompt_logprobs=21))
+        await client.run(client.request([7] * 30_000, max_tokens=1, prompt_logprobs=21))
     assert refused.value.status == 400 and "fewer alternatives" in refused.value.message
 
 
@@ -206,8 +216,13 @@ async def test_grammar_and_logprobs_survive_a_kill(client: Client, deployment: D
         child.kill()
         await child.wait_crashed()
 
-    whole = await client.run(client.request(prompt, 120, **CONSTRAINED))
+    whole = await client.run(client.request(prompt, max_tokens=120, **CONSTRAINED))
     # The second slice cannot begin before the kill, however fast the worker is.
-    resumed = await client.run(client.request(prompt, 120, **CONSTRAINED), 100, shared, kill)
+    resumed = await client.run(
+        client.request(prompt, max_tokens=120, **CONSTRAINED), slice_tokens=100, shared=shared, on_first_token=kill
+    )
     resumed.assert_equals(whole)
-    assert victim == "router" or len(resumed.result.attempts) == 2
+    # A router may have passed on the whole first slice before its death. The second slice then continues the same
+    # attempt on the same worker, so only a worker's death certainly adds an attempt.
+    if victim == "worker":
+        assert len(resumed.result.attempts) == 2

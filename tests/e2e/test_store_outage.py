@@ -47,7 +47,7 @@ async def compute(deployment: Deployment, prefixes: Sequence[Sequence[int]]) -> 
     """Send new prompts to one worker, each after its SSD has taken the one before."""
     answers = []
     for count, prefix in enumerate(prefixes, start=1):
-        answers.append(await deployment.api.complete([*prefix, 7], 4))
+        answers.append(await deployment.api.complete([*prefix, 7], max_tokens=4))
         worker = deployment.cluster.workers[answers[-1].served.worker]
         async for _ in poll("the SSD has caught up"):
             if (await describe(worker.target)).disk_bytes >= count * PREFIX_TOKENS * BYTES_PER_TOKEN:
@@ -61,7 +61,7 @@ async def reuse(deployment: Deployment, prefix: Sequence[int], token: int) -> An
         ranked = (await deployment.admin.explain([*prefix, token])).ranked
         if ranked and ranked[0].cached_tokens == PREFIX_TOKENS:
             break
-    return await deployment.api.complete([*prefix, token], 4)
+    return await deployment.api.complete([*prefix, token], max_tokens=4)
 
 
 @pytest.mark.parametrize("engine", ["native", pytest.param("vllm", marks=pytest.mark.vllm)])

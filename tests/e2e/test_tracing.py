@@ -35,7 +35,7 @@ EXPECTED_SPANS = {
 
 
 async def test_restored_request_has_a_span_for_every_phase(deployment: Deployment) -> None:
-    first = await deployment.api.complete(random_prompt(4_096, seed=7_000), 16)
+    first = await deployment.api.complete(random_prompt(4_096, seed=7_000), max_tokens=16)
     await deployment.admin.wait_until_durable(first.processed)
     await deployment.admin.kill_worker(deployment.cluster.workers[first.served.worker])
 
@@ -51,7 +51,8 @@ async def test_restored_request_has_a_span_for_every_phase(deployment: Deploymen
     response = await deployment.http.post(deployment.cluster.base_url + "/completions", json=body, headers=headers)
     served = response.raise_for_status().json()["segue"]
     assert served["restored_tokens"] > 0 and response.headers["x-trace-id"] == trace_id
-    hits = {tier: added for tier, before in hits_before.items() if (added := await hit_tokens(tier) - before)}
+    added = {tier: await hit_tokens(tier) - before for tier, before in hits_before.items()}
+    hits = {tier: tokens for tier, tokens in added.items() if tokens}
     assert hits == {tier: part["tokens"] for tier, part in served["restored_by_tier"].items()}
 
     def is_complete(spans: list[ReceivedSpan]) -> bool:
@@ -101,6 +102,7 @@ async def test_every_api_records_genai_attributes_and_no_text(deployment: Deploy
         (inference,) = (span for span in spans if span.name == f"{operation} {deployment.model}")
         attributes = dict(inference.attributes)
         reasons = attributes.pop("gen_ai.response.finish_reasons")
+        # The answers are sampled from random weights, so any of them may meet a stop token before its limit.
         assert len(reasons) == fields.get("n", 1) and set(reasons) <= {"stop", "length"}
         # Anthropic's `input_tokens` leaves out the cached ones, but the conventions include them.
         input_tokens = usage.get("prompt_tokens") or usage["input_tokens"] + usage.get("cache_read_input_tokens", 0)
@@ -156,9 +158,8 @@ async def test_resumed_attempt_links_to_the_one_that_was_killed(
     assert [span.links for span in attempts] == [(), *((span.span_id,) for span in attempts[:-1])]
     killed = attempts[0]
     continued = attempts[-1]
-    assert (
-        killed.attributes["segue.resumed_at"] == 0 < continued.attributes["segue.resumed_at"] == resumed["resumed_at"]
-    )
+    assert killed.attributes["segue.resumed_at"] == 0
+    assert continued.attributes["segue.resumed_at"] == resumed["resumed_at"] > 0
     if victim == "worker":
         assert [span.attributes["segue.worker"] for span in (killed, continued)] == [first["worker"], resumed["worker"]]
         # The killed worker's open spans are lost, but no other span has one of them as its parent.

@@ -69,13 +69,15 @@ async def test_streams_leave_a_hung_engine_and_end_once_their_weights_are_replac
         env = {**hung.child.spec.env, "SEGUE_WORKER_ENGINE": "echo"}
         async with asyncio.timeout(TIMEOUT_S):
             fields = {"max_tokens": 1_500, "ignore_eos": True}
-            streaming = asyncio.create_task(record_stream(deployment, random_prompt(40, 301), fields, replace_weights))
+            streaming = asyncio.create_task(
+                record_stream(deployment, random_prompt(40, seed=301), fields, replace_weights)
+            )
             await survivor.child.wait_ended(TIMEOUT_S)
             assert not streaming.done(), "the stream waits while its weights may return"
             await supervisor.start(replace(hung.child.spec, env=env))
             stream = await streaming
         assert stream.deltas and "have been replaced" in stream.errors[0]
-        (await record_stream(deployment, random_prompt(40, 301), {"max_tokens": 4})).assert_complete()
+        (await record_stream(deployment, random_prompt(40, seed=301), {"max_tokens": 4})).assert_complete()
 
 
 async def restart_router(deployment: Deployment, index: int, supervisor: Supervisor) -> None:
@@ -93,7 +95,7 @@ async def restart_router(deployment: Deployment, index: int, supervisor: Supervi
 
 async def test_a_router_that_restarts_while_etcd_or_the_catalog_is_down_refuses(supervisor: Supervisor) -> None:
     async def complete() -> RecordedStream:
-        return await record_stream(deployment, random_prompt(20, 0), {"max_tokens": 4})
+        return await record_stream(deployment, random_prompt(20, seed=0), {"max_tokens": 4})
 
     async def refusals() -> float:
         url = deployment.cluster.router_metrics_urls[0]
@@ -104,13 +106,13 @@ async def test_a_router_that_restarts_while_etcd_or_the_catalog_is_down_refuses(
         for _ in cluster.routers:  # Each router resolves the model's name.
             (await complete()).assert_complete()
         await stop(cluster.etcd)
-        await restart_router(deployment, 0, supervisor)
+        await restart_router(deployment, index=0, supervisor=supervisor)
         for _ in range(6):
             (await complete()).assert_complete()
         assert await refusals()
 
         await stop(cluster.catalog)
-        await restart_router(deployment, 1, supervisor)
+        await restart_router(deployment, index=1, supervisor=supervisor)
         refused = await complete()
         assert refused.status == 503 and "No router can serve" in refused.errors[0] and "catalog" in refused.errors[0]
         assert not (await describe(cluster.workers["worker-0"].target)).assignments

@@ -24,6 +24,7 @@ from tests.support.paths import REPO_ROOT
 from tests.support.processes import alive, descendants, run_command, start_process
 
 UP = (*SEGUE, "up", "--echo", "--port", "0")
+EXIT_INTERRUPTED = 128 + signal.SIGINT  # The shell's convention.
 CURL_EXAMPLE = r"curl (?P<url>\S+:(?P<port>\d+)/v1)/chat/completions .*\\\n  -d '.*'"
 
 
@@ -102,6 +103,7 @@ async def test_first_session_from_start_to_ctrl_c(tmp_path: Path, monkeypatch: p
         (tmp_path / "turns").write_text("\n".join(turns))
         chat = await run_command(["bash", "-c", '"$@" chat --max-tokens 8 < turns', "-", *SEGUE], TIMEOUT_S)
         status = re.findall(r"\[worker-\d · tier \w+ · (\d+) cached, (\d+) computed · TTFT \d+ ms\]", chat.stderr)
+        # Of the six lines, one is too long to be answered and one is a command.
         assert chat.code == 0 and chat.stdout.strip() and len(status) == 4, chat.output
         first, second, after_failure, after_reset = (int(cached) + int(computed) for cached, computed in status)
         assert after_reset < first < second < after_failure
@@ -150,7 +152,7 @@ async def test_second_cluster_is_refused_and_second_ctrl_c_skips_the_drain() -> 
         os.kill(up.pids("worker")[0], signal.SIGSTOP)  # A frozen worker never finishes its drain.
         up.process.send_signal(signal.SIGINT)
         await up.wait_for_output("Ctrl-C again")
-        assert await up.stop(signal.SIGINT) == 130
+        assert await up.stop(signal.SIGINT) == EXIT_INTERRUPTED
     assert "after SIGTERM" not in up.output
 
 
@@ -174,6 +176,7 @@ async def test_a_cluster_on_remote_servers_runs_without_torch(tmp_path: Path, mo
     ):
         example = await up.wait_for_output(CURL_EXAMPLE)
         curl = await run_command(["bash", "-c", example[0]], TIMEOUT_S)
+        # Only the arrival of a whole answer matters here, however the example ends it.
         assert re.search('"finish_reason": ?"(length|stop)"', curl.stdout), curl.output
 
         await up.wait_for_output("To see a failover")
@@ -222,7 +225,7 @@ async def test_a_crash_at_the_first_start_gives_one_error_without_waiting_for_th
 async def test_ctrl_c_during_the_start_leaves_no_process() -> None:
     async with segue_up() as up:
         await up.wait_for_output("starting the catalog")
-        assert await up.stop(signal.SIGINT) == 130
+        assert await up.stop(signal.SIGINT) == EXIT_INTERRUPTED
     assert "interrupted" in up.output
 
 
@@ -238,7 +241,8 @@ async def test_keys_are_required_limited_and_revoked_without_a_restart(monkeypat
             if text in (await run_command(["bash", "-c", example[0]], TIMEOUT_S)).stdout:
                 break
 
-    monkeypatch.setenv("SEGUE_API_KEY", key := await keys("create", "alice"))
+    key = await keys("create", "alice")
+    monkeypatch.setenv("SEGUE_API_KEY", key)
     async with segue_up("--keys", "keys.toml", "--workers", "1") as up:
         example = await up.wait_for_output(CURL_EXAMPLE)
         await wait_for_reply("choices")

@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 
 from segue.continuation import tenancy
+from segue.continuation.chunking import CHUNK_TOKENS
 from segue.contracts.v1 import background_pb2, registration_pb2
 from segue.token_ids import TOKEN_BYTES
 from segue_cli.demo.admin_client import describe
@@ -24,7 +25,7 @@ from segue_router.controller.handovers import CAUGHT_UP_TOKENS
 from tests.e2e.support import PAGE_SIZE, TIMEOUT_S, kill, print_log, random_prompt, withhold
 from tests.support.deployment import RELAXED_ROUTER_SETTINGS, RELAXED_WORKER_SETTINGS, Deployment, deploy
 from tests.support.engines import DEVICE, VLLM_032_V1, VLLM_036
-from tests.support.handovers import assert_arrived_warm, drain_until_handed_over, prefetches_of
+from tests.support.handovers import assert_handed_over_with_cache, drain_until_handed_over, prefetches_of
 from tests.support.output_gate import OutputGate
 from tests.support.random_models import FULL_ATTENTION_MODEL, answer_in_transformers, write_random_model
 from tests.support.router_client import Tenant
@@ -34,13 +35,13 @@ pytestmark = pytest.mark.slow
 
 OLD = "worker-0"
 NEW = "worker-1"
-PAUSED_AT = 12
+HELD_AT = 12
 OUTPUT_TOKENS = 40
 
 
 @dataclass
 class Upgrade:
-    """A cluster with two variants of one model. The old worker stops each answer after `PAUSED_AT` tokens."""
+    """A cluster with two variants of one model. The old worker holds each answer after `HELD_AT` tokens."""
 
     deployment: Deployment
     gate: OutputGate
@@ -101,7 +102,7 @@ async def upgrading(
             assert old_model.fingerprint != new_model.fingerprint
             await set_variants(deployment, old_model, new_model)  # `wait_until_durable` looks at the first.
             await withhold(deployment, NEW)
-            gate.pause_at(PAUSED_AT)
+            gate.hold_at(HELD_AT)
             yield Upgrade(deployment, gate, old_model, new_model)
 
 
@@ -128,7 +129,7 @@ async def start_background_response(deployment: Deployment) -> str:
     )
     async for _ in poll("the response's first tokens are stored"):
         reply = await deployment.admin.catalog.ReadBackground(read, timeout=TIMEOUT_S)
-        if [len(output.tokens) // TOKEN_BYTES for output in reply.outputs] == [PAUSED_AT]:
+        if [len(output.tokens) // TOKEN_BYTES for output in reply.outputs] == [HELD_AT]:
             break
     return f"{url}/{created['id']}"
 
@@ -139,18 +140,20 @@ needs_quantization = pytest.mark.skipif(
 
 
 @needs_quantization
-async def test_a_drain_warms_a_successor_with_another_quantization(reference: ReferenceModel, tmp_path: Path) -> None:
+async def test_a_drain_prefetches_on_a_successor_with_another_quantization(
+    reference: ReferenceModel, tmp_path: Path
+) -> None:
     prompt = random_prompt(300, seed=2)
     async with upgrading("tiny", tmp_path, old={"quantization": "float16"}, new={"quantization": "none"}) as upgrade:
         deployment = upgrade.deployment
 
         async def drain_old_worker() -> None:
-            await deployment.admin.wait_until_durable(prompt[:256])
+            await deployment.admin.wait_until_durable(prompt[:CHUNK_TOKENS])
             (assignment,) = (await describe(deployment.cluster.workers[OLD].target)).assignments
             await drain_until_handed_over(deployment, assignment.request_id)
 
         stream = await upgrade.cross(prompt, drain_old_worker)
-        await assert_arrived_warm(deployment, stream.request_id, stream.served, PAGE_SIZE + CAUGHT_UP_TOKENS)
+        await assert_handed_over_with_cache(deployment, stream.request_id, stream.served, PAGE_SIZE + CAUGHT_UP_TOKENS)
         first_prefetch = (await prefetches_of(deployment, stream.request_id))[0]
 
     assert first_prefetch.fingerprint == upgrade.new_model.fingerprint
@@ -170,7 +173,7 @@ async def test_answers_move_to_another_quantization_through_a_router_that_never_
         response_url = await start_background_response(deployment)
 
         async def forget_old_variant() -> None:
-            await deployment.admin.wait_until_durable(prompt[:256])
+            await deployment.admin.wait_until_durable(prompt[:CHUNK_TOKENS])
             await set_variants(deployment, upgrade.new_model)
             deployment.cluster.routers[0].kill()
             await kill(upgrade.old_worker)
@@ -189,7 +192,7 @@ async def test_answers_move_to_another_quantization_through_a_router_that_never_
     assert not await reference.errors([rest])
     assert (response["error"], response["usage"]["output_tokens"]) == (None, OUTPUT_TOKENS)
     attempts = response["segue"]["attempt_details"]
-    assert [(each["worker"], each["resumed_at"]) for each in attempts] == [(OLD, 0), (NEW, PAUSED_AT)]
+    assert [(each["worker"], each["resumed_at"]) for each in attempts] == [(OLD, 0), (NEW, HELD_AT)]
 
 
 @pytest.mark.vllm
@@ -204,7 +207,7 @@ async def test_a_stream_crosses_from_vllm_0_32_to_0_36(tmp_path: Path) -> None:
         assert "vllm-0_36" in upgrade.new_model.variant
 
         async def kill_old_worker() -> None:
-            await upgrade.deployment.admin.wait_until_durable(prompt[:256])
+            await upgrade.deployment.admin.wait_until_durable(prompt[:CHUNK_TOKENS])
             await kill(upgrade.old_worker)
 
         stream = await upgrade.cross(prompt, kill_old_worker)

@@ -23,7 +23,7 @@ from huggingface_hub import hf_hub_download
 
 from segue.continuation.tenancy import DEFAULT_TENANT, image_digest, owner
 from segue.contracts.v1 import background_pb2, registration_pb2
-from segue.images import Run, find_runs, image_key
+from segue.images import ImageSpan, find_image_spans, image_key
 from segue.s3.async_client import AsyncS3Client
 from segue.s3.settings import S3Config
 from segue.token_ids import TokenIds
@@ -45,7 +45,7 @@ from tests.support.engines import (
 )
 from tests.support.fast_tiers import with_fast_tiers
 from tests.support.files import files_under, read_if_present
-from tests.support.handovers import assert_arrived_warm, drain_until_handed_over
+from tests.support.handovers import assert_handed_over_with_cache, drain_until_handed_over
 from tests.support.output_gate import OutputGate
 from tests.support.paths import REPO_ROOT
 from tests.support.processes import frozen, run_command
@@ -61,8 +61,10 @@ SMOLVLM = "HuggingFaceTB/SmolVLM-256M-Instruct"
 PURGED_TENANT = "purged"
 SLOW_S = 600.0
 ANSWER_TOKENS = 8
-PAUSED_AT = 4
-LARGE, SMALL = (640, 576), (256, 64)  # A large image takes about a chunk in each family.
+HELD_AT = 4
+# Widths and heights in pixels. A large image takes about a chunk in each family.
+LARGE = (640, 576)
+SMALL = (256, 64)
 # The build of each tiny model, and the blocks that hold two or three prompts with two large images.
 TINY_MODELS = {"smolvlm": (VLLM_032_V1, 80), "qwen": (VLLM_036, 24), "gemma4": (VLLM_036, 200)}
 ANTHROPIC_CLIENT = """
@@ -110,8 +112,8 @@ def with_changed_pixel(file: bytes, x: int) -> bytes:
     return png(image)
 
 
-def runs_of(served: Json) -> list[Run]:
-    return find_runs(TokenIds(served["prompt_token_ids"]))
+def runs_of(served: Json) -> list[ImageSpan]:
+    return find_image_spans(TokenIds(served["prompt_token_ids"]))
 
 
 @dataclass
@@ -265,7 +267,7 @@ async def test_the_official_clients_read_a_word_from_a_picture(tmp_path: Path) -
         arguments = url, DEFAULT_TENANT, model, base64.b64encode(written("HELLO", "blue")).decode(), question
         result = await run_command([site.build.python, "-c", ANTHROPIC_CLIENT, *arguments], SLOW_S)
         assert "HELLO" in result.stdout.upper(), result.output
-        assert await site.metric("fetched_images_total") == 3
+        assert await site.metric("fetched_images_total") == 3  # One for each client.
         assert "image" in (await site.api.models.retrieve(model)).architecture["input_modalities"]
         # transformers' processor reads its template from a file that a worker does not download.
         commit = site.deployment.model_folder.name
@@ -283,9 +285,11 @@ async def test_a_handover_changes_no_token_of_an_answer_about_an_image(tmp_path:
             await drain_until_handed_over(site.deployment, answer.request_id)
             site.gate.open()
 
-        site.gate.pause_at(PAUSED_AT)
+        site.gate.hold_at(HELD_AT)
         answer = await site.chat(messages, on_start=hand_over)
-        await assert_arrived_warm(site.deployment, answer.request_id, answer.served, VLLM_BLOCK_SIZE + PAUSED_AT)
+        await assert_handed_over_with_cache(
+            site.deployment, answer.request_id, answer.served, VLLM_BLOCK_SIZE + HELD_AT
+        )
         (run,) = runs_of(answer.served)
         assert answer.served["attempt_details"][-1]["cached_tokens"] > run.start
         await site.assert_as_in_transformers([answer])
@@ -294,7 +298,7 @@ async def test_a_handover_changes_no_token_of_an_answer_about_an_image(tmp_path:
 @pytest.fixture(scope="module", params=TINY_MODELS)
 async def shared_site(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Site]:
     folder = tmp_path_factory.mktemp(request.param)
-    (build, blocks) = TINY_MODELS[request.param]
+    build, blocks = TINY_MODELS[request.param]
     model = write_vision_model(folder / "model", request.param)
     async with run_site(folder, str(model), build, f"--num-gpu-blocks-override {blocks}") as site:
         yield site
@@ -327,12 +331,12 @@ async def test_images_are_cached_by_tenant_and_content_and_resume_after_a_kill(s
         site.gate.open()
 
     cold = await site.chat(chat_with(second), OTHER_TENANT)
-    site.gate.pause_at(PAUSED_AT)
+    site.gate.hold_at(HELD_AT)
     resumed = await site.chat(chat_with(second), on_start=kill)
     before, after = resumed.served["attempt_details"]
     assert cold.served["cached_tokens"] == before["cached_tokens"] == 0
     _, run = runs_of(resumed.served)
-    assert after["tier"] == "object" and 0 < after["resumed_at"] <= PAUSED_AT
+    assert after["tier"] == "object" and 0 < after["resumed_at"] <= HELD_AT
     assert run.start < after["restored_tokens"] == after["cached_tokens"] < run.end
     assert await site.metric("fetched_images_total") == 1 and not await site.bucket.stat(site.key_of(first))
 
@@ -351,7 +355,7 @@ async def test_concurrent_requests_with_images_pass_on_a_nearly_full_cache(site:
     failed = await site.metric("results_total", status="failed")
     evicted = await site.metric("evicted_pages_total")
     fetched = await site.metric("fetched_images_total")
-    site.gate.pause_at(PAUSED_AT)
+    site.gate.hold_at(HELD_AT)
     answering = asyncio.gather(*map(site.chat, chats))
     async for _ in poll("several requests fill the cache", SLOW_S):
         if await site.metric("kv_cache_usage_perc") > 0.75 and await site.metric("num_requests_running") > 1:
@@ -359,7 +363,7 @@ async def test_concurrent_requests_with_images_pass_on_a_nearly_full_cache(site:
     site.gate.open()
     answers = await answering
     assert await site.metric("evicted_pages_total") > evicted
-    assert await site.metric("fetched_images_total") >= fetched + 12
+    assert await site.metric("fetched_images_total") >= fetched + 2 * len(chats)
     assert await site.metric("results_total", status="failed") == failed
     assert not await site.metric("engine_preemptions_total")
     await site.assert_as_in_transformers(answers)
@@ -420,6 +424,7 @@ async def test_after_a_purge_no_file_holds_the_tenants_images(site: Site, monkey
     stored, unstored, others = (picture(*LARGE, seed=seed) for seed in (40, 41, 42))
 
     def holders(file: bytes) -> list[Path]:
+        # At a multiple of three bytes, the sample's base64 is also part of the whole file's.
         middle = len(file) // 6 * 3
         samples = file[middle : middle + 48], base64.b64encode(file[middle : middle + 48])
         return [path for path in files_under(state) if any(sample in read_if_present(path) for sample in samples)]
@@ -433,7 +438,8 @@ async def test_after_a_purge_no_file_holds_the_tenants_images(site: Site, monkey
     await site.wait_for_checkpoints()
     for name, value in deployment.cluster.s3_server.service_settings.items():
         monkeypatch.setenv(f"SEGUE_CATALOG_{name.upper()}", value)
-    assert (result := await run_segue(deployment, "cache", "verify")).code == 0, result.output
+    result = await run_segue(deployment, "cache", "verify")
+    assert result.code == 0, result.output
     for file in (stored, unstored):
         assert {path.relative_to(state).parts[0] for path in holders(file)} == {"s3"}
 
@@ -461,7 +467,7 @@ async def test_a_background_response_with_an_image_survives_a_kill_of_everything
     if not deployment.cluster.etcd_server.safe_to_kill:
         pytest.skip("unsupported here: this etcd can lose writes when it is killed")
     expected = await site.respond(content, OTHER_TENANT)
-    site.gate.pause_at(PAUSED_AT)
+    site.gate.hold_at(HELD_AT)
     started = await site.respond(content, background=True)
     position = background_pb2.OutputPosition(owner=owner(site.salt()), id=started.id)
     read = background_pb2.ReadBackgroundRequest(positions=[position])

@@ -30,8 +30,8 @@ from tests.support.engines import (
     vllm_settings,
 )
 from tests.support.handovers import (
-    PAUSED_AT,
-    assert_arrived_warm,
+    HELD_AT,
+    assert_handed_over_with_cache,
     assert_handover_changes_no_token,
     record_handed_over_stream,
 )
@@ -101,6 +101,7 @@ async def assert_survives_kill(
 
 @pytest.mark.parametrize(
     ("config", "boundary"),
+    # Two chunks. The gated delta model's chunks have 320 tokens, which is its block size in vLLM.
     [(FULL_ATTENTION_MODEL, 512), (SLIDING_WINDOW_MODEL, 512), (MLA_MODEL, 512), (GATED_DELTA_VISION_MODEL, 640)],
     ids=["full-attention", "sliding-window", "mla", "gated-delta"],
 )
@@ -145,13 +146,13 @@ async def test_a_handover_changes_no_token_with_a_window_or_recurrent_state(
     """The switch comes just past a boundary at which vLLM keeps the state, so the rest depends on the prefetch."""
     folder = write_random_model(tmp_path / "model", **config)
     prompt = random_prompt(boundary + 2, seed=4)
-    fields = {"max_tokens": 2 * PAUSED_AT, "ignore_eos": True, "logprobs": 0}
+    fields = {"max_tokens": 2 * HELD_AT, "ignore_eos": True, "logprobs": 0}
     settings = RELAXED_WORKER_SETTINGS | {"vllm_python": build.python, "lanes": "2", "max_context": "1024"}
     gate = OutputGate(tmp_path / "gate")
     with gate.on_all_workers():
         async with deploy_vllm(str(folder), restart=False, **settings) as deployment:
             stream = await record_handed_over_stream(deployment, gate, prompt, fields)
-            await assert_arrived_warm(deployment, stream.request_id, stream.served, VLLM_BLOCK_SIZE)
+            await assert_handed_over_with_cache(deployment, stream.request_id, stream.served, VLLM_BLOCK_SIZE)
     tokens, logprobs = await asyncio.to_thread(answer_in_transformers, folder, prompt, fields["max_tokens"])
     assert (stream.tokens, stream.logprobs) == (tokens, pytest.approx(logprobs, abs=1e-3))
 
@@ -242,7 +243,7 @@ async def test_a_speculating_stream_with_a_schema_survives(tmp_path: Path) -> No
     fields = {"max_tokens": 400, "frequency_penalty": 0.5, "response_format": response_format}
     limits = {"lanes": "2", "max_context": "512", "max_num_batched_tokens": "256", "kv_cache_bytes": "64MiB"}
     folder = write_random_model(tmp_path / "model", **FULL_ATTENTION_MODEL)
-    prompt = random_prompt(60, 0)
+    prompt = random_prompt(60, seed=0)
     settings = vllm_settings(ngram_arguments(), build=VLLM_036) | limits
     del settings["engine"]
     async with deploy_vllm(str(folder), **settings) as deployment:

@@ -7,6 +7,7 @@ import random
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
+from typing import NamedTuple
 from weakref import WeakKeyDictionary
 
 from segue_cli.embedded.cluster import Cluster
@@ -17,14 +18,20 @@ from tests.support.deployment import Deployment
 from tests.support.streams import RecordedStream, record_stream
 
 _PENALTIES = {"frequency_penalty": 0.5, "presence_penalty": 0.25}
-# Sampling parameters, and whether the stream ends at a stop string.
-_KINDS: list[tuple[Sampling, bool]] = [
-    ({}, False),
-    (SAMPLED, False),
-    (_PENALTIES, False),
-    ({**SAMPLED, **_PENALTIES, "seed": 2**64 - 1}, False),
-    ({}, True),
-    ({**SAMPLED, **_PENALTIES}, True),
+
+
+class _Kind(NamedTuple):
+    sampling: Sampling
+    has_stop_string: bool = False
+
+
+_KINDS = [
+    _Kind({}),
+    _Kind(SAMPLED),
+    _Kind(_PENALTIES),
+    _Kind({**SAMPLED, **_PENALTIES, "seed": 2**64 - 1}),
+    _Kind({}, has_stop_string=True),
+    _Kind({**SAMPLED, **_PENALTIES}, has_stop_string=True),
 ]
 
 

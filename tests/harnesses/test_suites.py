@@ -56,25 +56,25 @@ def test_agents_have_their_commands_in_the_docs() -> None:
 
 
 @pytest.mark.long
-async def test_agents_get_a_scripted_call_that_pauses_and_is_recorded(tmp_path: Path) -> None:
+async def test_agents_get_a_scripted_call_that_stalls_and_is_recorded(tmp_path: Path) -> None:
     arguments = {"text": "one two three four"}
     tool = {"name": "write", "parameters": {"type": "object", "properties": {"text": {"type": "string"}}}}
     body = {"messages": [{"role": "user", "content": "Count."}], "tools": [{"type": "function", "function": tool}]}
     async with scripted_cluster(QWEN, tmp_path, workers=1) as cluster, record(cluster.ingress) as (url, exchanges):
-        await cluster.load(Step(["Count."], QWEN.call("write", arguments), pause_after="two"))
+        await cluster.load(Step(["Count."], QWEN.call("write", arguments), stall_after="two"))
         body |= {"model": cluster.deployment.model, "stream": True, "stream_options": {"include_usage": True}}
         headers = {"authorization": f"Bearer {KEY}"}
         post = cluster.deployment.http.post(f"{url}/v1/chat/completions", json=body, headers=headers)
         response = asyncio.create_task(post)
-        async for _ in poll("the worker pauses"):
+        async for _ in poll("the worker stalls"):
             assert not response.done(), response.result().text
-            paused = cluster.paused()
-            if paused:
+            stalled = cluster.stalled()
+            if stalled:
                 break
         cluster.resume()
         await response
 
-    (exchange,), (worker, tokens) = exchanges, paused
+    (exchange,), (worker, tokens) = exchanges, stalled
     assert (exchange.status, exchange.complete, exchange.body) == (200, True, body)
     assert json.loads(exchange.streamed_arguments) == arguments
     assert exchange.served["attempt_details"][0]["worker"] == worker.name
@@ -115,7 +115,7 @@ async def test_the_soak_serves_its_users_over_tls_and_measures_everything(
 
     # Restarts and the final checks take long, and the test above has them.
     monkeypatch.setattr(soak, "soak_schedule", lambda *_: [])
-    monkeypatch.setattr(soak, "check_at_rest", nothing)
+    monkeypatch.setattr(soak, "check_idle_cluster", nothing)
     monkeypatch.setattr("tests.chaos.soak.cluster.ClusterSpec", lambda *a, **kw: ClusterSpec(*a, **kw | {"workers": 1}))
     monkeypatch.setattr("tests.chaos.soak.load._DOCUMENT_TOKENS", (300, 400))
     monkeypatch.setattr("tests.chaos.soak.samples._TIMEOUT_S", TIMEOUT_S)

@@ -1,7 +1,7 @@
 """Run a service whose event loop can be made busy from outside: `python -m tests.support.busy -m segue_router`.
 
-After `START`, every turn of the loop blocks for `TURN_S`, until `STOP`. The process prints `PROGRESS` after every
-`TURNS_PER_PROGRESS` such turns.
+After `START`, every iteration of the loop blocks for `ITERATION_S`, until `STOP`. The process prints `PROGRESS`
+after every `ITERATIONS_PER_PROGRESS` such iterations.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ if TYPE_CHECKING:
 
 START = signal.SIGUSR1
 STOP = signal.SIGUSR2
-TURN_S = 0.05
-TURNS_PER_PROGRESS = 10
-PROGRESS = f"the event loop was busy for {TURNS_PER_PROGRESS} turns"
+ITERATION_S = 0.05
+ITERATIONS_PER_PROGRESS = 10
+PROGRESS = f"the event loop was busy for {ITERATIONS_PER_PROGRESS} iterations"
 
 
 def with_busy_switch(spec: ChildSpec) -> ChildSpec:
@@ -36,12 +36,12 @@ class _Switch:
         self.busy = signum == START
         asyncio.get_running_loop().call_soon_threadsafe(self._block, 1)
 
-    def _block(self, turn: int) -> None:
+    def _block(self, iteration: int) -> None:
         if self.busy:
-            time.sleep(TURN_S)
-            if not turn % TURNS_PER_PROGRESS:
+            time.sleep(ITERATION_S)
+            if not iteration % ITERATIONS_PER_PROGRESS:
                 print(PROGRESS, file=sys.stderr, flush=True)
-            asyncio.get_running_loop().call_soon(self._block, turn + 1)
+            asyncio.get_running_loop().call_soon(self._block, iteration + 1)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Move a stream that an `OutputGate` holds to another worker, and check that it arrived there warm."""
+"""Move a stream that an `OutputGate` holds to another worker, and check that its KV cache was prefetched there."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ from tests.support.deployment import Deployment
 from tests.support.output_gate import OutputGate
 from tests.support.streams import RecordedStream, record_stream
 
-PAUSED_AT = 12
+HELD_AT = 12
 _TIMEOUT_S = 600.0  # vLLM can be very slow on a CPU.
 
 
 @asynccontextmanager
 async def draining(deployment: Deployment, worker: WorkerHandle) -> AsyncIterator[None]:
     """Drain a worker without a deadline that a test could reach. After the block, kill it."""
-    call = asyncio.create_task(drain(worker.target, grace_ms=round(2_000 * _TIMEOUT_S)))
+    call = asyncio.create_task(drain(worker.target, grace_ms=round(2 * _TIMEOUT_S * 1_000)))
     try:
         await deployment.admin.wait_until_worker_gone(worker.name)
         yield
@@ -70,14 +70,14 @@ async def drain_until_handed_over(deployment: Deployment, request_id: str) -> No
 async def record_handed_over_stream(
     deployment: Deployment, gate: OutputGate, prompt: Sequence[int], fields: Mapping[str, object]
 ) -> RecordedStream:
-    """Stream a completion of more than `PAUSED_AT` tokens, whose worker drains after the first text."""
+    """Stream a completion of more than `HELD_AT` tokens, whose worker drains after the first text."""
 
     async def hand_over_once(stream: RecordedStream) -> None:
         if stream.deltas == 1:
             await drain_until_handed_over(deployment, stream.request_id)
             gate.open()
 
-    gate.pause_at(PAUSED_AT)
+    gate.hold_at(HELD_AT)
     try:
         stream = await record_stream(deployment, prompt, fields, hand_over_once)
     finally:
@@ -86,7 +86,7 @@ async def record_handed_over_stream(
     return stream
 
 
-async def assert_arrived_warm(
+async def assert_handed_over_with_cache(
     deployment: Deployment, request_id: str, served: Mapping[str, Any], max_computed_tokens: int
 ) -> None:
     """Assert that a completed stream was handed over once, to a worker that had its context in device memory.
@@ -121,9 +121,9 @@ async def assert_handover_changes_no_token(
     fields: Mapping[str, object],
     max_computed_tokens: int,
 ) -> RecordedStream:
-    """Assert that a handed-over stream arrives warm and equals an undisturbed one, and return it."""
+    """Assert that a handed-over stream was prefetched and equals an undisturbed one, and return it."""
     moved = await record_handed_over_stream(deployment, gate, prompt, fields)
-    await assert_arrived_warm(deployment, moved.request_id, moved.served, max_computed_tokens)
+    await assert_handed_over_with_cache(deployment, moved.request_id, moved.served, max_computed_tokens)
     undisturbed = await record_stream(deployment, prompt, fields)
     assert undisturbed.served["attempts"] == 1
     assert moved.tokens == undisturbed.tokens

@@ -27,9 +27,10 @@ def with_hang_switch(spec: ChildSpec) -> ChildSpec:
 
 def _hang(_signum: int, _frame: object) -> None:
     native = sys.modules.get("segue_worker.engines.native.runtime.loop")
+    vllm = sys.modules.get("segue_worker.engines.vllm.process")
     if native:
         native.DeviceLoop._forward = lambda *_: threading.Event().wait()
-    elif vllm := sys.modules.get("segue_worker.engines.vllm.process"):
+    elif vllm:
         write = vllm.HostProcess.write
 
         async def freeze_and_write(host, data: bytes) -> None:

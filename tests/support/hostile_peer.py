@@ -30,6 +30,11 @@ from tests.libs.tunnel.support.callbacks import callback_failures
 
 TIMEOUT_S = 60.0
 
+# Encoded protobuf messages. A close has its reason in field 1.
+_CLOSE_REASON_1 = b"\x08\x01"
+_CLOSE_REASON_99 = b"\x08\x63"
+_STRING_IN_FIELD_1 = b"\x0a\x01x"
+
 
 @dataclass(frozen=True)
 class Attack:
@@ -119,7 +124,9 @@ def frame_attacks(
         return Attack(name, send, ("tunnel/corrupt", *extra_counters))
 
     def violation(name: str, frame: bytes) -> Attack:
-        return Attack(name, partial(_send_frame, channel, service, frame, 1), ("tunnel/protocol", *extra_counters))
+        return Attack(
+            name, partial(_send_frame, channel, service, frame, valid_frames=1), ("tunnel/protocol", *extra_counters)
+        )
 
     return [
         corrupt("garbage", "undecodable", garbage(rng), valid_frames=0),
@@ -131,10 +138,10 @@ def frame_attacks(
         corrupt("ping on a route", "shape", _frame(FrameKind.PING, [(5, bytes(8))])),
         corrupt("two acks", "shape", _frame(FrameKind.ACK, [(0, bytes(8))] * 2)),
         corrupt("pong without a nonce", "shape", _frame(FrameKind.PONG, [])),
-        corrupt("ping with a close", "shape", encode(FrameKind.PING, 2, [(0, bytes(8))], [(7, b"\x08\x01")])),
+        corrupt("ping with a close", "shape", encode(FrameKind.PING, 2, [(0, bytes(8))], [(7, _CLOSE_REASON_1)])),
         corrupt("close without a reason", "shape", _close(7, b"")),
-        corrupt("data labelled as close", "shape", _close(7, b"\x0a\x01x")),
-        corrupt("unknown close reason", "shape", _close(7, b"\x08\x63")),
+        corrupt("data labelled as close", "shape", _close(7, _STRING_IN_FIELD_1)),
+        corrupt("unknown close reason", "shape", _close(7, _CLOSE_REASON_99)),
         corrupt("unknown kind", "kind", _frame(rng.randrange(6, 1 << 20), [(0, b"x")])),
         corrupt("unset kind", "kind", _frame(0, [(0, b"x")])),
         corrupt("missing first frame", "gap", data, valid_frames=0),
@@ -150,6 +157,7 @@ def frame_attacks(
 
 
 def _frame(kind: int, items: Sequence[tuple[int, bytes]], seq: int = 2, crc32: int | None = None) -> bytes:
+    """Encode any frame. `items` are (conn_id, payload), and the default `seq` follows one valid frame."""
     return tunnel_pb2.Frame(
         kind=kind,  # type: ignore[arg-type]
         seq=seq,

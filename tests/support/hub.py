@@ -20,7 +20,7 @@ OLD_COMMIT = "b" * 40
 class Hub(ThreadingHTTPServer):
     """Serves `MODEL`, with `files` on its main branch and `old_files` at `OLD_COMMIT`.
 
-    The next downloads of a file suffer its `faults` in turn: "cut" ends the body 100 bytes early, and "503" refuses.
+    The next downloads of a file suffer its `faults` in order: "cut" ends the body 100 bytes early, and "503" refuses.
     """
 
     def __init__(self, root: Path) -> None:
@@ -56,10 +56,11 @@ class Handler(BaseHTTPRequestHandler):
         body = json.dumps(info).encode() if name == "info" else files[name]
         status, code = hub.errors.get(name, (200, ""))
         fault = hub.faults[name].pop(0) if self.command == "GET" and hub.faults.get(name) else ""
+        wanted = self.headers["Range"]
         if fault == "503":
             status = 503
             body = b""
-        elif wanted := self.headers["Range"]:
+        elif wanted:
             hub.ranges.append(wanted)
             status = 206
             body = body[int(wanted.removeprefix("bytes=").partition("-")[0]) :]

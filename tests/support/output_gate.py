@@ -1,10 +1,10 @@
-"""Run a worker that pauses each answer at some length: `python -m tests.support.output_gate -m segue_worker`.
+"""Run a worker that holds each answer at some length: `python -m tests.support.output_gate -m segue_worker`.
 
 A test can then disturb an answer that is certainly unfinished, however fast the worker is. Unlike a frozen worker, this
 one still sends heartbeats, writes checkpoints and ends cancelled jobs.
 
-On the native and echo engines, a length of 0 also holds prefills and prefetches. With vLLM, every attempt gets one token.
-The remote engine counts the tokens of each request to its server from 0.
+On the native and echo engines, a length of 0 also holds prefills and prefetches. With vLLM, every attempt gets one
+token. The remote engine counts the tokens of each request to its server from 0.
 """
 
 from __future__ import annotations
@@ -29,12 +29,12 @@ if TYPE_CHECKING:
 _PATH_VARIABLE = "OUTPUT_GATE_FILE"
 _PROMPTS_SUFFIX = ".prompts"
 _ANY_WORKER = "*"
-_PAUSE_S = 0.01
+_POLL_INTERVAL_S = 0.01
 
 
 @dataclass(frozen=True)
 class OutputGate:
-    """Sets the number of output tokens at which answers pause. It is kept in a file, so restarted workers obey it."""
+    """Sets the number of output tokens at which answers are held. A file keeps it across restarts of a worker."""
 
     path: Path
 
@@ -57,8 +57,8 @@ class OutputGate:
         with patch("segue_cli.embedded.cluster.service_spec", spec):
             yield
 
-    def pause_at(self, output_tokens: int, worker: str | None = None) -> None:
-        """Set the length for all workers, or only for the one with this id."""
+    def hold_at(self, output_tokens: int, worker: str | None = None) -> None:
+        """Hold answers at this length, on all workers or only on the worker with this id."""
         lengths = json.loads(self.path.read_text()) if worker else {}
         lengths[worker or _ANY_WORKER] = output_tokens
         staged = self.path.with_suffix(".new")
@@ -66,7 +66,7 @@ class OutputGate:
         staged.replace(self.path)
 
     def open(self) -> None:
-        self.pause_at(sys.maxsize)
+        self.hold_at(sys.maxsize)
 
     def take_prompts(self) -> list[list[int]]:
         """Return the token ids of the requests that remote engines have sent to their servers since the last call."""
@@ -77,8 +77,8 @@ class OutputGate:
         return [json.loads(line) for line in lines]
 
 
-def _paused_at() -> int:
-    """Return the length at which this worker's answers pause."""
+def _held_at() -> int:
+    """Return the length at which this worker holds its answers."""
     lengths = json.loads(Path(os.environ[_PATH_VARIABLE]).read_text())
     return lengths.get(os.environ.get("SEGUE_WORKER_WORKER_ID"), lengths[_ANY_WORKER])
 
@@ -89,9 +89,9 @@ def _gate_native() -> None:
     grammar_is_ready = Lane.ready.fget
 
     def is_ready(lane: Lane) -> bool:
-        if len(lane.tokens) - lane.job.request.output_start < _paused_at():
+        if len(lane.tokens) - lane.job.request.output_start < _held_at():
             return grammar_is_ready(lane)
-        time.sleep(_PAUSE_S)  # The loop would otherwise spin.
+        time.sleep(_POLL_INTERVAL_S)  # The loop would otherwise spin.
         return False
 
     Lane.ready = property(is_ready)
@@ -102,30 +102,30 @@ def _gate_echo() -> None:
     from segue_worker.engines.echo.engine import EchoEngine
     from segue_worker.engines.paged.scheduler import Batch, schedule
 
-    has_room = EchoEngine._has_room
+    has_capacity = EchoEngine._has_capacity
     start_loop = EchoEngine._start_loop
 
     def may_decode(engine: EchoEngine, index: int) -> bool:
         lane = engine._lanes.get(index)
         if lane is not None:
             request = lane.job.request
-            if len(request.tokens) + lane.generated - request.output_start >= _paused_at():
+            if len(request.tokens) + lane.generated - request.output_start >= _held_at():
                 return False
-        return has_room(engine, index)
+        return has_capacity(engine, index)
 
     def schedule_unless_held(*arguments: Any) -> Batch:
-        return schedule(*arguments) if _paused_at() else Batch(refills=(), decodes=(), prefills=())
+        return schedule(*arguments) if _held_at() else Batch(newly_filled=(), decodes=(), prefills=())
 
     def follow_gate(engine: EchoEngine) -> None:
         engine._wake()
-        asyncio.get_running_loop().call_later(_PAUSE_S, follow_gate, engine)
+        asyncio.get_running_loop().call_later(_POLL_INTERVAL_S, follow_gate, engine)
 
     def start_and_follow_gate(engine: EchoEngine) -> None:
         start_loop(engine)
         follow_gate(engine)
 
     echo.schedule = schedule_unless_held
-    EchoEngine._has_room = may_decode
+    EchoEngine._has_capacity = may_decode
     EchoEngine._start_loop = start_and_follow_gate
 
 
@@ -144,17 +144,17 @@ def _gate_vllm() -> None:
         def send_gated(command: protocol.Command) -> None:
             if isinstance(command, protocol.Submit | protocol.Grow):
                 request = engine._jobs[command.job].request
-                allowed = max(1, _paused_at() - (len(request.tokens) - request.output_start))
+                allowed = max(1, _held_at() - (len(request.tokens) - request.output_start))
                 command = replace(command, output_tokens=min(command.output_tokens, allowed))
             send(command)
 
         def follow_gate(previous: int | None) -> None:
-            limit = _paused_at()
+            limit = _held_at()
             if limit != previous:
                 for job in engine._jobs.values():
                     if job.stage in (JobStage.QUEUED, JobStage.PREFILLING, JobStage.DECODING):
                         send_gated(protocol.Grow(job.id, job.output_tokens))
-            asyncio.get_running_loop().call_later(_PAUSE_S, follow_gate, limit)
+            asyncio.get_running_loop().call_later(_POLL_INTERVAL_S, follow_gate, limit)
 
         engine._host.send = send_gated
         follow_gate(None)
@@ -195,8 +195,8 @@ def _gate_remote() -> None:
         async with aclosing(complete(client, body, rank)) as events:
             async for merged in events:
                 for event in _one_event_per_token(merged):
-                    while tokens >= _paused_at():  # noqa: ASYNC110
-                        await asyncio.sleep(_PAUSE_S)
+                    while tokens >= _held_at():  # noqa: ASYNC110
+                        await asyncio.sleep(_POLL_INTERVAL_S)
                     tokens += sum(len(choice.get("token_ids") or ()) for choice in event.get("choices", ()))
                     yield event
 

@@ -41,9 +41,9 @@ class NotCompletedError(RuntimeError):
 
 
 def generate_request(
-    model: str, tenant: Tenant, tokens: Sequence[int], new: int = 1, deadline_ms: int = 0
+    model: str, tenant: Tenant, tokens: Sequence[int], max_tokens: int = 1, deadline_ms: int = 0
 ) -> router_pb2.GenerateRequest:
-    """Build a greedy request for `new` tokens with a random id. A deadline of 0 selects the router's default."""
+    """Build a greedy request for `max_tokens` tokens with a random id. A deadline of 0 selects the router's default."""
     request = common_pb2.GenerationRequest(
         request_id=secrets.token_hex(8),
         tenant=tenant.name,
@@ -51,17 +51,17 @@ def generate_request(
         model=model,
         tokens=tokens,
         output_start=len(tokens),
-        max_new_tokens=new,
+        max_new_tokens=max_tokens,
         deadline_ms=deadline_ms,
     )
     return router_pb2.GenerateRequest(request=request)
 
 
 async def generate(
-    router: router_pb2_grpc.RouterStub, model: str, tenant: Tenant, tokens: Sequence[int], new: int = 1
+    router: router_pb2_grpc.RouterStub, model: str, tenant: Tenant, tokens: Sequence[int], max_tokens: int = 1
 ) -> Answer:
-    """Generate `new` tokens greedily. Raises NotCompletedError or grpc.aio.AioRpcError on failure."""
-    call = generate_request(model, tenant, tokens, new)
+    """Generate `max_tokens` tokens greedily. Raises NotCompletedError or grpc.aio.AioRpcError on failure."""
+    call = generate_request(model, tenant, tokens, max_tokens)
     start = time.perf_counter()
     ttft_ms = 0.0
     output = list[int]()

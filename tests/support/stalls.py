@@ -16,13 +16,16 @@ from unittest.mock import patch
 
 _MEAN_STALL_S = 0.01
 _STALL_PROBABILITY = 0.1
-_MIN_RUN_S = 0.002  # Without it, a test with a million turns of the loop would take hours.
+_MIN_RUN_S = 0.002  # Without it, a test with a million iterations of the loop would take hours.
 
 
 @contextmanager
 def random_stalls() -> Iterator[None]:
-    """Stall this process's event loops before some of their turns, and its thread pools before some of their jobs."""
-    generator, sleep, clock = random.Random(), time.sleep, time.monotonic  # Tests may seed or patch the modules.
+    """Stall this process's event loops before some iterations, and its thread pools before some jobs."""
+    # Tests may seed `random` or patch `time`, so keep a generator and the original functions.
+    generator = random.Random()
+    sleep = time.sleep
+    clock = time.monotonic
     select = DefaultSelector.select
     run_job = thread._WorkItem.run
     next_stall_at = 0.0

@@ -7,8 +7,8 @@ request are written to a file that is named after its id.
 
 If the folder also holds `images.json`, the worker publishes that `ImageRule`, and computes an image's ids like text.
 
-The first worker to reach a step's `pause_after` writes its id and its tokens to the file `paused`, and stops computing
-until the file `resume` exists.
+The first worker to reach a step's `stall_after` writes its id and its tokens to the file `stalled`, and stops
+computing until the file `resume` exists.
 """
 
 from __future__ import annotations
@@ -40,19 +40,19 @@ def _install(folder: Path) -> None:
 
     @lru_cache(maxsize=16)
     def find_answer(lane: Lane) -> tuple[list[int], int | None]:
-        """Return the tokens of the answer, and the index of the one before which to pause."""
+        """Return the tokens of the answer, and the index of the one before which to stall."""
         prompt = tokenizer.decode(lane.tokens[: lane.job.request.output_start], skip_special_tokens=False)
         steps = json.loads((folder / "script.json").read_text())
         step = next(step for step in reversed(steps) if all(cue in prompt for cue in step["cues"]))
         answer = step["answer"]
-        pause_after = step["pause_after"]
-        if pause_after is None:
+        stall_after = step["stall_after"]
+        if stall_after is None:
             return encode(answer), None
-        return encode(answer), len(encode(answer[: answer.index(pause_after) + len(pause_after)]))
+        return encode(answer), len(encode(answer[: answer.index(stall_after) + len(stall_after)]))
 
-    def pause(tokens: list[int]) -> None:
-        (folder / "pausing").write_text(json.dumps({"worker": os.environ["SEGUE_WORKER_WORKER_ID"], "tokens": tokens}))
-        (folder / "pausing").rename(folder / "paused")
+    def stall(tokens: list[int]) -> None:
+        (folder / "stalling").write_text(json.dumps({"worker": os.environ["SEGUE_WORKER_WORKER_ID"], "tokens": tokens}))
+        (folder / "stalling").rename(folder / "stalled")
         while not (folder / "resume").exists():
             time.sleep(0.02)
 
@@ -60,10 +60,10 @@ def _install(folder: Path) -> None:
         request = lane.job.request
         if not request.stop_token_ids:  # The warm-up.
             return sample(lane, logits, argmax)
-        answer, pause_at = find_answer(lane)
+        answer, stall_at = find_answer(lane)
         index = len(lane.tokens) - request.output_start
-        if index == pause_at and not (folder / "paused").exists():
-            pause(list(lane.tokens))
+        if index == stall_at and not (folder / "stalled").exists():
+            stall(list(lane.tokens))
         if index == len(answer) - 1:
             (folder / request.request_id).write_text(json.dumps(list(lane.tokens)))
         scripted = torch.full_like(logits, -1e4)

@@ -21,7 +21,7 @@ from tests.chaos.cluster import run_chaos_cluster
 from tests.chaos.disks import enter_mount_namespace
 from tests.chaos.load import Outcome
 from tests.chaos.report import Report, verdict
-from tests.chaos.run import check_at_rest, positive, run_under_load, supported_kinds
+from tests.chaos.run import check_idle_cluster, positive, run_under_load, supported_kinds
 from tests.chaos.soak.cluster import SURVIVORS, Rotation, SoakCluster, SoakInjector, soak_schedule, soak_spec
 from tests.chaos.soak.load import SoakBackgroundLoad, SoakLoad
 from tests.chaos.soak.plot import draw
@@ -52,7 +52,7 @@ async def run_soak(seed: int, duration_s: float, state: Path, samples: Path, log
 
             await run_under_load(cluster, load, background, inject_and_sample(), report)
             report.handovers = log.handovers
-            report.problems += await check_at_rest(cluster, load, log)
+            report.problems += await check_idle_cluster(cluster, load, log)
             report.problems += [f"{child.spec.name} did not survive" for child in survivors if child.pid is None]
         rotation.cancel()
     report.problems += await checks.orphans(state)
@@ -69,7 +69,8 @@ def main() -> int:
     options = parser.parse_args()
     path = options.output / f"soak-{options.seed}.jsonl"
     if options.redraw:
-        draw(samples := read_samples(path), path.with_suffix(".png"))
+        samples = read_samples(path)
+        draw(samples, path.with_suffix(".png"))
         print("\n".join(figures(samples)))
         return 0
 

@@ -21,9 +21,9 @@ from tests.e2e.support import random_prompt
 
 _DOCUMENT_TOKENS = (2_000, 3_800)
 _CHAT_TURNS = 6
-_RARE_PAUSE_S = 30
+_RARE_INTERVAL_S = 30
 _SHUTDOWN_GRACE_S = 25.0  # The ingress's 30 s, less its margins.
-_BACKGROUND_TURN_SHARE = 0.15
+_BACKGROUND_SEND_SHARE = 0.15
 _BACKGROUND_TOKENS = (150, 400)
 _READ_AGAIN_AFTER_S = 20.0
 _CONTINUE_WITHIN_S = 60.0
@@ -83,19 +83,19 @@ class SoakLoad(Load):
         """Stay below a fair share of each budget, so that these chunks expire instead of being evicted."""
         while not self._stopping:
             await self._take_turn(rng, random_prompt(270, rng.getrandbits(64)), RARE_TENANT)
-            for _ in range(_RARE_PAUSE_S):
+            for _ in range(_RARE_INTERVAL_S):
                 await asyncio.sleep(0 if self._stopping else 1)
 
 
 class SoakBackgroundLoad(BackgroundLoad):
-    """Clients that attach images, and continue and delete responses. They skip most turns, to save CPU."""
+    """Clients that attach images, and continue and delete responses. They ignore most wake-ups, to save CPU."""
 
     def __init__(self, cluster: ChaosCluster, seed: int) -> None:
         super().__init__(cluster, seed, _READ_AGAIN_AFTER_S)
         self._previous: tuple[float, str] | None = None
 
-    def _takes_turn(self, rng: random.Random) -> bool:
-        return rng.random() < _BACKGROUND_TURN_SHARE
+    def _should_send(self, rng: random.Random) -> bool:
+        return rng.random() < _BACKGROUND_SEND_SHARE
 
     def _max_tokens(self, rng: random.Random) -> int:
         return rng.randint(*_BACKGROUND_TOKENS)

@@ -86,7 +86,7 @@ class Sample:
         work: The requests that each replica has handled since the previous sample.
         ttft_s: The time to the first token of each user's request that has completed since then.
         prompt_tokens: The length of their prompts, of which `cached_tokens` came from any tier.
-        load_average: The machine's. Far above its cores, requests fail only because the processes are starved.
+        load_average: The machine's. Far above its cores, requests fail only because the processes get no CPU time.
     """
 
     at_s: float

@@ -17,11 +17,15 @@ from tests.chaos.soak.shortened import CONSTANTS
 from tests.chaos.soak.verdict import failures
 
 REPLICAS = (*SURVIVORS, "worker-1")
+LAST_QUARTER = slice(68, None)  # The minutes after 67.5, of 90.
 STORES = ("etcd bytes", "etcd keys", "bucket bytes", "bucket objects")
 
 
 def level_run(minutes: int = 90) -> list[Sample]:
-    """Return one sample for each minute of a run that passes."""
+    """Return one sample for each minute of a run that passes.
+
+    Every level is 1,000. After 90 minutes it has exactly the required 300 faults and 10 repeats of each job.
+    """
     return [
         Sample(
             at_s=60 * minute,
@@ -45,7 +49,7 @@ def test_each_shortened_constant_exists_and_is_larger_in_the_product() -> None:
 
 
 def test_the_schedule_has_every_fault_that_leaves_the_survivors_alive() -> None:
-    schedule = soak_schedule(1, 90 * 60, KINDS)
+    schedule = soak_schedule(seed=1, duration_s=90 * 60, kinds=KINDS)
     assert len(schedule) > 500
     assert {fault.kind for fault in schedule} == {*KINDS, SPOT_WAVE} - {KILL_ALL}
     cuts = (WORKER_FROM_ROUTER, WORKER_FROM_CATALOG, WRITER_REPLACEMENT)
@@ -67,16 +71,18 @@ def test_a_run_passes_despite_early_growth_a_burst_and_a_tenth_more(minutes: int
 @pytest.mark.parametrize(
     ("table", "name", "value", "reason"),
     [
+        # A level may grow by a tenth, from 1,000 to 1,100.
         *(("memory", name, 1_101, f"memory of {name}") for name in SURVIVORS),
         *(("descriptors", name, 1_101, f"descriptors of {name}") for name in SURVIVORS),
         *(("stores", name, 1_101, name) for name in STORES),
+        # The five replicas together may grow from 5,000 to 5,500.
         ("memory", "worker-1", 1_501, "memory of all services"),
         ("descriptors", "worker-1", 1_501, "descriptors of all services"),
     ],
 )
 def test_growth_in_the_last_quarter_fails_a_run(table: str, name: str, value: int, reason: str) -> None:
     samples = level_run()
-    for sample in samples[68:]:
+    for sample in samples[LAST_QUARTER]:
         getattr(sample, table)[name] = value
     (failure,) = failures(samples)
     assert failure.startswith(reason)
@@ -95,7 +101,7 @@ def test_growth_in_the_last_quarter_fails_a_run(table: str, name: str, value: in
 )
 def test_a_run_that_proves_too_little_fails(change: Callable[[Sample], object], reason: str) -> None:
     samples = level_run()
-    for sample in samples[68:]:
+    for sample in samples[LAST_QUARTER]:
         change(sample)
     (failure,) = failures(samples)
     assert reason in failure

@@ -40,9 +40,10 @@ def levels(samples: Sequence[Sample]) -> dict[str, float]:
 def failures(samples: Sequence[Sample]) -> Iterator[str]:
     """Yield the reasons why the run did not pass, apart from those in its `Report`."""
     last = samples[-1]
-    minutes = round(samples[-1].at_s / 60)
-    if last.faults < (needed := _FAULTS * minutes // FULL_MINUTES):
-        yield f"only {last.faults} faults were injected instead of {needed}"
+    minutes = round(last.at_s / 60)
+    min_faults = _FAULTS * minutes // FULL_MINUTES
+    if last.faults < min_faults:
+        yield f"only {last.faults} faults were injected instead of {min_faults}"
 
     third, fourth = (levels(quarter(samples, number)) for number in (3, 4))
     for name, before in third.items():
@@ -53,16 +54,18 @@ def failures(samples: Sequence[Sample]) -> Iterator[str]:
         yield f"{', '.join(sorted(unmatched))} was out of service for a whole quarter"
 
     halfway = samples[len(samples) // 2]
+    min_repeats = _JOB_REPEATS * minutes // FULL_MINUTES
     for job in JOBS:
         repeats = last.jobs.get(job, 0)
-        if repeats < (needed := _JOB_REPEATS * minutes // FULL_MINUTES):
-            yield f"{job} came round {repeats} times instead of {needed}"
-        elif needed and repeats == halfway.jobs.get(job, 0):
+        if repeats < min_repeats:
+            yield f"{job} came round {repeats} times instead of {min_repeats}"
+        elif min_repeats and repeats == halfway.jobs.get(job, 0):
             yield f"{job} has stopped in the first half of the run"
+    min_turnovers = _TURNOVERS * min(1, minutes / _TURNOVER_MINUTES)
     for budget in BUDGETS:
         turnovers = last.turnovers[budget]
-        if turnovers < (needed := _TURNOVERS * min(1, minutes / _TURNOVER_MINUTES)):
-            yield f"the {budget} budget turned over {turnovers:.1f} times instead of {needed:g}"
+        if turnovers < min_turnovers:
+            yield f"the {budget} budget turned over {turnovers:.1f} times instead of {min_turnovers:g}"
     for name, share in _shares_of_work(samples).items():
         if share < _MIN_SHARE_OF_WORK:
             yield f"{name} handled only {share:.0%} of its service's requests in the second half"
@@ -71,7 +74,7 @@ def failures(samples: Sequence[Sample]) -> Iterator[str]:
 def figures(samples: Sequence[Sample]) -> list[str]:
     """Return the lines that the samples add to the report."""
     last = samples[-1]
-    (third, fourth) = (levels(quarter(samples, number)) for number in (3, 4))
+    third, fourth = (levels(quarter(samples, number)) for number in (3, 4))
     return [
         f"- Length: {last.at_s / 60:.0f} minutes",
         f"- Median load average: {median(sample.load_average for sample in samples):.1f}",

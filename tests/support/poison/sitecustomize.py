@@ -1,15 +1,10 @@
 """Makes some prompts crash an echo worker. Python imports this in every process that has this folder in PYTHONPATH.
 
-A prompt is poisonous if it starts with 400, a mode and a number N, unless its tenant is "immune". Each crash appends a
-line to the file named by POISON_LOG.
+`poisonous_prompt` builds such a prompt. It is harmless if its tenant is "immune". Each crash appends a line to the file
+named by POISON_LOG.
 
-    mode 1  SIGKILL in prefill
-    mode 2  SIGKILL instead of sending output token N
-    mode 3  SIGKILL after an attempt has sent N tokens
-    mode 4  the engine fails in prefill, as after a CUDA error
-    mode 5  the engine hangs in prefill
-
-The engine watchdog is off until mode 5 strikes. A test can therefore combine a short timeout with an `OutputGate`.
+The engine watchdog is off until a prompt hangs the engine. A test can therefore combine a short timeout with an
+`OutputGate`.
 """
 
 from __future__ import annotations
@@ -20,15 +15,35 @@ import signal
 import sys
 from collections import Counter
 from collections.abc import Mapping
+from enum import IntEnum
 from pathlib import Path
 from typing import Any
 
+_MARKER_TOKEN = 400
 
-def _mode_and_number(request: Any) -> tuple[int, int]:
-    marker, mode, number = (*request.tokens[:3], 0, 0)[:3]
-    if marker != 400 or request.tenant == "immune":
-        return 0, 0
-    return mode, number
+
+class Poison(IntEnum):
+    """What a prompt does to its worker. The value is the prompt's second token."""
+
+    NONE = 0
+    KILL_IN_PREFILL = 1
+    KILL_AT_OUTPUT_TOKEN = 2  # SIGKILL once the whole answer would exceed `tokens`.
+    KILL_AFTER_ATTEMPT_TOKENS = 3  # SIGKILL once a single attempt would exceed `tokens`.
+    BREAK_ENGINE = 4  # The engine fails in prefill, as after a CUDA error.
+    HANG_ENGINE = 5  # The prefill never ends.
+
+
+def poisonous_prompt(poison: Poison, tokens: int = 0) -> list[int]:
+    """Return a prompt of three token ids that encodes these arguments."""
+    return [_MARKER_TOKEN, poison.value, tokens]
+
+
+def _read_poison(request: Any) -> tuple[int, int]:
+    """Return the arguments of `poisonous_prompt` that a request's first tokens encode."""
+    marker, poison, tokens = (*request.tokens[:3], 0, 0)[:3]
+    if marker != _MARKER_TOKEN or request.tenant == "immune":
+        return Poison.NONE, 0
+    return poison, tokens
 
 
 def _log_crash() -> None:
@@ -45,13 +60,17 @@ def _poison_worker() -> None:
 
     def on_job_event(interpreter: Any, event: Any) -> None:
         request = interpreter._admitted[event.assignment].offer.request
-        mode, number = _mode_and_number(request)
+        poison, limit = _read_poison(request)
         if isinstance(event, TokensGenerated):
             generated[event.assignment] += len(event.tokens)
         count = generated[event.assignment]
         resumed_at = len(request.tokens) - request.output_start
-        prefilled = isinstance(event, PrefillFinished)
-        if (mode == 1 and prefilled) or (mode == 2 and resumed_at + count > number) or (mode == 3 and count > number):
+        is_due = {
+            Poison.KILL_IN_PREFILL: isinstance(event, PrefillFinished),
+            Poison.KILL_AT_OUTPUT_TOKEN: resumed_at + count > limit,
+            Poison.KILL_AFTER_ATTEMPT_TOKENS: count > limit,
+        }
+        if is_due.get(poison):
             _log_crash()
             os.kill(os.getpid(), signal.SIGKILL)
         handle(interpreter, event)
@@ -68,14 +87,14 @@ def _poison_engine() -> None:
     check = EngineWatchdog.check
 
     async def compute_unless_poisoned(engine: EchoEngine, tokens_by_lane: Mapping[int, int]) -> None:
-        modes = {_mode_and_number(engine._lanes[index].job.request)[0] for index in tokens_by_lane}
-        if 4 in modes:
+        poisons = {_read_poison(engine._lanes[index].job.request)[0] for index in tokens_by_lane}
+        if Poison.BREAK_ENGINE in poisons:
             _log_crash()
             engine._emit([EngineFailed()])
             engine._closing = True
             engine._end_aborted_jobs()
             raise RuntimeError("a poisonous prompt has broken the engine")
-        if 5 in modes:
+        if Poison.HANG_ENGINE in poisons:
             _log_crash()
             EngineWatchdog.check = check  # type: ignore[method-assign]
             await asyncio.Event().wait()

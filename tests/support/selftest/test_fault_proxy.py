@@ -73,6 +73,7 @@ async def test_delay_applies_in_both_directions_until_healed() -> None:
         proxy.delay(0.15)
         start = time.monotonic()
         await exchange(reader, writer, b"x")
+        # 0.15 s in each direction.
         assert time.monotonic() - start >= 0.3
         proxy.delay(3_600)
         proxy.heal()
@@ -179,6 +180,7 @@ async def test_cut_after_lets_exactly_that_many_bytes_pass() -> None:
                 while await reader.read(65536):
                     pass
             assert await echo.ends.get() == "reset"
+        # The reset may discard bytes that the server has not read yet. The proxy also counts the first b"x".
         assert len(echo.received) - before <= 1000
         assert proxy.passed[Direction.UP] == 1001
 
