@@ -75,7 +75,8 @@ def environment(container: Object, secrets: Mapping[str, Mapping[str, bytes]] | 
         elif "resourceFieldRef" in origin:
             bound, resource = origin["resourceFieldRef"]["resource"].split(".")
             value = str(container["resources"][bound][resource])
-        elif source := origin.get("secretKeyRef"):
+        elif origin.get("secretKeyRef"):
+            source = origin["secretKeyRef"]
             if secrets is not None and source.get("optional") and source["name"] not in secrets:
                 continue
             value = "0" * 64 if secrets is None else secrets[source["name"]][source["key"]].decode()

@@ -40,9 +40,15 @@ def test_the_autoscaler_alone_sets_the_replicas(rendering: Rendering) -> None:
 @pytest.mark.parametrize(
     ("series", "requests", "queue_s"),
     [
-        pytest.param(model("a") | model("b", 50, 5, 5, 9), 0, 0, id="idle beside a busy model"),
+        pytest.param(
+            model("a") | model("b", in_flight=50, admitted_per_s=5, shed_per_s=5, queue_s=9),
+            0,
+            0,
+            id="idle beside a busy model",
+        ),
         pytest.param(model("a", in_flight=3), 3, 0, id="held without a worker"),
         pytest.param(model("a", admitted_per_s=4), 1, 0, id="short requests between scrapes"),
+        # 40 in flight, plus 15 for each request that is shed per second, plus 1 because there is any traffic.
         pytest.param(model("a", in_flight=40, shed_per_s=2, queue_s=9), 71, 9, id="shedding"),
         pytest.param(SCRAPED, 1, 0, id="never had a worker"),
         pytest.param({}, None, 0, id="not scraped"),

@@ -105,7 +105,8 @@ def test_minios_image_builds_only_with_its_licence_and_source(missing: str, tmp_
     script = arguments_of("minio", "RUN")[-1].replace("/tmp/doc", "doc")
     code = subprocess.call(["sh", "-c", script], cwd=tmp_path, env={"MAMBA_ROOT_PREFIX": ".", "PATH": os.defpath})
     assert bool(code) == bool(missing)
-    assert missing or "example.org/source.tar.gz" in (tmp_path / "doc/SOURCE").read_text()
+    if not missing:  # A failed build need not write the file.
+        assert "example.org/source.tar.gz" in (tmp_path / "doc/SOURCE").read_text()
     assert any(line.endswith(" /tmp/doc /usr/share/doc/minio") for line in arguments_of("minio", "COPY"))
 
 

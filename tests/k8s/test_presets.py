@@ -16,10 +16,13 @@ from segue_worker.engines.vllm.factory import vllm_arguments
 from tests.k8s.rendering import allows, environment, preset
 from tests.k8s.test_images import arguments_of
 
+# The GPU presets' model of 8 billion parameters, in 16 bits.
 WEIGHT_BYTES = 16 << 30
 CHUNK_BYTES = 36 << 20
+CONTEXT_CHUNKS = 131_072 // 256
+
 ETCD_LOG_BYTES = 512 << 20
-OVERSHOOT = 1.1
+OVERSHOOT = 1.1  # The bucket may exceed its budget by a tenth.
 
 
 def size(quantity: str) -> int:
@@ -110,15 +113,16 @@ class TestEveryPreset:
 
 
 @pytest.mark.parametrize("name", PRESETS)
-def test_the_catalog_and_etcds_quota_have_room_for_the_budgets_chunks(name: str) -> None:
+def test_the_catalog_and_etcds_quota_have_space_for_the_budgets_chunks(name: str) -> None:
     pod = preset(name).pod("catalog")
     chunks = pod.settings().cache_budget_chunks
+    # The catalog's memory is a base of 100 MiB, and 120 bytes for each chunk.
     assert size(pod.containers[0]["resources"]["limits"]["memory"]) >= (100 << 20) + 120 * OVERSHOOT * chunks
     assert pod.settings().etcd_quota_bytes >= ETCD_BYTES_PER_CHUNK * chunks
 
 
 @pytest.mark.parametrize("name", ["evaluation", "gpu"])
-def test_the_bundled_stores_have_room_for_the_budget(name: str) -> None:
+def test_the_bundled_stores_have_space_for_the_budget(name: str) -> None:
     catalog, ingress = (preset(name).pod(role).settings() for role in ("catalog", "ingress"))
     etcd = preset(name).pod("etcd")
     minio = preset(name).pod("minio")
@@ -142,6 +146,7 @@ def test_production_has_the_recommended_budget_for_its_gpus() -> None:
     (autoscaler,) = preset("production").of_kind("ScaledObject")
     gpus = autoscaler["spec"]["maxReplicaCount"]
     catalog = preset("production").pod("catalog").settings()
+    # docs/sizing.md recommends 1 TiB and 32,768 chunks for each GPU.
     assert (catalog.cache_budget_bytes, catalog.cache_budget_chunks) == (gpus << 40, gpus * 32_768)
 
 
@@ -152,7 +157,7 @@ def test_the_job_can_only_create_secrets_and_read_its_own() -> None:
     assert not preset("production").of_kind("Role")
 
 
-def test_gpu_worker_has_room_for_an_8b_model() -> None:
+def test_gpu_worker_has_space_for_an_8b_model() -> None:
     rendering = preset("gpu")
     settings = rendering.pod("worker").settings()
     assert (settings.engine, settings.device, settings.threads) == ("vllm", "cuda", 12)
@@ -166,7 +171,7 @@ def test_gpu_worker_has_room_for_an_8b_model() -> None:
     assert shm["medium"] == "Memory" and limits["nvidia.com/gpu"] == 1
     # Even if the engine kept its weights in host memory, half of the rest would hold the RAM tier and half /dev/shm.
     half_of_free = (size(limits["memory"]) - WEIGHT_BYTES) // 2
-    assert half_of_free >= max(CHUNK_BYTES * 131_072 // 256, size(shm["sizeLimit"]))
+    assert half_of_free >= max(CHUNK_BYTES * CONTEXT_CHUNKS, size(shm["sizeLimit"]))
 
     assert size(container["resources"]["requests"]["ephemeral-storage"]) >= settings.chunk_dir_cap + 2 * WEIGHT_BYTES
 
@@ -199,7 +204,7 @@ def test_vllms_kernel_caches_are_on_writable_volumes(name: str) -> None:
         assert any(map(Path(in_pod[variable]).is_relative_to, writable)), variable
 
 
-def test_evaluation_preset_leaves_room_for_kubernetes_in_8_gib() -> None:
+def test_evaluation_preset_leaves_memory_for_kubernetes_in_8_gib() -> None:
     limits = [
         pod.workload["spec"]["replicas"] * size(container["resources"]["limits"]["memory"])
         for pod in preset("evaluation").servers

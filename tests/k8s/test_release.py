@@ -42,7 +42,8 @@ def test_the_workflow_checks_a_tag_first(tag: str, date: str, registry: str, err
     env = {"PATH": os.environ["PATH"], "GITHUB_REF_NAME": tag, "REGISTRY": registry}
     script = JOBS["check"]["steps"][-1]["run"]
     result = subprocess.run(["bash", "-ec", script], cwd=tmp_path, env=env, capture_output=True, text=True)
-    assert result.returncode == bool(error) and error in result.stdout, result
+    assert result.returncode == (1 if error else 0), result
+    assert error in result.stdout, result
 
 
 def test_the_cluster_tests_need_a_context_on_the_command_line() -> None:

@@ -75,10 +75,11 @@ class Stores:
 
     def _volume_files(self, volume: Object) -> dict[str, bytes]:
         """Return the files of a Secret or ConfigMap volume, by relative path. Other volumes start empty."""
-        source = volume.get("secret")
-        if source:
+        if "secret" in volume:
+            source = volume["secret"]
             data = self.secrets[source["secretName"]]
-        elif source := volume.get("configMap"):
+        elif "configMap" in volume:
+            source = volume["configMap"]
             texts = self.rendering.find("ConfigMap", source["name"])["data"]
             data = {key: text.encode() for key, text in texts.items()}
         else:

@@ -90,6 +90,7 @@ def test_the_notes_name_the_value_to_set_only_where_it_applies(rollout_values: O
 @pytest.mark.parametrize(
     ("values", "hold_s", "deadline_s"),
     [
+        # Unless it is set, a request's deadline is the hold plus 900 s.
         ("models: {other: {source: tiny, scaling: {max: 2}}}", 1_800, 2_700),
         ("spotNodeLabels: {a: spot}", 1_800, 2_700),
         ("{spotNodeLabels: {a: spot}, worker: {spot: never}}", 600, 1_500),
@@ -143,6 +144,7 @@ def test_a_model_comes_from_a_bucket_and_its_worker_knows_the_limit_on_its_disk(
 @pytest.mark.parametrize(
     ("values", "cpu", "memory", "storage", "ssd_gib"),
     [
+        # Each GPU brings 12 cores, 144 GiB of memory, and 128 GiB of disk for the model and 160 for the SSD tier.
         ("models: {qwen: {gpus: 8}}", 96, "1152Gi", "2304Gi", 1_280),
         ("models: {qwen: {gpus: 0, engine: native}}", 4, "6Gi", "20Gi", 16),
         ("worker: {gpus: 2, resources: {limits: {memory: 64Gi}}, disk: {modelGiB: 40}}", 24, "64Gi", "360Gi", 320),
@@ -181,6 +183,7 @@ def test_null_removes_an_inherited_limit() -> None:
 @pytest.mark.parametrize(
     ("values", "budget", "quota"),
     [
+        # The budget is 60 % of MinIO's volume. The quota is a quarter of etcd's, but at most 8 GiB.
         ("{minio: {storage: 5Ti}, etcd: {storage: 4G}}", 3 << 40, 10**9),
         ("{minio: {storage: 100G}, etcd: {storage: 1Ti}}", 60 * 10**9, 8 << 30),
         ("catalog: {settings: {cache_budget_bytes: 1GiB, etcd_quota_bytes: 700MiB}}", 1 << 30, 700 << 20),
@@ -214,6 +217,7 @@ def test_settings_and_arguments_arrive_unchanged() -> None:
     assert vllm_arguments(worker) == tuple(map(str, arguments))
     assert worker.model_dump(mode="json", include=set(settings)) == settings
     assert (worker.model_name, worker.upload_concurrency, worker.fetch_concurrency) == ("Qwen/Qwen3-8B", 24, None)
+    # The grace period of 89.5 s, rounded up, and 5 s for the exit.
     assert rendering.pod("worker").spec["terminationGracePeriodSeconds"] == 95
     assert (router.log_level, router.pool.serve_partial, router.pool.max_connections) == ("debug", False, 2_000_000)
 

@@ -18,7 +18,7 @@ def sizes(count: int = 300) -> Iterator[tuple[int, int]]:
     for side in (1, 2, 16, 48, 327, 2048, 5792, MAX_SIDE, *(int(MAX_SIDE ** draw.random()) for _ in range(count))):
         extremes = -(-side // MAX_ASPECT_RATIO), MAX_PIXELS // side
         for other in (*extremes, side, side // 2, side * 3 // 4, side // 4 + 1, draw.randint(1, side)):
-            with suppress(ValueError):
+            with suppress(ValueError):  # Illegal sizes are skipped.
                 check_size(side, other)
                 yield from ((side, other), (other, side))
 
@@ -30,7 +30,7 @@ def test_qwen(cell: int, min_pixels: int, max_pixels: int) -> None:
     for width, height in sizes():
         columns, rows, _ = rule.layout(width, height)
         assert (cell * rows, cell * columns) == smart_resize(height, width, cell, min_pixels, max_pixels)
-        assert len(Image("ab", width, height).run(rule.tokens(width, height))) == columns * rows + 2
+        assert len(Image("ab", width, height).placeholder_ids(rule.tokens(width, height))) == columns * rows + 2
 
 
 @pytest.mark.parametrize("cells", [70, 140, 280, 1120])

@@ -47,9 +47,10 @@ def test_shared_memory_has_no_path_and_is_not_inherited(monkeypatch: pytest.Monk
 
 
 def test_unsent_bytes_are_limited_without_the_name_of_the_option() -> None:
+    tcp_notsent_lowat = 25  # Linux's number for the option.
     with socket.socket() as tcp_socket:
         portability.limit_unsent_bytes(tcp_socket, 12_345)
-        assert tcp_socket.getsockopt(socket.IPPROTO_TCP, 25) == 12_345
+        assert tcp_socket.getsockopt(socket.IPPROTO_TCP, tcp_notsent_lowat) == 12_345
 
 
 def test_optimizations_are_skipped_on_another_system(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -4,6 +4,7 @@ It shares no code with `segue.continuation`. The tests compare it with the libra
 """
 
 import json
+import math
 import struct
 
 from blake3 import blake3
@@ -167,8 +168,13 @@ def opaque_vectors(ids: dict, spec: dict) -> dict:
         metadata = {"fingerprint": ids["fingerprint"], "parent": hashes[-2].hex(), "hash": hashes[-1].hex()}
         metadata |= {"owner": ids["owner"], "group": group, "start": start, "end": last}
         scope = group.partition("-")[0]
-        window = len(node) if scope == "full" else 1 if scope == "state" else int(scope[1:])
-        count = -(-min(window, len(node)) // page)
+        if scope == "full":
+            window = len(node)
+        elif scope == "state":
+            window = 1
+        else:
+            window = int(scope.removeprefix("w"))
+        count = math.ceil(min(window, len(node)) / page)
         pages = ("pages", "U8", [count, size], tensor_bytes(group, count * size))
         data = safetensors_file(metadata, [("tokens", "I32", [len(node)], packed(node)), pages])
         header = data[8 : 8 + int.from_bytes(data[:8], "little")].decode()

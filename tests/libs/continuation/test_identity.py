@@ -22,20 +22,27 @@ tensors = st.lists(
     max_size=5,
     unique_by=lambda tensor: tensor.name,
 )
-VARIANT = NumericVariant("cpu", "float32", "none", "paged", "fp32", 1)
-LAYOUT = Layout.from_layers([LayerSpec(0, None, 1, 8, "float32"), LayerSpec(1, 64, 1, 8, "float32")])
+VARIANT = NumericVariant(
+    device="cpu", dtype="float32", quant="none", attention="paged", head_product="fp32", revision=1
+)
+LAYOUT = Layout.from_layers(
+    [
+        LayerSpec(index=0, window=None, kv_heads=1, head_dim=8, dtype="float32"),
+        LayerSpec(index=1, window=64, kv_heads=1, head_dim=8, dtype="float32"),
+    ]
+)
 
 
 @pytest.mark.slow
 @given(tensors.flatmap(lambda items: st.tuples(st.just(items), st.permutations(items))))
-def test_weights_do_not_depend_on_order(pair):
+def test_the_weights_hash_does_not_depend_on_order(pair):
     items, shuffled = pair
     assert weights(iter(shuffled)) == weights(items)
 
 
 @pytest.mark.slow
 @given(tensors, tensors)
-def test_different_tensors_have_different_weights(first, second):
+def test_different_tensors_have_different_weights_hashes(first, second):
     def by_name(items):
         return sorted(items, key=lambda tensor: tensor.name)
 
@@ -65,7 +72,7 @@ def test_each_part_changes_the_fingerprint():
     base = ("aa" * 32, {"hidden": 8}, LAYOUT, VARIANT)
     other = ("bb" * 32, {"hidden": 9}, Layout(LAYOUT.groups[:1]), dataclasses.replace(VARIANT, revision=2))
     mixes = itertools.product(*zip(base, other, strict=True))
-    assert len({fingerprint(*mix) for mix in mixes}) == 16
+    assert len({fingerprint(*mix) for mix in mixes}) == 2 ** len(base)
 
 
 def test_variant_rejects_auto_and_malformed_fields():

@@ -50,7 +50,7 @@ def make_object(group, tokens, *, start=256, seed=0, **changes):
     return encode_object(metadata, group, tokens, keys, values), keys, values
 
 
-GROUP = LayerGroup(512, 1, 2, "bfloat16", (0, 2, 10))
+GROUP = LayerGroup(window=512, kv_heads=1, head_dim=2, dtype="bfloat16", layers=(0, 2, 10))
 TOKENS = list(range(1000, 1016))
 ENCODED, KEYS, VALUES = make_object(GROUP, TOKENS)
 DATA = ENCODED.to_bytes()

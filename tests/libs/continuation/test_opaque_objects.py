@@ -11,8 +11,9 @@ from segue.continuation.object_format import ObjectMetadata
 from segue.continuation.objects import open_by_key, open_object
 from tests.support.objects import encode_pages
 
-FULL = OpaqueGroup(None, 48, 13)
-STATE = OpaqueGroup(STATE_WINDOW, 48, 101)
+# With pages of 48 tokens, a chunk has 288: the first multiple of 48 from 256 on.
+FULL = OpaqueGroup(window=None, page_tokens=48, page_bytes=13)
+STATE = OpaqueGroup(window=STATE_WINDOW, page_tokens=48, page_bytes=101)
 
 
 def encode(group: OpaqueGroup, count: int, pages: int, start: int = 0):
@@ -25,7 +26,12 @@ def encode(group: OpaqueGroup, count: int, pages: int, start: int = 0):
 
 @pytest.mark.parametrize(
     ("group", "count", "pages"),
-    [(FULL, 288, 6), (FULL, 96, 2), (STATE, 288, 1), (OpaqueGroup(128, 7_808, 64), 7_808, 1)],
+    [
+        (FULL, 288, 6),
+        (FULL, 96, 2),
+        (STATE, 288, 1),
+        (OpaqueGroup(window=128, page_tokens=7_808, page_bytes=64), 7_808, 1),
+    ],
     ids=["chunk", "tail", "state", "large block"],
 )
 def test_the_safetensors_library_reads_and_writes_the_same_bytes(group: OpaqueGroup, count: int, pages: int) -> None:
@@ -48,14 +54,14 @@ def test_only_whole_pages_of_the_models_chunks_are_encoded(group, count: int, pa
 
 
 def test_a_damaged_or_swapped_object_is_rejected() -> None:
-    encoded, _ = encode(FULL, 288, 6)
+    encoded, _ = encode(FULL, count=288, pages=6)
     data = encoded.to_bytes()
     expected = {"metadata": encoded.metadata, "group": FULL, "content": encoded.content_id, "tokens": range(288)}
     open_object(data, **expected)
     for error, wrong in (
         (ContentMismatchError, data[:-1] + bytes([data[-1] ^ 1])),
         (TruncatedObjectError, data[: -FULL.page_bytes]),
-        (SwappedObjectError, encode(STATE, 288, 1)[0].to_bytes()),
+        (SwappedObjectError, encode(STATE, count=288, pages=1)[0].to_bytes()),
     ):
         with pytest.raises(error):
             open_object(wrong, **expected)

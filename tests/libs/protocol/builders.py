@@ -16,6 +16,15 @@ def request(request_id: str, prompt: int = 5, budget: int = 6, **fields: Any) ->
 
 def make_offer(request_id: str = "r", attempt: int = 1, chain: tuple[ChunkEntry, ...] = (), **changes: Any) -> Offer:
     """Build an offer for epoch 7 and model "f", with 5 prompt tokens and a predicted queue time of 100 ms."""
-    candidate = Candidate("w", 7, "f", Tier.SSD if chain else Tier.NONE, 4 if chain else 0, queue_ms=100.0)
-    generation = request(request_id, 5, 4, deadline_ms=1_000)
-    return replace(Offer(AssignmentId(request_id, attempt), 7, generation, "f", candidate, chain), **changes)
+    candidate = Candidate(
+        worker="w",
+        epoch=7,
+        fingerprint="f",
+        tier=Tier.SSD if chain else Tier.NONE,
+        cached_tokens=4 if chain else 0,
+        queue_ms=100.0,
+    )
+    generation = request(request_id, prompt=5, budget=4, deadline_ms=1_000)
+    assignment = AssignmentId(request_id, attempt)
+    offer = Offer(assignment, epoch=7, request=generation, fingerprint="f", candidate=candidate, chain=chain)
+    return replace(offer, **changes)

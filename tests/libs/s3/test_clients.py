@@ -61,6 +61,7 @@ async def test_write_read_and_remove(async_client: AsyncS3Client) -> None:
 
 
 async def test_many_objects_are_removed(async_client: AsyncS3Client) -> None:
+    # One more than fits in a request.
     keys = [f"a&b/{index}" for index in range(1_001)]
     for key in (keys[0], keys[-1], "kept"):
         await async_client.put(key, b"x")
@@ -93,9 +94,9 @@ def test_multipart_upload_is_conditional(client: S3Client) -> None:
     upload = client.create_upload("key")
     part_etags = [client.upload_part(upload, 1, memoryview(b"newer"))]
     assert client.complete_upload(upload, part_etags, overwrite=False) is False
-    assert client.stat("key") == ObjectStat(3)
+    assert client.stat("key") == ObjectStat(size=3)
     assert client.complete_upload(upload, part_etags, overwrite=True)
-    assert client.stat("key") == ObjectStat(5)
+    assert client.stat("key") == ObjectStat(size=5)
 
 
 def test_error_inside_a_200_response_is_raised(client: S3Client, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -176,7 +177,7 @@ def test_request_after_a_refused_conditional_write_succeeds(client: S3Client) ->
     assert client.put("key", b"data", overwrite=False)
     for _ in range(100):
         assert client.put("key", b"data", overwrite=False) is False
-        assert client.stat("key") == ObjectStat(4)
+        assert client.stat("key") == ObjectStat(size=4)
 
 
 @pytest.mark.parametrize("method", ["GET", "PUT"])
@@ -206,7 +207,8 @@ async def test_every_request_survives_slow_down(config: S3Config, client: S3Clie
         proxied = AsyncS3Client(replace(config, endpoint=proxy.address), timeout_s=60)
 
         async def refused_once(request: Awaitable[Any]) -> Any:
-            proxy.refuse_next, before = 1, proxy.slowed.total()
+            before = proxy.slowed.total()
+            proxy.refuse_next = 1
             result = await request
             assert proxy.slowed.total() == before + 1
             return result
@@ -243,4 +245,4 @@ async def test_a_hung_store_gets_two_short_attempts_and_a_full_one(config: S3Con
     ):
         await client.read("key")
     await client.close()
-    assert timeouts == [1, 1, 4]
+    assert timeouts == [1, 1, 4]  # A short attempt gets a quarter of `timeout_s`.

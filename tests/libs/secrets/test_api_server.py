@@ -1,6 +1,7 @@
 """The Job's client and process against a scripted HTTPS server. tests/k8s/test_secrets.py uses a real API server."""
 
 import os
+import signal
 import socket
 import ssl
 import subprocess
@@ -32,7 +33,7 @@ def account(tmp_path: Path) -> Path:
 
 @contextmanager
 def serve(account: Path, *statuses: int, host: str = HOST) -> Iterator[int]:
-    """Yield the port of a server that answers with `statuses` in turn, and then repeats the last."""
+    """Yield the port of a server that answers with `statuses` in order, and then repeats the last."""
     script = iter(statuses)
 
     class Handler(BaseHTTPRequestHandler):
@@ -63,7 +64,7 @@ def serve(account: Path, *statuses: int, host: str = HOST) -> Iterator[int]:
 @pytest.mark.parametrize("failure", [DISCONNECT, 401, 403, 429, 503])
 def test_create_is_retried_and_adopts_the_stored_secret(account: Path, failure: int) -> None:
     with serve(account, failure, 409, 200) as port:
-        assert ApiServer(HOST, port, account, 60).create("name", {"key": b"new"}) == {"key": b"stored"}
+        assert ApiServer(HOST, port, account, timeout_s=60).create("name", {"key": b"new"}) == {"key": b"stored"}
 
 
 @pytest.mark.parametrize(
@@ -72,14 +73,14 @@ def test_create_is_retried_and_adopts_the_stored_secret(account: Path, failure: 
 )
 def test_lasting_failure_gives_a_remedy_and_no_value(account: Path, statuses: tuple[int, ...], remedy: str) -> None:
     with serve(account, *statuses) as port, pytest.raises(SecretsError, match=remedy) as failure:
-        ApiServer(HOST, port, account, 0.3).create("name", {"key": b"stored"})
+        ApiServer(HOST, port, account, timeout_s=0.3).create("name", {"key": b"stored"})
     assert "c3RvcmVk" not in str(failure.value)
 
 
 def test_server_of_another_ca_is_refused(account: Path) -> None:
     (account / "ca.crt").write_bytes(Authority.create().certificate)
     with serve(account, 200) as port, pytest.raises(SecretsError, match="CERTIFICATE_VERIFY_FAILED"):
-        ApiServer(HOST, port, account, 0).get("name")
+        ApiServer(HOST, port, account, timeout_s=0).get("name")
 
 
 def test_server_may_have_an_ipv6_address(account: Path) -> None:
@@ -88,7 +89,7 @@ def test_server_may_have_an_ipv6_address(account: Path) -> None:
     except OSError:
         pytest.skip("unsupported here: no IPv6 loopback address")
     with serve(account, 404, host="::1") as port:
-        assert ApiServer("::1", port, account, 0).get("name") is None
+        assert ApiServer("::1", port, account, timeout_s=0).get("name") is None
 
 
 @pytest.mark.slow
@@ -101,4 +102,4 @@ def test_waiting_program_handles_sigterm(account: Path) -> None:
             first_line = process.stderr.readline()
             process.terminate()
             assert "HTTP 403" in first_line
-            assert process.wait(30) == 143
+            assert process.wait(30) == 128 + signal.SIGTERM

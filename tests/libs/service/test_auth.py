@@ -1,4 +1,4 @@
-"""Mutual TLS on real sockets: who is admitted, which files are rejected, and rotation under open streams."""
+"""Mutual TLS on real sockets: which clients are admitted, which files are rejected, and rotation under open streams."""
 
 from __future__ import annotations
 
@@ -59,6 +59,7 @@ async def connects(server: GrpcServer, issued: Issued) -> bool:
     options = [("grpc.ssl_target_name_override", "segue-worker"), ("grpc.use_local_subchannel_pool", 1)]
     async with grpc.aio.secure_channel(server.target, credentials, options) as channel:
         code = await channel.unary_unary("/test.Faulty/Unary")(b"hi", timeout=60).code()
+    # A refused handshake is UNAVAILABLE. Any other error would mean that TLS had admitted the client.
     assert code in (grpc.StatusCode.OK, grpc.StatusCode.UNAVAILABLE)
     return code is grpc.StatusCode.OK
 

@@ -28,7 +28,7 @@ BACKLOG = """
             calls = [channel.unary_unary("/a/b")(b"") for _ in range(200)]
             await asyncio.sleep(0)
             while len(wakeups.recv(4096, socket.MSG_PEEK) if readable(wakeups) else b"") < len(calls):
-                pass  # One long turn, during which all calls complete.
+                pass  # One long iteration, during which all calls complete.
             for _ in range(3):
                 await asyncio.sleep(0)
             print(len(wakeups.recv(4096, socket.MSG_PEEK)) if readable(wakeups) else 0)
@@ -58,7 +58,7 @@ async def run_python(code: str) -> CommandResult:
     return await run_command([sys.executable, "-c", textwrap.dedent(code)], 60)
 
 
-async def test_one_turn_empties_the_poller_socket() -> None:
+async def test_one_iteration_empties_the_poller_socket() -> None:
     result = await run_python(BACKLOG.format(loop="EventLoop"))
     assert (result.code, result.stdout.strip()) == (0, "0"), result.stderr
 

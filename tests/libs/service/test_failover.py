@@ -214,8 +214,8 @@ async def test_single_failed_probes_open_no_connection_and_lasting_ones_back_off
     channel = FailoverChannel("a:1,b:1", connect, probe, probe_timeout_s=TIMEOUT_S, backoff=RecordedBackoff())
     async with asyncio.timeout(TIMEOUT_S), channel:
         await until(lambda: 4 in attempts)
-    assert attempts == [1] * 5 + [1, 2, 3, 4]
-    assert connections == 1 + 3
+    assert attempts == [1] * 5 + [1, 2, 3, 4]  # Five single failures, and then one that lasts.
+    assert connections == 1 + 3  # The first connection, and a search after each of the failures 2, 3 and 4.
 
 
 async def test_a_command_chooses_a_working_catalog_before_its_first_call(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -185,7 +185,7 @@ async def test_grpcio_status_reads_the_details_too() -> None:
             await running
         status = await rpc_status.aio.from_call(running)
         assert status is not None
-        assert len(status.details) == 2
+        assert len(status.details) == 2  # The error's details, and the delay before a retry.
 
 
 async def test_unknown_method_is_unimplemented() -> None:
@@ -283,10 +283,11 @@ class NoServerPings(Transport):
 async def test_server_accepts_pings_only_at_its_configured_rate() -> None:
     transport = NoServerPings(keepalive_s=1)
     strict = NoServerPings(keepalive_s=3_600)
-    assert await asyncio.gather(survives_pings(transport, transport, 6), survives_pings(strict, transport, 60)) == [
-        True,
-        False,
-    ]
+    at_its_rate, too_often = await asyncio.gather(
+        survives_pings(transport, transport, duration_s=6), survives_pings(strict, transport, duration_s=60)
+    )
+    assert at_its_rate
+    assert not too_often
 
 
 @pytest.mark.slow

@@ -179,6 +179,7 @@ async def test_a_service_can_exit_within_the_grace_period_although_a_resource_ne
         await wait_until_ready(service)
         service.process.send_signal(signal.SIGTERM)
         assert await service.wait_for_exit() == 0
+        # The process exits a fiftieth of the grace period early.
         assert "shutdown is stuck after 0.245 s" in await service.errors()
 
 

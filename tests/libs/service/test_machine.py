@@ -31,6 +31,7 @@ V1_UNLIMITED = V1 | {
 
 @pytest.mark.parametrize(
     ("files", "cores", "memory"),
+    # A quota of 2.5 cores rounds up. Of 100 MiB, 30 are anonymous and 10 shared, and the page cache is free.
     [(V2, 3, 60 * MIB), (V1, 3, 60 * MIB), (V1_UNLIMITED, 64, None), ({}, 64, None)],
     ids=["v2", "v1", "unlimited", "none"],
 )

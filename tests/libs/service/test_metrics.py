@@ -44,13 +44,13 @@ def samples(text: str) -> dict[tuple[str, tuple[str, ...]], float]:
 async def test_counters_are_read_at_scrape_time() -> None:
     metrics = Metrics("router")
     counters = Counters()
-    workers = {"a": Counters(1), "b": Counters(2)}
+    workers = {"a": Counters(offers=1), "b": Counters(offers=2)}
     metrics.export("plan", counters)
     metrics.export_each("worker", Counters, lambda: [((name,), c) for name, c in workers.items()], ["worker"])
     async with serving(metrics) as client:
         counters.offers = 7
         counters.queue = 2.5
-        workers["c"] = Counters(3)
+        workers["c"] = Counters(offers=3)
         del workers["a"]
         reply = await client.get("/metrics")
         assert reply.headers["content-type"].startswith("text/plain")
@@ -130,6 +130,7 @@ async def test_malformed_or_stalled_request_is_dropped(sent: bytes, monkeypatch:
         writer.write(sent)
         async with asyncio.timeout(60):
             await writer.drain()
+            # Closing a socket that still has unread bytes sends a reset, which also counts as dropped.
             with suppress(ConnectionResetError):
                 await reader.read()  # Returns when the server closes the connection.
         writer.close()

@@ -22,11 +22,11 @@ SMALL = ChannelLimits(max_items=16, max_bytes=4096, high_items=8, high_bytes=300
 CONFIG = TunnelConfig(ping_interval_s=60, ping_jitter_s=0, close_timeout_s=0.5, route=SMALL)
 
 
-async def consume(route: Route, into: list[bytes], pause_s: float = 0.0) -> None:
+async def consume(route: Route, into: list[bytes], delay_s: float = 0.0) -> None:
     async for payload in until_done(route):
         into.append(payload)
-        if pause_s:
-            await asyncio.sleep(pause_s)
+        if delay_s:
+            await asyncio.sleep(delay_s)
 
 
 @virtual_time
@@ -79,7 +79,7 @@ async def test_slow_consumer_gets_merged_payloads() -> None:
     async with memory_tunnels(CONFIG, merge=concatenate) as pair:
         near, far = await pair.open()
         received: list[bytes] = []
-        consumer = asyncio.create_task(consume(near, received, pause_s=0.01))
+        consumer = asyncio.create_task(consume(near, received, delay_s=0.01))
         for index in range(400):
             far.post(b"%04d" % index)
             await asyncio.sleep(0.001)

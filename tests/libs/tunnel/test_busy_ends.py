@@ -1,4 +1,4 @@
-"""A tunnel survives when one of its ends is paused or reads slowly. The default limits apply, in virtual time."""
+"""A tunnel survives when one of its ends is stalled or reads slowly. The default limits apply, in virtual time."""
 
 import asyncio
 import dataclasses
@@ -36,7 +36,7 @@ async def test_frames_keep_a_tunnel_open_without_pongs() -> None:
 
 
 @virtual_time
-async def test_a_pause_loses_neither_the_peer_nor_a_congested_route() -> None:
+async def test_a_stall_loses_neither_the_peer_nor_a_congested_route() -> None:
     async with memory_tunnels(CONFIG) as pair:
         near, far = await pair.open()
         pair.accepting.tunnel.writer.pong = lambda nonce: None  # type: ignore[method-assign]
@@ -63,6 +63,7 @@ async def test_a_slow_reader_stays_within_one_window_of_a_fast_writer() -> None:
         sent_at = now()
         pair.accepting.tunnel.try_control(b"heartbeat")
         assert await pair.dialing.controls.get() == b"heartbeat"
+        # The heartbeat waits behind one window of 16 frames and a few more, not behind the 1,000 payloads.
         assert FRAME_S < now() - sent_at < 25 * FRAME_S
         reading.cancel()
 

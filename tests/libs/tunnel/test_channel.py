@@ -8,6 +8,7 @@ from segue.tunnel.channel import Channel, PutResult
 from tests.libs.tunnel.support.harness import concatenate
 
 LIMITS = ChannelLimits(max_items=8, max_bytes=200, high_items=4, high_bytes=120, congested_s=2.0)
+MAX_PAYLOAD = 100
 REFUSED = {PutResult.OVERFLOW, PutResult.EXPIRED}
 
 STEPS = st.lists(
@@ -33,7 +34,7 @@ def merge_same_parity(first: bytes, second: bytes) -> bytes | None:
 def test_order_content_and_limits_hold_under_random_operations(
     steps: list[tuple[str, bytes]], merge: object, interval_s: float
 ) -> None:
-    channel = Channel(LIMITS, merge, 100)  # type: ignore[arg-type]
+    channel = Channel(LIMITS, merge, MAX_PAYLOAD)  # type: ignore[arg-type]
     stored = bytearray()
     taken = bytearray()
     now = 0.0
@@ -48,7 +49,7 @@ def test_order_content_and_limits_hold_under_random_operations(
                 taken += channel.take()
         else:
             for piece in channel.take_all():
-                assert merge is never_merge or len(piece) <= 100
+                assert len(piece) <= MAX_PAYLOAD
                 taken += piece
         assert len(channel) <= LIMITS.max_items and channel.size <= LIMITS.max_bytes
         assert stored.startswith(taken)
@@ -58,43 +59,44 @@ def test_order_content_and_limits_hold_under_random_operations(
 
 
 def test_a_burst_is_absorbed_by_merging() -> None:
-    channel = Channel(LIMITS, concatenate, 1000)
+    channel = Channel(LIMITS, concatenate, max_payload=1000)
     for _ in range(100):
-        assert channel.put(b"x", 0.0) not in REFUSED
+        assert channel.put(b"x", now=0.0) not in REFUSED
     assert len(channel) <= LIMITS.high_items
     assert b"".join(channel.take_all()) == b"x" * 100
 
 
 def test_unmergeable_payloads_overflow_at_the_item_limit() -> None:
-    channel = Channel(LIMITS, never_merge, 1000)
-    results = [channel.put(b"x", 0.0) for _ in range(9)]
-    assert results == [PutResult.STORED] * 8 + [PutResult.OVERFLOW]
+    channel = Channel(LIMITS, never_merge, max_payload=1000)
+    results = [channel.put(b"x", now=0.0) for _ in range(LIMITS.max_items + 1)]
+    assert results == [PutResult.STORED] * LIMITS.max_items + [PutResult.OVERFLOW]
 
 
 def test_merging_alone_does_not_end_congestion() -> None:
-    channel = Channel(LIMITS, concatenate, 1000)
-    for _ in range(5):
-        channel.put(b"x", 10.0)
+    channel = Channel(LIMITS, concatenate, max_payload=1000)
+    for _ in range(LIMITS.high_items + 1):
+        channel.put(b"x", now=10.0)
     assert channel.congested_since == 10.0 and len(channel) < LIMITS.high_items
-    assert channel.put(b"x", 12.0) is not PutResult.EXPIRED
-    assert channel.put(b"x", 12.1) is PutResult.EXPIRED and channel.expired(12.1)
+    assert channel.put(b"x", now=12.0) is not PutResult.EXPIRED
+    assert channel.put(b"x", now=12.1) is PutResult.EXPIRED and channel.expired(12.1)
 
 
 def test_congestion_ends_when_the_consumer_catches_up() -> None:
-    channel = Channel(LIMITS, never_merge, 1000)
-    for _ in range(5):
-        channel.put(b"x", 10.0)
+    channel = Channel(LIMITS, never_merge, max_payload=1000)
+    for _ in range(LIMITS.high_items + 1):
+        channel.put(b"x", now=10.0)
     for remaining in (4, 3, 2):
         assert channel.congested_since == 10.0
         channel.take()
         assert len(channel) == remaining
     assert channel.congested_since is None
-    assert channel.put(b"x", 99.0) is PutResult.STORED
+    assert channel.put(b"x", now=99.0) is PutResult.STORED
 
 
 def test_byte_limits_cause_congestion_and_overflow() -> None:
-    channel = Channel(LIMITS, never_merge, 1000)
-    assert channel.put(b"x" * 110, 0.0) is PutResult.STORED
-    assert channel.put(b"x" * 20, 0.0) is PutResult.STORED and channel.congested_since == 0.0
-    assert channel.put(b"x" * 71, 0.0) is PutResult.OVERFLOW
-    assert channel.put(b"x" * 70, 0.0) is PutResult.STORED
+    channel = Channel(LIMITS, never_merge, max_payload=1000)
+    # 110 + 20 bytes exceed `high_bytes`, and another 70 fill `max_bytes` exactly.
+    assert channel.put(b"x" * 110, now=0.0) is PutResult.STORED
+    assert channel.put(b"x" * 20, now=0.0) is PutResult.STORED and channel.congested_since == 0.0
+    assert channel.put(b"x" * 71, now=0.0) is PutResult.OVERFLOW
+    assert channel.put(b"x" * 70, now=0.0) is PutResult.STORED

@@ -12,7 +12,7 @@ from tests.libs.tunnel.support.virtual_time import virtual_time
 @virtual_time
 async def test_a_tunnel_closed_before_it_runs_sends_the_reason_to_its_peer() -> None:
     async with asyncio.timeout(60), Registry() as registry:
-        near, far = pair(64)
+        near, far = pair(depth=64)
         dialing = Tunnel(near, registry, Side.DIALING, Handlers())
         accepting = Tunnel(far, registry, Side.ACCEPTING, Handlers())
         accepting.close(CloseReason.SHUTDOWN, "draining")

@@ -56,8 +56,10 @@ def test_damaged_byte_is_detected(items: list[tuple[int, bytes]], data: st.DataO
     try:
         frame = decode(bytes(bad), MAX_BYTES, MAX_ITEMS)
     except (CorruptFrameError, ProtocolError):
-        return
-    assert frame.seq != 5 or frame == (FrameKind.DATA, 5, items, [])
+        return  # The decoder has detected it.
+    if frame.seq != 5:
+        return  # The reader will detect it.
+    assert frame == (FrameKind.DATA, 5, items, []), "undetected damage must leave the content unchanged"
 
 
 @given(items=ITEMS, cut=st.integers(1, 10_000))
@@ -94,15 +96,15 @@ def test_invalid_kind_or_shape_is_rejected(kind: FrameKind, items: list[tuple[in
 
 def test_oversized_frames_are_rejected() -> None:
     with pytest.raises(ProtocolError, match="bytes"):
-        decode(encode(FrameKind.DATA, 1, [(1, b"x" * 200)]), 100, MAX_ITEMS)
+        decode(encode(FrameKind.DATA, 1, [(1, b"x" * 200)]), max_frame_bytes=100, max_items=MAX_ITEMS)
     with pytest.raises(ProtocolError, match="items"):
-        decode(encode(FrameKind.DATA, 1, [(1, b"x")] * 5), MAX_BYTES, 4)
+        decode(encode(FrameKind.DATA, 1, [(1, b"x")] * 5), max_frame_bytes=MAX_BYTES, max_items=4)
 
 
 @given(limit=st.integers(FRAME_OVERHEAD + ITEM_OVERHEAD, 70_000), conn_id=CONN_IDS)
 def test_largest_payload_fits_in_a_frame(limit: int, conn_id: int) -> None:
     data = encode(FrameKind.DATA, 2**64 - 1, [(conn_id, b"x" * payload_limit(limit))])
-    assert decode(data, limit, 1).items[0][0] == conn_id
+    assert decode(data, max_frame_bytes=limit, max_items=1).items[0][0] == conn_id
 
 
 @given(conn_id=CONN_IDS, size=st.integers(0, 70_000))

@@ -1,7 +1,6 @@
 """The gRPC client carrier starts its next read while the previous message is being processed."""
 
 import asyncio
-import contextlib
 from typing import Any
 
 import pytest
@@ -107,5 +106,5 @@ async def test_cancel_drops_the_pending_read() -> None:
     assert await carrier.read() == b"a"
     carrier.cancel()
     assert carrier._next_read is None
-    with contextlib.suppress(CarrierLostError):
+    with pytest.raises(CarrierLostError):
         await carrier.read()

@@ -29,14 +29,14 @@ class FakeTunnel:
         self.tunnel_id = entry.tunnel_id
 
 
-def lease(registry: Registry, entry: TunnelEntry, conn_id: int | None = None) -> Route:
+def new_route(registry: Registry, entry: TunnelEntry, conn_id: int | None = None) -> Route:
     number = registry.next_conn_id() if conn_id is None else conn_id
     permit = registry.reserve_permit()
     return Route(number, FakeTunnel(entry), ChannelLimits(), never_merge, 1000, permit)  # type: ignore[arg-type]
 
 
 def attached(registry: Registry) -> TunnelEntry:
-    entry = registry.new_entry(0.0)
+    entry = registry.new_entry(now=0.0)
     registry.attach(entry)
     return entry
 
@@ -45,18 +45,18 @@ async def test_one_active_route_per_conn_id() -> None:
     async with Registry() as registry:
         first_entry = attached(registry)
         second_entry = attached(registry)
-        route = lease(registry, first_entry, 7)
+        route = new_route(registry, first_entry, conn_id=7)
         registry.bind(first_entry, route)
-        second = lease(registry, first_entry, 7)
+        second = new_route(registry, first_entry, conn_id=7)
         with pytest.raises(KeyError):
             registry.bind(first_entry, second)
         second.permit.release()
         # A different peer may use the same conn_id.
-        other = lease(registry, second_entry, 7)
+        other = new_route(registry, second_entry, conn_id=7)
         registry.bind(second_entry, other)
         assert registry.snapshot().routes == 2
-        registry.drop(first_entry, route, DONE, False, 1.0)
-        registry.drop(second_entry, other, DONE, False, 1.0)
+        registry.drop(first_entry, route, DONE, keep_inbound=False, now=1.0)
+        registry.drop(second_entry, other, DONE, keep_inbound=False, now=1.0)
         await registry.wait_idle(TIMEOUT_S)
 
 
@@ -64,22 +64,22 @@ async def test_conn_ids_and_tunnel_ids_are_never_reused() -> None:
     async with Registry() as registry:
         assert len({registry.next_conn_id() for _ in range(1000)} - {0}) == 1000
         first = attached(registry)
-        registry.detach(first, DONE, 0.0)
+        registry.detach(first, DONE, now=0.0)
         assert attached(registry).tunnel_id != first.tunnel_id
 
 
 async def test_drop_is_immediate_and_cleanup_runs_once() -> None:
     async with Registry() as registry:
         entry = attached(registry)
-        route = lease(registry, entry)
+        route = new_route(registry, entry)
         notified: list[Closed] = []
         route.on_closed = lambda _route, closed: notified.append(closed)
         registry.bind(entry, route)
-        assert registry.drop(entry, route, DONE, False, 1.0)
+        assert registry.drop(entry, route, DONE, keep_inbound=False, now=1.0)
         usage = registry.snapshot()
         assert (usage.routes, usage.bindings, usage.permits, usage.cleanups) == (0, 1, 1, 1)
         assert entry.routes == {} and entry.idle_since == 1.0
-        assert not registry.drop(entry, route, Closed(CloseReason.CANCELLED), False, 2.0)
+        assert not registry.drop(entry, route, Closed(CloseReason.CANCELLED), keep_inbound=False, now=2.0)
         await registry.wait_idle(TIMEOUT_S)
         assert notified == [DONE]
         usage = registry.snapshot()
@@ -122,22 +122,22 @@ async def test_losing_a_tunnel_ends_each_of_its_routes_once() -> None:
         lost = attached(registry)
         kept = attached(registry)
         notified: list[int] = []
-        routes = [lease(registry, lost) for _ in range(1000)]
-        other = lease(registry, kept)
+        routes = [new_route(registry, lost) for _ in range(1000)]
+        other = new_route(registry, kept)
         for route in routes:
             route.on_closed = lambda route, _closed: notified.append(route.conn_id)
             registry.bind(lost, route)
         registry.bind(kept, other)
-        registry.drop(lost, routes[0], DONE, False, 1.0)
+        registry.drop(lost, routes[0], DONE, keep_inbound=False, now=1.0)
         for _ in range(2):
-            registry.detach(lost, Closed(CloseReason.PEER_LOST), 2.0)
+            registry.detach(lost, Closed(CloseReason.PEER_LOST), now=2.0)
         await until(lambda: registry.snapshot().permits == 1)
         assert sorted(notified) == sorted(route.conn_id for route in routes)
         assert not any(tunnel_id == lost.tunnel_id for tunnel_id, _ in registry.bindings)
         assert registry.counters.routes_closed == {"done": 1, "peer_lost": 999}
         with pytest.raises(KeyError, match="gone"):
             registry.bind(lost, other)
-        registry.drop(kept, other, DONE, False, 3.0)
+        registry.drop(kept, other, DONE, keep_inbound=False, now=3.0)
 
 
 async def test_failing_on_closed_still_releases_the_permit() -> None:
@@ -149,10 +149,10 @@ async def test_failing_on_closed_still_releases_the_permit() -> None:
 
         notified: list[int] = []
         for index in range(10):
-            route = lease(registry, entry)
+            route = new_route(registry, entry)
             route.on_closed = fail if index % 2 else (lambda route, _closed: notified.append(route.conn_id))
             registry.bind(entry, route)
-        registry.detach(entry, DONE, 0.0)
+        registry.detach(entry, DONE, now=0.0)
         with callback_failures() as failures:
             await registry.wait_idle(TIMEOUT_S)
         assert len(notified) == 5 and failures.call_count == 5
@@ -162,8 +162,8 @@ async def test_zero_max_connections_means_unlimited() -> None:
     async with Registry(max_connections=0) as registry:
         entry = attached(registry)
         for _ in range(5000):
-            registry.bind(entry, lease(registry, entry))
-        registry.detach(entry, DONE, 0.0)
+            registry.bind(entry, new_route(registry, entry))
+        registry.detach(entry, DONE, now=0.0)
         await registry.wait_idle(TIMEOUT_S)
 
 
@@ -173,18 +173,18 @@ async def test_connection_limit_leaves_headroom_for_cleanup() -> None:
         async with registry.binding_lock:
             # The lock blocks cleanup, so closed routes keep their permits.
             for _ in range(4):
-                route = lease(registry, entry)
+                route = new_route(registry, entry)
                 registry.bind(entry, route)
-                registry.drop(entry, route, DONE, False, 0.0)
+                registry.drop(entry, route, DONE, keep_inbound=False, now=0.0)
             assert registry.snapshot().permits == 4
             with pytest.raises(TooManyRoutesError):
                 registry.reserve_permit()
         await registry.wait_idle(TIMEOUT_S)
         for _ in range(2):
-            registry.bind(entry, lease(registry, entry))
+            registry.bind(entry, new_route(registry, entry))
         with pytest.raises(TooManyRoutesError):
             registry.reserve_permit()
-        registry.detach(entry, DONE, 0.0)
+        registry.detach(entry, DONE, now=0.0)
         assert registry.counters.dropped["too_many_routes"] == 2
 
 
@@ -193,10 +193,10 @@ async def test_exit_completes_pending_cleanups() -> None:
     async with Registry() as registry:
         entry = attached(registry)
         for _ in range(600):
-            route = lease(registry, entry)
+            route = new_route(registry, entry)
             route.on_closed = lambda route, _closed: notified.append(route.conn_id)
             registry.bind(entry, route)
-        registry.detach(entry, DONE, 0.0)
+        registry.detach(entry, DONE, now=0.0)
     assert len(notified) == 600
     usage = registry.snapshot()
     assert (usage.routes, usage.bindings, usage.permits, usage.cleanups) == (0, 0, 0, 0)

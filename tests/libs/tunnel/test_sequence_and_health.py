@@ -12,7 +12,7 @@ LIMITS = HealthLimits(ping_multiple=4, ping_floor_s=0.05, min_samples=3, good_to
 
 @given(st.lists(st.integers(0, 40), max_size=40))
 def test_only_the_next_number_is_accepted(numbers: list[int]) -> None:
-    sequence = ReceiveSequence(4)
+    sequence = ReceiveSequence(ack_every=4)
     last = 0
     for number in numbers:
         if number == last + 1:
@@ -26,7 +26,7 @@ def test_only_the_next_number_is_accepted(numbers: list[int]) -> None:
 
 
 def test_acknowledgement_is_due_every_n_frames() -> None:
-    sequence = ReceiveSequence(3)
+    sequence = ReceiveSequence(ack_every=3)
     due = []
     for number in range(1, 8):
         sequence.accept(number)
@@ -38,7 +38,7 @@ def test_acknowledgement_is_due_every_n_frames() -> None:
 
 @given(st.lists(st.tuples(st.booleans(), st.integers(0, 100)), max_size=60))
 def test_window_counts_unacknowledged_frames(steps: list[tuple[bool, int]]) -> None:
-    window = SendWindow(8, 500)
+    window = SendWindow(max_frames=8, max_bytes=500)
     unacked: list[tuple[int, int]] = []
     last_sent = 0
     for is_send, number in steps:
@@ -59,13 +59,14 @@ def test_window_counts_unacknowledged_frames(steps: list[tuple[bool, int]]) -> N
 
 
 def test_acknowledging_an_unsent_frame_is_an_error() -> None:
-    window = SendWindow(8, 500)
+    window = SendWindow(max_frames=8, max_bytes=500)
     window.take()
     with pytest.raises(ProtocolError):
         window.on_ack(2)
 
 
 def ping(health: Health, now: float, rtt: float) -> float:
+    """Complete one ping in `rtt` seconds, and return the time of the next."""
     health.ping_sent(b"nonce", now)
     assert health.pong(b"nonce", now + rtt)
     return now + 1
@@ -75,14 +76,14 @@ def test_slow_pings_degrade_and_good_ones_clear() -> None:
     health = Health(LIMITS)
     now = 0.0
     for _ in range(5):
-        now = ping(health, now, 0.02)
+        now = ping(health, now, rtt=0.02)
     assert not health.reasons
-    now = ping(health, now, 0.09)
+    now = ping(health, now, rtt=0.09)  # More than `ping_multiple` times the usual 0.02 s.
     assert health.reasons == {Degraded.PING_SLOW}
-    now = ping(health, now, 0.02)
-    now = ping(health, now, 0.02)
+    now = ping(health, now, rtt=0.02)
+    now = ping(health, now, rtt=0.02)
     assert health.reasons
-    ping(health, now, 0.02)
+    ping(health, now, rtt=0.02)
     assert not health.reasons
 
 
@@ -90,8 +91,8 @@ def test_noise_below_the_floor_is_not_slow() -> None:
     health = Health(LIMITS)
     now = 0.0
     for _ in range(5):
-        now = ping(health, now, 0.0002)
-    ping(health, now, 0.04)
+        now = ping(health, now, rtt=0.0002)
+    ping(health, now, rtt=0.04)
     assert not health.reasons
 
 
@@ -99,20 +100,20 @@ def test_missing_pong_degrades_and_then_times_out() -> None:
     health = Health(LIMITS)
     now = 0.0
     for _ in range(3):
-        now = ping(health, now, 0.01)
+        now = ping(health, now, rtt=0.01)
     health.ping_sent(b"other", now)
-    assert health.check(now + 0.04, None) and not health.reasons
-    assert health.check(now + 1, None) and health.reasons == {Degraded.PING_SLOW}
-    assert health.check(now + 10, None)
-    assert not health.check(now + 10.1, None)
+    assert health.check(now + 0.04, write_started=None) and not health.reasons
+    assert health.check(now + 1, write_started=None) and health.reasons == {Degraded.PING_SLOW}
+    assert health.check(now + 10, write_started=None)
+    assert not health.check(now + 10.1, write_started=None)
 
 
 def test_any_frame_postpones_the_pong_timeout() -> None:
     health = Health(LIMITS)
     health.ping_sent(b"nonce", 0.0)
     health.last_frame_at = 60.0
-    assert health.check(70.0, None)
-    assert not health.check(70.1, None)
+    assert health.check(70.0, write_started=None)
+    assert not health.check(70.1, write_started=None)
 
 
 def test_stall_and_full_channel_reset_the_count_of_good_pings() -> None:
@@ -120,13 +121,13 @@ def test_stall_and_full_channel_reset_the_count_of_good_pings() -> None:
     now = 0.0
     health.mark(Degraded.CHANNEL_FULL)
     for _ in range(2):
-        now = ping(health, now, 0.01)
+        now = ping(health, now, rtt=0.01)
     assert health.check(now + 2, now)
     assert health.reasons == {Degraded.CHANNEL_FULL, Degraded.SEND_STALLED}
     for _ in range(2):
-        now = ping(health, now, 0.01)
+        now = ping(health, now, rtt=0.01)
     assert health.reasons
-    ping(health, now, 0.01)
+    ping(health, now, rtt=0.01)
     assert not health.reasons
 
 

@@ -202,7 +202,7 @@ class TestUnknownRoutes:
 
 
 def closes(frames: list[bytes]) -> list[tuple[int, CloseReason]]:
-    decoded = (decode(data, 1 << 24, 1 << 16) for data in frames)
+    decoded = (decode(data, max_frame_bytes=1 << 24, max_items=1 << 16) for data in frames)
     return [(conn_id, closed.reason) for frame in decoded for conn_id, closed in frame.closes if conn_id]
 
 
@@ -295,7 +295,7 @@ class TestCorruption:
 
 class TestSending:
     @virtual_time
-    async def test_the_payloads_and_closes_of_one_turn_share_a_frame_and_need_no_answer(self) -> None:
+    async def test_the_payloads_and_closes_of_one_iteration_share_a_frame_and_need_no_answer(self) -> None:
         async with memory_tunnels(NO_PINGS) as pair:
             routes = [await pair.open() for _ in range(3)]
             await settle()
@@ -329,8 +329,8 @@ class TestSending:
             assert pair.dialing.registry.counters.dropped["channel_full"] == 2
             pair.dialing_carrier.flowing.set()
             assert [await asyncio.wait_for(far.receive(), TIMEOUT_S) for _ in range(5)] == [b"in flight"] + [b"x"] * 4
-            near.try_send(b"there is room again")
-            assert await asyncio.wait_for(far.receive(), TIMEOUT_S) == b"there is room again"
+            near.try_send(b"accepted again")
+            assert await asyncio.wait_for(far.receive(), TIMEOUT_S) == b"accepted again"
 
     @virtual_time
     async def test_window_limits_unacknowledged_frames(self) -> None:
@@ -349,10 +349,10 @@ class TestSending:
                 await asyncio.sleep(0.001)
             window = pair.dialing.tunnel.writer.window
             assert not window.has_capacity()
-            assert len(pair.dialing_carrier.written) == written + 8
+            assert len(pair.dialing_carrier.written) == written + config.window_frames
             # Pings bypass a full window.
             pair.dialing.tunnel.writer.ping(encode_u64(1))
-            await until(lambda: len(pair.dialing_carrier.written) == written + 9)
+            await until(lambda: len(pair.dialing_carrier.written) == written + config.window_frames + 1)
             del writer.ack
             writer.ack(take_ack)
             received: list[bytes] = []

@@ -71,12 +71,9 @@ def valid(value: Any) -> bool:
     match value:
         case Offer():
             request = value.request
-            return (
-                bool(request.tokens)
-                and 1 <= request.output_start <= len(request.tokens)
-                and request.request_id == value.assignment.request_id != ""
-                and value.assignment.attempt > 0
-            )
+            has_prompt = 1 <= request.output_start <= len(request.tokens)
+            has_matching_id = request.request_id == value.assignment.request_id != ""
+            return has_prompt and has_matching_id and value.assignment.attempt > 0
         case Heartbeat():
             return bool(value.worker)
     assignment = getattr(value, "assignment", None)
@@ -138,7 +135,7 @@ def test_attach_messages_round_trip(kind: type, data: st.DataObject) -> None:
 
 
 def make_node(start: Any) -> ChunkEntry:
-    return ChunkEntry(Chunk("ab" * 32, "cd" * 32, start, 256))
+    return ChunkEntry(Chunk("ab" * 32, "cd" * 32, start=start, end=256))
 
 
 def request_with_bias(*pairs: Any) -> messages.GenerationRequest:
@@ -192,12 +189,15 @@ def test_attach_codec_rejects_local_objects(value: Any) -> None:
     [
         (replace(make_offer(), epoch=-1), "Offer.epoch"),
         (replace(make_offer(), epoch=2**64), "Offer.epoch"),
-        (Delta(AssignmentId("r", 1), 1, 2**32, (1,)), "Delta.index"),
-        (Delta(AssignmentId("r", 1), 1, 0, (-1,)), "Delta.tokens"),
-        (Delta(AssignmentId("r\ud800", 1), 1, 0, (1,)), "Delta.assignment.request_id"),
+        (Delta(AssignmentId("r", 1), epoch=1, index=2**32, tokens=(1,)), "Delta.index"),
+        (Delta(AssignmentId("r", 1), epoch=1, index=0, tokens=(-1,)), "Delta.tokens"),
+        (Delta(AssignmentId("r\ud800", 1), epoch=1, index=0, tokens=(1,)), "Delta.assignment.request_id"),
         (replace(make_offer(), chain=(make_node(start=0), make_node(start=-1))), "Offer.chain[1].chunk.start"),
         (replace(make_offer(), request=request_with_bias((-1, 2.0))), "Offer.request.sampling.logit_bias"),
-        (Heartbeat("w", 1, 1, prefill=(PrefillCost(2**32, 1.0),)), "Heartbeat.prefill[0].up_to_tokens"),
+        (
+            Heartbeat("w", epoch=1, sequence=1, prefill=(PrefillCost(up_to_tokens=2**32, ms_per_token=1.0),)),
+            "Heartbeat.prefill[0].up_to_tokens",
+        ),
     ],
 )
 def test_out_of_range_value_is_rejected_with_its_field_path(value: Any, field: str) -> None:
@@ -208,7 +208,7 @@ def test_out_of_range_value_is_rejected_with_its_field_path(value: Any, field: s
 
 def test_integers_are_accepted_in_float_fields() -> None:
     codec = TunnelCodec()
-    heartbeat = Heartbeat("w", 1, 1, tiers=(TierCost(Tier.RAM, 1, 2),))
+    heartbeat = Heartbeat("w", epoch=1, sequence=1, tiers=(TierCost(Tier.RAM, latency_ms=1, bytes_per_ms=2),))
     decoded = codec.decode(codec.encode(heartbeat))
     assert isinstance(decoded, Heartbeat) and type(decoded.tiers[0].latency_ms) is float and decoded == heartbeat
 
@@ -234,7 +234,7 @@ def test_an_unknown_field_anywhere_in_an_offer_is_reported(path: str) -> None:
     offer = make_offer()
     message = worker_pb2.TunnelMessage.FromString(codec.encode(offer))
     part = attrgetter(f"offer.{path}".rstrip("."))(message)
-    part.MergeFromString(b"\xf8\x07\x01")
+    part.MergeFromString(b"\xf8\x07\x01")  # Field 127, with the integer 1.
     with pytest.raises(UnknownFieldError, match=f"field 127 of {part.DESCRIPTOR.name}$") as caught:
         codec.decode(message.SerializeToString())
     assert caught.value.request == offer

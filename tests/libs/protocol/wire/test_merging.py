@@ -18,37 +18,44 @@ from segue.protocol.wire.merging import merge_runs
 from segue.tunnel import TunnelConfig
 
 encode = TunnelCodec().encode
-ENTRY = TokenLogprobs(-2.0, (3,), (-1.0,))
-DELTA = Delta(AssignmentId("r", 1), 1, 0, (7,))
+ENTRY = TokenLogprobs(logprob=-2.0, top_ids=(3,), top_logprobs=(-1.0,))
+DELTA = Delta(AssignmentId("r", 1), epoch=1, index=0, tokens=(7,))
 
 
 @pytest.mark.parametrize("logprobs", [(), (ENTRY,)])
 def test_consecutive_runs_merge_on_both_tunnels(logprobs: tuple[TokenLogprobs, ...]) -> None:
-    merged = merge_runs(encode(TokenRun(0, (7,), logprobs)), encode(TokenRun(1, (8, 9), logprobs * 2)))
+    merged = merge_runs(
+        encode(TokenRun(index=0, tokens=(7,), logprobs=logprobs)),
+        encode(TokenRun(index=1, tokens=(8, 9), logprobs=logprobs * 2)),
+    )
     assert merged is not None
-    assert TunnelCodec().decode(merged) == AttachCodec().decode(merged) == TokenRun(0, (7, 8, 9), logprobs * 3)
+    expected = TokenRun(index=0, tokens=(7, 8, 9), logprobs=logprobs * 3)
+    assert TunnelCodec().decode(merged) == AttachCodec().decode(merged) == expected
 
 
 @pytest.mark.parametrize(
     "first",
     [
-        *map(encode, (TokenRun(0, (7, 8)), TokenRun(1, (7,)), TokenRun(0, (7,), (ENTRY,)), DELTA)),
-        encode(TokenRun(0, (7,)))[:-1],
-        b"",
+        pytest.param(encode(TokenRun(index=0, tokens=(7, 8))), id="overlapping"),
+        pytest.param(encode(TokenRun(index=1, tokens=(7,))), id="same index"),
+        pytest.param(encode(TokenRun(index=0, tokens=(7,), logprobs=(ENTRY,))), id="only one has logprobs"),
+        pytest.param(encode(DELTA), id="not a run"),
+        pytest.param(encode(TokenRun(index=0, tokens=(7,)))[:-1], id="truncated"),
+        pytest.param(b"", id="empty"),
     ],
 )
 def test_nothing_else_merges(first: bytes) -> None:
-    assert merge_runs(first, encode(TokenRun(1, (8,)))) is None
+    assert merge_runs(first, encode(TokenRun(index=1, tokens=(8,)))) is None
 
 
 def test_a_router_reads_the_tokens_that_the_ingress_will_read() -> None:
     # As a `TunnelMessage`, the delta would hide the first run. The ingress does not know the delta's field.
-    payload = encode(TokenRun(1, (8,))) + encode(DELTA) + encode(TokenRun(1, (9,)))
+    payload = encode(TokenRun(index=1, tokens=(8,))) + encode(DELTA) + encode(TokenRun(index=1, tokens=(9,)))
     run = read_run(payload)
     assert run is not None and AttachCodec().decode(payload) == TokenRun(run.index, tuple(run.tokens))
 
 
 def test_the_largest_prompt_logprobs_fit_one_frame() -> None:
     scores = PromptLogprobs((), (2**21 - 1,) * MAX_PROMPT_LOGPROBS, (-1.0,) * MAX_PROMPT_LOGPROBS)
-    encoded = AttachCodec().encode(TokensDelivery("r", 0, (7,), (ENTRY,), prompt_logprobs=scores))
+    encoded = AttachCodec().encode(TokensDelivery("r", index=0, tokens=(7,), logprobs=(ENTRY,), prompt_logprobs=scores))
     assert len(encoded) < TunnelConfig().max_frame_bytes

@@ -37,7 +37,7 @@ async def settle() -> None:
 
 
 def block_loop(seconds: float) -> None:
-    """Let virtual time pass without running the event loop, as a pause or a long callback does."""
+    """Let virtual time pass without running the event loop, as a stall or a long callback does."""
     loop = asyncio.get_running_loop()
     assert isinstance(loop, _VirtualTimeLoop)
     loop._jumping_selector.now += seconds
