@@ -4,22 +4,54 @@ An engine owns the model, the scheduler and the KV cache on the device. The work
 verification and the catalog. The two talk in tokens and token ranges, never in page ids or device tensors, so an engine
 may use any allocator and may run in another process.
 
-One assignment goes through these calls:
+Callers and threads
+-------------------
 
-    call                           caller            when
-    reserve                        interpreter       an offer arrives
-    plan_load, load, finish_load   restore manager   only if the reservation lists chunks to restore
-    submit                         interpreter       the cached prefix is in place, and it is the request's turn
-    (events)                       engine            once per step, ending with JobEnded
-    grow                           interpreter       the output nears the end of its reservation
-    cancel                         interpreter       optional, any time after submit
-    release                        interpreter       after JobEnded, or instead of submit
+Every method is called in the worker's process, and every method except `capture` on its event loop. An engine may
+compute elsewhere: the native engine on a thread, vLLM in a child process, and the remote engine in a server. It must
+deliver its events on the event loop, and a method that is not `async` must never wait for a step of the device.
+
+    Startup and shutdown (`server.py`, `worker.py` and `kv_transfer/storage.py`)
+        describe                at any time
+        allocate_host_memory    once, before `start`, if the worker stores KV cache
+        start                   once
+        warm_up                 once, before the first request
+        set_tier_costs          about once a second
+        aclose                  at shutdown
+
+    Each assignment, in this order (`endpoint/interpreter.py`, and `kv_transfer/restore` for the loads)
+        reserve                 when an offer arrives
+        plan_load               if the reservation lists chunks to restore
+        load                    for each planned chunk
+        finish_load             when the restore ends
+        submit                  when the cached prefix is in place and a lane is free
+        grow                    whenever the output nears the end of its reservation
+        cancel                  optionally, at any time after `submit`
+        release                 after `JobEnded`, or instead of `submit`
+
+    Each token range that the engine announces, also after its assignment has ended (`kv_transfer/checkpoint`)
+        capture                 to copy the range off the device; ON THE CHECKPOINTER'S THREADS, and it may block
+        backfill                if an earlier chunk of its sequence turns out not to be stored
+        settle_checkpoint       last, whether the range was stored or dropped
+
+    At any time
+        purge                   when a tenant's data is deleted (`kv_transfer/cleanup`)
+        queue_ms, stats, ...    for offer replies, heartbeats, metrics and the watchdog (`endpoint`)
 
 The worker decides the order of requests, and submits no more at a time than the engine has lanes. A reservation may
-therefore wait for minutes, and later ones may overtake it.
+therefore wait for minutes, and later reservations may overtake it.
 
-Checkpoints outlive their assignment. The engine announces each completed token range with `RangeCompleted` or from
-`release`. The checkpointer may then `capture` it, and always ends with `settle_checkpoint`.
+Events
+------
+
+A submitted assignment is a job. The engine reports on it through the sink that `start` receives:
+
+    JobStarted -> PrefillProgress ... -> PrefillFinished -> TokensGenerated ... -> JobEnded
+
+`JobEnded` can come at any point. In between, `RangeCompleted` announces each full chunk that is ready for a checkpoint.
+
+Sampling
+--------
 
 An engine honours every field of `Sampling` (see common.proto) or ends the job as invalid. In particular:
 
@@ -27,13 +59,9 @@ An engine honours every field of `Sampling` (see common.proto) or ends the job a
   so only approximately or slowly lists the feature in `EngineInfo.non_preemptible_features`. The ingress then marks
   such requests `non_preemptible`, so that they are resumed only when that cannot be avoided.
 - A grammar is compiled and evaluated without stalling the event loop or other jobs. The request's stop tokens are
-  allowed wherever it may end, even before `min_tokens` if nothing else is.
-- A request that `scores_prompt` reuses no KV cache, but leaves its own for others.
-- A prompt's full pages can be shared from its first output token on, which is when its other choices arrive.
-
-Threads: `capture` is called on the checkpointer's threads and may block. Everything else, including the event
-sink, runs on the worker's event loop. Methods that are not `async` must answer from local state without waiting for a
-device step.
+  allowed wherever the grammar may end. Before `min_tokens`, they are allowed only if no other token is.
+- A request for prompt logprobs (`scores_prompt`) reuses no KV cache, but later requests may reuse its KV cache.
+- A prompt's full pages can be shared once it has its first output token. With `n > 1`, the other choices arrive then.
 """
 
 from __future__ import annotations
@@ -45,7 +73,7 @@ from typing import Protocol
 
 from segue.continuation.layout import GroupRange, Layout, OpaqueGroup
 from segue.continuation.objects import ObjectView
-from segue.images import ImageRule
+from segue.images import ImageRule, TextOnly
 from segue.protocol.catalog_facts import ChunkEntry, LayerGroup, Model
 from segue.protocol.messages import (
     NO_PROMPT_LOGPROBS,
@@ -74,6 +102,8 @@ NAN_ERROR = "the model's output contains NaN; retry, and if this recurs, check t
 
 # --- Description and statistics ---
 
+_NO_IMAGES = TextOnly("only workers with --engine vllm take images")
+
 
 @dataclass(frozen=True, slots=True)
 class EngineInfo:
@@ -88,7 +118,8 @@ class EngineInfo:
         max_num_batched_tokens: Maximum tokens in one step.
         folder: The model's files, or None if the engine reads none.
         non_preemptible_features: The features that the engine resumes only approximately or slowly.
-        images: How the model shows an image, or why it is text-only. A prompt with an image's run is then invalid.
+        images: The rule by which an image becomes placeholder tokens in a prompt. For a text-only model, this is the
+            reason why it takes no images, and a prompt with such placeholders is invalid.
     """
 
     model: Model
@@ -99,17 +130,22 @@ class EngineInfo:
     max_num_batched_tokens: int
     folder: Path | None = None
     non_preemptible_features: tuple[SamplingFeature, ...] = ()
-    images: ImageRule | str = "only workers with --engine vllm take images"
+    images: ImageRule | TextOnly = _NO_IMAGES
 
 
 def catalog_groups(layout: Layout) -> tuple[LayerGroup, ...]:
     """Convert a KV cache layout to the form used in `Model.groups`."""
-    return tuple(
-        LayerGroup(group.name, (), group.window or 0, page_tokens=group.page_tokens, page_bytes=group.page_bytes)
-        if isinstance(group, OpaqueGroup)
-        else LayerGroup(group.name, group.layers, group.window or 0, group.kv_heads, group.head_dim, group.dtype)
-        for group in layout.groups
-    )
+    groups = []
+    for group in layout.groups:
+        window = group.window or 0  # The catalog writes full attention as 0.
+        if isinstance(group, OpaqueGroup):
+            converted = LayerGroup(
+                group.name, layers=(), window=window, page_tokens=group.page_tokens, page_bytes=group.page_bytes
+            )
+        else:
+            converted = LayerGroup(group.name, group.layers, window, group.kv_heads, group.head_dim, group.dtype)
+        groups.append(converted)
+    return tuple(groups)
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,14 +156,16 @@ class EngineStats:
         pages: Current page counts by layer group name.
         evicted_pages: Pages evicted since startup, by reason.
         coalesced_jobs: Jobs now waiting for another job to compute a shared prefix.
-        preemptions: Running jobs that lost their KV cache and had to recompute it. Admission should prevent this.
+        preemptions: Engine preemptions, in which a running job lost its KV cache and had to recompute it. Admission
+            should prevent them. The worker's own preemptions are not counted here.
         prefilled_tokens: Prompt tokens computed since startup.
         layers_started: Model layers begun since startup, which shows that a slow step is moving. 0 if unknown.
         draft_tokens: Tokens that speculative decoding has proposed since startup.
-        accepted_tokens: Those of them that the model has confirmed.
+        accepted_tokens: Draft tokens that the model has accepted.
         fetching_jobs: Jobs now waiting for their images.
         fetched_images: Images read from the bucket since startup.
-        delayed_jobs: Jobs that may now wait for any length of time while others generate, without having stalled.
+        delayed_jobs: Jobs that have a known reason to produce no tokens while other jobs do, such as waiting in a
+            remote server's queue. The watchdog does not treat them as stalled.
     """
 
     pages: Mapping[str, Pages]
@@ -150,7 +188,11 @@ class EngineStats:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class PendingCall:
-    """One unfinished call to the device or the engine's process. `task` completes "the engine did not ..."."""
+    """An unfinished call to the device or the engine's process. The watchdog times each instance separately.
+
+    Attributes:
+        task: A verb phrase for the timeout's message "the engine did not ...", such as "copy KV cache to the device".
+    """
 
     task: str
 
@@ -183,7 +225,7 @@ class AdmissionError(Exception):
 
 
 class InvalidJobError(ValueError):
-    """No worker could run the request. Engines report this as `JobEnded.invalid`; it must not quote tenant data."""
+    """No worker could run the request. Engines report `JobEnded.invalid`. The message must not quote tenant data."""
 
 
 # --- Events, in the order in which a job (a submitted assignment) produces them ---
@@ -240,7 +282,8 @@ class TokensGenerated:
 class RangeCompleted:
     """A full chunk of KV cache, from prefill or decode, is final and can be captured.
 
-    Chunks arrive in order, but a chunk is announced again if its window turns out to be worth storing.
+    Chunks arrive in order. A chunk is announced a second time, as a range `with_window`, if the engine later decides
+    to store its sliding windows or recurrent state too.
     """
 
     assignment: AssignmentId
@@ -251,9 +294,13 @@ class RangeCompleted:
 class JobEnded:
     """A job's last event: the device no longer touches its memory.
 
-    Exactly one of `finish_reason`, `error` and `cancelled` is set. `invalid` marks an error as the request's own fault,
-    which reaches the client as a 400 and is not retried. An engine that learns of its cache hits only now reports none
-    in `PrefillFinished`, and sets `cached_tokens` together with `finish_reason`.
+    Exactly one of `finish_reason`, `error` and `cancelled` is set.
+
+    Attributes:
+        invalid: Whether the error is the request's own fault. It then reaches the client as a 400 and is not retried.
+        cached_tokens: The prefix cache hits, from an engine that learns them only at the end, as the remote engine
+            does. Such an engine counts the whole prompt as computed in `PrefillFinished`. Set with `finish_reason`.
+        lost_images: With `invalid`, the digests of the images that the ingress must store again.
     """
 
     assignment: AssignmentId
@@ -262,7 +309,7 @@ class JobEnded:
     cancelled: bool = False
     invalid: bool = False
     cached_tokens: int | None = None
-    lost_images: tuple[str, ...] = ()  # With `invalid`, the digests of the images that the ingress must store again.
+    lost_images: tuple[str, ...] = ()
 
     @classmethod
     def from_error(cls, assignment: AssignmentId, error: Exception) -> JobEnded:
@@ -328,11 +375,14 @@ class KVConnector(Protocol):
     async def load(self, assignment: AssignmentId, chunk: ChunkLoad, objects: Sequence[ObjectView]) -> None:
         """Copy one planned chunk into the engine without stalling decode.
 
-        The restorer starts its calls in plan order, and has several under way at a time. After one has raised, the
-        others may still succeed, and `finish_load` follows once all have ended.
+        The restorer starts its calls in plan order, and runs several at a time. After a call has raised, the other
+        calls may still succeed. `finish_load` follows once all have ended.
 
-        `objects` holds one verified stored object for each of `chunk.ranges`. The caller reuses their memory
-        afterwards, so a cancelled call must finish or abort its copy before it raises.
+        Args:
+            assignment: The reservation to load into.
+            chunk: An element of the latest result of `plan_load`.
+            objects: One verified stored object for each of `chunk.ranges`. The caller reuses their memory afterwards,
+                so a cancelled call must finish or abort its copy before it raises.
         """
         ...
 
@@ -340,36 +390,46 @@ class KVConnector(Protocol):
         """End a restore that loaded chunks up to position `end`. The restore manager calls this once, last.
 
         Returns:
-            The usable prefix length: `end` if every layer group is complete there, otherwise the reserved length.
+            The usable prefix length: `end` if every layer group is complete there, otherwise the reservation's
+            `cached_tokens`.
         """
         ...
 
     def capture(self, token_range: CheckpointRange, targets: Mapping[str, ObjectView]) -> Collection[str] | None:
-        """Copy an announced, unsettled range straight into the KV tensors of stored objects, by layer group name.
+        """Copy a range from the device straight into the KV tensors of stored objects.
 
-        The checkpointer calls this on several threads at once, also for one sequence, while decode continues. A
-        waiting checkpoint must not block admission, so the range may have been evicted by then. A target for a sparse
-        group is passed only with a range `with_window`. The device has stopped writing when the call ends in any way.
+        The checkpointer calls this on several of its threads at once, even for one sequence, while decode continues.
+        When the call returns or raises, the device must have stopped writing to the targets.
+
+        Args:
+            token_range: A range that the engine has announced, and that has not been passed to `settle_checkpoint`.
+                It may have been evicted since, because a waiting checkpoint must not block admission.
+            targets: The objects to fill, by layer group name. Sparse groups appear only for a range `with_window`.
 
         Returns:
-            The targets that were filled: all but those whose sliding window or state has left the range. None if the
-            range is gone. A copy that fails raises instead.
+            The names of the groups that were filled, or None if the range has been evicted. A group is missing if its
+            sliding window or recurrent state has moved past the range. A copy that fails raises instead.
         """
         ...
 
     def settle_checkpoint(self, token_range: CheckpointRange, *, durable: bool) -> None:
         """Record that the checkpointer has stored (`durable`) or dropped a range. Unknown ranges are ignored.
 
-        For a range `with_window`, this is the window's result, and the other groups may still be captured afterwards.
+        For a range `with_window`, `durable` refers to its sparse groups. The other groups may still be captured later.
         """
         ...
 
     def backfill(self, failed: CheckpointRange, skip: Container[str]) -> Sequence[CheckpointRange]:
-        """Announce the chunks up to `failed` again, and `failed` itself, after the checkpointer found a gap there.
+        """Announce a sequence's chunks again, from its start up to and including `failed`.
+
+        A chunk can be published only after its parent. The checkpointer calls this when it finds a parent missing.
+
+        Args:
+            failed: The range that could not be published.
+            skip: The hashes of chunks to leave out.
 
         Returns:
-            The ranges in order, without those whose hashes are in `skip`; the caller must settle each. Empty if
-            `failed` has been evicted.
+            The ranges in order. The caller must settle each. Empty if `failed` has been evicted.
         """
         ...
 
@@ -384,7 +444,9 @@ class Engine(KVConnector, Protocol):
         ...
 
     def start(self, sink: EventSink) -> None:
-        """Start the engine. It passes each step's events to `sink` as one batch, never from inside another method.
+        """Start the engine, which then calls `sink` on the event loop with each step's events as one batch.
+
+        The engine must never call `sink` from inside another method of this interface.
 
         An engine that can no longer compute must send `EngineFailed`, end its jobs, and crash a supervised task or
         thread, which stops the worker.
@@ -428,8 +490,9 @@ class Engine(KVConnector, Protocol):
                 waits in its lane, without delaying other jobs, until `grow` or `cancel`.
             min_cached_tokens: Prefix length that the router expects to be cached, or being computed, on the device.
             chain: Stored chunks that could extend that prefix. They are ignored unless they match the prompt.
-            shared_tokens: Prefix length that earlier requests have computed anywhere, whether or not it is usable. A
-                model with sparse layer groups stores its windows there, for the next request with that prefix.
+            shared_tokens: Length of the prefix that this prompt shares with earlier requests on any worker, even if
+                its KV cache cannot be reused. A model with sparse layer groups stores them at that boundary, so that
+                the next request with this prefix can restore it.
 
         Raises:
             AdmissionError: If the request does not fit or the expected prefix is gone. Nothing changes in that case.
@@ -439,10 +502,10 @@ class Engine(KVConnector, Protocol):
     def grow(self, assignment: AssignmentId, output_tokens: int) -> None:
         """Extend a reservation to `output_tokens` new tokens in all. This is harmless after the job has ended.
 
-        The caller asks for no more than `max_new_tokens`, and than fit the model's `max_context` after the input.
+        The caller keeps `output_tokens` within `max_new_tokens`, and input plus output within the model's context.
 
         Raises:
-            AdmissionError: If there is no room. Nothing changes in that case.
+            AdmissionError: If the KV cache lacks the capacity. Nothing changes in that case.
         """
         ...
 
@@ -465,10 +528,10 @@ class Engine(KVConnector, Protocol):
     def purge(self, owner: str) -> Collection[AssignmentId]:
         """Forget a tenant's cached prefixes and their token ids at once. Call this once for each purge.
 
-        No later request reuses or waits for anything that the tenant has cached or reserved so far, and
-        `residency_since` reports it as removed. Its unsettled ranges count as evicted. Requests that are already
-        reserved finish undisturbed, but announce no more ranges and leave nothing cached. Later requests are cached as
-        usual. Device memory is not overwritten until it is reused.
+        - Later requests neither reuse nor wait for the tenant's earlier prefixes. They are cached as usual.
+        - `residency_since` reports the prefixes as removed, and their unsettled ranges count as evicted.
+        - Requests that are already reserved finish, but announce no more ranges and leave nothing cached.
+        - Device memory is not overwritten until it is reused.
 
         A `capture` that is under way may still succeed, so the caller must discard the tenant's earlier ranges itself.
 
@@ -476,14 +539,14 @@ class Engine(KVConnector, Protocol):
             owner: The tenant's component in object keys.
 
         Returns:
-            The tenant's reserved assignments. Nothing from before the call is left once each has been released.
+            The tenant's reserved assignments. The purge is complete once they have all been released.
         """
         ...
 
     # Observation: called at any time for offer replies, heartbeats and metrics.
 
     def queue_ms(self) -> float:
-        """Predict how long a new request would wait before its prefill starts, counting unsubmitted requests."""
+        """Predict how long a new request would wait for its prefill, behind jobs and unsubmitted reservations."""
         ...
 
     def stats(self) -> EngineStats:

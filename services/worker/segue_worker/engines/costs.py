@@ -1,7 +1,21 @@
 """Learn prefill and decode costs from measured step times, and predict how long a new request would wait.
 
-Routers choose workers by these numbers. The estimates lean low on purpose: a worker that looks too fast gets requests
-and is corrected, but one that looks too slow gets none and is never measured again.
+An engine passes each step's duration to `StepCosts.record`. The worker's heartbeats carry the resulting tables and the
+predicted wait to the routers, which choose workers by them.
+
+A prompt token costs more in a long context, so prefill is measured separately for each context bin. A step belongs to
+the bin that is the next power of two from the position at which it ends:
+
+    >>> costs = StepCosts(step_tokens=512)
+    >>> costs.record(64.0, prefill_tokens=512, context=512)
+    >>> costs.record(128.0, prefill_tokens=512, context=1_024)
+    >>> {context_bin: estimate.ms for context_bin, estimate in costs.prefill.items()}
+    {512: 0.125, 1024: 0.25}
+    >>> costs.prefill_ms(0, 600)  # A step of 512 tokens at 0.125 ms, then a step of 88 tokens at 0.25 ms.
+    86.0
+
+The estimates err on the low side on purpose. A worker that looks too fast gets requests, which correct its estimates.
+A worker that looks too slow gets no requests, and would never be measured again.
 """
 
 from __future__ import annotations
@@ -12,15 +26,20 @@ from dataclasses import dataclass, field, replace
 
 from segue.protocol.messages import DecodeCost, PrefillCost
 
-_SMOOTHING = 0.1  # Fraction of the history that a sample of weight 1 replaces.
+# Averaging. A sample's significance, between 0 and 1, says how much it counts.
+_SMOOTHING = 0.1  # Fraction of the history that a sample of significance 1 replaces.
 _OUTLIER_FACTOR = 2.0  # Samples are capped at this multiple of the mean, in case the thread was descheduled.
 _INITIAL_SAMPLES = 8  # Until an estimate has this many samples, large steps can only lower it.
-_LARGE_STEP_WEIGHT = 0.5
-_FULL_WEIGHT_TOKENS = 256  # Smaller prefill steps are mostly fixed overhead, so they count for less.
-_SMALLEST_BUCKET = 256
-_MIN_PREFILL_FRACTION = 0.1
-_MAX_TOKEN_GAP_MS = 200.0
-_MIN_STEP_PREFILL_TOKENS = 48  # Matrix products with fewer rows waste much of the device's throughput.
+_LARGE_STEP_SIGNIFICANCE = 0.5
+_FULL_SIGNIFICANCE_TOKENS = 256  # Smaller prefill steps are mostly fixed overhead, so they count for less.
+_SMALLEST_CONTEXT_BIN = 256
+_MIN_PREFILL_FRACTION = 0.1  # At least this part of a step is charged to its prefill, whatever its decodes should cost.
+
+# Prefill in a step that also decodes.
+_MAX_TOKEN_GAP_MS = 200.0  # The target for such a step's duration, which streams see as the gap between two tokens.
+_MIN_STEP_PREFILL_TOKENS = 48  # Matrix products over fewer tokens waste much of the device's throughput.
+
+# Warm-up repeats a long prompt until its last runs all take over `_WARMUP_IMPROVEMENT` times the best earlier run.
 _WARMUP_STABLE_RUNS = 6
 _WARMUP_IMPROVEMENT = 0.95
 _WARMUP_LONG_PROMPT = 300
@@ -31,21 +50,29 @@ WARMUP_NEW_TOKENS = 6
 
 @dataclass(frozen=True, slots=True)
 class Estimate:
-    """A moving average of `count` durations, whose decayed weights add up to `weight`."""
+    """An exponential moving average of durations.
+
+    Attributes:
+        ms: The current estimate.
+        count: Number of samples so far.
+        significance: The sum of their significances, each decayed by the samples after it.
+    """
 
     ms: float = 0.0
     count: int = 0
-    weight: float = 0.0
+    significance: float = 0.0
 
-    def with_average(self, sample_ms: float, weight: float = 1.0) -> Estimate:
-        """Blend in a sample whose weight is between 0 and 1."""
+    def with_average(self, sample_ms: float, significance: float = 1.0) -> Estimate:
+        """Blend in a sample whose significance is between 0 and 1."""
         capped_ms = min(sample_ms, _OUTLIER_FACTOR * self.ms) if self.count else sample_ms
-        history = self.weight * (1 - _SMOOTHING) ** weight
-        return Estimate((history * self.ms + weight * capped_ms) / (history + weight), self.count + 1, history + weight)
+        history = self.significance * (1 - _SMOOTHING) ** significance
+        mean_ms = (history * self.ms + significance * capped_ms) / (history + significance)
+        return Estimate(mean_ms, self.count + 1, history + significance)
 
-    def with_minimum(self, sample_ms: float, weight: float) -> Estimate:
+    def with_minimum(self, sample_ms: float, significance: float) -> Estimate:
         """Keep the smaller of the estimate and a sample."""
-        return Estimate(min(sample_ms, self.ms) if self.count else sample_ms, self.count + 1, max(self.weight, weight))
+        min_ms = min(sample_ms, self.ms) if self.count else sample_ms
+        return Estimate(min_ms, self.count + 1, max(self.significance, significance))
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,9 +102,9 @@ class StepCosts:
         step_tokens: Maximum tokens in one step.
         warming_up: Keep only the fastest samples, because early steps include compilation and compete with startup.
         decode: The time of a decode-only step, by batch size.
-        prefill: The time per token of a prefill-only step, by *bucket*: the context length after the step, rounded up
-            to a power of two.
-        mixed_prefill: The same for steps that also decode, less that decode. It fills in the buckets `prefill` lacks.
+        prefill: The time per token of a prefill-only step, by context bin.
+        mixed_prefill: The same for steps that also decode, after subtracting the time for their decodes. It is used
+            for the bins that `prefill` lacks.
     """
 
     step_tokens: int
@@ -104,41 +131,52 @@ class StepCosts:
             first_token: Whether a prompt finished and its first output token was sampled.
         """
         if not prefill_tokens:
-            self._add_sample(self.decode, decodes, ms, 1.0)
+            self._add_sample(self.decode, decodes, ms, significance=1.0)
             return
-        # Predictions add the decodes beside a prompt and its first token, so the prompt must not be charged for them.
-        ms = max(ms - self.decode_ms(decodes + first_token), _MIN_PREFILL_FRACTION * ms)
-        bucket = max(_SMALLEST_BUCKET, 1 << (context - 1).bit_length())
-        weight = min(1.0, prefill_tokens / _FULL_WEIGHT_TOKENS)
-        self._add_sample(self.mixed_prefill if decodes else self.prefill, bucket, ms / prefill_tokens, weight)
 
-    def _add_sample(self, table: dict[int, Estimate], key: int, ms: float, weight: float) -> None:
+        # Predictions add the decodes beside a prompt and its first token, so the prompt must not be charged for them.
+        sampling_sequences = decodes + 1 if first_token else decodes
+        prefill_ms = max(ms - self.decode_ms(sampling_sequences), _MIN_PREFILL_FRACTION * ms)
+
+        table = self.mixed_prefill if decodes else self.prefill
+        context_bin = max(_SMALLEST_CONTEXT_BIN, next_power_of_two(context))
+        significance = min(1.0, prefill_tokens / _FULL_SIGNIFICANCE_TOKENS)
+        self._add_sample(table, context_bin, prefill_ms / prefill_tokens, significance)
+
+    def _add_sample(self, table: dict[int, Estimate], key: int, ms: float, significance: float) -> None:
         old = table.get(key, Estimate())
-        use_minimum = self.warming_up or (old.count < _INITIAL_SAMPLES and weight >= _LARGE_STEP_WEIGHT)
-        table[key] = old.with_minimum(ms, weight) if use_minimum else old.with_average(ms, weight)
+        is_early_large_step = old.count < _INITIAL_SAMPLES and significance >= _LARGE_STEP_SIGNIFICANCE
+        if self.warming_up or is_early_large_step:
+            table[key] = old.with_minimum(ms, significance)
+        else:
+            table[key] = old.with_average(ms, significance)
 
     def decode_ms(self, batch_size: int) -> float:
         """Predict one decode step from the next larger measured batch, or else the largest. 0 if none is measured."""
         if not self.decode or batch_size <= 0:
             return 0.0
-        return self.decode[min((size for size in self.decode if size >= batch_size), default=max(self.decode))].ms
+        measured_size = min((size for size in self.decode if size >= batch_size), default=max(self.decode))
+        return self.decode[measured_size].ms
 
     def prefill_ms(self, start: int, end: int) -> float:
-        """Predict the time to prefill positions [start, end). Each step is charged by the bucket in which it ends."""
+        """Predict the time to prefill positions [start, end). Each step is charged by the bin in which it ends."""
         estimates = self.mixed_prefill | self.prefill
         total_ms = 0.0
         position = start
-        for bucket in sorted(estimates):
-            last_step_end = bucket - (bucket - start) % self.step_tokens
-            stop = max(position, end if end <= bucket or bucket == max(estimates) else last_step_end)
-            total_ms += (stop - position) * estimates[bucket].ms
+        for context_bin in sorted(estimates):
+            if end <= context_bin or context_bin == max(estimates):
+                stop = end  # The largest measured bin also stands in for all larger bins.
+            else:
+                stop = context_bin - (context_bin - start) % self.step_tokens  # The last step that ends in this bin.
+            stop = max(position, stop)
+            total_ms += (stop - position) * estimates[context_bin].ms
             position = stop
         return total_ms
 
     def prefill_budget(self, position: int, decodes: int) -> int:
         """Return how many prompt tokens from `position` can join a step of `decodes` streams without stalling them.
 
-        A GPU computes `step_tokens` in that time, but a CPU would need seconds.
+        The step should take at most `_MAX_TOKEN_GAP_MS`. That allows a GPU all of `step_tokens`, but a CPU far fewer.
         """
         full_step_ms = self.prefill_ms(position, position + self.step_tokens)
         decode_ms = self.decode_ms(decodes)
@@ -151,28 +189,39 @@ class StepCosts:
         """Predict the time to finish the current step and all earlier prompts, with the decodes that accompany them."""
         prompts = [*backlog.prefilling, *backlog.waiting]
         batch_size = backlog.decoding + len(backlog.prefilling)
-        total_ms = sum(self.prefill_ms(prompt.start, prompt.stop) for prompt in prompts)
-        later_tokens = sum(map(len, prompts))
         step_tokens = backlog.prefill_budget or self.step_tokens
+        total_ms = sum(self.prefill_ms(prompt.start, prompt.stop) for prompt in prompts)
+
+        # Add the decodes of the current step, if there is one.
+        later_tokens = sum(map(len, prompts))
         if backlog.step_elapsed_ms:
             running_tokens = sum(map(len, backlog.prefilling))
             # Prompts that finish in the current step also sample a token in it.
             total_ms += self.decode_ms(batch_size if running_tokens <= step_tokens else backlog.decoding)
             later_tokens -= min(running_tokens, step_tokens)
-        total_ms += later_tokens // step_tokens * self.decode_ms(batch_size)
+
+        # Add the decodes of each later step that these prompts fill. A new request could join a partly filled step.
+        full_steps = later_tokens // step_tokens
+        total_ms += full_steps * self.decode_ms(batch_size)
         return max(0.0, total_ms - backlog.step_elapsed_ms)
 
     def prefill_table(self) -> tuple[PrefillCost, ...]:
-        """Return the mean time per token of whole prompts, at two lengths per bucket, for heartbeats.
+        """Return the mean time per token of whole prompts, at two lengths per context bin, for heartbeats.
 
-        A bucket's own estimate would overcharge a long prompt up to twofold, because its early tokens are cheaper.
+        A bin's own estimate would overcharge a long prompt up to twofold, because its early tokens are cheaper.
         """
-        buckets = self.mixed_prefill | self.prefill
-        lengths = sorted(length for bucket in buckets for length in (bucket * 3 // 4, bucket))
+        bins = self.mixed_prefill | self.prefill
+        lengths = sorted(length for context_bin in bins for length in (context_bin * 3 // 4, context_bin))
         return tuple(PrefillCost(length, self.prefill_ms(0, length) / length) for length in lengths)
 
     def decode_table(self) -> tuple[DecodeCost, ...]:
+        """Return the time of a decode step by ascending batch size, for heartbeats."""
         return tuple(DecodeCost(batch_size, estimate.ms) for batch_size, estimate in sorted(self.decode.items()))
+
+
+def next_power_of_two(count: int) -> int:
+    """Round a positive number up to a power of two."""
+    return 1 << (count - 1).bit_length()
 
 
 async def measure_steps(
@@ -189,11 +238,15 @@ async def measure_steps(
     max_prompt = max_context - WARMUP_NEW_TOKENS
     long_prompt = min(_WARMUP_LONG_PROMPT, capacity_tokens // 2, max_prompt)
     short_prompt = min(_WARMUP_SHORT_PROMPT, capacity_tokens // (4 * lanes), max_prompt)
+
+    # Measure prefill and a decode batch of one.
     durations: list[float] = []
     while long_prompt > 1 and not has_converged(durations) and sum(durations) < _WARMUP_PREFILL_BUDGET_S:
         started = time.monotonic()
         await run_batch(1, long_prompt)
         durations.append(time.monotonic() - started)
+
+    # Measure a full decode batch.
     if short_prompt > 0 and lanes > 1:
         for _ in range(2):  # The first run includes compilation.
             await run_batch(lanes, short_prompt)

@@ -1,8 +1,15 @@
 """Constrain sampling to a grammar with llguidance.
 
-llguidance limits the work to compile a grammar and to compute each token mask, but a hostile grammar can still take a
-second to reach those limits. Both therefore run on a thread pool, and an engine skips a job whose mask is late.
-A step computes a mask itself only if it would have to wait for that mask anyway.
+Every engine that follows grammars creates one `Grammar` for each such job. It yields a bit mask of the tokens that may
+come next:
+
+    grammar = Grammar(request, tokenizer, vocab, executor)    # Starts compiling, and computing the first mask.
+    mask = grammar.mask.result()                              # A future. The engine samples a token within the mask.
+    grammar.advance(token)                                    # Starts computing the next mask.
+
+llguidance limits the work to compile a grammar and to compute each mask, but a hostile grammar can still take a second
+to reach those limits. Both therefore run on a thread pool, and a step skips a job whose mask is late. vLLM's async
+scheduling and speculative decoding need a mask at once, and call `masks_after` on their own thread instead.
 """
 
 from __future__ import annotations
@@ -27,10 +34,12 @@ from segue.service.logs import get_logger
 from segue_worker.engines.base import InvalidJobError
 
 MAX_GRAMMAR_CHARS = 1 << 20
-MASK_WAIT_S = 0.005  # A job whose grammar takes longer than this sits out the step.
+MASK_WAIT_S = 0.005  # A job whose grammar takes longer than this is left out of the step.
 NO_NEXT_TOKEN = "the grammar allows no next token, or is too complex to evaluate; simplify it"  # noqa: S105
 
 Mask = bytearray  # One bit per token, lowest first, padded with zeros to a multiple of 32 tokens.
+_WORD_BITS = 32  # llguidance writes masks as int32 words.
+_WORD_BYTES = 4
 _T = TypeVar("_T")
 
 log = get_logger(__name__)
@@ -61,6 +70,7 @@ def validate_grammar(request: GenerationRequest, tokenizer: LLTokenizer | None) 
 
 
 def allows(mask: Mask, token: int) -> bool:
+    """Return whether the token's bit is set."""
     return bool(mask[token >> 3] >> (token & 7) & 1)
 
 
@@ -76,6 +86,7 @@ def _allow(mask: Mask, tokens: Sequence[int]) -> None:
 
 
 def unpack(mask: Mask, vocab: int) -> npt.NDArray[np.bool_]:
+    """Expand a mask to a bool array of shape `[vocab]`."""
     return np.unpackbits(np.frombuffer(mask, np.uint8), count=vocab, bitorder="little").view(bool)
 
 
@@ -84,12 +95,13 @@ class Grammar:
 
     Args:
         request: A request with a grammar.
-        tokenizer: The model's tokens.
+        tokenizer: The result of `load_grammar_tokenizer`.
         vocab: The number of logits, which may be more or fewer than the tokenizer has tokens.
-        executor: Runs the work.
+        executor: The threads that compile the grammar and compute its masks.
 
     Attributes:
-        mask: The tokens that may come after the last `advance`, or an `InvalidJobError`.
+        mask: The future mask of the tokens that may come after the last `advance`. Its result raises
+            `InvalidJobError` if the grammar is invalid or allows no token.
         cpu_s: The CPU time of all the work so far.
     """
 
@@ -100,11 +112,15 @@ class Grammar:
         self._tokenizer = tokenizer
         self.executor = executor
         self._stop_ids = [token for token in request.stop_token_ids if token < vocab]
-        self._words = math.ceil(tokenizer.vocab_size / 32)
-        self._empty = bytes(math.ceil(vocab / 32) * 4)
-        # The request decides which tokens end the output, not the tokenizer. Tokens without a logit are forbidden too.
-        unusable = (*tokenizer.eos_tokens, *range(vocab, tokenizer.vocab_size)[:32])
-        self._forbidden = [token for token in unusable if token < 8 * len(self._empty)]
+        self._tokenizer_words = math.ceil(tokenizer.vocab_size / _WORD_BITS)  # The size of llguidance's own masks.
+        self._empty_mask = bytes(math.ceil(vocab / _WORD_BITS) * _WORD_BYTES)  # It has the size of the final masks.
+
+        # Two kinds of token are cleared from llguidance's masks: the tokenizer's EOS, because the request decides which
+        # tokens end the output, and tokens that have no logit but fall into the mask's last word.
+        without_logit = range(vocab, tokenizer.vocab_size)[:_WORD_BITS]
+        mask_bits = 8 * len(self._empty_mask)
+        self._forbidden = [token for token in (*tokenizer.eos_tokens, *without_logit) if token < mask_bits]
+
         self.cpu_s = 0.0
         self.mask: Future[Mask] = executor.submit(self._timed, self._compile, request)
 
@@ -115,8 +131,8 @@ class Grammar:
     def masks_after(self, tokens: Sequence[int], drafts: Sequence[int]) -> list[Mask]:
         """Consume `tokens` on the calling thread, and return the next mask and the one after each of `drafts`.
 
-        The drafts are not consumed. The list ends early at a draft that is negative, forbidden or a stop token, or
-        after which the grammar fails.
+        `drafts` are the proposals of speculative decoding, and are not consumed. The list ends early at a draft that
+        is negative (a placeholder), forbidden or a stop token, or after which the grammar fails.
 
         Raises:
             InvalidJobError: If the grammar fails before the first draft.
@@ -127,7 +143,8 @@ class Grammar:
     def consume_allowed(self, tokens: Sequence[int]) -> Future[int]:
         """Start consuming tokens that were drawn without a mask, up to the first forbidden one, and count them.
 
-        This allows any tokenization of dictated text. It computes no mask, so call `advance` before reading `mask`.
+        Where the grammar forces some text, a mask allows only one tokenization of it, but this method accepts any.
+        It computes no mask, so call `advance` before reading `mask`.
         """
         return self.executor.submit(lambda: sum(1 for _ in takewhile(self._consume_if_allowed, tokens)))
 
@@ -173,27 +190,41 @@ class Grammar:
     def _mask_after(self, matcher: LLMatcher, tokens: Sequence[int]) -> Mask:
         for token in tokens:  # One call per token lets other threads take the GIL during a long replay.
             matcher.consume_token(token)
-        mask = bytearray(max(4 * self._words, len(self._empty)))  # Padded logits have no token, and stay zero.
-        fill_next_token_bitmask(matcher, np.ndarray((1, self._words), np.int32, mask))
-        if np.count_nonzero(np.frombuffer(mask, np.uint8)) == 1:
+
+        # The buffer covers both the tokenizer and the logits. Padded logits have no token, and their bits stay zero.
+        mask = bytearray(max(_WORD_BYTES * self._tokenizer_words, len(self._empty_mask)))
+        fill_next_token_bitmask(matcher, np.ndarray((1, self._tokenizer_words), np.int32, mask))
+        may_force_a_token = np.count_nonzero(np.frombuffer(mask, np.uint8)) == 1
+        if may_force_a_token:
             self._correct_forced_token(matcher, mask)
-        del mask[len(self._empty) :]
+
+        # Adapt the mask to the model's logits and the request's stop tokens.
+        del mask[len(self._empty_mask) :]
         for token in self._forbidden:
             mask[token >> 3] &= ~(1 << (token & 7))
         if matcher.is_accepting():
             _allow(mask, self._stop_ids)
-        if matcher.is_error() or mask == self._empty:
+
+        if matcher.is_error() or mask == self._empty_mask:
             raise InvalidJobError(NO_NEXT_TOKEN)
         return mask
 
     def _correct_forced_token(self, matcher: LLMatcher, mask: Mask) -> None:
-        """Replace the only allowed token with the next byte of dictated text, if the grammar would reject that token.
+        """Repair a mask, with one nonzero byte, whose only allowed token the grammar would then reject.
 
-        llguidance tokenizes text that a grammar dictates. The tokenizer may read an added token such as `<b>` into it,
-        or normalize it, and the result then no longer matches the grammar.
+        Where a grammar forces some text, llguidance tokenizes that text and allows only its first token. The tokenizer
+        may find an added token such as `<b>` in the text, or normalize it, and the token then no longer matches the
+        grammar. The repaired mask allows the token for the text's first byte instead.
         """
-        byte = mask[index := int(np.frombuffer(mask, np.uint8).argmax())]
+        index = int(np.frombuffer(mask, np.uint8).argmax())
+        byte = mask[index]
+        if byte.bit_count() != 1:
+            return
         token = 8 * index + byte.bit_length() - 1
-        if byte.bit_count() == 1 and not matcher.validate_tokens([token]) and (dictated := matcher.compute_ff_bytes()):
+        if matcher.validate_tokens([token]):
+            return
+
+        forced_text = matcher.compute_ff_bytes()
+        if forced_text:
             mask[index] = 0
-            _allow(mask, self._tokenizer.tokenize_bytes(dictated[:1]))
+            _allow(mask, self._tokenizer.tokenize_bytes(forced_text[:1]))

@@ -1,4 +1,7 @@
-"""Sampling parameters as vLLM takes them, for the vLLM engine's host and for the remote engine."""
+"""Convert a request's sampling parameters to vLLM's, for the vLLM engine's child process and for the remote engine.
+
+In Segue's `Sampling`, 0 disables a parameter. vLLM uses 1 for some of them, and has narrower ranges.
+"""
 
 from __future__ import annotations
 
@@ -30,6 +33,10 @@ def clamped_bias(sampling: Sampling, limit: float) -> dict[int, float]:
 
 
 def choice_seed(request: GenerationRequest) -> int:
-    """Return a 63-bit seed, because vLLM's are signed and -1 means none. A sum would make adjacent seeds overlap."""
+    """Derive the seed of one of a request's `n` choices.
+
+    The seed and the choice are hashed, because their sum would give choice 1 of seed 7 the answer of choice 0 of
+    seed 8. The result has 63 bits, because vLLM's seeds are signed and -1 means no seed.
+    """
     digest = hashlib.sha256(struct.pack("<QQ", request.sampling.seed, request.choice_index)).digest()
     return int.from_bytes(digest[:8], "little") >> 1

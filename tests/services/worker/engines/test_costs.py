@@ -19,7 +19,10 @@ def costs() -> StepCosts:
 
 @pytest.mark.parametrize(
     ("measured", "predicted", "tolerance"),
-    [([12, 200, 17, 250, 90, 30], [10, 40, 120, 250], 0.05), ([700, 1_000, 1_500, 2_000],) * 2 + (0.08,)],
+    [
+        ([12, 200, 17, 250, 90, 30], [10, 40, 120, 250], 0.05),
+        ([700, 1_000, 1_500, 2_000], [700, 1_000, 1_500, 2_000], 0.08),
+    ],
     ids=["short", "long"],
 )
 def test_prefill_plus_one_decode_step_predicts_the_first_token(
@@ -41,7 +44,8 @@ def test_prefill_plus_one_decode_step_predicts_the_first_token(
 def test_a_prompt_is_not_charged_for_the_decode_beside_it(costs: StepCosts) -> None:
     costs.record(60.0, decodes=1)
     costs.record(60.0 + 2.0 * 48, decodes=1, prefill_tokens=48, context=2_000)
-    assert costs.backlog_ms(Backlog(1, waiting=[range(480)], prefill_budget=48)) == pytest.approx(10 * (60 + 2.0 * 48))
+    ten_such_steps = Backlog(decoding=1, waiting=[range(480)], prefill_budget=48)
+    assert costs.backlog_ms(ten_such_steps) == pytest.approx(10 * (60 + 2.0 * 48))
 
 
 def test_small_steps_move_the_estimate_less_than_large_ones(costs: StepCosts) -> None:
@@ -107,16 +111,17 @@ def test_an_unmeasured_batch_size_uses_the_next_larger_or_the_largest(costs: Ste
 @pytest.mark.parametrize(
     ("backlog", "expected_ms"),
     [
+        # A prompt token takes 0.1 ms. A decode step takes 5 ms for one sequence, and 9 ms for two.
         (Backlog(), 0),
-        (Backlog(2, step_elapsed_ms=3), 9 - 3),
-        (Backlog(2, step_elapsed_ms=20), 0),
-        (Backlog(0, [range(300)], step_elapsed_ms=10), 30 + 5 - 10),
-        (Backlog(1, [range(300)], step_elapsed_ms=10), 30 + 9 - 10),
-        (Backlog(1, [range(1_000)], step_elapsed_ms=10), 100 + 5 - 10),
-        (Backlog(1, [range(1_600)], step_elapsed_ms=10), 160 + 5 + 2 * 9 - 10),
+        (Backlog(decoding=2, step_elapsed_ms=3), 9 - 3),
+        (Backlog(decoding=2, step_elapsed_ms=20), 0),
+        (Backlog(decoding=0, prefilling=[range(300)], step_elapsed_ms=10), 30 + 5 - 10),
+        (Backlog(decoding=1, prefilling=[range(300)], step_elapsed_ms=10), 30 + 9 - 10),
+        (Backlog(decoding=1, prefilling=[range(1_000)], step_elapsed_ms=10), 100 + 5 - 10),
+        (Backlog(decoding=1, prefilling=[range(1_600)], step_elapsed_ms=10), 160 + 5 + 2 * 9 - 10),
         (Backlog(waiting=[range(300), range(400)]), 70),
-        (Backlog(1, waiting=[range(600)], step_elapsed_ms=1), 60 + 5 + 5 - 1),
-        (Backlog(1, waiting=[range(600)], prefill_budget=100), 60 + 6 * 5),
+        (Backlog(decoding=1, waiting=[range(600)], step_elapsed_ms=1), 60 + 5 + 5 - 1),
+        (Backlog(decoding=1, waiting=[range(600)], prefill_budget=100), 60 + 6 * 5),
     ],
 )
 def test_backlog_time_is_prefill_plus_decode_minus_elapsed(backlog: Backlog, expected_ms: float) -> None:
@@ -144,7 +149,14 @@ def test_cheap_short_prompts_do_not_discount_the_first_step_of_a_long_one(costs:
 
 @pytest.mark.parametrize(
     ("ms_per_token", "decode_ms", "tokens"),
-    [(0, 0, STEP_TOKENS), (0.05, 10, STEP_TOKENS), (2, 10, 95), (2, 60, 70), (2, 400, 200), (50, 60, 48)],
+    [
+        pytest.param(0, 0, STEP_TOKENS, id="nothing is measured"),
+        pytest.param(0.05, 10, STEP_TOKENS, id="a full step is fast enough"),
+        pytest.param(2, 10, (200 - 10) // 2, id="prefill fills the step up to 200 ms"),
+        pytest.param(2, 60, (200 - 60) // 2, id="slower decode leaves less"),
+        pytest.param(2, 400, 400 // 2, id="prefill may always take as long as decode"),
+        pytest.param(50, 60, 48, id="the minimum"),
+    ],
 )
 def test_prefill_beside_decode_is_limited_by_time(
     costs: StepCosts, ms_per_token: float, decode_ms: float, tokens: int

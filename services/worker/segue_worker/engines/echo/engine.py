@@ -1,4 +1,8 @@
-"""The echo engine: real scheduling and paging, with a sleep in place of the forward pass."""
+"""The echo engine: real scheduling and paging, with a sleep in place of the forward pass.
+
+Demos, tests and benchmarks use it to run a cluster without a model. `PagedEngine` supplies admission and the prefix
+cache, and `model.py` the output tokens. This file adds the step loop, `_run`, which runs on the worker's event loop.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +15,7 @@ from pathlib import Path
 
 from segue.continuation.layout import Layout
 from segue.continuation.objects import ObjectView
-from segue.images import find_runs
+from segue.images import TextOnly, find_image_spans
 from segue.protocol.messages import NO_PROMPT_LOGPROBS, AssignmentId, DecodeCost, FinishReason, PrefillCost
 from segue.supervision import spawn
 from segue_worker.engines.base import (
@@ -33,12 +37,21 @@ from segue_worker.read_cost import CostMeter, ReadCost
 from segue_worker.settings import WorkerSettings
 
 _DEFAULT_CONTEXT = 32_768
+_DEFAULT_CACHE_CONTEXTS = 4
+_MIN_DEFAULT_PAGES = 8_192
 _VOCAB_SIZE = 262_144  # Large enough for the token ids of common tokenizers.
 
 
 @dataclass(slots=True)
 class _Lane(LaneView):
-    """A running job. Prefill began at position `start`, and positions below `computed` are done."""
+    """A running job.
+
+    Attributes:
+        output: The tokens that it has yet to generate.
+        start: The position at which its prefill began.
+        computed: The position up to which its tokens count as computed.
+        generated: Number of output tokens so far.
+    """
 
     job: Job
     output: Iterator[int]
@@ -60,22 +73,23 @@ class EchoEngine(PagedEngine):
         model = echo_model(name, max_context, _VOCAB_SIZE, layout)
         folder = Path(settings.model).expanduser()  # Only its tokenizer and chat template are used.
         info = EngineInfo(
-            model,
-            name,
-            layout,
-            settings.page_size,
-            settings.lanes,
-            settings.max_num_batched_tokens,
-            folder if folder.is_dir() else None,
+            model=model,
+            served_model_name=name,
+            layout=layout,
+            page_size=settings.page_size,
+            lanes=settings.lanes,
+            max_num_batched_tokens=settings.max_num_batched_tokens,
+            folder=folder if folder.is_dir() else None,
         )
-        num_pages = num_pages or max(8_192, 4 * max_context // settings.page_size)
+        num_pages = num_pages or max(_MIN_DEFAULT_PAGES, _DEFAULT_CACHE_CONTEXTS * max_context // settings.page_size)
         super().__init__(info, {group.name: num_pages for group in layout.groups})
         self._prefill_ms_per_token = settings.echo_prefill_ms
         self._decode_step_ms = settings.echo_decode_ms
         self._load_meter = CostMeter(ReadCost(latency_ms=0.0, bytes_per_ms=1e9))
-        self._lanes: dict[int, _Lane] = {}
+
+        self._lanes: dict[int, _Lane] = {}  # The running jobs, by lane index.
         self._waiting: deque[Job] = deque()
-        self._aborted: set[AssignmentId] = set()
+        self._aborted: set[AssignmentId] = set()  # Jobs to end before the next step.
         self._admission_order = count()
         self._wakeup = asyncio.Event()
         self._closing = False
@@ -108,8 +122,9 @@ class EchoEngine(PagedEngine):
     def _enqueue(self, job: Job) -> None:
         if job.request.sampling.grammar:
             raise InvalidJobError("the echo engine cannot follow a grammar; use a real model for structured output")
-        if isinstance(self._info.images, str) and find_runs(job.request.tokens):
-            raise InvalidJobError(f"the model is text-only: {self._info.images}")
+        images = self._info.images
+        if isinstance(images, TextOnly) and find_image_spans(job.request.tokens):
+            raise InvalidJobError(f"the model is text-only: {images.reason}")
         if self._closing:
             raise RuntimeError("the worker is shutting down; retry on another worker")
         self._waiting.append(job)
@@ -123,6 +138,7 @@ class EchoEngine(PagedEngine):
         self._wakeup.set()
 
     def _estimate_queue_ms(self, upcoming: Sequence[int], upcoming_steps: Sequence[int] = ()) -> float:
+        """Add the time for all earlier prompts to the time until a lane is free."""
         lanes = self._lanes.values()
         prefill_tokens = sum(lane.pending for lane in lanes if not lane.generated)
         prefill_tokens += sum(job.prefill_tokens for job in self._waiting) + sum(upcoming)
@@ -148,16 +164,20 @@ class EchoEngine(PagedEngine):
                 self._end_aborted_jobs()
             if self._closing:
                 return
-            batch = schedule(self._lanes.values(), [len(job.request.tokens) for job in self._waiting], limits)
-            batch = replace(batch, decodes=tuple(filter(self._has_room, batch.decodes)))
+
+            prompt_lengths = [len(job.request.tokens) for job in self._waiting]
+            batch = schedule(self._lanes.values(), prompt_lengths, limits)
+            batch = replace(batch, decodes=tuple(filter(self._has_capacity, batch.decodes)))
             if not batch.decodes and not batch.prefills:
                 self._wakeup.clear()
                 await self._wakeup.wait()
                 continue
-            self._emit([self._fill_lane(index) for index in batch.refills])
+
+            self._emit([self._fill_lane(index) for index in batch.newly_filled])
             self._emit(await self._step(batch))
 
-    def _has_room(self, index: int) -> bool:
+    def _has_capacity(self, index: int) -> bool:
+        """Return whether a lane's reservation covers its next token. A job that is only now getting the lane does."""
         lane = self._lanes.get(index)
         return lane is None or lane.computed < lane.job.pages.max_end
 
@@ -172,9 +192,15 @@ class EchoEngine(PagedEngine):
     def _fill_lane(self, index: int) -> JobStarted:
         job = self._waiting.popleft()
         start = job.pages.begin().start
-        output = echo_tokens(job.request)
-        pending = len(job.request.tokens) - start
-        self._lanes[index] = _Lane(index, pending, next(self._admission_order), job, output, start, computed=start)
+        self._lanes[index] = _Lane(
+            lane=index,
+            pending=len(job.request.tokens) - start,
+            admission_order=next(self._admission_order),
+            job=job,
+            output=echo_tokens(job.request),
+            start=start,
+            computed=start,
+        )
         return JobStarted(job.assignment, start)
 
     async def _step(self, batch: Batch) -> list[EngineEvent]:
@@ -211,18 +237,23 @@ class EchoEngine(PagedEngine):
         lane.job.pages.computed(lane.computed)
         if lane.pending:
             return [PrefillProgress(assignment, lane.computed)]
+
         events: list[EngineEvent] = []
-        if not lane.generated:
-            events.append(PrefillFinished(assignment, lane.computed - lane.start))
+        is_first_token = not lane.generated
+        if is_first_token:
+            events.append(PrefillFinished(assignment, computed_tokens=lane.computed - lane.start))
         token = next(lane.output)
         lane.pending = 1
         lane.generated += 1
+
         vocab = self._info.model.vocab_size
-        width = request.sampling.logprobs
-        logprobs = (echo_logprobs(token, width - 1, vocab),) if width else ()
-        scored = lane.generated == 1 and request.scores_prompt
-        prompt_logprobs = echo_prompt_logprobs(request, vocab) if scored else NO_PROMPT_LOGPROBS
+        alternatives = request.sampling.logprobs - 1  # The request's number includes the chosen token.
+        logprobs = (echo_logprobs(token, alternatives, vocab),) if request.sampling.logprobs else ()
+        prompt_logprobs = NO_PROMPT_LOGPROBS
+        if is_first_token and request.scores_prompt:
+            prompt_logprobs = echo_prompt_logprobs(request, vocab)
         events.append(TokensGenerated(assignment, (token,), logprobs, prompt_logprobs))
+
         stopped = token in request.stop_token_ids
         if stopped or lane.generated >= request.max_new_tokens:
             del self._lanes[index]

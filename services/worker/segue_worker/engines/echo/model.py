@@ -17,21 +17,28 @@ from segue.token_ids import TokenIds
 from segue_worker.engines.base import catalog_groups
 
 WINDOW = 512
-LAYOUT = Layout.from_layers([LayerSpec(0, None, 1, 64, "float32"), LayerSpec(1, WINDOW, 1, 64, "float32")])
+LAYOUT = Layout.from_layers(
+    [
+        LayerSpec(index=0, window=None, kv_heads=1, head_dim=64, dtype="float32"),
+        LayerSpec(index=1, window=WINDOW, kv_heads=1, head_dim=64, dtype="float32"),
+    ]
+)
 """One full-attention layer and one sliding-window layer, so that both kinds of paging are exercised."""
 
 
 def echo_model(name: str, max_context: int, vocab_size: int, layout: Layout = LAYOUT) -> Model:
     """Describe an echo model for the catalog. Its fingerprint depends only on the name, vocabulary size and layout."""
-    weights = derive("weights", "echo", name, vocab_size).hex()
-    variant = NumericVariant("cpu", "float32", "none", "echo", "none", 1)
+    weights_hash = derive("weights", "echo", name, vocab_size).hex()
+    variant = NumericVariant(
+        device="cpu", dtype="float32", quant="none", attention="echo", head_product="none", revision=1
+    )
     return Model(
-        fingerprint(weights, {"family": "echo"}, layout, variant),
-        catalog_groups(layout),
-        CHUNK_TOKENS,
-        weights,
-        variant.text,
-        max_context,
+        fingerprint=fingerprint(weights_hash, {"family": "echo"}, layout, variant),
+        groups=catalog_groups(layout),
+        chunk_tokens=CHUNK_TOKENS,
+        weights_hash=weights_hash,
+        variant=variant.text,
+        max_context=max_context,
         vocab_size=vocab_size,
     )
 
@@ -41,11 +48,19 @@ def echo_tokens(request: GenerationRequest) -> Iterator[int]:
 
     The output cycles through the prompt, skipping stop tokens. With a temperature above 0, the seed shifts the start.
     Nothing else matters, so a stream that resumes on another worker continues identically.
+
+    >>> prompt = TokenIds((5, 6, 7))
+    >>> output = echo_tokens(GenerationRequest("id", "echo", prompt, output_start=3, max_new_tokens=4))
+    >>> [next(output) for _ in range(4)]
+    [5, 6, 7, 5]
     """
     prompt = np.frombuffer(TokenIds(request.tokens).data, np.uint32)[: request.output_start]
-    cycle = prompt[np.isin(prompt, request.stop_token_ids, invert=True, kind="sort")].data or [0]
+    is_repeated = np.isin(prompt, request.stop_token_ids, invert=True, kind="sort")
+    cycle = prompt[is_repeated].data or [0]  # A prompt of only stop tokens yields zeros.
+
+    earlier_output = len(request.tokens) - request.output_start
     offset = request.sampling.seed if request.sampling.temperature > 0 else 0
-    return (cycle[index % len(cycle)] for index in count(len(request.tokens) - request.output_start + offset))
+    return (cycle[index % len(cycle)] for index in count(earlier_output + offset))
 
 
 def echo_logprobs(token: int, alternatives: int, vocab_size: int) -> TokenLogprobs:

@@ -1,5 +1,12 @@
 """Copy KV cache between the device's pages and stored objects in host memory, beside the step loop.
 
+`NativeEngine` calls `PageCopier.capture` for checkpoints and `PageCopier.load` for restores. A stored object holds one
+layer group's tokens contiguously, whereas the KV cache has them scattered over pages. Both have the same tensors, a key
+and a value tensor for each layer, so one indexed copy moves them all. With pages 7 and 2:
+
+    KV cache   [tensors, pages, page_size, ...]    | . | . | B | . | . | . | . | A | . |
+    object     [tensors, tokens, bytes per token]  | A | B |
+
 Copies run on other threads during forward passes. That is safe because a page has one writer at a time and computed
 tokens never change. An object takes a few calls that release the GIL, however many layers it has.
 
@@ -18,6 +25,7 @@ import weakref
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from typing import NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -43,11 +51,15 @@ _MAX_LOAD_THREADS = 8  # More would only compete with decode for memory bandwidt
 _HostTokens = npt.NDArray[np.uint8]
 """A layer group's contiguous `[tensors, tokens, bytes per token]` in host memory, as in a stored object."""
 _Blocks = npt.NDArray[np.int64]
-"""The positions, in token order, of equal runs of tokens in each tensor of the KV cache, in units of one run."""
+"""The indices of the blocks to copy, in token order. A block is a page, or an equal part of a page (see `_blocks`)."""
 
 
 class PageCopier:
-    """Copies objects to and from one KV cache, and owns the threads of loads. `meter` measures the cost of a load."""
+    """Copies objects to and from one KV cache. Loads run on its own threads, and captures on the caller's.
+
+    Attributes:
+        meter: The measured latency and bandwidth of loads.
+    """
 
     def __init__(self, kv: KVCache) -> None:
         self.meter = CostMeter(_INITIAL_COST)
@@ -56,7 +68,8 @@ class PageCopier:
         self._writer: _CpuLink | CudaLink
         if kv.device.type == "cuda":
             torch.cuda.synchronize(kv.device)  # Other streams must not overtake the zeroing of the cache.
-            self._reader, self._writer = (CudaLink(kv, CUDA_SCRATCH_BYTES // 2) for _ in range(2))
+            self._reader = CudaLink(kv, CUDA_SCRATCH_BYTES // 2)
+            self._writer = CudaLink(kv, CUDA_SCRATCH_BYTES // 2)
         else:
             self._reader = self._writer = _CpuLink(kv)
         self._executor = ThreadPoolExecutor(
@@ -103,11 +116,13 @@ class PageCopier:
     def _probe(self) -> None:
         group = self._kv.layout.groups[0]
         page_size = self._kv.page_size
-        most = min(CHUNK_TOKENS // page_size, math.ceil(_PROBE_BYTES / group.stored_bytes(page_size)))
-        memory = mmap.mmap(-1, group.stored_bytes(most * page_size), flags=mmap.MAP_PRIVATE)
+        max_pages = min(CHUNK_TOKENS // page_size, math.ceil(_PROBE_BYTES / group.stored_bytes(page_size)))
+        memory = mmap.mmap(-1, group.stored_bytes(max_pages * page_size), flags=mmap.MAP_PRIVATE)
         if self._kv.device.type == "cuda":
             pin_host_memory(memory, self._kv.device)
-        for pages in (1, 1, most):
+
+        # Small copies show the latency, and a large copy shows the bandwidth.
+        for pages in (1, 1, max_pages):
             shape = (2 * len(group.layers), pages * page_size, group.tensor_bytes_per_token)
             zeros = np.frombuffer(memory, np.uint8, math.prod(shape)).reshape(shape)
             zeros.fill(0)
@@ -120,15 +135,20 @@ class PageCopier:
         self._executor.shutdown(cancel_futures=True)
 
     def _blocks(self, part: GroupPages) -> _Blocks:
-        """Describe a range as blocks, which are whole pages unless it ends inside one."""
+        """Describe a range as blocks of equal size, which one indexed copy can move.
+
+        Blocks are whole pages, unless the range ends inside a page. For example, 48 tokens on pages 7 and 2, of 32
+        tokens each, become the blocks 14, 15 and 4, of 16 tokens each.
+        """
         page_size = self._kv.page_size
         tokens = part.end - part.start
         if part.start % page_size:
             raise ValueError(f"range [{part.start}, {part.end}) does not fit pages of {page_size} tokens")
         self._kv.check_range(part.group, part.pages, tokens)
+
         block_tokens = math.gcd(page_size, tokens)
-        per_page = page_size // block_tokens
-        blocks = np.array(part.pages, np.int64)[:, None] * per_page + np.arange(per_page)
+        blocks_per_page = page_size // block_tokens
+        blocks = np.array(part.pages, np.int64)[:, None] * blocks_per_page + np.arange(blocks_per_page)
         return blocks.reshape(-1)[: tokens // block_tokens]
 
 
@@ -143,15 +163,37 @@ class _CpuLink:
         self._arrays = {name: tensors.view(torch.uint8).numpy() for name, tensors in kv.groups.items()}
 
     def read(self, group: str, blocks: _Blocks, host: _HostTokens) -> None:
-        target = host.reshape(len(host), len(blocks), -1)
+        """Gather blocks from the KV cache into all of `host`."""
+        num_tensors = len(host)
+        target = host.reshape(num_tensors, len(blocks), -1)
+        block_bytes = target.shape[2]
+        cache = self._arrays[group].reshape(num_tensors, -1, block_bytes)
         # The ids are already checked, and the default mode would copy through a temporary array.
-        self._arrays[group].reshape(len(host), -1, target.shape[2]).take(blocks, axis=1, out=target, mode="clip")
+        cache.take(blocks, axis=1, out=target, mode="clip")
 
     def write(self, group: str, blocks: _Blocks, host: _HostTokens, tokens: slice) -> None:
-        source = host[:, tokens].reshape(len(host), len(blocks), -1)
-        rows = self._arrays[group].reshape(-1, source.shape[2])
+        """Scatter the `tokens` of `host` into blocks of the KV cache."""
+        num_tensors = len(host)
+        source = host[:, tokens].reshape(num_tensors, len(blocks), -1)
+        block_bytes = source.shape[2]
         # One index for all tensors reads the source in order, which is a quarter faster than indexing the second axis.
-        rows[np.arange(0, len(rows), len(rows) // len(host))[:, None] + blocks] = source
+        all_blocks = self._arrays[group].reshape(-1, block_bytes)
+        tensor_starts = np.arange(0, len(all_blocks), len(all_blocks) // num_tensors)
+        all_blocks[tensor_starts[:, None] + blocks] = source
+
+
+class _Piece(NamedTuple):
+    """Consecutive tensors of a layer group that fit the scratch buffer together, in the three places of a copy.
+
+    Attributes:
+        cache: `[tensors, pages, page_size, kv_heads, head_dim]` on the GPU, in the model's dtype.
+        scratch: uint8 `[tensors, tokens, bytes per token]` on the GPU.
+        pinned: The same shape and dtype in host memory.
+    """
+
+    cache: Tensor
+    scratch: Tensor
+    pinned: Tensor
 
 
 class CudaLink:
@@ -166,31 +208,38 @@ class CudaLink:
         self._index = torch.empty(CHUNK_TOKENS, dtype=torch.int64, device=kv.device)
 
     def read(self, group: str, blocks: _Blocks, host: _HostTokens) -> None:
+        """Gather blocks from the KV cache into the scratch buffer, and download them into all of `host`."""
         with self._copying(blocks) as index:
-            for tensors, scratch, pinned in self._pieces(group, host):
-                gathered = scratch.view(tensors.dtype).view(len(tensors), len(blocks), -1)
-                torch.index_select(tensors.view(len(tensors), -1, gathered.shape[2]), 1, index, out=gathered)
+            for cache, scratch, pinned in self._pieces(group, host):
+                gathered = scratch.view(cache.dtype).view(len(cache), len(blocks), -1)
+                block_elements = gathered.shape[2]
+                torch.index_select(cache.view(len(cache), -1, block_elements), 1, index, out=gathered)
                 pinned.copy_(scratch, non_blocking=True)
 
     def write(self, group: str, blocks: _Blocks, host: _HostTokens, tokens: slice) -> None:
+        """Upload `host` into the scratch buffer, and scatter its `tokens` into blocks of the KV cache."""
         with self._copying(blocks) as index:
-            for tensors, scratch, pinned in self._pieces(group, host):
+            for cache, scratch, pinned in self._pieces(group, host):
                 # All tokens are uploaded, because PyTorch would copy a strided source on the host first.
                 scratch.copy_(pinned, non_blocking=True)
-                source = scratch.view(tensors.dtype)[:, tokens].view(len(tensors), len(blocks), -1)
-                tensors.view(len(tensors), -1, source.shape[2]).index_copy_(1, index, source)
+                source = scratch.view(cache.dtype)[:, tokens].view(len(cache), len(blocks), -1)
+                block_elements = source.shape[2]
+                cache.view(len(cache), -1, block_elements).index_copy_(1, index, source)
 
-    def _pieces(self, group: str, host: _HostTokens) -> Iterator[tuple[Tensor, Tensor, Tensor]]:
-        """Yield as many tensors at a time as fit the scratch buffer: in the KV cache, in that buffer, and in `host`."""
+    def _pieces(self, group: str, host: _HostTokens) -> Iterator[_Piece]:
+        """Split a copy into pieces of as many tensors as fit the scratch buffer."""
         count = len(self._scratch) // host[0].nbytes
         for first in range(0, len(host), count):
             pinned = torch.from_numpy(host[first : first + count])
             scratch = self._scratch[: pinned.nbytes].view(pinned.shape)
-            yield self._kv.groups[group][first : first + count], scratch, pinned
+            yield _Piece(self._kv.groups[group][first : first + count], scratch, pinned)
 
     @contextmanager
     def _copying(self, blocks: _Blocks) -> Iterator[Tensor]:
-        """Queue the block's work on the stream and wait for it. Even after an error, no copy outlives its buffers."""
+        """Switch to this link's stream, and yield `blocks` as an int64 tensor on the GPU.
+
+        On exit this waits for the stream, even after an error, so that no copy outlives its buffers.
+        """
         with self._lock:
             try:
                 with torch.cuda.stream(self._stream):

@@ -1,4 +1,4 @@
-"""Choose the device, size the KV cache for it, and explain CUDA failures at startup."""
+"""Choose the device, size the KV cache for it, and explain CUDA failures. `factory` uses these at startup."""
 
 from __future__ import annotations
 
@@ -19,7 +19,8 @@ CPU_KV_BYTES = 1 << 30
 
 _DRIVER_REMEDY = "check the NVIDIA driver and the PyTorch build, or use --device cpu"
 _MEMORY_REMEDY = "free GPU memory, run fewer workers or a smaller model, or use --device cpu"
-# Activations are not profiled. The rest is a margin for them and for the CUDA context.
+# The KV cache's part of the GPU memory that is left after the weights. Unlike in vLLM, activations are not profiled, so
+# the other part is a margin for them and for the CUDA context.
 _KV_FRACTION = 0.8
 
 
@@ -60,14 +61,15 @@ def choose_kv_cache_bytes(settings: WorkerSettings, device: torch.device) -> int
     free, total = torch.cuda.mem_get_info(device)
     # The share is taken from total memory, so that it does not depend on which worker starts first.
     share = total * settings.gpu_memory_utilization
-    weights = torch.cuda.memory_reserved(device)
-    if weights >= share:
+    weight_bytes = torch.cuda.memory_reserved(device)
+    if weight_bytes >= share:
         raise StartError(
-            f"the weights take {weights / 2**30:.1f} GiB, but this worker's share of {device} is "
+            f"the weights take {weight_bytes / 2**30:.1f} GiB, but this worker's share of {device} is "
             f"{share / 2**30:.1f} GiB (gpu_memory_utilization={settings.gpu_memory_utilization:.2f})",
             remedy="raise that setting, run fewer workers or a smaller model, or use --device cpu",
         )
-    return int((min(share - weights, free) - CUDA_SCRATCH_BYTES) * _KV_FRACTION)
+    available = min(share - weight_bytes, free) - CUDA_SCRATCH_BYTES
+    return int(available * _KV_FRACTION)
 
 
 @contextmanager

@@ -1,4 +1,9 @@
-"""The native engine: connects the page pool to the PyTorch step loop and the KV cache tensors."""
+"""The native engine: connects the page pool to the PyTorch step loop and the KV cache tensors.
+
+The base class `PagedEngine` implements admission, the prefix cache and most of the interface in `engines/base.py`. This
+class forwards its hooks to `DeviceLoop`, which runs the model on its own thread, and to `PageCopier`, which copies KV
+cache between the device and host memory. It also runs the warm-up. `factory.py` builds it.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +42,7 @@ class NativeEngine(PagedEngine):
         kv: The KV cache tensors, on the same device.
         threads: PyTorch compute threads on a CPU; 0 keeps the default.
         max_jobs: Maximum running and queued jobs.
-        tokenizer: The model's tokens. Without them, requests with a grammar are invalid.
+        tokenizer: The model's tokenizer, for llguidance. Without it, requests with a grammar are invalid.
     """
 
     def __init__(
@@ -128,6 +133,7 @@ class NativeEngine(PagedEngine):
         self.loop.finish_warm_up()
 
     async def _run_dummy_batch(self, size: int, prompt_tokens: int) -> None:
+        """Run `size` dummy requests to their end. The step loop measures its steps as usual."""
         ended: asyncio.Queue[JobEnded] = asyncio.Queue(size)
 
         def collect(events: Sequence[EngineEvent]) -> None:
@@ -141,16 +147,21 @@ class NativeEngine(PagedEngine):
         # A failed warm-up aborts startup. The sink then stays diverted, so the worker never sees a dummy job.
         worker_sink = self._sink
         self._sink = collect
+
         assignments = [AssignmentId(f"warm-up {index}", 1) for index in range(size)]
-        prompt = (0,) * prompt_tokens
         for assignment in assignments:
-            salt = secrets.token_hex(32)  # Separate tenants cannot share a prefix.
-            self.reserve(
-                assignment,
-                GenerationRequest("warm-up", "", TokenIds(prompt), prompt_tokens, WARMUP_NEW_TOKENS, tenant_salt=salt),
+            request = GenerationRequest(
+                request_id="warm-up",
+                model="",
+                tokens=TokenIds((0,) * prompt_tokens),
+                output_start=prompt_tokens,
+                max_new_tokens=WARMUP_NEW_TOKENS,
+                tenant_salt=secrets.token_hex(32),  # Separate tenants cannot share a prefix.
             )
+            self.reserve(assignment, request)
         for assignment in assignments:
             self.submit(assignment)
+
         for _ in assignments:
             error = (await ended.get()).error
             if error:

@@ -1,4 +1,7 @@
-"""Build a native engine from the worker's settings: load the model, then size and allocate its KV cache."""
+"""Build a native engine from the worker's settings: load the model, then size and allocate its KV cache.
+
+The worker's `server.py` calls `load_native_engine` once at startup.
+"""
 
 from __future__ import annotations
 
@@ -41,12 +44,15 @@ async def load_native_engine(settings: WorkerSettings) -> NativeEngine:
         StartError: If the model cannot be loaded or its KV cache does not fit.
     """
     # PyTorch's default is the machine's physical cores, whatever the container's CPU limit is.
-    if not settings.threads and (cores := machine.usable_cores()) < torch.get_num_threads():
+    cores = machine.usable_cores()
+    if not settings.threads and cores < torch.get_num_threads():
         settings = settings.model_copy(update={"threads": cores})
     if settings.threads:
         torch.set_num_threads(settings.threads)  # Threads that start later inherit this.
-    # A thread that has used PyTorch keeps its own OpenMP threads until it exits. With more of those than cores, OpenMP
-    # sleeps between operators instead of spinning, which slows decode by about a tenth. The loader must exit.
+
+    # A thread that has used PyTorch keeps its own OpenMP threads until it exits. With more OpenMP threads than cores,
+    # they sleep between operators instead of spinning, which slows decode by about a tenth. So loading gets a thread
+    # that exits afterwards.
     loader = ThreadPoolExecutor(1, thread_name_prefix="load")
     try:
         device = await asyncio.wrap_future(loader.submit(choose_device, settings.device))
@@ -67,16 +73,22 @@ def build_native_engine(settings: WorkerSettings, folder: Path, model: LoadedMod
     with explain_cuda_errors(model.device):
         context = _max_context(settings, model, kv)
         name = settings.model_name
-        numerics = {"device": str(model.device), "quantization": model.identity.variant.quant}
-        log.info("model loaded", model=name, **numerics, context=context, kv_cache_bytes=kv.bytes)
+        log.info(
+            "model loaded",
+            model=name,
+            device=str(model.device),
+            quantization=model.identity.variant.quant,
+            context=context,
+            kv_cache_bytes=kv.bytes,
+        )
         info = EngineInfo(
-            _catalog_model(model, folder, context),
-            name,
-            kv.layout,
-            settings.page_size,
-            settings.lanes,
-            settings.max_num_batched_tokens,
-            folder,
+            model=_catalog_model(model, folder, context),
+            served_model_name=name,
+            layout=kv.layout,
+            page_size=settings.page_size,
+            lanes=settings.lanes,
+            max_num_batched_tokens=settings.max_num_batched_tokens,
+            folder=folder,
         )
         max_jobs = settings.max_requests + settings.lanes
         tokenizer = load_grammar_tokenizer(folder, model.descriptor.eos, settings.tokenizer)
@@ -110,14 +122,15 @@ def _count_pages(settings: WorkerSettings, model: LoadedModel) -> dict[str, int]
 
 def _max_context(settings: WorkerSettings, model: LoadedModel, kv: KVCache) -> int:
     """Limit the context to what the KV cache can hold, so that routers reject longer requests at once."""
-    sizes = PageSizes(kv.page_size, CHUNK_TOKENS, settings.max_num_batched_tokens)
-    # A sliding window recycles its pages only if there are enough of them.
-    limiting_pages = [
-        kv.pages[group.name]
-        for group in kv.layout.groups
-        if group.window is None or kv.pages[group.name] < sizes.peak_window_pages(group.window)
-    ]
+    sizes = PageSizes(page=kv.page_size, chunk=CHUNK_TOKENS, step=settings.max_num_batched_tokens)
+    limiting_pages = []
+    for group in kv.layout.groups:
+        pages = kv.pages[group.name]
+        # A sliding-window group that has pages for its peak use recycles them, and so fits a sequence of any length.
+        if group.window is None or pages < sizes.peak_window_pages(group.window):
+            limiting_pages.append(pages)
     capacity_tokens = min(limiting_pages or kv.pages.values()) * kv.page_size
+
     model_limit = model.descriptor.max_context
     return min(settings.max_context or model_limit, model_limit, capacity_tokens)
 
@@ -125,11 +138,11 @@ def _max_context(settings: WorkerSettings, model: LoadedModel, kv: KVCache) -> i
 def _catalog_model(model: LoadedModel, folder: Path, max_context: int) -> Model:
     identity = model.identity
     return Model(
-        identity.fingerprint,
-        catalog_groups(identity.layout),
-        CHUNK_TOKENS,
-        weights_hash(identity.weights, folder),
-        identity.variant.text,
-        max_context,
-        model.descriptor.vocab,
+        fingerprint=identity.fingerprint,
+        groups=catalog_groups(identity.layout),
+        chunk_tokens=CHUNK_TOKENS,
+        weights_hash=weights_hash(identity.weights, folder),
+        variant=identity.variant.text,
+        max_context=max_context,
+        vocab_size=model.descriptor.vocab,
     )

@@ -2,5 +2,5 @@
 
 `engine.PagedEngine` implements the engine interface on the pool and hands each `job.Job` to its subclass's step loop.
 `scheduler` chooses each step's batch, `coalescing` delays jobs whose prefix another job is already computing, and
-`reload_cost` prices prefixes for eviction. Nothing here imports PyTorch.
+`reload_cost` estimates what evicting a prefix would cost. Nothing here imports PyTorch.
 """

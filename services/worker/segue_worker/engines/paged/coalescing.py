@@ -1,12 +1,18 @@
 """Prefill coalescing: compute a prefix once when several concurrent requests share it.
 
-The earliest request, the *leader*, computes the prefix. Its *followers* wait here, then start from the cached pages.
-Waiting costs them nothing, because the scheduler would serve the leader's prefill first anyway. If the leader ends
-early, the first follower becomes the new leader.
+`PagedEngine` passes every submitted job through here on its way to the step loop. Suppose that three requests with the
+same new system prompt arrive together:
 
-A leader that restores the prefix depends on storage, which may be slow. Followers wait for such a leader only as long
-as computing the prefix would take. A request that waits for its turn is no leader: its followers could fill every lane,
-and its turn would never come.
+    A   | system prompt | question A |      The leader. It starts at once.
+    B     (waits)       | question B |      The followers. They start from the cached pages when A has computed
+    C     (waits)       | question C |      the system prompt.
+
+Waiting costs the followers nothing, because the scheduler would serve the leader's prefill first anyway. If the leader
+ends early, the first follower becomes the new leader. Whether a request can be a leader depends on its state:
+
+- Submitted: yes, and its followers wait without a limit.
+- Restoring the prefix: yes, but storage may be slow. Its followers wait at most as long as a prefill would take.
+- Waiting in the worker's queue for a lane: no. Its followers could fill every lane, and it would never start.
 """
 
 from __future__ import annotations
@@ -23,6 +29,8 @@ from segue_worker.paging.pool import PagePool
 
 @dataclass(slots=True)
 class _Follower:
+    """A job that waits for `prefix`. Once `timer` has fired, it no longer waits for a leader that is restoring."""
+
     job: Job
     prefix: PendingPrefix
     timer: asyncio.TimerHandle
@@ -67,10 +75,11 @@ class PrefillCoalescer:
 
     def submit(self, job: Job) -> None:
         """Start the job now, or hold it if an earlier request is producing a prefix that it can reuse."""
-        prefix = self._pool.pending_prefix(job.assignment, ignore=self._unsubmitted - self._restoring)
+        prefix = self._pool.pending_prefix(job.assignment, ignore=self._ineligible_leaders(timed_out=False))
         if prefix is None:
             self._start_job(job)
             return
+
         timeout_s = self._estimate_ms([prefix.end - job.cached_tokens]) / 1e3
         timer = asyncio.get_running_loop().call_later(timeout_s, self._on_timeout, job.assignment)
         self._followers[job.assignment] = _Follower(job, prefix, timer)
@@ -93,13 +102,18 @@ class PrefillCoalescer:
         self._followers[assignment].timed_out = True
         self._recheck(assignment)
 
+    def _ineligible_leaders(self, *, timed_out: bool) -> Set[AssignmentId]:
+        """Return the requests that a follower must not wait for."""
+        return self._unsubmitted if timed_out else self._unsubmitted - self._restoring
+
     def _recheck(self, assignment: AssignmentId) -> None:
+        """Start a follower, unless it still has a leader to wait for."""
         follower = self._followers[assignment]
-        ignore = self._unsubmitted if follower.timed_out else self._unsubmitted - self._restoring
-        prefix = self._pool.pending_prefix(assignment, ignore)
+        prefix = self._pool.pending_prefix(assignment, self._ineligible_leaders(timed_out=follower.timed_out))
         if prefix is not None:
             follower.prefix = prefix
             return
+
         self.remove(assignment)
         job = follower.job
         # A follower that gave up on a slow restore computes the prefix itself, and queue estimates must show that.

@@ -1,4 +1,17 @@
-"""The engine interface implemented on a page pool: token ranges are translated to page ids here."""
+"""The base class of the native and echo engines: the interface of `engines/base.py`, implemented on a page pool.
+
+The worker speaks in tokens and token ranges. `PagePool` (in `segue_worker.paging`) allocates page ids and keeps the
+prefix cache, but holds no tensors. A subclass has the tensors and the step loop. This class connects the three:
+
+    reserve   ->  the pool sets pages aside
+    load      ->  the subclass copies stored chunks into those pages
+    submit    ->  `PrefillCoalescer` holds the job while another computes its prefix  ->  the subclass's step loop
+    events    <-  the pool adds the chunks that each step has completed               <-  the subclass's step loop
+    capture   ->  the pool pins a chunk's pages while the subclass copies them out
+    release   ->  the pages stay in the pool's prefix cache
+
+Everything runs on the event loop, except `capture` and `_emit`.
+"""
 
 from __future__ import annotations
 
@@ -59,8 +72,8 @@ from segue_worker.paging.tables import ChunkPages, GroupPages
 
 log = get_logger(__name__)
 
-_UNMEASURED_MS_PER_TOKEN = 1.0
-_CAPTURE_LOCKS = 64
+_UNMEASURED_MS_PER_TOKEN = 1.0  # The assumed prefill cost until the engine has measured it.
+_CAPTURE_LOCKS = 64  # Sequences are spread over this many locks by their ids.
 
 
 class PagedEngine(Engine):
@@ -85,16 +98,20 @@ class PagedEngine(Engine):
         self._capture_locks: list[AbstractContextManager[object]] = [
             threading.Lock() if has_window else nullcontext() for _ in range(_CAPTURE_LOCKS)
         ]
-        self._copies: set[PendingCall] = set()  # Capturing threads also add to this.
+        self._copies: set[PendingCall] = set()  # The loads and captures under way, for the watchdog.
+
         self._reload_cost = ReloadCost(info.layout)
         self.pool = PagePool(
             [GroupSpec(group.name, group.window or 0, num_pages[group.name]) for group in info.layout.groups],
-            PageSizes(info.page_size, CHUNK_TOKENS, info.max_num_batched_tokens),
+            PageSizes(page=info.page_size, chunk=CHUNK_TOKENS, step=info.max_num_batched_tokens),
             self._reload_cost,
         )
+
+        # Every assignment, from `reserve` to `release`.
         self._jobs: dict[AssignmentId, Job] = {}
         # For each assignment that is not submitted yet: the prompt tokens that it is expected to prefill.
         self._unsubmitted: dict[AssignmentId, int] = {}
+        # The unsubmitted assignments that have chunks to restore.
         self._restoring: set[AssignmentId] = set()
         # For each planned restore: the destination pages, by chunk hash.
         self._load_targets: dict[AssignmentId, dict[str, ChunkPages]] = {}
@@ -126,11 +143,11 @@ class PagedEngine(Engine):
 
     @abstractmethod
     def _estimate_queue_ms(self, upcoming: Sequence[int], upcoming_steps: Sequence[int] = ()) -> float:
-        """Predict a new job's wait.
+        """Predict a new job's wait in milliseconds, behind the step loop's jobs and the upcoming jobs.
 
         Args:
-            upcoming: The prefill lengths of admitted jobs that are not enqueued yet.
-            upcoming_steps: Their maximum output tokens.
+            upcoming: The prefill lengths of admitted jobs that the step loop does not have yet.
+            upcoming_steps: Their predicted output tokens, each of which takes a decode step.
         """
 
     @abstractmethod
@@ -177,10 +194,10 @@ class PagedEngine(Engine):
         allocation = AllocationRequest(
             namespace,
             request.tokens,
-            request.max_new_tokens if output_tokens is None else output_tokens,
-            min_cached_tokens,
-            tuple(chain),
-            request.scores_prompt,
+            max_new_tokens=request.max_new_tokens if output_tokens is None else output_tokens,
+            min_cached_tokens=min_cached_tokens,
+            chain=tuple(chain),
+            recompute=request.scores_prompt,
         )
         try:
             reserved = self.pool.reserve(assignment, allocation, time.monotonic())
@@ -189,13 +206,15 @@ class PagedEngine(Engine):
         except ReservationError as error:
             raise AdmissionError(DeclineReason.INSUFFICIENT_PAGES, str(error)) from error
         self._jobs[assignment] = Job(assignment, request, self.pool.job_pages(assignment), reserved.cached_tokens)
+
+        # Queue estimates count only the tokens that no restore and no earlier request is expected to supply.
         if reserved.chunks_to_restore:
             self._restoring.add(assignment)
-            expected = reserved.chunks_to_restore[-1].chunk.end
+            expected_cached_tokens = reserved.chunks_to_restore[-1].chunk.end
         else:
             shared = self.pool.pending_prefix(assignment)
-            expected = shared.end if shared else reserved.cached_tokens
-        self._unsubmitted[assignment] = len(request.tokens) - expected
+            expected_cached_tokens = shared.end if shared else reserved.cached_tokens
+        self._unsubmitted[assignment] = len(request.tokens) - expected_cached_tokens
         return Reservation(reserved.cached_tokens, reserved.chunks_to_restore, reserved.chunk_hashes)
 
     def grow(self, assignment: AssignmentId, output_tokens: int) -> None:
@@ -313,12 +332,17 @@ class PagedEngine(Engine):
     # --- Observation ---
 
     def queue_ms(self) -> float:
-        steps = [self._jobs[key].request.predicted_tokens() for key in (*self._coalescer, *self._unsubmitted)]
-        return self._estimate_queue_ms([*self._coalescer.prefill_tokens(), *self._unsubmitted.values()], steps)
+        assignments = (*self._coalescer, *self._unsubmitted)
+        prefill_tokens = [*self._coalescer.prefill_tokens(), *self._unsubmitted.values()]
+        output_tokens = [self._jobs[assignment].request.predicted_tokens() for assignment in assignments]
+        return self._estimate_queue_ms(prefill_tokens, output_tokens)
 
     def stats(self) -> EngineStats:
         return EngineStats(
-            self.pool.pages(), self.pool.evicted_pages(), len(self._coalescer), prefilled_tokens=self._prefilled_tokens
+            pages=self.pool.pages(),
+            evicted_pages=self.pool.evicted_pages(),
+            coalesced_jobs=len(self._coalescer),
+            prefilled_tokens=self._prefilled_tokens,
         )
 
     def pending_calls(self) -> Collection[PendingCall]:
@@ -326,7 +350,9 @@ class PagedEngine(Engine):
 
     @contextmanager
     def _copying(self, task: str) -> Iterator[None]:
-        self._copies.add(call := PendingCall(task))
+        """List a copy in `pending_calls` while it runs. Safe to use on any thread."""
+        call = PendingCall(task)
+        self._copies.add(call)
         try:
             yield
         finally:

@@ -1,4 +1,4 @@
-"""The unit of work of a step loop: a request together with its page tables."""
+"""A job: a request together with its page tables, as `PagedEngine` hands it to the native or echo step loop."""
 
 from __future__ import annotations
 
@@ -15,6 +15,8 @@ class JobPages(Protocol):
 
     Full-attention groups are mapped as soon as they are reserved. Sliding-window groups are mapped step by step,
     reusing the pages that have left the window.
+
+    The loop calls `begin` once. It then calls `prepare` before each of the job's steps, and `computed` after it.
     """
 
     @property
@@ -24,15 +26,15 @@ class JobPages(Protocol):
 
     @property
     def max_end(self) -> int:
-        """The most tokens that the reservation lets the job compute. It can grow at any time."""
+        """The position up to which the reservation lets the job compute. It can grow at any time."""
         ...
 
     def begin(self) -> JobStart:
-        """Return the position where prefill starts and the pages to copy first. Called when the job gets a lane."""
+        """Return the position where prefill starts, and the copy-on-write copies to make before that."""
         ...
 
     def prepare(self, end: int) -> Sequence[str]:
-        """Map the pages for a step that computes up to position `end`, and return the windows whose tables changed."""
+        """Map the pages for a step up to position `end`, and return the names of the groups whose tables changed."""
         ...
 
     def computed(self, end: int) -> None:

@@ -34,10 +34,13 @@ class ReloadCost:
         sources = [cost for cost in self._tiers if cost.tier in _RELIABLE_TIERS]
         if not durable_tokens or not sources:
             return recompute_ms
+
+        # Restore the stored part from the faster tier, copy it to the device, and prefill the rest.
         size = self._layout.restore_bytes(durable_tokens)
         fetch_ms = min(_transfer_ms(cost, size) for cost in sources)
         load_ms = sum(_transfer_ms(cost, size) for cost in self._tiers if cost.tier is Tier.GPU)
-        return min(recompute_ms, fetch_ms + load_ms + (tokens - durable_tokens) * ms_per_token)
+        rest_ms = (tokens - durable_tokens) * ms_per_token
+        return min(recompute_ms, fetch_ms + load_ms + rest_ms)
 
 
 def _transfer_ms(cost: TierCost, size: int) -> float:

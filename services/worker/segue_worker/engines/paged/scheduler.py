@@ -1,11 +1,21 @@
 """The continuous batching policy: which jobs run in the next step, and with how many tokens.
 
-A *lane* is a slot in the batch, which a job keeps until it ends. Each step follows these rules:
+The step loops of the native and echo engines call `schedule` before each step. A lane is a slot in the batch, which a
+job keeps until it ends. The rules are:
 
 1. Waiting jobs take the free lanes in order of submission, which the worker has already made fair.
 2. Every decoding job gets one token.
 3. Prefilling jobs use the rest of the token budget in order of admission, so a long prompt spans several steps.
    While other jobs decode, the engine may lower that budget to keep their tokens flowing.
+
+With three lanes and 100 tokens per step, one job decoding, one with 60 prompt tokens left, and two jobs waiting:
+
+    >>> running = [LaneView(lane=0, pending=1, admission_order=0), LaneView(lane=2, pending=60, admission_order=1)]
+    >>> batch = schedule(running, waiting=[500, 20], limits=BatchLimits(lanes=3, tokens=100))
+    >>> batch.newly_filled, batch.decodes
+    ((1,), (0,))
+    >>> batch.prefills
+    (Prefill(lane=2, tokens=60), Prefill(lane=1, tokens=39))
 
 The budget exceeds the number of lanes, so decode is never skipped and the oldest prompt always advances. This follows
 Orca (Yu et al., OSDI 2022) and the chunked prefill of Sarathi-Serve (Agrawal et al., OSDI 2024).
@@ -13,9 +23,10 @@ Orca (Yu et al., OSDI 2022) and the chunked prefill of Sarathi-Serve (Agrawal et
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Container, Sequence
 from dataclasses import dataclass
 from heapq import heapify, heapreplace
+from typing import NamedTuple
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,11 +46,24 @@ class BatchLimits:
 
 @dataclass(slots=True)
 class LaneView:
-    """An occupied lane. Its job must compute `pending` tokens before it can sample; 1 means that it is decoding."""
+    """An occupied lane, as the scheduler sees it.
+
+    Attributes:
+        lane: The lane's index.
+        pending: Tokens that its job must compute before it can sample. 1 means that it is decoding.
+        admission_order: Lower for jobs that got their lanes earlier.
+    """
 
     lane: int
     pending: int
     admission_order: int
+
+
+class Prefill(NamedTuple):
+    """The number of prompt tokens that a lane computes in one step."""
+
+    lane: int
+    tokens: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,14 +71,14 @@ class Batch:
     """The work of one step.
 
     Attributes:
-        refills: The lanes that the first waiting jobs take, in queue order.
+        newly_filled: The lanes that the first waiting jobs take, in queue order.
         decodes: The lanes that compute one token.
-        prefills: (lane, number of tokens) for each prompt that advances.
+        prefills: The prompts that advance, oldest first.
     """
 
-    refills: tuple[int, ...]
+    newly_filled: tuple[int, ...]
     decodes: tuple[int, ...]
-    prefills: tuple[tuple[int, int], ...]
+    prefills: tuple[Prefill, ...]
 
 
 def schedule(
@@ -68,23 +92,35 @@ def schedule(
         limits: The size of a step.
         prefill_beside_decode: A further, positive limit on prompt tokens, which applies if the step also decodes.
     """
-    occupied = {view.lane for view in lanes}
-    free = [lane for lane in range(limits.lanes) if lane not in occupied]
-    refills = tuple(free[: len(waiting)])
-    newest = max((view.admission_order for view in lanes), default=-1)
-    views = [*lanes, *(LaneView(lane, waiting[i], newest + 1 + i) for i, lane in enumerate(refills))]
+    # 1. Waiting jobs take the free lanes, and rank behind all running jobs.
+    free = free_lanes({view.lane for view in lanes}, limits.lanes)
+    newly_filled = tuple(free[: len(waiting)])
+    next_order = max((view.admission_order for view in lanes), default=-1) + 1
+    views = list(lanes)
+    for place, lane in enumerate(newly_filled):
+        views.append(LaneView(lane, pending=waiting[place], admission_order=next_order + place))
+
+    # 2. Every decoding job gets its token.
     decodes = tuple(sorted(view.lane for view in views if view.pending == 1))
     budget = limits.tokens - len(decodes)
     if decodes and prefill_beside_decode is not None:
         budget = min(budget, prefill_beside_decode)
-    prefills: list[tuple[int, int]] = []
-    for view in sorted((view for view in views if view.pending > 1), key=lambda view: view.admission_order):
+
+    # 3. Prompts get the rest of the budget, oldest first.
+    prefilling = [view for view in views if view.pending > 1]
+    prefills: list[Prefill] = []
+    for view in sorted(prefilling, key=lambda view: view.admission_order):
         if budget == 0:
             break
         tokens = min(view.pending, budget)
-        prefills.append((view.lane, tokens))
+        prefills.append(Prefill(view.lane, tokens))
         budget -= tokens
-    return Batch(refills, decodes, tuple(prefills))
+    return Batch(newly_filled, decodes, tuple(prefills))
+
+
+def free_lanes(occupied: Container[int], lanes: int) -> list[int]:
+    """Return the indices of the free lanes, in the order in which waiting jobs take them."""
+    return [lane for lane in range(lanes) if lane not in occupied]
 
 
 def steps_until_free_lane(running: Sequence[int], waiting: Sequence[int], lanes: int) -> int:
@@ -97,6 +133,8 @@ def steps_until_free_lane(running: Sequence[int], waiting: Sequence[int], lanes:
     """
     if len(running) + len(waiting) < lanes:
         return 0
+
+    # A heap of the step at which each lane becomes free. Each waiting job takes the earliest lane, and prolongs it.
     free_at = [0] * (lanes - len(running)) + sorted(running)
     heapify(free_at)
     for steps in waiting:

@@ -54,9 +54,9 @@ def whole(view: ObjectView, pages: tuple[int, ...] = PAGES) -> GroupPages:
 
 
 def assert_holds_only(kv: KVCache, target: GroupPages, view: ObjectView) -> None:
-    rows = range(target.end - target.start)
+    offsets = range(target.end - target.start)
     size = kv.page_size
-    slots = [target.pages[row // size] * size + row % size for row in rows]
+    slots = [target.pages[offset // size] * size + offset % size for offset in offsets]
     for kind, tensors in (("k", kv.keys), ("v", kv.values)):
         for layer, tensor in tensors.items():
             actual = tensor.cpu().view(torch.uint8).numpy().reshape(40 * size, -1)

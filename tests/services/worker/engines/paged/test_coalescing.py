@@ -27,7 +27,10 @@ def paused_worker(restorer: ScriptedRestorer | None = None, **overrides):
 
 
 def branch(number: int = 0) -> tuple[int, ...]:
-    """Return a prompt of 1,401 tokens whose first 1,392 fill pages that it shares with PROMPT."""
+    """Return a prompt of 1,401 tokens whose first 1,392 fill pages that it shares with PROMPT.
+
+    A follower therefore computes only its last 9 tokens. PROMPT itself has 1,500, and a step computes 64.
+    """
     return (*PROMPT[:1_400], number)
 
 
@@ -131,7 +134,7 @@ async def test_followers_wait_for_a_restoring_leader_and_count_in_the_queue(scri
     restorer = ScriptedRestorer(*script, paused=True)
     async with paused_worker(restorer) as worker, connect(worker) as router:
         leader = await offer_restore(worker, router)
-        assert worker.engine.queue_ms() == 12 * PREFILL_MS
+        assert worker.engine.queue_ms() == 12 * PREFILL_MS  # The stored chunks end at 1,488 of 1,500 tokens.
         followers = [await router.offer(branch(number)) for number in range(2)]
         assert (waiting(worker), worker.engine.queue_ms()) == (2, (12 + 2 * 9) * PREFILL_MS)
         restorer.resume.set()
@@ -175,14 +178,14 @@ async def test_the_timeout_does_not_apply_to_a_leader_that_computes() -> None:
     ):
         await router.offer(PROMPT)
         await router.offer(branch())
-        await worker.engine.step(21)
+        await worker.engine.step(21)  # The 22nd step of 64 tokens completes the shared 1,392.
         assert waiting(worker) == 1
         await worker.engine.step()
         assert waiting(worker) == 0
         assert worker.engine.queue_ms() == pytest.approx((1_500 - 22 * 64 + 9) * prefill_ms)
 
 
-async def test_a_request_that_waits_for_its_turn_has_no_followers() -> None:
+async def test_a_request_that_waits_for_a_lane_has_no_followers() -> None:
     async with paused_worker(lanes=1) as worker, connect(worker) as router:
         running = await router.offer((0, 1, 2))
         earlier = await router.offer(PROMPT)

@@ -9,10 +9,10 @@ from segue_worker.engines.echo.model import LAYOUT
 from segue_worker.engines.paged.reload_cost import ReloadCost
 from segue_worker.paging.eviction import default_reload_cost
 
-PREFILL = (PrefillCost(256, 1.0), PrefillCost(1_024, 2.0))
+PREFILL = (PrefillCost(up_to_tokens=256, ms_per_token=1.0), PrefillCost(up_to_tokens=1_024, ms_per_token=2.0))
 SIZE = LAYOUT.restore_bytes(1_000)
-SSD = TierCost(Tier.SSD, 2.0, SIZE / 10)
-S3 = TierCost(Tier.OBJECT, 30.0, SIZE / 40)
+SSD = TierCost(Tier.SSD, latency_ms=2.0, bytes_per_ms=SIZE / 10)  # It reads 1,000 tokens in 12 ms.
+S3 = TierCost(Tier.OBJECT, latency_ms=30.0, bytes_per_ms=SIZE / 40)  # It reads them in 70 ms.
 
 
 def measured(*tiers: TierCost) -> ReloadCost:
@@ -22,7 +22,7 @@ def measured(*tiers: TierCost) -> ReloadCost:
 
 
 def test_the_default_applies_until_prefill_is_measured() -> None:
-    assert ReloadCost(LAYOUT)(800, 512) == default_reload_cost(800, 512)
+    assert ReloadCost(LAYOUT)(tokens=800, durable_tokens=512) == default_reload_cost(800, 512)
 
 
 @pytest.mark.parametrize(("tokens", "expected_ms"), [(200, 200), (1_000, 2_000), (5_000, 10_000)])
@@ -31,16 +31,24 @@ def test_an_unstored_prefix_costs_a_prefill_of_its_length(tokens: int, expected_
 
 
 def test_a_stored_prefix_costs_the_cheapest_fetch_plus_the_device_copy() -> None:
-    assert measured(SSD, S3)(1_000, 1_000) == pytest.approx(12.0)
-    assert measured(S3)(1_000, 1_000) == pytest.approx(70.0)
-    assert measured(SSD, S3, TierCost(Tier.GPU, 1.0, SIZE / 5))(1_000, 1_000) == pytest.approx(18.0)
-    assert measured(SSD)(1_200, 1_000) == pytest.approx(12.0 + 200 * 2.0)
+    assert measured(SSD, S3)(tokens=1_000, durable_tokens=1_000) == pytest.approx(12.0)
+    assert measured(S3)(tokens=1_000, durable_tokens=1_000) == pytest.approx(70.0)
+    assert measured(SSD, S3, TierCost(Tier.GPU, latency_ms=1.0, bytes_per_ms=SIZE / 5))(
+        tokens=1_000, durable_tokens=1_000
+    ) == pytest.approx(12.0 + 6.0)
+    assert measured(SSD)(tokens=1_200, durable_tokens=1_000) == pytest.approx(12.0 + 200 * 2.0)
 
 
 def test_the_cost_never_exceeds_prefill() -> None:
-    assert measured(TierCost(Tier.OBJECT, 60_000.0, 1.0))(1_000, 1_000) == 2_000
+    assert (
+        measured(TierCost(Tier.OBJECT, latency_ms=60_000.0, bytes_per_ms=1.0))(tokens=1_000, durable_tokens=1_000)
+        == 2_000
+    )
 
 
 def test_ram_and_peers_do_not_lower_the_cost() -> None:
-    volatile = (TierCost(Tier.RAM, 0.01, 1e9), TierCost(Tier.PEER, 0.1, 1e9))
-    assert measured(SSD, *volatile)(800, 512) == measured(SSD)(800, 512)
+    volatile = (
+        TierCost(Tier.RAM, latency_ms=0.01, bytes_per_ms=1e9),
+        TierCost(Tier.PEER, latency_ms=0.1, bytes_per_ms=1e9),
+    )
+    assert measured(SSD, *volatile)(tokens=800, durable_tokens=512) == measured(SSD)(tokens=800, durable_tokens=512)

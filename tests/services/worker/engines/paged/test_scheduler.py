@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from segue_worker.engines.paged.scheduler import Batch, BatchLimits, LaneView, schedule, steps_until_free_lane
+from segue_worker.engines.paged.scheduler import Batch, BatchLimits, LaneView, Prefill, schedule, steps_until_free_lane
 
 
 @st.composite
@@ -25,20 +25,20 @@ def test_every_batch_is_legal(situation: tuple[list[LaneView], list[int], BatchL
     views, waiting, limits = situation
     batch = schedule(views, waiting, limits)
     pending = {view.lane: view.pending for view in views}
-    assert not set(batch.refills) & set(pending), "a running lane is never refilled"
-    assert len(batch.refills) == min(len(waiting), limits.lanes - len(views))
-    assert list(batch.refills) == sorted(batch.refills)
-    pending |= dict(zip(batch.refills, waiting, strict=False))
+    assert not set(batch.newly_filled) & set(pending), "a running lane is never refilled"
+    assert len(batch.newly_filled) == min(len(waiting), limits.lanes - len(views))
+    assert list(batch.newly_filled) == sorted(batch.newly_filled)
+    pending |= dict(zip(batch.newly_filled, waiting, strict=False))
     assert set(batch.decodes) == {lane for lane, count in pending.items() if count == 1}, "no decode is ever skipped"
     assert all(1 <= count <= pending[lane] and pending[lane] > 1 for lane, count in batch.prefills)
-    rows = len(batch.decodes) + sum(count for _, count in batch.prefills)
-    assert rows <= limits.tokens
+    step_tokens = len(batch.decodes) + sum(count for _, count in batch.prefills)
+    assert step_tokens <= limits.tokens
     prompt_tokens = sum(count for count in pending.values() if count > 1)
     scheduled = sum(count for _, count in batch.prefills)
     assert scheduled == min(prompt_tokens, limits.tokens - len(batch.decodes)), "no token of the budget is wasted"
     if prompt_tokens and limits.lanes > 1:
         assert batch.prefills, "a prompt in a lane always advances"
-    assert bool(rows) == bool(pending)
+    assert bool(step_tokens) == bool(pending)
 
 
 @given(situations())
@@ -51,34 +51,34 @@ def test_the_oldest_prompt_goes_first(situation: tuple[list[LaneView], list[int]
 
 
 def test_a_prompt_beside_seven_decoding_lanes_advances_every_step() -> None:
-    limits = BatchLimits(8, 9)
-    decoding = [LaneView(lane, 1, lane) for lane in range(7)]
+    limits = BatchLimits(lanes=8, tokens=9)  # Seven decodes leave two tokens for the prompt.
+    decoding = [LaneView(lane, pending=1, admission_order=lane) for lane in range(7)]
     pending = 1000
     for _ in range(500):
-        batch = schedule([*decoding, LaneView(7, pending, 7)], [50, 50], limits)
-        assert batch == Batch((), tuple(range(7)), ((7, 2),))
+        batch = schedule([*decoding, LaneView(lane=7, pending=pending, admission_order=7)], [50, 50], limits)
+        assert batch == Batch(newly_filled=(), decodes=tuple(range(7)), prefills=(Prefill(lane=7, tokens=2),))
         pending -= 2
     assert pending == 0
 
 
 @given(st.lists(st.tuples(st.integers(1, 30), st.integers(1, 5)), min_size=1, max_size=8))
 def test_a_single_lane_never_interleaves(jobs: list[tuple[int, int]]) -> None:
-    limits = BatchLimits(1, 8)
+    limits = BatchLimits(lanes=1, tokens=8)
     waiting = list(range(len(jobs)))
     pending = [prompt for prompt, _ in jobs]
     remaining = [new for _, new in jobs]
     running: int | None = None
     trace: list[int] = []
     for _ in range(1000):
-        views = [] if running is None else [LaneView(0, pending[running], 0)]
+        views = [] if running is None else [LaneView(lane=0, pending=pending[running], admission_order=0)]
         batch = schedule(views, [pending[job] for job in waiting], limits)
-        if batch.refills:
+        if batch.newly_filled:
             running = waiting.pop(0)
         if running is None:
             break
         assert len(batch.decodes) + len(batch.prefills) == 1
         trace.append(running)
-        pending[running] -= 1 if batch.decodes else batch.prefills[0][1]
+        pending[running] -= 1 if batch.decodes else batch.prefills[0].tokens
         if pending[running] == 0:
             remaining[running] -= 1
             pending[running] = 1
@@ -97,13 +97,15 @@ def test_budgets_that_could_starve_are_refused(lanes: int, tokens: int) -> None:
 @pytest.mark.parametrize(
     ("running", "waiting", "lanes", "steps"),
     [
-        ([2] * 8, [], 8, 2),
-        ([2] * 7, [], 8, 0),
-        ([9, 1, 5], [], 3, 1),
-        ([9, 1, 5], [3, 3, 3], 3, 7),
-        ([2] * 8, [2] * 92, 8, 24),
-        ([], [4] * 8, 8, 4),
-        ([4], [4] * 6, 8, 0),
+        pytest.param([2] * 8, [], 8, 2, id="all lanes end together"),
+        pytest.param([2] * 7, [], 8, 0, id="a lane is free"),
+        pytest.param([9, 1, 5], [], 3, 1, id="the shortest job ends first"),
+        # The waiting jobs run in steps 1 to 4, 4 to 7 and 5 to 8.
+        pytest.param([9, 1, 5], [3, 3, 3], 3, 7, id="waiting jobs take the earliest lanes"),
+        # The 100 jobs fill the 8 lanes 12 times, for 2 steps each, and only half of them after that.
+        pytest.param([2] * 8, [2] * 92, 8, 24, id="a long queue"),
+        pytest.param([], [4] * 8, 8, 4, id="waiting jobs fill all lanes"),
+        pytest.param([4], [4] * 6, 8, 0, id="waiting jobs leave a lane"),
     ],
 )
 def test_a_new_job_gets_a_lane_after_all_waiting_jobs(

@@ -2,6 +2,9 @@
 
 The model calls `paged_attention` in every layer, after the projections and RoPE, and passes along the extra keyword
 argument `segue_step`. transformers builds neither a mask nor a cache for a custom implementation.
+
+There is no custom kernel. The function gathers each sequence's pages into a dense tensor, and calls PyTorch's scaled
+dot-product attention. `step.py` has worked out which pages to gather, and the masks.
 """
 
 from __future__ import annotations
@@ -23,7 +26,13 @@ RECIPE = "paged-sdpa"
 
 @dataclass(frozen=True, slots=True)
 class StepState:
-    """The batch layout and the KV cache, which every layer of a forward pass receives. Each calls `on_layer`."""
+    """The argument that every layer of a forward pass receives.
+
+    Attributes:
+        step: The slots, pages and masks of the step's tokens.
+        kv: The KV cache tensors.
+        on_layer: Called in each layer, so that the worker's watchdog can tell a slow step from a hung device.
+    """
 
     step: Step
     kv: KVCache
@@ -68,36 +77,41 @@ def paged_attention(
     if segue_step.on_layer is not None:
         segue_step.on_layer()
     group = step.groups[step.group_of_layer[layer]]
-    keys = kv.keys[layer]
+
+    # Write first, because the step's tokens also attend to themselves through the cache.
+    keys = kv.keys[layer]  # [pages, page_size, kv_heads, head_dim]
     values = kv.values[layer]
     kv_heads, dim = keys.shape[2:]
     keys.view(-1, kv_heads, dim).index_copy_(0, group.slots, key[0].transpose(0, 1))
     values.view(-1, kv_heads, dim).index_copy_(0, group.slots, value[0].transpose(0, 1))
 
-    rows = query[0].transpose(0, 1)  # [T, heads, head_dim]
-    heads = rows.shape[1]
-    outputs: list[Tensor] = []
+    token_queries = query[0].transpose(0, 1)  # [T, heads, head_dim]
+    heads = token_queries.shape[1]
+    outputs: list[Tensor] = []  # Each is [tokens, heads, head_dim].
     for batch in group.decodes:
         count = batch.end - batch.start
         # Treating the query heads of one KV head as a sequence of queries avoids repeating the keys and values.
-        queries = rows[batch.start : batch.end].reshape(count, kv_heads, heads // kv_heads, dim)
+        queries = token_queries[batch.start : batch.end].reshape(count, kv_heads, heads // kv_heads, dim)
         attended = scaled_dot_product_attention(
             queries,
             keys.index_select(0, batch.pages).view(count, -1, kv_heads, dim).transpose(1, 2),
             values.index_select(0, batch.pages).view(count, -1, kv_heads, dim).transpose(1, 2),
             attn_mask=batch.bias,
             scale=scaling,
-        )
+        )  # [count, kv_heads, heads // kv_heads, head_dim]
         outputs.append(attended.reshape(count, heads, dim))
+
     for prefill in group.prefills:
+        # The KV heads take the place of the batch dimension.
         attended = scaled_dot_product_attention(
             torch.unflatten(query[0, :, prefill.start : prefill.end], 0, (kv_heads, -1)),
             _broadcast_kv_heads(keys.index_select(0, prefill.pages), heads),
             _broadcast_kv_heads(values.index_select(0, prefill.pages), heads),
             attn_mask=prefill.bias,
             scale=scaling,
-        )
+        )  # [kv_heads, heads // kv_heads, tokens, head_dim]
         outputs.append(attended.flatten(0, 1).transpose(0, 1))
+
     out = outputs[0] if len(outputs) == 1 else torch.cat(outputs)
     return out.unsqueeze(0), None
 

@@ -9,6 +9,7 @@ chunk. They start as zeros, because a NaN in an unused slot would pass through t
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 from typing import cast
 
@@ -37,12 +38,15 @@ def split_budget(
     Raises:
         ValueError: If a group would get no page.
     """
-    per_sequence = {
-        group.name: -(-_tokens_kept(group, sequence_tokens, window_slack) // page_size) for group in layout.groups
-    }
-    page_bytes = {group.name: group.bytes_per_token * page_size for group in layout.groups}
-    sequence_bytes = sum(per_sequence[name] * page_bytes[name] for name in per_sequence)
-    pages = {name: count * kv_cache_bytes // sequence_bytes for name, count in per_sequence.items()}
+    # Every group gets pages for the same number of typical sequences, which is `kv_cache_bytes / sequence_bytes`.
+    sequence_pages: dict[str, int] = {}
+    sequence_bytes = 0
+    for group in layout.groups:
+        count = math.ceil(_tokens_kept(group, sequence_tokens, window_slack) / page_size)
+        sequence_pages[group.name] = count
+        sequence_bytes += count * page_size * group.bytes_per_token
+
+    pages = {name: count * kv_cache_bytes // sequence_bytes for name, count in sequence_pages.items()}
     if min(pages.values()) < 1:
         raise ValueError(f"a KV cache of {kv_cache_bytes} bytes cannot hold one page of each layer group")
     return pages
@@ -56,7 +60,8 @@ class KVCache:
     """A KV cache with `pages[name]` pages in each layer group.
 
     Attributes:
-        groups: By layer group name, all its tensors as `[tensors, pages, page_size, kv_heads, head_dim]`.
+        groups: By layer group name, all its tensors as `[tensors, pages, page_size, kv_heads, head_dim]` in the
+            group's dtype. There are two tensors for each layer.
         keys: Views of the key tensors, by layer index.
         values: Views of the value tensors, by layer index.
     """
@@ -75,7 +80,8 @@ class KVCache:
             names = layer_tensors(group)
             shape = (len(names), pages[group.name], page_size, group.kv_heads, group.head_dim)
             dtype = cast(torch.dtype, getattr(torch, group.dtype))
-            tensors = self.groups[group.name] = torch.zeros(shape, dtype=dtype, device=device)
+            tensors = torch.zeros(shape, dtype=dtype, device=device)
+            self.groups[group.name] = tensors
             for layer in group.layers:
                 self.keys[layer] = tensors[names.index(f"k.{layer}")]
                 self.values[layer] = tensors[names.index(f"v.{layer}")]
@@ -98,10 +104,10 @@ class KVCache:
             torch.cuda.current_stream(self.device).synchronize()
 
     def zero(self, group: str, table: Sequence[int], start: int, end: int) -> None:
-        """Reset the token positions [start, end) of a page table in every layer of a group, and wait for that."""
+        """Zero a sequence's positions [start, end) in every layer of a group, and wait for the device to finish."""
         positions = range(start, end)
-        pages = [table[at // self.page_size] for at in positions]
-        slots = [at % self.page_size for at in positions]
+        pages = [table[position // self.page_size] for position in positions]
+        slots = [position % self.page_size for position in positions]
         self.groups[group][:, pages, slots] = 0
         if self.device.type == "cuda":
             torch.cuda.current_stream(self.device).synchronize()

@@ -1,12 +1,22 @@
 """Build the attention metadata of one forward pass: positions, KV cache slots, pages to gather, and masks.
 
-The T tokens of a step are packed into one sequence of *rows*. Decoding lanes (batch slots) come first, with one row
-each, followed by the scheduled part of each prompt. The metadata is built once per layer group and used by all its
-layers. A sliding-window group gathers only the pages in its window, so earlier page table entries may be invalid.
+The step loop calls `build_step` before each forward pass, and `backend.py` reads the result in every layer. As in vLLM,
+the T tokens of a step are packed into one flat sequence. Decodes come first, followed by the scheduled part of each
+prompt. With two decoding lanes, and a prompt of which 32 tokens are already computed:
+
+    index in the step   0      1      2    3    4    5
+    lane                3      0      1    1    1    1
+    position            900    870    32   33   34   35
+    attention calls     | decodes  |  |  one prefill  |
+
+Each call gathers its sequences' pages and masks the slots that a query must not see. The metadata is built once per
+layer group and used by all its layers. A sliding-window group gathers only the pages in its window, so earlier page
+table entries may be invalid.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
@@ -16,18 +26,19 @@ from torch import Tensor
 
 from segue.continuation.layout import LayerGroup, Layout
 
-# Decoding sequences share a batch up to this much padding, which costs less than another kernel launch.
+# A decoding sequence joins a batch if that pads it to at most 1.25 times its pages, plus 4 pages. So much padding costs
+# less than another kernel launch.
 _MAX_PADDING_RATIO = 1.25
 _PADDING_FREE_PAGES = 4
 
 
 @dataclass(frozen=True, slots=True)
 class AttentionBatch:
-    """Rows [start, end) that share one attention call: several decoding sequences, or part of one prompt.
+    """The step's tokens [start, end), which share one attention call: several decodes, or part of one prompt.
 
     Attributes:
         pages: The page ids to gather, int64 `[sequences * width]`, where `width` is the longest context in pages.
-        bias: An additive mask of 0 and -inf, `[sequences, 1, rows per sequence, width * page_size]`.
+        bias: An additive mask of 0 and -inf in the model's dtype, `[sequences, 1, queries, width * page_size]`.
     """
 
     start: int
@@ -38,7 +49,14 @@ class AttentionBatch:
 
 @dataclass(frozen=True, slots=True)
 class GroupStep:
-    """One layer group's metadata. `slots`, int64 `[T]`, is `page * page_size + offset` for each row's key and value."""
+    """One layer group's metadata.
+
+    Attributes:
+        slots: Where each token's key and value are written (vLLM's slot mapping), int64 `[T]`. A slot is
+            `page id * page_size + offset in the page`.
+        decodes: The attention calls of the decoding sequences.
+        prefills: One attention call for each prompt.
+    """
 
     slots: Tensor
     decodes: tuple[AttentionBatch, ...]
@@ -52,14 +70,14 @@ class Step:
     Attributes:
         tokens: Token ids, int64 `[1, T]`.
         positions: Each token's position in its own sequence, int64 `[1, T]`.
-        logit_rows: The indices of the rows from which a token will be sampled.
+        logits_indices: The indices in the step of the tokens whose logits are needed, int64 `[spans that sample]`.
         groups: The metadata of each layer group.
         group_of_layer: The index into `groups`, by layer index.
     """
 
     tokens: Tensor
     positions: Tensor
-    logit_rows: Tensor
+    logits_indices: Tensor
     groups: tuple[GroupStep, ...]
     group_of_layer: Mapping[int, int]
 
@@ -81,8 +99,14 @@ class TokenSpan:
 class PageTables:
     """The device's copy of the page tables: an int64 tensor `[lanes, max pages per sequence]` for each layer group.
 
-    `windows` holds each layer's attention window. It overrides the layout's, because a group may keep more tokens than
-    it attends to (see `Descriptor.layout`).
+    Args:
+        layout: The KV cache's layer groups.
+        windows: Each layer's attention window. It overrides the layout's, because a group may keep more tokens than
+            it attends to (see `Descriptor.layout`).
+        lanes: Maximum sequences in one batch.
+        max_context: Maximum tokens in one sequence.
+        page_size: Tokens per page.
+        device: The model's device.
     """
 
     def __init__(
@@ -98,7 +122,7 @@ class PageTables:
         self.attention_groups = tuple(replace(group, window=windows[group.layers[0]]) for group in layout.groups)
         self.page_size = page_size
         self.device = device
-        width = -(-max_context // page_size)
+        width = math.ceil(max_context / page_size)
         # Filling a large tensor in PyTorch would start OpenMP threads on the event loop's thread (see `factory`).
         self.tables = tuple(torch.from_numpy(np.zeros((lanes, width), np.int64)).to(device) for _ in layout.groups)
         self.group_of_layer = {layer: index for index, group in enumerate(layout.groups) for layer in group.layers}
@@ -106,25 +130,33 @@ class PageTables:
     def upload(self, lane: int, group: str, pages: Sequence[int]) -> None:
         """Replace one lane's page table in one layer group."""
         index = next(i for i, candidate in enumerate(self.layout.groups) if candidate.name == group)
-        row = self.tables[index][lane]
-        ids = torch.tensor(pages[: len(row)], dtype=torch.int64, device=self.device)
-        row[: len(ids)] = ids
+        lane_table = self.tables[index][lane]
+        ids = torch.tensor(pages[: len(lane_table)], dtype=torch.int64, device=self.device)
+        lane_table[: len(ids)] = ids
 
 
 def build_step(
     tables: PageTables, decodes: Sequence[TokenSpan], prefills: Sequence[TokenSpan], dtype: torch.dtype
 ) -> Step:
-    """Pack a step. `decodes` have one token each and must be sorted by descending position."""
+    """Pack a step's tokens, and build its metadata on the device.
+
+    Args:
+        tables: The page tables, already uploaded for all tokens of the step.
+        decodes: Spans of one token each, sorted by descending position.
+        prefills: The scheduled part of each prompt.
+        dtype: The model's dtype, for the masks.
+    """
     spans = [*decodes, *prefills]
     tokens = [token for span in spans for token in span.tokens]
     positions = [span.start + offset for span in spans for offset in range(len(span.tokens))]
     lanes = [span.lane for span in spans for _ in span.tokens]
-    logit_rows: list[int] = []
-    row = 0
+    logits_indices: list[int] = []
+    packed_tokens = 0
     for span in spans:
-        row += len(span.tokens)
+        packed_tokens += len(span.tokens)
         if span.needs_logits:
-            logit_rows.append(row - 1)
+            logits_indices.append(packed_tokens - 1)
+
     device = tables.device
     position_tensor = torch.tensor(positions, dtype=torch.int64, device=device)
     lane_tensor = torch.tensor(lanes, dtype=torch.int64, device=device)
@@ -141,7 +173,7 @@ def build_step(
     return Step(
         tokens=torch.tensor([tokens], dtype=torch.int64, device=device),
         positions=position_tensor.unsqueeze(0),
-        logit_rows=torch.tensor(logit_rows, dtype=torch.int64, device=device),
+        logits_indices=torch.tensor(logits_indices, dtype=torch.int64, device=device),
         groups=groups,
         group_of_layer=tables.group_of_layer,
     )
@@ -161,50 +193,61 @@ def _decode_batches(
     positions: Tensor,
     dtype: torch.dtype,
 ) -> tuple[AttentionBatch, ...]:
-    """Group decoding sequences of similar length, and pad each batch to its longest context."""
+    """Group decoding sequences of similar length, and pad each batch to its longest context.
+
+    `table` is the group's page tables, `[lanes, max pages]`. `lanes` and `positions` are the step's, int64 `[T]`.
+    """
     first_pages = [first_page(group, span.start, page_size) for span in decodes]
+    # The number of pages that each sequence attends to.
     widths = [span.start // page_size - first + 1 for span, first in zip(decodes, first_pages, strict=True)]
     batches: list[AttentionBatch] = []
     start = 0
     while start < len(decodes):
-        end = start + 1
-        while (
-            end < len(decodes)
-            and max(widths[start : end + 1]) <= _MAX_PADDING_RATIO * widths[end] + _PADDING_FREE_PAGES
-        ):
-            end += 1
+        end = _end_of_batch(widths, start)
         width = max(widths[start:end])
-        first = torch.tensor(first_pages[start:end], dtype=torch.int64, device=table.device).unsqueeze(1)
-        query = positions[start:end].unsqueeze(1)
-        columns = first + torch.arange(width, device=table.device)
+        first = torch.tensor(first_pages[start:end], dtype=torch.int64, device=table.device).unsqueeze(1)  # [batch, 1]
+        query_positions = positions[start:end].unsqueeze(1)  # [batch, 1]
+
         # Padding repeats the lane's last page, because later table entries may be invalid. The bias masks it.
-        pages = table[lanes[start:end].unsqueeze(1), torch.minimum(columns, query // page_size)]
-        key_positions = first * page_size + torch.arange(width * page_size, device=table.device)
-        bias = _bias(key_positions, query, group.window, dtype)
+        table_indices = first + torch.arange(width, device=table.device)  # [batch, width]
+        table_indices = torch.minimum(table_indices, query_positions // page_size)
+        pages = table[lanes[start:end].unsqueeze(1), table_indices]
+
+        key_positions = first * page_size + torch.arange(width * page_size, device=table.device)  # [batch, keys]
+        bias = _bias(key_positions, query_positions, group.window, dtype)
         batches.append(AttentionBatch(start, end, pages.reshape(-1), bias[:, None, None, :]))
         start = end
     return tuple(batches)
+
+
+def _end_of_batch(widths: Sequence[int], start: int) -> int:
+    """Return the index of the first sequence after `start` that would need too much padding to join its batch."""
+    for end in range(start + 1, len(widths)):
+        padded_width = max(widths[start : end + 1])
+        if padded_width > _MAX_PADDING_RATIO * widths[end] + _PADDING_FREE_PAGES:
+            return end
+    return len(widths)
 
 
 def _prefill_batches(
     group: LayerGroup,
     table: Tensor,
     page_size: int,
-    row: int,
+    start: int,
     prefills: Sequence[TokenSpan],
     positions: Tensor,
     dtype: torch.dtype,
 ) -> tuple[AttentionBatch, ...]:
-    """Build one batch for each prompt. The first prompt starts at `row`."""
+    """Build one batch for each prompt. The first prompt begins at index `start` of the step, after the decodes."""
     batches: list[AttentionBatch] = []
     for span in prefills:
-        end = row + len(span.tokens)
+        end = start + len(span.tokens)
         first = first_page(group, span.start, page_size)
-        last = (span.start + len(span.tokens) - 1) // page_size
+        last = (span.end - 1) // page_size
         key_positions = torch.arange(first * page_size, (last + 1) * page_size, device=table.device)
-        bias = _bias(key_positions.unsqueeze(0), positions[row:end].unsqueeze(1), group.window, dtype)
-        batches.append(AttentionBatch(row, end, table[span.lane, first : last + 1], bias[None, None]))
-        row = end
+        bias = _bias(key_positions.unsqueeze(0), positions[start:end].unsqueeze(1), group.window, dtype)
+        batches.append(AttentionBatch(start, end, table[span.lane, first : last + 1], bias[None, None]))
+        start = end
     return tuple(batches)
 
 

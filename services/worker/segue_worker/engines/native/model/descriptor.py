@@ -1,15 +1,15 @@
 """Extract a stable description of a model's architecture from its transformers config.
 
-The description is part of the fingerprint under which KV cache is stored. Hashing the config itself would invalidate
-that cache whenever a transformers release adds a field. Any feature that affects the model's results must therefore be
-either a field of `Descriptor` or refused in `families`.
+`load.py` calls `describe` at startup. The description is part of the fingerprint under which KV cache is stored.
+Hashing the config itself would invalidate that cache whenever a transformers release adds a field. Any feature that
+affects the model's results must therefore be either a field of `Descriptor` or refused in `families.py`.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from segue.continuation.canonical import JsonValue
 from segue.continuation.layout import LayerGroup, LayerSpec, Layout
@@ -20,6 +20,17 @@ if TYPE_CHECKING:
     from transformers import PreTrainedConfig
 
 RopeValue = str | int | float | bool | tuple[float, ...]
+RopeKind = tuple[tuple[str, RopeValue], ...]
+"""One RoPE configuration, as sorted (name, value) pairs."""
+
+_ALL_LAYERS = "*"  # Stands for the layer type if all layers share their RoPE parameters.
+
+
+class _LayerRopes(NamedTuple):
+    """A model's distinct RoPE configurations, and each layer's index into them."""
+
+    kinds: tuple[RopeKind, ...]
+    index_by_layer: tuple[int, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,7 +41,7 @@ class Descriptor:
         windows: Each layer's sliding window in tokens, or None for full attention. A query at position p attends to the
             keys in (p - window, p].
         rope: Each layer's index into `rope_kinds`.
-        rope_kinds: The distinct RoPE configurations, each as sorted (name, value) pairs.
+        rope_kinds: The distinct RoPE configurations. Gemma 3, for example, has one for each layer type.
         tied_head: Whether the output head shares the embedding matrix.
         extras: The values of the family's `extra_fields`.
         max_context: The longest sequence that can be served exactly.
@@ -47,7 +58,7 @@ class Descriptor:
     vocab: int
     windows: tuple[int | None, ...]
     rope: tuple[int, ...]
-    rope_kinds: tuple[tuple[tuple[str, RopeValue], ...], ...]
+    rope_kinds: tuple[RopeKind, ...]
     attention_scale: float
     attention_bias: bool
     mlp_bias: bool
@@ -92,11 +103,12 @@ class Descriptor:
         """Return the KV cache's layer groups for a dtype name such as "bfloat16".
 
         A chunk can be stored only after its parent, and sliding-window pages may be recycled before their checkpoint.
-        If all layers had a window, one late checkpoint would keep the rest of a conversation from being stored. The
-        first layer then keeps its whole history, although it still attends only to its window.
+        If all layers had a window, one late checkpoint would keep the rest of a conversation from being stored. In
+        such a model, the first layer therefore keeps its whole history, although it still attends only to its window.
         """
-        kept = self.windows
-        if None not in kept and not FAMILIES[self.family].legacy_fingerprint:
+        kept = self.windows  # The tokens that each layer keeps in the KV cache, or None for all.
+        all_layers_have_windows = None not in kept
+        if all_layers_have_windows and not FAMILIES[self.family].legacy_fingerprint:
             kept = (None, *kept[1:])
         return Layout.from_layers(
             LayerSpec(index, window, self.kv_heads, self.head_dim, dtype) for index, window in enumerate(kept)
@@ -116,7 +128,7 @@ def describe(config: PreTrainedConfig, *, eos: tuple[int, ...] | None = None) ->
     layers = int(text_config.num_hidden_layers)
     heads = int(text_config.num_attention_heads)
     head_dim = int(getattr(text_config, "head_dim", None) or text_config.hidden_size // heads)
-    kinds, rope = _rope_by_layer(text_config, family, layers)
+    ropes = _rope_by_layer(text_config, family, layers)
     scale_base = text_config.query_pre_attn_scalar if family.name == "gemma3" else head_dim
     return Descriptor(
         family=family.name,
@@ -128,8 +140,8 @@ def describe(config: PreTrainedConfig, *, eos: tuple[int, ...] | None = None) ->
         head_dim=head_dim,
         vocab=int(text_config.vocab_size),
         windows=_windows(text_config, family, layers, max_context),
-        rope=rope,
-        rope_kinds=kinds,
+        rope=ropes.index_by_layer,
+        rope_kinds=ropes.kinds,
         attention_scale=float(scale_base) ** -0.5,
         attention_bias=bool(getattr(text_config, "attention_bias", False)),
         mlp_bias=bool(getattr(text_config, "mlp_bias", False)),
@@ -162,6 +174,7 @@ def _max_context(text_config: PreTrainedConfig, family: Family) -> int:
 
 
 def _windows(text_config: PreTrainedConfig, family: Family, layers: int, max_context: int) -> tuple[int | None, ...]:
+    """Return each layer's sliding window in tokens, or None for full attention."""
     window = getattr(text_config, "sliding_window", None)
     if window is None or family.windowed_layers == "none":
         return (None,) * layers
@@ -171,17 +184,22 @@ def _windows(text_config: PreTrainedConfig, family: Family, layers: int, max_con
     else:
         types = text_config.layer_types[:layers]
         windows = tuple(int(window) if kind == "sliding_attention" else None for kind in types)
-    if window < 1 and window in windows:
+    is_window_used = window in windows
+    if is_window_used and window < 1:
         raise UnsupportedArchitectureError(f"sliding_window={window} is not supported", "Use null for full attention")
     return windows
 
 
 def _rope_by_type(text_config: PreTrainedConfig, family: Family) -> dict[str, dict[str, Any]]:
-    """Return the checked RoPE parameters by layer type, or under "*" if all layers share them."""
+    """Return the checked RoPE parameters by layer type, or under `_ALL_LAYERS` if all layers share them."""
     parameters = text_config.rope_parameters
-    nested = all(isinstance(value, dict) for value in parameters.values())
-    by_type = {name: dict(rope) for name, rope in (parameters if nested else {"*": parameters}).items()}
-    # These types derive a missing factor from `max_position_embeddings`, which is not in the fingerprint.
+    is_by_layer_type = all(isinstance(value, dict) for value in parameters.values())
+    if not is_by_layer_type:
+        parameters = {_ALL_LAYERS: parameters}
+    by_type = {name: dict(rope) for name, rope in parameters.items()}
+
+    # These types derive a missing factor from `max_position_embeddings`, which is not in the fingerprint. Writing the
+    # factor out puts it there.
     implicit_factor = () if family.legacy_fingerprint else ("longrope", "yarn")
     for rope in by_type.values():
         check_rope(text_config, rope, family)
@@ -190,21 +208,23 @@ def _rope_by_type(text_config: PreTrainedConfig, family: Family) -> dict[str, di
     return by_type
 
 
-def _rope_by_layer(
-    text_config: PreTrainedConfig, family: Family, layers: int
-) -> tuple[tuple[tuple[tuple[str, RopeValue], ...], ...], tuple[int, ...]]:
-    """Return the values of `Descriptor.rope_kinds` and `Descriptor.rope`."""
+def _rope_by_layer(text_config: PreTrainedConfig, family: Family, layers: int) -> _LayerRopes:
+    """List one RoPE configuration for each layer type, in the order in which the layers first use them."""
     by_type = _rope_by_type(text_config, family)
-    types = ["*"] * layers if "*" in by_type else list(text_config.layer_types[:layers])
-    names = list(dict.fromkeys(types))
-    kinds = tuple(
-        tuple(sorted((key, _canonical_value(value)) for key, value in by_type[name].items() if value is not None))
-        for name in names
+    layer_types = [_ALL_LAYERS] * layers if _ALL_LAYERS in by_type else list(text_config.layer_types[:layers])
+    distinct_types = list(dict.fromkeys(layer_types))
+    return _LayerRopes(
+        kinds=tuple(_rope_kind(by_type[layer_type]) for layer_type in distinct_types),
+        index_by_layer=tuple(distinct_types.index(layer_type) for layer_type in layer_types),
     )
-    return kinds, tuple(names.index(kind) for kind in types)
+
+
+def _rope_kind(parameters: Mapping[str, Any]) -> RopeKind:
+    return tuple(sorted((name, _canonical_value(value)) for name, value in parameters.items() if value is not None))
 
 
 def _canonical_value(value: RopeValue | list[float]) -> RopeValue:
+    """Make all numbers floats, so that 10000 and 10000.0 in a config give the same fingerprint."""
     if isinstance(value, bool | str):
         return value
     return tuple(float(item) for item in value) if isinstance(value, list | tuple) else float(value)

@@ -2,6 +2,7 @@
 
 transformers supplies each family's layers, but attention is Segue's own. A feature that lives in the attention function
 or its mask would be ignored silently, so a family is listed only after comparison with transformers (docs/models.md).
+At startup, `descriptor.describe` looks up the model's family here and runs the checks on its config.
 """
 
 from __future__ import annotations
@@ -27,8 +28,9 @@ class Family:
         rope_types: The accepted kinds of RoPE scaling. "dynamic" is never one, because it depends on the batch.
         partial_rotary: Whether RoPE can be limited to a part of each head.
         extra_fields: Config fields that change the results and have no attribute in `Descriptor`.
-        legacy_fingerprint: Whether the family's fingerprints were frozen before two rules in `descriptor` existed, and
-            so are exempt from them: keeping one layer's whole history, and recording an implicit YaRN factor.
+        legacy_fingerprint: Exempts the family from two rules in `descriptor.py`, which would change the fingerprints of
+            its stored KV cache. One rule keeps the first layer's whole history if all layers have windows. The other
+            writes out a YaRN factor that the config leaves implicit.
     """
 
     name: str
@@ -94,7 +96,8 @@ def check_attention(config: PreTrainedConfig, family: Family) -> None:
             raise _unsupported(family, f"{field}={value!r}")
     if not getattr(config, "is_causal", True):
         raise _unsupported(family, "is_causal=False")
-    if family is not _GEMMA3 and (cap := getattr(config, "final_logit_softcapping", None)) is not None:
+    cap = getattr(config, "final_logit_softcapping", None)
+    if cap is not None and family is not _GEMMA3:
         raise _unsupported(family, f"final_logit_softcapping={cap!r}")
     _check_layer_types(config, family)
 
@@ -104,22 +107,32 @@ def check_rope(config: PreTrainedConfig, parameters: Mapping[str, Any], family: 
     rope_type = parameters["rope_type"]
     if rope_type not in family.rope_types:
         raise _unsupported(family, f"rope_type={rope_type!r}", f"Supported types: {', '.join(family.rope_types)}")
+
     fraction = parameters.get("partial_rotary_factor")
-    if fraction not in (None, 1) and not family.partial_rotary and rope_type != "proportional":
+    supports_partial_rotary = family.partial_rotary or rope_type == "proportional"
+    if fraction not in (None, 1) and not supports_partial_rotary:
         raise _unsupported(family, f"partial_rotary_factor={fraction!r}")
+
     # The fingerprint holds the RoPE parameter, but transformers prefers the top-level field when it builds the model.
     key = "original_max_position_embeddings"
-    if key in parameters and (top_level := getattr(config, key, parameters[key])) != parameters[key]:
-        raise _unsupported(
-            family, f"{key}={top_level} but {parameters[key]} in its RoPE parameters", "Set both to the same value"
-        )
+    if key in parameters:
+        top_level = getattr(config, key, parameters[key])
+        if top_level != parameters[key]:
+            raise _unsupported(
+                family, f"{key}={top_level} but {parameters[key]} in its RoPE parameters", "Set both to the same value"
+            )
 
 
 def _check_layer_types(config: PreTrainedConfig, family: Family) -> None:
+    """Refuse unknown `layer_types`, and types that contradict how the family applies `sliding_window`."""
     window = getattr(config, "sliding_window", None)
-    allowed = {"full_attention"}
-    if window is not None and family.windowed_layers != "none":
-        allowed = {"sliding_attention"} if family.windowed_layers == "all" else {*allowed, "sliding_attention"}
+    if window is None or family.windowed_layers == "none":
+        allowed = {"full_attention"}
+    elif family.windowed_layers == "all":
+        allowed = {"sliding_attention"}
+    else:
+        allowed = {"full_attention", "sliding_attention"}
+
     for layer_type in getattr(config, "layer_types", None) or ():
         if layer_type not in allowed:
             raise _unsupported(family, f"{layer_type!r} in layer_types and sliding_window={window!r}")

@@ -12,7 +12,15 @@ from segue_worker.engines.native.model.descriptor import Descriptor
 
 @dataclass(frozen=True, slots=True)
 class ModelIdentity:
-    """A fingerprint and its inputs: the weights' hash, the architecture, the KV layout and the numeric variant."""
+    """A fingerprint and its inputs.
+
+    Attributes:
+        weights: The hash of the model's tensors.
+        descriptor: The architecture.
+        layout: The KV cache's layer groups.
+        variant: The device type, dtype and other choices that affect rounding.
+        fingerprint: The hash of all four.
+    """
 
     weights: str
     descriptor: Descriptor
@@ -22,7 +30,7 @@ class ModelIdentity:
 
 
 def identify(weights: str, descriptor: Descriptor, variant: NumericVariant) -> ModelIdentity:
-    """Fingerprint a model, given the `weights_identity` of its folder."""
+    """Fingerprint a model, given the hash of its tensors from `weights_identity`."""
     layout = descriptor.layout(variant.dtype)
     return ModelIdentity(
         weights=weights,

@@ -1,6 +1,8 @@
 """Replace a model's linear layers with ones whose weights are packed for an x86 CPU's matrix kernels.
 
-A plain matrix product rearranges its weights on every call, which takes most of a decode step. Packing does that once.
+A plain matrix product rearranges its weights on every call, which takes most of a decode step. Packing does that once,
+when `load.py` calls `pack_linear_layers` at startup.
+
 The operators are private to PyTorch, whose version is pinned, so this module is the only one that uses them.
 """
 
@@ -17,7 +19,7 @@ from segue.models.errors import UnsupportedArchitectureError, UnsupportedDeviceE
 
 # Below this size, oneDNN's overhead for each call and for each new batch size exceeds the gain.
 _MIN_PACKED_WEIGHTS = 1 << 16
-_SMALLEST_FLOAT16 = 2.0**-24
+_SMALLEST_FLOAT16 = 2.0**-24  # The smallest positive value.
 
 # oneDNN compiles a kernel of about 0.6 MB for each matrix shape and batch size, in about 2 ms. It and PyTorch each keep
 # 1,024 by default, which prompts of different lengths would soon fill. They read these variables at first use.
@@ -33,8 +35,10 @@ class Float32Linear(nn.Module):
         self._weight = torch.ops.mkldnn._reorder_linear_weight(linear.weight.data, None)
         self._bias = None if linear.bias is None else linear.bias.data
 
-    def forward(self, rows: Tensor) -> Tensor:
-        return cast(Tensor, torch.ops.mkldnn._linear_pointwise.default(rows, self._weight, self._bias, "none", [], ""))
+    def forward(self, inputs: Tensor) -> Tensor:
+        return cast(
+            Tensor, torch.ops.mkldnn._linear_pointwise.default(inputs, self._weight, self._bias, "none", [], "")
+        )
 
 
 class Float16Linear(nn.Module):
@@ -53,8 +57,8 @@ class Float16Linear(nn.Module):
             )
         self._packed = torch.ops.quantized.linear_prepack_fp16(linear.weight.data, linear.bias)
 
-    def forward(self, rows: Tensor) -> Tensor:
-        return cast(Tensor, torch.ops.quantized.linear_dynamic_fp16.default(rows, self._packed))
+    def forward(self, inputs: Tensor) -> Tensor:
+        return cast(Tensor, torch.ops.quantized.linear_dynamic_fp16.default(inputs, self._packed))
 
 
 def check_quantization(quantization: str, device: torch.device) -> None:
@@ -67,11 +71,15 @@ def check_quantization(quantization: str, device: torch.device) -> None:
 
 
 def suits_float16(module: nn.Module, device: torch.device) -> bool:
-    """Return whether the linear layers can be packed in float16, changing only weights too small for that type."""
+    """Return whether the linear layers can be packed in float16 without loss.
+
+    That is usual for a checkpoint that was saved in 16 bits. Errors below float16's smallest value are ignored.
+    """
+    if not _can_pack(device):
+        return False
     weights = (layer.weight for layer in module.modules() if type(layer) is nn.Linear)
-    return _can_pack(device) and all(
-        float((weight.half().float() - weight).abs().max()) < _SMALLEST_FLOAT16 for weight in weights
-    )
+    rounding_errors = (float((weight.half().float() - weight).abs().max()) for weight in weights)
+    return all(error < _SMALLEST_FLOAT16 for error in rounding_errors)
 
 
 def pack_linear_layers(module: nn.Module, device: torch.device, quantization: str) -> None:

@@ -1,4 +1,8 @@
-"""Load a model folder onto a device, using transformers' modules with Segue's paged attention."""
+"""Load a model folder onto a device, using transformers' modules with Segue's paged attention.
+
+The engine's factory calls `load` once at startup. The step loop then calls `LoadedModel.hidden` for all tokens of a
+step, and `LoadedModel.logits` for only the tokens that it samples from.
+"""
 
 from __future__ import annotations
 
@@ -59,7 +63,7 @@ class LoadedModel:
         return cast(Tensor, output.last_hidden_state)[0]
 
     def logits(self, hidden: Tensor) -> Tensor:
-        """Turn `[rows, hidden]` states into float32 `[rows, vocab]` logits."""
+        """Turn `[tokens, hidden]` states in the model's dtype into float32 `[tokens, vocab]` logits."""
         logits: Tensor = self.head(hidden)
         cap = self.descriptor.final_softcap
         if cap is not None:
@@ -114,7 +118,11 @@ def resolve_dtype(dtype: str, device: torch.device, stored: torch.dtype | None) 
 def inspect(
     folder: Path, device: str = "auto", dtype: str = "auto", quantization: str = "none"
 ) -> tuple[Descriptor, NumericVariant]:
-    """Return a model's architecture and the numeric variant that it would run as, without reading its weights."""
+    """Return a model's architecture and the numeric variant that it would run as, without reading its weights.
+
+    Raises:
+        ModelError: If config.json is unreadable, or the architecture, device or precision is not supported.
+    """
     from transformers import AutoConfig, GenerationConfig
 
     try:
@@ -133,6 +141,7 @@ def inspect(
         raise ModelFilesError(
             f"{folder}/config.json cannot be read ({error})", "Point --model at a complete Hugging Face model folder"
         ) from error
+
     eos: tuple[int, ...] = ()
     if (folder / "generation_config.json").is_file():
         eos = token_ids(GenerationConfig.from_pretrained(str(folder), local_files_only=True).eos_token_id)
@@ -142,12 +151,19 @@ def inspect(
             f"{folder} holds quantized weights",
             "Use an unquantized checkpoint, or the vLLM engine",
         )
+
     target = resolve_device(device)
-    resolved = resolve_dtype(dtype, target, config.get_text_config().dtype)
+    compute_dtype = resolve_dtype(dtype, target, stored=config.get_text_config().dtype)
     check_quantization(quantization, target)
-    return descriptor, NumericVariant(
-        target.type, resolved, quantization, RECIPE, _HEAD_PRODUCT_LABELS[target.type], _REVISION
+    variant = NumericVariant(
+        device=target.type,
+        dtype=compute_dtype,
+        quant=quantization,
+        attention=RECIPE,
+        head_product=_HEAD_PRODUCT_LABELS[target.type],
+        revision=_REVISION,
     )
+    return descriptor, variant
 
 
 def load(folder: Path, device: str = "auto", dtype: str = "auto", quantization: str = "none") -> LoadedModel:
@@ -158,19 +174,39 @@ def load(folder: Path, device: str = "auto", dtype: str = "auto", quantization: 
     Raises:
         ModelError: If the files are corrupt, or the architecture, device or precision is not supported.
     """
+    # The quantization "auto" depends on the weights' values, so it is resolved once they are loaded.
+    descriptor, variant = inspect(folder, device, dtype, "none" if quantization == "auto" else quantization)
+    tensors_hash = weights_identity(folder)
+    target = resolve_device(device)
+
+    model = _read_weights(folder, DTYPES[variant.dtype])
+    nn.Module.to(model, target)
+    model.requires_grad_(requires_grad=False)
+    model.train(mode=False)
+
+    if quantization == "auto" and suits_float16(model, target):
+        variant = replace(variant, quant="float16")
+    pack_linear_layers(model, target, variant.quant)
+    return LoadedModel(
+        identity=identify(tensors_hash, descriptor, variant),
+        device=target,
+        dtype=DTYPES[variant.dtype],
+        body=_text_body(model),
+        head=model.lm_head,
+    )
+
+
+def _read_weights(folder: Path, dtype: torch.dtype) -> Any:
+    """Return the transformers model in host memory, with paged attention. Raises `ModelFilesError` for bad files."""
     from transformers import AutoModelForCausalLM
     from transformers.utils.logging import disable_progress_bar
 
-    # A progress bar would appear in the logs as one endless line.
-    disable_progress_bar()
-    descriptor, variant = inspect(folder, device, dtype, "none" if quantization == "auto" else quantization)
-    weights = weights_identity(folder)
+    disable_progress_bar()  # It would appear in the logs as one endless line.
     register()
-    target = resolve_device(device)
     try:
         loaded: Any = AutoModelForCausalLM.from_pretrained(
             str(folder),
-            dtype=DTYPES[variant.dtype],
+            dtype=dtype,
             attn_implementation=ATTENTION,
             local_files_only=True,
             output_loading_info=True,
@@ -178,6 +214,7 @@ def load(folder: Path, device: str = "auto", dtype: str = "auto", quantization: 
     except (OSError, ValueError, KeyError, RuntimeError) as error:
         raise ModelFilesError(f"{folder} cannot be loaded ({error})", "Fetch or convert it again") from error
     model, report = loaded
+
     # transformers fills missing tensors at random, so workers with one fingerprint would compute different KV cache.
     missing = sorted(key for key in report["missing_keys"] if not key.startswith(_VISION_MODULES))
     if missing:
@@ -185,19 +222,7 @@ def load(folder: Path, device: str = "auto", dtype: str = "auto", quantization: 
             f"{folder} lacks {len(missing)} tensors that its config.json needs, such as {missing[0]}",
             "Fetch or convert it again",
         )
-    nn.Module.to(model, target)
-    model.requires_grad_(requires_grad=False)
-    model.train(mode=False)
-    if quantization == "auto" and suits_float16(model, target):
-        variant = replace(variant, quant="float16")
-    pack_linear_layers(model, target, variant.quant)
-    return LoadedModel(
-        identity=identify(weights, descriptor, variant),
-        device=target,
-        dtype=DTYPES[variant.dtype],
-        body=_text_body(model),
-        head=model.lm_head,
-    )
+    return model
 
 
 def _text_body(model: PreTrainedModel) -> nn.Module:

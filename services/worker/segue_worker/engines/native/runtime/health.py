@@ -1,7 +1,8 @@
 """Distinguish a broken device from a bad request after a job has failed.
 
-Counting failures cannot do this: a client that repeats one bad request would stop every idle worker. Instead the
-worker runs a fixed prompt on scratch pages, which involves nothing that a request controls.
+The native engine's step loop calls `check_device`. Counting failures instead would not work: a client that repeats one
+bad request would stop every idle worker. So the check runs a fixed prompt on scratch pages, which involves nothing that
+a request controls.
 """
 
 from __future__ import annotations
@@ -33,12 +34,21 @@ def check_device(model: LoadedModel, job_errors: Iterable[BaseException]) -> Non
         traceback.clear_frames(job_error.__traceback__)
     layout = model.identity.layout
     try:
-        scratch = KVCache(layout, {group.name: 1 for group in layout.groups}, _PROBE_TOKENS, model.device)
-        # A new table maps to page 0.
-        tables = PageTables(layout, model.descriptor.windows, 1, _PROBE_TOKENS, _PROBE_TOKENS, model.device)
-        step = build_step(tables, [], [TokenSpan(0, 0, [0] * _PROBE_TOKENS, needs_logits=True)], model.dtype)
+        # The prompt fills exactly one page. A new page table already maps to page 0.
+        one_page_each = {group.name: 1 for group in layout.groups}
+        scratch = KVCache(layout, one_page_each, page_size=_PROBE_TOKENS, device=model.device)
+        tables = PageTables(
+            layout,
+            model.descriptor.windows,
+            lanes=1,
+            max_context=_PROBE_TOKENS,
+            page_size=_PROBE_TOKENS,
+            device=model.device,
+        )
+        prompt = TokenSpan(lane=0, start=0, tokens=[0] * _PROBE_TOKENS, needs_logits=True)
+        step = build_step(tables, decodes=[], prefills=[prompt], dtype=model.dtype)
         hidden = model.hidden(StepState(step, scratch))
-        if model.logits(hidden.index_select(0, step.logit_rows)).isnan().any():
+        if model.logits(hidden.index_select(0, step.logits_indices)).isnan().any():
             raise NotFiniteError("the logits contain NaN")
     except Exception as error:
         fallback = ", or use --device cpu" if model.device.type == "cuda" else ""

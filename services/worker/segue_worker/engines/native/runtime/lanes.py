@@ -1,4 +1,11 @@
-"""The state of a running job. A job keeps its lane from its first step to its last."""
+"""The state of one running job in the native engine: its tokens, its progress, its sampler and its grammar.
+
+`DeviceLoop` (loop.py) creates a `Lane` when a job gets a slot in the batch, and keeps it until the job ends. In each
+step it calls `next_span` for the tokens to compute, and `sample` once the lane has reached its last token:
+
+    tokens   | cached prefix | computed by this job | pending |
+             0               start                  computed  len(tokens)
+"""
 
 from __future__ import annotations
 
@@ -46,8 +53,13 @@ class Lane:
         self.uploaded_end: int | None = None
         self.grammar = grammar
         request = job.request
-        alternatives = request.sampling.prompt_logprobs - 1
+        alternatives = request.sampling.prompt_logprobs - 1  # The request's number includes the prompt's own token.
         self.scorer = PromptScorer(request.tokens, alternatives) if request.scores_prompt else None
+
+    @property
+    def has_started(self) -> bool:
+        """Whether the job has been part of a step."""
+        return self.uploaded_end is not None
 
     @property
     def has_capacity(self) -> bool:
@@ -56,7 +68,7 @@ class Lane:
 
     @property
     def ready(self) -> bool:
-        """Whether the job has room, and can join a step without making it wait for the grammar."""
+        """Whether the job can join a step: its reservation covers the next token, and its grammar's mask is done."""
         return self.has_capacity and (self.grammar is None or self.grammar.mask.done())
 
     @property
@@ -65,6 +77,7 @@ class Lane:
         return len(self.tokens) - self.computed
 
     def view(self) -> LaneView:
+        """Describe the lane for the scheduler."""
         return LaneView(self.index, self.pending, self._admission_order)
 
     def next_span(self, count: int) -> TokenSpan:
@@ -79,15 +92,20 @@ class Lane:
         sampler = self._sampler
         assignment = self.job.assignment
         request = self.job.request
+
+        # Plain greedy decoding reuses the argmax, which the loop has computed for the whole batch at once.
         allowed = self._allowed_tokens(len(logits))
         takes_argmax = sampler.takes_argmax and (allowed is None or allowed[argmax])
         token = argmax if takes_argmax else sampler.sample(logits, len(self.tokens), allowed)
         sampler.advance(token)
         self.tokens.append(token)
         self.generated += 1
-        logprobs = (token_logprobs(logits, token, request.sampling.logprobs - 1),) if request.sampling.logprobs else ()
+
+        alternatives = request.sampling.logprobs - 1  # The request's number includes the chosen token.
+        logprobs = (token_logprobs(logits, token, alternatives),) if request.sampling.logprobs else ()
         prompt_logprobs = self.scorer.result() if self.scorer else NO_PROMPT_LOGPROBS
-        self.scorer = None
+        self.scorer = None  # The prompt's logprobs go out only with the first token.
+
         events: list[EngineEvent] = [TokensGenerated(assignment, (token,), logprobs, prompt_logprobs)]
         if token in request.stop_token_ids:
             events.append(JobEnded(assignment, FinishReason.STOP))
@@ -98,11 +116,14 @@ class Lane:
         return events
 
     def _allowed_tokens(self, vocab: int) -> Tensor | None:
-        """Return the bool `[vocab]` mask of the next token, or None. `min_tokens` yields if it would leave no token."""
+        """Return the bool `[vocab]` mask of the next token on the CPU, or None if every token is allowed."""
         request = self.job.request
         allowed = torch.from_numpy(unpack(self.grammar.mask.result(), vocab)) if self.grammar else None
-        if len(self.tokens) - request.output_start >= request.sampling.min_tokens:
+        output_length = len(self.tokens) - request.output_start
+        if output_length >= request.sampling.min_tokens:
             return allowed
+
+        # Before `min_tokens`, stop tokens are forbidden, unless the grammar allows nothing else.
         continuing = torch.ones(vocab, dtype=torch.bool) if allowed is None else allowed.clone()
         continuing[[token for token in request.stop_token_ids if token < vocab]] = False
         return continuing if continuing.any() else allowed

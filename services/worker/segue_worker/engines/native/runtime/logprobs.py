@@ -1,4 +1,8 @@
-"""Log probabilities of output and prompt tokens under the raw logits, before penalties, bias and masks."""
+"""Log probabilities of output and prompt tokens under the raw logits, before penalties, bias and masks.
+
+A running job's `Lane` calls `token_logprobs` for each sampled token, and has a `PromptScorer` during its prefill, if
+the request asks for them.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +15,7 @@ from segue.protocol.messages import PromptLogprobs, TokenLogprobs
 from segue_worker.engines.base import MIN_LOGPROB
 from segue_worker.engines.native.runtime.sampling import top_k_mask
 
-_BLOCK_ROWS = 64  # Prompt positions whose logits exist at once: 64 MiB for a vocabulary of 262,144.
+_POSITIONS_AT_ONCE = 64  # Prompt positions whose logits exist at once: 64 MiB for a vocabulary of 262,144.
 
 
 def token_logprobs(logits: Tensor, token: int, alternatives: int) -> TokenLogprobs:
@@ -35,12 +39,18 @@ class PromptScorer:
         self._top_logprobs: list[float] = []
 
     def add(self, hidden: Tensor, to_logits: Callable[[Tensor], Tensor]) -> None:
-        """Score the tokens that the next `[rows, hidden]` states predict. The prompt's last row predicts none."""
-        first = len(self._logprobs) + 1
-        targets = self._prompt[first : first + len(hidden)]
-        for row in range(0, len(targets), _BLOCK_ROWS):
-            ids = torch.tensor(targets[row : row + _BLOCK_ROWS], device=hidden.device)
-            logprobs = to_logits(hidden[row : row + len(ids)]).log_softmax(1).clamp_(min=MIN_LOGPROB)
+        """Score the next part of the prompt.
+
+        Args:
+            hidden: The final `[positions, hidden]` states of this step's part of the prompt. The state at position p
+                predicts token p + 1, so the prompt's first token gets no score and its last state is unused.
+            to_logits: Turns such states into float32 `[positions, vocab]` logits.
+        """
+        first_target = len(self._logprobs) + 1
+        targets = self._prompt[first_target : first_target + len(hidden)]
+        for offset in range(0, len(targets), _POSITIONS_AT_ONCE):
+            ids = torch.tensor(targets[offset : offset + _POSITIONS_AT_ONCE], device=hidden.device)
+            logprobs = to_logits(hidden[offset : offset + len(ids)]).log_softmax(1).clamp_(min=MIN_LOGPROB)
             top = logprobs.topk(self._alternatives)
             self._logprobs += logprobs.gather(1, ids[:, None]).flatten().tolist()
             self._top_ids += top.indices.flatten().tolist()

@@ -1,8 +1,17 @@
 """The continuous batching loop: the only thread that runs the model.
 
-Each iteration applies cancellations, moves waiting jobs into free lanes (batch slots), runs one forward pass over the
-scheduled tokens, samples, and passes the events to the sink. Every job ends with exactly one `JobEnded`, after which
-the loop no longer touches its pages.
+`NativeEngine` submits and cancels jobs from the event loop. Each iteration of `DeviceLoop._run` then does this:
+
+    end the cancelled jobs
+    move waiting jobs into free lanes     A `Lane` (lanes.py) holds a running job's tokens, sampler and grammar.
+    run one step:
+        choose the batch                  `schedule` (paged/scheduler.py) gives each lane a number of tokens.
+        map pages for those tokens        Each job has its page tables in `job.pages` (paged/job.py).
+        run the forward pass              A `TokenSpan` (attention/step.py) is one lane's tokens in the step.
+        sample
+    pass the events to the sink
+
+Every job ends with exactly one `JobEnded`, after which the loop no longer touches its pages.
 
 An error in a job's page tables, logits or grammar fails that job, and an error in the forward pass fails that batch.
 Unless the request was invalid, the loop then tests the device. If that test fails, or anything else raises, the loop
@@ -16,11 +25,11 @@ import logging
 import math
 import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
-from itertools import islice
+from typing import NamedTuple
 
 import torch
 from llguidance import LLTokenizer
@@ -49,10 +58,31 @@ from segue_worker.engines.native.runtime.health import check_device
 from segue_worker.engines.native.runtime.lanes import Lane
 from segue_worker.engines.native.runtime.sampling import Sampler
 from segue_worker.engines.paged.job import Job
-from segue_worker.engines.paged.scheduler import Batch, BatchLimits, schedule, steps_until_free_lane
+from segue_worker.engines.paged.scheduler import Batch, BatchLimits, free_lanes, schedule, steps_until_free_lane
 from segue_worker.engines.validation import validate_prompt_logprobs, validate_sampling, validate_tokens
 
 _log = logging.getLogger(__name__)
+
+
+class _WaitingJob(NamedTuple):
+    """A submitted job that has no lane yet."""
+
+    job: Job
+    sampler: Sampler
+
+
+class _SpanOutput(NamedTuple):
+    """The result of a forward pass for one span.
+
+    Attributes:
+        has_nan: Whether the hidden state of any of its tokens, or its logits, contain NaN.
+        logits: Float32 `[vocab]` on the device, or None if the span ends in the middle of a prompt.
+        argmax: The index of the largest logit, if there are logits.
+    """
+
+    has_nan: bool
+    logits: Tensor | None = None
+    argmax: int = 0
 
 
 class DeviceLoop:
@@ -66,7 +96,7 @@ class DeviceLoop:
         max_context: Maximum tokens of prompt plus output.
         threads: PyTorch compute threads on a CPU; 0 keeps the default.
         max_jobs: Maximum running and waiting jobs.
-        tokenizer: The model's tokens. Without them, requests with a grammar are invalid.
+        tokenizer: The model's tokenizer, for llguidance. Without it, requests with a grammar are invalid.
     """
 
     def __init__(
@@ -95,19 +125,22 @@ class DeviceLoop:
         self._grammar_threads = ThreadPoolExecutor(limits.lanes, thread_name_prefix="grammar")
         self._thread = threading.Thread(target=self._run, name="device-loop", daemon=True)
         self.layers_started = 0  # Over all forward passes. Any thread may read it.
+
         # Used only by the loop's thread.
         self._tables = PageTables(
             kv.layout, model.descriptor.windows, limits.lanes, max_context, kv.page_size, model.device
         )
         self._admission_order = itertools.count()
-        self._job_errors: list[Exception] = []
-        # Shared between threads. The lock is never held during device work.
+        self._job_errors: list[Exception] = []  # The current iteration's failures that could be the device's fault.
+
+        # Shared between threads. The lock is reentrant, and is never held during device work.
         self._lock = threading.Condition()
-        self._waiting: dict[AssignmentId, tuple[Job, Sampler]] = {}
-        self._cancelled: set[AssignmentId] = set()
+        self._waiting: dict[AssignmentId, _WaitingJob] = {}  # In order of submission.
+        self._cancelled: set[AssignmentId] = set()  # Jobs to end before the next step.
         self._closing = False
+
         # Written under the lock by the loop's thread, which may therefore read them without it.
-        self._lanes: dict[int, Lane] = {}
+        self._lanes: dict[int, Lane] = {}  # The running jobs, by lane index.
         self._costs = StepCosts(limits.tokens, warming_up=True)
         self._step_started_s = 0.0  # 0 between steps.
 
@@ -133,7 +166,7 @@ class DeviceLoop:
                 raise JobRejectedError(f"job {job.assignment!r} was already submitted; assignment ids must be unique")
             if len(assignments) >= self._max_jobs:
                 raise JobRejectedError(f"the engine is full with {self._max_jobs} jobs; retry when one has ended")
-            self._waiting[job.assignment] = (job, sampler)
+            self._waiting[job.assignment] = _WaitingJob(job, sampler)
             self._lock.notify()
 
     def cancel(self, assignment: AssignmentId) -> None:
@@ -159,22 +192,31 @@ class DeviceLoop:
             return self._costs.copy()
 
     def queue_ms(self, upcoming: Sequence[int] = (), upcoming_steps: Sequence[int] = ()) -> float:
-        """Predict a new job's wait, given the prefill lengths and output limits of unsubmitted jobs."""
+        """Predict a new job's wait: the time for all earlier prompts, plus the time until a lane is free.
+
+        Args:
+            upcoming: The prefill lengths of admitted jobs that have not been passed to `submit` yet.
+            upcoming_steps: Their predicted output tokens.
+        """
         with self._lock:
             costs = self.costs()
             started_s = self._step_started_s
             lanes = list(self._lanes.values())
-            waiting = [job for job, _ in self._waiting.values()]
-        prefilling = [range(lane.computed, len(lane.tokens)) for lane in lanes if lane.pending > 1]
-        decoding = len(lanes) - len(prefilling)
+            waiting = [entry.job for entry in self._waiting.values()]
+
+        running_prompts = [range(lane.computed, len(lane.tokens)) for lane in lanes if lane.pending > 1]
+        waiting_prompts = [range(job.cached_tokens, len(job.request.tokens)) for job in waiting]
+        waiting_prompts += map(range, upcoming)
+        decoding = len(lanes) - len(running_prompts)
         backlog = Backlog(
             decoding=decoding,
-            prefilling=prefilling,
-            waiting=[*(range(job.cached_tokens, len(job.request.tokens)) for job in waiting), *map(range, upcoming)],
+            prefilling=running_prompts,
+            waiting=waiting_prompts,
             step_elapsed_ms=(time.perf_counter() - started_s) * 1e3 if started_s else 0.0,
             prefill_budget=_prefill_budget(costs, lanes) if decoding else None,
         )
         wait_ms = costs.backlog_ms(backlog)
+
         if lanes:
             running_steps = [lane.job.request.predicted_tokens(lane.generated) for lane in lanes]
             waiting_steps = [*(job.request.predicted_tokens() for job in waiting), *upcoming_steps]
@@ -193,10 +235,11 @@ class DeviceLoop:
                 raise TimeoutError(f"the current step did not finish within {timeout_s} s; check the device")
 
     def _assignments(self) -> list[AssignmentId]:
+        """List the running and waiting jobs. The caller holds the lock."""
         return [*(lane.job.assignment for lane in self._lanes.values()), *self._waiting]
 
     def _validate(self, job: Job) -> None:
-        """Raise the errors of `submit` for a job that could not use its reservation."""
+        """Raise `InvalidJobError` for an invalid request, and `JobRejectedError` if it does not suit its pages."""
         request = job.request
         length = len(job.request.tokens)
         vocab = self._model.descriptor.vocab
@@ -210,11 +253,13 @@ class DeviceLoop:
         if not 0 <= request.output_start <= length:
             raise JobRejectedError(f"output_start={request.output_start} is outside the {length} tokens")
         validate_tokens(request.tokens, vocab)
+
         needed = math.ceil(job.pages.max_end / self._kv.page_size)
         for group in self._kv.layout.groups:
             mapped = len(job.pages.tables.get(group.name, ()))
             if group.window is None and mapped < needed:
                 raise JobRejectedError(f"group {group.name} has {mapped} of the {needed} pages the job needs")
+
         validate_sampling(request.sampling, vocab)
         validate_prompt_logprobs(request)
         if request.sampling.grammar:
@@ -223,27 +268,27 @@ class DeviceLoop:
     # --- The loop's thread ---
 
     def _run(self) -> None:
+        """The main loop."""
         if self._threads:
             torch.set_num_threads(self._threads)
         unsent: list[EngineEvent] = []
         try:
             with torch.inference_mode(), _compute_stream(self._model.device):
                 while self._wait_for_work():
-                    unsent = [*self._end_cancelled_jobs(), *self._fill_lanes(), *self._step()]
-                    if self._job_errors and not self._costs.warming_up:  # A failed warm-up already aborts startup.
-                        check_device(self._model, self._job_errors)
-                    self._job_errors.clear()
+                    cancellations = self._end_cancelled_jobs()
+                    failed_starts = self._fill_lanes()
+                    step_events = self._step()
+
+                    # The events wait for the device test, because `EngineFailed` must precede the jobs' ends.
+                    unsent = [*cancellations, *failed_starts, *step_events]
+                    self._test_device_after_errors()
                     self._emit(unsent)
                     unsent = []
         except BaseException:
             self._emit([EngineFailed(), *unsent])
             raise
         finally:
-            with self._lock:
-                self._closing = True
-                self._cancelled.update(self._assignments())
-            self._emit(self._end_cancelled_jobs())
-            self._grammar_threads.shutdown(wait=False, cancel_futures=True)
+            self._shut_down()
 
     def _wait_for_work(self) -> bool:
         """Block while no job can start, advance or end. Return False once the loop is closing."""
@@ -256,49 +301,39 @@ class DeviceLoop:
             self._lock.wait_for(lambda: self._closing or has_work())
             return not self._closing
 
+    def _test_device_after_errors(self) -> None:
+        """If a job has failed in this iteration, run a test prompt. Raises `DeviceFailedError` if that fails too."""
+        if self._job_errors and not self._costs.warming_up:  # A failed warm-up already aborts startup.
+            check_device(self._model, self._job_errors)
+        self._job_errors.clear()
+
+    def _shut_down(self) -> None:
+        """Refuse new jobs, and end all remaining jobs as cancelled."""
+        with self._lock:
+            self._closing = True
+            self._cancelled.update(self._assignments())
+        self._emit(self._end_cancelled_jobs())
+        self._grammar_threads.shutdown(wait=False, cancel_futures=True)
+
     def _emit(self, events: Sequence[EngineEvent]) -> None:
         if events:
             self._sink(events)
 
-    def _end_cancelled_jobs(self) -> list[JobEnded]:
-        with self._lock:
-            cancelled = [assignment for assignment in self._assignments() if assignment in self._cancelled]
-            for assignment in cancelled:
-                self._remove(assignment)
-        return [JobEnded(assignment, cancelled=True) for assignment in cancelled]
-
-    def _remove(self, assignment: AssignmentId) -> None:
-        with self._lock:
-            self._lanes = {index: lane for index, lane in self._lanes.items() if lane.job.assignment != assignment}
-            self._waiting.pop(assignment, None)
-            self._cancelled.discard(assignment)
-
-    def _fail(self, job: Job, error: Exception) -> JobEnded:
-        if not isinstance(error, InvalidJobError):
-            _log.error("job %r failed", job.assignment, exc_info=error)
-            self._job_errors.append(error)
-        self._remove(job.assignment)
-        return JobEnded.from_error(job.assignment, error)
-
-    def _next_batch(self) -> Batch:
-        masks = [lane.grammar.mask for lane in self._lanes.values() if lane.grammar]
-        if masks:
-            wait(masks, MASK_WAIT_S)
-        ready = [lane for lane in self._lanes.values() if lane.ready]
-        return schedule([lane.view() for lane in ready], (), self._limits, _prefill_budget(self._costs, ready))
+    # --- Starting and ending jobs ---
 
     def _fill_lanes(self) -> list[JobEnded]:
-        """Move waiting jobs into free lanes, and return the events of those that failed to start."""
+        """Move waiting jobs into free lanes, and return the events of the jobs that failed to start."""
         with self._lock:
             waiting = list(self._waiting.values())
         if not waiting:
             return []
+
         failures = []
-        views = [lane.view() for lane in self._lanes.values()]
-        refills = schedule(views, [job.prefill_tokens for job, _ in waiting], self._limits).refills
-        for index, (job, sampler) in zip(refills, waiting, strict=False):
+        for index, (job, sampler) in zip(free_lanes(self._lanes, self._limits.lanes), waiting, strict=False):
             try:
-                lane = Lane(index, job, sampler, self._grammar(job), next(self._admission_order), self._begin(job))
+                grammar = self._start_grammar(job)
+                start = self._begin(job)
+                lane = Lane(index, job, sampler, grammar, next(self._admission_order), start)
             except Exception as error:
                 failures.append(self._fail(job, error))
                 continue
@@ -307,7 +342,8 @@ class DeviceLoop:
                 self._lanes[index] = lane
         return failures
 
-    def _grammar(self, job: Job) -> Grammar | None:
+    def _start_grammar(self, job: Job) -> Grammar | None:
+        """Start compiling the job's grammar in the background, if it has a grammar."""
         if not job.request.sampling.grammar or self._tokenizer is None:
             return None
         return Grammar(job.request, self._tokenizer, self._model.descriptor.vocab, self._grammar_threads)
@@ -321,39 +357,75 @@ class DeviceLoop:
             raise JobRejectedError(f"prefill cannot start at position {plan.start} of {len(job.request.tokens)} tokens")
         return plan.start
 
+    def _end_cancelled_jobs(self) -> list[JobEnded]:
+        with self._lock:
+            cancelled = [assignment for assignment in self._assignments() if assignment in self._cancelled]
+            for assignment in cancelled:
+                self._remove(assignment)
+        return [JobEnded(assignment, cancelled=True) for assignment in cancelled]
+
+    def _fail(self, job: Job, error: Exception) -> JobEnded:
+        """Remove a job, and return its last event. Unless the request was invalid, a device test follows."""
+        if not isinstance(error, InvalidJobError):
+            _log.error("job %r failed", job.assignment, exc_info=error)
+            self._job_errors.append(error)
+        self._remove(job.assignment)
+        return JobEnded.from_error(job.assignment, error)
+
+    def _fail_with_nan(self, lane: Lane, span: TokenSpan) -> JobEnded:
+        # Attention multiplies unused slots by zero, so the NaN would spread to the pages' next users.
+        for group in self._kv.layout.groups:
+            self._kv.zero(group.name, lane.job.pages.tables[group.name], span.start, span.end)
+        return self._fail(lane.job, NotFiniteError(NAN_ERROR))
+
+    def _remove(self, assignment: AssignmentId) -> None:
+        with self._lock:
+            self._lanes = {index: lane for index, lane in self._lanes.items() if lane.job.assignment != assignment}
+            self._waiting.pop(assignment, None)
+            self._cancelled.discard(assignment)
+
+    # --- One step ---
+
     def _step(self) -> list[EngineEvent]:
         """Schedule one batch, run it, and record how long it took."""
         batch = self._next_batch()
         with self._lock:
             self._step_started_s = time.perf_counter()
         token_counts = dict.fromkeys(batch.decodes, 1) | dict(batch.prefills)
-        lanes = {self._lanes[index].job.assignment: self._lanes[index] for index in token_counts}
+        lanes = [self._lanes[index] for index in token_counts]
+
         # This is sent before the forward pass, because the worker measures queue time up to this event.
-        self._emit([JobStarted(key, lane.start) for key, lane in lanes.items() if lane.uploaded_end is None])
+        self._emit([JobStarted(lane.job.assignment, lane.start) for lane in lanes if not lane.has_started])
+
         events: list[EngineEvent] = []
         spans: list[TokenSpan] = []
-        for lane in lanes.values():
+        for lane in lanes:
             try:
                 spans.append(self._prepare_span(lane, token_counts[lane.index]))
             except Exception as error:
                 events.append(self._fail(lane.job, error))
+
+        # Decodes go longest first, so that attention can batch neighbours of similar length with little padding.
         decoding = set(batch.decodes)
         decodes = sorted((span for span in spans if span.lane in decoding), key=lambda span: -span.start)
         prefills = [span for span in spans if span.lane not in decoding]
         if spans:
             events += self._execute(decodes, prefills)
         self._record_step(decodes, prefills)
+        return self._finish_step(lanes, events)
 
-        for lane in lanes.values():
-            if lane.index in self._lanes:  # A failed job is gone, and its KV must not enter the prefix cache.
-                lane.job.pages.computed(lane.computed)
-        for event in events:
-            if isinstance(event, JobEnded):
-                self._remove(event.assignment)
-        return [
-            self._with_timings(event, lanes[event.assignment]) if isinstance(event, PrefillFinished) else event
-            for event in events
-        ]
+    def _next_batch(self) -> Batch:
+        """Schedule the lanes that are ready, after a short wait for their grammars' masks."""
+        masks = [lane.grammar.mask for lane in self._lanes.values() if lane.grammar]
+        if masks:
+            wait(masks, MASK_WAIT_S)
+        ready = [lane for lane in self._lanes.values() if lane.ready]
+        return schedule(
+            [lane.view() for lane in ready],
+            waiting=(),  # `_fill_lanes` has already placed the waiting jobs.
+            limits=self._limits,
+            prefill_beside_decode=_prefill_budget(self._costs, ready),
+        )
 
     def _prepare_span(self, lane: Lane, count: int) -> TokenSpan:
         """Map pages for a lane's next `count` tokens, and upload its page tables if they have changed."""
@@ -361,10 +433,12 @@ class DeviceLoop:
             lane.grammar.mask.result()  # Raises for an invalid grammar, before any device time is spent on it.
         span = lane.next_span(count)
         page_size = self._kv.page_size
+
+        # A table changes when the reservation grows, or when its sliding window moves to other pages.
         max_end = lane.job.pages.max_end
-        changed = lane.job.pages.prepare(span.end)
+        changed_groups = lane.job.pages.prepare(span.end)
         for group in self._kv.layout.groups:
-            if lane.uploaded_end == max_end and group.name not in changed:
+            if lane.uploaded_end == max_end and group.name not in changed_groups:
                 continue
             # On CUDA an index out of range would break the whole process, so the ids are checked on the host.
             table = lane.job.pages.tables[group.name]
@@ -379,62 +453,71 @@ class DeviceLoop:
         """Run the forward pass, advance each lane, and sample where a lane has reached its last token."""
         spans = [*decodes, *prefills]
         try:
-            outputs, nan_rows = self._forward(decodes, prefills)
+            outputs = self._forward(decodes, prefills)
         except Exception as error:
             return [self._fail(self._lanes[span.lane].job, error) for span in spans]
+
+        # The time for the earlier prompts in this step counts as queueing for the later prompts.
         tokens_ahead = 0
         for span in prefills:
             self._lanes[span.lane].tokens_ahead += tokens_ahead
             tokens_ahead += len(span.tokens)
+
         events: list[EngineEvent] = []
-        for span in spans:
+        for span, output in zip(spans, outputs, strict=True):
             lane = self._lanes[span.lane]
-            logits, max_logit, argmax = next(outputs) if span.needs_logits else (None, 0.0, 0)
-            if any(list(islice(nan_rows, len(span.tokens)))) or math.isnan(max_logit):
+            if output.has_nan:
                 events.append(self._fail_with_nan(lane, span))
                 continue
             lane.computed = span.end
-            if logits is not None:
-                events += self._sample(lane, logits, argmax)
+            if output.logits is not None:
+                events += self._sample(lane, output.logits, output.argmax)
             else:
                 events.append(PrefillProgress(lane.job.assignment, span.end))
         return events
 
-    def _forward(
-        self, decodes: Sequence[TokenSpan], prefills: Sequence[TokenSpan]
-    ) -> tuple[Iterator[tuple[Tensor, float, int]], Iterator[bool]]:
-        """Run the model, and wait for the device, because the step's events promise that its KV cache is complete.
+    def _forward(self, decodes: Sequence[TokenSpan], prefills: Sequence[TokenSpan]) -> list[_SpanOutput]:
+        """Run the model, and return the output of each decode and then of each prefill.
 
-        Returns:
-            The `[vocab]` logits, their maximum and their argmax for each span that needs logits, and whether the
-            model's output for each token contains NaN.
+        This waits for the device, because the step's events promise that its KV cache is complete.
         """
+        spans = [*decodes, *prefills]
         step = build_step(self._tables, decodes, prefills, self._model.dtype)
-        hidden = self._model.hidden(StepState(step, self._kv, self._count_layer))
-        self._score_prompts([*decodes, *prefills], hidden)
-        outputs: list[tuple[Tensor, float, int]] = []
-        if len(step.logit_rows):
-            logits = self._model.logits(hidden.index_select(0, step.logit_rows))
-            max_logits, argmax = logits.max(dim=1)
-            outputs = list(zip(logits, max_logits.tolist(), argmax.tolist(), strict=True))
-        return iter(outputs), iter(hidden.amax(dim=1).isnan().tolist())
+        hidden = self._model.hidden(StepState(step, self._kv, self._count_layer))  # [tokens, hidden]
+        self._score_prompts(spans, hidden)
 
-    def _fail_with_nan(self, lane: Lane, span: TokenSpan) -> JobEnded:
-        # Attention multiplies unused slots by zero, so the NaN would spread to the pages' next users.
-        for group in self._kv.layout.groups:
-            self._kv.zero(group.name, lane.job.pages.tables[group.name], span.start, span.end)
-        return self._fail(lane.job, NotFiniteError(NAN_ERROR))
+        # Each `tolist` waits for the device, so it is called on the whole batch and not for each span.
+        last_tokens: list[tuple[Tensor, float, int]] = []
+        if len(step.logits_indices):
+            logits = self._model.logits(hidden.index_select(0, step.logits_indices))  # [spans that sample, vocab]
+            max_logits, argmaxes = logits.max(dim=1)
+            last_tokens = list(zip(logits, max_logits.tolist(), argmaxes.tolist(), strict=True))
+        token_has_nan = hidden.amax(dim=1).isnan().tolist()  # A maximum is NaN if any of its inputs is.
+
+        outputs = []
+        remaining_last_tokens = iter(last_tokens)
+        offset = 0
+        for span in spans:
+            has_nan = any(token_has_nan[offset : offset + len(span.tokens)])
+            offset += len(span.tokens)
+            if span.needs_logits:
+                span_logits, max_logit, argmax = next(remaining_last_tokens)
+                outputs.append(_SpanOutput(has_nan or math.isnan(max_logit), span_logits, argmax))
+            else:
+                outputs.append(_SpanOutput(has_nan))
+        return outputs
 
     def _count_layer(self) -> None:
         self.layers_started += 1
 
     def _score_prompts(self, spans: Sequence[TokenSpan], hidden: Tensor) -> None:
-        row = 0
+        """Collect prompt logprobs from the step's `[tokens, hidden]` states, for the jobs that have requested them."""
+        offset = 0
         for span in spans:
             scorer = self._lanes[span.lane].scorer
             if scorer:
-                scorer.add(hidden[row : row + len(span.tokens)], self._model.logits)
-            row += len(span.tokens)
+                scorer.add(hidden[offset : offset + len(span.tokens)], self._model.logits)
+            offset += len(span.tokens)
 
     def _sample(self, lane: Lane, logits: Tensor, argmax: int) -> list[EngineEvent]:
         try:
@@ -442,10 +525,11 @@ class DeviceLoop:
         except Exception as error:
             return [self._fail(lane.job, error)]
         if lane.generated == 1:
-            events.insert(0, PrefillFinished(lane.job.assignment, lane.computed - lane.start))
+            events.insert(0, PrefillFinished(lane.job.assignment, computed_tokens=lane.computed - lane.start))
         return events
 
     def _record_step(self, decodes: Sequence[TokenSpan], prefills: Sequence[TokenSpan]) -> None:
+        """Update the cost estimates with the step's duration."""
         with self._lock:
             if decodes or prefills:
                 self._costs.record(
@@ -457,12 +541,28 @@ class DeviceLoop:
                 )
             self._step_started_s = 0.0
 
+    def _finish_step(self, lanes: Sequence[Lane], events: Sequence[EngineEvent]) -> list[EngineEvent]:
+        """Report the lanes' progress to the page pool, free the lanes of ended jobs, and return the final events."""
+        for lane in lanes:
+            if lane.index in self._lanes:  # A failed job is gone, and its KV must not enter the prefix cache.
+                lane.job.pages.computed(lane.computed)
+        for event in events:
+            if isinstance(event, JobEnded):
+                self._remove(event.assignment)
+
+        # The timings come last, because they depend on the updated costs and on the jobs that remain.
+        lane_of = {lane.job.assignment: lane for lane in lanes}
+        return [
+            self._with_timings(event, lane_of[event.assignment]) if isinstance(event, PrefillFinished) else event
+            for event in events
+        ]
+
     def _with_timings(self, event: PrefillFinished, lane: Lane) -> PrefillFinished:
         """Estimate how much of the prefill time went to the first token and to other jobs' prompts."""
-        decoding = sum(other.pending == 1 for other in self._lanes.values())
+        decoding = [other for other in self._lanes.values() if other.pending == 1]
         return replace(
             event,
-            first_token_ms=self._costs.decode_ms(decoding),
+            first_token_ms=self._costs.decode_ms(len(decoding)),
             queued_ms=self._costs.prefill_ms(lane.computed - lane.tokens_ahead, lane.computed),
         )
 

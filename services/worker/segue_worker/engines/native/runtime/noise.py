@@ -1,9 +1,14 @@
 """Stateless random numbers for sampling: one for each seed, position, choice and token id.
 
-A hash of the first three seeds SplitMix64 (Steele et al., "Fast splittable pseudorandom number generators", OOPSLA
-2014), and the token id selects one of its outputs. That takes only integer arithmetic, so every device computes the
-same bits in any batch, and tokens that cannot be sampled cost nothing. This mapping must never change, or streams could
-not resume across versions.
+`sampling.py` needs a random number for each candidate token, and a resumed stream must get the same numbers on any
+worker. They come from SplitMix64 (Steele et al., "Fast splittable pseudorandom number generators", OOPSLA 2014), whose
+n-th output can be computed directly:
+
+    state  = the first 8 bytes of sha256(seed, position, choice)
+    number = the output of SplitMix64(state) whose index is the token id, scaled to (0, 1)
+
+That takes only integer arithmetic, so every device computes the same bits in any batch, and tokens that cannot be
+sampled cost nothing. This mapping must never change, or streams could not resume across versions.
 """
 
 from __future__ import annotations
@@ -13,7 +18,8 @@ import struct
 
 from torch import Tensor
 
-# PyTorch computes with signed integers only. Their products wrap around to the same bits.
+# SplitMix64's increment, and the (shift, multiplier) of its mixing rounds. PyTorch computes with signed integers only,
+# so 2**64 is subtracted. The products wrap around to the same bits.
 _GAMMA = 0x9E3779B97F4A7C15 - (1 << 64)
 _ROUNDS = ((30, 0xBF58476D1CE4E5B9 - (1 << 64)), (27, 0x94D049BB133111EB - (1 << 64)))
 
@@ -35,10 +41,13 @@ def uniform(seed: int, position: int, choice: int, token_ids: Tensor) -> Tensor:
         choice: Distinguishes the completions of a request with `n > 1`.
         token_ids: The candidates.
     """
-    (state,) = struct.unpack_from("<q", hashlib.sha256(struct.pack("<QQQ", seed, position, choice)).digest())
-    return _shift_right(splitmix64(state, token_ids), 12).double().add_(0.5).mul_(2.0**-52)
+    digest = hashlib.sha256(struct.pack("<QQQ", seed, position, choice)).digest()
+    (state,) = struct.unpack_from("<q", digest)
+    # A float64 holds the top 52 bits plus one half exactly. That half keeps the result away from both 0 and 1.
+    top_bits = _shift_right(splitmix64(state, token_ids), 64 - 52)
+    return top_bits.double().add_(0.5).mul_(2.0**-52)
 
 
 def _shift_right(bits: Tensor, count: int) -> Tensor:
     """Shift zeros in, where `>>` would copy the sign bit."""
-    return (bits >> count).bitwise_and_((1 << 64 - count) - 1)
+    return (bits >> count).bitwise_and_((1 << (64 - count)) - 1)

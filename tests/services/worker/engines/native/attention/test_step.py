@@ -51,17 +51,17 @@ def steps(draw: st.DrawFn) -> tuple[list[TokenSpan], list[TokenSpan]]:
     return sorted(decodes, key=lambda span: -span.start), prompts
 
 
-def slots_by_row(group: GroupStep) -> dict[int, list[int]]:
-    """Return the KV cache slots that each row attends to."""
+def slots_by_query(group: GroupStep) -> dict[int, list[int]]:
+    """Return the KV cache slots that each of the step's tokens attends to."""
     seen: dict[int, list[int]] = {}
     for block in group.decodes:
         pages = block.pages.view(block.end - block.start, -1)
-        for index, row in enumerate(range(block.start, block.end)):
-            seen[row] = unmasked_slots(pages[index], block.bias[index, 0, 0])
+        for index, query in enumerate(range(block.start, block.end)):
+            seen[query] = unmasked_slots(pages[index], block.bias[index, 0, 0])
     for prompt in group.prefills:
-        for index, row in enumerate(range(prompt.start, prompt.end)):
-            assert row not in seen
-            seen[row] = unmasked_slots(prompt.pages, prompt.bias[0, 0, index])
+        for index, query in enumerate(range(prompt.start, prompt.end)):
+            assert query not in seen
+            seen[query] = unmasked_slots(prompt.pages, prompt.bias[0, 0, index])
     return seen
 
 
@@ -75,23 +75,23 @@ def unmasked_slots(pages: torch.Tensor, bias: torch.Tensor) -> list[int]:
 @pytest.mark.slow
 @settings(max_examples=200, deadline=None)
 @given(steps())
-def test_rows_see_their_window_and_nothing_else(step: tuple[list[TokenSpan], list[TokenSpan]]) -> None:
+def test_queries_see_their_window_and_nothing_else(step: tuple[list[TokenSpan], list[TokenSpan]]) -> None:
     decodes, prompts = step
     spans = [*decodes, *prompts]
     built = build_step(tables_for(spans), decodes, prompts, torch.float32)
-    rows = [(span.lane, span.start + offset) for span in spans for offset in range(len(span.tokens))]
-    assert built.positions[0].tolist() == [position for _, position in rows]
+    queries = [(span.lane, span.start + offset) for span in spans for offset in range(len(span.tokens))]
+    assert built.positions[0].tolist() == [position for _, position in queries]
     assert built.tokens[0].tolist() == [token for span in spans for token in span.tokens]
     for group, part in zip(LAYOUT.groups, built.groups, strict=True):
-        seen = slots_by_row(part)
-        assert sorted(seen) == list(range(len(rows)))
-        for row, (lane, position) in enumerate(rows):
+        seen = slots_by_query(part)
+        assert sorted(seen) == list(range(len(queries)))
+        for query, (lane, position) in enumerate(queries):
             first = 0 if group.window is None else max(0, position - group.window + 1)
             expected = [page_of(lane, p // PAGE) * PAGE + p % PAGE for p in range(first, position + 1)]
-            assert seen[row] == expected
-            assert part.slots[row] == expected[-1]
+            assert seen[query] == expected
+            assert part.slots[query] == expected[-1]
     ends = [sum(len(s.tokens) for s in spans[: i + 1]) - 1 for i, span in enumerate(spans) if span.needs_logits]
-    assert built.logit_rows.tolist() == ends
+    assert built.logits_indices.tolist() == ends
 
 
 def test_new_tables_map_to_page_zero_as_the_device_check_assumes() -> None:

@@ -18,11 +18,12 @@ from segue_worker.engines.grammar import MAX_GRAMMAR_CHARS, Grammar, load_gramma
 from tests.services.worker.engines.native.harness import TIMEOUT_S, Harness, ModelPair
 
 ANY_TEXT = Sampling(grammar="start: /.*/")
+STOP_TOKENS = (1, 5)  # The tiny model's end-of-sequence tokens.
 
 
 @pytest.fixture
 def tokenizer(folders: dict[str, Path]) -> LLTokenizer:
-    return load_grammar_tokenizer(folders["tiny"], (1, 5))
+    return load_grammar_tokenizer(folders["tiny"], STOP_TOKENS)
 
 
 @pytest.fixture
@@ -38,18 +39,18 @@ def test_json_is_valid_and_resumes_at_any_token(harness: Harness, tokenizer: LLT
     schema = {"type": "object", "properties": properties, "required": list(properties), "additionalProperties": False}
     grammar = LLMatcher.grammar_from_json_schema(schema, {"whitespace_flexible": False})
     sampling = Sampling(temperature, grammar=grammar)
-    output = harness.run(harness.job("whole", [2, 9], 80, sampling, stop=(1, 5)))
+    output = harness.run(harness.job("whole", [2, 9], 80, sampling, stop=STOP_TOKENS))
     assert json.loads(tokenizer.decode_str(output[:-1])).keys() == properties.keys()
     for cut in range(1, len(output)):
-        job = harness.job(cut, [2, 9, *output[:cut]], 1, sampling, stop=(1, 5), output_start=2)
+        job = harness.job(cut, [2, 9, *output[:cut]], 1, sampling, stop=STOP_TOKENS, output_start=2)
         assert harness.run(job) == [output[cut]]
 
 
 @pytest.mark.parametrize("text", ["a<start_of_turn>b", "<eos>"])
-def test_dictated_text_may_spell_a_control_token(harness: Harness, tokenizer: LLTokenizer, text: str) -> None:
+def test_forced_text_may_spell_a_control_token(harness: Harness, tokenizer: LLTokenizer, text: str) -> None:
     sampling = Sampling(grammar=f'start: "{text}"')
-    *output, stop = harness.run(harness.job("a", [2], 40, sampling, stop=(1, 5)))
-    assert tokenizer.decode_str(output) == text and stop in (1, 5)
+    *output, stop = harness.run(harness.job("a", [2], 40, sampling, stop=STOP_TOKENS))
+    assert tokenizer.decode_str(output) == text and stop in STOP_TOKENS  # The model chooses between them.
     assert not any(map(tokenizer.is_special_token, output))
 
 

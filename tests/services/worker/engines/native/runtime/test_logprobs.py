@@ -40,6 +40,6 @@ def test_chunked_and_batched_prompts_match_transformers(tiny: ModelPair) -> None
 
 def test_logits_are_computed_in_small_blocks() -> None:
     scorer = PromptScorer([0] * 1_000, 0)
-    rows = []
-    scorer.add(torch.zeros(1_000, 4), lambda hidden: rows.append(len(hidden)) or hidden)
-    assert (max(rows), sum(rows)) == (64, 999)
+    batch_sizes = []
+    scorer.add(torch.zeros(1_000, 4), lambda hidden: batch_sizes.append(len(hidden)) or hidden)
+    assert (max(batch_sizes), sum(batch_sizes)) == (64, 999)

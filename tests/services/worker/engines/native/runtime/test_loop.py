@@ -48,7 +48,8 @@ def test_cancel_takes_effect_before_the_next_step(tiny: ModelPair, harness: Harn
     events = harness.events("a")
     assert events[-1].cancelled
     first = next(index for index, batch in enumerate(harness.batches) if any(isinstance(e, kind) for e in batch))
-    first += kind is JobStarted  # This event precedes its step.
+    if kind is JobStarted:  # This event precedes its step, whose events form the next batch.
+        first += 1
     assert harness.batches[first + 1] == [events[-1]], "nothing happens between the event and the end"
 
 
@@ -110,8 +111,8 @@ def test_decode_steps_are_measured_and_upload_no_page_tables(tiny: ModelPair) ->
     with Harness(tiny, lanes=2) as harness:
         harness.run(harness.job("a", tiny.prompt(20, seed=6), 50))
         assert harness.uploads.call_count == len(harness.free)
-        assert harness.loop.costs().decode[1].count == 49
-        assert set(harness.loop.costs().prefill) == {256}
+        assert harness.loop.costs().decode[1].count == 49  # The first of the 50 tokens comes from the prefill step.
+        assert set(harness.loop.costs().prefill) == {256}  # The smallest context bin.
 
 
 @pytest.mark.slow
@@ -178,7 +179,7 @@ class RecyclingPages:
     tables: Mapping[str, list[int]]
     start: int | None = None
     broken_at: int | None = None
-    span: int = 512 + 64 + 2 * PAGE
+    span: int = 512 + 64 + 2 * PAGE  # The tokens that stay mapped: the window, one step and two partial pages.
     threads: set[str] = field(default_factory=set)
 
     end: int = 0
@@ -279,7 +280,9 @@ def test_a_step_with_nan_is_not_cached_and_leaves_no_nan_in_its_pages(
     pair = ModelPair.load(folders["llama"])
     poison = 5
     embedding = next(module for module in pair.model.body.modules() if isinstance(module, torch.nn.Embedding))
-    embedding.register_forward_hook(lambda _, ids, rows: rows.masked_fill(ids[0][..., None] == poison, torch.nan))
+    embedding.register_forward_hook(
+        lambda _, ids, embedded: embedded.masked_fill(ids[0][..., None] == poison, torch.nan)
+    )
     prompt = pair.prompt(150, seed=11)
     prompt[position] = poison
     with Harness(pair) as harness:
@@ -352,11 +355,11 @@ def test_close_waits_for_the_step_and_cancels_all_jobs(tiny: ModelPair) -> None:
     in_step = threading.Event()
     proceed = threading.Event()
 
-    def pause(_: Sequence[EngineEvent]) -> None:
+    def hold_step(_: Sequence[EngineEvent]) -> None:
         in_step.set()
         proceed.wait(TIMEOUT_S)
 
-    harness.on_events = pause
+    harness.on_events = hold_step
     with harness:
         assert in_step.wait(TIMEOUT_S)
         with pytest.raises(TimeoutError):
@@ -386,6 +389,7 @@ def test_neither_prefill_nor_decode_starves_at_the_smallest_token_budget(tiny: M
 def test_a_slow_prefill_is_split_only_while_another_job_decodes(
     tiny: ModelPair, monkeypatch: pytest.MonkeyPatch, decoding: bool, ends: list[int]
 ) -> None:
+    # Decode takes 50 ms of the 200 ms that a step may take, which leaves time for 100 prompt tokens of 1.5 ms.
     monkeypatch.setattr(StepCosts, "prefill_ms", lambda _, start, end: 1.5 * (end - start))
     monkeypatch.setattr(StepCosts, "decode_ms", lambda _, batch_size: 50.0)
     harness = Harness(tiny, token_budget=512)
