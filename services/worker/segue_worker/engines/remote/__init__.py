@@ -4,11 +4,11 @@ The server owns the model, the scheduler and the KV cache, so this engine stores
 (docs/remote.md).
 
 - `factory` finds the model on the server and builds the engine.
-- `probes` tests at startup what the server can do.
+- `probes` tests the server's capabilities at startup.
 - `engine` runs the jobs, and watches the server's health.
 - `ranks` chooses the data-parallel rank for each job.
-- `answer` generates one job's tokens. A resumed grammar or penalty takes it several requests.
-- `client` speaks HTTP.
+- `answer` generates one job's tokens. Resuming a grammar or a penalty can take several HTTP requests.
+- `client` sends the HTTP requests.
 - `completions`, `lark` and `penalties` translate requests, events, grammars and penalties. They do no I/O.
 - `prefixes` remembers which prefixes the server has probably cached, for routing.
 """

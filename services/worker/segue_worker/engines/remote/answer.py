@@ -1,18 +1,20 @@
-"""Generate one job's tokens with as many requests to the server as it takes.
+"""Generate one job's tokens on a stock vLLM server, with as many HTTP requests as it takes.
 
-An undisturbed answer is one request, with the server's own grammar and penalties. The server cannot begin either in the
-middle of an answer. A resumed answer therefore runs without its grammar, and the worker checks each token against the
-grammar's mask before it emits it:
+`RemoteEngine` runs `Answer.generate` in a task for each job. An answer that was never interrupted takes one request,
+with the server's own grammar and penalties. But the server cannot start either in the middle of an answer. A resumed
+answer is therefore requested without its grammar, and the worker checks each token against the grammar's mask (the set
+of allowed next tokens, see `engines/grammar.py`) before it emits the token:
 
     earlier output   {"name": "Ad
     request 1        a Lovelace", "born          The schema has no such key, so `born` is forbidden. The request ends.
-    no request       age                         The grammar dictates this token.
+    no request       age                         The grammar allows only this token.
     request 2        ": 36}                      The first token is restricted to the mask, and the others are checked.
 
-The most likely token is also the most likely allowed one whenever it is allowed. So a greedy answer is the same as
-under the server's grammar, and so is a sampled one whose random numbers depend only on the position.
+If the most likely token is allowed, it is also the most likely allowed token. So a greedy answer is the same as under
+the server's grammar, and so is a sampled answer whose random numbers depend only on the position.
 
-A repeat that lacks its presence penalty ends a request too (see `penalties`).
+A resumed presence penalty needs a similar check. A token that first appears in the current request is not penalized
+yet, so the request ends when that token is drawn a second time (see `penalties.py`).
 """
 
 from __future__ import annotations
@@ -31,9 +33,9 @@ from segue_worker.engines.base import InvalidJobError
 from segue_worker.engines.grammar import Grammar, allows, only_token, unpack, validate_grammar
 from segue_worker.engines.remote.client import Client
 from segue_worker.engines.remote.completions import (
+    CompletionEvent,
     Json,
     ServerError,
-    Step,
     read_event,
     request_body,
     restrict_first_token,
@@ -47,13 +49,14 @@ _GRAMMAR_IGNORED = f"the vLLM server does not enforce the grammar; start it with
 
 @dataclass(frozen=True, slots=True)
 class Server:
-    """What all answers from one vLLM server share.
+    """The connection and the resources that all answers from one vLLM server share.
 
     Attributes:
         model: The model's name on the server.
         vocab: The size of the model's vocabulary.
-        grammar_tokenizer: The model's tokens, or None if llguidance cannot use them.
-        grammar_threads: Compile grammars and compute masks.
+        capabilities: The results of the startup probes.
+        grammar_tokenizer: The model's tokenizer, or None if llguidance cannot use it.
+        grammar_threads: The threads that compile grammars and compute masks.
     """
 
     client: Client
@@ -64,6 +67,21 @@ class Server:
     grammar_threads: ThreadPoolExecutor
 
 
+@dataclass(slots=True)
+class _Completion:
+    """One HTTP request for the rest of an answer.
+
+    Attributes:
+        remainder: The job, with the output so far appended to its tokens.
+        body: The JSON to send.
+        repeats: The check for a missing presence penalty, if the request needs it.
+    """
+
+    remainder: GenerationRequest
+    body: Json
+    repeats: RepeatFinder | None
+
+
 class Answer:
     """The output of one job.
 
@@ -71,17 +89,17 @@ class Answer:
         server: The server that generates it.
         request: The job. Its tokens may end with the output of earlier attempts.
         rank: The data-parallel rank that gets all its requests, or None if the server has only one.
-        salt_suffix: The end of its cache salt.
+        salt_suffix: Appended to the tenant's cache salt. A purge changes it, so that older prefixes no longer match.
         stream_interval: The tokens that the server may collect in one event, after the first token.
 
     Attributes:
         output: The tokens that have been emitted.
         requests: The number of requests that have been sent.
-        requested_at: When the latest of them was sent, in seconds of `time.monotonic`.
-        cached_tokens: The server's cache hits, once the first request has reported them. Later requests only find what
-            the first one computed.
-        is_delayed: Whether it waits for the grammar threads, or in the server's queue, where each request starts at the
-            back. Other answers may meanwhile advance.
+        requested_at: When the latest request was sent, in seconds of `time.monotonic`.
+        cached_tokens: The server's prefix cache hits for the first request, once reported. The hits of later requests
+            are ignored, because the first request has computed those tokens.
+        is_delayed: Whether the answer is waiting for the grammar threads or in the server's queue, which each request
+            joins at the back. The watchdog must then not treat it as stalled while other answers advance.
         cancelled: Set this before cancelling `generate`. The HTTP client can swallow a cancellation as it connects.
     """
 
@@ -94,33 +112,36 @@ class Answer:
         self.cached_tokens: int | None = None
         self.is_delayed = False
         self.cancelled = False
+
         self._server = server
         self._request = request
         self._rank = rank
         self._salt_suffix = salt_suffix
         self._stream_interval = stream_interval
-        self._on_step: Callable[[Step], None] = lambda _: None
+        self._on_tokens: Callable[[CompletionEvent], None] = lambda _: None
         self._grammar: Grammar | None = None
+        # This starts as the probes' result, and turns False if the server ignores a grammar for this answer.
         self._server_follows_grammar = server.capabilities.follows_grammars
+        # Whether the last request ended at a forbidden token, which has not been replaced yet.
         self._is_at_forbidden_token = False
         self._finish_reason = FinishReason.UNSPECIFIED
 
-    async def generate(self, on_step: Callable[[Step], None]) -> FinishReason:
-        """Generate the answer. `on_step` is called with the tokens that have just been added to `output`.
+    async def generate(self, on_tokens: Callable[[CompletionEvent], None]) -> FinishReason:
+        """Generate the answer. `on_tokens` is called with the tokens that have just been added to `output`.
 
         Raises:
             InvalidJobError: If the job is invalid, or the server cannot be made to follow its grammar.
             ServerError: If the server fails a request.
         """
-        self._on_step = on_step
+        self._on_tokens = on_tokens
         if self._request.sampling.grammar:
             self._start_grammar()
         while not self._finish_reason:
-            dictated = await self._dictated_token()
-            if dictated is not None:
-                await self._check_mask((dictated,))
+            forced = await self._forced_token()
+            if forced is not None:
+                await self._advance_grammar((forced,))
                 self._is_at_forbidden_token = False
-                self._emit(Step((dictated,)))
+                self._emit(CompletionEvent(tokens=(forced,)))
             elif self._is_at_forbidden_token and not self._server_follows_grammar:
                 await self._request_one_token()
             else:
@@ -132,15 +153,19 @@ class Answer:
         request = self._request
         validate_grammar(request, server.grammar_tokenizer)
         assert server.grammar_tokenizer is not None
-        # Structured output is non-preemptible. Strict tools by themselves are not, and run on such a server too.
-        if request.non_preemptible and not request.resumed and not self._server_follows_grammar:
+
+        # A server that ignores grammars must refuse new requests for structured output or a forced tool call, which
+        # the ingress marks as non-preemptible. Strict tools alone are not marked, and run with the worker's checks.
+        needs_server_grammar = request.non_preemptible and not request.resumed
+        if needs_server_grammar and not self._server_follows_grammar:
             raise InvalidJobError(_GRAMMAR_IGNORED)
         self._grammar = Grammar(request, server.grammar_tokenizer, server.vocab, server.grammar_threads)
 
-    async def _dictated_token(self) -> int | None:
+    async def _forced_token(self) -> int | None:
         """Return the next token if the grammar leaves no choice, and nothing else is needed from the server."""
-        # The first token marks the end of the prefill, and only the server knows logprobs.
-        if self._grammar is None or not self.output or self._request.sampling.logprobs:
+        # The server must produce the first token, which marks the end of the prefill, and any token with logprobs.
+        needs_server = not self.output or self._request.sampling.logprobs
+        if self._grammar is None or needs_server:
             return None
         return only_token(await asyncio.wrap_future(self._grammar.mask))
 
@@ -148,129 +173,144 @@ class Answer:
 
     async def _request_remainder(self) -> None:
         """Request the rest of the answer, and emit it up to the first token that needs a new request."""
-        rest = self._remainder()
-        body, repeats = self._body(rest)
+        completion = self._next_completion()
         if self._grammar is None or not self._server_follows_grammar:
-            body.pop("structured_outputs", None)
-            await self._receive(rest, body, repeats)
-        elif rest.resumed:
+            # The server samples freely. If there is a grammar, only the worker's checks enforce it.
+            completion.body.pop("structured_outputs", None)
+            await self._receive(completion)
+        elif completion.remainder.resumed:
+            # In the middle of an answer, the server can be restricted only for its first token.
             output_length = len(self.output)
-            await self._receive(rest, await self._restricted(restrict_first_token, body), repeats)
+            await self._restrict(completion, restrict_first_token)
+            await self._receive(completion)
             # A forbidden first token shows that the server has ignored the mask.
             self._server_follows_grammar = len(self.output) > output_length
         else:
-            await self._receive(rest, body, repeats, has_own_grammar=True)
-            if not self._finish_reason:  # A reasoning parser can suspend a grammar for prompts that no probe foresees.
+            # A new answer runs under the server's own grammar. It ends early only if the server ignores that grammar,
+            # as a reasoning parser can for prompts that the probes did not cover.
+            await self._receive(completion, server_has_grammar=True)
+            if not self._finish_reason:
                 self._server_follows_grammar = False
-                self._grammar.advance()
+                self._grammar.advance()  # The checks so far have computed no mask.
 
     async def _request_one_token(self) -> None:
         """Replace a forbidden token on a server that does not follow grammars."""
-        rest = self._remainder()
-        body, repeats = self._body(rest)
-        await self._receive(rest, await self._restricted(restrict_to_one_token, body), repeats)
+        completion = self._next_completion()
+        await self._restrict(completion, restrict_to_one_token)
+        await self._receive(completion)
         if self._is_at_forbidden_token:
             raise InvalidJobError(_GRAMMAR_IGNORED)
 
-    def _remainder(self) -> GenerationRequest:
-        """Return the job that continues after the output."""
-        request = self._request
-        remaining = request.max_new_tokens - len(self.output)
-        return replace(request, tokens=request.tokens + self.output, max_new_tokens=remaining)
-
-    def _body(self, rest: GenerationRequest) -> tuple[Json, RepeatFinder | None]:
-        """Return the body of a request, and the check that its tokens need if it lacks the presence penalty."""
+    def _next_completion(self) -> _Completion:
+        """Build the request that continues after the output so far."""
         capabilities = self._server.capabilities
-        sampling = rest.sampling
+        request = self._request
+        remainder = replace(
+            request, tokens=request.tokens + self.output, max_new_tokens=request.max_new_tokens - len(self.output)
+        )
+
+        sampling = remainder.sampling
         repeats = None
-        if capabilities.takes_logit_bias and can_carry_penalties(rest):
-            sampling = carry_penalties(rest)
-            if rest.sampling.presence_penalty:
-                repeats = RepeatFinder(rest, sampling)
+        if capabilities.takes_logit_bias and can_carry_penalties(remainder):
+            sampling = carry_penalties(remainder)
+            if remainder.sampling.presence_penalty:
+                repeats = RepeatFinder(remainder, sampling)
+
         # Unless its draws follow the position, a resumed answer would repeat the random numbers of its beginning.
-        seeded = capabilities.draws_by_position or not rest.resumed
-        body = request_body(replace(rest, sampling=sampling), self._server.vocab, seeded=seeded)
+        seeded = capabilities.draws_by_position or not remainder.resumed
+        body = request_body(replace(remainder, sampling=sampling), self._server.vocab, seeded=seeded)
         body["model"] = self._server.model
         body["cache_salt"] += self._salt_suffix
-        # If a token can end the request, the server would waste the rest of its event.
-        may_end_early = repeats is not None or (self._grammar is not None and rest.resumed)
+
+        # If a check can end the request at any token, the later tokens of the same event would be wasted work.
+        is_resumed_grammar = self._grammar is not None and remainder.resumed
+        may_end_early = is_resumed_grammar or repeats is not None
         if self._stream_interval > 1 and not may_end_early:
             body["stream_interval"] = self._stream_interval
-        return body, repeats
+        return _Completion(remainder, body, repeats)
 
-    async def _restricted(self, restrict: Callable[..., Json], body: Json) -> Json:
-        """Restrict a request to the grammar's mask. Listing a large mask takes too long for the event loop."""
+    async def _restrict(self, completion: _Completion, restrict: Callable[..., Json]) -> None:
+        """Apply the grammar's mask to a request's body. Listing a large mask takes too long for the event loop."""
         assert self._grammar is not None
         mask = unpack(await asyncio.wrap_future(self._grammar.mask), self._server.vocab)
-        return await asyncio.wrap_future(self._server.grammar_threads.submit(restrict, body, mask))
+        restricted = self._server.grammar_threads.submit(restrict, completion.body, mask)
+        completion.body = await asyncio.wrap_future(restricted)
 
-    async def _receive(
-        self, rest: GenerationRequest, body: Json, repeats: RepeatFinder | None, *, has_own_grammar: bool = False
-    ) -> None:
+    async def _receive(self, completion: _Completion, *, server_has_grammar: bool = False) -> None:
         """Send one request and emit its tokens. Returning early closes the connection, which aborts the request."""
         self.requests += 1
         self.requested_at = time.monotonic()
         self.is_delayed = True
+        max_tokens = completion.body["max_tokens"]
         received = 0
-        last = Step()
-        async with aclosing(self._server.client.complete(body, self._rank)) as events:
-            async for event in events:
+        final = CompletionEvent()  # The event with the finish reason, once it has arrived.
+
+        async with aclosing(self._server.client.complete(completion.body, self._rank)) as stream:
+            async for data in stream:
                 if self.cancelled:
                     raise asyncio.CancelledError
-                step = read_event(event, rest, self._server.vocab, first=not received)
-                if step.cached_tokens is not None and self.requests == 1:
-                    self.cached_tokens = step.cached_tokens
-                received += len(step.tokens)
-                if received > body["max_tokens"] or (step.tokens and last.finish_reason):
+                event = read_event(data, completion.remainder, self._server.vocab, first=not received)
+                if event.cached_tokens is not None and self.requests == 1:
+                    self.cached_tokens = event.cached_tokens
+                received += len(event.tokens)
+                if received > max_tokens or (event.tokens and final.finish_reason):
                     raise ServerError("the vLLM server generated more tokens than were requested")
-                if step.tokens:
+
+                if event.tokens:
                     self.is_delayed = True
-                    valid_count = await self._check(step.tokens, repeats, has_own_grammar)
-                    if valid_count is not None:
-                        self._emit(
-                            replace(step, tokens=step.tokens[:valid_count], logprobs=step.logprobs[:valid_count])
-                        )
+                    kept = await self._check(event.tokens, completion.repeats, server_has_grammar)
+                    if kept is not None:
+                        self._emit(replace(event, tokens=event.tokens[:kept], logprobs=event.logprobs[:kept]))
                         return
                     self.is_delayed = False
-                if step.finish_reason:
-                    last = step  # Held back, because a router completes the request once it has the last token.
+
+                if event.finish_reason:
+                    # It waits for the usage event, because a router completes the request once it has the last token.
+                    final = event
                 else:
-                    self._emit(step)
-        if not last.finish_reason or not received:
+                    self._emit(event)
+
+        if not final.finish_reason or not received:
             raise ServerError("the vLLM server's stream ended without an answer")
-        self._emit(last)
-        is_limit_of_request = last.finish_reason is FinishReason.LENGTH and body["max_tokens"] < rest.max_new_tokens
-        if not self._finish_reason and not is_limit_of_request:
-            self._finish_reason = last.finish_reason
+        self._emit(final)
+
+        # A request for a single token ends with "length" too, but the answer goes on.
+        is_partial_request = max_tokens < completion.remainder.max_new_tokens
+        answer_continues = is_partial_request and final.finish_reason is FinishReason.LENGTH
+        if not self._finish_reason and not answer_continues:
+            self._finish_reason = final.finish_reason
 
     # --- Checks ---
 
-    async def _check(self, tokens: Sequence[int], repeats: RepeatFinder | None, has_own_grammar: bool) -> int | None:
-        """Advance the checks over an event's tokens.
+    async def _check(self, tokens: Sequence[int], repeats: RepeatFinder | None, server_has_grammar: bool) -> int | None:
+        """Check an event's tokens for a missing presence penalty, and against the grammar.
 
         Returns:
             None if the request can go on. Otherwise, the number of tokens to keep before it ends.
         """
         repeat_index = repeats.find(tokens) if repeats else None
         if repeat_index is not None:
-            # With new random numbers, the repeat would have to be drawn twice, which would make it far too rare.
+            # The next request draws this position again, with the penalty, if it will use the same random numbers.
+            # With new random numbers the token would have to win two draws, which would make it far too rare. It is
+            # then kept instead.
             is_draw_repeatable = self._server.capabilities.draws_by_position or not self._request.sampling.temperature
             tokens = tokens[: repeat_index if is_draw_repeatable else repeat_index + 1]
 
-        allowed = len(tokens)
-        if self._grammar is not None:
-            if has_own_grammar:  # This check is cheaper, and accepts the server's way to tokenize dictated text.
-                allowed = await asyncio.wrap_future(self._grammar.consume_allowed(tokens))
-            else:
-                allowed = await self._check_mask(tokens)
+        if self._grammar is None:
+            allowed = len(tokens)
+        elif server_has_grammar:
+            # This check is cheaper than masks, and accepts however the server tokenizes text that the grammar forces.
+            allowed = await asyncio.wrap_future(self._grammar.consume_allowed(tokens))
+        else:
+            allowed = await self._advance_grammar(tokens)
 
         self._is_at_forbidden_token = allowed < len(tokens)
         if self._is_at_forbidden_token or repeat_index is not None:
             return allowed
         return None
 
-    async def _check_mask(self, tokens: Sequence[int]) -> int:
-        """Advance the grammar over the tokens up to the first that its mask forbids, and return their number."""
+    async def _advance_grammar(self, tokens: Sequence[int]) -> int:
+        """Advance the grammar up to the first token that its mask forbids, and return the number of allowed tokens."""
         assert self._grammar is not None
         for index, token in enumerate(tokens):
             if not allows(await asyncio.wrap_future(self._grammar.mask), token):
@@ -279,12 +319,13 @@ class Answer:
                 self._grammar.advance(token)
         return len(tokens)
 
-    def _emit(self, step: Step) -> None:
-        if not step.tokens:
+    def _emit(self, event: CompletionEvent) -> None:
+        """Add checked tokens to the output, note whether they end the answer, and pass them on."""
+        if not event.tokens:
             return
-        self.output += step.tokens
-        if step.tokens[-1] in self._request.stop_token_ids:
+        self.output += event.tokens
+        if event.tokens[-1] in self._request.stop_token_ids:
             self._finish_reason = FinishReason.STOP
         elif len(self.output) == self._request.max_new_tokens:
             self._finish_reason = FinishReason.LENGTH
-        self._on_step(step)
+        self._on_tokens(event)

@@ -1,4 +1,8 @@
-"""The HTTP client of one vLLM server."""
+"""The remote engine's HTTP client for one `vllm serve`.
+
+It streams completions, and sorts failures into two kinds: `InvalidJobError` if any server would refuse the request, and
+`ServerError` if another server may succeed. `completions.py` builds the bodies and reads the events.
+"""
 
 from __future__ import annotations
 
@@ -26,11 +30,11 @@ _UNKNOWN_RANK = re.compile(r"data_parallel_rank \d+ is out of range \[0, (\d+)\)
 
 
 class Client:
-    """Opens one connection per request, without a limit: the worker's lanes bound them.
+    """A client that opens a new connection for each request. Only the worker's lanes limit their number.
 
-    Closing a stream's connection is how vLLM's API aborts a request. Idle connections are not kept either, because
-    reusing one races with the server's keep-alive timeout. So there is no shared pool, which would also scan all its
-    connections whenever a request begins or ends.
+    There is no connection pool, for three reasons. Closing a stream's connection is how vLLM's API aborts a request.
+    Reusing an idle connection races with the server's keep-alive timeout. And a pool would scan all its connections
+    whenever a request begins or ends.
 
     Raises:
         StartError: If `engine_ca_file` is unusable.
@@ -68,9 +72,10 @@ class Client:
             raise ServerError(f"no answer from the vLLM server ({_describe(error)})") from error
 
     async def count_ranks(self, model: str) -> int:
-        """Return the number of data-parallel ranks, which the server states when it refuses an impossible one.
+        """Return the number of data-parallel ranks, by requesting a rank that cannot exist.
 
-        Its metrics show the ranks too, but may be turned off. If a proxy drops the header, the result is 1.
+        The server's refusal states the valid range. Its metrics show the ranks too, but may be turned off. If a proxy
+        drops the header, the result is 1.
 
         Raises:
             ServerError: If there is no response.
@@ -100,6 +105,7 @@ class Client:
             ):
                 if response.status_code != httpx2.codes.OK:
                     raise _refusal(response.status_code, _parse(await response.aread()), body)
+
                 async for line in _lines(response.aiter_bytes()):
                     if not line.startswith(b"data:"):
                         continue
@@ -107,7 +113,7 @@ class Client:
                     if data == b"[DONE]":
                         return
                     event = _parse(data)
-                    if isinstance(event.get("error"), dict):  # The engine's own checks run after the status is sent.
+                    if isinstance(event.get("error"), dict):  # vLLM runs some checks only after sending status 200.
                         raise _refusal(event["error"].get("code"), event, body)
                     yield event
         except (httpx2.HTTPError, OSError) as error:
@@ -116,7 +122,7 @@ class Client:
 
 
 async def _lines(chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
-    """Split at line feeds only. The client's own splitter also takes the Unicode line breaks in generated text."""
+    """Split at line feeds only. The HTTP library would also split at Unicode line breaks in generated text."""
     partial = bytearray()
     async for chunk in chunks:
         *complete, rest = chunk.split(b"\n")
@@ -142,7 +148,7 @@ def _error_message(answer: Mapping[str, Any]) -> str:
 
 
 def _refusal(status: object, answer: Mapping[str, Any], body: Json) -> Exception:
-    """Describe an error without tenant data, because the description reaches logs and traces."""
+    """Return the exception for an error response to `body`. It reaches logs and traces, so it has no tenant data."""
     message = _error_message(answer)
     if _UNKNOWN_RANK.match(message):
         return ServerError("the vLLM server has fewer data-parallel ranks than before; restart the worker")
@@ -150,9 +156,11 @@ def _refusal(status: object, answer: Mapping[str, Any], body: Json) -> Exception
         return ServerError(f"the vLLM server answered with status {status}; see its log")
     if "structured_outputs" in body and "grammar" in message.lower():
         return InvalidJobError("the vLLM server cannot compile the grammar; simplify it")
-    # vLLM quotes a request's input only as an object or on further lines.
-    summary = re.split(r"[{\n]", message, maxsplit=1)[0][:_MAX_MESSAGE_CHARS].strip()
-    return InvalidJobError(f"the vLLM server refused the request: {summary or f'status {status}'}")
+
+    # vLLM quotes a request's input only inside braces or on further lines, so the text before those is safe.
+    safe_part = re.split(r"[{\n]", message, maxsplit=1)[0]
+    summary = safe_part[:_MAX_MESSAGE_CHARS].strip() or f"status {status}"
+    return InvalidJobError(f"the vLLM server refused the request: {summary}")
 
 
 def _describe(error: Exception) -> str:

@@ -1,9 +1,15 @@
 """Translate a job into the body of a `/v1/completions` request, and the stream's events into tokens. No I/O.
 
-Every sampling parameter is sent, and the server's EOS is ignored, because the ingress has already applied the model's
-defaults. A resumed job's earlier output can only be sent as part of the prompt. That is faithful for the repetition
-penalty and `min_tokens`. The server would begin a grammar anew, so a resumed job is sent without it. The modules
-`answer` and `penalties` make up for that, and for the presence and frequency penalties.
+`answer.py` and the startup probes use these functions to talk to a stock `vllm serve`. Every sampling parameter is
+sent, and the server's EOS is ignored, because the ingress has already applied the model's defaults.
+
+A resumed job's earlier output can only be sent as part of the prompt. The features that depend on it fare as follows:
+
+    repetition penalty                Unaffected, because it counts the prompt too.
+    min_tokens                        Reduced here by the length of the earlier output.
+    presence and frequency penalty    The server would forget the earlier output. `penalties.py` sends it as a bias.
+    grammar                           The server would start it anew, so it is left out. `answer.py` checks each token,
+                                      and uses the `restrict_*` functions here to replace a forbidden token.
 """
 
 from __future__ import annotations
@@ -12,7 +18,7 @@ import hmac
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -35,8 +41,11 @@ class ServerError(Exception):
 
 
 @dataclass(frozen=True, slots=True)
-class Step:
-    """One event of a stream. The last one has no tokens, and has `cached_tokens` if the server reports them."""
+class CompletionEvent:
+    """One server-sent event of a completion.
+
+    The stream's last event has only the usage: no tokens, and `cached_tokens` if the server reports its cache hits.
+    """
 
     tokens: tuple[int, ...] = ()
     logprobs: tuple[TokenLogprobs, ...] = ()
@@ -45,8 +54,15 @@ class Step:
     cached_tokens: int | None = None
 
 
+class _Restriction(NamedTuple):
+    """The ascending ids that a request's first token may have, and the `min_tokens` to send with them."""
+
+    allowed: npt.NDArray[np.intp]
+    min_tokens: int
+
+
 def cache_salt(tenant_salt: str) -> str:
-    """Return the salt that keeps a tenant's prefixes apart in the server. It does not reveal the tenant's own."""
+    """Return the salt that keeps a tenant's prefixes apart in the server. It does not reveal `tenant_salt`."""
     return hmac.new(tenant_salt.encode(), b"segue remote cache salt", "sha256").hexdigest()
 
 
@@ -64,11 +80,12 @@ def request_body(request: GenerationRequest, vocab: int, *, seeded: bool) -> Jso
     _validate(request, vocab)
     sampling = request.sampling
     earlier_tokens = len(request.tokens) - request.output_start
+    remaining_min_tokens = max(0, sampling.min_tokens - earlier_tokens)
     stop_token_ids = [token for token in request.stop_token_ids if token < vocab]
     body: Json = {
         "prompt": request.tokens.tolist(),
         "max_tokens": request.max_new_tokens,
-        "min_tokens": min(max(0, sampling.min_tokens - earlier_tokens), request.max_new_tokens),
+        "min_tokens": min(remaining_min_tokens, request.max_new_tokens),
         **distribution_parameters(sampling, vocab),
         "stop_token_ids": stop_token_ids,
         "ignore_eos": True,
@@ -83,11 +100,15 @@ def request_body(request: GenerationRequest, vocab: int, *, seeded: bool) -> Jso
         body["logit_bias"] = clamped_bias(sampling, _MAX_BIAS)
     if sampling.grammar and not request.resumed:
         body["structured_outputs"] = {"grammar": to_lark(sampling.grammar, stop_token_ids)}
-    width = max(sampling.logprobs, sampling.prompt_logprobs if request.scores_prompt else 0)
-    if width:
-        # A stream has the prompt's logprobs only as an echo, which is as wide as the output's.
-        body |= {"logprobs": width - 1, "echo": request.scores_prompt, "return_tokens_as_token_ids": True}
-        # Beside token ids, vLLM 0.36 echoes nothing. The logprobs then name the tokens.
+
+    # Segue counts the chosen token among a position's logprobs, and vLLM counts only the alternatives.
+    logprobs_per_token = max(sampling.logprobs, sampling.prompt_logprobs if request.scores_prompt else 0)
+    if logprobs_per_token:
+        body["logprobs"] = logprobs_per_token - 1
+        # A stream has the prompt's logprobs only with `echo`, and then with as many alternatives as the output's.
+        body["echo"] = request.scores_prompt
+        # With `return_token_ids`, vLLM 0.36 echoes nothing. The ids are then read from the logprobs' token names.
+        body["return_tokens_as_token_ids"] = True
         body["return_token_ids"] = not request.scores_prompt
     return body
 
@@ -95,7 +116,7 @@ def request_body(request: GenerationRequest, vocab: int, *, seeded: bool) -> Jso
 def restrict_first_token(body: Json, mask: npt.NDArray[np.bool_]) -> Json:
     """Return the body of a request that must draw its first token from `mask`, and is free afterwards.
 
-    The server must follow grammars.
+    `mask` is bool `[vocab]`. It is sent as a grammar, so the server must follow grammars.
     """
     allowed, min_tokens = _allowed_tokens(body, mask)
     grammar = mask_grammar(allowed, len(mask), body["stop_token_ids"])
@@ -105,9 +126,9 @@ def restrict_first_token(body: Json, mask: npt.NDArray[np.bool_]) -> Json:
 def restrict_to_one_token(body: Json, mask: npt.NDArray[np.bool_]) -> Json:
     """Return the body of a request for the next token alone, which the server must draw from `mask`.
 
-    Unless the mask is large, this works on a server that does not follow grammars.
+    `mask` is bool `[vocab]`. Unless it allows over 1,024 tokens, this works on a server that does not follow grammars.
     """
-    allowed, _ = _allowed_tokens(body, mask)
+    allowed = _allowed_tokens(body, mask).allowed
     if allowed.size <= _MAX_ALLOWED_IDS:
         body = body | {"allowed_token_ids": allowed.tolist()}
         body.pop("structured_outputs", None)
@@ -116,53 +137,81 @@ def restrict_to_one_token(body: Json, mask: npt.NDArray[np.bool_]) -> Json:
     return body | {"max_tokens": 1, "min_tokens": 0}
 
 
-def _allowed_tokens(body: Json, mask: npt.NDArray[np.bool_]) -> tuple[npt.NDArray[np.intp], int]:
-    """Return the tokens that may come next, and `min_tokens`. That limit gives way if the answer can only stop."""
+def _allowed_tokens(body: Json, mask: npt.NDArray[np.bool_]) -> _Restriction:
+    """Combine a mask with `min_tokens`, which forbids stop tokens unless the mask allows nothing else."""
     allowed = np.flatnonzero(mask)
-    if not body["min_tokens"]:
-        return allowed, 0
-    others = np.setdiff1d(allowed, body["stop_token_ids"])
-    return (others, body["min_tokens"]) if others.size else (allowed, 0)
+    if body["min_tokens"]:
+        without_stop_tokens = np.setdiff1d(allowed, body["stop_token_ids"])
+        if without_stop_tokens.size:
+            return _Restriction(without_stop_tokens, body["min_tokens"])
+    return _Restriction(allowed, min_tokens=0)
 
 
-def read_event(event: Mapping[str, Any], request: GenerationRequest, vocab: int, *, first: bool) -> Step:
-    """Convert one event of a job's stream. `first` says that no earlier event had tokens.
+def read_event(event: Mapping[str, Any], request: GenerationRequest, vocab: int, *, first: bool) -> CompletionEvent:
+    """Convert one event of a job's stream.
+
+    Args:
+        event: The event's JSON object.
+        request: The job, as it was passed to `request_body`.
+        vocab: The size of the model's vocabulary.
+        first: Whether no earlier event had tokens. The first event with tokens also has the echoed prompt, if any.
 
     Raises:
         ServerError: If the server gave up on the request, or the event is malformed or has a token outside `vocab`.
     """
     try:
         if not event["choices"]:
-            cached = (event["usage"].get("prompt_tokens_details") or {}).get("cached_tokens")
-            return Step(cached_tokens=None if cached is None else min(max(int(cached), 0), len(request.tokens) - 1))
+            return _read_usage(event["usage"], request)
         (choice,) = event["choices"]
-        reason = _FINISH_REASONS.get(choice.get("finish_reason"))
-        if reason is None:
-            raise ServerError(f"the vLLM server ended the request with finish reason {choice['finish_reason']!r}")
-        sampling = request.sampling
-        echoed = 0
-        if request.scores_prompt:
-            names = choice["logprobs"]["tokens"] if choice["logprobs"] else ()
-            echoed = len(request.tokens) if first and names else 0
-            tokens = tuple(int(name.removeprefix("token_id:")) for name in names[echoed:])
-        else:
-            tokens = tuple(choice["token_ids"])
-        rows = range(echoed, echoed + len(tokens)) if sampling.logprobs else ()
-        logprobs = tuple(_logprobs(choice["logprobs"], row, sampling.logprobs) for row in rows)
-        prompt = [_logprobs(choice["logprobs"], row, sampling.prompt_logprobs) for row in range(1, echoed)]
+        result = _read_choice(choice, request, first=first)
     except (ValueError, LookupError, TypeError, AttributeError, OverflowError) as error:
         raise ServerError(f"the server's answer is not in vLLM's format ({type(error).__name__})") from None
-    ids = (*tokens, *(token for entry in (*logprobs, *prompt) for token in entry.top_ids))
+
+    alternatives = (token for entry in result.logprobs for token in entry.top_ids)
+    ids = (*result.tokens, *alternatives, *result.prompt_logprobs.top_ids)
     if not all(type(token) is int and 0 <= token < vocab for token in ids):
         raise ServerError(
             f"the vLLM server sent a token id outside the vocabulary of {vocab}; check that it runs the worker's model"
         )
+    return result
+
+
+def _read_usage(usage: Mapping[str, Any], request: GenerationRequest) -> CompletionEvent:
+    details = usage.get("prompt_tokens_details") or {}
+    cached_tokens = details.get("cached_tokens")
+    if cached_tokens is None:
+        return CompletionEvent()
+    max_cached_tokens = len(request.tokens) - 1  # The last token is always computed.
+    return CompletionEvent(cached_tokens=min(max(int(cached_tokens), 0), max_cached_tokens))
+
+
+def _read_choice(choice: Mapping[str, Any], request: GenerationRequest, *, first: bool) -> CompletionEvent:
+    reason = _FINISH_REASONS.get(choice.get("finish_reason"))
+    if reason is None:
+        raise ServerError(f"the vLLM server ended the request with finish reason {choice['finish_reason']!r}")
+
+    # With prompt logprobs, tokens come as names such as "token_id:42", and the first names repeat the prompt.
+    echoed = 0
+    if request.scores_prompt:
+        names = choice["logprobs"]["tokens"] if choice["logprobs"] else ()
+        if first and names:
+            echoed = len(request.tokens)
+        tokens = tuple(_token_id(name) for name in names[echoed:])
+    else:
+        tokens = tuple(choice["token_ids"])
+
+    sampling = request.sampling
+    output_indices = range(echoed, echoed + len(tokens)) if sampling.logprobs else ()
+    logprobs = tuple(_logprobs(choice["logprobs"], index, sampling.logprobs) for index in output_indices)
+
+    # Nothing predicts the prompt's first token, so it has no logprob.
+    prompt = [_logprobs(choice["logprobs"], index, sampling.prompt_logprobs) for index in range(1, echoed)]
     prompt_logprobs = PromptLogprobs(
         tuple(entry.logprob for entry in prompt),
         tuple(token for entry in prompt for token in entry.top_ids),
         tuple(value for entry in prompt for value in entry.top_logprobs),
     )
-    return Step(tokens, logprobs, prompt_logprobs, reason)
+    return CompletionEvent(tokens, logprobs, prompt_logprobs, reason)
 
 
 def _validate(request: GenerationRequest, vocab: int) -> None:
@@ -172,16 +221,22 @@ def _validate(request: GenerationRequest, vocab: int) -> None:
     validate_prompt_logprobs(request)
 
 
-def _logprobs(table: Mapping[str, Any], row: int, width: int) -> TokenLogprobs:
-    """Read one position. The server lists the chosen token among the alternatives, even if it is not that likely."""
-    listed = [(int(key.removeprefix("token_id:")), _finite(value)) for key, value in table["top_logprobs"][row].items()]
-    top = sorted(listed, key=lambda entry: -entry[1])[: width - 1]
-    if len(top) < width - 1:
+def _token_id(name: str) -> int:
+    return int(name.removeprefix("token_id:"))
+
+
+def _logprobs(table: Mapping[str, Any], index: int, logprobs_per_token: int) -> TokenLogprobs:
+    """Read the logprobs of the event's token at `index`: its own, and those of the most likely alternatives."""
+    alternatives = logprobs_per_token - 1
+    # The server lists the chosen token among the alternatives, even if it is not that likely. Sorting drops it then.
+    listed = [(_token_id(name), _finite(value)) for name, value in table["top_logprobs"][index].items()]
+    top = sorted(listed, key=lambda entry: -entry[1])[:alternatives]
+    if len(top) < alternatives:
         raise ValueError("too few alternatives")
-    chosen = _finite(table["token_logprobs"][row])
+    chosen = _finite(table["token_logprobs"][index])
     return TokenLogprobs(chosen, tuple(token for token, _ in top), tuple(value for _, value in top))
 
 
 def _finite(logprob: float | None) -> float:
-    """The server writes NaN as null."""
+    """Replace NaN, which the server writes as null, and -inf with `MIN_LOGPROB`."""
     return MIN_LOGPROB if logprob is None or math.isnan(logprob) else max(float(logprob), MIN_LOGPROB)

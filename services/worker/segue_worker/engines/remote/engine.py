@@ -1,11 +1,18 @@
-"""The remote engine: each job is an `Answer` on one rank of the vLLM server, run by a task of its own.
+"""The remote engine: the interface of `engines/base.py`, implemented by HTTP requests to a stock `vllm serve`.
+
+Everything runs on the worker's event loop. A `Job` (ranks.py) records one assignment:
+
+    reserve    hashes the prompt's chunks, and guesses from `RecentPrefixes` how much of it the server has cached
+    submit     lets `Ranks` choose a data-parallel rank, and starts a task in which an `Answer` streams the tokens
+    (tokens)   become engine events, and their timing feeds the cost estimates that routers use
+    release    adds the answer's chunks to `RecentPrefixes`, so that the conversation's next turn is routed here
 
 The engine cannot see the server's KV cache, so it accepts every reservation, and the worker's `lanes` and
 `max_requests` are the only limits. The server queues or preempts whatever does not fit.
 
 A server that fails its health checks stops the worker, whose streams then continue on other workers. The restarted
 worker waits for the server and probes it again, because it may come back with another model or version. The server
-does not say when it starts a prefill, so the worker's crash report names every job that has no token yet.
+does not report when it starts a prefill, so the worker's crash report names every job that has no token yet.
 """
 
 from __future__ import annotations
@@ -53,10 +60,10 @@ from segue_worker.engines.base import (
     ResidencyUpdate,
     TokensGenerated,
 )
-from segue_worker.engines.costs import WARMUP_NEW_TOKENS, StepCosts
+from segue_worker.engines.costs import WARMUP_NEW_TOKENS, StepCosts, next_power_of_two
 from segue_worker.engines.paged.scheduler import steps_until_free_lane
 from segue_worker.engines.remote.answer import Answer, Server
-from segue_worker.engines.remote.completions import ServerError, Step, request_body
+from segue_worker.engines.remote.completions import CompletionEvent, ServerError, request_body
 from segue_worker.engines.remote.prefixes import DEFAULT_CHUNKS, RecentPrefixes
 from segue_worker.engines.remote.ranks import Job, Rank, Ranks
 from segue_worker.read_cost import CostMeter, ReadCost
@@ -64,18 +71,21 @@ from segue_worker.read_cost import CostMeter, ReadCost
 _HEALTH_INTERVAL_S = 1.0
 _HEALTH_RETRY_S = 0.1
 _HEALTH_ATTEMPTS = 3
-_DECODE_SAMPLE_TOKENS = 32  # Tokens arrive in bursts, so only the mean of several gaps says how long a step takes.
+_DECODE_SAMPLE_TOKENS = 32  # Tokens arrive in bursts, so a step's time is taken as the mean of this many gaps.
 _WARMUP_PROMPT_TOKENS = 512
 _WARMUP_RUNS = 2
 _EVENTS_PER_STEP = 256
 """One core reads fewer than 10,000 events a second. With more streams than this, an event carries several tokens."""
 _MAX_REQUESTS_PER_RANK = 4_096  # The limit of the setting `max_requests`.
-_NO_TENANT_SALT = "0" * 64
+_NO_TENANT_SALT = "0" * 64  # Used for a request that has no salt.
 
 
 @dataclass(frozen=True, slots=True)
 class _DelayedJobs:
-    """A live view of the jobs that have a reason to be silent. The watchdog asks only about those that are."""
+    """A live view of the jobs that have a known reason to produce no tokens (`EngineStats.delayed_jobs`).
+
+    Membership is computed on demand, because it is costly and the watchdog checks only jobs without recent tokens.
+    """
 
     jobs: Mapping[AssignmentId, Job]
 
@@ -87,7 +97,13 @@ class _DelayedJobs:
 
 
 class RemoteEngine:
-    """Implements `Engine` for one model of a vLLM server. It stops the server's grammar threads when it closes."""
+    """Implements `Engine` for one model of a vLLM server. The public methods are documented in `engines.base`.
+
+    Args:
+        info: The engine's fixed properties.
+        server: The client and the probes' results. The engine shuts down `server.grammar_threads` when it closes.
+        warmup_timeout_s: The limit for each test prompt of the warm-up.
+    """
 
     def __init__(self, info: EngineInfo, server: Server, warmup_timeout_s: float) -> None:
         self._info = info
@@ -95,6 +111,7 @@ class RemoteEngine:
         self._client = server.client
         self._warmup_timeout_s = warmup_timeout_s
         self._chunking = info.layout.chunking
+
         chunk_tokens = self._chunking.chunk_tokens
         rank_count = server.capabilities.ranks
         cache_tokens = server.capabilities.cache_tokens
@@ -102,14 +119,16 @@ class RemoteEngine:
         self._prefixes = RecentPrefixes(info.model.fingerprint, chunk_tokens, capacity, rank_count)
         self._costs = StepCosts(info.max_num_batched_tokens)
         self._ranks = Ranks(rank_count, info.lanes // rank_count, self._prefixes, self._costs)
-        self._jobs: dict[AssignmentId, Job] = {}
-        self._salt_suffixes: dict[str, str] = {}  # By purged owner.
-        self._reserved_pages = 0
+
+        self._jobs: dict[AssignmentId, Job] = {}  # From `reserve` to `release`.
+        self._salt_suffixes: dict[str, str] = {}  # For each purged tenant, by owner: a random suffix of its cache salt.
+        self._reserved_pages = 0  # Only for `stats`. It limits nothing.
         self._prefilled_tokens = 0
+
         self._sink: EventSink = lambda _: None
-        self._events: list[EngineEvent] = []
-        self._monitor: asyncio.Task[None] | None = None
-        self._health_check: asyncio.Task[None] | None = None
+        self._events: list[EngineEvent] = []  # The next batch for the sink.
+        self._monitor: asyncio.Task[None] | None = None  # Starts a health check every second.
+        self._health_check: asyncio.Task[None] | None = None  # The latest check.
         self._closing = False
 
     # --- Lifecycle ---
@@ -122,7 +141,7 @@ class RemoteEngine:
         self._monitor = spawn(self._watch_health(), "vLLM server's health")
 
     async def warm_up(self) -> None:
-        """Measure a first prefill rate and decode step. Each rank takes part, so none that hangs goes unnoticed."""
+        """Measure a first prefill rate and decode step. Every rank takes part, so that a hung rank fails startup."""
         self._costs.warming_up = True
         for rank in self._ranks.all:
             for _ in range(_WARMUP_RUNS):
@@ -133,20 +152,30 @@ class RemoteEngine:
         """Time one answer to a prompt that no tenant can reuse."""
         vocab = self._info.model.vocab_size
         length = min(_WARMUP_PROMPT_TOKENS, self._info.model.max_context // 2)
-        tokens = TokenIds((vocab // 2,) * length)
-        request = GenerationRequest("warm-up", "", tokens, length, WARMUP_NEW_TOKENS, "", secrets.token_hex(32))
+        request = GenerationRequest(
+            request_id="warm-up",
+            model="",
+            tokens=TokenIds((vocab // 2,) * length),
+            output_start=length,
+            max_new_tokens=WARMUP_NEW_TOKENS,
+            tenant="",
+            tenant_salt=secrets.token_hex(32),
+        )
         body = request_body(request, vocab, seeded=True) | {"model": self._server.model}
-        started = time.monotonic()
+
+        started_at = time.monotonic()
         try:
             async with asyncio.timeout(self._warmup_timeout_s):
-                first, *_, last = [time.monotonic() async for _ in self._client.complete(body, self._named_rank(rank))]
+                arrivals = [time.monotonic() async for _ in self._client.complete(body, self._rank_header(rank))]
+            first_at, *_, last_at = arrivals  # Raises ValueError if there are too few events.
         except (ServerError, ValueError, TimeoutError) as error:
             problem = str(error) or "no answer in time"
             raise StartError(
                 f"rank {rank.number} of the vLLM server cannot run a test prompt ({problem})", remedy="see its log"
             ) from error
-        self._costs.record(1e3 * (last - first) / (WARMUP_NEW_TOKENS - 1), decodes=1)
-        self._costs.record(1e3 * (first - started), prefill_tokens=length, context=length, first_token=True)
+
+        self._costs.record(1e3 * (last_at - first_at) / (WARMUP_NEW_TOKENS - 1), decodes=1)
+        self._costs.record(1e3 * (first_at - started_at), prefill_tokens=length, context=length, first_token=True)
 
     def set_tier_costs(self, costs: Sequence[TierCost]) -> None:
         """Do nothing, because there are no tiers."""
@@ -177,18 +206,23 @@ class RemoteEngine:
         chain: Sequence[ChunkEntry] = (),
         shared_tokens: int = 0,
     ) -> Reservation:
-        # The server refuses a limit beyond its context. The worker pauses the answer there, for a larger server.
-        room = max(1, self._info.model.max_context - len(request.tokens))
-        request = replace(request, max_new_tokens=min(request.max_new_tokens, room))
-        job = self._jobs[assignment] = Job(assignment, request)
+        # The server refuses a request that could outgrow its context. The worker preempts an answer that reaches the
+        # shortened limit, so that a server with a longer context can continue it.
+        remaining_context = max(1, self._info.model.max_context - len(request.tokens))
+        request = replace(request, max_new_tokens=min(request.max_new_tokens, remaining_context))
+
+        job = Job(assignment, request)
+        self._jobs[assignment] = job
         with suppress(IdentityError):
             job.owner = tenancy.owner(request.tenant_salt or _NO_TENANT_SALT)
         job.salt_suffix = self._salt_suffixes.get(job.owner, "")
         job.chunks = self._chunks(request, request.tokens)
-        listed_tokens = max(self._prefixes.cached_tokens(rank.number, job.chunks) for rank in self._ranks.all)
-        self._expect_prefix(job, listed_tokens)
+
+        # The job has no rank yet, so assume the rank with the longest prefix.
+        cached_tokens = max(self._prefixes.cached_tokens(rank.number, job.chunks) for rank in self._ranks.all)
+        self._expect_prefix(job, cached_tokens)
         self._reserved_pages += self._pages(len(request.tokens) + request.max_new_tokens)
-        return Reservation(job.expected_cached, ())
+        return Reservation(job.expected_cached, chunks_to_restore=())
 
     def grow(self, assignment: AssignmentId, output_tokens: int) -> None:
         """Do nothing, because the server manages its own KV cache and never waits for a reservation."""
@@ -199,18 +233,21 @@ class RemoteEngine:
         rank = self._ranks.choose(job, now)
         self._expect_prefix(job, self._ranks.cached_tokens(rank, job))
         rank.add(job, now)
+
         stream_interval = math.ceil(self._ranks.running_jobs / _EVENTS_PER_STEP)
-        job.answer = Answer(self._server, job.request, self._named_rank(rank), job.salt_suffix, stream_interval)
+        job.answer = Answer(self._server, job.request, self._rank_header(rank), job.salt_suffix, stream_interval)
         job.task = spawn(self._run(job, rank, job.answer), "remote job")
-        # A task that is cancelled before its first step runs none of its code, so the last event comes from here.
+        # A task that is cancelled before it starts runs none of its code, so a callback emits `JobEnded`.
         job.task.add_done_callback(partial(self._on_job_done, job, rank))
         if self._closing:
             self.cancel(assignment)
 
     def cancel(self, assignment: AssignmentId) -> None:
         job = self._jobs.get(assignment)
+        if job is None or job.task is None or job.answer is None:  # Unknown, or not submitted.
+            return
         # A second cancellation could interrupt the closing of the connection, which is what aborts the request.
-        if job is not None and job.task is not None and job.answer is not None and not job.answer.cancelled:
+        if not job.answer.cancelled:
             job.answer.cancelled = True
             job.task.cancel()
 
@@ -219,7 +256,8 @@ class RemoteEngine:
         request = job.request
         self._reserved_pages -= self._pages(len(request.tokens) + request.max_new_tokens)
         if job.output:
-            self._remember(job, self._chunks(request, request.tokens + job.output[:-1], job.chunks))
+            computed_tokens = request.tokens + job.output[:-1]  # The last token has no KV cache.
+            self._remember(job, self._chunks(request, computed_tokens, known=job.chunks))
         return ()
 
     def purge(self, owner: str) -> Collection[AssignmentId]:
@@ -229,11 +267,13 @@ class RemoteEngine:
         return [job.assignment for job in self._jobs.values() if job.owner == owner]
 
     def _expect_prefix(self, job: Job, cached_tokens: int) -> None:
-        job.expected_cached = min(cached_tokens, max(0, job.request.processed))
+        """Record the prefix that the server has probably cached for a job, and predict the prefill of the rest."""
+        max_reusable_tokens = max(0, job.request.max_cached_tokens)
+        job.expected_cached = min(cached_tokens, max_reusable_tokens)
         job.prefill_ms = self._costs.prefill_ms(job.expected_cached, len(job.request.tokens))
 
     def _remember(self, job: Job, chunks: Sequence[chains.Node]) -> None:
-        """List chunks that the server has computed for a job, unless its tenant has been purged since it arrived."""
+        """Record that a job's rank has cached these chunks, unless the tenant was purged after the job arrived."""
         assert job.rank is not None
         if job.salt_suffix == self._salt_suffixes.get(job.owner, ""):
             self._prefixes.add(job.rank.number, job.owner, chunks)
@@ -246,26 +286,32 @@ class RemoteEngine:
         ranks = self._ranks.all
         waiting = [job for job in self._jobs.values() if job.task is None]
         prefill_ms = sum(rank.prefill_backlog_ms(now) for rank in ranks) + sum(job.prefill_ms for job in waiting)
-        # One job in every `count` stands for the average rank's jobs. Predicting for thousands would slow each offer.
-        count = len(ranks)
+
+        # With n ranks, every n-th job stands for the average rank's jobs. Using thousands would slow each offer.
+        every_nth = slice(len(ranks) - 1, None, len(ranks))
         running = [job for rank in ranks for job in rank.jobs]
         steps = steps_until_free_lane(
-            [job.predicted_tokens for job in running[count - 1 :: count]],
-            [job.predicted_tokens for job in waiting[count - 1 :: count]],
-            self._info.lanes // count,
+            running=[job.predicted_tokens for job in running[every_nth]],
+            waiting=[job.predicted_tokens for job in waiting[every_nth]],
+            lanes=self._info.lanes // len(ranks),
         )
-        return prefill_ms / count + steps * self._costs.decode_ms(self._info.lanes)
+        return prefill_ms / len(ranks) + steps * self._costs.decode_ms(self._info.lanes)
 
     def stats(self) -> EngineStats:
-        """Report room for every request to fill the context, so that pages never limit routing."""
+        """Report enough pages for every request to fill the context, so that pages never limit routing."""
         total = len(self._ranks.all) * _MAX_REQUESTS_PER_RANK * self._pages(self._info.model.max_context)
         pages = Pages(total, free=max(0, total - self._reserved_pages), reserved=self._reserved_pages)
         groups = {self._info.layout.groups[0].name: pages}
-        return EngineStats(groups, {}, prefilled_tokens=self._prefilled_tokens, delayed_jobs=_DelayedJobs(self._jobs))
+        return EngineStats(
+            pages=groups,
+            evicted_pages={},
+            prefilled_tokens=self._prefilled_tokens,
+            delayed_jobs=_DelayedJobs(self._jobs),
+        )
 
     def pending_calls(self) -> Collection[PendingCall]:
-        """Return the wait for each busy rank's next token. Otherwise the other ranks would hide that one hangs."""
-        return [rank.next_token() for rank in self._ranks.all if rank.jobs]
+        """Let the watchdog time each busy rank's next token. The tokens of other ranks would hide a hung rank."""
+        return [rank.next_token_call() for rank in self._ranks.all if rank.jobs]
 
     def prefill_costs(self) -> Sequence[PrefillCost]:
         return self._costs.prefill_table()
@@ -309,72 +355,93 @@ class RemoteEngine:
     # --- One job ---
 
     async def _run(self, job: Job, rank: Rank, answer: Answer) -> JobEnded:
+        """Generate a job's answer, and return its last event."""
         self._emit(JobStarted(job.assignment, job.expected_cached))
         try:
-            reason = await answer.generate(partial(self._on_step, job, rank, answer))
+            reason = await answer.generate(partial(self._on_tokens, job, rank, answer))
         except InvalidJobError as error:
             return JobEnded.from_error(job.assignment, error)
         except ServerError as error:
             # If the server is gone, routers must not spend the request's other attempts on this worker.
             await self._check_health()
             return JobEnded.from_error(job.assignment, error)
-        self._record_prefill(job, job.expected_cached if answer.cached_tokens is None else answer.cached_tokens)
+
+        cached_tokens = job.expected_cached if answer.cached_tokens is None else answer.cached_tokens
+        self._record_prefill(job, cached_tokens)
         return JobEnded(job.assignment, reason, cached_tokens=answer.cached_tokens)
 
     def _on_job_done(self, job: Job, rank: Rank, task: asyncio.Task[JobEnded]) -> None:
         rank.remove(job)
         if task.cancelled():
             self._emit(JobEnded(job.assignment, cancelled=True))
-        elif (error := task.exception()) is not None:  # `spawn` reports it as a crash.
+            return
+        error = task.exception()
+        if error is not None:  # `spawn` reports it as a crash.
             self._emit(JobEnded(job.assignment, error=f"the remote engine failed ({type(error).__name__})"))
         else:
             self._emit(task.result())
 
-    def _on_step(self, job: Job, rank: Rank, answer: Answer, step: Step) -> None:
-        rank.record_tokens(job, len(step.tokens))
+    def _on_tokens(self, job: Job, rank: Rank, answer: Answer, event: CompletionEvent) -> None:
+        rank.record_tokens(job, len(event.tokens))
         if job in rank.prefilling:
             self._on_first_token(job, rank)
-        elif answer.requests == 1:  # The gaps between requests say nothing about a step.
+        elif answer.requests == 1:  # With several requests, the gaps between them would distort the step time.
             self._sample_decode_rate(job)
-        self._emit(TokensGenerated(job.assignment, step.tokens, step.logprobs, step.prompt_logprobs))
+        self._emit(TokensGenerated(job.assignment, event.tokens, event.logprobs, event.prompt_logprobs))
 
     def _on_first_token(self, job: Job, rank: Rank) -> None:
+        """End a job's prefill. The server reports no timings, so they are inferred from when tokens arrive."""
         now = time.monotonic()
+        # The job counts as queued until the previous prompt on its rank got its first token.
         queued_ms = 1e3 * max(0.0, rank.last_prefill_end - job.submitted_at)
-        if job.is_alone and not queued_ms:
-            job.solo_prefill_ms = 1e3 * (now - job.submitted_at)
-        job.sampled_at = now
-        job.sampled_tokens = len(job.output)
+        if job.has_no_prompt_ahead and not queued_ms:
+            job.unqueued_prefill_ms = 1e3 * (now - job.submitted_at)
+        job.decode_sample_started_at = now
+        job.decode_sample_start = len(job.output)
         rank.finish_prefill(job, now)
         self._remember(job, job.chunks)
-        first_token_ms = self._costs.decode_ms(self._ranks.decoding_jobs)
-        self._emit(PrefillFinished(job.assignment, len(job.request.tokens), first_token_ms, queued_ms))
+
+        # The cache hits are not known yet. `JobEnded` reports them.
+        self._emit(
+            PrefillFinished(
+                job.assignment,
+                computed_tokens=len(job.request.tokens),
+                first_token_ms=self._costs.decode_ms(self._ranks.decoding_jobs),
+                queued_ms=queued_ms,
+            )
+        )
 
     def _sample_decode_rate(self, job: Job) -> None:
-        count = len(job.output) - job.sampled_tokens
+        """Record the mean gap between a job's tokens as the time of a decode step, once there are enough tokens."""
+        count = len(job.output) - job.decode_sample_start
         if count < _DECODE_SAMPLE_TOKENS:
             return
         now = time.monotonic()
-        batch_size = 1 << (self._ranks.decoding_jobs - 1).bit_length()  # Every heartbeat lists the sizes.
-        self._costs.record(1e3 * (now - job.sampled_at) / count, decodes=batch_size)
-        job.sampled_at = now
-        job.sampled_tokens = len(job.output)
+        # Every heartbeat lists all measured batch sizes, so rounding keeps it small.
+        batch_size = next_power_of_two(self._ranks.decoding_jobs)
+        self._costs.record(1e3 * (now - job.decode_sample_started_at) / count, decodes=batch_size)
+        job.decode_sample_started_at = now
+        job.decode_sample_start = len(job.output)
 
     def _record_prefill(self, job: Job, cached_tokens: int) -> None:
+        """Count a finished job's computed prompt tokens, and learn the prefill rate if its time is representative."""
         length = len(job.request.tokens)
         self._prefilled_tokens += length - cached_tokens
-        # The time after a long hit is mostly that of sending the prompt, and says little about the prefill rate.
-        if job.solo_prefill_ms is not None and 2 * cached_tokens < length and not job.request.scores_prompt:
+
+        # After a long cache hit, the time is mostly that of sending the prompt. Prompt logprobs add time of their own.
+        is_mostly_computed = cached_tokens < length / 2
+        is_representative = is_mostly_computed and not job.request.scores_prompt
+        if is_representative and job.unqueued_prefill_ms is not None:
             self._costs.record(
-                job.solo_prefill_ms, prefill_tokens=length - cached_tokens, context=length, first_token=True
+                job.unqueued_prefill_ms, prefill_tokens=length - cached_tokens, context=length, first_token=True
             )
 
-    def _named_rank(self, rank: Rank) -> int | None:
-        """Return the rank to name in a request. A server with one rank needs none."""
+    def _rank_header(self, rank: Rank) -> int | None:
+        """Return the value of a request's rank header, or None for a server with only one rank."""
         return rank.number if len(self._ranks.all) > 1 else None
 
     def _emit(self, event: EngineEvent) -> None:
-        """Collect the events of one turn of the event loop, which are mostly those of one step of the server."""
+        """Batch the events of one iteration of the event loop, which mostly come from one step of the server."""
         if not self._events:
             asyncio.get_running_loop().call_soon(self._flush)
         self._events.append(event)
@@ -388,16 +455,17 @@ class RemoteEngine:
     def _chunks(
         self, request: GenerationRequest, tokens: Sequence[int], known: Sequence[chains.Node] = ()
     ) -> list[chains.Node]:
-        """Hash the full chunks of `tokens`, of which the first are `known`."""
+        """Hash the full chunks of `tokens`. `known` holds its first chunks, if they are already hashed."""
         try:
             root = chains.root(self._info.model.fingerprint, request.tenant_salt or _NO_TENANT_SALT, self._chunking)
-            parent, start = (known[-1].hash, known[-1].end) if known else (root, 0)
+            parent = known[-1].hash if known else root
+            start = known[-1].end if known else 0
             return [*known, *chains.chunks_after(parent, tokens[start:], start, self._chunking)]
         except IdentityError:  # An invalid request fails when it is submitted.
             return []
 
     def _pages(self, tokens: int) -> int:
-        return -(-tokens // self._info.page_size)
+        return math.ceil(tokens / self._info.page_size)
 
     # --- The server's health ---
 
@@ -409,10 +477,11 @@ class RemoteEngine:
     async def _check_health(self) -> None:
         """Stop the worker if the server is down. Hundreds of streams fail at once, so they share one check."""
         if self._health_check is None or self._health_check.done():
-            self._health_check = spawn(self._ask_for_health(), "health check")
+            self._health_check = spawn(self._run_health_check(), "health check")
         await asyncio.wait({self._health_check})
 
-    async def _ask_for_health(self) -> None:
+    async def _run_health_check(self) -> None:
+        """Request /health a few times. If all attempts fail, report the engine as failed, which stops the worker."""
         for attempt in range(_HEALTH_ATTEMPTS):
             await asyncio.sleep(attempt * _HEALTH_RETRY_S)
             try:
@@ -422,6 +491,7 @@ class RemoteEngine:
                 problem = f"/health answers with status {response.status_code}"
             except ServerError as error:
                 problem = str(error)
+
         message = f"the vLLM server at {self._client.url} is down: {problem}; a restarted worker waits for it"
         self._emit(EngineFailed())
         self._flush()

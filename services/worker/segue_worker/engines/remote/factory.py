@@ -1,4 +1,7 @@
-"""Connect to the vLLM server that the worker's settings name, and build the engine around it."""
+"""Connect to the vLLM server that the worker's settings name, and build the remote engine around it.
+
+The worker's `server.py` calls `load_remote_engine` once at startup.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +36,7 @@ log = get_logger(__name__)
 _GRAMMAR_THREADS = 2
 _PAGE_TOKENS = 256
 LAYOUT = Layout((OpaqueGroup(None, _PAGE_TOKENS, page_bytes=1),))
-"""The server's layout is unknown, and nothing is stored. This one only sets the length of the chunks for routing."""
+"""A placeholder, because the server's KV layout is unknown and nothing is stored. It sets routing's chunk length."""
 
 # The API does not reveal the server's limits. These are vLLM's on a large GPU.
 _DEFAULT_LANES = 256
@@ -46,34 +49,39 @@ async def load_remote_engine(settings: WorkerSettings) -> RemoteEngine:
     Raises:
         StartError: If the server or the model's files cannot be used.
     """
+    # Without the setting `model`, the worker takes the files from the hub id or path that the server has loaded.
     client = Client(settings)
     served = await find_model(client, settings)
     if "model" not in settings.model_fields_set:
         name = settings.served_model_name or served.name
         settings = settings.model_copy(update={"model": served.root, "served_model_name": name})
+
     try:
-        folder = await fetch_weights(await fetch_metadata(settings))  # This engine's model has no shards.
+        folder = await fetch_weights(await fetch_metadata(settings))  # For this engine, no weight files are listed.
         tokenizer, vocab = await asyncio.to_thread(_read_model, settings, folder)
     except ModelError as error:
         raise StartError(error.problem, remedy=error.remedy) from error
-    found = await Prober(client, served.name, tokenizer, vocab, settings.effective_engine_timeout_s).probe()
-    info = await asyncio.to_thread(_describe, settings, served, found, folder, vocab)
+
+    prober = Prober(client, served.name, tokenizer, vocab, settings.effective_engine_timeout_s)
+    capabilities = await prober.probe()
+    info = await asyncio.to_thread(_describe, settings, served, capabilities, folder, vocab)
     log.info(
         "connected to the vLLM server",
         url=client.url,
-        version=found.version,
+        version=capabilities.version,
         model=served.name,
-        ranks=found.ranks,
+        ranks=capabilities.ranks,
         context=info.model.max_context,
         non_preemptible_features=",".join(info.non_preemptible_features),
     )
-    if not found.follows_grammars:
+    if not capabilities.follows_grammars:
         log.warning(f"structured output and forced tool calls are refused; start vLLM with {GRAMMAR_FLAG}")
-    if not found.reports_cached_tokens:
+    if not capabilities.reports_cached_tokens:
         log.warning("responses will report 0 cached tokens; start vLLM with --enable-prompt-tokens-details")
+
     grammar_tokenizer = await asyncio.to_thread(load_grammar_tokenizer, folder, (), settings.tokenizer)
     grammar_threads = ThreadPoolExecutor(_GRAMMAR_THREADS, thread_name_prefix="grammar")
-    server = Server(client, served.name, vocab, found, grammar_tokenizer, grammar_threads)
+    server = Server(client, served.name, vocab, capabilities, grammar_tokenizer, grammar_threads)
     return RemoteEngine(info, server, settings.effective_engine_timeout_s)
 
 
@@ -82,7 +90,8 @@ def _read_model(settings: WorkerSettings, folder: Path) -> tuple[Tokenizer, int]
     try:
         tokenizer = Tokenizer.from_file(str(settings.tokenizer or folder / TOKENIZER))
         config = json.loads((folder / "config.json").read_bytes())
-        vocab = (config.get("text_config") or {}).get("vocab_size") or config.get("vocab_size")
+        text_config = config.get("text_config") or {}  # A multimodal model nests its text part.
+        vocab = text_config.get("vocab_size") or config.get("vocab_size")
         return tokenizer, int(vocab or tokenizer.get_vocab_size())
     except Exception as error:  # The tokenizers library raises bare Exception.
         raise ModelFilesError(
@@ -91,33 +100,44 @@ def _read_model(settings: WorkerSettings, folder: Path) -> tuple[Tokenizer, int]
 
 
 def _describe(
-    settings: WorkerSettings, served: ServedModel, found: Capabilities, folder: Path, vocab: int
+    settings: WorkerSettings, served: ServedModel, capabilities: Capabilities, folder: Path, vocab: int
 ) -> EngineInfo:
-    """Describe the model. The weights are out of reach, so its name in the API stands for them in the fingerprint."""
-    weights = derive("weights", "remote", settings.model_name, (folder / "config.json").read_bytes()).hex()
-    version = re.sub(r"[^a-z0-9]", "_", found.version.lower()) or "unknown"
-    variant = NumericVariant(REMOTE_DEVICE, "unknown", "unknown", f"vllm-{version}", "unknown", 1)
-    model = Model(
-        fingerprint(weights, {"vocab_size": vocab}, LAYOUT, variant),
-        catalog_groups(LAYOUT),
-        LAYOUT.chunking.chunk_tokens,
-        weights,
-        variant.text,
-        min(settings.max_context or served.max_context, served.max_context),
-        vocab,
+    """Describe the engine. The worker cannot read the weights, so it hashes the served name and config.json instead."""
+    weights_hash = derive("weights", "remote", settings.model_name, (folder / "config.json").read_bytes()).hex()
+    version = re.sub(r"[^a-z0-9]", "_", capabilities.version.lower()) or "unknown"
+    variant = NumericVariant(
+        device=REMOTE_DEVICE,
+        dtype="unknown",
+        quant="unknown",
+        attention=f"vllm-{version}",
+        head_product="unknown",
+        revision=1,
     )
+    model = Model(
+        fingerprint=fingerprint(weights_hash, {"vocab_size": vocab}, LAYOUT, variant),
+        groups=catalog_groups(LAYOUT),
+        chunk_tokens=LAYOUT.chunking.chunk_tokens,
+        weights_hash=weights_hash,
+        variant=variant.text,
+        max_context=min(settings.max_context or served.max_context, served.max_context),
+        vocab_size=vocab,
+    )
+
+    # The settings' own defaults suit the other engines, so only values that the operator has given count.
     given = settings.model_fields_set
+    step_tokens = settings.max_num_batched_tokens if "max_num_batched_tokens" in given else _DEFAULT_STEP_TOKENS
     lanes_per_rank = settings.lanes if "lanes" in given else _DEFAULT_LANES
+
     non_preemptible_features = [SamplingFeature.GRAMMAR, SamplingFeature.PENALTIES]
-    if not found.draws_by_position:
+    if not capabilities.draws_by_position:
         non_preemptible_features.append(SamplingFeature.SEED)
     return EngineInfo(
-        model,
-        settings.model_name,
-        LAYOUT,
-        _PAGE_TOKENS,
-        lanes_per_rank * found.ranks,
-        settings.max_num_batched_tokens if "max_num_batched_tokens" in given else _DEFAULT_STEP_TOKENS,
-        folder,
-        tuple(non_preemptible_features),
+        model=model,
+        served_model_name=settings.model_name,
+        layout=LAYOUT,
+        page_size=_PAGE_TOKENS,
+        lanes=lanes_per_rank * capabilities.ranks,
+        max_num_batched_tokens=step_tokens,
+        folder=folder,
+        non_preemptible_features=tuple(non_preemptible_features),
     )

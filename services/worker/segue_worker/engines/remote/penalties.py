@@ -1,11 +1,23 @@
 """Carry the presence and frequency penalties of a resumed answer over to a new request, as a logit bias. No I/O.
 
-The server penalizes only the tokens that a request has generated itself. With a presence penalty of 0.5 and a frequency
-penalty of 0.25, a request that continues the output `7 7 9` therefore gets the bias {7: -1.0, 9: -0.75}.
+`answer.py` uses this for the remote engine. A vLLM server penalizes only the tokens that the current request has
+generated, and sees the earlier output as part of the prompt. A request that continues the output `7 7 9` therefore
+gets the penalties of those tokens as a bias:
+
+    >>> from segue.token_ids import TokenIds
+    >>> sampling = Sampling(presence_penalty=0.5, frequency_penalty=0.25)
+    >>> tokens = TokenIds((1, 7, 7, 9))
+    >>> request = GenerationRequest("id", "model", tokens, output_start=1, max_new_tokens=9, sampling=sampling)
+    >>> carried = carry_penalties(request)
+    >>> carried.logit_bias
+    ((7, -1.0), (9, -0.75))
 
 The server's own frequency penalty stays on, because counts add up. Its presence penalty is turned off, because it would
-penalize a token of the earlier output for the second time. A token that is new to the answer thus lacks its presence
-penalty until the next request. That changes nothing until the token is drawn again, which `RepeatFinder` detects.
+penalize a token of the earlier output a second time. A token that is new to the answer, such as 8, thus lacks its
+presence penalty until the next request. That changes nothing until 8 is drawn again, which `RepeatFinder` detects:
+
+    >>> RepeatFinder(request, carried).find([8, 7, 7, 8])
+    3
 """
 
 from __future__ import annotations
@@ -22,7 +34,7 @@ _MAX_CLIENT_BIASED_TOKENS = MAX_BIASED_TOKENS // 2
 
 
 def can_carry_penalties(request: GenerationRequest) -> bool:
-    """Return whether the request continues a penalized answer, and its own logit bias leaves room for the penalties."""
+    """Return whether the request continues a penalized answer, and its logit bias is short enough to add to."""
     sampling = request.sampling
     is_penalized = bool(sampling.presence_penalty or sampling.frequency_penalty)
     return is_penalized and request.resumed and len(sampling.logit_bias) <= _MAX_CLIENT_BIASED_TOKENS
@@ -31,7 +43,7 @@ def can_carry_penalties(request: GenerationRequest) -> bool:
 def carry_penalties(request: GenerationRequest) -> Sampling:
     """Return the sampling parameters with the penalties of the earlier output in their logit bias.
 
-    If the output has more distinct tokens than fit, those that it has not used for the longest time are left out.
+    If the output has more distinct tokens than fit, the least recently used tokens are left out.
     """
     sampling = request.sampling
     output = request.tokens[request.output_start :].tolist()
@@ -44,7 +56,7 @@ def carry_penalties(request: GenerationRequest) -> Sampling:
 
 
 class RepeatFinder:
-    """Finds the first token of one request that the server drew without the presence penalty that it had earned.
+    """Finds the first token in one request's output that was drawn again without having its presence penalty.
 
     Args:
         request: The rest of the answer, with the client's sampling parameters.
@@ -53,7 +65,9 @@ class RepeatFinder:
 
     def __init__(self, request: GenerationRequest, carried: Sampling) -> None:
         earlier_output = request.tokens[request.output_start :].tolist()
+        # The tokens whose bias includes the presence penalty.
         self._penalized = {token for token, _ in carried.logit_bias}.intersection(earlier_output)
+        # The other tokens that this request has generated so far.
         self._new: set[int] = set()
 
     def find(self, tokens: Sequence[int]) -> int | None:

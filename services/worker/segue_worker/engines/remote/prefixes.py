@@ -1,8 +1,11 @@
-"""Remember which prefixes the server has probably cached, so that a conversation's turns go to the same place.
+"""Remember which prefixes a remote vLLM server has probably cached, so that a conversation returns to the same rank.
 
-The server reports no evictions, so each of its ranks has a least-recently-used list of the size of its cache. Routers
-learn the prefixes of all ranks together, in steps of several chunks if they are too many. The lists are only a hint:
-admission ignores them, and a response's cached tokens come from the server.
+`RemoteEngine` adds a job's chunks once the server has computed them. The server reports no evictions, so this module
+imitates them: for each data-parallel rank, it keeps an LRU list of chunk hashes that is as large as that rank's cache.
+
+`Ranks` uses the lists to choose a rank. Routers get their union in heartbeats, through `advertised`. If the union could
+exceed `MAX_CHUNKS`, only every n-th chunk of a sequence is advertised. The lists are only a hint: admission ignores
+them, and a response's cached tokens come from the server.
 """
 
 from __future__ import annotations
@@ -25,30 +28,34 @@ def prefix_tokens(chunks: Sequence[Node], hashes: Container[str]) -> int:
 
 
 class RecentPrefixes:
-    """The last `capacity` chunks that each of the server's `ranks` has computed or reused for this worker."""
+    """The last `capacity` chunks that each of the server's `ranks` has computed or reused for this worker.
+
+    Attributes:
+        advertised: The prefixes that heartbeats report to the routers.
+    """
 
     def __init__(self, fingerprint: str, chunk_tokens: int, capacity: int, ranks: int) -> None:
         self._fingerprint = fingerprint
         self._capacity = min(capacity, MAX_CHUNKS)
-        self._advertised_step = max(1, math.ceil(ranks * self._capacity / MAX_CHUNKS))
+        self._advertised_stride = max(1, math.ceil(ranks * self._capacity / MAX_CHUNKS))
         # For each rank, the owners of its chunks by hash, least recently used first.
         self._owners_by_rank: list[OrderedDict[str, str]] = [OrderedDict() for _ in range(ranks)]
         self.advertised = AdvertisedPrefixes(chunk_tokens)
 
     def cached_tokens(self, rank: int, chunks: Sequence[Node]) -> int:
-        """Return the length of the longest prefix of a sequence that is listed for a rank."""
+        """Return the length of the longest prefix of a sequence that a rank has probably cached."""
         return prefix_tokens(chunks, self._owners_by_rank[rank])
 
     def add(self, rank: int, owner: str, chunks: Sequence[Node]) -> None:
-        """List a sequence's chunks for a rank. Like vLLM, the list then forgets the sequence from its end."""
+        """Mark a sequence's chunks as just used on a rank, and evict the least recently used chunks."""
         owners = self._owners_by_rank[rank]
         chunks = chunks[: self._capacity]
-        for chunk in reversed(chunks):
+        for chunk in reversed(chunks):  # As in vLLM, the end of a sequence is then evicted before its start.
             owners[chunk.hash] = owner
             owners.move_to_end(chunk.hash)
         while len(owners) > self._capacity:
             self._remove(owners, next(iter(owners)))
-        for chunk in chunks[:: self._advertised_step]:
+        for chunk in chunks[:: self._advertised_stride]:
             self.advertised.add(chunk.hash, chunk.end, self._fingerprint)
 
     def purge(self, owner: str) -> None:
@@ -58,6 +65,7 @@ class RecentPrefixes:
                 self._remove(owners, key)
 
     def _remove(self, owners: OrderedDict[str, str], key: str) -> None:
+        """Remove a chunk from one rank's list, and stop advertising it unless another rank has it."""
         del owners[key]
         if not any(key in others for others in self._owners_by_rank):
             self.advertised.discard(key)

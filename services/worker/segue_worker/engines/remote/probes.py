@@ -1,4 +1,8 @@
-"""Find out at startup what a vLLM server serves and what it can do, by asking it and by running short requests."""
+"""Find a vLLM server's model and test its capabilities, when the remote engine starts.
+
+The server's version, flags and hardware decide how a resumed answer must be requested, and its API reveals few of them.
+So `Prober` sends short test requests, and `answer.py` later follows the resulting `Capabilities`.
+"""
 
 from __future__ import annotations
 
@@ -19,14 +23,14 @@ from segue.service.startup import wait_for_dependency
 from segue.token_ids import TokenIds
 from segue_worker.engines.base import InvalidJobError
 from segue_worker.engines.remote.client import Client
-from segue_worker.engines.remote.completions import ServerError, Step, read_event, request_body
+from segue_worker.engines.remote.completions import CompletionEvent, ServerError, read_event, request_body
 from segue_worker.settings import WorkerSettings
 
 GRAMMAR_FLAG = """--structured-outputs-config '{"backend": "guidance", "enable_in_reasoning": true}'"""
 
-_TEXT = "Seven wizards quickly judged 1984 boxes of frozen plums"
+_TOKENIZER_TEST_TEXT = "Seven wizards quickly judged 1984 boxes of frozen plums"
 _PROMPT_TOKENS = 8
-_DRAWS = 6
+_SAMPLED_TOKENS = 6
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,15 +44,16 @@ class ServedModel:
 
 @dataclass(frozen=True, slots=True)
 class Capabilities:
-    """What the probes found.
+    """The results of the probes.
 
     Attributes:
-        version: vLLM's version, or an empty string if the server does not tell.
+        version: vLLM's version, or an empty string if the server does not report it.
         ranks: The number of data-parallel ranks that a request can name.
-        cache_tokens: The size of each rank's prefix cache, or None if it does not tell.
+        cache_tokens: The size of each rank's prefix cache in tokens, or None if the server does not report it.
         reports_cached_tokens: Whether its usage includes cache hits.
         follows_grammars: Whether it enforces llguidance grammars from the first token.
-        draws_by_position: Whether a seeded draw depends only on the position, so that a resume repeats it.
+        draws_by_position: Whether the random numbers for a seed depend only on the token's position in the sequence.
+            A resumed answer then samples the same tokens as an uninterrupted answer.
         takes_logit_bias: Whether it accepts a logit bias. With speculative decoding, vLLM 0.32 does not.
     """
 
@@ -68,18 +73,22 @@ async def find_model(client: Client, settings: WorkerSettings) -> ServedModel:
         StartError: If the server cannot be used, or does not serve that model.
     """
     models = await _list_models(client, settings.startup_wait_s)
+
+    # List the matches from the most to the least specific.
     if settings.engine_model:
         wanted = settings.engine_model
         matches = [model for model in models if model.name == settings.engine_model]
     else:
         wanted = settings.served_model_name
-        matches = [m for m in models if m.name == settings.served_model_name]
+        matches = [model for model in models if model.name == settings.served_model_name]
         if "model" in settings.model_fields_set:
+            # The worker and the server may have the same model under different paths or revisions.
             wanted = settings.model
-            names = {_last_part(settings.model), _last_part(settings.model_name)}
-            matches += [model for model in models if names & {_last_part(model.name), _last_part(model.root)}]
+            names = {_base_name(settings.model), _base_name(settings.model_name)}
+            matches += [model for model in models if _base_name(model.name) in names or _base_name(model.root) in names]
         else:
             matches += models
+
     if not matches:
         raise StartError(
             f"the vLLM server at {client.url} serves {', '.join(model.name for model in models)}, not {wanted}",
@@ -88,7 +97,8 @@ async def find_model(client: Client, settings: WorkerSettings) -> ServedModel:
     return matches[0]
 
 
-def _last_part(model: str) -> str:
+def _base_name(model: str) -> str:
+    """Reduce a path or hub id such as "Qwen/Qwen3-8B@main" to "Qwen3-8B"."""
     return PurePosixPath(model).name.partition("@")[0]
 
 
@@ -108,11 +118,13 @@ async def _list_models(client: Client, wait_s: float) -> list[ServedModel]:
             f"the vLLM server at {client.url} refuses access (status {response.status_code})",
             remedy="put its API key in SEGUE_WORKER_ENGINE_API_KEY",
         )
+
     try:
-        # A LoRA adapter has a parent, and shares its context length.
         cards = {card["id"]: card for card in response.json()["data"]}
-        bases = {name: cards[card.get("parent") or name] for name, card in cards.items()}
-        models = [ServedModel(name, str(base["root"]), int(base["max_model_len"])) for name, base in bases.items()]
+        models = []
+        for name, card in cards.items():
+            base = cards[card.get("parent") or name]  # A LoRA adapter has its parent's files and context length.
+            models.append(ServedModel(name, root=str(base["root"]), max_context=int(base["max_model_len"])))
     except (ValueError, LookupError, TypeError, AttributeError):
         models = []
     if not models:
@@ -145,7 +157,7 @@ class Prober:
             if not health.is_success:
                 raise ServerError(f"/health answers with status {health.status_code}")
             await self._check_tokenizer()
-            greedy = await self._run(self._request(Sampling(), 1))
+            greedy = await self._run(self._request(Sampling(), new_tokens=1))
             return Capabilities(
                 version=await self._version(),
                 ranks=await self._count_ranks(),
@@ -163,61 +175,78 @@ class Prober:
             ) from error
 
     def _request(self, sampling: Sampling, new_tokens: int) -> GenerationRequest:
-        # After random tokens, many continuations are likely.
-        tokens = tuple(random.Random(0).choices(range(self._vocab // 4, self._vocab // 2), k=_PROMPT_TOKENS))  # noqa: S311
+        """Build a request with a fixed prompt of random tokens, after which many continuations are likely."""
+        ordinary_ids = range(self._vocab // 4, self._vocab // 2)  # Special tokens are at a vocabulary's ends.
+        prompt = random.Random(0).choices(ordinary_ids, k=_PROMPT_TOKENS)  # noqa: S311
         return GenerationRequest(
-            "probe", "", TokenIds(tokens), len(tokens), new_tokens, tenant_salt=self._salt, sampling=sampling
+            request_id="probe",
+            model="",
+            tokens=TokenIds(prompt),
+            output_start=len(prompt),
+            max_new_tokens=new_tokens,
+            tenant_salt=self._salt,
+            sampling=sampling,
         )
 
-    async def _run(self, request: GenerationRequest) -> list[Step]:
+    async def _run(self, request: GenerationRequest) -> list[CompletionEvent]:
         body = request_body(request, self._vocab, seeded=True) | {"model": self._model}
         async with asyncio.timeout(self._timeout_s):
-            events = self._client.complete(body)
-            steps = [read_event(event, request, self._vocab, first=False) async for event in events]
-        if not _tokens(steps):
+            stream = self._client.complete(body)
+            events = [read_event(data, request, self._vocab, first=False) async for data in stream]
+        if not _tokens(events):
             raise ServerError("it generated no token")
-        return steps
+        return events
 
     async def _check_tokenizer(self) -> None:
-        """Compare decoded text, because the server's tokenizer class may add tokens or a space of its own."""
-        body = request_body(self._request(Sampling(), 1), self._vocab, seeded=False)
-        body |= {"model": self._model, "prompt": _TEXT}
+        """Let the server tokenize a text, and raise `StartError` unless the worker's tokenizer decodes it again.
+
+        Text is compared instead of ids, because the server's tokenizer class may add tokens or a space of its own.
+        """
+        body = request_body(self._request(Sampling(), new_tokens=1), self._vocab, seeded=False)
+        body |= {"model": self._model, "prompt": _TOKENIZER_TEST_TEXT}
         async with asyncio.timeout(self._timeout_s):
             events = [event async for event in self._client.complete(body)]
         try:
             decoded = self._tokenizer.decode(events[0]["choices"][0]["prompt_token_ids"])
         except (LookupError, TypeError, OverflowError):
             raise ServerError("it returns no token ids") from None
-        if _TEXT.replace(" ", "").lower() not in decoded.replace(" ", "").lower():
+        if _TOKENIZER_TEST_TEXT.replace(" ", "").lower() not in decoded.replace(" ", "").lower():
             raise StartError(
                 f"the model {self._model} at {self._client.url} has another tokenizer than the worker's model",
                 remedy="set `model` to the hub id or the folder of the server's model",
             )
 
     async def _follows_grammars(self) -> bool:
-        """A reasoning parser delays grammars, and on 0.32 an earlier request may have chosen another backend."""
+        """Return whether the server obeys a grammar that forces three arbitrary tokens.
+
+        It may not: a reasoning parser delays grammars, and on 0.32 an earlier request may have chosen another backend.
+        """
         start = self._vocab // 2
-        dictated = (start + 2, start, start + 1)
-        grammar = "start: " + " ".join(f"<[{token}]>" for token in dictated)
-        request = replace(self._request(Sampling(grammar=grammar), len(dictated)), stop_token_ids=(start + 3,))
+        forced = (start + 2, start, start + 1)
+        grammar = "start: " + " ".join(f"<[{token}]>" for token in forced)
+        request = replace(self._request(Sampling(grammar=grammar), new_tokens=len(forced)), stop_token_ids=(start + 3,))
         try:
-            return _tokens(await self._run(request)) == dictated
+            return _tokens(await self._run(request)) == forced
         except (ServerError, InvalidJobError):
             return False
 
     async def _draws_by_position(self) -> bool:
-        """Repeat each draw of one answer from its prefix. A majority decides, because 16 bits may change a draw."""
-        request = self._request(Sampling(temperature=2.0, seed=1), _DRAWS)
+        """Sample an answer, resume it at each position, and return whether the same tokens come again.
+
+        A majority decides, because rounding in 16 bits can change a token even with the same random numbers.
+        """
+        request = self._request(Sampling(temperature=2.0, seed=1), _SAMPLED_TOKENS)
         answer = _tokens(await self._run(request))
         repeated = 0
         for index in range(1, len(answer)):
             resumed = replace(request, tokens=request.tokens + answer[:index], max_new_tokens=1)
-            repeated += _tokens(await self._run(resumed)) == (answer[index],)
-        return 2 * repeated >= _DRAWS
+            if _tokens(await self._run(resumed)) == (answer[index],):
+                repeated += 1
+        return repeated >= _SAMPLED_TOKENS / 2
 
     async def _takes_logit_bias(self) -> bool:
         try:
-            await self._run(self._request(Sampling(logit_bias=((self._vocab // 2, 1.0),)), 1))
+            await self._run(self._request(Sampling(logit_bias=((self._vocab // 2, 1.0),)), new_tokens=1))
         except InvalidJobError:
             return False
         return True
@@ -231,7 +260,9 @@ class Prober:
         return found[1] if found else ""
 
     async def _cache_tokens(self) -> int | None:
-        found = re.search(r"(?m)^vllm:cache_config_info\{(.*)\}", (await self._client.get("/metrics")).text)
+        """Read the prefix cache's size from the labels of a Prometheus metric. 0 means that the cache is off."""
+        metrics = await self._client.get("/metrics")
+        found = re.search(r"(?m)^vllm:cache_config_info\{(.*)\}", metrics.text)
         config = dict(re.findall(r'(\w+)="([^"]*)"', found[1] if found else ""))
         if config.get("enable_prefix_caching") == "False":
             return 0
@@ -239,5 +270,5 @@ class Prober:
         return int(size) if size.isdecimal() else None
 
 
-def _tokens(steps: Sequence[Step]) -> tuple[int, ...]:
-    return tuple(token for step in steps for token in step.tokens)
+def _tokens(events: Sequence[CompletionEvent]) -> tuple[int, ...]:
+    return tuple(token for event in events for token in event.tokens)

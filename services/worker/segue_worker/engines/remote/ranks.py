@@ -3,6 +3,15 @@
 Each rank has a scheduler and a KV cache of its own, but all ranks die with their server. Routers therefore see one
 worker, which has the lanes and the prefixes of all ranks, and that worker chooses the rank. A server without data
 parallelism has one rank.
+
+When `RemoteEngine` submits a job, `Ranks.choose` takes the rank with the lowest cost, in milliseconds:
+
+    the wait for the rank's earlier prompts and for a lane
+    + 4    * the time to prefill the part of the prompt that the rank has not cached
+    + 0.25 * the time that prefilling all tokens of the rank's running jobs would take
+
+So a job with a cached prefix of 1,000 tokens leaves the rank that has it once that rank's jobs hold 16,000 tokens more
+than another rank's.
 """
 
 from __future__ import annotations
@@ -19,35 +28,35 @@ from segue_worker.engines.costs import StepCosts
 from segue_worker.engines.remote.answer import Answer
 from segue_worker.engines.remote.prefixes import RecentPrefixes, prefix_tokens
 
-_PREFILL_WEIGHT = 4.0
+_PREFILL_COST_FACTOR = 4.0
 """A prefill also delays the requests beside it and after it, so its time counts several times."""
-_CONTEXT_WEIGHT = 0.25
-"""What a token in a running job's context costs a new answer, relative to prefilling one token.
+_CONTEXT_COST_FACTOR = 0.25
+"""The cost to a new answer of one token in another running job, relative to prefilling one token.
 
 Each decode step reads that token's KV cache. On a GPU, a thousand such reads take about as long as its prefill, and an
 answer has a few hundred steps. This term makes a prefix that many conversations share spread to all ranks.
-
-With both weights, a job leaves the rank that has its prefix if that rank's running jobs hold more tokens than another
-rank's, by 16 times the length of the prefix.
 """
 
 
 @dataclass(slots=True, eq=False)
 class Job:
-    """One assignment. Times are in seconds of `time.monotonic`.
+    """One assignment of the remote engine, from `reserve` to `release`. Times are in seconds of `time.monotonic`.
 
     Attributes:
         owner: The tenant's owner id, or empty if its salt is invalid.
-        salt_suffix: The end of its cache salt, which each purge of the tenant changes.
-        chunks: The full chunks of the input.
-        expected_cached: The prefix that the server has probably cached.
-        prefill_ms: The predicted time for the rest.
-        rank: Its rank, from its submission on. The same holds for `answer` and `task`.
-        is_alone: Whether no other prompt was ahead of it on its rank.
-        solo_prefill_ms: The time to its first token, in that case.
-        last_events: The rank's count of events at this job's last two events, the earlier one first.
-        sampled_at: When the current sample of the decode rate began.
-        sampled_tokens: The length of the output at that time.
+        salt_suffix: Appended to the tenant's cache salt. Each purge of the tenant changes it for later jobs.
+        chunks: The hashed full chunks of the input.
+        expected_cached: The length of the prefix that the server has probably cached.
+        prefill_ms: The predicted time to prefill the rest of the input.
+        rank: The rank that runs the job. This, `answer` and `task` are None until the job is submitted.
+        answer: Sends the job's HTTP requests, and holds its output.
+        task: Runs `answer`.
+        has_no_prompt_ahead: Whether its rank had no other job in prefill when this job was submitted.
+        unqueued_prefill_ms: The measured time to its first token, if it had no prompt ahead.
+        last_event: The number of the job's latest event with tokens. A rank numbers the events of all its jobs.
+        previous_event: The number of the job's event before that.
+        decode_sample_started_at: When the current measurement of the decode rate began.
+        decode_sample_start: The length of the output at that time.
     """
 
     assignment: AssignmentId
@@ -61,11 +70,12 @@ class Job:
     answer: Answer | None = None
     task: asyncio.Task[JobEnded] | None = None
     submitted_at: float = 0.0
-    is_alone: bool = False
-    solo_prefill_ms: float | None = None
-    last_events: tuple[int, int] = (0, 0)
-    sampled_at: float = 0.0
-    sampled_tokens: int = 0
+    has_no_prompt_ahead: bool = False
+    unqueued_prefill_ms: float | None = None
+    last_event: int = 0
+    previous_event: int = 0
+    decode_sample_started_at: float = 0.0
+    decode_sample_start: int = 0
 
     @property
     def output(self) -> Sequence[int]:
@@ -78,7 +88,7 @@ class Job:
 
     @property
     def predicted_tokens(self) -> int:
-        """The further output to expect."""
+        """The number of further output tokens to expect."""
         return self.request.predicted_tokens(len(self.output))
 
 
@@ -90,7 +100,9 @@ class Rank:
     Attributes:
         jobs: Its jobs, oldest first. This is an ordered set.
         prefilling: Its jobs that have no token yet, oldest first.
-        context_tokens: The input and the output of all its jobs.
+        context_tokens: The total length of all its jobs, input plus output.
+        last_submitted_at: When it got its latest job.
+        last_prefill_end: When one of its jobs last got a first token.
     """
 
     def __init__(self, number: int) -> None:
@@ -100,15 +112,16 @@ class Rank:
         self.context_tokens = 0
         self.last_submitted_at = 0.0
         self.last_prefill_end = 0.0
-        self._prefill_ms = 0.0
-        self._prefilling_chunks: Counter[str] = Counter()
-        self._events = 0
-        self._next_token: PendingCall | None = None
+        self._prefill_ms = 0.0  # The sum over `prefilling` of the predicted times.
+        self._prefilling_chunks: Counter[str] = Counter()  # How many jobs in `prefilling` have each chunk hash.
+        self._events = 0  # The events with tokens so far.
+        self._next_token_call: PendingCall | None = None
 
     def add(self, job: Job, now: float) -> None:
+        """Assign a submitted job to this rank. It counts as prefilling until `finish_prefill`."""
         job.rank = self
         job.submitted_at = now
-        job.is_alone = not self.prefilling
+        job.has_no_prompt_ahead = not self.prefilling
         self.jobs[job] = None
         self.context_tokens += len(job.request.tokens)
         self.last_submitted_at = now
@@ -117,8 +130,10 @@ class Rank:
         self._prefilling_chunks.update(chunk.hash for chunk in job.chunks)
 
     def remove(self, job: Job) -> None:
-        if job is next(iter(self.jobs)):  # The other jobs have not waited as long.
-            self._next_token = None
+        """Forget a job that has ended."""
+        oldest_job = next(iter(self.jobs))
+        if job is oldest_job:  # Restart the watchdog's timer, because the other jobs have not waited as long.
+            self._next_token_call = None
         del self.jobs[job]
         self.context_tokens -= len(job.request.tokens) + len(job.output)
         if job in self.prefilling:
@@ -140,36 +155,42 @@ class Rank:
         """Record an event with tokens for one of its jobs."""
         self.context_tokens += count
         self._events += 1
-        job.last_events = (job.last_events[1], self._events)
-        self._next_token = None
+        job.previous_event = job.last_event
+        job.last_event = self._events
+        self._next_token_call = None
 
     def prefill_backlog_ms(self, now: float) -> float:
         """Predict the time until its prompts are computed. The server reports no progress, so time stands in for it."""
         if not self.prefilling:
             return 0.0
-        since = max(self.last_prefill_end, next(iter(self.prefilling)).submitted_at)
-        return max(0.0, self._prefill_ms - 1e3 * (now - since))
+        oldest_job = next(iter(self.prefilling))
+        prefill_started_at = max(self.last_prefill_end, oldest_job.submitted_at)
+        return max(0.0, self._prefill_ms - 1e3 * (now - prefill_started_at))
 
     def prefilling_tokens(self, chunks: Sequence[Node]) -> int:
         """Return the length of the longest prefix of a sequence that the rank is about to compute."""
         return prefix_tokens(chunks, self._prefilling_chunks)
 
-    # --- For the watchdog, from which the other ranks' tokens would hide what happens on this one ---
+    # --- For the worker's watchdog, which detects hung ranks and stalled streams ---
 
-    def next_token(self) -> PendingCall:
-        """Return the wait for the next token. It stays the same object until there is one, or the oldest job ends."""
-        if self._next_token is None:
-            self._next_token = PendingCall(f"generate a token on rank {self.number}")
-        return self._next_token
+    def next_token_call(self) -> PendingCall:
+        """Represent the wait for the rank's next token as a call that the watchdog can time.
+
+        The result stays the same object until a token arrives or the oldest job ends.
+        """
+        if self._next_token_call is None:
+            self._next_token_call = PendingCall(f"generate a token on rank {self.number}")
+        return self._next_token_call
 
     def may_be_preempted(self, job: Job) -> bool:
-        """Return whether a silent job may only be waiting for KV cache.
+        """Return whether an engine preemption in the server could explain why a job gets no tokens.
 
-        A rank preempts its latest request first, and continues it before any later one. One event of a later request
-        proves nothing, because it may belong to the silent job's last step.
+        vLLM preempts its latest request first, and continues it before any later request. So the job cannot have been
+        preempted if a later request is still generating. That takes two events of the later request after the job's
+        last event, because the first may come from the same step as the job's.
         """
-        later = (other for other in self.jobs if other.requested_at > job.requested_at)
-        return not any(other.last_events[0] > job.last_events[1] for other in later)
+        later_jobs = (other for other in self.jobs if other.requested_at > job.requested_at)
+        return not any(other.previous_event > job.last_event for other in later_jobs)
 
 
 class Ranks:
@@ -177,8 +198,8 @@ class Ranks:
 
     Args:
         count: The number of ranks.
-        lanes: The jobs that each of them runs at once.
-        prefixes: What they have cached.
+        lanes: The number of jobs that each rank runs at once.
+        prefixes: The prefixes that each rank has probably cached.
         costs: The server's measured rates.
     """
 
@@ -194,29 +215,31 @@ class Ranks:
 
     @property
     def decoding_jobs(self) -> int:
-        """The jobs on all ranks that have a token. Routers take this for the worker's batch size."""
+        """The number of decoding jobs on all ranks. Routers treat this as the worker's batch size."""
         return sum(len(rank.jobs) - len(rank.prefilling) for rank in self.all)
 
     def choose(self, job: Job, now: float) -> Rank:
-        """Return the rank on which a job costs least. Equal ranks take turns, so that all their caches are used."""
+        """Return the rank on which a job costs least. Ties go round robin, so that all ranks' caches are used."""
         if len(self.all) == 1:
             return self.all[0]
         return min(self.all, key=lambda rank: (self._cost_ms(rank, job, now), rank.last_submitted_at))
 
     def cached_tokens(self, rank: Rank, job: Job) -> int:
-        """Return the prefix of a job that a rank has cached, or will have once its earlier prompts are computed."""
-        listed = self._prefixes.cached_tokens(rank.number, job.chunks)
-        return max(listed, rank.prefilling_tokens(job.chunks))
+        """Return how many of a job's tokens a rank has cached, or will have once its earlier prompts are computed."""
+        already_cached = self._prefixes.cached_tokens(rank.number, job.chunks)
+        return max(already_cached, rank.prefilling_tokens(job.chunks))
 
     def _cost_ms(self, rank: Rank, job: Job, now: float) -> float:
+        """Compute the formula in the module's docstring."""
         length = len(job.request.tokens)
         ms_per_token = self._costs.prefill_ms(0, length) / max(1, length)
-        cached_tokens = min(self.cached_tokens(rank, job), job.request.processed)
+        max_reusable_tokens = job.request.max_cached_tokens
+        cached_tokens = min(self.cached_tokens(rank, job), max_reusable_tokens)
         prefill_ms = ms_per_token * (length - cached_tokens)
         context_ms = ms_per_token * rank.context_tokens
 
-        # If the other answers are as long as this one, all of a full rank's lanes become free during one such answer.
+        # Assume that all answers are as long as this job's. A lane then becomes free every `answer_ms / lanes`.
         missing_lanes = max(0, len(rank.jobs) + 1 - self._lanes)
         answer_ms = job.predicted_tokens * self._costs.decode_ms(self._lanes * len(self.all))
         wait_ms = rank.prefill_backlog_ms(now) + answer_ms * missing_lanes / self._lanes
-        return wait_ms + _PREFILL_WEIGHT * prefill_ms + _CONTEXT_WEIGHT * context_ms
+        return wait_ms + _PREFILL_COST_FACTOR * prefill_ms + _CONTEXT_COST_FACTOR * context_ms

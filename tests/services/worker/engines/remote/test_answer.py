@@ -92,7 +92,7 @@ async def test_a_forbidden_token_costs_one_request(driver: Driver, server: Scrip
 @pytest.mark.parametrize(
     ("limit", "tokens", "reason"), [(10, (10, 11, 12, STOP), FinishReason.STOP), (2, (10, 11), FinishReason.LENGTH)]
 )
-async def test_dictated_tokens_need_no_request(
+async def test_forced_tokens_need_no_request(
     driver: Driver, server: ScriptedServer, limit: int, tokens: tuple[int, ...], reason: FinishReason
 ) -> None:
     run, call = await resume(driver, server, (4,), limit, grammar="start: <[4]> <[10]> <[11]> <[12]>")
@@ -101,13 +101,13 @@ async def test_dictated_tokens_need_no_request(
     assert run.tokens == tokens and server.calls.empty()
 
 
-async def test_a_dictated_token_is_requested_for_its_logprob(driver: Driver, server: ScriptedServer) -> None:
+async def test_a_forced_token_is_requested_for_its_logprob(driver: Driver, server: ScriptedServer) -> None:
     _, call = await resume_in_call(driver, server, logprobs=1)
     call.tokens(10, 11, TEXT, logprobs=scored(-1, -2, -9))
     assert first_tokens((await server.calls.get()).body) == [5]
 
 
-async def test_dictated_text_is_tokenized_as_under_the_servers_grammar(driver: Driver, server: ScriptedServer) -> None:
+async def test_forced_text_is_tokenized_as_under_the_servers_grammar(driver: Driver, server: ScriptedServer) -> None:
     word = next(text for text in server.tokenizer.get_vocab() if text.isascii() and text.isalpha() and len(text) == 2)
     (whole,) = server.tokenizer.encode(word, add_special_tokens=False).ids
     run, call = await resume(driver, server, (4,), grammar=f'start: <[4]> <[10]> "{word}" <[5]>')
@@ -136,13 +136,15 @@ async def test_a_stream_is_delayed_until_the_server_answers_its_next_request(
 
 
 @pytest.mark.matrix
-@pytest.mark.parametrize("turns", range(8))
-async def test_a_job_can_be_cancelled_at_a_forbidden_token(driver: Driver, server: ScriptedServer, turns: int) -> None:
+@pytest.mark.parametrize("loop_iterations", range(8))
+async def test_a_job_can_be_cancelled_at_a_forbidden_token(
+    driver: Driver, server: ScriptedServer, loop_iterations: int
+) -> None:
     run, call = await resume_in_call(driver, server)
     call.tokens(10, TEXT)
     while not run.tokens:  # noqa: ASYNC110
         await asyncio.sleep(0)
-    for _ in range(turns):
+    for _ in range(loop_iterations):
         await asyncio.sleep(0)
     driver.engine.cancel(run.assignment)
     assert (await ending(driver, run)).cancelled and run.tokens == (10,)
@@ -208,7 +210,7 @@ async def test_a_token_that_breaks_the_servers_own_grammar_is_not_emitted(
 async def test_earlier_penalties_become_a_logit_bias(driver: Driver, server: ScriptedServer) -> None:
     penalties = {"presence_penalty": 0.5, "frequency_penalty": 0.25}
     _, call = await resume(driver, server, (7, 7, 8), logit_bias=((8, 2.0), (20, 1.0)), **penalties)
-    assert call.body["logit_bias"] == {"7": -1.0, "8": 1.25, "20": 1.0}
+    assert call.body["logit_bias"] == {"7": -0.5 - 2 * 0.25, "8": 2.0 - 0.5 - 0.25, "20": 1.0}
     assert (call.body["presence_penalty"], call.body["frequency_penalty"]) == (0, 0.25)
 
 

@@ -23,11 +23,21 @@ from segue_worker.engines.remote.completions import (
 from segue_worker.engines.remote.lark import mask_grammar, to_lark
 from tests.services.worker.engines.remote.scripted_server import first_tokens
 
-REQUEST = GenerationRequest("r", "m", (5, 6, 7), 3, 10, "tenant-name", "ab" * 32, stop_token_ids=(1, 9_999))
+VOCAB = 100
+REQUEST = GenerationRequest(
+    request_id="r",
+    model="m",
+    tokens=(5, 6, 7),
+    output_start=3,
+    max_new_tokens=10,
+    tenant="tenant-name",
+    tenant_salt="ab" * 32,
+    stop_token_ids=(1, 9_999),  # The second is outside the vocabulary.
+)
 
 
 def body_of(sampling: Sampling | None = None, **fields: object) -> Json:
-    return request_body(replace(REQUEST, sampling=sampling or Sampling(), **fields), 100, seeded=True)
+    return request_body(replace(REQUEST, sampling=sampling or Sampling(), **fields), VOCAB, seeded=True)
 
 
 def test_the_servers_defaults_and_eos_do_not_apply() -> None:
@@ -48,12 +58,13 @@ def test_values_stay_within_the_apis_ranges() -> None:
     assert (body["temperature"], body["logit_bias"], body["min_tokens"]) == (0, {3: -100}, 10)
     assert 0 <= body["seed"] < 2**63 and body_of(choice_index=1)["seed"] != body_of()["seed"]
     with pytest.raises(InvalidJobError, match="outside the vocabulary"):
-        body_of(tokens=(5, 6, 100))
+        body_of(tokens=(5, 6, VOCAB))
 
 
 def test_a_resumed_answer_counts_its_output_and_has_no_grammar() -> None:
     resumed = body_of(Sampling(min_tokens=5, repetition_penalty=1.5, prompt_logprobs=2), output_start=1)
-    assert resumed["min_tokens"] == 3 and "echo" not in resumed
+    # Two of the request's three tokens are now earlier output.
+    assert resumed["min_tokens"] == 5 - 2 and "echo" not in resumed
     assert "structured_outputs" not in body_of(Sampling(grammar='start: "a"'), output_start=1)
 
 
@@ -65,9 +76,9 @@ def test_a_restricted_request_stops_before_min_tokens_only_if_it_must(
     min_tokens: int, mask: list[int], allowed: list[int], sent_min_tokens: int
 ) -> None:
     body = body_of(Sampling(grammar='start: "a"', min_tokens=min_tokens))
-    one = restrict_to_one_token(body, np.isin(range(100), mask))
+    one = restrict_to_one_token(body, np.isin(range(VOCAB), mask))
     assert (one["allowed_token_ids"], one["min_tokens"], "structured_outputs" in one) == (allowed, 0, False)
-    rest = restrict_first_token(body, np.isin(range(100), mask))
+    rest = restrict_first_token(body, np.isin(range(VOCAB), mask))
     assert (first_tokens(rest), rest["min_tokens"]) == (allowed, sent_min_tokens)
 
 
@@ -94,7 +105,7 @@ def test_a_masks_grammar_takes_the_tokenizers_eos_as_its_first_token() -> None:
     assert matcher.validate_tokens([eos]) == 1
 
 
-def test_an_echo_supplies_the_prompts_logprobs_at_their_own_width() -> None:
+def test_an_echo_supplies_the_prompts_logprobs_with_their_own_number_of_alternatives() -> None:
     sampling = Sampling(logprobs=3, prompt_logprobs=2)
     assert body_of(sampling).items() >= {"logprobs": 2, "echo": True, "return_token_ids": False}.items()
     best = {"token_id:20": -0.5, "token_id:21": -1.0}
@@ -104,12 +115,12 @@ def test_an_echo_supplies_the_prompts_logprobs_at_their_own_width() -> None:
         "top_logprobs": [None, {"token_id:6": -3.0} | best, {"token_id:7": None} | best, {"token_id:8": -4.0} | best],
     }
     event = {"choices": [{"token_ids": None, "logprobs": table}]}
-    step = read_event(event, replace(REQUEST, sampling=sampling), 100, first=True)
-    assert step.tokens == (8,) and step.logprobs == (TokenLogprobs(-4.0, (20, 21), (-0.5, -1.0)),)
-    assert step.prompt_logprobs == PromptLogprobs((-3.0, MIN_LOGPROB), (20, 20), (-0.5, -0.5))
+    result = read_event(event, replace(REQUEST, sampling=sampling), VOCAB, first=True)
+    assert result.tokens == (8,) and result.logprobs == (TokenLogprobs(-4.0, (20, 21), (-0.5, -1.0)),)
+    assert result.prompt_logprobs == PromptLogprobs((-3.0, MIN_LOGPROB), (20, 20), (-0.5, -0.5))
 
 
-@pytest.mark.parametrize("token", [-1, 100, 10**9])
+@pytest.mark.parametrize("token", [-1, VOCAB, 10**9])
 @pytest.mark.parametrize("place", ["output", "logprobs", "prompt logprobs"])
 def test_a_token_id_outside_the_vocabulary_is_the_servers_error(place: str, token: int) -> None:
     def read(token: int) -> None:
@@ -118,9 +129,9 @@ def test_a_token_id_outside_the_vocabulary_is_the_servers_error(place: str, toke
         table = {"token_logprobs": [None, -1.0, -1.0, -1.0], "top_logprobs": [None, *top]}
         table["tokens"] = [f"token_id:{token}" for token in (5, 6, 7, ids["output"])]
         request = replace(REQUEST, sampling=Sampling(logprobs=2, prompt_logprobs=2))
-        read_event({"choices": [{"logprobs": table}]}, request, 100, first=True)
+        read_event({"choices": [{"logprobs": table}]}, request, VOCAB, first=True)
 
-    read(99)
+    read(VOCAB - 1)
     with pytest.raises(ServerError, match="outside the vocabulary of 100"):
         read(token)
 

@@ -50,10 +50,10 @@ async def test_every_lane_gets_a_connection_and_cancelling_closes_it(driver: Dri
 
 
 @pytest.mark.matrix
-@pytest.mark.parametrize("turns", range(0, 24, 2))
-async def test_a_job_can_be_cancelled_while_it_connects(driver: Driver, turns: int) -> None:
+@pytest.mark.parametrize("loop_iterations", range(0, 24, 2))
+async def test_a_job_can_be_cancelled_while_it_connects(driver: Driver, loop_iterations: int) -> None:
     run = driver.submit(driver.reserve(prompt(10)))
-    for _ in range(turns):
+    for _ in range(loop_iterations):
         await asyncio.sleep(0)
     driver.engine.cancel(run.assignment)
     assert (await ending(driver, run)).cancelled
