@@ -31,6 +31,7 @@ async def test_cold_cached_and_restored(stores, tmp_path, name: str) -> None:
         chain = await writer.wait_until_stored(cold)
         cached = await writer.follow_up(cold, message, 12, sampling=WITH_LOGPROBS)
         restored = await reader.follow_up(cold, message, 12, chain=chain, sampling=WITH_LOGPROBS)
+    # A follow-up has 790 + 12 + 20 tokens. The writer's device holds 801 of them, and the stored chunks end at 800.
     assert [turn.usage.computed_tokens for turn in (cold, cached, restored)] == [790, 21, 22]
     assert [(part.tier, part.tokens) for part in restored.usage.restored_by_tier] == [(Tier.OBJECT, 800)]
     for turn in (cold, cached, restored):

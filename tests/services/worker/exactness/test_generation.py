@@ -90,7 +90,8 @@ async def test_concurrent_branches_share_a_prefix(folder, prompts, text, assert_
             turns += await asyncio.gather(*branches)
             # If the first turn's last token completes a page, one branch may compute that page for both.
             length = len(first.tokens)
-            assert {turn.usage.cached_tokens for turn in branches} <= {length - 1, length - bool(length % 16)}
+            possible_hits = {length - 1, length} if length % 16 == 0 else {length - 1}
+            assert {turn.usage.cached_tokens for turn in branches} <= possible_hits
     await assert_exact(turns)
 
 

@@ -124,7 +124,9 @@ async def test_chunks_captured_during_decode(folder, stores, text, restore) -> N
         await restore(reader, first, await writer.wait_until_stored(first), Tier.OBJECT)
 
 
-async def test_workers_with_different_thread_counts_take_turns(folder, stores, text, assert_exact, soak) -> None:
+async def test_workers_with_different_thread_counts_alternate_in_a_conversation(
+    folder, stores, text, assert_exact, soak
+) -> None:
     for conversation in range(20 if soak else 1):
         async with run_worker(folder, stores) as worker:
             turn, chain = await store_turn(worker, text.prompt(620 + conversation))

@@ -1,4 +1,4 @@
-"""On real engines, another tenant starts within a few steps on a full worker, and the paused answer is unchanged."""
+"""On real engines, another tenant starts within a few steps on a full worker, and the preempted answer is unchanged."""
 
 from __future__ import annotations
 
@@ -60,15 +60,15 @@ def fill(worker: ModelWorker, prompt_tokens: int) -> list[Turn]:
 
 
 @pytest.mark.parametrize("full", ["lanes", "memory"])
-async def test_another_tenant_starts_soon_and_the_paused_answer_is_unchanged(worker: ModelWorker, full: str) -> None:
+async def test_another_tenant_starts_soon_and_the_preempted_answer_is_unchanged(worker: ModelWorker, full: str) -> None:
     heavy = fill(worker, 20 if full == "lanes" else 1_400)
     assert (len(heavy) >= LANES) == (full == "lanes")
     running = heavy[:LANES]
     await until(lambda: all(len(turn.output) >= 8 for turn in running))
 
     pages = worker.engine.stats().largest_group
-    room = (pages.free + pages.evictable) * worker.engine.describe().page_size
-    light = worker.submit(tokens(8 if full == "lanes" else room + 8, seed=99), 4, tenant="light")
+    available_tokens = (pages.free + pages.evictable) * worker.engine.describe().page_size
+    light = worker.submit(tokens(8 if full == "lanes" else available_tokens + 8, seed=99), 4, tenant="light")
     assert hasattr(light, "reply") == (full == "lanes"), "an offer that needs pages is answered once they are free"
     offered_at = len(running[0].output)
     started_at = []
@@ -77,14 +77,14 @@ async def test_another_tenant_starts_soon_and_the_paused_answer_is_unchanged(wor
     await light
     assert started_at[0] - offered_at <= MAX_STEPS
 
-    paused = running[-1]
-    assert await paused.status() is ResultStatus.PREEMPTED
+    preempted = running[-1]
+    assert await preempted.status() is ResultStatus.PREEMPTED
     worker.interpreter.cancel_all()
     await until(lambda: worker.interpreter.idle)
-    fields = {"tenant": "heavy", "sampling": paused.request.sampling}
+    fields = {"tenant": "heavy", "sampling": preempted.request.sampling}
     resumed = await worker.submit(
-        paused.tokens, COMPARED_TOKENS, tenant_salt=SALT, output_start=paused.request.output_start, **fields
+        preempted.tokens, COMPARED_TOKENS, tenant_salt=SALT, output_start=preempted.request.output_start, **fields
     )
-    whole = await worker.submit(paused.request.tokens, len(paused.output) + COMPARED_TOKENS, **fields)
-    assert paused.output + resumed.output == whole.output
+    whole = await worker.submit(preempted.request.tokens, len(preempted.output) + COMPARED_TOKENS, **fields)
+    assert preempted.output + resumed.output == whole.output
     assert worker.engine.stats().preemptions == 0

@@ -28,6 +28,7 @@ async def cancel_in_phase(worker: ModelWorker, turn: Turn, phase: Phase, delay_s
         await asyncio.sleep(delay_s)
     in_phase = worker.machine.phase(turn.assignment) is phase
     worker.interpreter.cancel(turn.assignment)
+    # A request that has left the phase may already have completed.
     assert await turn.status() is ResultStatus.CANCELLED or not in_phase
     return in_phase
 

@@ -1,4 +1,4 @@
-"""Answers that together outgrow vLLM's cache are paused and resumed, and keep their tokens."""
+"""Answers that together outgrow vLLM's cache are preempted and resumed, and keep their tokens."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ ANSWERS = 3
 
 
 async def answer(worker: VllmWorker, prompt: Sequence[int], length: int, counts: Counter[str]) -> list[int]:
-    """Play the router's part: offer a request until it is accepted, and resume it after each pause."""
+    """Play the router's part: offer a request until it is accepted, and resume it after each preemption."""
     tokens = list(prompt)
     while (left := len(prompt) + length - len(tokens)) > 0:
         turn = worker.submit(tokens, left, output_start=len(prompt), tenant_salt=SALT)
@@ -40,6 +40,7 @@ async def answer(worker: VllmWorker, prompt: Sequence[int], length: int, counts:
             await worker.wait_for_host()
             continue
         status = await turn.status()
+        # Timing decides which attempts are preempted. The test checks the counts of both outcomes.
         assert status in (ResultStatus.COMPLETED, ResultStatus.PREEMPTED), turn.result
         counts[status.name] += 1
         tokens = turn.tokens
@@ -57,7 +58,9 @@ async def answer(worker: VllmWorker, prompt: Sequence[int], length: int, counts:
         ),
     ],
 )
-async def test_a_full_cache_causes_only_pauses(config, vllm, pages, length, tmp_path, monkeypatch) -> None:
+async def test_a_full_cache_causes_only_the_workers_own_preemptions(
+    config, vllm, pages, length, tmp_path, monkeypatch
+) -> None:
     # The shim is slow, so the answers are short and must grow in smaller steps.
     monkeypatch.setattr("segue_worker.worker.WorkerConfig", partial(WorkerConfig, growth_tokens=8))
     model = str(write_random_model(tmp_path, **config))

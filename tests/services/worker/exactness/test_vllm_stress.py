@@ -48,7 +48,7 @@ class Traffic:
             if self._rng.random() < 0.2:
                 await self._cancel(turn)
             if await turn.status() is ResultStatus.PREEMPTED:
-                assert self._longest_answer > GROWTH_TOKENS, "only an answer that grows takes room from others"
+                assert self._longest_answer > GROWTH_TOKENS, "only an answer that grows takes capacity from others"
             elif await turn.status() is not ResultStatus.CANCELLED:
                 self._check(await turn)
             self.counts["requests"] += 1
@@ -60,7 +60,7 @@ class Traffic:
         while (turn := self._worker.submit(self._tokens(prompt_tokens, prompt_tokens), new_tokens)).reply.accepted:
             turn.on_tokens = self._note_free_blocks
             turns.append(turn)
-        # Their windows shrink after prefill, which leaves room for a shorter request.
+        # Their windows shrink after prefill, which leaves capacity for a shorter request.
         await until(lambda: all(turn.output for turn in turns), timeout_s=TIMEOUT_S)
         lengths = range(prompt_tokens - 32, 0, -32)
         shorter = [self._worker.submit(self._tokens(length, length), new_tokens) for length in lengths]
