@@ -33,8 +33,8 @@ Three kinds of request are special:
 
 - Background work gives up every resource to its own tenant's other requests. KV cache and places are claimed from other
   tenants only after that.
-- A non-preemptible answer that has a token is preempted only if a reservation cannot grow. Sparing it then could
-  deadlock several such answers.
+- A non-preemptible answer that has a token is preempted for another request only if a reservation cannot grow. Sparing
+  it then could deadlock several such answers.
 - A prefetch, which loads a stream's KV cache ahead of a handover, waits for a free lane and claims nothing. It is
   preempted in place of an answer wherever that frees enough.
 """

@@ -305,9 +305,8 @@ class Admission:
         plan: list[_Victim] = []
         # A page is freed when its last user goes, so the simulation counts down copies of the user counts.
         users = [allocator.users() for allocator in allocators]
-        trimmed_to: dict[
-            tuple[CachedSequence, int], int
-        ] = {}  # By (sequence, group id): the planned start of its table.
+        # The planned start of each trimmed page table, by (sequence, group id).
+        trimmed_to: dict[tuple[CachedSequence, int], int] = {}
         for victim in self._candidates(tuple(missing), keep, now_s):
             plan.append(victim)
             for group_id, entries in self._pages_of(victim, trimmed_to):

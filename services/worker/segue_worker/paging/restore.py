@@ -11,7 +11,7 @@ a restore up to 1,280, and a window of 512:
     sliding window   | cached |       gap       |  load  |  load  |
 
 The sequence's end moves only once every group is complete, so prefill can fall back to the original prefix if the
-restore fails. Only then are the window's pages before the gap given up.
+restore fails. The window's pages before the gap are given up only after the restore has succeeded.
 """
 
 from __future__ import annotations
@@ -166,8 +166,7 @@ class RestoreTracker:
             self._accounting.truncate(sequence, group_id, length, recycle_to=reservation)
             return
         for page in sequence.tables[group_id][length:]:
-            if (
-                allocator.states[page] is PageState.RESIDENT
-            ):  # It stays mapped, and reaches RESERVED by way of EVICTING.
+            if allocator.states[page] is PageState.RESIDENT:
+                # The page stays mapped, and reaches RESERVED by way of EVICTING.
                 allocator.set_state(page, PageState.EVICTING)
                 allocator.set_state(page, PageState.RESERVED)
