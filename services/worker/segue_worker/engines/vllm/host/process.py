@@ -62,7 +62,8 @@ def main(socket_fd: int, memory_fd: int) -> NoReturn:
         start = worker.receive()
         check_version()
         _prepare_environment(directory)
-        # These import vLLM, which reads the environment.
+        # vLLM reads the environment when it is imported. It must precede PyTorch, whose libraries it prepares.
+        importlib.import_module("vllm")
         from segue_worker.engines.vllm.host.server import Server
         from segue_worker.engines.vllm.host.startup import check_start
 

@@ -82,6 +82,14 @@ def test_flashinfers_sampler_is_off_by_default(tmp_path: Path, given: dict[str, 
         assert f"the sampler is {expected}" in host.start(tmp_path).message
 
 
+def test_vllm_is_imported_before_pytorch(tmp_path: Path) -> None:
+    environment = install_vllm(tmp_path, VLLM_VERSION)
+    for module in ("torch", "vllm"):
+        (tmp_path / f"{module}.py").write_text(f"raise ImportError('{module} came first')")
+    with running_host(sys.executable, environment) as host:
+        assert "vllm came first" in host.start(tmp_path).message
+
+
 @pytest.mark.parametrize("victim", ["worker", "host", "group"])
 def test_a_death_during_start_up_leaves_nothing(tmp_path: Path, victim: str) -> None:
     with running_host(sys.executable, install_vllm(tmp_path, f"{VLLM_VERSION}+cpu")) as host:
