@@ -96,7 +96,7 @@ class TurnTokens:
 
 @dataclass(frozen=True)
 class Conversation:
-    """Everything that determines a chat prompt. The tool choice is left out so that it cannot miss the prefix cache."""
+    """Everything that determines a chat prompt. The tool choice is left out, so changing it keeps the cached prefix."""
 
     messages: Sequence[Message]
     tools: Sequence[Tool] = ()

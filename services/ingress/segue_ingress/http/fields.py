@@ -240,9 +240,8 @@ def _ignored(body: Body, prefix: str) -> Iterator[tuple[str, Omitted | None]]:
     for key in body.model_extra or ():
         yield prefix + key[:_MAX_IGNORED_FIELD_CHARACTERS], None
     for name, value in vars(body).items():
-        if (
-            not value or type(value) is str
-        ):  # Most values are empty or strings, and checking for a pydantic class is slow.
+        # Most values are empty or strings, and checking for a pydantic class is slow.
+        if not value or type(value) is str:
             continue
         if isinstance(value, Body):
             yield from _ignored(value, f"{prefix}{name}.")

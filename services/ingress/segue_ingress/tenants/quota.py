@@ -9,7 +9,7 @@ Many answers that run at once could then overdraw the bucket without bound. An a
 With a limit of 2,000 tokens per minute, a grant is 500 tokens:
 
     answer             1       2       3       4       5       6
-    earlier grants     0       500     1,000   1,500   2,000   2,500
+    earlier grants     0       500     1,000   1,500   2,000   2,000
     1,990 in bucket    runs    runs    runs    runs    waits   waits
 
 So the bucket is overdrawn by at most one grant, plus the prompts that were admitted meanwhile. An answer that has used

@@ -414,7 +414,7 @@ class RouterClient:
             await self._receive_deliveries(route, answer)
 
     async def _open_route(self, tunnel: Tunnel, progress: Progress, *, has_alternative: bool) -> Route:
-        """Send the submission, waiting briefly for capacity in the send queue, which a burst of prompts can fill."""
+        """Send the submission, waiting briefly for space in the send queue, which a burst of prompts can fill."""
         now = asyncio.get_running_loop().time
         message = progress.submission()
         message.submit.has_alternative = has_alternative
