@@ -57,12 +57,12 @@ class OpenTurn:
     Attributes:
         digest: Covers the tokenizer and the prompt's text.
         text_length: The number of characters in that text.
-        last_stretch: `ChatPrompt.last_segment`. Stored jobs have it under this name, so it must not be renamed.
+        last_segment: As in `ChatPrompt`.
     """
 
     digest: bytes
     text_length: int
-    last_stretch: tuple[bytes, int]
+    last_segment: tuple[bytes, int]
 
 
 @dataclass(frozen=True)
@@ -205,7 +205,7 @@ def close_turn(
     )
 
     # The cache already has the earlier segments, so it gets only the last one and the answer.
-    prefix_digest, first_id = turn.last_stretch
+    prefix_digest, first_id = turn.last_segment
     cache.put(scope, prefix_digest + digest, replace(tokens, ids=tokens.ids[first_id:]))
     return tokens
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from huggingface_hub import snapshot_download
 
-from segue.images import Image, ImageRule, find_runs
+from segue.images import Image, ImageRule, find_image_spans
 from segue_ingress.conversation.messages import Conversation
 from segue_ingress.tokenizing.chat_prompt import build_chat_prompt
 from segue_ingress.tokenizing.token_cache import CacheScope, TokenCache
@@ -49,7 +49,7 @@ async def test_prompt_ids_equal_those_of_the_processor(name: str, tmp_path: Path
     for (key, messages), (expected, *own_tokens) in zip(chats.items(), json.loads(outputs), strict=True):
         prompt = await build_chat_prompt(model, cache, CacheScope(tenant="a", model="m"), Conversation(messages))
         ids = prompt.ids.tolist()
-        for run, tokens in zip(find_runs(prompt.ids), own_tokens, strict=True):
+        for run, tokens in zip(find_image_spans(prompt.ids), own_tokens, strict=True):
             assert run.end - run.start == len(tokens), key
             ids[run.start : run.end] = tokens
         assert ids == expected, key

@@ -13,7 +13,7 @@ from unittest.mock import Mock
 import pytest
 from tokenizers import AddedToken
 
-from segue.images import Image, ImageRule, find_runs
+from segue.images import Image, ImageRule, TextOnly, find_image_spans
 from segue.models.bundle import IMAGES, read_bundle, unpack
 from segue_ingress.conversation.constraints import JsonSchema
 from segue_ingress.conversation.json_text import parse_json
@@ -21,7 +21,7 @@ from segue_ingress.conversation.messages import Conversation, Message, Role, Too
 from segue_ingress.errors import ApiError
 from segue_ingress.limits import PromptMeter
 from segue_ingress.templates.images import reference
-from segue_ingress.templates.model_files import TextOnly, parse_model_files
+from segue_ingress.templates.model_files import parse_model_files
 from segue_ingress.tokenizing import segments
 from segue_ingress.tokenizing.chat_prompt import ChatPrompt, build_chat_prompt, cache_turn
 from segue_ingress.tokenizing.token_cache import CacheScope, TokenCache
@@ -76,7 +76,7 @@ async def build(
 
 
 def shown(prompt: ChatPrompt) -> list[Image]:
-    return [run.image for run in find_runs(prompt.ids)]
+    return [run.image for run in find_image_spans(prompt.ids)]
 
 
 @pytest.mark.matrix
@@ -99,7 +99,7 @@ async def test_the_prompt_is_that_of_transformers_with_a_run_for_each_marker(tem
         first, *rest = (model.backend.encode(part, add_special_tokens=False).ids for part in text.split(rule.marker))
         images = [part for message in messages for part in message.parts if isinstance(part, Image)]
         for image, following in zip(images, rest, strict=True):
-            first += image.run(rule.tokens(image.width, image.height)) + following
+            first += image.placeholder_ids(rule.tokens(image.width, image.height)) + following
         assert prompt.ids == first, name
 
 
@@ -188,7 +188,7 @@ async def test_an_answer_is_spliced_only_after_the_same_image(stored: bool) -> N
     model = load("gemma4_v5")
     token_cache = TokenCache(bytes_per_scope=1 << 20, max_scopes=1)
     prompt = await build(model, [user("Go."), CALL, result(A)], token_cache, tools=TOOLS)
-    assert find_runs(prompt.ids)[-1].end == len(prompt.ids)  # The answer continues directly after the image.
+    assert find_image_spans(prompt.ids)[-1].end == len(prompt.ids)  # The answer continues directly after the image.
     reply = Message("assistant", "the")
     generated = [*map(model.backend.token_to_id, "the"), model.tag_ids["<turn|>"]]
     turn = cache_turn(model, token_cache, SCOPE, prompt, reply, generated)
@@ -208,8 +208,8 @@ async def test_an_image_beyond_the_last_segment_is_still_found(monkeypatch: pyte
     assert (await build(model, messages)).ids == expected.ids
 
 
-async def test_a_run_is_counted_before_it_is_allocated(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Image, "run", run := Mock())
+async def test_an_image_is_counted_before_it_is_allocated(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Image, "placeholder_ids", run := Mock())
     model = load("qwen3_8")
     meter = PromptMeter(256, "messages", Mock())
     with pytest.raises(ApiError, match="maximum context length is 256"):
