@@ -108,6 +108,8 @@ HIDDEN_FROM_VIEWERS = frozenset(
         "segue.v1.Load.dominant_tenant",
         "segue.v1.Load.background_tenants",
         "segue.v1.Load.starvation_reservations",
+        # A viewer may read the retention limits, but not which tenants were purged and when.
+        "segue.v1.CleanupRules.purges",
         # An error message can quote the request.
         "segue.v1.DecisionAttempt.detail",
     }
