@@ -51,7 +51,8 @@ def derive(domain: Domain, *fields: Field) -> bytes:
 def chunk_digests(parent: bytes, packed: bytes, size: int) -> Iterator[bytes]:
     """Yield H("chunk", previous digest, piece) for each whole piece of `size` bytes, beginning with `parent`.
 
-    This equals repeated calls of `derive` and takes half as long. Every service runs it over the whole prompt.
+    This equals repeated calls of `derive` and takes half as long. Routers, workers and the catalog run it over
+    the whole prompt.
     """
     length = size.to_bytes(4, "little")
     for offset in range(0, len(packed) - size + 1, size):

@@ -674,9 +674,7 @@ class TokensDelivery:
     fingerprint: str = ""
     started: tuple[AttemptReport, ...] = ()  # One report for each attempt whose first token is in this delivery.
     prompt_logprobs: PromptLogprobs = NO_PROMPT_LOGPROBS
-    weights_hash: str = (
-        ""  # The `Model.weights_hash` of `fingerprint`. The router adds it on the way out of its state machine.
-    )
+    weights_hash: str = ""  # That of `fingerprint`. The router adds it on the way out of its state machine.
 
 
 @dataclass(frozen=True, slots=True)

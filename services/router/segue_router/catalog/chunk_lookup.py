@@ -192,7 +192,7 @@ class ChunkLookup:
         if len(entries) < len(variant.chain.chunks):
             return False
 
-        # A tail's length is a multiple of `tail_tokens`. `processed` is the most tokens that may come from the cache.
+        # A tail's length is a multiple of `tail_tokens`.
         step = variant.chain.chunking.tail_tokens
         longest = (request.max_cached_tokens - variant.chain.full_end) // step * step
         if not longest:

@@ -17,7 +17,7 @@ from segue_router.routing.plan import Plan
 class Submitted:
     """A request arrived.
 
-    Request ids can repeat, so the interpreter numbers the submissions. Each `Deliver` echoes this `submission_id`.
+    Request ids can repeat, so `api.requests` numbers the submissions. Each `Deliver` echoes this `submission_id`.
     """
 
     submission: Submission

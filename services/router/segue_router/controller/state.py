@@ -316,7 +316,7 @@ class RequestState:
 
     @property
     def submission_id(self) -> int:
-        """The interpreter's number for this submission. Unlike the request id, it is never reused."""
+        """The router's number for this submission. Unlike the request id, it is never reused."""
         return self.output.submission_id
 
     @property

@@ -266,7 +266,8 @@ class WorkerRegistry:
         if record.elected is None:
             record.elected = tunnel  # The worker uses it because of an election under an outdated epoch.
 
-        # A heartbeat covers its own changes and those of `repeats` earlier ones. An expired worker's were discarded.
+        # A heartbeat covers its own changes and those of `repeats` earlier ones. A full report is needed after a gap,
+        # and after an expiry, at which the router discarded what it knew about the worker's caches.
         has_gap = heartbeat.sequence - heartbeat.repeats != record.sequence + 1
         if has_gap or record.silent:
             record.awaiting_snapshot = True
