@@ -25,17 +25,25 @@ _PIP = "pip>=25.1"  # Earlier versions show no progress while they unpack, which
 def check_python() -> None:
     """Exit with the remedy if this Python cannot create an environment for Segue."""
     version = sys.version_info[:2]
-    this, oldest, newest = (f"{major}.{minor}" for major, minor in (version, OLDEST_PYTHON, NEWEST_PYTHON))
-    other = f"name another, as in `make up PYTHON=python{newest}`"
+    current = _dotted(version)
+    newest = _dotted(NEWEST_PYTHON)
+    supported = f"{_dotted(OLDEST_PYTHON)} to {newest}"
+    remedy = f"name another, as in `make up PYTHON=python{newest}`"
+
     if version < OLDEST_PYTHON:
-        sys.exit(f"Segue needs Python {oldest} to {newest}, and {sys.executable} is {this}: {other}.")
+        sys.exit(f"Segue needs Python {supported}, and {sys.executable} is {current}: {remedy}.")
     if version > NEWEST_PYTHON:
-        _report(f"Segue is tested on Python {oldest} to {newest}. If {this} fails, delete .venv and {other}.")
+        _report(f"Segue is tested on Python {supported}. If {current} fails, delete .venv and {remedy}.")
     if not all(map(importlib.util.find_spec, ("venv", "ensurepip"))):
         sys.exit(
             f"{sys.executable} cannot create virtual environments. "
-            f"On Debian and Ubuntu, run `sudo apt install python{this}-venv`. Otherwise, {other}."
+            f"On Debian and Ubuntu, run `sudo apt install python{current}-venv`. Otherwise, {remedy}."
         )
+
+
+def _dotted(version: "tuple[int, int]") -> str:
+    major, minor = version
+    return f"{major}.{minor}"
 
 
 def check_gpu(engine: str, python: str) -> None:
@@ -53,7 +61,7 @@ def check_gpu(engine: str, python: str) -> None:
 def _import_from_checkout(name: str) -> ModuleType:
     """Import a module of Segue that needs only the standard library.
 
-    Call this only after `check_python`, because a very old Python could not parse the module.
+    The import is not at the top of this file, because a very old Python would fail on it before `check_python` runs.
     """
     checkout = Path(__file__).resolve().parent.parent
     sys.path[:0] = [str(checkout / "cli"), str(checkout / "libs")]  # An installed Segue may be another version.
@@ -61,7 +69,7 @@ def _import_from_checkout(name: str) -> ModuleType:
 
 
 def may_erase(folder: Path) -> bool:
-    """Return whether this script made the folder, or there is nothing in it to lose."""
+    """Return whether the folder is missing, is empty, or was made by this script."""
     return not folder.exists() or (folder / _MARKER).exists() or not any(folder.iterdir())
 
 
@@ -70,23 +78,27 @@ def create(folder: Path) -> None:
     # The marker comes first and is never deleted, so that the next run can replace whatever an interruption leaves.
     folder.mkdir(parents=True, exist_ok=True)
     (folder / _MARKER).touch()
-    # Files sort first, so that the Makefile's stamps are gone before any package is.
+
+    # Delete files before folders. The Makefile's stamp files say that packages are installed, so they must go first.
     for entry in sorted(folder.iterdir(), key=Path.is_dir):
         if entry.is_dir() and not entry.is_symlink():
             shutil.rmtree(entry)
         elif entry.name != _MARKER:
             entry.unlink()
-    if subprocess.call([sys.executable, "-m", "venv", folder]):
+
+    if subprocess.call([sys.executable, "-m", "venv", folder]) != 0:
         sys.exit(1)
-    # The user's sources may have no newer pip, and the bundled one works too.
+    # A failure is ignored: the user's package index may have no newer pip, and the bundled pip works too.
     subprocess.call([folder / "bin/python", "-m", "pip", "install", "--quiet", "--retries", "0", _PIP])
 
 
 def install_cpu_torch(python: Path, version: str) -> None:
-    """Install the CPU build of torch if it is the right one and available. Otherwise a later install takes the default.
+    """Install the CPU build of torch, if the machine has no usable GPU and PyTorch's package index is reachable.
 
-    The default build for Linux brings 3 GB of CUDA libraries. Only torch itself may come from PyTorch's index. The
-    user's other sources still apply, and pip prefers a build from them such as `+cu130` or `+rocm7.2` to `+cpu`.
+    Otherwise the Makefile's later `pip install` takes the default build, which brings 3 GB of CUDA libraries on Linux.
+
+    Only torch itself may come from PyTorch's index. The user's extra indexes still apply, and pip prefers a build from
+    them such as `+cu130` or `+rocm7.2` to `+cpu`.
     """
     pip = [str(python), "-m", "pip"]
     nvidia = _import_from_checkout("segue.nvidia")
@@ -94,12 +106,15 @@ def install_cpu_torch(python: Path, version: str) -> None:
     gpu_is_usable = nvidia.has_nvidia_driver() and not prerequisites.driver_problem()
     if gpu_is_usable or f"Version: {version}" in _output([*pip, "show", "torch"]):
         return
-    if re.search(r"\.(index-url=|no-index='(1|true|yes|on))", _output([*pip, "config", "list"]), re.IGNORECASE):
+
+    pip_settings = _output([*pip, "config", "list"])
+    user_chose_index = re.search(r"\.(index-url=|no-index='(1|true|yes|on))", pip_settings, re.IGNORECASE)
+    if user_chose_index:
         obstacle = "your pip settings choose the index"
     else:
         _report("There is no usable NVIDIA GPU; looking for the CPU build of torch.")
-        # pip itself asks, so that the user's proxy and certificates apply.
-        # The user's sources are replaced, because their answer would hide that this index is unreachable.
+        # The index is probed with pip, so that the user's proxy and certificates apply. The probe replaces the user's
+        # package sources, because a listing from them would hide that PyTorch's index is unreachable.
         sources = dict.fromkeys(("PIP_INDEX_URL", "PIP_EXTRA_INDEX_URL", "PIP_FIND_LINKS"), TORCH_CPU_INDEX)
         listing = _output([*pip, "index", "versions", "--retries", "0", "torch"], PROBE_TIMEOUT_S, **sources)
         install = [*pip, "install", "--no-deps", "--extra-index-url", TORCH_CPU_INDEX, f"torch=={version}"]
@@ -113,7 +128,7 @@ def install_cpu_torch(python: Path, version: str) -> None:
 
 
 def _output(command: "list[str]", timeout_s: float = 120.0, **variables: str) -> str:
-    """Return the standard output of a command, or nothing if it is missing, fails or times out."""
+    """Return the standard output of a command, or "" if the command is missing, fails or times out."""
     try:
         environment = {**os.environ, "PIP_QUIET": "0", **variables}
         return subprocess.check_output(command, env=environment, stderr=subprocess.DEVNULL, timeout=timeout_s).decode()
@@ -132,14 +147,19 @@ def main() -> None:
     parser.add_argument("--torch", type=Path, metavar="LOCK", help="The lock file that gives the version of torch.")
     parser.add_argument("--check-gpu", choices=("native", "vllm"), help="Stop if this engine cannot use the GPU.")
     options = parser.parse_args()
+
     python = options.folder / "bin/python"
     has_pip = bool(_output([str(python), "-m", "pip", "--version"]))
-    is_new = may_erase(options.folder) and (options.clear or not has_pip)
-    if is_new:
+    will_create = may_erase(options.folder) and (options.clear or not has_pip)
+
+    # Check everything before the folder is touched.
+    if will_create:
         check_python()
     if options.check_gpu:
-        check_gpu(options.check_gpu, str(python) if has_pip and not is_new else sys.executable)
-    if is_new:
+        keeps_environment = has_pip and not will_create
+        check_gpu(options.check_gpu, str(python) if keeps_environment else sys.executable)
+
+    if will_create:
         create(options.folder)
     elif has_pip:
         # A working environment keeps its own Python, which the user may have named only for the first command.
@@ -149,6 +169,7 @@ def main() -> None:
             f"{options.folder} has no working pip, and was left as it is because Segue did not create it. "
             f"Move or delete it, or run `{python} -m ensurepip` to have Segue installed into it."
         )
+
     if options.torch:
         (version,) = re.findall(r"^torch==(\S+)", options.torch.read_text(), re.MULTILINE)
         install_cpu_torch(python, version)

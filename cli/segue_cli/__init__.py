@@ -1,11 +1,12 @@
-"""The `segue` command line.
+"""The `segue` command line. `__main__` registers the commands.
 
-`__main__` declares the commands. `up`, `chat`, `demo`, `top`, `dashboard`, `decisions`, `secrets`, `keys`, `models`
-and `cache` each implement one. `embedded` runs a local cluster and `discovery` finds it.
-
-The commands that use a cluster share `options`, `connection` and `output`, and `kubernetes` connects them to a
-namespace. `overview` gathers the state that `top` and `dashboard` show. `exactness` and `reference` compare generated
-tokens with transformers.
+- `up`, `chat`, `demo`, `top`, `dashboard`, `decisions`, `secrets`, `keys`, `models` and `cache` implement the commands
+  of those names.
+- `embedded` runs a whole cluster on this machine, and `discovery` lets other commands find that cluster.
+- `options`, `connection` and `output` are shared by the commands that use a cluster. `kubernetes` connects these
+  commands to a cluster in a namespace.
+- `overview` gathers the state that `top` and `dashboard` show.
+- `exactness` and `reference` compare generated tokens with the output of transformers.
 
 Only Segue's base dependencies may be imported at start. A command that needs more calls `extras.require_extra` first.
 """

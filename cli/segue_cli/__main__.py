@@ -1,4 +1,4 @@
-"""Declare the `segue` commands and their options."""
+"""The entry point of `segue`, which registers all commands with Typer."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ class _Commands(TyperGroup):
 
 
 def _hide_flag_types(command: Any, ctx: Any) -> None:
-    """Typer would show `<bool>` beside each flag, as if it took a value."""
+    """Remove the `<bool>` that Typer's help shows beside each flag, as if the flag took a value."""
     for parameter in command.get_params(ctx):
         if isinstance(parameter, TyperOption) and parameter.is_flag:
             parameter.metavar = ""
@@ -119,7 +119,7 @@ def _bypass_proxy_for_loopback() -> None:
 
 
 def main() -> None:
-    """Entry point."""
+    """Run the command that the process's arguments name."""
     _bypass_proxy_for_loopback()
     # `python -m` and `python -c` would otherwise let any file in the user's folder replace a module in a child process.
     os.environ["PYTHONSAFEPATH"] = "1"

@@ -1,4 +1,8 @@
-"""`segue chat`: a streaming terminal chat that shows how each turn was served."""
+"""`segue chat`: a streaming terminal chat that shows how each turn was served.
+
+It is an ordinary client of the OpenAI-compatible API. The last chunk of a stream has one field beyond OpenAI's, the
+`segue` object, which names the worker and counts the cached tokens (docs/api.md). The code calls that object `served`.
+"""
 
 from __future__ import annotations
 
@@ -52,7 +56,8 @@ class Conversation:
             try:
                 for chunk in stream:
                     served = getattr(chunk, "segue", served)
-                    if chunk.choices and (piece := chunk.choices[0].delta.content):
+                    piece = chunk.choices[0].delta.content if chunk.choices else None
+                    if piece:
                         answer += piece
                         print(piece, end="", flush=True)
             finally:
@@ -62,13 +67,18 @@ class Conversation:
 
 
 def status_line(served: Mapping[str, Any]) -> str:
-    """Summarize a response's `segue` object. Each later attempt of a resumed answer gets a line of its own."""
+    """Summarize a response's `segue` object. Each later attempt of a resumed answer gets a line of its own.
+
+    >>> served = {"worker": "worker-0", "tier": "gpu", "cached_tokens": 526, "computed_tokens": 16, "ttft_ms": 80.2}
+    >>> status_line(served)
+    '[worker-0 · tier device · 526 cached, 16 computed · TTFT 80 ms]'
+    """
     first, *resumed = served.get("attempt_details") or [served]
-    parts = [f"{_reuse(first)} · TTFT {served['ttft_ms']:.0f} ms", *map(_reuse, resumed)]
+    parts = [f"{_describe_attempt(first)} · TTFT {served['ttft_ms']:.0f} ms", *map(_describe_attempt, resumed)]
     return "[" + "\n → ".join(parts) + "]"
 
 
-def _reuse(attempt: Mapping[str, Any]) -> str:
+def _describe_attempt(attempt: Mapping[str, Any]) -> str:
     return (
         f"{attempt.get('worker', 'unknown worker')} · tier {tier_label(attempt.get('tier', 'unknown'))} · "
         f"{attempt['cached_tokens']} cached, {attempt['computed_tokens']} computed"
@@ -79,19 +89,22 @@ def run(
     url: str, api_key: str, model: str | None, system: str | None, temperature: float, max_tokens: int | None
 ) -> int:
     """Chat until the input ends. Return the exit code, which is 1 if the last turn failed."""
-    # A client that is given its transport ignores the proxy variables, but still obeys SSL_CERT_FILE.
+    # Passing a transport makes the client ignore the proxy variables. Unlike `trust_env=False`, it keeps SSL_CERT_FILE.
     http = openai.DefaultHttpxClient(transport=httpx2.HTTPTransport())
     with openai.OpenAI(base_url=url, api_key=api_key, http_client=http) as client:
         model = _choose_model(client, model)
         conversation = Conversation(client, model, system, temperature, max_tokens)
         _note(f"Chatting with {model}. /new starts over, Ctrl-C stops an answer, Ctrl-D quits.")
+
         exit_code = 0
         for line in _input_lines():
             exit_code = 0
             try:
                 if line == "/new":
                     conversation.reset()
-                elif served := conversation.send(line):
+                    continue
+                served = conversation.send(line)
+                if served:
                     _note(status_line(served))
             except KeyboardInterrupt:
                 _note("[interrupted; this turn is not kept]")

@@ -1,7 +1,10 @@
 """Connect a command to a cluster, and report a failed call in one line.
 
-A command asks its `Connection` for what it needs, and does not know how the cluster was named. The class here uses the
-given addresses or the local cluster, and `segue_cli.kubernetes.connection` has the one for a namespace.
+A command asks its `Connection` for addresses and credentials, and need not know how the user chose the cluster. The
+class in this module uses the addresses in the options, or else the cluster that `segue up` runs on this machine. For
+`--namespace`, its subclass in `segue_cli.kubernetes.connection` is used instead. A typical call is:
+
+    listing = run(cluster.catalog(), lambda stub: stub.ListModels(request))
 """
 
 from __future__ import annotations
@@ -35,6 +38,9 @@ T = TypeVar("T")
 # Messages and progress go to standard error, so that the result on standard output can be piped.
 console = Console(stderr=True)
 
+EXIT_INTERRUPTED = 130
+"""The exit code after Ctrl-C. By the shells' convention, it is 128 plus the number of SIGINT."""
+
 NO_API_KEY = "none"
 """Sent in place of a key. An ingress without a keys file accepts any."""
 
@@ -49,10 +55,10 @@ class Target:
     """How to reach a gRPC service.
 
     Attributes:
-        address: Its HOST:PORT.
-        transport: The TLS files, if it needs any.
-        label: What messages call its place, if the address would mean nothing to the user.
-        problem: Returns why the address leads nowhere now, or an empty string if no reason is known.
+        address: The HOST:PORT to dial.
+        transport: The TLS files, if the service requires mutual TLS.
+        label: A name to show in place of the address, which means nothing to the user if it is a forwarded port.
+        problem: Returns why the port forward behind the address is broken now, or "" if no reason is known.
     """
 
     address: str
@@ -61,11 +67,12 @@ class Target:
     problem: Callable[[], str] = lambda: ""
 
     @property
-    def place(self) -> str:
+    def display_name(self) -> str:
+        """The label, or else the address."""
         return self.label or self.address
 
     def open_channel(self, server: Role) -> grpc.aio.Channel:
-        """Open a channel to a service that must prove the role `server`. The caller must close it."""
+        """Open a channel, which the caller must close. With TLS, the service's certificate must name that role."""
         if server is Role.CATALOG:
             return open_catalog_channel(self.address, self.transport)
         return open_channel(self.address, self.transport, server)
@@ -73,7 +80,7 @@ class Target:
 
 @dataclass(frozen=True)
 class ConnectionOptions:
-    """What the user has given. `segue_cli.options` declares an option for each field."""
+    """The values of the options that choose a cluster. `segue_cli.options` declares an option for each field."""
 
     router: str | None = None
     catalog: str | None = None
@@ -88,17 +95,20 @@ class ConnectionOptions:
 class Connection:
     """A cluster's addresses and credentials, from the options or else from the running local cluster.
 
-    Each is looked up only when a command asks for it. The methods block, and end the command if they cannot answer.
+    A value is looked up only when a command asks for it. The methods block. If a value cannot be found, they print an
+    error and raise `typer.Exit`.
     """
 
     def __init__(self, options: ConnectionOptions) -> None:
         self._options = options
 
     def router(self) -> Target:
-        return Target(self._options.router or _local_cluster("--router HOST:PORT").router, self._transport())
+        address = self._options.router or _local_cluster("--router HOST:PORT").router
+        return Target(address, self._transport())
 
     def catalog(self) -> Target:
-        return Target(self._options.catalog or _local_cluster("--catalog HOST:PORT").catalog, self._transport())
+        address = self._options.catalog or _local_cluster("--catalog HOST:PORT").catalog
+        return Target(address, self._transport())
 
     def api_url(self) -> str:
         """Return the base URL of the HTTP API, ending in `/v1`."""
@@ -106,12 +116,15 @@ class Connection:
 
     def optional_catalog(self) -> Target | None:
         """Like `catalog`, for a command that is still useful while the catalog is down or its address is unknown."""
-        # With `--router`, the local cluster's catalog might belong to another cluster.
-        return self.catalog() if self._options.catalog or not self._options.router else None
+        if self._options.router and not self._options.catalog:
+            return None  # The local cluster's catalog might not belong with the given router.
+        return self.catalog()
 
     def optional_api_url(self) -> str | None:
         """Like `optional_catalog`, for the HTTP API."""
-        return self.api_url() if self._options.url or not self._options.router else None
+        if self._options.router and not self._options.url:
+            return None
+        return self.api_url()
 
     def api_key(self) -> str:
         """Return the given key, or else the one that `segue up` has created for the API at `api_url`."""
@@ -119,16 +132,20 @@ class Connection:
             return self._options.api_key
         if not self._options.url and not self._options.router:
             return _local_cluster("--url URL").api_key or NO_API_KEY
+
+        # A local cluster's key must be sent only to that cluster's own API.
         keys = {cluster.api_url: cluster.api_key for cluster in running_clusters()}
         return keys.get(self._options.url or "") or NO_API_KEY
 
     def keys(self) -> KeyStore:
-        """Return the given file, or else the one in the current folder or, failing that, in its local cluster."""
+        """Return the keys file: `--file` if it was given, or else `./keys.toml` unless only `segue up` has one."""
         if self._options.keys_file:
             return KeysInFile(self._options.keys_file)
         in_folder = Path(KEYS_FILE)
         in_cluster = DEFAULT_STATE / KEYS_FILE
-        return KeysInFile(in_cluster if in_cluster.exists() and not in_folder.exists() else in_folder)
+        if in_cluster.exists() and not in_folder.exists():
+            return KeysInFile(in_cluster)
+        return KeysInFile(in_folder)
 
     def tenant_secret(self) -> bytes:
         """Return the secret from which owner ids are derived."""
@@ -138,11 +155,11 @@ class Connection:
         return parse_tenant_secret(secret, "set SEGUE_TENANT_SECRET to the 64 hex digits that the ingress uses")
 
     def s3_settings(self) -> dict[str, str]:
-        """Return those of the catalog's `s3_*` settings that are known, as they apply on this machine."""
+        """Return the catalog's `s3_*` settings for use on this machine. With `--catalog`, none are known."""
         return {} if self._options.catalog else _local_cluster("--catalog HOST:PORT").s3_settings
 
     def close(self) -> None:
-        """End whatever was started to reach the cluster."""
+        """Stop any port forwards. This base class starts none."""
 
     def _transport(self) -> Transport:
         options = self._options
@@ -183,13 +200,15 @@ def run_async(command: Coroutine[Any, Any, T]) -> T:
     except StartError as error:
         fail(str(error))
     except KeyboardInterrupt:
-        raise typer.Exit(130) from None
+        raise typer.Exit(EXIT_INTERRUPTED) from None
 
 
 def describe_error(error: grpc.aio.AioRpcError, service: Role, target: Target) -> str:
-    """Describe a failed call in one line, with the service's place and a remedy if one is known."""
+    """Describe a failed call in one line, with the service's address and a remedy if one is known."""
     details = read_error(error)
-    subject = f"{service} at {target.place}"
+    subject = f"{service} at {target.display_name}"
+
+    # A service attaches a `reason` to its own errors. Without one, the error comes from gRPC.
     unreachable = details.code is grpc.StatusCode.UNAVAILABLE and not details.reason
     timed_out = details.code is grpc.StatusCode.DEADLINE_EXCEEDED and not details.reason
     if (unreachable or timed_out) and target.problem():
@@ -198,14 +217,15 @@ def describe_error(error: grpc.aio.AioRpcError, service: Role, target: Target) -
         return f"{subject}: no answer in time; check that it is running and not overloaded"
     if unreachable and not target.transport.cert_file:
         return f"{subject}: {details.message}; if it uses TLS, pass --ca-file, --cert-file and --key-file"
-    remedy = f": {details.remedy}" if details.remedy and details.remedy not in details.message else ""
-    return f"{subject}: {details.message}{remedy}"
+    if details.remedy and details.remedy not in details.message:
+        return f"{subject}: {details.message}: {details.remedy}"
+    return f"{subject}: {details.message}"
 
 
-def parse_tenant_secret(text: str, complaint: str) -> bytes:
-    """Decode the tenant secret, or end the command with `complaint`."""
+def parse_tenant_secret(text: str, error_message: str) -> bytes:
+    """Decode the tenant secret from 64 hex digits, or end the command with `error_message`."""
     if not re.fullmatch(r"[0-9a-fA-F]{64}", text):
-        fail(complaint)
+        fail(error_message)
     return bytes.fromhex(text)
 
 

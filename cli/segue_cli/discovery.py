@@ -40,7 +40,7 @@ class LocalCluster(BaseModel):
 
 
 class DiscoveryError(RuntimeError):
-    """No local cluster is running, or several are and none is the obvious choice."""
+    """No local cluster is running, or several are and none has its state in the current folder."""
 
 
 @contextmanager
@@ -61,7 +61,7 @@ def announce(cluster: LocalCluster) -> Iterator[None]:
 
 
 def running_clusters() -> list[LocalCluster]:
-    """List this user's running clusters, and remove the records that killed ones left behind."""
+    """List this user's running clusters, and remove the records that killed clusters left behind."""
     clusters = []
     for record in _records_folder().glob("*.json"):
         try:
@@ -71,7 +71,7 @@ def running_clusters() -> list[LocalCluster]:
         with file:
             try:
                 fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
-            except BlockingIOError:
+            except BlockingIOError:  # `segue up` still holds its lock.
                 clusters.append(LocalCluster.model_validate_json(file.read()))
             else:
                 record.unlink(missing_ok=True)
@@ -92,8 +92,10 @@ def find_cluster(option: str) -> LocalCluster:
         raise DiscoveryError(
             f"no local cluster is running: start one with `segue up`, or pass -n NAMESPACE or {option}"
         )
+    if len(clusters) == 1:
+        return clusters[0]
     for cluster in clusters:
-        if len(clusters) == 1 or cluster.state == DEFAULT_STATE.absolute():
+        if cluster.state == DEFAULT_STATE.absolute():
             return cluster
     states = ", ".join(sorted(str(cluster.state) for cluster in clusters))
     raise DiscoveryError(f"several local clusters are running ({states}): choose one with {option}")

@@ -1,7 +1,9 @@
 """Check generated tokens against the reference model, which `cli/segue_cli/reference.py` runs in a child process.
 
-An output is *exact* if transformers would have produced the same tokens, except at floating-point ties. Batching
-and paging change the order of additions, so two tokens with almost equal logits may legitimately swap places.
+The demo and the end-to-end tests use this to show that a restore or a failover does not change an answer.
+
+An output counts as exact if transformers would have produced the same tokens, except at floating-point ties.
+Batching and paging change the order of additions, so two tokens with almost equal logits may swap places.
 """
 
 from __future__ import annotations
@@ -24,6 +26,8 @@ LOGIT_TOLERANCE = 1e-4
 
 _SCRIPT = Path(__file__).with_name("reference.py")
 _CHECK_TIMEOUT_S = 600.0
+_MAX_REPLY_BYTES = 1 << 20
+_MAX_ERROR_CHARS = 2_000
 
 
 class ReferenceFailedError(RuntimeError):
@@ -72,7 +76,7 @@ class ReferenceModel:
     def __init__(self, process: asyncio.subprocess.Process, stderr: IO[bytes]) -> None:
         self._process = process
         self._stderr = stderr
-        self._lock = asyncio.Lock()
+        self._lock = asyncio.Lock()  # The process answers one request at a time.
 
     async def errors(self, generations: Iterable[Generation]) -> list[str]:
         """Compare several generations. The returned list is empty if all are exact."""
@@ -97,7 +101,7 @@ class ReferenceModel:
                 reply = await stdout.readuntil(b"\n")
         except (ConnectionError, EOFError, TimeoutError) as error:
             self._stderr.seek(0)
-            details = self._stderr.read().decode(errors="replace")[-2_000:] or type(error).__name__
+            details = self._stderr.read().decode(errors="replace")[-_MAX_ERROR_CHARS:] or type(error).__name__
             raise ReferenceFailedError(f"the reference model failed on {generation.id!r}: {details}") from error
         return _apply_tolerances(generation, json.loads(reply))
 
@@ -112,7 +116,7 @@ async def reference_model(folder: Path, threads: int = 1) -> AsyncIterator[Refer
             stdin=asyncio.subprocess.PIPE,
             stdout=asyncio.subprocess.PIPE,
             stderr=stderr,
-            limit=1 << 20,
+            limit=_MAX_REPLY_BYTES,
         )
         try:
             yield ReferenceModel(process, stderr)
@@ -123,27 +127,37 @@ async def reference_model(folder: Path, threads: int = 1) -> AsyncIterator[Refer
 
 
 def _encode(generation: Generation) -> bytes:
+    """Return one input line of the reference script, whose docstring describes the fields."""
+    logprobs = []
+    for entry in generation.logprobs:
+        top = list(zip(entry.top_ids, entry.top_logprobs, strict=True))
+        logprobs.append([entry.logprob, top])
+
     request = {
         "id": generation.id,
         "tokens": list(generation.prompt),
         "generated": list(generation.output),
         "sampling": dict(generation.sampling or {}),
-        "logprobs": [
-            [entry.logprob, list(zip(entry.top_ids, entry.top_logprobs, strict=True))] for entry in generation.logprobs
-        ],
+        "logprobs": logprobs,
     }
     return json.dumps(request).encode() + b"\n"
 
 
 def _apply_tolerances(generation: Generation, reply: Mapping[str, Any]) -> Comparison:
-    # The comparisons are negated so that NaN counts as an error.
+    """Turn the differences that the reference has measured into errors, except for ties."""
     errors = [
         "output token {index} is {token}, expected {expected} (off by {distance:g})".format_map(mismatch)
         for mismatch in reply["mismatches"]
-        if not mismatch["distance"] <= LOGIT_TOLERANCE
+        if not _is_within_tolerance(mismatch["distance"])
     ]
-    if not reply["logprob_gap"] <= LOGIT_TOLERANCE:
+    if not _is_within_tolerance(reply["logprob_gap"]):
         errors.append(f"a log-probability is off by {reply['logprob_gap']:g}")
     if generation.logprobs and len(generation.logprobs) != len(generation.output):
         errors.append(f"{len(generation.logprobs)} log-probabilities for {len(generation.output)} tokens")
-    return Comparison(len(reply["mismatches"]), [f"{generation.id}: {error}" for error in errors])
+    return Comparison(
+        differing_tokens=len(reply["mismatches"]), errors=[f"{generation.id}: {error}" for error in errors]
+    )
+
+
+def _is_within_tolerance(difference: float) -> bool:
+    return difference <= LOGIT_TOLERANCE  # This is False for NaN, which therefore counts as an error.

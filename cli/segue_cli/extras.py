@@ -1,4 +1,8 @@
-"""Tell the user which of Segue's extras a command lacks. Without any, `segue` inspects and manages a cluster."""
+"""Tell the user which optional dependencies a command lacks.
+
+An extra is a group of them in pyproject.toml, as in `pip install segue[embedded]`. The commands that inspect and manage
+a cluster work without any extra. The others call `require_extra` before they import an optional package.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +21,7 @@ MODULES = {
 
 
 def require_extra(*extras: str, needed_by: str) -> None:
-    """End the command unless the extras are installed. `needed_by` is the subject of the message."""
+    """End the command unless the extras are installed. The error begins with `needed_by`, such as "`segue up`"."""
     missing = [extra for extra in extras if not all(map(find_spec, MODULES[extra]))]
     if missing:
         # pip takes the extras' requirements from the installed Segue, so this needs no checkout.

@@ -1,4 +1,8 @@
-"""The `segue models` commands, which list and remove the names under which a cluster serves its models."""
+"""The `segue models` commands, which list and remove the names under which a cluster serves its models.
+
+The catalog maps each served name to the fingerprints of its variants. A name stays there after its last worker has
+stopped, so that requests wait through a restart instead of getting 404. `segue models rm` removes such a name.
+"""
 
 from __future__ import annotations
 
@@ -23,9 +27,11 @@ app = typer.Typer(no_args_is_help=True, help="List the served models, and remove
 
 @dataclass(frozen=True)
 class ServedModel:
-    """A served name.
+    """A row of `segue models ls`.
 
     Attributes:
+        name: The model's name in the API.
+        aliases: Further names that the API accepts for it.
         workers: The registered workers that can serve it.
         max_context: The longest context among its variants, in tokens.
         fingerprints: Its variants, in order of preference.
@@ -71,14 +77,18 @@ def remove(
     """
 
     async def command(stub: Any) -> None:
-        if name not in [served.name for served in (await _list_models(stub)).names]:
+        listing = await _list_models(stub)
+        if name not in [served.name for served in listing.names]:
             fail(f"no model is named {name!r}: see `segue models ls`")
+
         workers = [endpoint.worker for endpoint in await _list_endpoints(stub) if name in endpoint.names]
         if workers:
             fail(
                 f"{name} still has workers ({_abbreviate(workers)}), which would register it again: "
                 "stop them, or remove the model from the chart's values, and wait until `segue models ls` shows none"
             )
+
+        # Setting a name without any variant removes it.
         await stub.SetName(registration_pb2.SetNameRequest(name=name), timeout=_RPC_TIMEOUT_S)
 
     run(cluster.catalog(), command)
@@ -108,16 +118,19 @@ def _summarize(
     listing: registration_pb2.ListModelsResponse, endpoints: Sequence[registration_pb2.Endpoint]
 ) -> list[ServedModel]:
     contexts = {model.fingerprint: model.max_context for model in listing.models}
-    return [
-        ServedModel(
-            name=served.name,
-            aliases=sorted({alias for bundle in served.bundles for alias in bundle.aliases}),
-            workers=[endpoint.worker for endpoint in endpoints if set(endpoint.models) & set(served.fingerprints)],
-            max_context=max((contexts.get(fingerprint, 0) for fingerprint in served.fingerprints), default=0),
-            fingerprints=list(served.fingerprints),
+    summaries = []
+    for served in listing.names:
+        fingerprints = set(served.fingerprints)
+        summaries.append(
+            ServedModel(
+                name=served.name,
+                aliases=sorted({alias for bundle in served.bundles for alias in bundle.aliases}),
+                workers=[endpoint.worker for endpoint in endpoints if fingerprints.intersection(endpoint.models)],
+                max_context=max((contexts.get(fingerprint, 0) for fingerprint in fingerprints), default=0),
+                fingerprints=list(served.fingerprints),
+            )
         )
-        for served in listing.names
-    ]
+    return summaries
 
 
 def _abbreviate(workers: list[str]) -> str:

@@ -22,7 +22,8 @@ LOCAL_DEFAULT = "the running local cluster"
 
 
 def _check_address(address: str | None) -> str | None:
-    if address and ("@" in address or "?" in address):  # Errors quote addresses.
+    """Refuse an address that may contain a secret, because error messages quote the address."""
+    if address and ("@" in address or "?" in address):
         raise typer.BadParameter("give it without a user, password or query")
     return address
 
@@ -31,7 +32,7 @@ def _check_api_key(key: str | None) -> str | None:
     if key is None:
         return None
     key = key.strip()
-    if not (key.isascii() and key.isprintable()):  # The HTTP client would quote the invalid header.
+    if not (key.isascii() and key.isprintable()):  # The HTTP client's own error would show the key.
         raise typer.BadParameter("give it in ASCII, without line breaks or control characters")
     return key
 
@@ -117,7 +118,8 @@ _DECLARATIONS = {
     "cert_file": CertFile,
     "key_file": KeyFile,
 }
-# These name a cluster too. A forgotten variable must not send a purge to another cluster than the namespace's.
+# These options also choose a cluster, so they conflict with `--namespace`. They are refused, because a forgotten
+# variable could otherwise send a purge to the wrong cluster. The values are their spellings for the error message.
 _EXCLUDED_BY_NAMESPACE = {
     "router": "--router or SEGUE_ROUTER",
     "catalog": "--catalog or SEGUE_CATALOG",
@@ -125,6 +127,7 @@ _EXCLUDED_BY_NAMESPACE = {
     "keys_file": "--file or SEGUE_INGRESS_KEYS_FILE",
 }
 
+# Groups of fields, for `connected`.
 TLS = ("ca_file", "cert_file", "key_file")
 CATALOG = ("catalog", *TLS)
 API = ("url", "api_key")
@@ -151,7 +154,8 @@ def connected(*fields: str) -> Callable[[Command], Command]:
             except (KeyStoreError, KubernetesError) as error:
                 fail(str(error))
 
-        # Typer derives a command's options from its signature and its annotations.
+        # Typer derives a command's options from its signature and its annotations. So give the wrapper the command's
+        # own parameters without `cluster`, followed by the shared options.
         parameters = list(inspect.signature(command).parameters.values())[1:]
         parameters += [inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=None) for name in shared]
         run.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]
@@ -168,6 +172,7 @@ def _open(namespace: str | None, context: str | None, options: ConnectionOptions
         return Connection(options)
     if not namespace:
         raise typer.BadParameter("the namespace is empty", param_hint="-n")
+
     for name, spelling in _EXCLUDED_BY_NAMESPACE.items():
         if getattr(options, name):
             raise typer.BadParameter(f"-n cannot be combined with {spelling}: remove one of them")

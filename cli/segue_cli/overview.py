@@ -1,4 +1,4 @@
-"""Gather the state of a cluster for `segue top` and `segue dashboard`, using only calls that a viewer may make.
+"""Gather the state of a cluster for `segue top` and `segue dashboard`, using only read-only calls.
 
 Workers and queues come from one router. Cache hits and TTFT are computed from the catalog's latest decision records,
 which cover every router but are written only after a request has ended (docs/routing.md, "Inspecting decisions").
@@ -12,7 +12,7 @@ import time
 from collections import Counter
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import grpc
@@ -36,6 +36,7 @@ SOURCES = ("device", "ram", "ssd", "peer", "object", "computed")
 """Where the KV cache of a prompt token can come from, nearest first."""
 NO_CATALOG = "no catalog address was given: pass --catalog HOST:PORT to see cache hits, TTFT and routing decisions"
 
+_FINGERPRINT_DIGITS = 8
 _MAX_RECORDS = 200
 _MAX_RECORD_AGE_S = 3_600
 _CATALOG_INTERVAL_S = 3.0  # Listing decisions makes the catalog read from the bucket, so the answer is reused.
@@ -43,12 +44,15 @@ _CATALOG_INTERVAL_S = 3.0  # Listing decisions makes the catalog read from the b
 
 @dataclass(frozen=True)
 class Worker:
-    """A worker's latest heartbeat.
+    """A summary of a worker's latest heartbeat.
 
     Attributes:
-        state: `ready`, `draining`, `suspended`, `unreachable` (no tunnel) or `unlisted` (not in the catalog).
+        state: `ready`, `draining`, `unreachable` (no tunnel), `unlisted` (not in the catalog), or `suspended` (the
+            router sends it only probes, because it failed requests that then succeeded elsewhere).
         models: Served names, or shortened fingerprints while the names are unknown.
         running: Accepted requests that are not waiting for a lane.
+        lanes: The most requests that it can run at once.
+        waiting: Accepted requests that are waiting for a lane.
         queue_ms: The predicted wait before a new request's prefill starts.
         kv_used_tokens: KV cache that requests hold or have reserved.
         kv_cached_tokens: KV cache that is kept for reuse and can be evicted.
@@ -68,7 +72,12 @@ class Worker:
 
 @dataclass(frozen=True)
 class Fleet:
-    """One router's view of the workers. `queued` counts the requests that wait in that router."""
+    """One router's view of the workers.
+
+    Attributes:
+        readiness: The state of the router's tunnel pool, such as `ready` or `degraded`.
+        queued: The requests that wait in this router.
+    """
 
     readiness: str
     queued: int
@@ -77,7 +86,7 @@ class Fleet:
 
 @dataclass(frozen=True)
 class Request:
-    """How a request got its first token. Without one, `tokens` is empty and `measured_ttft_ms` is None.
+    """How a request got its first token. If it got none, `tokens` is empty and `measured_ttft_ms` is None.
 
     Attributes:
         outcome: How its latest recorded attempt ended.
@@ -125,22 +134,33 @@ class Overview:
 
 
 class ClusterReader:
-    """Reads overviews and decisions. Create it with `open_reader`."""
+    """Reads overviews and decisions from one router and, optionally, the catalog. Create it with `open_reader`."""
 
     def __init__(self, router: Target, catalog: Target | None, channels: Mapping[Role, grpc.aio.Channel]) -> None:
         self._router_target = router
         self._catalog_target = catalog
         self._router: Any = router_pb2_grpc.RouterStub(channels[Role.ROUTER])
         self._catalog: Any = catalog_pb2_grpc.CatalogStub(channels[Role.CATALOG]) if catalog else None
-        self._model_names: dict[str, str] = {}
-        self._traffic: tuple[Traffic | None, str | None] = None, NO_CATALOG
-        self._traffic_expires_s = -math.inf
-        self._traffic_lock = asyncio.Lock()
+
+        # The result of the latest read of the catalog, which is reused until it expires.
+        self._model_names: dict[str, str] = {}  # By fingerprint.
+        self._traffic: Traffic | None = None
+        self._traffic_error: str | None = NO_CATALOG
+        self._traffic_expires_s = -math.inf  # By `time.monotonic`.
+        self._traffic_lock = asyncio.Lock()  # Several browser tabs share one read.
 
     async def overview(self) -> Overview:
         """Return the current state. A failed call becomes an error message in the result."""
-        traffic = await self._read_traffic()  # This also refreshes the model names.
-        return Overview(self._router_target.place, *await self._read_fleet(), *traffic)
+        # The catalog comes first, because the workers' rows need the model names.
+        async with self._traffic_lock:
+            if self._catalog_target is not None and time.monotonic() >= self._traffic_expires_s:
+                await self._refresh_traffic(self._catalog_target)
+        overview = Overview(self._router_target.display_name, traffic=self._traffic, traffic_error=self._traffic_error)
+
+        try:
+            return replace(overview, fleet=await self._read_fleet())
+        except grpc.aio.AioRpcError as error:
+            return replace(overview, fleet_error=describe_error(error, Role.ROUTER, self._router_target))
 
     async def decisions(self, request_id: str) -> Sequence[decisions_pb2.DecisionRecord]:
         """Return a request's decision records, oldest first. There are none until its router has written them.
@@ -158,31 +178,32 @@ class ClusterReader:
                 return []
             raise ConnectionError(describe_error(error, Role.CATALOG, self._catalog_target)) from None
 
-    async def _read_fleet(self) -> tuple[Fleet | None, str | None]:
-        try:
-            listed = await self._router.ListWorkers(router_pb2.ListWorkersRequest(), timeout=RPC_TIMEOUT_S)
-            pool = (await self._router.GetPool(router_pb2.GetPoolRequest(), timeout=RPC_TIMEOUT_S)).pool
-        except grpc.aio.AioRpcError as error:
-            return None, describe_error(error, Role.ROUTER, self._router_target)
+    async def _read_fleet(self) -> Fleet:
+        listed = await self._router.ListWorkers(router_pb2.ListWorkersRequest(), timeout=RPC_TIMEOUT_S)
+        pool = (await self._router.GetPool(router_pb2.GetPoolRequest(), timeout=RPC_TIMEOUT_S)).pool
+
+        # A worker can have several endpoints. It counts as drained only if all of them are.
         undrained = {endpoint.worker for endpoint in pool.endpoints if not endpoint.drained}
         drained = {endpoint.worker for endpoint in pool.endpoints} - undrained
         workers = [summarize_worker(status, drained, self._model_names) for status in listed.workers]
-        return Fleet(pool.readiness, listed.waiting, workers), None
+        return Fleet(readiness=pool.readiness, queued=listed.waiting, workers=workers)
 
-    async def _read_traffic(self) -> tuple[Traffic | None, str | None]:
-        async with self._traffic_lock:
-            if self._catalog_target is not None and time.monotonic() >= self._traffic_expires_s:
-                from_ms = round((time.time() - _MAX_RECORD_AGE_S) * 1_000)
-                query = decisions_pb2.ListDecisionsRequest(from_ms=from_ms, page_size=_MAX_RECORDS)
-                try:
-                    models = await self._catalog.ListModels(registration_pb2.ListModelsRequest(), timeout=RPC_TIMEOUT_S)
-                    self._model_names = {key: served.name for served in models.names for key in served.fingerprints}
-                    page = await self._catalog.ListDecisions(query, timeout=RPC_TIMEOUT_S)
-                    self._traffic = summarize_traffic(page.records), None
-                except grpc.aio.AioRpcError as error:
-                    self._traffic = None, describe_error(error, Role.CATALOG, self._catalog_target)
-                self._traffic_expires_s = time.monotonic() + _CATALOG_INTERVAL_S
-            return self._traffic
+    async def _refresh_traffic(self, catalog: Target) -> None:
+        """Read the model names and the latest decision records. An error is kept for as long as a result would be."""
+        from_ms = round((time.time() - _MAX_RECORD_AGE_S) * 1_000)
+        query = decisions_pb2.ListDecisionsRequest(from_ms=from_ms, page_size=_MAX_RECORDS)
+        try:
+            models = await self._catalog.ListModels(registration_pb2.ListModelsRequest(), timeout=RPC_TIMEOUT_S)
+            self._model_names = {
+                fingerprint: served.name for served in models.names for fingerprint in served.fingerprints
+            }
+            page = await self._catalog.ListDecisions(query, timeout=RPC_TIMEOUT_S)
+            self._traffic = summarize_traffic(page.records)
+            self._traffic_error = None
+        except grpc.aio.AioRpcError as error:
+            self._traffic = None
+            self._traffic_error = describe_error(error, Role.CATALOG, catalog)
+        self._traffic_expires_s = time.monotonic() + _CATALOG_INTERVAL_S
 
 
 @asynccontextmanager
@@ -207,21 +228,26 @@ async def open_reader(router: Target, catalog: Target | None) -> AsyncIterator[C
 def summarize_worker(status: router_pb2.WorkerStatus, drained: set[str], model_names: Mapping[str, str]) -> Worker:
     """Describe a worker, given the workers that are drained at the router and the served name of each fingerprint."""
     heartbeat = status.heartbeat
-    load = status.heartbeat.load
-    pages = status.heartbeat.load.pages
+    load = heartbeat.load
+    pages = load.pages
     name = status.endpoint.worker or heartbeat.worker
+
     if heartbeat.draining or name in drained:
         state = "draining"
     elif not status.tunnels or not status.HasField("heartbeat"):
         state = "unreachable"
     elif status.suspended:
         state = "suspended"
+    elif not status.listed:
+        state = "unlisted"
     else:
-        state = "ready" if status.listed else "unlisted"
+        state = "ready"
+
+    fingerprints = heartbeat.models or status.endpoint.models
     return Worker(
         name=name,
         state=state,
-        models=[model_names.get(model, model[:8]) for model in heartbeat.models or status.endpoint.models],
+        models=[model_names.get(fingerprint, fingerprint[:_FINGERPRINT_DIGITS]) for fingerprint in fingerprints],
         running=load.active - load.waiting,
         lanes=heartbeat.lanes,
         waiting=load.waiting,
@@ -233,25 +259,42 @@ def summarize_worker(status: router_pb2.WorkerStatus, drained: set[str], model_n
 
 
 def summarize_traffic(records: Iterable[decisions_pb2.DecisionRecord]) -> Traffic:
-    """Count each request once. Later slices and resumed streams give only its outcome: they would inflate the hits."""
-    plans = sorted(records, key=lambda record: record.decided_ms)
-    outcomes = {plan.request_id: outcome_name(plan.attempts[-1]) for plan in plans}
-    first_plans = {plan.request_id: plan for plan in plans if not plan.resumed_at}
-    requests = [_summarize_request(plan, outcomes[plan.request_id]) for plan in reversed(first_plans.values())]
-    tokens = sum((Counter(request.tokens) for request in requests), Counter[str]())
-    ttfts_ms = [(each.predicted_ttft_ms, each.measured_ttft_ms) for each in requests if each.measured_ttft_ms]
-    measured_ms = [measured for _, measured in ttfts_ms]
+    """Summarize decision records, counting each request once.
+
+    A request has a further record for each later slice and each resume. Those find their own earlier tokens in the
+    cache, and would inflate the hit rate. So the tokens and the TTFT come from the record that began the answer, and
+    only the outcome comes from the last record.
+    """
+    last_outcomes: dict[str, str] = {}
+    first_records: dict[str, decisions_pb2.DecisionRecord] = {}
+    for record in sorted(records, key=lambda record: record.decided_ms):
+        last_outcomes[record.request_id] = outcome_name(record.attempts[-1])
+        if record.resumed_at == 0:
+            first_records[record.request_id] = record
+    newest_first = reversed(first_records.values())
+    requests = [_summarize_request(record, last_outcomes[record.request_id]) for record in newest_first]
+
+    tokens: Counter[str] = Counter()
+    ttfts_ms = []
+    prediction_errors = []
+    for request in requests:
+        tokens.update(request.tokens)
+        if request.measured_ttft_ms:
+            ttfts_ms.append(request.measured_ttft_ms)
+            prediction_errors.append(abs(request.predicted_ttft_ms / request.measured_ttft_ms - 1))
+
     return Traffic(
         requests=requests,
         tokens={source: tokens[source] for source in SOURCES},
         hit_rate=1 - tokens["computed"] / tokens.total() if tokens else None,
-        ttft_p50_ms=_percentile(measured_ms, 0.5),
-        ttft_p95_ms=_percentile(measured_ms, 0.95),
-        prediction_error=_percentile([abs(predicted / measured - 1) for predicted, measured in ttfts_ms], 0.5),
+        ttft_p50_ms=_percentile(ttfts_ms, 0.5),
+        ttft_p95_ms=_percentile(ttfts_ms, 0.95),
+        prediction_error=_percentile(prediction_errors, 0.5),
     )
 
 
 def _summarize_request(record: decisions_pb2.DecisionRecord, outcome: str) -> Request:
+    """Describe the attempt that delivered the first token, or else the last attempt."""
     answered = next((attempt for attempt in record.attempts if attempt.HasField("measured_ttft_ms")), None)
     attempt = answered or record.attempts[-1]
     return Request(
@@ -267,6 +310,7 @@ def _summarize_request(record: decisions_pb2.DecisionRecord, outcome: str) -> Re
 
 
 def _tokens_by_source(usage: common_pb2.Usage) -> dict[str, int]:
+    # `cached_tokens` includes the restored tokens. The rest of them were already on the device.
     tokens = Counter(device=usage.cached_tokens - usage.restored_tokens, computed=usage.computed_tokens)
     for part in usage.restored_by_tier:
         tokens[tier_label(tier_name(part))] += part.tokens

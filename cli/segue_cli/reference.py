@@ -32,30 +32,45 @@ from transformers import AutoModelForCausalLM
 
 
 def uniform_noise(seed: int, position: int, choice: int, vocab: int) -> np.ndarray:
-    """Return a number in (0, 1) for each token: 52 bits of each output of SplitMix64, which a hash seeds."""
+    """Return the uniform noise from which Segue's samplers derive their Gumbel noise, as float64 of shape [vocab].
+
+    SHA-256 of the seed, the position and the choice seeds SplitMix64. The top 52 bits of that generator's n-th output
+    give the n-th token's number, which lies strictly between 0 and 1.
+    """
     state = np.frombuffer(hashlib.sha256(struct.pack("<QQQ", seed, position, choice)).digest(), "<u8")[0]
+
+    # The constants and shifts are those of SplitMix64.
     bits = state + np.arange(1, vocab + 1, dtype=np.uint64) * np.uint64(0x9E3779B97F4A7C15)
     bits = (bits ^ (bits >> 30)) * np.uint64(0xBF58476D1CE4E5B9)
     bits = (bits ^ (bits >> 27)) * np.uint64(0x94D049BB133111EB)
-    return (((bits ^ (bits >> 31)) >> 12) + 0.5) / 2**52
+    bits = bits ^ (bits >> 31)
+
+    top_52_bits = bits >> 12
+    return (top_52_bits + 0.5) / 2**52
 
 
 def adjust_logits(logits: np.ndarray, sampling: dict, prompt: list[int], output: list[int]) -> np.ndarray:
     """Apply the penalties, the logit bias and the mask to logits of shape [vocab]. The result is float64."""
     logits = logits.astype(np.float64)
+
     repetition = sampling.get("repetition_penalty") or 1.0
     if repetition != 1.0:
         seen = np.unique(np.array(prompt + output))
         logits[seen] = np.where(logits[seen] > 0, logits[seen] / repetition, logits[seen] * repetition)
+
     if output and (sampling.get("presence_penalty") or sampling.get("frequency_penalty")):
         ids, counts = np.unique(np.array(output), return_counts=True)
         logits[ids] -= sampling.get("presence_penalty", 0.0) + sampling.get("frequency_penalty", 0.0) * counts
+
     for token, bias in sampling.get("logit_bias", {}).items():
         logits[int(token)] += bias
+
+    # The tests' grammar allows one range of token ids at each position, and cycles through its ranges.
     ranges = sampling.get("token_ranges")
     if ranges:
         first, last = ranges[len(output) % len(ranges)]
-        logits[:first] = logits[last + 1 :] = -np.inf
+        logits[:first] = -np.inf
+        logits[last + 1 :] = -np.inf
     return logits
 
 
@@ -64,6 +79,7 @@ def sampling_probabilities(logits: np.ndarray, sampling: dict) -> np.ndarray:
     logits = logits / sampling["temperature"]
     probs = np.exp(logits - logits.max())
     probs /= probs.sum()
+
     keep = np.ones(len(probs), dtype=bool)
     top_k = sampling.get("top_k") or 0
     top_p = sampling.get("top_p") or 1.0
@@ -73,25 +89,38 @@ def sampling_probabilities(logits: np.ndarray, sampling: dict) -> np.ndarray:
         if top_k:
             keep[order[top_k:]] = False
         if top_p < 1.0:
+            # Top-p applies to the distribution that top-k has left. The token that crosses the threshold stays.
             kept = np.where(keep, probs, 0.0)
             kept /= kept.sum()
             mass_before = np.cumsum(kept[order]) - kept[order]
             keep[order[mass_before >= top_p]] = False
     if sampling.get("min_p"):
         keep &= probs >= sampling["min_p"] * probs.max()
+
     probs = np.where(keep, probs, 0.0)
     return probs / probs.sum()
 
 
 def logprob_gap(logits: np.ndarray, token: int, reported: list) -> float:
-    """Return the largest error in one position's log-probabilities. A token missing from the top list counts too."""
+    """Return the largest error in the log-probabilities that Segue reported for one output token.
+
+    Args:
+        logits: The reference's raw logits at this position, of shape [vocab].
+        token: The generated token.
+        reported: `[logprob, [[top id, top logprob], ...]]`.
+    """
     logits = logits.astype(np.float64)
-    expected = logits - logits.max() - math.log(np.exp(logits - logits.max()).sum())
+    shifted = logits - logits.max()
+    expected = shifted - math.log(np.exp(shifted).sum())  # The log-softmax.
+
     chosen, top = reported
-    gaps = [abs(chosen - expected[token])] + [abs(value - expected[top_id]) for top_id, value in top]
+    gaps = [abs(chosen - expected[token])]
+    gaps += [abs(value - expected[top_id]) for top_id, value in top]
     if top:
+        # It is also an error if the top list lacks a token that is likelier than its last entry.
         unlisted = np.delete(expected, [top_id for top_id, _ in top])
-        gaps.append(max(0.0, float(unlisted.max()) - min(value for _, value in top)))
+        lowest_listed = min(value for _, value in top)
+        gaps.append(max(0.0, float(unlisted.max()) - lowest_listed))
     return max(gaps)
 
 
@@ -108,19 +137,29 @@ def compare(model: torch.nn.Module, generation: dict) -> dict:
     for index, token in enumerate(output):
         adjusted = adjust_logits(logits[index], sampling, prompt, output[:index])
         if sampling.get("temperature"):
-            uniform = uniform_noise(sampling["seed"], len(prompt) + index, generation.get("choice", 0), len(adjusted))
-            noisy = adjusted - sampling["temperature"] * np.log(-np.log(uniform))
-            adjusted = np.where(sampling_probabilities(adjusted, sampling) > 0, noisy, -np.inf)
+            # The Gumbel-max trick: adding Gumbel noise and taking the argmax samples from the softmax.
+            uniform = uniform_noise(
+                seed=sampling["seed"],
+                position=len(prompt) + index,
+                choice=generation.get("choice", 0),
+                vocab=len(adjusted),
+            )
+            gumbel = -np.log(-np.log(uniform))
+            is_allowed = sampling_probabilities(adjusted, sampling) > 0
+            adjusted = np.where(is_allowed, adjusted + sampling["temperature"] * gumbel, -np.inf)
+
         expected = int(np.argmax(adjusted))
         distance = float(adjusted[expected] - adjusted[token])
         if expected != token:
             mismatches.append({"index": index, "expected": expected, "token": token, "distance": distance})
+
+    logprob_gaps = map(logprob_gap, logits, output, generation.get("logprobs") or [])
     return {
         "id": generation["id"],
         "tokens": len(output),
         "argmax": int((logits.argmax(axis=-1) == output).sum()),
         "mismatches": mismatches,
-        "logprob_gap": max(map(logprob_gap, logits, output, generation.get("logprobs") or []), default=0.0),
+        "logprob_gap": max(logprob_gaps, default=0.0),
     }
 
 

@@ -1,4 +1,8 @@
-"""`segue up`: run a whole cluster on this machine."""
+"""Run the cluster of `segue up` until Ctrl-C, and tell the user how to use it.
+
+`embedded.commands` checks the options and calls `run`. This module starts the processes through `embedded.cluster`,
+serves the dashboard, registers the cluster with `discovery` for other commands, and prints "Segue is ready".
+"""
 
 from __future__ import annotations
 
@@ -19,7 +23,7 @@ from rich.progress import BarColumn, Progress, SpinnerColumn, TextColumn, TimeEl
 
 from segue.secrets.definitions import KEYS_FILE
 from segue.service.settings import is_loopback, is_wildcard
-from segue_cli.connection import NO_API_KEY, Target, console
+from segue_cli.connection import EXIT_INTERRUPTED, NO_API_KEY, Target, console
 from segue_cli.discovery import LocalCluster, announce
 from segue_cli.embedded.children import ChildFailedError
 from segue_cli.embedded.cluster import START_ERRORS, Cluster, ClusterSpec, run_cluster
@@ -58,13 +62,15 @@ def run(spec: ClusterSpec, *, fresh: bool, verbose: bool, public: bool) -> int:
     try:
         if fresh:
             clear_state(spec.state)
+
+        # Keys that an earlier run has created stay required, even without `--host`: a proxy may still forward here.
         api_key = None
-        # A proxy may still forward to this port, so a start that forgets `--host` must not drop the keys.
         has_own_keys = (spec.state / KEYS_FILE).exists()
         if (public or has_own_keys) and not _requires_key(spec):
             with lock_state(spec.state):
                 api_key = load_api_key(spec.state)
             spec = replace(spec, ingress_settings={**spec.ingress_settings, "keys_file": str(spec.state / KEYS_FILE)})
+
         asyncio.run(_serve(spec, logs, api_key, public=public))
     except ChildFailedError as error:
         logs(error.name, f"segue up: {error.name} {error.reason}")  # The process may have logged nothing itself.
@@ -78,16 +84,17 @@ def run(spec: ClusterSpec, *, fresh: bool, verbose: bool, public: bool) -> int:
         return 1
     except (KeyboardInterrupt, asyncio.CancelledError):
         _report("interrupted; all processes are stopped")
-        return 130
+        return EXIT_INTERRUPTED
     return 0
 
 
 class _StopSignals:
     """Turn signals into the shutdown of the task that creates this object.
 
-    The first signal cancels a start that is in progress, or else ends `wait`. A further Ctrl-C cancels the graceful
-    shutdown, which kills the remaining processes. SIGTERM and SIGHUP never do that, because `make` and shells forward
-    them, so they often arrive twice.
+    - The first signal cancels a start that is in progress. After the start, it ends `wait`, and a graceful shutdown
+      follows.
+    - A further Ctrl-C cancels the graceful shutdown, which kills the remaining processes.
+    - A further SIGTERM or SIGHUP is ignored. They often arrive twice, because `make` and shells forward them.
     """
 
     def __init__(self) -> None:
@@ -96,6 +103,7 @@ class _StopSignals:
         self._task = task
         self._serving = False
         self._stop_requested = asyncio.Event()
+
         signals = [signal.SIGINT, signal.SIGTERM]
         if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN:  # `nohup` asks to ignore it.
             signals.append(signal.SIGHUP)
@@ -112,6 +120,7 @@ class _StopSignals:
             # The terminal is gone, and a failed write to it would abort the shutdown.
             with Path(os.devnull).open("w") as devnull:
                 os.dup2(devnull.fileno(), sys.stderr.fileno())
+
         if not self._stop_requested.is_set():
             self._stop_requested.set()
             if not self._serving:
@@ -121,19 +130,22 @@ class _StopSignals:
 
 
 async def _serve(spec: ClusterSpec, logs: ClusterLogs, api_key: str | None, *, public: bool) -> None:
+    """Start the cluster and the dashboard, print the summary, and stop both after a signal."""
     # Importing the HTTP server would slow every other command down.
     from segue_cli.dashboard.server import serve_dashboard
 
     stop = _StopSignals()
-    # The dashboard stops last, or its shutdown would absorb the second Ctrl-C that is meant for the cluster's.
-    async with AsyncExitStack() as outer_stack, AsyncExitStack() as stack:
+    # The dashboard starts after the cluster, but must also stop after it. A second Ctrl-C is meant to cut the
+    # cluster's shutdown short, and would otherwise hit the dashboard's. Hence the two stacks.
+    async with AsyncExitStack() as dashboard_stack, AsyncExitStack() as cluster_stack:
         with _startup_progress() as progress:
-            cluster = await stack.enter_async_context(run_cluster(spec, logs, progress))
+            cluster = await cluster_stack.enter_async_context(run_cluster(spec, logs, progress))
             logs.starting = False
             router = Target(cluster.router_target)
             catalog = Target(cluster.catalog_target)
             dashboard = serve_dashboard(router, catalog, cluster.base_url, api_key=api_key or NO_API_KEY)
-            dashboard_link = await outer_stack.enter_async_context(dashboard)
+            dashboard_link = await dashboard_stack.enter_async_context(dashboard)
+
         addresses = LocalCluster(
             state=spec.state,
             api_url=cluster.base_url,
@@ -147,6 +159,7 @@ async def _serve(spec: ClusterSpec, logs: ClusterLogs, api_key: str | None, *, p
         with announce(addresses):
             print(summary, *filter(None, notes), sep="\n", flush=True)
             await stop.wait()
+
         if spec.engine == "remote":
             _report("stopping; the vLLM servers keep running (Ctrl-C again to stop at once)")
         else:
@@ -172,24 +185,20 @@ def _startup_progress() -> Iterator[Callable[[str, float], None]]:
 
 
 def _summary(cluster: Cluster, dashboard_link: str, log_folder: Path, api_key: str | None) -> str:
-    workers = {name: f"{worker.target} (gRPC)" for name, worker in cluster.workers.items()}
-    if cluster.spec.engine in ("native", "vllm"):
-        for name in workers:
-            workers[name] += f", on {_describe_device(cluster.placements[name])}"
-            workers[name] += f", with a context of {cluster.context_lengths[name]:,} tokens"
-    for name, server in zip(cluster.workers, cluster.spec.servers, strict=False):
-        workers[name] += f", in front of {server.url}"
-    rows = {
-        "API": cluster.base_url,
-        **({"key": api_key} if api_key else {}),
+    """Return the text that begins with "Segue is ready": a table of addresses, and commands to try."""
+    rows = {"API": cluster.base_url}
+    if api_key:
+        rows["key"] = api_key
+    rows |= {
         "dashboard": dashboard_link,
         "model": ", ".join(cluster.model_folders),
         "router": f"{cluster.router_target} (gRPC)",
         "catalog": f"{cluster.catalog_target} (gRPC)",
-        **workers,
+        **_describe_workers(cluster),
         "logs": _short_path(log_folder),
     }
     table = "\n".join(f"  {label:<11}{value}" for label, value in rows.items())
+
     segue = _segue_command()
     condition = f", after `export SEGUE_API_KEY={api_key or '<your key>'}`" if _requires_key(cluster.spec) else ""
     if cluster.spec.engine == "remote":
@@ -203,6 +212,19 @@ def _summary(cluster: Cluster, dashboard_link: str, log_folder: Path, api_key: s
         f"{segue} {inspection}\n"
         f"{curl_example(cluster, next(iter(cluster.model_folders)))}\n"
     )
+
+
+def _describe_workers(cluster: Cluster) -> dict[str, str]:
+    """Return each worker's row of the summary, by its name."""
+    rows = {name: f"{worker.target} (gRPC)" for name, worker in cluster.workers.items()}
+    if cluster.spec.engine in ("native", "vllm"):
+        for name in rows:
+            rows[name] += f", on {_describe_device(cluster.placements[name])}"
+            rows[name] += f", with a context of {cluster.context_lengths[name]:,} tokens"
+    # Only the remote engine has servers, one for each worker and in the same order.
+    for name, server in zip(cluster.workers, cluster.spec.servers, strict=False):
+        rows[name] += f", in front of {server.url}"
+    return rows
 
 
 def _describe_device(placement: Placement) -> str:
@@ -228,18 +250,19 @@ def _context_note(cluster: Cluster) -> str:
 
 
 def _engine_note(spec: ClusterSpec) -> str:
-    """Name a faster engine, or say how to see a failover between remote servers. The others have `segue demo`."""
+    """Suggest vLLM for a GPU, or explain how to see a failover with the remote engine, which `segue demo` lacks."""
     if spec.engine == "native" and spec.gpus:
         return "The native engine is a simple reference. vLLM is faster on a GPU: `make up ENGINE=vllm`.\n"
     if not spec.servers:
         return ""
-    if len({server.name for server in spec.servers}) == len(spec.servers):
+    each_model_has_one_server = len({server.name for server in spec.servers}) == len(spec.servers)
+    if each_model_has_one_server:
         return "An answer survives the loss of its server only if a second --engine-url serves the same model.\n"
     return "To see a failover, ask for a long answer, and kill the vLLM server of the worker that is answering.\n"
 
 
 def _network_note(cluster: Cluster) -> str:
-    """Say how other machines reach the API, and how to add TLS and keys."""
+    """Explain how other machines reach the API, and how to add TLS and keys."""
     host = cluster.spec.host
     target = urlsplit(cluster.base_url).netloc
     port = urlsplit(cluster.base_url).port
@@ -256,6 +279,7 @@ def _network_note(cluster: Cluster) -> str:
             "cross the network unencrypted. For TLS, start with --host 127.0.0.1 instead, behind a proxy such as this:"
         )
         proxied = f"127.0.0.1:{port}"
+
     keys_file = _short_path(Path(cluster.spec.ingress_settings["keys_file"]))
     return (
         f"{access}\n\ncaddy reverse-proxy --from YOUR.DOMAIN --to {proxied}\n\n"
@@ -273,7 +297,10 @@ def _requires_key(spec: ClusterSpec) -> bool:
 
 
 def _short_path(path: Path) -> str:
-    return shlex.quote(str(path.relative_to(Path.cwd()) if path.is_relative_to(Path.cwd()) else path))
+    """Return a path for pasting into a shell. It is relative if it lies within the current folder."""
+    if path.is_relative_to(Path.cwd()):
+        path = path.relative_to(Path.cwd())
+    return shlex.quote(str(path))
 
 
 def _report(message: str) -> None:

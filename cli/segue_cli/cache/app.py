@@ -1,4 +1,8 @@
-"""The `segue cache` commands. docs/cache.md is their user guide."""
+"""The `segue cache` commands, which inspect and maintain the KV cache in the bucket. docs/cache.md is their user guide.
+
+The catalog does nearly all the work. Each command passes a function to `connection.run`, which calls it with `stub`, a
+gRPC client of the catalog. `options.connected` adds the options that choose a cluster, and supplies `cluster`.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +29,7 @@ app = typer.Typer(
     no_args_is_help=True, pretty_exceptions_enable=False, help="Inspect and maintain the stored KV cache."
 )
 
-_EXIT_PENDING = 3
+_EXIT_PENDING = 3  # The exit code of a purge that has not finished everywhere.
 
 Fingerprint = Annotated[str, typer.Option(metavar="HEX", help="Select the model with this fingerprint.")]
 Owner = Annotated[str, typer.Option(metavar="HEX", help="Select the tenant with this owner id.")]
@@ -49,7 +53,8 @@ def list_cache(
         print_chunks = _print_chunks_as_json if as_json else tables.print_chunks
         run(cluster.catalog(), lambda stub: print_chunks(iter_chunks(stub, **filters)))
         return
-    by_owner: dict[tuple[str, str], OwnerSummary] = {}
+
+    by_owner: dict[tuple[str, str], OwnerSummary] = {}  # By fingerprint and owner id.
 
     async def command(stub: Any) -> None:
         with bar(as_json) as progress:
@@ -119,6 +124,7 @@ def verify(
         raise typer.BadParameter("--dry-run requires --repair")
     if not facts_only:
         require_extra("catalog", needed_by="reading the bucket, which --facts-only avoids,")
+
     bucket = None if facts_only else load_s3_config(cluster, config, s3_endpoint)
     result = run(
         cluster.catalog(),
@@ -127,13 +133,15 @@ def verify(
         ),
     )
     document = asdict(result)
+
     repaired = None
     if repair:
         request = maintenance_pb2.RepairRequest(
             fingerprint=fingerprint, owner=owner, dry_run=dry_run, corrupt_keys=result.corrupt_keys()
         )
         repaired = run(
-            cluster.catalog(), lambda stub: follow_job(stub.Repair(request), maintenance_pb2.RepairResponse(), as_json)
+            cluster.catalog(),
+            lambda stub: follow_job(stub.Repair(request), maintenance_pb2.RepairResponse(), silent=as_json),
         )
         missing = [fields_to_json(item) for item in repaired.missing]
         document["repair"] = removals_to_json(repaired, dry_run) | {"missing": missing}
@@ -157,7 +165,7 @@ def gc(cluster: Connection, dry_run: DryRun = False, as_json: Json = False) -> N
     request = maintenance_pb2.CollectGarbageRequest(dry_run=dry_run)
     result = run(
         cluster.catalog(),
-        lambda stub: follow_job(stub.CollectGarbage(request), maintenance_pb2.CollectGarbageResponse(), as_json),
+        lambda stub: follow_job(stub.CollectGarbage(request), maintenance_pb2.CollectGarbageResponse(), silent=as_json),
     )
     if as_json:
         print_json(removals_to_json(result, dry_run))
@@ -207,15 +215,18 @@ def purge(
     """
     if not (dry_run or yes):
         typer.confirm(f"Permanently delete all chunks, responses and images of owner {owner}?", abort=True, err=True)
+
     request = maintenance_pb2.PurgeRequest(owner=owner, dry_run=dry_run, wait_ms=wait_s * 1_000)
+    # The servers behind the remote engine have their own prefix caches, which Segue cannot clear.
     unreachable = run(cluster.catalog(), remote_model_names)
     result = run(
-        cluster.catalog(), lambda stub: follow_job(stub.Purge(request), maintenance_pb2.PurgeResponse(), as_json)
+        cluster.catalog(), lambda stub: follow_job(stub.Purge(request), maintenance_pb2.PurgeResponse(), silent=as_json)
     )
+
     if as_json:
         pending = [pending_to_json(item) for item in result.pending]
-        kept = {"pending": pending, "data_left": result.data_left, "unreachable_models": unreachable}
-        print_json(removals_to_json(result, dry_run) | kept)
+        not_purged = {"pending": pending, "data_left": result.data_left, "unreachable_models": unreachable}
+        print_json(removals_to_json(result, dry_run) | not_purged)
     else:
         tables.print_purge(result, dry_run)
         if unreachable:
@@ -245,7 +256,8 @@ def rebuild(
     """
     request = maintenance_pb2.RebuildRequest(adopt=adopt, dry_run=dry_run)
     result = run(
-        cluster.catalog(), lambda stub: follow_job(stub.Rebuild(request), maintenance_pb2.RebuildResponse(), as_json)
+        cluster.catalog(),
+        lambda stub: follow_job(stub.Rebuild(request), maintenance_pb2.RebuildResponse(), silent=as_json),
     )
     if as_json:
         unusable = [fields_to_json(item) for item in result.unusable]
@@ -255,6 +267,7 @@ def rebuild(
             tables.print_problem(f"{item.reason}  {item.key}", item.detail)
         published = f"{result.published} chunks {'would be published' if dry_run else 'published'}"
         typer.echo(f"{result.objects} objects, {published}, {result.already_present} already present")
+
     problems = []
     unreadable = sum(item.reason == "unreadable" for item in result.unusable)
     if unreadable:

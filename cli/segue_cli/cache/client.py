@@ -25,7 +25,7 @@ JobMessage = TypeVar(
 async def iter_pages(
     stub: Any, *, fingerprint: str = "", owner: str = "", hash_prefix: str = ""
 ) -> AsyncIterator[Sequence[chunks_pb2.ListedChunk]]:
-    """Yield the chunks that match the filters, ordered by owner id and hash."""
+    """Yield pages of the chunks that match the filters, ordered by owner id and hash."""
     request = chunks_pb2.ListChunksRequest(fingerprint=fingerprint, owner=owner, hash_prefix=hash_prefix)
     while True:
         page = await stub.ListChunks(request)
@@ -63,7 +63,7 @@ async def read_chunk(stub: Any, owner: str, chunk_hash: str) -> chunks_pb2.Liste
 async def read_chain(stub: Any, listed: chunks_pb2.ListedChunk) -> list[chunks_pb2.Chunk]:
     """Return a chunk's ancestors, followed by the chunk itself. Warn and stop at a missing parent."""
     chain = [listed.chunk]
-    while chain[0].start:
+    while chain[0].start > 0:  # The first chunk of a sequence starts at token 0, and has no parent.
         parent = await read_chunk(stub, listed.chunk.owner, chain[0].parent)
         if parent is None:
             console.print(f"parent {chain[0].parent} is missing: run `segue cache verify`")
@@ -75,14 +75,23 @@ async def read_chain(stub: Any, listed: chunks_pb2.ListedChunk) -> list[chunks_p
 async def remote_model_names(stub: Any) -> list[str]:
     """Return the served names that have a variant on the remote engine, whether or not a worker runs it now."""
     listing = await stub.ListModels(registration_pb2.ListModelsRequest())
-    remote = {model.fingerprint for model in listing.models if model.variant.partition(".")[0] == REMOTE_DEVICE}
-    return [served.name for served in listing.names if remote.intersection(served.fingerprints)]
+    remote_fingerprints = set()
+    for model in listing.models:
+        device = model.variant.partition(".")[0]  # A variant's label begins with its device.
+        if device == REMOTE_DEVICE:
+            remote_fingerprints.add(model.fingerprint)
+    return [served.name for served in listing.names if remote_fingerprints.intersection(served.fingerprints)]
 
 
-async def follow_job(stream: AsyncIterator[JobMessage], result: JobMessage, silent: bool) -> JobMessage:
+async def follow_job(stream: AsyncIterator[JobMessage], result: JobMessage, *, silent: bool) -> JobMessage:
     """Show the progress of a maintenance job, and merge its messages into `result`.
 
     Protobuf merging appends lists and overwrites numbers, so the result has all reported items and the final totals.
+
+    Args:
+        stream: The call of a streaming RPC: `CollectGarbage`, `Purge`, `Repair` or `Rebuild`.
+        result: An empty response of that RPC. It is filled in and returned.
+        silent: Hide the progress bar.
     """
     with bar(silent) as progress:
         task = progress.add_task("starting", total=None, note="")

@@ -16,6 +16,7 @@ def stored_bytes(chunk: chunks_pb2.Chunk) -> int:
 
 
 def reason_label(item: maintenance_pb2.Collected) -> str:
+    """Return why the catalog removed an item, such as "unfinished_upload"."""
     return str(maintenance_pb2.CollectReason.Name(item.reason)).removeprefix("COLLECT_REASON_").lower()
 
 
@@ -26,7 +27,9 @@ class OwnerSummary:
     Attributes:
         chunks: Number of full chunks.
         tails: Number of partial chunks.
-        used_ms: The latest use of any of them, in Unix milliseconds.
+        tokens: Tokens in the full and partial chunks together.
+        bytes: Size of their objects.
+        used_ms: The latest use of any of these chunks, in Unix milliseconds.
     """
 
     fingerprint: str
@@ -39,8 +42,10 @@ class OwnerSummary:
 
     def add(self, listed: chunks_pb2.ListedChunk) -> None:
         chunk = listed.chunk
-        self.chunks += not chunk.tail
-        self.tails += chunk.tail
+        if chunk.tail:
+            self.tails += 1
+        else:
+            self.chunks += 1
         self.tokens += chunk.end - chunk.start
         self.bytes += stored_bytes(chunk)
         self.used_ms = max(self.used_ms, listed.used_ms)
@@ -52,6 +57,7 @@ def fields_to_json(message: Message) -> dict[str, Any]:
 
 
 def chunk_to_json(listed: chunks_pb2.ListedChunk) -> dict[str, Any]:
+    """Convert a chunk. `start` and `end` are token positions, and the times are in Unix milliseconds."""
     chunk = listed.chunk
     return {
         "fingerprint": listed.fingerprint,
@@ -69,6 +75,7 @@ def chunk_to_json(listed: chunks_pb2.ListedChunk) -> dict[str, Any]:
 
 
 def pending_to_json(item: maintenance_pb2.PendingPurge) -> dict[str, Any]:
+    """Convert a worker or volume that has not finished a purge."""
     reason = str(maintenance_pb2.PendingReason.Name(item.reason)).removeprefix("PENDING_REASON_").lower()
     return fields_to_json(item) | {"reason": reason}
 

@@ -22,7 +22,8 @@ from segue_cli.cache.inventory import OwnerSummary, reason_label, stored_bytes
 from segue_cli.cache.verify import Fault
 
 _HASH_DIGITS = 16
-_CHUNK_ROW = "{:16}  {:8}  {:20}  {:>10}  {}"
+_SHORT_HASH_DIGITS = 8
+_CHUNK_ROW = "{:16}  {:8}  {:20}  {:>10}  {}"  # Hash, model, tokens, size and last use.
 _PENDING_REASONS = {
     maintenance_pb2.PENDING_REASON_UNCONFIRMED: "The worker has not confirmed the purge.",
     maintenance_pb2.PENDING_REASON_IN_USE: "Requests or transfers of the tenant are still running.",
@@ -55,7 +56,7 @@ def print_summaries(summaries: Sequence[OwnerSummary]) -> None:
 
 
 async def print_chunks(chunks: AsyncIterator[chunks_pb2.ListedChunk]) -> None:
-    """Print one table per owner with a row per chunk. Its columns are fixed, so that no row has to be kept."""
+    """Print one table per owner with a row per chunk. Fixed column widths let it print each row as it arrives."""
     owner = None
     async for row in chunks:
         chunk = row.chunk
@@ -64,7 +65,8 @@ async def print_chunks(chunks: AsyncIterator[chunks_pb2.ListedChunk]) -> None:
             typer.echo(f"owner {owner}\n{_CHUNK_ROW.format('hash', 'model', 'tokens', 'size', 'last use (UTC)')}")
         size = format_size(stored_bytes(chunk))
         used = _format_time(row.used_ms)
-        typer.echo(_CHUNK_ROW.format(chunk.hash[:_HASH_DIGITS], row.fingerprint[:8], _token_range(chunk), size, used))
+        model = row.fingerprint[:_SHORT_HASH_DIGITS]
+        typer.echo(_CHUNK_ROW.format(chunk.hash[:_HASH_DIGITS], model, _token_range(chunk), size, used))
     if owner is None:
         typer.echo("no chunks found")
 
@@ -83,7 +85,7 @@ def print_chunk_details(listed: chunks_pb2.ListedChunk, chain: Sequence[chunks_p
     table.add_row("last use", f"{_format_time(listed.used_ms)} UTC")
     for receipt in chunk.receipts:
         table.add_row("object", f"{receipt.group}, {format_size(receipt.size)}\ns3://{receipt.bucket}/{receipt.key}")
-    table.add_row("chain", " → ".join(link.hash[:8] for link in chain))
+    table.add_row("chain", " → ".join(link.hash[:_SHORT_HASH_DIGITS] for link in chain))
     _print(table)
 
 
@@ -134,6 +136,7 @@ def print_problem(heading: str, detail: str) -> None:
 
 
 def _kind(item: maintenance_pb2.Collected) -> str:
+    """Return the kind of a removed item. A chunk is a record in the catalog, so only a chunk has no object key."""
     if item.reason == maintenance_pb2.COLLECT_REASON_UNFINISHED_UPLOAD:
         return "upload"
     if item.key.startswith("responses/"):

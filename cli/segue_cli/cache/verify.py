@@ -1,7 +1,10 @@
-"""Check the catalog's chunk records against each other and against the objects in the bucket.
+"""Check the catalog's chunk records against each other and against the objects in the bucket, for `segue cache verify`.
 
-Nothing is changed here. With `--repair`, the catalog deletes the corrupt objects that were found here, and removes
-the chunks whose objects or parents it then finds missing.
+A chunk's record names its parent, and has one receipt for each of its objects, with the object's key and size. The key
+contains the hash of the object's bytes, so downloading an object is enough to verify it.
+
+This module changes nothing. With `--repair`, the command then sends the keys of the corrupt objects to the catalog,
+which deletes them and removes every chunk that lacks an object or its parent.
 """
 
 from __future__ import annotations
@@ -10,7 +13,7 @@ import os
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from segue.continuation.errors import ObjectError
 from segue.continuation.keys import parse_key
@@ -25,6 +28,9 @@ from segue_cli.cache.client import iter_chunks, iter_pages, read_chunk
 from segue_cli.connection import Connection, fail
 from segue_cli.output import bar
 
+if TYPE_CHECKING:
+    from segue.s3.async_client import AsyncS3Client
+
 _CONCURRENT_CHUNKS = 4
 _READ_TIMEOUT_S = 60.0
 _CORRUPT_REASONS = ("truncated", "malformed", "content_mismatch", "swapped")
@@ -37,6 +43,7 @@ class Fault:
 
     Attributes:
         reason: A stable label. docs/cache.md explains each value.
+        detail: A sentence for the user.
         group: The layer group, if the problem concerns one object.
         key: That object's key.
     """
@@ -58,8 +65,15 @@ class Verification:
     faults: list[Fault]
 
     def corrupt_keys(self) -> list[str]:
-        """Return the keys of the objects whose bytes are not those that the key names."""
+        """Return the keys of the objects whose bytes do not match their key."""
         return [fault.key for fault in self.faults if fault.reason in _CORRUPT_REASONS][:_MAX_CORRUPT_KEYS]
+
+
+class _Problem(NamedTuple):
+    """The `reason` and `detail` of a `Fault`."""
+
+    reason: str
+    detail: str
 
 
 def load_s3_config(cluster: Connection, config_file: Path | None, s3_endpoint: str) -> S3Config:
@@ -78,54 +92,99 @@ def load_s3_config(cluster: Connection, config_file: Path | None, s3_endpoint: s
 async def verify_chunks(
     stub: Any, bucket: S3Config | None, *, fingerprint: str, owner: str, hash_prefix: str, silent: bool
 ) -> Verification:
-    """Check the parent of each matching chunk and, if `bucket` is given, download and check its objects."""
-    result = Verification(chunks=0, bytes=0, faults=[])
-    # Only a number is kept of each possible parent. A parent that is not among them is asked for.
-    parents = {
-        hash((listed.fingerprint, listed.chunk.hash, listed.chunk.end))
-        async for listed in iter_chunks(stub, fingerprint=fingerprint, owner=owner, hash_prefix=hash_prefix)
-        if not listed.chunk.tail
-    }
-    store = None
-    if bucket is not None:
-        from segue.s3.async_client import AsyncS3Client  # It needs the extra `catalog`.
+    """Check the parent of each matching chunk and, if `bucket` is given, download and check its objects.
 
-        store = AsyncS3Client(bucket, threads=_CONCURRENT_CHUNKS, timeout_s=_READ_TIMEOUT_S)
+    Args:
+        stub: The gRPC client of the catalog.
+        bucket: Where the objects are, or None to check only the records.
+        fingerprint: Unless it is empty, check only the chunks of this variant.
+        owner: Unless it is empty, check only the chunks of this tenant.
+        hash_prefix: Check only the chunks whose hash starts with these hex digits.
+        silent: Hide the progress bar.
 
-    async def check(listed: chunks_pb2.ListedChunk) -> list[Fault]:
-        chunk = listed.chunk
-        faults = []
-        if chunk.start and hash((listed.fingerprint, chunk.parent, chunk.start)) not in parents:
-            parent = await read_chunk(stub, chunk.owner, chunk.parent)
-            faults += [Fault(listed.fingerprint, chunk.hash, *problem) for problem in _parent_problems(chunk, parent)]
-        if store is not None:
-            for receipt in chunk.receipts:
-                body = await store.read(receipt.key)
-                result.bytes += len(body or b"")
-                for reason, detail in _object_problems(body, listed, receipt):
-                    faults.append(Fault(listed.fingerprint, chunk.hash, reason, detail, receipt.group, receipt.key))
-        return faults
+    Raises:
+        typer.Exit: If the bucket cannot be read.
+    """
+    filters = {"fingerprint": fingerprint, "owner": owner, "hash_prefix": hash_prefix}
 
-    suspects: list[tuple[str, str]] = []
+    # List the possible parents first, which saves a call to the catalog for nearly every chunk.
+    known_parents = set()
+    async for listed in iter_chunks(stub, **filters):
+        if not listed.chunk.tail:
+            known_parents.add(_parent_id(listed.fingerprint, listed.chunk.hash, listed.chunk.end))
+
+    store = None if bucket is None else _open_store(bucket)
+    checker = _ChunkChecker(stub, store, known_parents)
+    checked = 0
+    faulty: list[tuple[str, str]] = []  # The owner id and hash of each chunk that failed the first pass.
+    faults: list[Fault] = []
     try:
         with bar(silent) as progress:
             task = progress.add_task("checking", total=None, note="")
-            async for page in iter_pages(stub, fingerprint=fingerprint, owner=owner, hash_prefix=hash_prefix):
-                found = await gather((check(listed) for listed in page), limit=_CONCURRENT_CHUNKS)
-                suspects += [(row.chunk.owner, row.chunk.hash) for row, bad in zip(page, found, strict=True) if bad]
-                result.chunks += len(page)
-                progress.update(task, completed=result.chunks, note=f"{len(suspects)} faulty chunks")
+            async for page in iter_pages(stub, **filters):
+                faults_by_chunk = await gather(map(checker.check, page), limit=_CONCURRENT_CHUNKS)
+                for listed, chunk_faults in zip(page, faults_by_chunk, strict=True):
+                    if chunk_faults:
+                        faulty.append((listed.chunk.owner, listed.chunk.hash))
+                checked += len(page)
+                progress.update(task, completed=checked, note=f"{len(faulty)} faulty chunks")
+
         # The first pass can take hours, in which chunks are evicted and workers replace corrupt objects.
-        for suspect in suspects:
-            current = await read_chunk(stub, *suspect)
+        # So a fault counts only if the chunk is still published and fails a second check.
+        for chunk_owner, chunk_hash in faulty:
+            current = await read_chunk(stub, chunk_owner, chunk_hash)
             if current:
-                result.faults += await check(current)
+                faults += await checker.check(current)
     except StoreError as error:
         fail(str(error))
     finally:
         if store is not None:
             await store.close()
-    return result
+    return Verification(chunks=checked, bytes=checker.bytes_read, faults=faults)
+
+
+def _open_store(bucket: S3Config) -> AsyncS3Client:
+    from segue.s3.async_client import AsyncS3Client  # This import needs Segue's extra `catalog`.
+
+    return AsyncS3Client(bucket, threads=_CONCURRENT_CHUNKS, timeout_s=_READ_TIMEOUT_S)
+
+
+def _parent_id(fingerprint: str, chunk_hash: str, end: int) -> int:
+    """Identify a full chunk that ends at token `end`. One integer per chunk keeps a large cache's listing small."""
+    return hash((fingerprint, chunk_hash, end))
+
+
+class _ChunkChecker:
+    """Checks one chunk's parent and, if there is a `store`, its objects.
+
+    Attributes:
+        bytes_read: The size of all objects downloaded so far.
+    """
+
+    def __init__(self, stub: Any, store: AsyncS3Client | None, known_parents: set[int]) -> None:
+        self.bytes_read = 0
+        self._stub = stub
+        self._store = store
+        self._known_parents = known_parents  # Values of `_parent_id`.
+
+    async def check(self, listed: chunks_pb2.ListedChunk) -> list[Fault]:
+        chunk = listed.chunk
+        faults = []
+
+        has_parent = chunk.start > 0
+        if has_parent and _parent_id(listed.fingerprint, chunk.parent, chunk.start) not in self._known_parents:
+            # The parent may be newer than the listing, or the filters may have left it out.
+            parent = await read_chunk(self._stub, chunk.owner, chunk.parent)
+            for reason, detail in _parent_problems(chunk, parent):
+                faults.append(Fault(listed.fingerprint, chunk.hash, reason, detail))
+
+        if self._store is not None:
+            for receipt in chunk.receipts:
+                body = await self._store.read(receipt.key)
+                self.bytes_read += len(body or b"")
+                for reason, detail in _object_problems(body, listed, receipt):
+                    faults.append(Fault(listed.fingerprint, chunk.hash, reason, detail, receipt.group, receipt.key))
+        return faults
 
 
 def has_remaining_faults(
@@ -140,29 +199,31 @@ def has_remaining_faults(
     return bool(faulty)
 
 
-def _parent_problems(chunk: chunks_pb2.Chunk, parent: chunks_pb2.ListedChunk | None) -> Iterator[tuple[str, str]]:
+def _parent_problems(chunk: chunks_pb2.Chunk, parent: chunks_pb2.ListedChunk | None) -> Iterator[_Problem]:
     if parent is None:
-        yield "parent_missing", f"parent {chunk.parent} is not published"
+        yield _Problem("parent_missing", f"parent {chunk.parent} is not published")
     elif parent.chunk.tail or parent.chunk.end != chunk.start:
-        yield "parent_misplaced", f"parent {chunk.parent} is not a full chunk that ends at {chunk.start}"
+        yield _Problem("parent_misplaced", f"parent {chunk.parent} is not a full chunk that ends at {chunk.start}")
 
 
 def _object_problems(
     body: bytes | None, listed: chunks_pb2.ListedChunk, receipt: chunks_pb2.Receipt
-) -> Iterator[tuple[str, str]]:
-    """Yield a reason and a detail for each way in which an object is corrupt or disagrees with its record."""
+) -> Iterator[_Problem]:
+    """Yield each way in which an object is corrupt or disagrees with its record."""
     chunk = listed.chunk
     if body is None:
-        yield "missing", "the object is not in the bucket"
+        yield _Problem("missing", "the object is not in the bucket")
         return
     if len(body) != receipt.size:
-        yield "size", f"the object has {len(body)} bytes, but the record states {receipt.size}"
+        yield _Problem("size", f"the object has {len(body)} bytes, but the record states {receipt.size}")
+
     try:
         with open_by_key(body, parse_key(receipt.key)) as view:
             metadata = view.metadata
     except ObjectError as error:
-        yield error.reason, str(error)
+        yield _Problem(error.reason, str(error))
         return
+
     if (metadata.parent, metadata.start, metadata.end) != (chunk.parent, chunk.start, chunk.end):
         position = f"tokens {metadata.start}-{metadata.end} after parent {metadata.parent}"
-        yield "fact_mismatch", f"the object holds {position}, which differs from the record"
+        yield _Problem("fact_mismatch", f"the object holds {position}, which differs from the record")

@@ -1,4 +1,4 @@
-"""The `segue dashboard` command."""
+"""The `segue dashboard` command, which checks its options and runs the web server in `server` until Ctrl-C."""
 
 from __future__ import annotations
 
@@ -47,6 +47,7 @@ def dashboard(cluster: Connection, port: Port = 0) -> None:
 def _is_http_url(url: str) -> bool:
     try:
         parts = urlsplit(url)
-        return parts.scheme in ("http", "https") and bool(parts.hostname) and parts.port != 0
+        port = parts.port  # Reading the property validates the port.
     except ValueError:
         return False
+    return parts.scheme in ("http", "https") and bool(parts.hostname) and port != 0

@@ -1,4 +1,8 @@
-"""Say in a few sentences why a request went to its worker. docs/routing.md describes the rules behind them."""
+"""Explain in a few sentences why a request went to its worker, for the dashboard's "Routing decision" panel.
+
+A decision record lists the candidates, best first (`ranked`), and the attempts. An attempt's `choice` is an index into
+`ranked`. The record does not name the rule that decided, so this module infers it. docs/routing.md has the rules.
+"""
 
 from __future__ import annotations
 
@@ -17,15 +21,18 @@ _PLACES = {
 
 
 def explain(record: decisions_pb2.DecisionRecord) -> list[str]:
-    """Explain the plan's first offer, and then every attempt that did not complete."""
+    """Explain the plan's first offer, and list all attempts if any of them did not complete."""
     chosen = record.ranked[record.attempts[0].choice]
     sentences = [_reason(record, chosen)]
+
     if chosen.cached_tokens:
         place = _PLACES.get(tier_name(chosen), "cached")
+        # The input of a resumed stream includes the `resumed_at` tokens that it has already generated.
         total = record.prompt_tokens + record.resumed_at
         sentences.append(f"The router found {chosen.cached_tokens:,} of the {total:,} input tokens {place}.")
     else:
         sentences.append("The plan was to compute the whole input.")
+
     if any(attempt.outcome != decisions_pb2.ATTEMPT_OUTCOME_COMPLETED for attempt in record.attempts):
         for attempt in record.attempts:
             outcome = ", ".join(filter(None, (outcome_name(attempt), decline_name(attempt), attempt.detail)))
@@ -34,7 +41,10 @@ def explain(record: decisions_pb2.DecisionRecord) -> list[str]:
 
 
 def _reason(record: decisions_pb2.DecisionRecord, chosen: common_pb2.Candidate) -> str:
+    """Return one sentence on why `chosen` got the first offer."""
     worker = chosen.worker
+
+    # First come the cases in which the router compared no workers.
     if any(pruned.reason == "not-preferred" for pruned in record.pruned):
         return f"{worker} had just computed this input, so it got the first offer."
     others = [candidate for candidate in record.ranked if candidate.worker != worker]
@@ -42,11 +52,17 @@ def _reason(record: decisions_pb2.DecisionRecord, chosen: common_pb2.Candidate) 
         return f"{worker} was the only candidate with the prefix on its device, so the router looked no further."
     if not others:
         return f"{worker} was the only worker that the router ranked."
+
+    # Compare with the fastest other worker. Predictions up to `tie_limit_ms` of the best one count as equal.
     rival = min(others, key=lambda candidate: candidate.ttft_ms)
     times = f"{chosen.ttft_ms:,.0f} ms against {rival.ttft_ms:,.0f} ms on {rival.worker}"
     if rival.ttft_ms > tie_limit_ms(chosen.ttft_ms):
         return f"{worker} had the lowest predicted TTFT: {times}."
-    if rival.ttft_ms + rival.penalty_ms > tie_limit_ms(chosen.ttft_ms + chosen.penalty_ms):
+
+    # The rival was about as fast or faster, so something else decided.
+    chosen_score_ms = chosen.ttft_ms + chosen.penalty_ms
+    rival_score_ms = rival.ttft_ms + rival.penalty_ms
+    if rival_score_ms > tie_limit_ms(chosen_score_ms):
         return f"{worker} was chosen because a longer prefill would delay other requests on {rival.worker} ({times})."
     if rival.worker in record.avoid and worker not in record.avoid:
         return f"{worker} was chosen because {rival.worker} had just failed this request ({times})."

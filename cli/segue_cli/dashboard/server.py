@@ -1,6 +1,6 @@
-"""Serve the dashboard's page and its API on loopback.
+"""Serve the dashboard's page and its API on loopback, for `segue dashboard` and `segue up`.
 
-The server calls the cluster with the user's certificate and API key, so it must not do that for anyone else:
+The server calls the cluster with the user's certificate and API key, so it must answer only that user's own page:
 
 - Other users of the machine lack the random token, which is in the link and which every API call must present.
 - A web page that points its own DNS name at 127.0.0.1 sends that name as `Host`, and is refused.
@@ -42,6 +42,8 @@ _RESPONSE_HEADERS = {
     "cache-control": "no-store",
 }
 _MAX_REQUESTS = 64
+_IDLE_TIMEOUT_S = 75
+_STOP_TIMEOUT_S = 3 * RPC_TIMEOUT_S
 _API_TIMEOUT = httpx2.Timeout(600.0, connect=RPC_TIMEOUT_S)  # A long prefill on a CPU takes minutes.
 
 
@@ -64,28 +66,29 @@ async def serve_dashboard(
     token = secrets.token_hex(16)
     # Reusing an idle connection would race with the ingress's keep-alive timeout.
     limits = httpx2.Limits(max_keepalive_connections=0)
-    # A client that is given its transport ignores the proxy variables, but still obeys SSL_CERT_FILE.
+    # Passing a transport makes the client ignore the proxy variables. Unlike `trust_env=False`, it keeps SSL_CERT_FILE.
     transport = httpx2.AsyncHTTPTransport(limits=limits)
     async with (
         open_reader(router, catalog) as reader,
         aclosing(httpx2.AsyncClient(timeout=_API_TIMEOUT, transport=transport)) as http,
     ):
         app = _guard(_Api(reader, http, api_url, api_key).application(), token)
-        server = HttpServer(app, f"127.0.0.1:{port}", _MAX_REQUESTS, idle_timeout_s=75)
+        server = HttpServer(app, f"127.0.0.1:{port}", _MAX_REQUESTS, idle_timeout_s=_IDLE_TIMEOUT_S)
         serving = spawn(server.run(), "dashboard")
         try:
             await server.wait_started()
+            # Browsers do not send a URL's fragment. The page reads the token from it, and sends it as a header.
             yield f"http://{server.target}/#{token}"
         finally:
             server.stop()
             await http.aclose()  # This ends running chats, which the server would wait for.
-            await server.wait_stopped(3 * RPC_TIMEOUT_S)
+            await server.wait_stopped(_STOP_TIMEOUT_S)
             serving.cancel()
             await asyncio.wait([serving])
 
 
 class _Api:
-    """The page's API. Errors have the form of the ingress's errors."""
+    """The page's API. Errors have the same JSON form as the ingress's, so the page handles both alike."""
 
     def __init__(self, reader: ClusterReader, http: httpx2.AsyncClient, api_url: str | None, api_key: str) -> None:
         self._reader = reader
@@ -121,6 +124,7 @@ class _Api:
         """Pass a call on to the ingress, and stream its answer back. If the browser leaves, the call is cancelled."""
         if self._api_url is None:
             return _error(503, "no API address was given: pass --url http://HOST:PORT/v1 to chat")
+
         key = request.headers.get("x-api-key") or self._api_key
         call = self._http.build_request(
             request.method,
@@ -155,19 +159,22 @@ def _guard(app: ASGIApp, token: str) -> ASGIApp:
             await send(message)
 
         refusal = _refusal(scope["path"], Headers(scope=scope), token)
-        await (_error(403, refusal) if refusal else app)(scope, receive, send_with_headers)
+        handler = _error(403, refusal) if refusal else app
+        await handler(scope, receive, send_with_headers)
 
     return guarded
 
 
 def _refusal(path: str, headers: Headers, token: str) -> str | None:
+    """Return why a request is refused, or None if it is allowed. The static files need no token."""
     host = headers.get("host", "")
     origin = headers.get("origin")
     if not _LOOPBACK_HOST.fullmatch(host):
         return f"host {host!r} is not allowed: open the dashboard at 127.0.0.1 or localhost"
     if origin not in (None, f"http://{host}"):
         return f"origin {origin!r} is not allowed: only the dashboard's own page may call it"
-    if path.startswith("/api/") and not secrets.compare_digest(headers.get("x-token", "").encode(), token.encode()):
+    has_token = secrets.compare_digest(headers.get("x-token", "").encode(), token.encode())
+    if path.startswith("/api/") and not has_token:
         return "this link is incomplete or out of date: open the one that `segue up` or `segue dashboard` printed"
     return None
 

@@ -1,4 +1,8 @@
-"""The commands `segue decisions list` and `show`, which read decision records from the catalog."""
+"""The commands `segue decisions list` and `show`, which read decision records from the catalog.
+
+A router writes one record for each plan, so a request that was resumed or planned again has several records.
+`options.connected` adds the options that choose a cluster, and supplies the parameter `cluster`.
+"""
 
 from __future__ import annotations
 
@@ -63,14 +67,14 @@ def list_decisions(
     """List routing decisions, newest first."""
     now_ms = round(time.time() * 1_000)
     try:
-        outcome, decline = parse_reason(reason)
+        reason_filter = parse_reason(reason)
         query = decisions_pb2.ListDecisionsRequest(
             request_id=request,
             from_ms=parse_time(since, now_ms),
             until_ms=parse_time(until, now_ms),
             worker=worker,
-            outcome=outcome,  # type: ignore[arg-type]
-            decline=decline,  # type: ignore[arg-type]
+            outcome=reason_filter.outcome,  # type: ignore[arg-type]
+            decline=reason_filter.decline,  # type: ignore[arg-type]
             model=model,
             page_size=min(limit, _PAGE_SIZE),
         )
@@ -113,12 +117,15 @@ def show(
 
 
 def _request_records(target: Target, request: str, plan: int) -> list[decisions_pb2.DecisionRecord]:
-    """Fetch a request's records, oldest first, or exit with an error if there are none."""
+    """Fetch the record of one plan, or all records if `plan` is 0. Exit with an error if there are none."""
 
     async def command(stub: Any) -> list[decisions_pb2.DecisionRecord]:
-        return list((await stub.GetDecision(decisions_pb2.GetDecisionRequest(request_id=request))).records)
+        response = await stub.GetDecision(decisions_pb2.GetDecisionRequest(request_id=request))
+        return list(response.records)
 
-    records = [record for record in run(target, command) if not plan or record.plan_id == plan]
+    records = run(target, command)
+    if plan:
+        records = [record for record in records if record.plan_id == plan]
     if not records:
         fail(f"request {request} has no plan {plan}: `segue decisions show {request}` lists them all")
     return records

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import datetime as dt
 import re
-from typing import Any
+from typing import Any, NamedTuple
 
 from segue.contracts.v1 import common_pb2, decisions_pb2
 
@@ -12,19 +12,28 @@ _UNIT_SECONDS = {"s": 1, "m": 60, "h": 3_600, "d": 86_400}
 _DURATION = re.compile(r"(\d+(?:\.\d+)?)([smhd])")
 
 
-def _enum_numbers(enum: Any, prefix: str) -> dict[str, int]:
-    return {name.removeprefix(prefix).lower().replace("_", "-"): number for name, number in enum.items()}
+def _enum_names(enum: Any, prefix: str) -> dict[int, str]:
+    """Return a protobuf enum's names by number. ATTEMPT_OUTCOME_TIMED_OUT, for example, becomes `timed-out`."""
+    return {number: name.removeprefix(prefix).lower().replace("_", "-") for name, number in enum.items()}
 
 
-OUTCOMES = {
-    name: number for name, number in _enum_numbers(decisions_pb2.AttemptOutcome, "ATTEMPT_OUTCOME_").items() if number
-}
-DECLINES = {
-    name: number for name, number in _enum_numbers(common_pb2.DeclineReason, "DECLINE_REASON_").items() if number
-}
-_OUTCOME_NAMES = {number: name for name, number in OUTCOMES.items()}
-_DECLINE_NAMES = {number: name for name, number in DECLINES.items()}
-_TIER_NAMES = {number: name for name, number in _enum_numbers(common_pb2.Tier, "TIER_").items()}
+def _specified_names(enum: Any, prefix: str) -> dict[int, str]:
+    """Like `_enum_names`, but without the number 0, which means "unspecified"."""
+    return {number: name for number, name in _enum_names(enum, prefix).items() if number != 0}
+
+
+_OUTCOME_NAMES = _specified_names(decisions_pb2.AttemptOutcome, "ATTEMPT_OUTCOME_")
+_DECLINE_NAMES = _specified_names(common_pb2.DeclineReason, "DECLINE_REASON_")
+_TIER_NAMES = _enum_names(common_pb2.Tier, "TIER_")
+_OUTCOME_NUMBERS = {name: number for number, name in _OUTCOME_NAMES.items()}
+_DECLINE_NUMBERS = {name: number for number, name in _DECLINE_NAMES.items()}
+
+
+class ReasonFilter(NamedTuple):
+    """The numbers of the `AttemptOutcome` and the `DeclineReason` to search for. 0 matches any."""
+
+    outcome: int = 0
+    decline: int = 0
 
 
 def outcome_name(attempt: decisions_pb2.DecisionAttempt) -> str:
@@ -42,20 +51,21 @@ def tier_name(prefix: common_pb2.Candidate | common_pb2.TierTokens) -> str:
     return _TIER_NAMES.get(prefix.tier, "unknown")
 
 
-def parse_reason(name: str) -> tuple[int, int]:
-    """Parse `--reason` into the enum numbers (outcome, decline reason), where 0 matches anything.
+def parse_reason(name: str) -> ReasonFilter:
+    """Parse `--reason`, which names an attempt's outcome or a worker's reason to decline. Empty text matches any.
 
     Raises:
         ValueError: If the name is in neither enum.
     """
     normalized = name.lower().replace("_", "-")
     if not normalized:
-        return 0, 0
-    if normalized in OUTCOMES:
-        return OUTCOMES[normalized], 0
-    if normalized in DECLINES:
-        return 0, DECLINES[normalized]
-    raise ValueError(f"{name!r} is not a known reason: use one of {', '.join([*OUTCOMES, *DECLINES])}")
+        return ReasonFilter()
+    if normalized in _OUTCOME_NUMBERS:
+        return ReasonFilter(outcome=_OUTCOME_NUMBERS[normalized])
+    if normalized in _DECLINE_NUMBERS:
+        return ReasonFilter(decline=_DECLINE_NUMBERS[normalized])
+    known = ", ".join([*_OUTCOME_NUMBERS, *_DECLINE_NUMBERS])
+    raise ValueError(f"{name!r} is not a known reason: use one of {known}")
 
 
 def parse_time(text: str, now_ms: int) -> int:
@@ -68,7 +78,9 @@ def parse_time(text: str, now_ms: int) -> int:
         return 0
     duration = _DURATION.fullmatch(text)
     if duration:
-        return max(1, now_ms - round(float(duration[1]) * _UNIT_SECONDS[duration[2]] * 1_000))
+        number, unit = duration.groups()
+        age_ms = round(float(number) * _UNIT_SECONDS[unit] * 1_000)
+        return max(1, now_ms - age_ms)  # 0 would mean that no time was given.
     try:
         return round(dt.datetime.fromisoformat(text).timestamp() * 1_000)
     except ValueError:

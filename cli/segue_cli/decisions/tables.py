@@ -1,4 +1,8 @@
-"""Text output of `segue decisions`. Tables fit 80 columns; long names wrap and are never cut. `--json` has more."""
+"""Text output of `segue decisions`. Tables fit 80 columns; long names wrap and are never cut. `--json` has more fields.
+
+A decision record lists the candidates, best first (`ranked`), and the attempts. An attempt's `choice` is an index into
+`ranked`. A resumed stream's input is its prompt plus the `resumed_at` tokens that it had already generated.
+"""
 
 from __future__ import annotations
 
@@ -10,6 +14,8 @@ from rich.table import Table
 from segue.contracts.v1 import decisions_pb2
 from segue_cli.decisions.records import decline_name, format_time, outcome_name, tier_name
 from segue_cli.output import tier_label
+
+_MAX_UNWRAPPED_ID_CHARS = 41  # A longer id would squeeze the other columns.
 
 
 def print_list(records: Iterable[decisions_pb2.DecisionRecord]) -> None:
@@ -25,7 +31,9 @@ def print_list(records: Iterable[decisions_pb2.DecisionRecord]) -> None:
             f"{_measured_ttft(attempt)}\n{attempt.predicted_ttft_ms:.1f}",
         )
     # An id on one line can be copied into `segue decisions show`, unless a client chose a very long one.
-    table.columns[0].no_wrap = all(len(str(cell).splitlines()[0]) <= 41 for cell in table.columns[0].cells)
+    id_column = table.columns[0]
+    request_ids = [str(cell).splitlines()[0] for cell in id_column.cells]
+    id_column.no_wrap = all(len(request_id) <= _MAX_UNWRAPPED_ID_CHARS for request_id in request_ids)
     _console().print(table)
 
 
@@ -82,12 +90,12 @@ def _attempts(record: decisions_pb2.DecisionRecord) -> Table:
 
 def _candidates(record: decisions_pb2.DecisionRecord) -> Table:
     table = _table(["", "worker"], ["tier", "cached", "queue", "load", "restore", "prefill", "first", "TTFT"])
-    attempts = {attempt.choice: f"→{attempt.attempt}" for attempt in record.attempts}
+    markers = {attempt.choice: f"→{attempt.attempt}" for attempt in record.attempts}
     for index, candidate in enumerate(record.ranked):
         prefill_ms = candidate.compute_tokens * candidate.prefill_ms_per_token
         terms_ms = (candidate.queue_ms, candidate.load_ms, candidate.restore_ms, prefill_ms, candidate.first_token_ms)
         table.add_row(
-            attempts.get(index, ""),
+            markers.get(index, ""),
             candidate.worker,
             tier_label(tier_name(candidate)),
             str(candidate.cached_tokens),

@@ -2,5 +2,5 @@
 
 `command` starts a temporary cluster and runs `scenario` on it, or `echo` if no model is wanted. The scenarios send
 requests through `api_client`, inspect and disturb the cluster through `admin_client`, and fill in a `report`.
-Both end with `crash`, which kills the whole cluster.
+Both scenarios include the step in `crash`, which kills the whole cluster.
 """

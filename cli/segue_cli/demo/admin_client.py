@@ -6,7 +6,7 @@ method polls, and raises `WaitTimeoutError` at its deadline.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 import grpc.aio
 import httpx2
@@ -33,6 +33,8 @@ from segue_cli.embedded.cluster import Cluster, WorkerHandle
 from segue_cli.embedded.polling import poll
 
 _RPC_TIMEOUT_S = 60.0
+_WORKER_START_TIMEOUT_S = 900.0
+_EXPLAINED_OUTPUT_TOKENS = 16  # `explain` asks about a short answer, which fits on any worker.
 
 
 class AdminClient:
@@ -59,7 +61,9 @@ class AdminClient:
 
     async def explain(self, tokens: Sequence[int]) -> router_pb2.ExplainResponse:
         """Ask the router how it would route this prompt now."""
-        request = router_pb2.ExplainRequest(model=self._model, tokens=tokens, max_new_tokens=16, tenant_salt=self._salt)
+        request = router_pb2.ExplainRequest(
+            model=self._model, tokens=tokens, max_new_tokens=_EXPLAINED_OUTPUT_TOKENS, tenant_salt=self._salt
+        )
         response: router_pb2.ExplainResponse = await self.router.Explain(request, timeout=_RPC_TIMEOUT_S)
         return response
 
@@ -78,39 +82,47 @@ class AdminClient:
         That worker need not rank first, because the ranking depends on the speeds that the workers have measured.
         """
         async for _ in poll(f"the router knows that a prefix of {len(tokens)} tokens is in device memory"):
-            if any(candidate.tier == common_pb2.TIER_GPU for candidate in (await self.explain(tokens)).ranked):
+            plan = await self.explain(tokens)
+            if any(candidate.tier == common_pb2.TIER_GPU for candidate in plan.ranked):
                 return
 
     async def wait_until_durable(self, tokens: Sequence[int], on_ssd_of: str | None = None) -> None:
         """Wait until the catalog lists the KV cache of `tokens`, rounded down to what the engine can checkpoint.
 
-        A model with sparse layer groups must also have its windows there, so `tokens` must be a whole prompt or turn.
+        A model with sparse layer groups can be restored only where their windows are stored, which they are at the end
+        of a prompt or of a turn. For such a model, `tokens` must end at one of these.
 
         Args:
             tokens: Tokens that a worker has processed.
             on_ssd_of: Also wait until every chunk is among the newest SSD objects of the worker at this HOST:PORT.
         """
         name = registration_pb2.ResolveNameRequest(name=self._model)
-        model = from_proto(Model, (await self.catalog.ResolveName(name, timeout=_RPC_TIMEOUT_S)).models[0])
+        resolved = await self.catalog.ResolveName(name, timeout=_RPC_TIMEOUT_S)
+        model = from_proto(Model, resolved.models[0])
         length = len(tokens) - len(tokens) % model.chunking.tail_tokens
         request = chunks_pb2.LookupRequest(fingerprint=model.fingerprint, tenant_salt=self._salt, tokens=tokens)
+
         async for _ in poll(f"the KV cache of {length} tokens is stored"):
             response = await self.catalog.Lookup(request, timeout=_RPC_TIMEOUT_S)
-            entries = [*response.entries, response.tail] if response.HasField("tail") else list(response.entries)
-            stored = {entry.chunk.hash: {receipt.group for receipt in entry.chunk.receipts} for entry in entries}
+            chunks = [entry.chunk for entry in response.entries]
+            if response.HasField("tail"):
+                chunks.append(response.tail.chunk)
+            groups_by_hash = {chunk.hash: {receipt.group for receipt in chunk.receipts} for chunk in chunks}
+
             if on_ssd_of is not None:
-                held = (await describe(on_ssd_of, self._cluster)).observation.held
-                on_ssd = [objects for objects in held if objects.tier == common_pb2.TIER_SSD]
-                for chunk_hash, groups in stored.items():
-                    groups &= {objects.group for objects in on_ssd if short_hash(chunk_hash) in objects.added}
-            listed = list(stored.values())
-            count = restorable_chunks(model.sparse_groups, len(listed), lambda at, name: name in listed[at])  # noqa: B023
-            if (entries[count - 1].chunk.end if count else 0) >= length and (on_ssd_of is None or all(stored.values())):
+                # Count only the objects that are in both the bucket and this worker's SSD tier.
+                worker = await describe(on_ssd_of, self._cluster)
+                for chunk_hash, groups in groups_by_hash.items():
+                    groups.intersection_update(_groups_on_ssd(worker.observation, chunk_hash))
+                if not all(groups_by_hash.values()):
+                    continue
+
+            if _restorable_tokens(model, chunks, groups_by_hash) >= length:
                 return
 
     async def wait_for_worker(self, name: str, newer_than: int = 0) -> None:
         """Wait until every router can use a process of this worker whose epoch is above `newer_than`."""
-        async for _ in poll(f"every router can use {name} with an epoch above {newer_than}", timeout_s=900):
+        async for _ in poll(f"every router can use {name} with an epoch above {newer_than}", _WORKER_START_TIMEOUT_S):
             if min(await self._routable_epochs(name)) > newer_than:
                 return
 
@@ -145,10 +157,28 @@ class AdminClient:
         return epochs
 
 
+def _groups_on_ssd(heartbeat: worker_pb2.Heartbeat, chunk_hash: str) -> set[str]:
+    """Return the layer groups of a chunk that the heartbeat reports in the worker's SSD tier."""
+    on_ssd = [objects for objects in heartbeat.held if objects.tier == common_pb2.TIER_SSD]
+    return {objects.group for objects in on_ssd if short_hash(chunk_hash) in objects.added}
+
+
+def _restorable_tokens(model: Model, chunks: Sequence[chunks_pb2.Chunk], groups_by_hash: Mapping[str, set[str]]) -> int:
+    """Return the length of the longest prefix that can be restored from a chain of chunks with these layer groups."""
+
+    def has_group(index: int, group: str) -> bool:
+        return group in groups_by_hash[chunks[index].hash]
+
+    count = restorable_chunks(model.sparse_groups, len(chunks), has_group)
+    return chunks[count - 1].end if count else 0
+
+
 def is_routable(status: router_pb2.WorkerStatus) -> bool:
     """Return whether the router that reported this status would send requests to the worker."""
-    current = status.heartbeat.epoch == status.endpoint.epoch
-    return current and status.listed and bool(status.tunnels) and not status.heartbeat.draining
+    # After a restart, the latest heartbeat may still be from the worker's previous process.
+    heartbeat_is_current = status.heartbeat.epoch == status.endpoint.epoch
+    is_reachable = status.listed and status.tunnels > 0
+    return heartbeat_is_current and is_reachable and not status.heartbeat.draining
 
 
 async def drain(target: str, grace_ms: int = 20_000) -> worker_pb2.DrainResponse:
@@ -162,7 +192,8 @@ async def drain(target: str, grace_ms: int = 20_000) -> worker_pb2.DrainResponse
 
 async def describe(target: str, cluster: Cluster | None = None) -> worker_pb2.DescribeResponse:
     """Return the identity, running requests and KV cache usage of the worker at HOST:PORT. TLS needs `cluster`."""
-    async with cluster.open_channel(target, Role.WORKER) if cluster else _plain_channel(target) as channel:
+    channel = cluster.open_channel(target, Role.WORKER) if cluster else _plain_channel(target)
+    async with channel:
         response: worker_pb2.DescribeResponse = await worker_pb2_grpc.WorkerStub(channel).Describe(
             worker_pb2.DescribeRequest(), timeout=_RPC_TIMEOUT_S
         )

@@ -1,4 +1,8 @@
-"""A streaming client of the HTTP API that records latencies and how each request was served."""
+"""A streaming client of the HTTP API that records latencies and how each request was served.
+
+The demo, the end-to-end tests and the benchmarks use it. `ApiClient` sends the requests. It returns an `Answer` for an
+ordinary request, and a `BackgroundStream` for a background response, which survives a broken connection.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +23,7 @@ from segue_cli.exactness import Generation
 _TIMEOUT_S = 240.0
 _BACKGROUND_TIMEOUT_S = 1_800.0  # This includes a restart of the workers.
 _RECONNECT_INTERVAL_S = 0.5
-_REPORT_IDS = {"x-segue-token-ids": "1"}
+_REPORT_IDS = {"x-segue-token-ids": "1"}  # This header adds the token ids to the response's `segue` object.
 
 DeltaCallback = Callable[[int], Awaitable[None]]
 """Awaited after each text delta with the number of deltas so far. A delta holds at least one token."""
@@ -75,9 +79,10 @@ class Answer:
 
     Attributes:
         ttft_ms: Time from sending the request to the first text delta.
-        max_gap_ms: Longest pause between two deltas.
+        max_gap_ms: Longest gap between two deltas.
         tokens_per_s: Decode rate after the first delta.
         sampling: The request's sampling parameters. None means greedy decoding.
+        served: The response's `segue` object.
     """
 
     text: str
@@ -153,13 +158,16 @@ class BackgroundStream:
 
     @property
     def resumed_at(self) -> int:
-        """The number of stored tokens after which the last holder began to generate, or 0 if it generated none."""
+        """The number of stored tokens after which generation was last resumed, or 0 if it was not resumed.
+
+        One ingress at a time runs a background response. If it dies, the next continues from the stored tokens.
+        """
         attempts = self.response["segue"].get("attempt_details")
         return int(attempts[0]["resumed_at"]) if attempts else 0
 
     @property
     def answer(self) -> Answer:
-        """The text deltas as one answer. Its `served` describes only the work of the last holder."""
+        """The text deltas as one answer. Its `served` describes only the work since the last resume."""
         text = "".join(event["delta"] for event in self.events if event["type"] == "response.output_text.delta")
         served = Served.model_validate(self.response["segue"])
         return Answer.measure(text, self.response["status"], served, self.start, self.arrivals)
@@ -204,6 +212,8 @@ class ApiClient:
                 break
             if not stream.events:
                 raise StreamBrokenError("the connection broke before the background response had an id")
+
+            # The first event has the response's id. Ask for the events after the last one that has arrived.
             query = {"stream": "true", "starting_after": stream.events[-1]["sequence_number"]}
             response_url = f"{url}/{stream.events[0]['response']['id']}"
             request = self._http.build_request("GET", response_url, params=query, timeout=_TIMEOUT_S)
@@ -218,12 +228,15 @@ class ApiClient:
     async def _read_events(
         self, request: httpx2.Request, stream: BackgroundStream, on_delta: DeltaCallback | None
     ) -> None:
+        """Send a request, and append the events of its response to `stream`."""
         async with aclosing(await self._http.send(request, stream=True)) as response:
             reconnecting = bool(stream.events)
             if reconnecting and response.status_code == 503:  # The ingress is back before the services behind it.
                 return
             await _require_ok(response)
-            stream.reconnects += reconnecting
+            if reconnecting:
+                stream.reconnects += 1
+
             async for line in response.aiter_lines():
                 if not line.startswith("data: {"):
                     continue
@@ -243,6 +256,7 @@ class ApiClient:
         sampling: Mapping[str, object] | None = None,
         on_delta: DeltaCallback | None = None,
     ) -> Answer:
+        """Stream a completion or a chat completion, and time the arrival of each text delta."""
         body = {
             "model": self.model,
             "temperature": 0,
@@ -251,6 +265,7 @@ class ApiClient:
             **fields,
             **(sampling or {}),
         }
+
         text = ""
         finish_reason = ""
         served = None
@@ -267,6 +282,7 @@ class ApiClient:
                 if line == "data: [DONE]":
                     done = True
                     break
+
                 event = json.loads(line.removeprefix("data: "))
                 if "error" in event:
                     raise StreamBrokenError(event["error"]["message"])
@@ -274,12 +290,14 @@ class ApiClient:
                     served = Served.model_validate(event["segue"])
                 for choice in event["choices"]:
                     finish_reason = choice["finish_reason"] or finish_reason
-                    delta = choice["delta"].get("content") if "delta" in choice else choice["text"]
+                    is_chat = "delta" in choice
+                    delta = choice["delta"].get("content") if is_chat else choice["text"]
                     if delta:
                         arrivals.append(time.perf_counter())
                         text += delta
                         if on_delta is not None:
                             await on_delta(len(arrivals))
+
         if not done or served is None or not arrivals:
             raise StreamBrokenError(f"the stream ended early, after {len(arrivals)} text deltas")
         return Answer.measure(text, finish_reason, served, start, arrivals, sampling)

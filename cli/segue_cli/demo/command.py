@@ -21,7 +21,7 @@ import grpc.aio
 import httpx2
 
 from segue.service.machine import usable_cores
-from segue_cli.connection import console
+from segue_cli.connection import EXIT_INTERRUPTED, console
 from segue_cli.demo.admin_client import AdminClient
 from segue_cli.demo.api_client import ApiClient, StreamBrokenError
 from segue_cli.demo.echo import ECHO_WORKER_SETTINGS, run_echo_scenario
@@ -36,7 +36,7 @@ _EXPECTED_ERRORS = (*START_ERRORS, ReferenceFailedError, StreamBrokenError)
 # stores can deliver its cache. These limits make its prefill take seconds on any device, as that of a large model does.
 _MAX_THREADS = 2
 _GPU_STEP_TOKENS = 4
-# On a busy machine, the defaults would give up a restore or a lookup, or turn from the SSD to the object store.
+# On a busy machine, the defaults would give up a restore or a lookup, or hedge an SSD read from the object store.
 _LONG_WORKER_TIMEOUTS = {"restore_slack_ms": "60000", "min_hedge_delay_ms": "60000"}
 _LONG_ROUTER_TIMEOUTS = {"lookup_budget_ms": "2000"}
 
@@ -58,7 +58,8 @@ class _Timeline:
 
     def show_progress(self, step: str, fraction: float) -> None:
         if step.startswith("downloading"):
-            step = f"{step}: {int(fraction * 5) * 20}%"
+            fifths = int(fraction * 5)  # A download prints a line for every 20%.
+            step = f"{step}: {20 * fifths}%"
         if step != self._last_step:
             self._last_step = step
             self.narrate(step)
@@ -68,13 +69,14 @@ class _Timeline:
 
 
 def run(spec: ClusterSpec, report_dir: Path) -> int:
-    """Run the demo on such a cluster, in a temporary folder. Return the exit code, which is 0 if every check passed."""
+    """Run the demo on a temporary cluster, and write its report. Return the exit code: 0 if every check passed."""
     # Triton's GPU kernels would otherwise round float32 products to TF32, unlike the reference.
     os.environ.setdefault("TRITON_F32_DEFAULT", "ieee")
     spec = demo_spec(spec)
     engine = spec.engine
     report_dir.mkdir(parents=True, exist_ok=True)
     stem = report_dir / ("demo" if engine == "native" else f"demo-{engine}")
+
     try:
         with tempfile.TemporaryDirectory(prefix="segue-demo-") as state, stem.with_suffix(".log").open("w") as log:
             timeline = _Timeline(log)
@@ -88,7 +90,7 @@ def run(spec: ClusterSpec, report_dir: Path) -> int:
         _print(f"segue demo: a service failed ({error.details()}); see {stem}.log")
         return 1
     except KeyboardInterrupt:
-        return 130
+        return EXIT_INTERRUPTED
 
     report.print(console)
     report.plot(stem.with_suffix(".png"))
@@ -102,6 +104,7 @@ def run(spec: ClusterSpec, report_dir: Path) -> int:
         **report.to_json(),
     }
     stem.with_suffix(".json").write_text(json.dumps(document, indent=2) + "\n")
+
     passed = sum(check.passed for check in report.checks)
     _print(
         f"{passed} of {len(report.checks)} checks passed in {timeline.elapsed_s:.0f} s; see {stem}.json, .png and .log"
@@ -110,9 +113,10 @@ def run(spec: ClusterSpec, report_dir: Path) -> int:
 
 
 def demo_spec(spec: ClusterSpec) -> ClusterSpec:
-    """Return the cluster with the settings that the demo's checks depend on."""
+    """Return `spec` with the settings that the demo's checks depend on."""
     if spec.engine == "echo":
         return replace(spec, worker_settings=ECHO_WORKER_SETTINGS)
+
     given = spec.worker_settings
     # Tokens are compared with a float32 reference, so a GPU must not use its 16-bit default.
     settings = {"dtype": "float32", **_LONG_WORKER_TIMEOUTS, **given}
@@ -121,7 +125,9 @@ def demo_spec(spec: ClusterSpec) -> ClusterSpec:
     if spec.engine == "vllm":
         # Workers restart six times, so they skip compilation. 32 is the smallest block size that a CPU supports.
         settings |= {"vllm_args": f"--enforce-eager {given['vllm_args']}", "page_size": "32", "max_context": "2048"}
-    threads = spec.threads or min(max(1, usable_cores() // spec.workers), _MAX_THREADS)
+
+    cores_per_worker = max(1, usable_cores() // spec.workers)
+    threads = spec.threads or min(cores_per_worker, _MAX_THREADS)
     return replace(spec, threads=threads, worker_settings=settings, router_settings=_LONG_ROUTER_TIMEOUTS)
 
 
@@ -141,7 +147,8 @@ async def _run_scenario(spec: ClusterSpec, timeline: _Timeline) -> Report:
             api = ApiClient(cluster.base_url, model, http)
             if spec.engine == "echo":
                 return await run_echo_scenario(cluster, api, admin, timeline.narrate)
-            return await Scenario(cluster, api, admin, timeline.narrate, await admin.page_size()).run()
+            scenario = Scenario(cluster, api, admin, timeline.narrate, page_size=await admin.page_size())
+            return await scenario.run()
 
 
 def _print(text: str) -> None:

@@ -17,7 +17,9 @@ QUESTION = "Tell a long story about a lighthouse keeper whose clock runs backwar
 
 _NAME = "kill -9 of everything"
 _KILL_AFTER_DELTAS = 8
-_DECODE_S = 3.0  # Storing a token and reading it back takes about 0.4 s.
+# The answer should take this long to generate. Storing a token and reading it back takes about 0.4 s.
+_DECODE_S = 3.0
+_RETRY_LENGTH_FACTOR = 4
 _MIN_TOKENS = 64
 _MAX_TOKENS = 1_900  # The demo gives vLLM a context of 2,048 tokens.
 
@@ -31,16 +33,17 @@ async def stream_through_crash(cluster: Cluster, api: ApiClient, report: Report,
     if not cluster.etcd_server.safe_to_kill:
         narrate("      skipped: this etcd can lose data when it is killed; use 3.4.22, or 3.5.6 or newer")
         return None
-    if cluster.workers_start_in_turn:
+    if cluster.workers_start_sequentially:
         narrate("      keeping one worker, because two copies of vLLM cannot start on a GPU at once")
         for name in list(cluster.workers)[1:]:
             await cluster.remove_worker(name)
 
     tokens_per_s = max(turn.answer.tokens_per_s for turn in report.turns)
-    tokens = min(max(_MIN_TOKENS, round(tokens_per_s * _DECODE_S)), _MAX_TOKENS)
+    tokens = max(_MIN_TOKENS, round(tokens_per_s * _DECODE_S))
+    tokens = min(tokens, _MAX_TOKENS)
     stream = await _stream_and_kill(cluster, api, tokens)
     while not _was_interrupted(stream) and tokens < _MAX_TOKENS:
-        tokens = min(4 * tokens, _MAX_TOKENS)
+        tokens = min(_RETRY_LENGTH_FACTOR * tokens, _MAX_TOKENS)
         narrate(f"      the answer ended before the kill; trying again with {tokens} tokens")
         stream = await _stream_and_kill(cluster, api, tokens)
     report.check(f"{_NAME}: the kill falls in mid-answer", _was_interrupted(stream), stream.resumed_at)
@@ -51,7 +54,7 @@ async def stream_through_crash(cluster: Cluster, api: ApiClient, report: Report,
     _check_events(report, turn, stream, tokens)
     names = ", ".join(child.spec.name for child in cluster.children)
     narrate(f"      killed {names}")
-    narrate(f"      the stream continued after a pause of {turn.answer.max_gap_ms / 1e3:.0f} s")
+    narrate(f"      the stream continued after a gap of {turn.answer.max_gap_ms / 1e3:.0f} s")
     return turn
 
 
@@ -59,6 +62,8 @@ async def _stream_and_kill(cluster: Cluster, api: ApiClient, tokens: int) -> Bac
     """Stream an answer of `tokens` tokens, kill every process after its first deltas, and read the rest afterwards."""
     for child in cluster.children:  # The previous step's worker may still be restarting.
         await child.wait_ready()
+
+    # The kill runs in a task of its own, so that the client keeps reading and reconnecting meanwhile.
     restart: asyncio.Task[None] | None = None
 
     async def kill_all(deltas: int) -> None:
@@ -77,11 +82,12 @@ async def _stream_and_kill(cluster: Cluster, api: ApiClient, tokens: int) -> Bac
 
 
 def _was_interrupted(stream: BackgroundStream) -> bool:
-    """Return whether the connection broke, and a new holder generated tokens after those of the killed one."""
+    """Return whether the connection broke, and the restarted ingress had to generate the rest of the answer."""
     return stream.reconnects > 0 and stream.resumed_at > 0
 
 
 def _check_events(report: Report, turn: Turn, stream: BackgroundStream, tokens: int) -> None:
+    """Check that the client has received the whole response, with no event lost, repeated or reordered."""
     numbers = [event["sequence_number"] for event in stream.events]
     missing = len(set(range(max(numbers))) - set(numbers))
     repeated = len(numbers) - len(set(numbers))

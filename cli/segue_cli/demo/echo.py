@@ -24,28 +24,33 @@ They decode slowly enough that, even on a busy machine, the burst's requests ove
 """
 _BURST_REQUESTS = 24
 _REPLY_TOKENS = 24
+_PROMPT_TOKENS = 600
+_FOLLOW_UP_TOKENS = 8
+_SHORTEST_BURST_PROMPT_TOKENS = 40
 
 
 async def run_echo_scenario(cluster: Cluster, api: ApiClient, admin: AdminClient, narrate: Narrator) -> Report:
     """Run the script on a ready cluster of echo workers."""
     report = Report(await admin.page_size())
-    prompt = (await api.tokenize(demo_text()))[:600]
+    prompt = (await api.tokenize(demo_text()))[:_PROMPT_TOKENS]
     workers = sorted(cluster.workers)
 
     narrate("[1/5] asking the router to rank the workers")
-    ranked = sorted({candidate.worker for candidate in (await admin.explain(prompt)).ranked})
+    plan = await admin.explain(prompt)
+    ranked = sorted({candidate.worker for candidate in plan.ranked})
     report.check("the router ranks every worker", ranked == workers, ranked)
 
     narrate("[2/5] sending a cold prompt and its continuation")
     first = report.add_turn("first turn", await api.complete(prompt, _REPLY_TOKENS))
-    continuation = first.answer.all_tokens + prompt[:8]
+    continuation = first.answer.all_tokens + prompt[:_FOLLOW_UP_TOKENS]
     await admin.wait_until_resident(continuation)
-    second = report.add_turn("second turn", await api.complete(continuation, _REPLY_TOKENS), first)
+    second = report.add_turn("second turn", await api.complete(continuation, _REPLY_TOKENS), previous=first)
     report.check_reuse(second, "gpu")
 
     narrate(f"[3/5] sending {_BURST_REQUESTS} requests at once, more than the workers accept")
     declines_before = await _count_declines(cluster)
-    answers = await asyncio.gather(*(api.complete(prompt[: 40 + n], _REPLY_TOKENS) for n in range(_BURST_REQUESTS)))
+    burst_prompts = [prompt[: _SHORTEST_BURST_PROMPT_TOKENS + index] for index in range(_BURST_REQUESTS)]
+    answers = await asyncio.gather(*(api.complete(burst_prompt, _REPLY_TOKENS) for burst_prompt in burst_prompts))
     declines = await _count_declines(cluster) - declines_before
     used = sorted({answer.served.worker for answer in answers})
     completed = sum(len(answer.served.token_ids) == _REPLY_TOKENS for answer in answers)
@@ -55,7 +60,8 @@ async def run_echo_scenario(cluster: Cluster, api: ApiClient, admin: AdminClient
 
     narrate("[4/5] kill -9 of a worker in the middle of a stream")
     resumed = await stream_through_kill(api, admin, report, prompt)
-    _check_exactness(report, resumed, await api.complete(prompt, len(resumed.served.token_ids)))
+    undisturbed_answer = await api.complete(prompt, len(resumed.served.token_ids))
+    _check_exactness(report, resumed, undisturbed_answer)
 
     narrate("[5/5] kill -9 of every process in the middle of a background response")
     turn = await stream_through_crash(cluster, api, report, narrate)

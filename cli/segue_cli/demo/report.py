@@ -1,4 +1,7 @@
-"""Collect the demo's requests and checks, and present them as a table, a JSON document and a chart."""
+"""Collect the demo's requests and checks, and present them as a table, a JSON document and a chart.
+
+The scenarios of `segue demo` fill in a `Report` as they run, and `command` prints and saves it at the end.
+"""
 
 from __future__ import annotations
 
@@ -16,12 +19,13 @@ from segue_cli.output import tier_label
 Narrator = Callable[[str], None]
 """Shows the user one line about the current step."""
 
+_EXACT_LABELS = {True: "yes", False: "NO", None: "–"}
 _TIER_COLORS = {"none": "#b0413e", "gpu": "#2f6f4f", "ssd": "#3a6ea5", "object": "#7a5ea8"}
 
 
 @dataclass
 class Turn:
-    """One request of the demo.
+    """One request of the demo. Most are turns of a conversation.
 
     Attributes:
         name: The label of its table row.
@@ -83,7 +87,8 @@ class Report:
 
     def add_turn(self, name: str, answer: Answer, previous: Turn | None = None) -> Turn:
         """Record a request. `previous` is the turn that it continues."""
-        turn = Turn(name, answer, len(previous.answer.processed) if previous else 0)
+        history_tokens = len(previous.answer.processed) if previous else 0
+        turn = Turn(name, answer, history_tokens)
         self.turns.append(turn)
         return turn
 
@@ -93,9 +98,11 @@ class Report:
 
     def check_reuse(self, turn: Turn, *tiers: str) -> None:
         """Check that a turn took its history only from these tiers, and recomputed at most one page of it."""
-        limit = turn.served.prompt_tokens - turn.history_tokens + self.page_size
+        new_tokens = turn.served.prompt_tokens - turn.history_tokens
+        limit = new_tokens + self.page_size  # Only full pages are cached.
         computed = turn.served.computed_tokens
         self.check(f"{turn.name}: computes at most {limit} prompt tokens", computed <= limit, computed)
+
         sources = " or ".join(map(tier_label, tiers))
         self.check(f"{turn.name}: takes its KV cache from {sources}", set(turn.tiers) <= set(tiers), turn.tiers)
 
@@ -122,9 +129,10 @@ class Report:
                 str(turn.served.prompt_tokens),
                 str(turn.served.computed_tokens),
                 f"{turn.answer.ttft_ms:.0f}",
-                {True: "yes", False: "NO", None: "–"}[turn.exact],
+                _EXACT_LABELS[turn.exact],
             )
         console.print("", table)
+
         for turn in self.turns:
             if turn.note:
                 console.print(f"  {turn.note}", markup=False, highlight=False)

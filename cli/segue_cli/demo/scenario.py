@@ -30,15 +30,25 @@ from segue_cli.exactness import reference_model
 
 _CHAT_TOKENS = 1_500
 _REPLY_TOKENS = 32
-# Processed lengths at, just after and just before a boundary between 256-token chunks.
+# The tokens of KV cache that each document leaves: at, just after and just before a boundary between 256-token chunks.
 _DOCUMENT_TOKENS = {"A": 1_536, "B": 1_537, "C": 1_791}
+_FOLLOW_UP_TOKENS = 7
+_STREAM_PROMPT_TOKENS = 700
 _STREAM_TOKENS = 96
 _KILL_AFTER_DELTAS = 24
-_MAX_TIE_FRACTION = 0.001
+_MAX_TIE_FRACTION = 0.001  # The share of all generated tokens that may differ from the reference by a near tie.
 
 
 class Scenario:
-    """One run of the script. `home` is the worker that the router chooses for the first turn."""
+    """One run of the script. `home` is the worker that the router chooses for the first turn, `other` the second.
+
+    Args:
+        cluster: The running cluster.
+        api: Sends the requests.
+        admin: Waits for checkpoints and heartbeats, and kills workers.
+        narrate: Shows the current step.
+        page_size: Tokens per KV cache page on the workers.
+    """
 
     def __init__(self, cluster: Cluster, api: ApiClient, admin: AdminClient, narrate: Narrator, page_size: int) -> None:
         self._cluster = cluster
@@ -66,8 +76,8 @@ class Scenario:
 
         self._narrate("[5/7] kill -9 of a worker in the middle of a stream")
         prompt = await self._api.tokenize("The log of the brig, as far as it can be read.\n" + demo_text())
-        turn = await stream_through_kill(self._api, self._admin, self._report, prompt[:700])
-        self._narrate(f"      {turn.served.worker} took over after a pause of {turn.answer.max_gap_ms:.0f} ms")
+        turn = await stream_through_kill(self._api, self._admin, self._report, prompt[:_STREAM_PROMPT_TOKENS])
+        self._narrate(f"      {turn.served.worker} took over after a gap of {turn.answer.max_gap_ms:.0f} ms")
 
         self._narrate("[6/7] kill -9 of every process in the middle of a background response")
         await stream_through_crash(self._cluster, self._api, self._report, self._narrate)
@@ -79,7 +89,7 @@ class Scenario:
         self._narrate(f"[1/7] starting a chat of about {_CHAT_TOKENS} tokens")
         text = demo_text() * 2
         chars_per_token = len(text) / len(await self._api.tokenize(text))
-        story = text[: int(_CHAT_TOKENS * chars_per_token)].rpartition(" ")[0]
+        story = text[: int(_CHAT_TOKENS * chars_per_token)].rpartition(" ")[0]  # End at a whole word.
         first = await self._chat("chat, first turn", story + "\n\nWho was the old man?")
         self._report.check(
             f"{first.name}: nothing is cached", not first.served.cached_tokens, first.served.cached_tokens
@@ -94,8 +104,12 @@ class Scenario:
 
     async def _send_document(self, label: str, home: WorkerHandle) -> Turn:
         length = _DOCUMENT_TOKENS[label]
+        # Each document has its own first line, so that the documents share no KV cache.
         tokens = await self._api.tokenize(f"A copy of the book, for reader {length % 256}.\n" + demo_text() * 2)
-        answer = await self._api.complete(tokens[: length + 1 - _REPLY_TOKENS], _REPLY_TOKENS)
+        # The last output token is never fed to the model, so it adds no KV cache.
+        prompt_tokens = length - (_REPLY_TOKENS - 1)
+        answer = await self._api.complete(tokens[:prompt_tokens], _REPLY_TOKENS)
+
         turn = self._report.add_turn(f"document {label}", answer)
         processed = len(answer.processed)
         self._report.check(f"{turn.name}: processes {length} tokens", processed == length, processed)
@@ -113,17 +127,20 @@ class Scenario:
 
     async def _continue_from_ssd(self, home: WorkerHandle, documents: dict[str, Turn]) -> None:
         # Keep only the last tokens, to leave out any beginning-of-sequence token.
-        suffix = (await self._api.tokenize(". The keeper closed the book and said"))[-7:]
-        # A worker rightly reads from the object store whenever it has measured that to be faster than its SSD.
+        suffix = (await self._api.tokenize(". The keeper closed the book and said"))[-_FOLLOW_UP_TOKENS:]
+
+        # A worker reads from the object store if it has measured that tier to be faster than its SSD.
+        # So each document may come from either tier, but at least one must come from the SSD.
         tiers_used: set[str] = set()
         for label, cold in documents.items():
-            await self._admin.wait_until_durable(cold.answer.processed, home.target)
+            await self._admin.wait_until_durable(cold.answer.processed, on_ssd_of=home.target)
             _evict_from_os_cache(home.chunk_dir)
             answer = await self._api.complete(cold.answer.all_tokens + suffix, _REPLY_TOKENS)
-            turn = self._report.add_turn(f"document {label}, after restart", answer, cold)
+            turn = self._report.add_turn(f"document {label}, after restart", answer, previous=cold)
             self._report.check_reuse(turn, "ssd", "object")
             tiers_used.update(turn.tiers)
         self._report.check(f"{home.name} restores from its SSD", "ssd" in tiers_used, sorted(tiers_used))
+
         _evict_from_os_cache(home.chunk_dir)
         # The third turn ran on the other worker, so any page that it completed is not on this worker's SSD.
         turn = await self._chat("chat, after restart", "What did Mary say about it?")
@@ -138,7 +155,9 @@ class Scenario:
                 turn.exact = comparison.exact
                 differing += comparison.differing_tokens
                 self._report.check(f"{turn.name}: matches transformers", comparison.exact, comparison.errors)
-        limit = int(_MAX_TIE_FRACTION * sum(len(turn.served.token_ids) for turn in self._report.turns))
+
+        generated = sum(len(turn.served.token_ids) for turn in self._report.turns)
+        limit = int(_MAX_TIE_FRACTION * generated)
         self._report.check(f"at most {limit} tokens differ by a floating-point tie", differing <= limit, differing)
 
     async def _chat(self, name: str, question: str) -> Turn:
@@ -146,7 +165,8 @@ class Scenario:
         self._messages.append({"role": "user", "content": question})
         answer = await self._api.chat(self._messages, _REPLY_TOKENS)
         self._messages.append({"role": "assistant", "content": answer.text})
-        turn = self._report.add_turn(name, answer, self._chat_turns[-1] if self._chat_turns else None)
+        previous = self._chat_turns[-1] if self._chat_turns else None
+        turn = self._report.add_turn(name, answer, previous)
         self._chat_turns.append(turn)
         await self._admin.wait_until_durable(answer.processed)
         return turn
@@ -158,7 +178,8 @@ class Scenario:
         result = await drain(worker.target)
         clean = result.clean and not result.unpublished
         self._report.check(f"{worker.name} drains without unpublished chunks", clean, result.unpublished)
-        # A drained process would still serve its KV cache to peers, if that is predicted to beat the object store.
+
+        # The process is stopped too. Otherwise the other worker might restore from it instead of the object store.
         async with self._cluster.without_worker(worker):
             await self._admin.wait_until_worker_gone(worker.name)
             yield
@@ -173,9 +194,11 @@ async def stream_through_kill(api: ApiClient, admin: AdminClient, report: Report
 
     async def kill_worker(deltas: int) -> None:
         if deltas == _KILL_AFTER_DELTAS:
-            (await admin.busiest_worker()).child.kill()
+            worker = await admin.busiest_worker()
+            worker.child.kill()
 
-    turn = report.add_turn("kill -9 in mid-stream", await api.complete(prompt, _STREAM_TOKENS, on_delta=kill_worker))
+    answer = await api.complete(prompt, _STREAM_TOKENS, on_delta=kill_worker)
+    turn = report.add_turn("kill -9 in mid-stream", answer)
     workers = turn.served.workers
     generated = len(turn.served.token_ids)
     report.check(f"{turn.name}: two workers serve the stream", len(set(workers)) == 2, workers)

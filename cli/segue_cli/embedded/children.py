@@ -1,10 +1,13 @@
 """Supervise child processes: forward their output, probe their readiness, restart them, and never orphan them.
 
+`cluster` runs every process of a local cluster through this module. A `ChildSpec` describes a program, a `Child` runs
+and restarts it, and a `Supervisor` owns all the children.
+
 Each child leads its own session and process group. A terminal's Ctrl-C therefore reaches only the supervisor, which
 stops the children in order, and a signal sent to a child also reaches its descendants.
 
 If the parent is killed with SIGKILL, Linux kills the children through PR_SET_PDEATHSIG. That signal is tied to the
-*thread* that forked, so a supervisor must run in a thread that outlives its children.
+thread that forked, so a supervisor must run in a thread that outlives its children.
 """
 
 from __future__ import annotations
@@ -31,9 +34,12 @@ Probe = Callable[[], Awaitable[bool]]
 """Returns True once the child is ready. False or any exception means that it is not ready yet."""
 
 _TAIL_LINES = 40
+_READ_BYTES = 65_536
 _MAX_LINE_BYTES = 16_384
-_REAP_TIMEOUT_S = 30.0
-_BACKOFF_RESET_S = 30.0
+_REAP_TIMEOUT_S = 30.0  # Time allowed for a process to exit after SIGKILL.
+_LAST_OUTPUT_TIMEOUT_S = 1.0  # Time allowed for reading the rest of a process's output after its exit.
+_BACKOFF_RESET_S = 30.0  # A process that has run this long is restarted with the shortest delay.
+_EXIT_CANNOT_START = 127  # The code that a shell gives a missing command.
 
 
 @dataclass(frozen=True)
@@ -48,7 +54,7 @@ class ChildSpec:
         cwd: The working directory.
         probe: The readiness check. Without one, the child is ready as soon as it is spawned.
         ready_timeout_s: Time allowed to become ready.
-        probe_interval_s: Pause between probes.
+        probe_interval_s: Interval between probes.
         stop_timeout_s: Time between SIGTERM and SIGKILL.
         restart: Whether to restart the process when it exits unexpectedly.
         restart_delay_s: Delay before the first restart. It doubles with each crash, and resets after a stable run.
@@ -75,7 +81,11 @@ class ChildSpec:
 
 
 class State(enum.Enum):
-    """The lifecycle of a child. Only ENDED is final."""
+    """The lifecycle of a child.
+
+    A child goes from STARTING to READY when its probe succeeds. After a crash in either state, it is WAITING for the
+    restart delay and then STARTING again. It has ENDED for good once it is stopped, or crashes and may not restart.
+    """
 
     STARTING = "starting"
     READY = "ready"
@@ -101,7 +111,7 @@ class Child:
         pid: Id of the current process, or None while there is none.
         restarts: Number of restarts so far.
         exit_code: Exit code of the previous process. A negative value is the signal that killed it.
-        tail: The most recent output lines.
+        tail: The most recent output lines, for error messages.
     """
 
     def __init__(self, spec: ChildSpec, sink: Sink) -> None:
@@ -170,23 +180,25 @@ class Child:
             on_crash: Receives each unexpected exit, and returns whether a restart is allowed.
         """
         backoff = Backoff(self.spec.restart_delay_s, self.spec.max_restart_delay_s, jitter=0)
-        crashes = 0
+        crashes = 0  # Since the last stable run.
         try:
             while not self._stop_requested.is_set():
                 start = time.monotonic()
                 await self._run_process()
                 if self._stop_requested.is_set():
                     return
+
                 restart_allowed = on_crash(self._exit_error())
                 if not (restart_allowed and self.spec.restart):
                     return
+
                 if time.monotonic() - start >= _BACKOFF_RESET_S:
                     crashes = 0
                 crashes += 1
                 delay_s = backoff.delay_s(crashes)
                 self._emit(f"supervisor: {_describe_exit(self.exit_code)}; starting it again in {delay_s:g} s")
                 await self._set_state(State.WAITING)
-                with suppress(TimeoutError):
+                with suppress(TimeoutError):  # Sleep for the delay, unless `stop` is called.
                     await asyncio.wait_for(self._stop_requested.wait(), delay_s)
                 self.restarts += 1
         finally:
@@ -194,16 +206,18 @@ class Child:
             await self._set_state(State.ENDED)
 
     async def _run_process(self) -> None:
+        """Run one process until it exits, and record its exit code."""
         await self._set_state(State.STARTING)
         try:
             process = await _start_process(self.spec)
         except OSError as error:
-            self.exit_code = 127
+            self.exit_code = _EXIT_CANNOT_START
             self._emit(f"supervisor: cannot be started: {error}")
             return
         self.pid = process.pid
         if self._stop_requested.is_set():  # `stop` was called before there was a process to signal.
             self.kill(signal.SIGTERM)
+
         assert process.stdout is not None
         async with asyncio.TaskGroup() as tasks:
             forwarding = tasks.create_task(self._forward_output(process.stdout))
@@ -211,25 +225,31 @@ class Child:
             try:
                 await process.wait()
             finally:
-                # After a normal exit this kills any descendants, which could otherwise keep the pipe open.
+                # After a cancellation, this kills the process. After an exit, it kills any descendants that are left,
+                # which could otherwise keep the pipe open.
                 self.kill()
                 self.exit_code = await process.wait()
             probing.cancel()
-            await asyncio.wait({forwarding}, timeout=1.0)
+            await asyncio.wait({forwarding}, timeout=_LAST_OUTPUT_TIMEOUT_S)
             forwarding.cancel()
         self.pid = None
 
     async def _probe_until_ready(self) -> None:
-        while self.spec.probe is not None:
-            with suppress(Exception):
-                if await self.spec.probe():
-                    break
+        while not await self._passes_probe():  # noqa: ASYNC110 - another process cannot set an event
             await asyncio.sleep(self.spec.probe_interval_s)
         await self._set_state(State.READY)
 
+    async def _passes_probe(self) -> bool:
+        if self.spec.probe is None:
+            return True
+        try:
+            return await self.spec.probe()
+        except Exception:  # A server that is still starting refuses connections, for example.
+            return False
+
     async def _forward_output(self, stream: asyncio.StreamReader) -> None:
         unfinished = b""
-        while block := await stream.read(65_536):
+        while block := await stream.read(_READ_BYTES):
             *lines, unfinished = (unfinished + block).split(b"\n")
             for line in lines:
                 self._emit(line.decode(errors="replace").rstrip("\r"))
@@ -265,11 +285,12 @@ class Child:
 
 
 class Supervisor:
-    """Own a set of children. Leaving the async context stops them all; cancelling that step kills them at once."""
+    """Own a set of children. Leaving the async context stops them all; cancelling the exit kills them at once."""
 
     def __init__(self, sink: Sink | None = None) -> None:
         self._sink: Sink = sink or (lambda _name, _line: None)
         self._tasks: dict[Child, asyncio.Task[None]] = {}
+        # Receives the first crash during `run_first_start`. It stays set if that start fails, and is otherwise None.
         self._fatal_crash: asyncio.Future[ChildFailedError] | None = None
 
     @property
@@ -302,23 +323,27 @@ class Supervisor:
         Raises:
             ChildFailedError: As soon as any child exits, even while the steps wait for another one.
         """
-        crash = self._fatal_crash = asyncio.get_running_loop().create_future()
+        crash = asyncio.get_running_loop().create_future()
+        self._fatal_crash = crash
         task = asyncio.ensure_future(steps)
         try:
             await asyncio.wait({task, crash}, return_when=asyncio.FIRST_COMPLETED)
         finally:
             task.cancel()
             await asyncio.gather(task, return_exceptions=True)
+
         if crash.done():
             for child in self.children:
                 if child.state is State.STARTING:  # It has nothing to save, and may ignore SIGTERM while it loads.
                     child.kill()
             raise crash.result()
-        task.result()
+
+        task.result()  # Raise the steps' own error, if they had one.
         self._fatal_crash = None
 
     def _on_crash(self, error: ChildFailedError) -> bool:
-        if self._fatal_crash is None:  # No first start is running or has failed.
+        """Return whether a crashed child may be restarted, which it may not during or after a failed first start."""
+        if self._fatal_crash is None:
             return True
         if not self._fatal_crash.done():
             self._fatal_crash.set_result(error)

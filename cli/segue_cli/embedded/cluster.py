@@ -1,7 +1,10 @@
 """Start etcd, MinIO, the catalog, routers, workers and the ingress on one machine, each as its own process.
 
 These are the same programs as in a Kubernetes deployment. Only the HTTP API can listen beyond loopback. Ports and GPUs
-are chosen once per run, so a process that is restarted keeps its own. `run_cluster` is the entry point.
+are chosen once per run, so a restarted process keeps its port and its GPUs.
+
+`segue up`, the demo and the end-to-end tests call `run_cluster` with a `ClusterSpec`. `Cluster.start` shows the order
+of the steps. A `children.Supervisor` runs each process as a `Child`, and restarts it after a crash.
 """
 
 from __future__ import annotations
@@ -13,7 +16,7 @@ from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Literal
+from typing import Literal, NamedTuple
 
 import grpc.aio
 from prometheus_client.parser import text_string_to_metric_families
@@ -69,6 +72,8 @@ _SSD_SHARE = 0.35
 """Fraction of the disk budget that the workers' SSD tiers split equally."""
 _BUCKET_SHARES = {"cache_budget_bytes": 0.45, "temporary_image_bytes": 0.1, "decision_bytes": 0.02}
 """Fractions of the disk budget, by catalog setting. The rest allows for metadata, and for eviction lagging behind."""
+_TLS_FILES = {"tls_cert_file": "tls.crt", "tls_key_file": "tls.key", "tls_ca_file": "ca.crt"}
+"""The file that each TLS setting names, in a role's folder within `ClusterSpec.tls_dir`."""
 _CALL_TIMEOUT_S = 30.0
 _CHANNEL_OPTIONS = [
     IGNORE_PROXY,
@@ -88,8 +93,8 @@ class ClusterSpec:
         workers: Number of workers per model.
         routers: Number of routers.
         ingresses: Number of ingresses. Only the first listens on `host` and `port`.
-        device: The workers' setting of that name.
-        gpus: The GPUs to deal out to the workers. Without any, all workers share `device`.
+        device: The workers' `device` setting: `auto`, `cpu` or `cuda`.
+        gpus: The GPUs to divide among the workers. Without any, all workers share `device`.
         gpus_per_worker: The number of GPUs over which the engine splits a model.
         threads: Compute threads per worker. None divides the available cores equally.
         host: Address of the HTTP API. Beyond loopback, `ingress_settings` must have a `keys_file`.
@@ -98,7 +103,7 @@ class ClusterSpec:
         servers: The remote engine's servers, which replace `models` and `workers`.
         model_cache: Folder for the test model, and for downloads or links to them.
         otlp_endpoint: URL of a trace collector.
-        model_options: The NAME=VALUE arguments of each option that concerns only the model that is served as NAME.
+        model_options: The options that apply to a single model, such as `{"--alias": ["NAME=ALIAS"]}`.
         worker_settings: Further worker settings by name, such as `{"lanes": "4"}`.
         router_settings: Further router settings by name.
         ingress_settings: Further ingress settings by name.
@@ -141,10 +146,20 @@ class WorkerHandle:
     child: Child
 
 
+class _PlannedWorker(NamedTuple):
+    """The name of the model that a worker will serve, and the settings that only this worker has."""
+
+    model: str
+    own_settings: dict[str, str]
+
+
 class Cluster:
     """The processes and addresses of a running cluster. A `target` is a gRPC address of the form HOST:PORT.
 
     Attributes:
+        etcd_server, s3_server: The addresses and credentials of the two stores. `start` sets them.
+        etcd, s3, catalog, routers, ingresses: The processes. `start` creates them.
+        workers: The workers, by name.
         model_folders: The folder of each model, by served name.
         placements: The GPUs of each worker, by its name.
         context_lengths: The tokens of context that each worker reported at the start, by its name.
@@ -165,21 +180,23 @@ class Cluster:
         self.model_folders: dict[str, Path] = {}
         self.context_lengths: dict[str, int] = {}
         self.tenant_secret = load_tenant_secret(spec.state)
-        # Echo workers publish the tiny model's tokenizer.
-        self._models = {"echo": "tiny"} if spec.engine == "echo" else {served_name(m): m for m in spec.models}
-        if spec.engine == "remote":
-            self._models = {server.name: server.model for server in spec.servers}
-        self._model_settings = settings_by_model(spec.model_options, self._models)
-        # A worker's own default assumes that it has its container to itself.
-        workers = len(spec.servers) or spec.workers * len(self._models)
-        self._ram_bytes = int(_RAM_SHARE * host_memory_bytes() / max(1, workers))
-        self._worker_names = [f"worker-{index}" for index in range(workers)]
-        self.placements = dict(zip(self._worker_names, place(workers, spec.gpus, spec.gpus_per_worker), strict=True))
         self._supervisor = supervisor
         self._progress = progress
+
+        self._models = _model_sources(spec)
+        self._model_settings = settings_by_model(spec.model_options, self._models)
+
+        # The remote engine has one worker for each server.
+        num_workers = len(spec.servers) or spec.workers * len(self._models)
+        self._worker_names = [f"worker-{index}" for index in range(num_workers)]
+        placements = place(num_workers, spec.gpus, spec.gpus_per_worker)
+        self.placements = dict(zip(self._worker_names, placements, strict=True))
+        # The size of each worker's RAM tier. A worker's own default assumes that it has its container to itself.
+        self._ram_bytes = int(_RAM_SHARE * host_memory_bytes() / max(1, num_workers))
+
         self._catalog_address = ServiceAddress.allocate()
         self._ingress_addresses = [
-            ServiceAddress.allocate() if index else ServiceAddress.allocate(spec.port, spec.host)
+            ServiceAddress.allocate(spec.port, spec.host) if index == 0 else ServiceAddress.allocate()
             for index in range(spec.ingresses)
         ]
         self._router_addresses = [ServiceAddress.allocate() for _ in range(spec.routers)]
@@ -229,7 +246,7 @@ class Cluster:
         }
 
     @property
-    def workers_start_in_turn(self) -> bool:
+    def workers_start_sequentially(self) -> bool:
         """Whether some workers must start one at a time, because vLLM sizes its KV cache from a GPU's free memory."""
         is_shared = any(placement.is_shared for placement in self.placements.values())
         return is_shared and self.spec.engine == "vllm" and self.spec.device != "cpu"
@@ -250,30 +267,19 @@ class Cluster:
     async def start(self) -> None:
         """Start all processes in dependency order, and wait until requests can reach every worker."""
         disk_bytes = await asyncio.to_thread(cache_budget_bytes, self.spec.state, len(self.spec.gpus))
-        ssd_bytes = int(_SSD_SHARE * disk_bytes / max(1, len(self._worker_names)))
         await self._start_stores_and_fetch_models()
-        # The models have been checked by now, so a mistyped name does not cost any worker its SSD tier.
+        # This comes after the models have been checked, so that a mistyped name does not cost any worker its SSD tier.
         workers_with_ssd = self._worker_names if self.spec.engine in ("native", "vllm") else []
         await asyncio.to_thread(empty_unused_ssd_tiers, self.spec.state, workers_with_ssd)
 
         self._progress("starting the catalog", 0.4)
-        settings = {"etcd_endpoint": self.etcd_server.endpoint, **self.s3_server.service_settings}
-        for setting, share in _BUCKET_SHARES.items():
-            settings[setting] = os.environ.get(f"SEGUE_CATALOG_{setting.upper()}") or str(int(share * disk_bytes))
-        self.catalog = self._spawn("catalog", self._catalog_address, settings)
-        await self.catalog.wait_started()
+        await self._start_catalog(disk_bytes)
         await self._remove_earlier_names()
 
+        # Processes stop in reverse order, and the routers must stop before the workers. A draining worker that still
+        # has a router would wait for the next turns of its conversations.
         self._progress("starting the router and the ingress, loading the workers", 0.5)
-        for model, settings in self._planned_workers():
-            name = self._worker_names[len(self.workers)]
-            previous = self.placements[name].previous_worker
-            if self.workers_start_in_turn and previous is not None:
-                await self.workers[self._worker_names[previous]].child.wait_started()
-            self._spawn_worker(name, model, ssd_bytes, settings)
-            if self.spec.engine == "vllm":
-                self._progress(f"{name} is starting vLLM, which can take minutes", 0.5)
-        # Processes stop in reverse order. While a router is left, a draining worker would wait for further turns.
+        await self._spawn_workers(disk_bytes)
         self._spawn_routers()
         self._spawn_ingresses()
         for count, worker in enumerate(self.workers.values(), 1):
@@ -318,6 +324,7 @@ class Cluster:
         spec = self.spec
         for program in (ETCD, MINIO):
             await ensure(program, self._progress)
+
         self._progress("starting etcd and the object store", 0.0)
         self.etcd_server = EtcdServer.in_dir(spec.state / "etcd")
         self.s3_server = MinioServer.in_dir(spec.state / "s3")
@@ -326,41 +333,75 @@ class Cluster:
                 etcd = tasks.create_task(self._supervisor.start(self.etcd_server.spec(restart=spec.restart)))
                 s3 = tasks.create_task(self._supervisor.start(self.s3_server.spec(restart=spec.restart)))
                 folders = {name: tasks.create_task(self._prepare(name)) for name in self._models}
-        except ExceptionGroup as group:  # Before Python 3.11.4, `except*` would wrap the error again.
+        except ExceptionGroup as group:
+            # Callers expect a plain error. Before Python 3.11.4, `except*` would wrap it in a group again.
             raise group.exceptions[0] from None
+
         self.etcd = etcd.result()
         self.s3 = s3.result()
         self.model_folders = {name: task.result() for name, task in folders.items()}
 
     async def _prepare(self, name: str) -> Path:
+        """Download and check the model that is served as `name`, and return its folder."""
         settings = {**self._model_settings[name], **self.spec.worker_settings}
         tokenizer = settings.get("tokenizer") or os.environ.get("SEGUE_WORKER_TOKENIZER")
         return await prepare(
             self._models[name], self.spec.model_cache, self._progress, self.spec.engine, tokenizer, settings
         )
 
+    async def _start_catalog(self, disk_bytes: int) -> None:
+        """Start the catalog, whose limits on the bucket are shares of `disk_bytes` unless the user has set them."""
+        settings = {"etcd_endpoint": self.etcd_server.endpoint, **self.s3_server.service_settings}
+        for setting, share in _BUCKET_SHARES.items():
+            settings[setting] = os.environ.get(f"SEGUE_CATALOG_{setting.upper()}") or str(int(share * disk_bytes))
+        self.catalog = self._spawn("catalog", self._catalog_address, settings)
+        await self.catalog.wait_started()
+
     async def _remove_earlier_names(self) -> None:
         """Keep the API from listing an earlier run's models, or using its chat templates. Their KV cache stays."""
         async with self.open_channel(self.catalog_target, Role.CATALOG) as channel:
             catalog = catalog_pb2_grpc.CatalogStub(channel)
             listing = await catalog.ListModels(registration_pb2.ListModelsRequest(), timeout=_CALL_TIMEOUT_S)
-            for served in listing.names:
+            for served in listing.names:  # Setting a name without any variant removes it.
                 await catalog.SetName(registration_pb2.SetNameRequest(name=served.name), timeout=_CALL_TIMEOUT_S)
 
-    def _planned_workers(self) -> list[tuple[str, dict[str, str]]]:
-        """Return the served model of each worker, and the settings that only this worker has."""
+    async def _spawn_workers(self, disk_bytes: int) -> None:
+        """Spawn all workers. Wait for a worker only if the next one on its GPUs cannot start before it is ready."""
+        ssd_bytes = int(_SSD_SHARE * disk_bytes / max(1, len(self._worker_names)))
+        for index, planned in enumerate(self._planned_workers()):
+            name = self._worker_names[index]
+            previous_index = self.placements[name].previous_worker
+            if self.workers_start_sequentially and previous_index is not None:
+                previous = self.workers[self._worker_names[previous_index]]
+                await previous.child.wait_started()
+
+            self._spawn_worker(name, planned.model, ssd_bytes, planned.own_settings)
+            if self.spec.engine == "vllm":
+                self._progress(f"{name} is starting vLLM, which can take minutes", 0.5)
+
+    def _planned_workers(self) -> list[_PlannedWorker]:
+        planned = []
         if self.spec.engine == "remote":
-            return [(s.name, {"engine_url": s.url, "engine_model": s.engine_model}) for s in self.spec.servers]
-        return [(model, {}) for model in self.model_folders for _ in range(self.spec.workers)]
+            for server in self.spec.servers:
+                own_settings = {"engine_url": server.url, "engine_model": server.engine_model}
+                planned.append(_PlannedWorker(server.name, own_settings))
+        else:
+            for model in self.model_folders:
+                planned += [_PlannedWorker(model, own_settings={}) for _ in range(self.spec.workers)]
+        return planned
 
     def _spawn_worker(self, name: str, model: str, ssd_bytes: int, own_settings: Mapping[str, str]) -> None:
         spec = self.spec
         address = ServiceAddress.allocate()
         placement = self.placements[name]
         chunk_dir = spec.state / "workers" / name
-        # vLLM may run code from the user's own folder, so its worker must be able to tell that from a download.
+
+        # Most workers get the prepared folder. vLLM may run code from the user's own folder but not from a download,
+        # so a vLLM worker gets the hub id or path as the user gave it, and can tell which of the two it has.
         source = self._models[model]
         keeps_source = spec.engine == "vllm" and not source.startswith("s3://")
+
+        # These settings override the variables that the process inherits, so a user's variable is checked first.
         settings = {
             "worker_id": name,
             "engine": spec.engine,
@@ -370,7 +411,8 @@ class Cluster:
             "catalog": self.catalog_target,
             "chunk_dir": str(chunk_dir),
             "chunk_dir_cap": os.environ.get("SEGUE_WORKER_CHUNK_DIR_CAP") or str(ssd_bytes),
-            "min_tail_prefill_ms": os.environ.get("SEGUE_WORKER_MIN_TAIL_PREFILL_MS") or "0",  # MinIO bills no PUT.
+            # Unlike S3, MinIO charges nothing for a PUT, so even the shortest tail is worth storing.
+            "min_tail_prefill_ms": os.environ.get("SEGUE_WORKER_MIN_TAIL_PREFILL_MS") or "0",
             "ram_bytes": os.environ.get("SEGUE_WORKER_RAM_BYTES") or str(self._ram_bytes),
             **self.s3_server.service_settings,
             **self._model_settings[model],
@@ -378,20 +420,21 @@ class Cluster:
         }
         if spec.engine in ("native", "vllm"):
             num_workers = spec.workers * len(self.model_folders)
-            settings |= {
-                "device": spec.device,
-                "threads": str(spec.threads or max(1, machine.usable_cores() // num_workers)),
-            }
+            cores_per_worker = max(1, machine.usable_cores() // num_workers)
+            settings |= {"device": spec.device, "threads": str(spec.threads or cores_per_worker)}
             fraction = os.environ.get("SEGUE_WORKER_GPU_MEMORY_UTILIZATION") or placement.memory_fraction
             if fraction:
                 settings["gpu_memory_utilization"] = str(fraction)
-        child = self._spawn("worker", address, {**settings, **spec.worker_settings}, name, placement.gpus)
+        settings |= spec.worker_settings
+
+        child = self._spawn("worker", address, settings, name, placement.gpus)
         self.workers[name] = WorkerHandle(name, model, address.target, address.metrics_url, chunk_dir, child)
 
     def _spawn_routers(self) -> None:
         settings = {"catalog": self.catalog_target, **self.spec.router_settings}
         for index, address in enumerate(self._router_addresses):
-            self.routers.append(self._spawn("router", address, settings, f"router-{index}" if index else "router"))
+            name = f"router-{index}" if index else "router"
+            self.routers.append(self._spawn("router", address, settings, name))
 
     def _spawn_ingresses(self) -> None:
         settings = {
@@ -401,7 +444,8 @@ class Cluster:
             **self.spec.ingress_settings,
         }
         for index, address in enumerate(self._ingress_addresses):
-            self.ingresses.append(self._spawn("ingress", address, settings, f"ingress-{index}" if index else "ingress"))
+            name = f"ingress-{index}" if index else "ingress"
+            self.ingresses.append(self._spawn("ingress", address, settings, name))
 
     def _spawn(
         self,
@@ -411,27 +455,39 @@ class Cluster:
         name: str = "",
         gpus: Sequence[Gpu] = (),
     ) -> Child:
+        """Spawn a service without waiting. The tracing and TLS settings apply unless `settings` has its own."""
         if self.spec.otlp_endpoint:
             settings = {"otlp_endpoint": self.spec.otlp_endpoint, **settings}
         if self.spec.tls_dir:
-            files = {"tls_cert_file": "tls.crt", "tls_key_file": "tls.key", "tls_ca_file": "ca.crt"}
-            settings = {**{key: str(self.spec.tls_dir / service / file) for key, file in files.items()}, **settings}
+            folder = self.spec.tls_dir / service
+            tls_settings = {setting: str(folder / file) for setting, file in _TLS_FILES.items()}
+            settings = {**tls_settings, **settings}
         child_spec = service_spec(service, address, settings, name=name, restart=self.spec.restart, gpus=gpus)
         return self._supervisor.spawn(child_spec)
 
     async def _wait_for_discovery(self) -> None:
-        """Wait for all workers and models to be known. Routers and ingresses report ready without any."""
+        """Wait until every router knows all workers and every ingress all models, which `/readyz` does not imply."""
         for target in self.router_targets:
             async for _ in poll(f"the router at {target} receives heartbeats from {', '.join(self.workers)}"):
                 with suppress(grpc.aio.AioRpcError):  # The supervisor reports a crash, with its cause.
                     self.context_lengths = await _connected_workers(self, target)
                     if self.context_lengths.keys() >= set(self.workers):
                         break
+
         for url in self.ingress_metrics_urls:
             async for _ in poll(f"the API lists {', '.join(self.model_folders)}"):
                 with suppress(OSError):
                     if await asyncio.to_thread(_count_served_models, url) >= len(self.model_folders):
                         break
+
+
+def _model_sources(spec: ClusterSpec) -> dict[str, str]:
+    """Return the hub id, S3 URL or folder of each model, by the name under which it is served."""
+    if spec.engine == "echo":
+        return {"echo": "tiny"}  # Echo workers publish the tiny model's tokenizer.
+    if spec.engine == "remote":
+        return {server.name: server.model for server in spec.servers}
+    return {served_name(model): model for model in spec.models}
 
 
 def host_memory_bytes() -> int:
@@ -467,12 +523,12 @@ async def _connected_workers(cluster: Cluster, router_target: str) -> dict[str, 
     async with cluster.open_channel(router_target, Role.ROUTER) as channel:
         router = router_pb2_grpc.RouterStub(channel)
         response = await router.ListWorkers(router_pb2.ListWorkersRequest(), timeout=_CALL_TIMEOUT_S)
-    connected = [status for status in response.workers if status.listed and status.heartbeat.sequence]
+    connected = [status for status in response.workers if status.listed and status.heartbeat.sequence > 0]
     return {status.endpoint.worker: status.heartbeat.max_context for status in connected}
 
 
 def _count_served_models(ingress_metrics_url: str) -> int:
-    """Read the number from the metrics, because `/v1/models` may require an API key."""
+    """Return how many models an ingress serves. This reads its metrics, because `/v1/models` may require a key."""
     with urllib.request.urlopen(ingress_metrics_url, timeout=_CALL_TIMEOUT_S) as response:  # noqa: S310
         families = {family.name: family for family in text_string_to_metric_families(response.read().decode())}
     return int(families["segue_ingress_models_served"].samples[0].value)

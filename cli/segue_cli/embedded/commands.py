@@ -1,6 +1,9 @@
 """Declare `segue up` and `segue demo`, and check their options before anything is downloaded or started.
 
-The help must work without the extra `embedded`, so the functions import whatever needs it only when they run.
+Both commands turn their options into a `cluster.ClusterSpec`, which `segue_cli.up` or `segue_cli.demo.command` runs.
+
+`segue --help` imports this module, and must work without the packages of Segue's extra `embedded`. Modules that need
+those packages are therefore imported inside the functions.
 """
 
 from __future__ import annotations
@@ -15,7 +18,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Literal
+from typing import TYPE_CHECKING, Annotated, Literal, NamedTuple
 
 import typer
 
@@ -63,7 +66,7 @@ VllmArgs = Annotated[
 ]
 
 
-def _device(value: str) -> str:
+def _check_device(value: str) -> str:
     if not re.fullmatch(r"auto|cpu|cuda(:\d+)?", value):
         raise typer.BadParameter(f"{value!r} is not a device: use auto, cpu, cuda or cuda:N")
     return value
@@ -73,7 +76,7 @@ Device = Annotated[
     str,
     typer.Option(
         metavar="DEVICE",
-        callback=_device,
+        callback=_check_device,
         help="cuda for all visible GPUs, cuda:N for one of them, cpu, or auto for cuda if the machine has a GPU.",
     ),
 ]
@@ -86,8 +89,8 @@ Fresh = Annotated[bool, typer.Option("--fresh", help="Delete everything in the s
 Otlp = Annotated[str | None, typer.Option(metavar="URL", help="OTLP/gRPC collector for traces, as http://HOST:PORT.")]
 
 
-def _keys_file(path: Path | None) -> Path | None:
-    """Check the file now, because the ingress starts only after the models are downloaded."""
+def _check_keys_file(path: Path | None) -> Path | None:
+    """Validate `--keys` now, because the ingress would report an error only after the models are downloaded."""
     if path is not None:
         from segue_ingress.tenants import keys_file
 
@@ -98,19 +101,22 @@ def _keys_file(path: Path | None) -> Path | None:
     return path
 
 
-def _host(value: str | None) -> str | None:
-    """Return the IP address that the option names. The machine's own name may turn out to be a loopback address."""
+def _resolve_host(value: str | None) -> str | None:
+    """Resolve `--host` to an IP address of this machine. Even the machine's own name may give a loopback address."""
     if value is None:
         return None
     host = value.strip("[]")
-    # An empty host would stand for all addresses, and a colon would otherwise be taken for IPv6.
-    if not re.fullmatch(r"[\w.:%-]+", host, re.ASCII) or host.count(":") == 1:
+    # An empty host would stand for all addresses. HOST:PORT has one colon, and would be taken for an IPv6 address.
+    is_well_formed = re.fullmatch(r"[\w.:%-]+", host, re.ASCII)
+    has_port = host.count(":") == 1
+    if not is_well_formed or has_port:
         raise typer.BadParameter("give an address such as 0.0.0.0, :: or 10.0.0.5, and the port as --port")
+
     try:
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
         *_, address = socket.getaddrinfo(host, 0, family)[0]
         host = str(address[0])
-        port_is_free(0, host)
+        port_is_free(0, host)  # This raises HostError if the address belongs to another machine.
     except (OSError, UnicodeError) as error:
         raise typer.BadParameter(f"cannot resolve {host} ({error})") from None
     except HostError as error:
@@ -119,7 +125,7 @@ def _host(value: str | None) -> str | None:
 
 
 def _refuse_listen_variables() -> None:
-    """The cluster chooses every address, so it would have to ignore these variables."""
+    """Refuse the variables that set a service's address. The cluster chooses every address, and would ignore them."""
     for service in SERVICES:
         for variable in (f"SEGUE_{service.upper()}_LISTEN", f"SEGUE_{service.upper()}_METRICS_LISTEN"):
             if os.environ.get(variable):
@@ -128,16 +134,22 @@ def _refuse_listen_variables() -> None:
                 )
 
 
-def _choose_engine(
-    engine: EngineName, echo: bool, vllm_python: str | None, vllm_args: str | None
-) -> tuple[EngineName, dict[str, str]]:
-    """Check the engine options, and return the workers' engine and its settings."""
+class _EngineChoice(NamedTuple):
+    """The workers' engine, and the worker settings that belong to it."""
+
+    name: EngineName
+    settings: dict[str, str]
+
+
+def _choose_engine(engine: EngineName, echo: bool, vllm_python: str | None, vllm_args: str | None) -> _EngineChoice:
+    """Check that `--engine`, `--echo` and the options for vLLM agree, and that vLLM is installed if it is needed."""
     from segue_cli.embedded.vllm import interpreter_problem
 
     if engine != "vllm":
         if vllm_python or vllm_args:
             raise typer.BadParameter("--vllm-python and --vllm-args need --engine vllm")
-        return "echo" if echo else engine, {}
+        return _EngineChoice("echo" if echo else engine, settings={})
+
     if echo:
         raise typer.BadParameter("--echo runs no model: remove it or --engine vllm")
     python = vllm_python or os.environ.get("SEGUE_WORKER_VLLM_PYTHON") or sys.executable
@@ -149,7 +161,7 @@ def _choose_engine(
     problem = interpreter_problem(os.path.expanduser(python))  # noqa: PTH111 - keeps a "./" prefix
     if problem:
         raise typer.BadParameter(problem, param_hint="--vllm-python")
-    return engine, {"vllm_python": python, "vllm_args": arguments}
+    return _EngineChoice(engine, settings={"vllm_python": python, "vllm_args": arguments})
 
 
 @dataclass(frozen=True)
@@ -162,11 +174,15 @@ class _Devices:
 
 
 def _choose_devices(engine: EngineName, device: str, settings: Mapping[str, str]) -> _Devices:
-    """Resolve `--device` here, because a worker's own `auto` would fall back to the CPU if CUDA fails."""
+    """Turn `--device` into the CPU or a list of GPUs, and exit if a GPU is present but unusable.
+
+    `auto` is not passed on to the workers, because a worker would fall back to the CPU if CUDA fails.
+    """
     from segue_cli.embedded.vllm import gpus_per_worker
 
     if engine not in ("native", "vllm"):
         return _Devices("cpu")
+
     python = os.path.expanduser(settings.get("vllm_python", sys.executable))  # noqa: PTH111 - keeps a "./" prefix
     try:
         gpus = find_gpus(device, python, needs_compiler=engine == "vllm")
@@ -175,21 +191,24 @@ def _choose_devices(engine: EngineName, device: str, settings: Mapping[str, str]
         raise typer.Exit(1) from None
     if not gpus:
         return _Devices("cpu")
+
     needed = gpus_per_worker(settings.get("vllm_args", ""))
     if needed > len(gpus):
         raise typer.BadParameter(
             f"each worker needs {needed} GPUs, but --device {device} gives {len(gpus)}: lower the parallel size",
             param_hint="--vllm-args",
         )
-    return _Devices("cuda", gpus, needed)
+    return _Devices("cuda", gpus, gpus_per_worker=needed)
 
 
 def _default_workers(engine: EngineName, devices: _Devices, models: int) -> int:
-    """Return enough workers per model to use the machine. The native engine's are small, so two can share a device."""
+    """Return enough workers per model to use all GPUs, if `--workers` is not given."""
     from segue_cli.embedded.cluster import host_memory_bytes
 
-    filling = workers_to_fill(len(devices.gpus), devices.gpus_per_worker, models, host_memory_bytes())
-    return max(filling, 1 if engine == "vllm" else 2)
+    to_fill_gpus = workers_to_fill(len(devices.gpus), devices.gpus_per_worker, models, host_memory_bytes())
+    # A failover needs two workers. Two native workers are small enough to share a device, but two of vLLM are not.
+    minimum = 1 if engine == "vllm" else 2
+    return max(to_fill_gpus, minimum)
 
 
 def _find_servers(engine: EngineName, urls: list[str], models: list[str], workers: int | None) -> list[RemoteServer]:
@@ -200,8 +219,11 @@ def _find_servers(engine: EngineName, urls: list[str], models: list[str], worker
         raise typer.BadParameter("--engine remote and --engine-url need each other, and exclude --echo")
     if urls and (workers or len(models) > 1):
         raise typer.BadParameter("each --engine-url gets one worker: remove --workers, and give at most one --model")
+
+    model = models[0] if models else None
+    distinct_urls = dict.fromkeys(urls)
     try:
-        return [asyncio.run(find_server(url, models[0] if models else None)) for url in dict.fromkeys(urls)]
+        return [asyncio.run(find_server(url, model)) for url in distinct_urls]
     except (SettingsError, StartError) as error:
         raise typer.BadParameter(str(error), param_hint="--engine-url") from None
 
@@ -225,7 +247,7 @@ def up(
         str | None,
         typer.Option(
             metavar="ADDRESS",
-            callback=_host,
+            callback=_resolve_host,
             help="Serve the API on this address, such as 0.0.0.0 or ::, and require a key. Without --keys, create one.",
             show_default="only this machine, without a key",
         ),
@@ -270,7 +292,7 @@ def up(
         typer.Option(
             metavar="FILE",
             envvar="SEGUE_INGRESS_KEYS_FILE",
-            callback=_keys_file,
+            callback=_check_keys_file,
             help="Require the API keys in this file from `segue keys`.",
             show_default="none, or the cluster's own with --host",
         ),
@@ -289,18 +311,21 @@ def up(
 
     _refuse_listen_variables()
     engine_name, settings = _choose_engine(engine, echo, vllm_python, vllm_args)
+    servers = _find_servers(engine_name, engine_url or [], model or [], workers)
+
+    if engine_name == "native":
+        settings["quantization"] = os.environ.get("SEGUE_WORKER_QUANTIZATION") or "auto"
+    if engine_name == "vllm":
+        settings["vllm_args"] = worker_arguments(settings["vllm_args"])
+    if chat_template_date:
+        settings["chat_template_date"] = chat_template_date.date().isoformat()
+
     ingress_settings = {"keys_file": str(keys.absolute())} if keys else {}
     # There is only one router, so streams must outlast its restart.
     ingress_settings["router_wait_s"] = os.environ.get("SEGUE_INGRESS_ROUTER_WAIT_S") or "30"
-    servers = _find_servers(engine_name, engine_url or [], model or [], workers)
-    if engine_name == "native":
-        settings = {**settings, "quantization": os.environ.get("SEGUE_WORKER_QUANTIZATION") or "auto"}
-    if engine_name == "vllm":
-        settings = {**settings, "vllm_args": worker_arguments(settings["vllm_args"])}
-    if chat_template_date:
-        settings = {**settings, "chat_template_date": chat_template_date.date().isoformat()}
+
     devices = _choose_devices(engine_name, device, settings)
-    models = tuple(dict.fromkeys(model or [DEFAULT_MODEL]))
+    models = tuple(dict.fromkeys(model or [DEFAULT_MODEL]))  # A model that is given twice runs once.
     spec = ClusterSpec(
         state=state.absolute(),
         models=models,

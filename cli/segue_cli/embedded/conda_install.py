@@ -32,6 +32,7 @@ def install(channel: str, package: str, program: str, prefix: Path) -> None:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if is_executable(prefix / "bin" / program):
             return
+
         staging = prefix.with_suffix(".partial")
         for leftover in (staging, prefix):
             shutil.rmtree(leftover, ignore_errors=True)
@@ -47,6 +48,7 @@ def install(channel: str, package: str, program: str, prefix: Path) -> None:
 
 
 async def _download(channel: str, package: str, staging: Path, prefix: Path) -> None:
+    """Install into `staging/env`, but write `prefix` into the files that record their own location."""
     records = await rattler.solve(
         [channel],
         [package],
@@ -60,7 +62,8 @@ async def _download(channel: str, package: str, staging: Path, prefix: Path) -> 
 
 if __name__ == "__main__":
     try:
-        install(sys.argv[1], sys.argv[2], sys.argv[3], Path(sys.argv[4]))
+        install(channel=sys.argv[1], package=sys.argv[2], program=sys.argv[3], prefix=Path(sys.argv[4]))
     except Exception as error:
         # py-rattler reports a chain of causes, of which the last is the most specific.
-        sys.exit(" ".join(str(error).rpartition("Caused by:")[2].split()))
+        cause = str(error).rpartition("Caused by:")[2]
+        sys.exit(" ".join(cause.split()))  # The parent process reads only the last line.

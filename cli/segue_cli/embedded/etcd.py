@@ -15,30 +15,44 @@ import urllib.request
 from dataclasses import dataclass
 from functools import lru_cache
 from pathlib import Path
+from typing import NamedTuple
 
 from segue.disk import sync_to_disk
 from segue_cli.embedded.binaries import BinaryNotFoundError, Program, find
 from segue_cli.embedded.children import ChildSpec
 from segue_cli.embedded.ports import free_ports
 
-_MIN_VERSION = (3, 4, 0)
+
+class Version(NamedTuple):
+    """A release of etcd."""
+
+    major: int
+    minor: int
+    patch: int
+
+    def __str__(self) -> str:
+        return f"{self.major}.{self.minor}.{self.patch}"
+
+
+_MIN_VERSION = Version(3, 4, 0)
 _PROBE_TIMEOUT_S = 1.0
 _NEVER_READY = "never-ready"
+"""A marker file that stays in the data folder until etcd has been ready for the first time."""
 
 
-def parse_version(output: str) -> tuple[int, int, int]:
-    """Extract the version, such as (3, 4, 23), from the output of `etcd --version`, or raise ValueError."""
+def parse_version(output: str) -> Version:
+    """Extract the version from the output of `etcd --version`, or raise ValueError."""
     match = re.search(r"etcd Version:\s*(\d+)\.(\d+)\.(\d+)", output)
     if match is None:
         raise ValueError(f"not the output of `etcd --version`: {output[:200]!r}")
-    return int(match[1]), int(match[2]), int(match[3])
+    return Version(*map(int, match.groups()))
 
 
-def survives_sigkill(version: tuple[int, int, int]) -> bool:
+def survives_sigkill(version: Version) -> bool:
     """Return whether a release keeps committed data when it is killed under load (see etcd issue 13766)."""
-    if version[:2] == (3, 4):
-        return version >= (3, 4, 22)
-    return version >= (3, 5, 6)
+    if version < Version(3, 5, 0):
+        return version >= Version(3, 4, 22)
+    return version >= Version(3, 5, 6)
 
 
 @dataclass(frozen=True)
@@ -46,14 +60,14 @@ class EtcdBinary:
     """An etcd executable. Crash tests check `safe_to_kill` before they send it SIGKILL."""
 
     path: Path
-    version: tuple[int, int, int]
+    version: Version
 
     @property
     def safe_to_kill(self) -> bool:
         return survives_sigkill(self.version)
 
 
-def _supported_version(path: Path) -> tuple[int, int, int] | None:
+def _supported_version(path: Path) -> Version | None:
     """Return the program's version, or None if it does not run or is too old."""
     try:
         result = subprocess.run([path, "--version"], capture_output=True, text=True, timeout=20, check=True)
@@ -89,12 +103,16 @@ class EtcdServer:
     def in_dir(cls, data_dir: Path) -> EtcdServer:
         """Configure a server on free ports. `data_dir` is created with mode 0700, as etcd requires."""
         data_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
+
         # An etcd that was stopped during its first start has a log without members, and would never elect a leader.
+        # Such a log holds no data yet, so it is deleted. `ready` removes the marker once a start has succeeded.
         marker = data_dir / _NEVER_READY
-        if marker.exists() or not (data_dir / "member").exists():
+        is_first_start = marker.exists() or not (data_dir / "member").exists()
+        if is_first_start:
             marker.touch()
             sync_to_disk(data_dir)
             shutil.rmtree(data_dir / "member", ignore_errors=True)
+
         client_port, peer_port = free_ports(2)
         return cls(find_etcd(), data_dir, client_port, peer_port)
 
@@ -104,7 +122,7 @@ class EtcdServer:
         return f"127.0.0.1:{self.client_port}"
 
     @property
-    def version(self) -> tuple[int, int, int]:
+    def version(self) -> Version:
         return self.binary.version
 
     @property

@@ -1,7 +1,8 @@
 """Find the GPUs that the workers can use, before the local cluster downloads a model or starts a process.
 
-The engine's own PyTorch is asked, because only it knows whether its build suits the driver. CUDA then also interprets
-CUDA_VISIBLE_DEVICES, with its UUIDs and MIG instances, and numbers the GPUs as it will for the workers.
+`segue up` and `segue demo` call `find_gpus`, which runs a short script in the engine's Python environment. Only that
+environment's PyTorch can tell whether its build suits the driver. CUDA then also interprets CUDA_VISIBLE_DEVICES, with
+its UUIDs and MIG instances, and numbers the GPUs as it will for the workers.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from segue.nvidia import has_nvidia_driver
 from segue_cli.embedded import prerequisites
 from segue_cli.embedded.placement import Gpu
 
+# Prints a JSON list of `_ListedGpu`, or exits with the reason why CUDA is unusable.
 _PRINT_GPUS = """
 import json, re, sys, torch
 if not torch.backends.cuda.is_built():
@@ -38,6 +40,8 @@ class GpuError(RuntimeError):
 
 
 class _ListedGpu(TypedDict):
+    """A visible GPU. It is supported if its compute capability is at least the oldest that PyTorch was built for."""
+
     name: str
     is_supported: bool
 
@@ -57,20 +61,25 @@ def find_gpus(device: str, python: str, *, needs_compiler: bool) -> tuple[Gpu, .
         return ()
     if device == "auto" and (prerequisites.gpus_are_hidden() or not has_nvidia_driver()):
         return ()
+
     listed = _list_gpus(python)
     if needs_compiler:
         problem = prerequisites.compiler_problem(python)
         if problem:
             raise GpuError(f"{problem}\n{prerequisites.USE_THE_CPU}")
+
+    # A worker selects its GPUs through its own CUDA_VISIBLE_DEVICES, so each GPU needs the id that it has there.
     visible = os.environ.get("CUDA_VISIBLE_DEVICES")
     ids = [entry.strip() for entry in visible.split(",")] if visible else map(str, range(len(listed)))
     # CUDA ignores an invalid entry and all after it, so it may list fewer GPUs than there are entries.
     chosen = list(zip(ids, listed, strict=False))
-    index = device.partition(":")[2]
-    if index:
-        if int(index) >= len(chosen):
+
+    if ":" in device:
+        index = int(device.partition(":")[2])
+        if index >= len(chosen):
             raise GpuError(f"There is no {device}: the last visible GPU is cuda:{len(chosen) - 1}.")
-        chosen = [chosen[int(index)]]
+        chosen = [chosen[index]]
+
     for gpu_id, gpu in chosen:
         if not gpu["is_supported"]:
             raise GpuError(
@@ -81,6 +90,7 @@ def find_gpus(device: str, python: str, *, needs_compiler: bool) -> tuple[Gpu, .
 
 
 def _list_gpus(python: str) -> list[_ListedGpu]:
+    """Return the GPUs that this interpreter's PyTorch sees, or raise GpuError with the likely causes."""
     command = [python, "-c", _PRINT_GPUS]
     try:
         result = subprocess.run(command, capture_output=True, text=True, errors="replace", timeout=_TIMEOUT_S)
@@ -90,7 +100,9 @@ def _list_gpus(python: str) -> list[_ListedGpu]:
         if result.returncode == 0:
             listed: list[_ListedGpu] = json.loads(result.stdout.splitlines()[-1])
             return listed
-        reason = result.stderr.strip().rpartition("\n")[2] or f"it exited with code {result.returncode}"
+        last_error_line = result.stderr.strip().rpartition("\n")[2]
+        reason = last_error_line or f"it exited with code {result.returncode}"
+
     lines = [f"The PyTorch of {python} cannot use a GPU: {reason.rstrip('.')}."]
     if "CUDA_VISIBLE_DEVICES" in os.environ:
         lines.append(f"CUDA_VISIBLE_DEVICES is {os.environ['CUDA_VISIBLE_DEVICES']!r}.")

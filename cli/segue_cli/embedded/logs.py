@@ -12,7 +12,7 @@ from rich.console import Console
 from rich.text import Text
 
 _MAX_FILE_BYTES = 32 << 20
-# etcd allocates its log in files of this size, so it fails before the last byte is taken.
+# With less free space, the disk counts as full. etcd allocates its log in files of this size, and would fail.
 _MIN_FREE_BYTES = 64_000_000
 # A warning or error of a Segue service in either log format, or a notice from the process supervisor.
 _WARNING = re.compile(r'[\d:.]+ (warning|error) |\{"time": "[^"]+", "level": "(warning|error)"|supervisor: ')
@@ -21,7 +21,7 @@ _START_FAILURE = re.compile("cannot start: |stopping on a failure")
 
 
 class ClusterLogs:
-    """A `children.Sink` that keeps one rotating file per process, named `<process>.log`.
+    """Keeps one rotating file per process, named `<process>.log`. The supervisor calls it with each line of output.
 
     A full disk is reported once. Until there is space again, warnings stay off the console, where they would bury
     their cause.
@@ -32,7 +32,7 @@ class ClusterLogs:
         verbose: Send every line to the console.
 
     Attributes:
-        starting: While this is set, fatal errors stay off the console, because the failed start reports the first one.
+        starting: While this is set, fatal errors stay off the console, because `segue up` prints the first itself.
     """
 
     def __init__(self, folder: Path, console: Console, *, verbose: bool) -> None:
@@ -50,9 +50,11 @@ class ClusterLogs:
             self._append(self.path(process), line)
         except OSError as error:
             self._report_once(error)
-        warning = _WARNING.match(line) and not (self.starting and _START_FAILURE.search(line))
-        if self._verbose or (warning and not self._disk_is_full):
-            prefix = (f"{process:<10} | ", "yellow" if warning else "cyan")
+
+        is_reported_elsewhere = self.starting and _START_FAILURE.search(line)
+        is_warning = _WARNING.match(line) and not is_reported_elsewhere
+        if self._verbose or (is_warning and not self._disk_is_full):
+            prefix = (f"{process:<10} | ", "yellow" if is_warning else "cyan")
             self._console.print(Text.assemble(prefix, line), soft_wrap=True)
 
     def path(self, process: str) -> Path:
@@ -65,10 +67,10 @@ class ClusterLogs:
         if self._disk_is_full:
             self._report_once(OSError(errno.ENOSPC, os.strerror(errno.ENOSPC)))
         elif was_full:
-            self._reported_errnos.clear()
+            self._reported_errnos.clear()  # If the disk fills up again, that is reported again.
 
     def _append(self, path: Path, line: str) -> None:
-        """The file does not stay open, so that deleting it frees its space on a full disk."""
+        """Append a line. The file is closed each time, so that deleting it frees its space on a full disk."""
         with path.open("ab") as file:
             file.write(f"{line}\n".encode(errors="replace"))
             size = file.tell()

@@ -1,4 +1,4 @@
-"""A single-drive MinIO server on loopback, for the embedded cluster and the tests."""
+"""Run a single-drive MinIO server on loopback, as the S3 store of the local cluster and the tests."""
 
 from __future__ import annotations
 
@@ -19,6 +19,8 @@ _PROBE_TIMEOUT_S = 2.0
 
 @dataclass(frozen=True)
 class Credentials:
+    """The keys of MinIO's root user, which all services use."""
+
     access_key: str
     secret_key: str = field(repr=False)
 
@@ -37,9 +39,10 @@ class MinioServer:
     def in_dir(cls, data_dir: Path, *, bucket: str = "segue") -> MinioServer:
         """Configure a server on a free port. Credentials are generated on first use and kept in `data_dir`."""
         data_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
-        return cls(
-            find(MINIO), data_dir, bucket, _load_or_create_credentials(data_dir / "credentials.json"), free_ports(1)[0]
-        )
+        binary = find(MINIO)
+        credentials = _load_or_create_credentials(data_dir / "credentials.json")
+        (port,) = free_ports(1)
+        return cls(binary, data_dir, bucket, credentials, port)
 
     @property
     def endpoint(self) -> str:
@@ -73,6 +76,7 @@ class MinioServer:
         return await asyncio.to_thread(self._ensure_bucket)
 
     def _ensure_bucket(self) -> bool:
+        # The commands that only inspect a cluster must work without these packages.
         import urllib3
         from minio import Minio
 
@@ -120,6 +124,7 @@ class MinioServer:
 
 
 def _load_or_create_credentials(path: Path) -> Credentials:
+    """Read the credentials. If the file is missing or damaged, generate and store new credentials."""
     try:
         stored = json.loads(path.read_text())
         return Credentials(str(stored["access_key"]), str(stored["secret_key"]))

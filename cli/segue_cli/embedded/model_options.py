@@ -1,9 +1,16 @@
-"""The options of `segue up` that have the form NAME=VALUE, and set a worker setting for the model served as NAME."""
+"""Parse the options of `segue up` that have the form NAME=VALUE, and apply only to the model that is served as NAME.
+
+Each becomes a setting of that model's workers:
+
+>>> settings_by_model({"--alias": ["small=fast", "small=cheap"]}, names=["small", "large"])
+{'small': {'aliases': 'fast,cheap'}, 'large': {}}
+"""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
+from typing import NamedTuple
 
 from pydantic import ValidationError
 
@@ -11,13 +18,20 @@ from segue_cli.embedded.models import ModelUnavailableError
 from segue_ingress.templates.jinja import JinjaTemplate
 from segue_worker.settings import WorkerSettings
 
-# The worker setting of each option, and the placeholder of its value.
+
+class _Option(NamedTuple):
+    """The worker setting that an option sets, and the word that stands for its value in error messages."""
+
+    setting: str
+    placeholder: str
+
+
 _OPTIONS = {
-    "--alias": ("aliases", "ALIAS"),
-    "--chat-template": ("chat_template", "FILE"),
-    "--default-chat-template-kwargs": ("default_chat_template_kwargs", "JSON"),
-    "--tokenizer": ("tokenizer", "FILE"),
-    "--tool-call-parser": ("tool_call_parser", "FORMAT"),
+    "--alias": _Option("aliases", "ALIAS"),
+    "--chat-template": _Option("chat_template", "FILE"),
+    "--default-chat-template-kwargs": _Option("default_chat_template_kwargs", "JSON"),
+    "--tokenizer": _Option("tokenizer", "FILE"),
+    "--tool-call-parser": _Option("tool_call_parser", "FORMAT"),
 }
 
 
@@ -36,21 +50,29 @@ def settings_by_model(options: Mapping[str, Sequence[str]], names: Collection[st
                 raise ModelUnavailableError(
                     f"{option} {argument}: expected NAME={placeholder}, where NAME is {' or '.join(names)}"
                 )
+
+            # Repeated aliases add up. For every other option, the last value wins.
             if setting == "aliases" and setting in settings[name]:
                 value = f"{settings[name][setting]},{value}"
-            try:
-                WorkerSettings.model_validate({setting: value.split(",") if setting == "aliases" else value})
-            except ValidationError as error:
-                problem = error.errors()[0]["msg"].removeprefix("Value error, ")
-                raise ModelUnavailableError(f"{option} {argument}: {problem}") from None
-            if setting == "chat_template":
-                _check_chat_template(Path(value))
+            _check_setting(setting, value, given_as=f"{option} {argument}")
             settings[name][setting] = value
     return settings
 
 
+def _check_setting(setting: str, value: str, given_as: str) -> None:
+    """Validate a value as a worker would. An error quotes `given_as`, the user's own words."""
+    parsed = value.split(",") if setting == "aliases" else value
+    try:
+        WorkerSettings.model_validate({setting: parsed})
+    except ValidationError as error:
+        problem = error.errors()[0]["msg"].removeprefix("Value error, ")
+        raise ModelUnavailableError(f"{given_as}: {problem}") from None
+    if setting == "chat_template":
+        _check_chat_template(Path(value))
+
+
 def _check_chat_template(file: Path) -> None:
-    """Fail the start for a template that the ingress would refuse, since the cluster would still become ready."""
+    """Fail the start for a template that the ingress would refuse. The cluster would otherwise report ready."""
     try:
         JinjaTemplate(file.read_text(encoding="utf-8"), special_tokens={})
     except (OSError, ValueError) as error:

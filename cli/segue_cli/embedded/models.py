@@ -33,7 +33,11 @@ def default_cache() -> Path:
 
 
 def served_name(model: str) -> str:
-    """Return a model's name in the API: a hub id without its revision, or the last part of a path or an S3 URL."""
+    """Return a model's name in the API: a hub id without its revision, or the last part of a path or an S3 URL.
+
+    >>> served_name("Qwen/Qwen3-8B@main"), served_name("/models/mine"), served_name("s3://bucket/models/mine")
+    ('Qwen/Qwen3-8B', 'mine', 'mine')
+    """
     if model.startswith("s3://"):
         return Path(model).name
     if "/" in model:
@@ -53,30 +57,41 @@ async def prepare(
 ) -> Path:
     """Return a Hugging Face model folder for `model`, downloading it if necessary.
 
-    The work runs in a child process, which reports progress as JSON lines. That makes it cancellable and keeps torch
-    out of this process. The native `engine` refuses an unknown model family before its weights are downloaded.
-    Without the path of a `tokenizer`, so is a model that has no tokenizer.json. The vLLM engine also checks the
-    workers' `settings` first.
+    The work runs in a child process, `segue_worker.prepare`, which makes it cancellable and keeps torch out of this
+    process. The child prints JSON lines: `{"stage", "fraction"}` for progress, and finally `{"folder"}` or `{"error"}`.
+    It checks that the model can be served before it downloads the weights.
+
+    Args:
+        model: A hub id, an S3 URL, a folder, or `tiny`.
+        cache: Folder for the test model, and for downloads or links to them.
+        progress: Receives the steps of the download.
+        engine: The workers' engine. The native engine refuses a model family that it does not know.
+        tokenizer: The path of a tokenizer.json to use. Without it, the model must have its own.
+        settings: The workers' settings by name, which are checked for the vLLM engine.
 
     Raises:
         ModelUnavailableError: If the child process fails or times out.
     """
+    arguments = ["--model", model, "--cache-dir", str(cache), "--engine", engine]
+    if tokenizer:
+        arguments += ["--tokenizer", tokenizer]
+    variables = {f"SEGUE_WORKER_{name.upper()}": value for name, value in (settings or {}).items()}
     process = await asyncio.create_subprocess_exec(
-        sys.executable,
-        *("-m", "segue_worker.prepare", "--model", model, "--cache-dir", str(cache), "--engine", engine),
-        *(("--tokenizer", tokenizer) if tokenizer else ()),
-        env=os.environ | {f"SEGUE_WORKER_{name.upper()}": value for name, value in (settings or {}).items()},
+        *(sys.executable, "-m", "segue_worker.prepare", *arguments),
+        env=os.environ | variables,
         stdin=asyncio.subprocess.DEVNULL,
         stdout=asyncio.subprocess.PIPE,
         stderr=asyncio.subprocess.PIPE,
     )
     assert process.stdout is not None and process.stderr is not None
+
     folder = None
     error = ""
     try:
         async with asyncio.timeout(_PREPARE_TIMEOUT_S) as timeout:
             stderr = asyncio.ensure_future(process.stderr.read())
             async for line in process.stdout:
+                # A download may take any time, as long as it keeps reporting progress.
                 timeout.reschedule(asyncio.get_running_loop().time() + _PREPARE_TIMEOUT_S)
                 event = json.loads(line)
                 if "stage" in event:
@@ -84,7 +99,8 @@ async def prepare(
                 folder = event.get("folder", folder)
                 error = event.get("error", error)
             await process.wait()
-            error = error or (await stderr).decode(errors="replace").strip().rpartition("\n")[2]
+            if not error:  # After a crash, the last line of the traceback is the best explanation.
+                error = (await stderr).decode(errors="replace").strip().rpartition("\n")[2]
     except TimeoutError:
         error = (
             f"model {model!r} made no progress for {_PREPARE_TIMEOUT_S:.0f} s. "
@@ -94,6 +110,7 @@ async def prepare(
         if process.returncode is None:
             process.kill()
             await process.wait()
+
     if folder is None:
         raise ModelUnavailableError(error or f"preparing model {model!r} failed with exit code {process.returncode}")
     return Path(folder)

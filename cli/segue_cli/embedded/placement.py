@@ -1,7 +1,7 @@
-"""Deal a machine's GPUs out to the workers of a local cluster. This module does no I/O.
+"""Assign a machine's GPUs to the workers of a local cluster. This module does no I/O.
 
-The GPUs are cut into groups of as many as one worker needs, and the workers take the groups in turn. With five GPUs,
-two for each worker, and three workers:
+The GPUs are cut into groups of as many as one worker needs, and the groups go to the workers in round robin. With five
+GPUs, two for each worker, and three workers:
 
     GPUs      0, 1                  2, 3        4
     workers   worker-0, worker-2    worker-1    none
@@ -48,22 +48,31 @@ class Placement:
 
     @property
     def memory_fraction(self) -> float | None:
-        """The worker's `gpu_memory_utilization`. It is None for a worker alone, which keeps its engine's default."""
+        """The worker's `gpu_memory_utilization`. A worker that shares no GPU gets None, and its engine's default."""
         return _SHARED_MEMORY_FRACTION / self.workers_on_gpus if self.is_shared else None
 
 
 def place(workers: int, gpus: Sequence[Gpu], gpus_per_worker: int = 1) -> list[Placement]:
-    """Return the placement of each worker. Without enough `gpus` for one, all count as sharing a device."""
-    starts = range(0, len(gpus) - gpus_per_worker + 1, gpus_per_worker)
-    groups = [tuple(gpus[start : start + gpus_per_worker]) for start in starts] or [()]
+    """Return the placement of each worker.
+
+    If there are too few `gpus` for even one worker, as on a CPU, all workers count as sharing one device.
+    """
+    groups = []
+    for index in range(len(gpus) // gpus_per_worker):
+        start = index * gpus_per_worker
+        groups.append(tuple(gpus[start : start + gpus_per_worker]))
+    if not groups:
+        groups = [()]
+
+    group_of_worker = [worker % len(groups) for worker in range(workers)]
     placements = []
-    for index in range(workers):
-        group = index % len(groups)
+    for worker, group in enumerate(group_of_worker):
+        previous_worker = worker - len(groups)  # One round earlier, the same group went to this worker.
         placements.append(
             Placement(
                 gpus=groups[group],
-                workers_on_gpus=len(range(group, workers, len(groups))),
-                previous_worker=index - len(groups) if index >= len(groups) else None,
+                workers_on_gpus=group_of_worker.count(group),
+                previous_worker=previous_worker if previous_worker >= 0 else None,
             )
         )
     return placements

@@ -2,8 +2,8 @@
 
 Ports are chosen at random from below the ephemeral range (32768 and up on Linux, 16000 and up on gVisor), so an
 outgoing connection cannot take one before its server binds it. Each process takes its ports from blocks that it has
-reserved, so two clusters that start together never choose the same one. An unrelated program can still take a port in
-the meantime, so a server that can listen on port 0 should do that instead.
+reserved, so two clusters that start together never choose the same port. An unrelated program can still take a port
+before the server binds it, so a server that can listen on port 0 should do that instead.
 """
 
 from __future__ import annotations
@@ -18,10 +18,11 @@ LOOPBACK = "127.0.0.1"
 
 _PORT_RANGE = range(2_000, 16_000)
 _BLOCK_SIZE = 100
-_reservations: list[socket.socket] = []
+_block_locks: list[socket.socket] = []
+"""One socket for each block that this process has reserved. They stay open until the process exits."""
 _unused: list[int] = []
 """Reserved ports that have not been handed out. A port never returns to this list, because its server may restart."""
-os.register_at_fork(after_in_child=_unused.clear)
+os.register_at_fork(after_in_child=_unused.clear)  # A forked child must not hand out its parent's ports.
 
 
 class NoFreePortError(RuntimeError):
@@ -57,6 +58,8 @@ def free_ports(count: int) -> list[int]:
             _unused.extend(_reserve_block())
         if not _unused:
             raise NoFreePortError(count)
+
+        # Skip a port that an unrelated program is using.
         port = _unused.pop()
         with suppress(OSError), socket.socket() as probe:
             probe.bind((LOOPBACK, port))
@@ -80,7 +83,7 @@ def _reserve_block() -> list[int]:
         except OSError:
             lock.close()
             continue
-        _reservations.append(lock)
+        _block_locks.append(lock)
         # Shuffle, so that a round number such as 8000, which another server may want, is rarely handed out.
         return random.sample(range(start, start + _BLOCK_SIZE), _BLOCK_SIZE)
     return []

@@ -1,6 +1,8 @@
 """Check what a GPU needs besides Python packages: a recent driver and card and, for vLLM, a C compiler.
 
-`cli/create_venv.py` imports this before anything is installed, so it uses only the standard library.
+`make up` runs these checks through `cli/create_venv.py` before anything is installed, so this module uses only the
+standard library. `gpus` runs some of them again for `segue up`. "The pinned packages" are the builds of PyTorch and
+vLLM that `make` installs.
 """
 
 from __future__ import annotations
@@ -22,7 +24,7 @@ _TIMEOUT_S = 60.0
 
 
 def gpus_are_hidden() -> bool:
-    """Return whether the user has turned off all GPUs in the way that CUDA documents."""
+    """Return whether the user has hidden all GPUs with CUDA_VISIBLE_DEVICES."""
     return os.environ.get("CUDA_VISIBLE_DEVICES") in ("", "-1")
 
 
@@ -30,12 +32,14 @@ def driver_problem() -> str | None:
     """Return why the installed NVIDIA driver cannot run the pinned packages, with the remedy, or None."""
     if not shutil.which("nvidia-smi"):
         return None
+
     answer = _nvidia_smi("--query-gpu=driver_version", "--format=csv,noheader")
-    driver = re.match(r"(\d+)\.[\d.]+", answer)
+    driver = re.match(r"(?P<major>\d+)\.[\d.]+", answer)
     if driver is None:
         return f"The NVIDIA driver does not work, for nvidia-smi says {answer!r}. Reboot, or install the driver again."
-    if int(driver[1]) >= _OLDEST_DRIVER:
+    if int(driver["major"]) >= _OLDEST_DRIVER:
         return None
+
     # With NVIDIA's forward compatibility package, an older driver reports a newer CUDA.
     cuda = re.search(r"CUDA Version *: *(\d+)", _nvidia_smi("--query"))
     if cuda and int(cuda[1]) >= _CUDA_VERSION:
@@ -60,10 +64,12 @@ def old_gpu_problem() -> str | None:
 
 def compiler_problem(python: str) -> str | None:
     """Return why Triton could not compile vLLM's kernels for this interpreter, with the remedy, or None."""
-    version, _, headers = _output([python, "-c", _PRINT_HEADERS]).rpartition("\n")[2].partition(" ")
+    last_line = _output([python, "-c", _PRINT_HEADERS]).rpartition("\n")[2]
+    version, _, headers = last_line.partition(" ")
     # Triton looks for a compiler in the same way.
     compilers = [os.environ["CC"]] if os.environ.get("CC") else ["gcc", "clang"]
-    missing = {}
+
+    missing = {}  # A description of each missing item, by the Debian package that provides it.
     if not any(map(shutil.which, compilers)):
         missing["gcc"] = f"a C compiler ({' or '.join(compilers)})"
     if not Path(headers, "Python.h").exists():

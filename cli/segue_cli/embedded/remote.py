@@ -1,4 +1,8 @@
-"""Ask running vLLM servers what they serve, before the local cluster downloads a file or starts a process."""
+"""Ask running vLLM servers which model they serve, for `segue up --engine remote --engine-url URL`.
+
+This happens before the local cluster downloads a file or starts a process, so a wrong URL fails at once. It uses the
+same settings and client as the worker's remote engine.
+"""
 
 from __future__ import annotations
 
@@ -15,8 +19,8 @@ class RemoteServer:
     """A `vllm serve` that gets one worker.
 
     Attributes:
-        url: Its root.
-        engine_model: Its name for the model.
+        url: The server's root URL.
+        engine_model: The model's name in the server's own API.
         model: The hub id or folder that has the model's tokenizer and configuration.
         name: The model's name in Segue's API.
     """
@@ -28,7 +32,10 @@ class RemoteServer:
 
 
 async def find_server(url: str, model: str | None) -> RemoteServer:
-    """Find `model` on the server at `url`. Without one, take the server's own, and keep the name that its clients use.
+    """Find `model` on the server at `url`.
+
+    If `model` is None, the server's own model is taken. Segue then serves it under the server's name for it, so that
+    the server's clients work unchanged.
 
     Raises:
         SettingsError: If the URL or one of the user's `SEGUE_WORKER_*` variables is invalid.
@@ -43,6 +50,11 @@ async def find_server(url: str, model: str | None) -> RemoteServer:
         flags += [f"--model={model}", f"--served-model-name={served_name(model)}"]
     variables = {name: value for name, value in os.environ.items() if name.startswith("SEGUE_WORKER_ENGINE_")}
     settings = load(WorkerSettings, flags, variables)
+
     found = await find_model(Client(settings), settings)
-    name = served_name(model) if model else found.name
-    return RemoteServer(settings.engine_url, found.name, model or found.root, name)
+    return RemoteServer(
+        url=settings.engine_url,
+        engine_model=found.name,
+        model=model or found.root,
+        name=served_name(model) if model else found.name,
+    )

@@ -1,4 +1,8 @@
-"""Describe how to run one of Segue's four services as a child process."""
+"""Describe how to run one of Segue's four services as a child process of the local cluster.
+
+`cluster` calls `service_spec` for each process, and gives the result to its supervisor. A setting reaches the service
+as a variable: the router's `catalog`, for example, becomes SEGUE_ROUTER_CATALOG.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +44,7 @@ class ServiceAddress:
 
     @property
     def local_target(self) -> str:
-        """The address at which a client on this machine reaches `target`, which may stand for all addresses."""
+        """The address at which a client on this machine reaches `target`, even if that is a wildcard address."""
         if not is_wildcard(self.target):
             return self.target
         host, _, port = self.target.rpartition(":")

@@ -7,7 +7,7 @@ The folder contains:
     logs/            one log file per process, written by `segue up`
     tenant.secret    the secret from which tenant salts, and therefore all chunk hashes, are derived
     api.key          the API key that `segue up --host` has created
-    keys.toml        the keys file that admits it
+    keys.toml        the ingress's keys file, which has the digest of that key
     lock             locked while a cluster uses the folder
 
 Programs, models and the addresses of running clusters are shared by all clusters, and live in `user_cache()` instead.
@@ -30,7 +30,7 @@ from segue.secrets.api_keys import first_keys_file, generate_key, key_digest
 from segue.secrets.definitions import KEYS_FILE
 
 _KNOWN_ENTRIES = frozenset({"etcd", "s3", "workers", "logs", "tenant.secret", "api.key", KEYS_FILE, "lock"})
-_DISK_SHARE = 0.25
+_DISK_SHARE = 0.25  # The fraction of the free disk space that the caches may use, within the limits below.
 _MIN_BUDGET_BYTES = 256 << 20
 _MAX_CPU_BUDGET_BYTES = 20 << 30
 _MAX_BUDGET_BYTES_PER_GPU = 200 << 30  # One conversation of 100,000 tokens takes 14 GiB with Qwen3-8B.
@@ -90,18 +90,21 @@ def cache_budget_bytes(folder: Path, gpus: int) -> int:
 
     The folder's contents count as free space, so that a full cache does not lower the next run's budget.
     """
-    held = sum(path.lstat().st_size for path in folder.rglob("*"))
-    share = int(_DISK_SHARE * (shutil.disk_usage(folder).free + held))
+    used_bytes = sum(path.lstat().st_size for path in folder.rglob("*"))
+    available_bytes = shutil.disk_usage(folder).free + used_bytes
+    share = int(_DISK_SHARE * available_bytes)
     limit = gpus * _MAX_BUDGET_BYTES_PER_GPU if gpus else _MAX_CPU_BUDGET_BYTES
     return min(max(share, _MIN_BUDGET_BYTES), limit)
 
 
 def empty_unused_ssd_tiers(folder: Path, used: Collection[str]) -> None:
-    """Delete the chunks of all workers but those named in `used`, because only a running worker evicts its own.
+    """Delete the chunks in the SSD tiers of all workers except those named in `used`.
 
-    The file with the volume's id stays, so that a worker that returns can confirm the purges that wait for it.
+    An earlier run may have had more workers. Only a running worker evicts from its tier, so their chunks would stay on
+    the disk forever. Each tier keeps its file `node`, which holds the volume's id. A worker that returns needs that id
+    to confirm the purges that are pending for its volume.
     """
-    # Only a folder with that file is a tier. The state folder may also hold the user's own files.
+    # A folder without that file is not a tier, and may belong to the user.
     for volume_id_file in list(folder.glob("workers/worker-*/node")):
         tier = volume_id_file.parent
         chunks = tier / KEY_VERSION
@@ -117,13 +120,14 @@ def load_tenant_secret(folder: Path) -> str:
         if re.fullmatch("[0-9a-fA-F]{64}", stored):
             return stored
         path.unlink()
+
     secret = secrets.token_hex(32)
     write_private_file(path, secret + "\n")
     return secret
 
 
 def load_api_key(folder: Path) -> str | None:
-    """Return the cluster's own API key. On first use, create it and the folder's keys file, which admits it.
+    """Return the cluster's own API key. On first use, create the key and a keys file with its digest.
 
     The user may then edit that file with `segue keys`. If that has revoked the key, this returns None.
     """
@@ -136,6 +140,7 @@ def load_api_key(folder: Path) -> str | None:
         key = generate_key()
         write_private_file(key_path, key + "\n")
         write_private_file(keys_path, first_keys_file(key))
+
     with suppress(FileNotFoundError):
         key = key_path.read_text(errors="replace").strip()
         if key_digest(key) in keys_path.read_text(errors="replace"):
@@ -152,6 +157,6 @@ def write_private_file(path: Path, text: str) -> None:
         sync_to_disk(path)
     except OSError as error:
         path.unlink()
-        error.filename = str(path)
+        error.filename = str(path)  # The error of a write does not name its file.
         raise
     sync_to_disk(path.parent)

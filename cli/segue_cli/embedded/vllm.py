@@ -1,4 +1,8 @@
-"""Check vLLM's interpreter and complete its arguments, before the local cluster downloads a model."""
+"""Check vLLM's interpreter and complete its arguments, before the local cluster downloads a model.
+
+vLLM has its own Python environment, so its parser cannot be imported here. This module reads only two flags from
+`--vllm-args`, the tensor parallel size and the context length, in each spelling that vLLM accepts.
+"""
 
 from __future__ import annotations
 
@@ -7,14 +11,22 @@ import re
 import shlex
 import subprocess
 from pathlib import Path
+from typing import NamedTuple
 
 from segue_worker.engines.vllm.host.protocol import VLLM_VERSION, VLLM_VERSIONS
 
 _PRINT_VERSION = "import importlib.metadata as m; print(m.version('vllm'))"
 _TIMEOUT_S = 60.0
-# vLLM accepts any unambiguous start of a flag.
+# Patterns for the flags' names. vLLM accepts any unambiguous prefix of a name.
 _TENSOR_PARALLEL_SIZE = r"-tp|--tensor[-a-z]*"
 _MAX_MODEL_LEN = r"--max-model[-a-z]*"
+
+
+class _Flag(NamedTuple):
+    """A flag's name, with dashes in place of underscores, and its value."""
+
+    name: str
+    value: str
 
 
 def interpreter_problem(python: str) -> str | None:
@@ -27,7 +39,8 @@ def interpreter_problem(python: str) -> str | None:
         problem = f"did not answer within {_TIMEOUT_S:g} s"
     else:
         version = result.stdout.strip().rpartition("\n")[2]
-        if version.partition("+")[0] in VLLM_VERSIONS:
+        release = version.partition("+")[0]  # Any build will do, such as +cu130 or +cpu.
+        if release in VLLM_VERSIONS:
             return None
         problem = f"has vLLM {version}" if version else "has no vLLM"
     return (
@@ -39,8 +52,8 @@ def interpreter_problem(python: str) -> str | None:
 def worker_arguments(given: str) -> str:
     """Return the `vllm_args` that `segue up` gives its workers, if the user's `--vllm-args` are `given`.
 
-    Unless the user has set a context length, vLLM shortens the model's to what fits. It would otherwise refuse to
-    start, and only after the download.
+    Unless the user has set a context length, this adds `--max-model-len auto`, with which vLLM shortens the context
+    to fit its KV cache. vLLM would otherwise refuse to start if the model's context is too long, after the download.
     """
     if _value(given, _MAX_MODEL_LEN) is not None or os.environ.get("SEGUE_WORKER_MAX_CONTEXT"):
         return given
@@ -48,10 +61,15 @@ def worker_arguments(given: str) -> str:
 
 
 def gpus_per_worker(arguments: str) -> int:
-    """Return the number of GPUs over which vLLM splits a model. An invalid size is left for vLLM to report."""
+    """Return the number of GPUs over which vLLM splits a model. An invalid size is left for vLLM to report.
+
+    >>> gpus_per_worker("--dtype float16 -tp 4"), gpus_per_worker("--tensor_parallel_size=2"), gpus_per_worker("")
+    (4, 2, 1)
+    """
     # The worker refuses every other kind of parallelism.
     size = _value(arguments, _TENSOR_PARALLEL_SIZE) or ""
-    return int(size) if re.fullmatch("0*[1-9][0-9]*", size) else 1
+    is_positive_number = re.fullmatch("0*[1-9][0-9]*", size)
+    return int(size) if is_positive_number else 1
 
 
 def _value(arguments: str, pattern: str) -> str | None:
@@ -64,17 +82,17 @@ def _value(arguments: str, pattern: str) -> str | None:
     return values[-1] if values else None
 
 
-def _flags_in_file(path: Path) -> list[tuple[str, str]]:
+def _flags_in_file(path: Path) -> list[_Flag]:
     """Return a YAML file's lines of the form `name: value` as flags. An unreadable file is left for vLLM to report."""
     try:
         text = path.read_text(errors="replace")
     except OSError:
         return []
     entries = re.findall(r"""^([\w-]+) *: *["']?([^\s"']*)""", text, re.MULTILINE)
-    return [(f"--{name.replace('_', '-')}", value) for name, value in entries]
+    return [_Flag(f"--{name.replace('_', '-')}", value) for name, value in entries]
 
 
-def _flags(arguments: str) -> list[tuple[str, str]]:
+def _flags(arguments: str) -> list[_Flag]:
     """Return each flag with the word after it. vLLM also accepts underscores in a name, and `=` before the value."""
     # A pasted command may continue over several lines.
     words = [word.strip() for word in shlex.split(arguments) if not word.isspace()]
@@ -82,5 +100,5 @@ def _flags(arguments: str) -> list[tuple[str, str]]:
     for word, following in zip(words, [*words[1:], ""], strict=False):
         if word.startswith("-"):
             name, equals, value = word.partition("=")
-            flags.append((name.replace("_", "-"), value if equals else following))
+            flags.append(_Flag(name.replace("_", "-"), value if equals else following))
     return flags

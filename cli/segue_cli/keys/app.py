@@ -1,11 +1,16 @@
-"""The `segue keys` commands. They work on a keys file or on the Secret that holds one, and call no service."""
+"""The `segue keys` commands, which edit the keys file that the ingresses read. They call no service.
+
+The file maps the digest of each API key to its tenant, and holds the tenants' limits. A key's id is the first digits of
+its digest. `cluster.keys()` returns the file's `editor.KeyStore`, on this machine or in a Kubernetes Secret. A command
+passes a function to its `edit`, and that function changes a `Draft` of the content.
+"""
 
 from __future__ import annotations
 
 import re
 from contextlib import suppress
 from dataclasses import asdict, replace
-from typing import Annotated
+from typing import Annotated, NamedTuple
 
 import typer
 from pydantic import ByteSize, TypeAdapter
@@ -26,6 +31,13 @@ app = typer.Typer(no_args_is_help=True, help="Create and revoke API keys, and se
 TenantId = Annotated[str, typer.Argument(metavar="TENANT", help="The tenant's id, such as alice.")]
 
 
+class _Revocation(NamedTuple):
+    """The result of `segue keys revoke`."""
+
+    tenants_by_digest: dict[str, str]
+    remaining_keys: int
+
+
 @app.command()
 @connected("keys_file")
 def create(cluster: Connection, tenant: TenantId) -> None:
@@ -33,13 +45,16 @@ def create(cluster: Connection, tenant: TenantId) -> None:
     key = generate_key()
 
     def add_key(draft: Draft) -> None:
-        if tenant not in draft.keys.values() and not re.fullmatch(r"\w[\w.@:/+-]{0,127}", tenant):
+        # An existing tenant may have any id, because the file can be written by hand.
+        is_new_tenant = tenant not in draft.keys.values()
+        if is_new_tenant and not re.fullmatch(r"\w[\w.@:/+-]{0,127}", tenant):
             fail(f"{tenant!r} is not a tenant id: use up to 128 letters, digits and the characters _.@:/+-")
         draft.keys[key_digest(key)] = tenant
 
     store = cluster.keys()
     setup_note = store.setup_note()  # Ask before the edit, which creates the file.
     store.edit(add_key, create=True)
+
     print(key)
     _report(f"Created key {key_digest(key)[:KEY_ID_DIGITS]} for {tenant} in {store.name}. It cannot be shown again.")
     _report(store.delay_note)
@@ -56,17 +71,23 @@ def list_keys(
     """List the tenants with their key ids, oldest first, and their limits."""
     store = cluster.keys()
     content = store.read()
-    key_ids: dict[str, list[str]] = {tenant: [] for tenant in sorted({*content.keys.values(), *content.limits})}
+
+    # A tenant whose keys were all revoked may still have limits.
+    tenants = sorted({*content.keys.values(), *content.limits})
+    key_ids: dict[str, list[str]] = {tenant: [] for tenant in tenants}
     for digest, tenant in content.keys.items():
         key_ids[tenant].append(digest[:KEY_ID_DIGITS])
+
     if owner:
         secret = cluster.tenant_secret()
         key_ids = {name: ids for name, ids in key_ids.items() if tenancy.owner(tenancy.salt(name, secret)) == owner}
         if not key_ids:
             fail(f"{store.name} has no tenant with owner id {owner}: check the id and, without -n, SEGUE_TENANT_SECRET")
+
     if as_json:
         print_json([{"tenant": name, "keys": ids, **asdict(content.limits_of(name))} for name, ids in key_ids.items()])
         return
+
     titles = ("requests/min", "tokens/min", "concurrent", "storage")
     numbers = (Column(title, justify="right", no_wrap=True) for title in titles)
     table = Table(Column("tenant", overflow="fold"), Column("keys", no_wrap=True), *numbers, box=None, pad_edge=False)
@@ -89,23 +110,24 @@ def revoke(
         fail("give either a key or --tenant TENANT")
     store = cluster.keys()
 
-    def remove_keys(draft: Draft) -> tuple[dict[str, str], int]:
-        revoked = {
-            digest: owner for digest, owner in draft.keys.items() if owner == tenant or (key and _matches(key, digest))
-        }
+    def remove_keys(draft: Draft) -> _Revocation:
+        if key is None:
+            revoked = {digest: name for digest, name in draft.keys.items() if name == tenant}
+        else:
+            revoked = {digest: name for digest, name in draft.keys.items() if key and _matches(key, digest)}
         if not revoked:
             # The argument may be a real key, so it is not repeated.
             missing = "no such key" if tenant is None else f"no key of tenant {tenant!r}"
             fail(f"{store.name} has {missing}: `segue keys list` shows the tenants and key ids")
         for digest in revoked:
             del draft.keys[digest]
-        return revoked, len(draft.keys)
+        return _Revocation(tenants_by_digest=revoked, remaining_keys=len(draft.keys))
 
-    revoked, remaining = store.edit(remove_keys)
-    for digest, owner in revoked.items():
-        _report(f"Revoked key {digest[:KEY_ID_DIGITS]} of {owner}.")
+    revocation = store.edit(remove_keys)
+    for digest, name in revocation.tenants_by_digest.items():
+        _report(f"Revoked key {digest[:KEY_ID_DIGITS]} of {name}.")
     _report(store.delay_note)
-    if not remaining:
+    if not revocation.remaining_keys:
         _report("No keys are left, so the API refuses every client.")
 
 
@@ -147,7 +169,11 @@ def limit(
 
 
 def _matches(argument: str, digest: str) -> bool:
-    return key_digest(argument) == digest or argument.removeprefix(DIGEST_PREFIX) in (digest, digest[:KEY_ID_DIGITS])
+    """Return whether `argument` is the key with this digest, the digest itself, or the key's id."""
+    if key_digest(argument) == digest:
+        return True
+    key_id = digest[:KEY_ID_DIGITS]
+    return argument.removeprefix(DIGEST_PREFIX) in (digest, key_id)
 
 
 def _parse_limit(value: str) -> int | None:
@@ -161,7 +187,7 @@ def _parse_limit(value: str) -> int | None:
 def _parse_size(value: str) -> int | None:
     if value == "none":
         return None
-    size = 0
+    size = 0  # An unparsable value stays 0, and is refused below.
     with suppress(ValueError, OverflowError):
         size = int(TypeAdapter(ByteSize).validate_python(value))
     if not (re.match(SIZE_PATTERN, value) and 1 <= size <= MAX_LIMIT):
@@ -170,11 +196,13 @@ def _parse_size(value: str) -> int | None:
 
 
 def _format_limits(limits: Limits) -> dict[str, str]:
+    """Return the text of each limit, by its field name in `Limits`."""
     texts = {name: "unlimited" if value is None else f"{value:,}" for name, value in asdict(limits).items()}
     size = limits.stored_response_bytes
     return texts | {"stored_response_bytes": "default" if size is None else ByteSize(size).human_readable()}
 
 
 def _report(message: str) -> None:
+    """Print a message, unless it is empty, to standard error. Standard output is for keys and listings."""
     if message:
         typer.echo(message, err=True)

@@ -1,4 +1,8 @@
-"""Change a keys file while ingresses read it and other commands change it too."""
+"""Edit a keys file safely, while ingresses read it and other `segue keys` commands edit it too.
+
+The keys file is the TOML or JSON file that gives the tenant of each API key, and the tenants' limits. An edit locks the
+file's folder, applies the change to a `Draft`, validates the result, and replaces the file atomically.
+"""
 
 from __future__ import annotations
 
@@ -52,9 +56,10 @@ class KeyStore(Protocol):
         """Return a sentence on how to make a cluster use the keys file, if that file is yet to be created, or ""."""
 
     def edit(self, change: Callable[[Draft], T], *, create: bool = False) -> T:
-        """Apply a change as `apply_change` does, and return its result. Nothing is written if it raises.
+        """Call `change` with a draft of the file, store the draft, and return the result of `change`.
 
-        No concurrent edit is lost. To ensure that, `change` may be called again with newer content.
+        Nothing is written if `change` raises. No concurrent edit is lost: after a conflict, `change` may be called
+        again with the newer content. With `create`, a missing or blank file counts as having no keys.
         """
 
 
@@ -81,11 +86,12 @@ class KeysInFile:
             target = Path(os.path.realpath(self.path))
             if create:
                 target.parent.mkdir(parents=True, exist_ok=True)
-            with _locked(target.parent) as folder:
-                text = "" if create and not target.exists() else read_text(self.path)
-                text, result = apply_change(self.path, text, change, create=create)
-                _replace(target, text)
-                os.fsync(folder)
+            with _locked(target.parent) as folder_descriptor:
+                is_new = create and not target.exists()
+                old_text = "" if is_new else read_text(self.path)
+                new_text, result = apply_change(self.path, old_text, change, create=create)
+                _replace(target, new_text)
+                os.fsync(folder_descriptor)  # A revoked key must not return after a power loss.
         return result
 
     @contextmanager
@@ -115,11 +121,14 @@ def apply_change(path: Path, text: str, change: Callable[[Draft], T], *, create:
     Raises:
         KeysFileError: If the text is invalid, before or after the change.
     """
-    draft = Draft({}, {})
-    if text.strip() or not create:
+    if create and not text.strip():
+        draft = Draft(keys={}, limits={})
+    else:
         file = parse(path, text)
-        draft = Draft(dict(file.keys), dict(file.limits))
+        draft = Draft(keys=dict(file.keys), limits=dict(file.limits))
+
     result = change(draft)
+
     text = _render(draft, text, as_json=path.suffix == ".json")
     parse(path, text)  # The ingress would ignore an invalid file, and with it a revocation.
     return text, result
@@ -137,11 +146,13 @@ def _locked(folder: Path) -> Iterator[int]:
 
 
 def _render(draft: Draft, previous_text: str, *, as_json: bool) -> str:
+    """Return the text of a keys file. TOML is edited within `previous_text`, which keeps its comments."""
     content: dict[str, Any] = {"keys": {DIGEST_PREFIX + digest: tenant for digest, tenant in draft.keys.items()}}
     for tenant, limits in draft.limits.items():
         values = {name: value for name, value in asdict(limits).items() if value is not None}
         if values:
             content.setdefault("limits", {})[tenant] = values
+
     if as_json:
         return json.dumps(content, indent=2) + "\n"
     document = tomlkit.parse(previous_text)
@@ -161,7 +172,7 @@ def _update(table: MutableMapping[str, Any], content: Mapping[str, Any]) -> None
 
 
 def _replace(path: Path, text: str) -> None:
-    """Atomically replace the file with one of mode 600."""
+    """Atomically replace the file. Only its owner can read the new file, which `mkstemp` creates with mode 600."""
     descriptor, name = tempfile.mkstemp(dir=path.parent, prefix=f".{path.name}.")
     try:
         with os.fdopen(descriptor, "w", encoding="utf-8") as file:

@@ -1,4 +1,11 @@
-"""The `Connection` to a cluster that the chart has installed, whether through Helm or through its manifests."""
+"""Connect a command to a cluster in Kubernetes, for the option `--namespace`.
+
+`KubernetesConnection` gives a command the same addresses and credentials as its base class `Connection`. An address is
+a loopback port that a `forward.Forward` relays to one of the service's pods. The credentials come from the Secrets of
+Segue's chart. This works whether the chart was installed through Helm or through its rendered manifests.
+
+The commands block, so the forwards run on an event loop in a background thread.
+"""
 
 from __future__ import annotations
 
@@ -25,9 +32,9 @@ T = TypeVar("T")
 
 _PORTS = {"segue-router": 7000, "segue-catalog": 7000, "segue-ingress": 8000, "segue-minio": 9000}
 _BUNDLED_S3_ENDPOINT = "https://segue-minio:9000"
-# A user who may read only the viewer's Secret can still run the commands that change nothing.
+# The Secrets with a client certificate, in order of preference. The viewer's allows the commands that change nothing.
 _CERTIFICATES = ("segue-operator-tls", "segue-viewer-tls")
-# A renewal comes weeks before the expiry, so this could be far longer. It also bounds the outage after a new CA.
+# A renewal comes weeks before the expiry. This interval is short because it bounds the outage after the CA is replaced.
 _CERTIFICATE_REFRESH_S = 60.0
 _MAX_EDIT_ATTEMPTS = 10
 
@@ -35,7 +42,7 @@ _MAX_EDIT_ATTEMPTS = 10
 class KubernetesConnection(Connection):
     """Forwards ports and reads Secrets on demand. Its methods raise `KubernetesError`.
 
-    A key or TLS files in the options are used in place of the Secrets.
+    If the options have an API key or TLS files, they are used in place of the Secrets.
     """
 
     def __init__(self, options: ConnectionOptions, kubectl: Kubectl) -> None:
@@ -44,8 +51,8 @@ class KubernetesConnection(Connection):
         self._resources = ExitStack()
         self._background = _BackgroundLoop()
         self._resources.callback(self._background.close)
-        self._forwards: dict[str, Forward] = {}
-        self._certificate: _Certificate | None = None
+        self._forwards: dict[str, Forward] = {}  # By service name. Each is started on first use.
+        self._certificate: _Certificate | None = None  # It is fetched on first use.
 
     def router(self) -> Target:
         return self._target("segue-router", required=True)
@@ -63,13 +70,14 @@ class KubernetesConnection(Connection):
         return f"http://{self._forward('segue-ingress', required=False).address}/v1"
 
     def api_key(self) -> str:
-        """Return the given key, or else the first key, which the cluster has only if the chart's Job created it."""
+        """Return the given key, or else the key that the chart's Job has created, or else a placeholder."""
         if self._options.api_key:
             return self._options.api_key
         key = ""
         with suppress(ForbiddenError):
             key = self._secret(API_KEY).get(API_KEY_FILE, b"").decode(errors="replace").strip()
-        return key if key and key.isascii() and key.isprintable() else NO_API_KEY
+        fits_in_header = key.isascii() and key.isprintable()
+        return key if key and fits_in_header else NO_API_KEY
 
     def keys(self) -> KeyStore:
         return KeysInSecret(self._kubectl)
@@ -80,7 +88,10 @@ class KubernetesConnection(Connection):
         return parse_tenant_secret(text, f"Secret {TENANT} lacks the 64 hex digits of {TENANT_FILE}: restore it")
 
     def s3_settings(self) -> dict[str, str]:
-        """Without static keys in the cluster, the AWS credential chain of this machine applies."""
+        """Read the `s3_*` settings from the catalog's Deployment and Secret.
+
+        If the cluster has no static keys, the result has none either, and this machine's AWS credential chain applies.
+        """
         deployment = self._kubectl.require("deployment", "segue-catalog", "install the chart again")
         container = deployment["spec"]["template"]["spec"]["containers"][0]
         variables = {entry["name"]: entry.get("value") for entry in container["env"]}
@@ -93,6 +104,8 @@ class KubernetesConnection(Connection):
             "s3_secret_key": keys.get("secret-key", b"").decode(),
         }
         settings = {name: value for name, value in found.items() if value}
+
+        # The chart's own MinIO is reachable only within the cluster, and has a certificate from the cluster's CA.
         if settings.get("s3_endpoint") == _BUNDLED_S3_ENDPOINT:
             settings["s3_endpoint"] = f"https://{self._forward('segue-minio', required=True).address}"
             settings["s3_ca_file"] = self._write_ca_file()
@@ -104,7 +117,8 @@ class KubernetesConnection(Connection):
     def _target(self, service: str, *, required: bool) -> Target:
         transport = self._transport()
         forward = self._forward(service, required=required)
-        return Target(forward.address, transport, f"{service}.{self._kubectl.namespace}", lambda: forward.problem)
+        label = f"{service}.{self._kubectl.namespace}"
+        return Target(forward.address, transport, label=label, problem=lambda: forward.problem)
 
     def _forward(self, service: str, *, required: bool) -> Forward:
         """Return the service's forward. Unless it is `required`, it may still be waiting for a pod."""
@@ -113,21 +127,25 @@ class KubernetesConnection(Connection):
         forward = self._forwards[service]
         problem = forward.problem
         if required and problem:
-            self._kubectl.check_installation()  # `helm uninstall` leaves the Secrets.
+            # Segue may be uninstalled although a certificate was found, because `helm uninstall` leaves the Secrets.
+            self._kubectl.check_installation()
             raise KubernetesError(problem)
         return forward
 
     def _start_forward(self, service: str) -> Forward:
-        if not self._forwards and self._certificate is None:
+        """Start a forward in the background, and block until its first attempt has succeeded or failed."""
+        has_called_kubectl = bool(self._forwards) or self._certificate is not None
+        if not has_called_kubectl:
             # The first call of kubectl must have the terminal, in case the user has to log in.
             self._kubectl.check_installation()
+
         forward = Forward(self._kubectl, service, _PORTS[service])
-        settled = threading.Event()
-        running = self._background.start(forward.run(settled.set))
-        running.add_done_callback(lambda _: settled.set())
-        settled.wait()  # Each step of the first attempt has a deadline.
+        first_attempt_ended = threading.Event()
+        running = self._background.start(forward.run(on_started=first_attempt_ended.set))
+        running.add_done_callback(lambda _: first_attempt_ended.set())
+        first_attempt_ended.wait()  # This needs no timeout, because each step of the attempt has its own.
         if running.done():
-            running.result()  # It ends early only with an exception.
+            running.result()  # `run` ends early only with an exception, which this raises.
         return forward
 
     def _transport(self) -> Transport:
@@ -144,6 +162,7 @@ class KubernetesConnection(Connection):
         )
 
     def _fetch_certificate(self) -> _Certificate:
+        """Return the first of `_CERTIFICATES` that exists and that the user may read."""
         refusals = []
         for name in _CERTIFICATES:
             try:
@@ -153,6 +172,7 @@ class KubernetesConnection(Connection):
                 continue
             if files:
                 return _Certificate(name, files)
+
         if refusals:
             raise refusals[0]
         self._kubectl.check_installation()
@@ -163,7 +183,7 @@ class KubernetesConnection(Connection):
         )
 
     def _secret(self, name: str) -> Secret:
-        """Return a Secret's values, or none if it does not exist."""
+        """Return a Secret's values, which are empty if it does not exist."""
         return secret_data(self._kubectl.get("secret", name) or {})
 
     def _write_ca_file(self) -> str:
@@ -228,6 +248,7 @@ class _Certificate:
     files: Secret
 
     async def follow_renewals(self, kubectl: Kubectl) -> None:
+        """Keep `files` up to date until cancelled."""
         while True:
             await asyncio.sleep(_CERTIFICATE_REFRESH_S)
             with suppress(KubernetesError):  # The previous files stay in use.
@@ -236,7 +257,7 @@ class _Certificate:
 
 @dataclass(frozen=True)
 class _CertificateFile:
-    """One of a `_Certificate`'s files. A channel reads it again as it would a file on disk."""
+    """One of a `_Certificate`'s files. `Transport` accepts it in place of a path, and so sees each renewal."""
 
     certificate: _Certificate
     name: str
@@ -249,7 +270,7 @@ class _CertificateFile:
 
 
 class _BackgroundLoop:
-    """An event loop in a thread. A command may block, or run several event loops in turn, while its forwards go on."""
+    """An event loop in a thread. A command may block, or run its own event loops, while the forwards keep running."""
 
     def __init__(self) -> None:
         self._loop = asyncio.new_event_loop()
@@ -259,6 +280,7 @@ class _BackgroundLoop:
         self._thread.start()
 
     def start(self, work: Coroutine[Any, Any, None]) -> Future[None]:
+        """Run `work` in the thread, until it ends or `close` is called."""
         running = asyncio.run_coroutine_threadsafe(first_of(work, self._closing.wait()), self._loop)
         self._running.append(running)
         return running

@@ -5,8 +5,9 @@ loss of its pod only by failing the next connection. A `Forward` therefore liste
 
     command -> Forward.address -> kubectl port-forward -> pod
 
-It chooses the pod and watches it. As soon as that pod is terminating or unready, new connections go through a new
-kubectl to another pod. The previous kubectl stays until its connections have ended, so a running stream can finish.
+`connection` starts one `Forward` for each service that a command needs. The `Forward` chooses the pod and watches it.
+As soon as that pod is terminating or unready, new connections go through a new kubectl to another pod. The previous
+kubectl stays until its connections have ended, so a running stream can finish.
 """
 
 from __future__ import annotations
@@ -22,10 +23,10 @@ from segue.secrets.definitions import Manifest
 from segue.supervision import run_to_completion
 from segue_cli.kubernetes.kubectl import TIMEOUT_S, Kubectl, KubernetesError, failure, timed_out
 
-_RETRY_S = 2.0
-_WAIT_FOR_POD_S = 30.0
+_RETRY_S = 2.0  # The shortest interval between two listings of the pods.
+_WAIT_FOR_POD_S = 30.0  # How long a new connection waits while there is no pod.
 _BUFFER_BYTES = 64 << 10
-# This prints the line `True` for a pod that is ready and not terminating.
+# A JSONPath template that prints the line `True` for a pod that is ready and not terminating.
 _POD_STATE = '{.metadata.deletionTimestamp}{.status.conditions[?(@.type=="Ready")].status}{"\\n"}'
 
 
@@ -34,12 +35,13 @@ class _PodForward:
     """One running `kubectl port-forward`.
 
     Attributes:
-        port: The loopback port on which it listens.
-        error: Why it could not start.
-        started: Set when it listens, or has failed to.
-        connections: The tasks that relay through it.
+        pod: The name of the pod that it leads to.
+        port: The loopback port on which kubectl listens.
+        error: Why kubectl could not start.
+        started: Set when kubectl listens, or has failed to start.
+        connections: The tasks that relay through this kubectl.
         exited: Set when kubectl has ended.
-        replaced: Set when new connections no longer use it.
+        replaced: Set when new connections no longer use this kubectl.
     """
 
     pod: str
@@ -65,8 +67,8 @@ class Forward:
         self._kubectl = kubectl
         self._service = service
         self._port = port
-        self._current: _PodForward | None = None
-        self._available = asyncio.Event()
+        self._current: _PodForward | None = None  # The kubectl that new connections use.
+        self._available = asyncio.Event()  # Set while there is a current kubectl.
         self._tasks = asyncio.TaskGroup()
 
     async def run(self, on_started: Callable[[], None]) -> None:
@@ -76,6 +78,7 @@ class Forward:
             with closing(await asyncio.start_server(self._accept, "127.0.0.1", 0)) as server:
                 self.address = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
                 on_started()
+
                 while True:
                     earliest_attempt = time.monotonic() + _RETRY_S
                     await self._wait_for_change()
@@ -83,7 +86,7 @@ class Forward:
                     await self._choose_pod()
 
     async def _choose_pod(self) -> None:
-        """Keep the current pod if no other is better, or else move to another."""
+        """Keep the current pod if it is still among `best_pods`, or else move to another. A failure sets `problem`."""
         try:
             listing = await self._kubectl.get_in_background(
                 "pods", f"--selector=app.kubernetes.io/name={self._service}"
@@ -107,6 +110,7 @@ class Forward:
             raise forward.error
 
     async def _run_kubectl(self, forward: _PodForward) -> None:
+        """Run `kubectl port-forward`, and make it current as soon as it listens."""
         arguments = ("port-forward", "--address=127.0.0.1", f"pod/{forward.pod}", f":{self._port}")
         try:
             async with self._kubectl.start(*arguments) as output:
@@ -114,6 +118,8 @@ class Forward:
                 self._current = forward
                 self._available.set()
                 forward.started.set()
+
+                # Wait until kubectl exits by itself, or has been replaced and has no connections left.
                 await first_of(_discard(output), _wait_until_unused(forward))
                 self._retire(forward)
         except KubernetesError as error:
@@ -135,7 +141,7 @@ class Forward:
             await first_of(self._current.exited.wait(), self._watch(self._current.pod))
 
     async def _watch(self, pod: str) -> None:
-        """If the watch fails, the listing that follows it takes its place."""
+        """Return when the pod is no longer ready, or the watch fails. Either way, the caller lists the pods again."""
         with suppress(KubernetesError):
             async with self._kubectl.start("get", "pod", pod, "--watch", f"--output=jsonpath={_POD_STATE}") as output:
                 while await output.readline() == b"True\n":
@@ -145,23 +151,27 @@ class Forward:
         self._tasks.create_task(self._relay(reader, writer))
 
     async def _relay(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Copy one connection's bytes in both directions between the command and the current kubectl."""
         # The client learns of any failure by the end of its connection.
         with closing(writer), suppress(OSError):
             async with asyncio.timeout(_WAIT_FOR_POD_S):
                 while self._current is None:
                     await self._available.wait()
+
+            # Register the connection, so that this kubectl is not stopped while the connection lasts.
             forward = self._current
             task = asyncio.current_task()
             assert task is not None
             forward.connections.add(task)
             task.add_done_callback(forward.connections.discard)
+
             pod_reader, pod_writer = await asyncio.open_connection("127.0.0.1", forward.port)
             with closing(pod_writer):
                 await first_of(_copy(reader, pod_writer), _copy(pod_reader, writer))
 
 
 def best_pods(pods: list[Manifest]) -> list[str]:
-    """Return the names of the ready pods or, if there is none, of the running ones. Terminating pods never count.
+    """Return the names of the ready pods or, if none is ready, of the running pods. Terminating pods never count.
 
     An unready router or catalog still answers, and its answers show why it is not ready.
     """
@@ -211,7 +221,7 @@ async def _copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> N
 
 
 async def first_of(*awaitables: Awaitable[object]) -> None:
-    """Wait until one of them ends, and cancel the others."""
+    """Wait until one of the awaitables ends, and cancel the others. If it ends with an error, raise that error."""
     tasks = [asyncio.ensure_future(awaitable) for awaitable in awaitables]
     try:
         done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)

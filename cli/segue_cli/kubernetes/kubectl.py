@@ -1,4 +1,10 @@
-"""Run kubectl in one namespace. The values of Secrets pass through pipes, and never appear in a command line."""
+"""Run kubectl in one namespace, for the option `--namespace` and for `segue secrets`.
+
+`Kubectl.run` and the methods built on it block, and let kubectl use the terminal for a login. The asynchronous methods
+are for long-running work in the background, and never use the terminal.
+
+The values of Secrets pass through pipes, and never appear in a command line.
+"""
 
 from __future__ import annotations
 
@@ -18,9 +24,13 @@ from segue_cli.embedded.binaries import KUBECTL, BinaryNotFoundError, find
 
 TIMEOUT_S = 120.0
 
-# The shell becomes kubectl, and leaves a process behind that kills the whole group once standard input is closed.
-# The kernel closes it even after `kill -9`, on any operating system, and the group includes a wrapper's children.
-_UNTIL_INPUT_CLOSES = 'exec 3<&0; (read _ <&3; kill -KILL 0) >/dev/null 2>&1 & exec "$@" </dev/null 3<&-'
+# A shell script that runs a command until our pipe to its standard input is closed. The kernel closes the pipe even if
+# this process gets `kill -9`, on any operating system. Killing the group also ends the children of a kubectl wrapper.
+_UNTIL_INPUT_CLOSES = (
+    "exec 3<&0; "  # Keep the pipe as descriptor 3.
+    "(read _ <&3; kill -KILL 0) >/dev/null 2>&1 & "  # In the background, wait for its end, and kill the process group.
+    'exec "$@" </dev/null 3<&-'  # Become the command, without the pipe.
+)
 
 
 class KubernetesError(Exception):
@@ -36,7 +46,7 @@ class ConflictError(KubernetesError):
 
 
 class Kubectl:
-    """kubectl with a namespace and, unless it is None, a context. Every method may raise `KubernetesError`."""
+    """Runs kubectl in `namespace`, and in `context` unless that is None. Every method may raise `KubernetesError`."""
 
     def __init__(self, namespace: str, context: str | None) -> None:
         self.namespace = namespace
@@ -101,17 +111,20 @@ class Kubectl:
                     output, errors = await asyncio.gather(process.stdout.read(), process.stderr.read())
             except TimeoutError:
                 raise timed_out() from None
-        # The end of the context may have killed kubectl just before its own exit, so the exit code says nothing.
+
+        # Leaving `_process` may have killed kubectl just before its own exit, so the exit code cannot be trusted.
         document: Manifest = {}
         with suppress(ValueError):
             document = json.loads(output)
         # After a failed listing, kubectl still prints an empty list.
-        if not document or (document.get("items") == [] and errors):
+        listing_failed = document.get("items") == [] and bool(errors)
+        if not document or listing_failed:
             raise failure(errors.decode(errors="replace"))
         return document
 
     @asynccontextmanager
     async def _process(self, arguments: tuple[str, ...], stderr: int) -> AsyncIterator[asyncio.subprocess.Process]:
+        """Start kubectl, and kill it when the context ends."""
         try:
             process = await asyncio.create_subprocess_exec(
                 *("/bin/sh", "-c", _UNTIL_INPUT_CLOSES, "sh", *self._command, *arguments),
@@ -126,7 +139,7 @@ class Kubectl:
             yield process
         finally:
             assert process.stdin is not None
-            process.stdin.close()
+            process.stdin.close()  # This triggers the kill in `_UNTIL_INPUT_CLOSES`.
             await run_to_completion(process.communicate())
 
     @cached_property
@@ -144,7 +157,7 @@ def secret_data(manifest: Manifest) -> Secret:
 
 
 def failure(errors: str) -> KubernetesError:
-    """Turn what a failed kubectl has printed into an error with a remedy."""
+    """Turn the error output of a failed kubectl into an error with a remedy."""
     reason = errors.strip().rpartition("\n")[2] or "it gave no reason"
     if "is forbidden" in reason or "(Forbidden)" in reason:
         return ForbiddenError(
@@ -160,4 +173,5 @@ def _cannot_start(error: OSError) -> KubernetesError:
 
 
 def timed_out() -> KubernetesError:
+    """Return the error for a kubectl that did not answer within `TIMEOUT_S`."""
     return KubernetesError(f"kubectl got no answer in {TIMEOUT_S:g} s; check the network, KUBECONFIG and --context")

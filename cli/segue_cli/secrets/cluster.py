@@ -1,4 +1,4 @@
-"""Upload Secrets with kubectl."""
+"""Upload the Secrets that `segue secrets` has generated, with kubectl, without overwriting other values by accident."""
 
 from __future__ import annotations
 
@@ -10,9 +10,15 @@ from segue.secrets.definitions import KEYS, Manifest, Secret, SecretsError, secr
 from segue_cli.kubernetes.kubectl import Kubectl
 
 Outcome = Literal["created", "unchanged", "renewed", "replaced", "kept"]
+"""What `upload` did with a Secret.
+
+`renewed` means a new certificate from the same CA, which is always safe. `replaced` means any other new value, which
+needs `--replace`. `kept` means that the cluster's API keys differ from the local ones, and were left alone.
+"""
 
 
 def list_manifest(items: list[Manifest]) -> Manifest:
+    """Wrap several objects in one document for kubectl."""
     return {"apiVersion": "v1", "kind": "List", "items": items}
 
 
@@ -30,6 +36,8 @@ def upload(secrets: Mapping[str, Secret], kubectl: Kubectl, replace: Collection[
     wanted = {name: secret_manifest(name, secret, namespace) for name, secret in secrets.items()}
     listing = kubectl.run("get", "secrets", *wanted, "--ignore-not-found", "--output=json")
     existing = {item["metadata"]["name"]: item for item in json.loads(listing or "{}").get("items", [])}
+
+    # Decide about all Secrets first, so that a conflict leaves the cluster unchanged.
     outcomes = {name: _outcome(manifest, existing.get(name)) for name, manifest in wanted.items()}
     if outcomes[KEYS] == "replaced" and KEYS not in replace:
         outcomes[KEYS] = "kept"
@@ -39,9 +47,11 @@ def upload(secrets: Mapping[str, Secret], kubectl: Kubectl, replace: Collection[
             f"namespace {namespace} has other values for {', '.join(conflicts)}, so nothing was uploaded. "
             "Pass the --dir that they came from, or overwrite each with --replace NAME"
         )
+
     if not existing and kubectl.get("namespace", namespace) is None:
         kubectl.run("create", "namespace", namespace, "--save-config")
-    # Unlike `apply`, these verbs fail if a Secret has appeared or changed since it was compared.
+
+    # Unlike `apply`, `create` and `replace` fail if a Secret has appeared or changed since it was compared.
     missing = [manifest for name, manifest in wanted.items() if name not in existing]
     if missing:
         kubectl.run("create", "--filename=-", document=list_manifest(missing))
@@ -59,4 +69,5 @@ def _outcome(wanted: Manifest, existing: Manifest | None) -> Outcome:
     old = existing.get("data", {})
     if new == old:
         return "unchanged"
-    return "renewed" if "ca.crt" in new and new["ca.crt"] == old.get("ca.crt") else "replaced"
+    has_same_ca = "ca.crt" in new and new["ca.crt"] == old.get("ca.crt")
+    return "renewed" if has_same_ca else "replaced"

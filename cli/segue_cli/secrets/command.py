@@ -1,4 +1,7 @@
-"""The `segue secrets` command."""
+"""The `segue secrets` command, for operators who keep a cluster's secrets outside the cluster.
+
+It generates whatever is missing in a local folder (`folder`), and then uploads the Secrets (`cluster`) or prints them.
+"""
 
 from __future__ import annotations
 
@@ -38,11 +41,13 @@ def secrets(
     """Create the Kubernetes Secrets: certificates, an API key and store credentials. It is safe to run again."""
     if production and renew:
         fail("with --production, cert-manager renews the certificates: leave out --renew")
+
     is_new = not (folder / KEYS_FILE).exists()
     try:
         values = load_or_create(folder, production=production, renew=renew)
         if is_new:
             typer.echo(f"Generated new secrets in {folder}; back it up. The API key is in {folder}/api-key.", err=True)
+
         unknown = set(replace or ()) - values.keys()
         if unknown:
             fail(f"there is no Secret {min(unknown)!r} to replace: choose from {', '.join(values)}")
@@ -52,6 +57,7 @@ def secrets(
         outcomes = upload(values, Kubectl(namespace, context), replace or ())
     except (KubernetesError, SecretsError) as error:
         fail(str(error))
+
     for name, outcome in outcomes.items():
         print(f"secret/{name} {outcome}")
     if outcomes.get(ETCD_CLIENT) in ("renewed", "replaced"):

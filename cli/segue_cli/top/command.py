@@ -1,4 +1,8 @@
-"""The `segue top` command, which polls a cluster and redraws the terminal."""
+"""The `segue top` command, which polls a cluster and redraws the terminal.
+
+It has two views. The default one renders `segue_cli.overview` with `summary`. With `--tunnels`, `tunnels` renders the
+state of the router's tunnel pool.
+"""
 
 from __future__ import annotations
 
@@ -48,6 +52,7 @@ def top(
                 await _watch(_summary_screens(reader), every)
                 return
             overview = await reader.overview()
+
         if overview.fleet_error:
             fail(overview.fleet_error)
         if as_json:
@@ -57,9 +62,10 @@ def top(
 
     async def show_pool(stub: Any) -> None:
         if as_json:
-            print_json(MessageToDict((await _fetch_pool(stub)).pool, preserving_proto_field_name=True))
+            sample = await _fetch_pool(stub)
+            print_json(MessageToDict(sample.pool, preserving_proto_field_name=True))
         elif once:
-            _print(tunnels.render(await _fetch_pool(stub), None, router.place))
+            _print(tunnels.render(await _fetch_pool(stub), previous=None, target=router.display_name))
         else:
             await _watch(_tunnel_screens(stub, router), every)
 
@@ -93,7 +99,7 @@ async def _tunnel_screens(stub: Any, router: Target) -> AsyncIterator[Renderable
         previous = current
         try:
             current = await _fetch_pool(stub)
-            yield tunnels.render(current, previous, router.place)
+            yield tunnels.render(current, previous, router.display_name)
         except grpc.aio.AioRpcError as error:
             current = None
             yield Text(describe_error(error, Role.ROUTER, router), style="bold red")

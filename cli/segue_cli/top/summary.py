@@ -1,4 +1,7 @@
-"""Render the default view of `segue top`: queues, cache hits, TTFT and the workers. It fits 80 columns."""
+"""Render the default view of `segue top`: queues, cache hits, TTFT and the workers. It fits 80 columns.
+
+`segue_cli.overview` supplies the data: a `Fleet` from one router, and the `Traffic` of the latest requests.
+"""
 
 from __future__ import annotations
 
@@ -19,13 +22,23 @@ def render(overview: Overview) -> RenderableType:
     lines = Table.grid(padding=(0, 2))
     lines.add_column(style="bold", no_wrap=True)
     lines.add_column(overflow="fold")
+
     fleet = overview.fleet
-    traffic = overview.traffic
-    rows = _fleet_rows(fleet, overview.router) if fleet else [("router", Text(str(overview.fleet_error), "bold red"))]
-    rows += _traffic_rows(traffic) if traffic else [("requests", Text(str(overview.traffic_error), "yellow"))]
-    for row in rows:
-        lines.add_row(*row)
-    return Group(lines, "", _workers(fleet)) if fleet and fleet.workers else lines
+    rows: list[tuple[str, Text]] = []
+    if fleet:
+        rows += _fleet_rows(fleet, overview.router)
+    else:
+        rows.append(("router", Text(str(overview.fleet_error), "bold red")))
+    if overview.traffic:
+        rows += _traffic_rows(overview.traffic)
+    else:
+        rows.append(("requests", Text(str(overview.traffic_error), "yellow")))
+    for label, text in rows:
+        lines.add_row(label, text)
+
+    if fleet and fleet.workers:
+        return Group(lines, "", _workers(fleet))
+    return lines
 
 
 def _fleet_rows(fleet: Fleet, router: str) -> list[tuple[str, Text]]:
@@ -33,9 +46,10 @@ def _fleet_rows(fleet: Fleet, router: str) -> list[tuple[str, Text]]:
     ready = sum(worker.state == "ready" for worker in workers)
     running = sum(worker.running for worker in workers)
     waiting = sum(worker.waiting for worker in workers)
+    all_are_ready = ready > 0 and ready == len(workers)
     return [
         ("router", Text.assemble(f"{router} ", _state(fleet.readiness))),
-        ("workers", Text(f"{ready} of {len(workers)} ready", "" if 0 < ready == len(workers) else "bold red")),
+        ("workers", Text(f"{ready} of {len(workers)} ready", "" if all_are_ready else "bold red")),
         ("queue", Text(f"{running} running, {waiting} waiting on workers, {fleet.queued} waiting in this router")),
     ]
 
@@ -62,22 +76,29 @@ def _workers(fleet: Fleet) -> Table:
     table.add_column("state", no_wrap=True)
     for heading in ("running", "waiting", "queue ms", "KV in use", "cached"):
         table.add_column(heading, justify="right", no_wrap=True)
+
     several_models = len({tuple(worker.models) for worker in fleet.workers}) > 1
     for worker in fleet.workers:
         name = Text(worker.name)
         if several_models:
             name.append(f"\n{', '.join(worker.models)}", "dim")
-        load = (f"{worker.running}/{worker.lanes}", str(worker.waiting), f"{worker.queue_ms:,.0f}")
-        table.add_row(name, _state(worker.state), *((*load, *_kv_usage(worker)) if worker.kv_total_tokens else ()))
+        cells: list[RenderableType] = [name, _state(worker.state)]
+        has_heartbeat = worker.kv_total_tokens > 0
+        if has_heartbeat:
+            cells += [f"{worker.running}/{worker.lanes}", str(worker.waiting), f"{worker.queue_ms:,.0f}"]
+            cells += _kv_cells(worker)
+        table.add_row(*cells)
     return table
 
 
-def _kv_usage(worker: Worker) -> tuple[Text, str]:
-    used, cached = (tokens / worker.kv_total_tokens for tokens in (worker.kv_used_tokens, worker.kv_cached_tokens))
+def _kv_cells(worker: Worker) -> list[RenderableType]:
+    """Return the cells "KV in use" and "cached". With 30% in use and 20% cached, the bar is `███▒▒·····`."""
+    used = worker.kv_used_tokens / worker.kv_total_tokens
+    cached = worker.kv_cached_tokens / worker.kv_total_tokens
     used_chars = round(used * _BAR_CHARS)
     filled_chars = round((used + cached) * _BAR_CHARS)
     bar = ("█" * used_chars).ljust(filled_chars, "▒").ljust(_BAR_CHARS, "·")
-    return Text.assemble((bar, "cyan"), f"{used:5.0%}"), f"{cached:.0%}"
+    return [Text.assemble((bar, "cyan"), f"{used:5.0%}"), f"{cached:.0%}"]
 
 
 def _state(state: str) -> Text:

@@ -1,4 +1,9 @@
-"""Render a router's GetPool response for `segue top --tunnels`: a summary, endpoints, tunnels and traffic counters."""
+"""Render the state of a router's tunnel pool for `segue top --tunnels`.
+
+From top to bottom, the screen shows the pool's readiness, any generation that is being prepared, a table of endpoints,
+a table of tunnels (writers) and the traffic counters. protos/segue/v1/pool.proto explains each field of the `GetPool`
+response, and the glossary's section "Tunnels" has the terms.
+"""
 
 from __future__ import annotations
 
@@ -43,27 +48,31 @@ def _header(pool: pb.PoolStatus, target: str) -> Text:
     text.append(f"{target}  ")
     text.append(pool.readiness, style=_READINESS_STYLES.get(pool.readiness, "bold red"))
     text.append(f"   generation {pool.generation}   map {pool.map.hash[:_HASH_CHARS]} r{pool.map.revision}")
-    if pool.map.hash != pool.map.committed_hash:
+    if pool.map.hash != pool.map.committed_hash:  # The active generation was built for an older endpoint map.
         text.append(f" (committed r{pool.map.committed_revision})", style="yellow")
     text.append(f"   {pool.routes} routes, {pool.held} held\n")
+
     text.append("tunnels ")
     for contour in CONTOURS:
         text.append(f" {contour} {contours[contour]}", style=_COLOURS[contour])
-    for missing in pool.missing_cells:
-        text.append(f"\ncell unreachable: {short_cell(missing)}", style="bold red")
-    for group in pool.missing:
-        since_commit = any(group == other for other in pool.missing_at_commit)
-        text.append(f"\nno tunnel: {short_cell(group.cell)} over {group.family}")
-        if since_commit:
+
+    for cell in pool.missing_cells:
+        text.append(f"\ncell unreachable: {short_cell(cell)}", style="bold red")
+    for cell_family in pool.missing:
+        text.append(f"\nno tunnel: {short_cell(cell_family.cell)} over {cell_family.family}")
+        if cell_family in pool.missing_at_commit:
             text.append(" (since the last commit)")
     return text
 
 
 def _pending(pending: pb.PendingGeneration) -> Text:
+    """Describe the generation that is being dialed, and why it cannot replace the active generation yet."""
     kind = "(full swap)" if pending.replace_all else "(map change)"
     text = f"generation {pending.generation} pending {kind} for {format_age(pending.waiting_ms)}"
     text += f", triggered by {', '.join(pending.triggers)}: covers {pending.ratio:.0%}, lacks {pending.deficit} tunnels"
-    return Text(text + (f" ({pending.obstacle})" if pending.obstacle else ""), style="yellow")
+    if pending.obstacle:
+        text += f" ({pending.obstacle})"
+    return Text(text, style="yellow")
 
 
 def _endpoints(pool: pb.PoolStatus) -> Table:
@@ -136,8 +145,9 @@ def _traffic(current: Sample, previous: Sample | None) -> Text:
     ended = _counts(counters.route_ends)
     dropped = _counts(counters.dropped)
     if previous is not None and current.at_s > previous.at_s:
-        done = sum(counters.route_ends.values()) - sum(previous.pool.counters.route_ends.values())
-        ended += f" ({max(0, done) / (current.at_s - previous.at_s):.1f} /s)"
+        newly_ended = sum(counters.route_ends.values()) - sum(previous.pool.counters.route_ends.values())
+        newly_ended = max(0, newly_ended)  # A restart of the router resets its counters.
+        ended += f" ({newly_ended / (current.at_s - previous.at_s):.1f} /s)"
     lines.append(f"routes ended {ended}   dropped {dropped}")
     return Text("\n".join(lines))
 

@@ -1,16 +1,19 @@
-// The chat box. Like `segue chat`, it leaves a failed or stopped turn out of the history.
+// The dashboard's chat box. main.js calls `startChat` once, and the dashboard's server relays the calls to the ingress.
+// Like `segue chat`, it leaves a failed or stopped turn out of the history.
 
-import { bar, byId, call, count, duration, empty, html, key, problem, sleep } from "./common.js";
+import { bar, byId, call, count, duration, empty, html, legend, problem, sleep } from "./common.js";
 import { showDecision } from "./decision.js";
 
 const TEMPERATURE = 0.2;
 const MODELS_REFRESH_MS = 5000;
+const NEAR_END_PIXELS = 40;
 
-let history = [];
+let history = []; // The messages of the completed turns, as the API takes them.
 let pasted = []; // The images of the next message, as data URLs.
 let apiKey = ""; // A key that the user enters is kept only here.
 let running = null; // The AbortController of the turn in progress.
 
+/** Connect the controls, and then keep asking for the list of models while none is known. This never returns. */
 export async function startChat() {
   newChat();
   byId("new-chat").onclick = newChat;
@@ -18,7 +21,9 @@ export async function startChat() {
   byId("chat-form").onsubmit = (event) => {
     event.preventDefault();
     const text = byId("message").value.trim();
-    if (!running && !byId("send").disabled && (text || pasted.length)) runTurn(text, pasted);
+    const canSend = !running && !byId("send").disabled;
+    const hasContent = text || pasted.length;
+    if (canSend && hasContent) runTurn(text, pasted);
   };
   byId("message").onpaste = pasteImages;
   byId("message").onkeydown = (event) => {
@@ -31,9 +36,12 @@ export async function startChat() {
     apiKey = byId("key").value.trim();
     loadModels();
   };
+
   while (true) {
     // Without a valid key, asking again would only add to the ingress's count of refused requests.
-    if (!document.hidden && byId("key-form").hidden && !byId("model").value) await loadModels();
+    const needsKey = !byId("key-form").hidden;
+    const hasModel = Boolean(byId("model").value);
+    if (!document.hidden && !needsKey && !hasModel) await loadModels();
     await sleep(MODELS_REFRESH_MS);
   }
 }
@@ -47,7 +55,7 @@ function newChat() {
 
 function pasteImages(event) {
   const { files, types } = event.clipboardData;
-  // Office programs add a picture of the text that was copied.
+  // Office programs add a picture of the text that was copied. Paste only the text then.
   if (types.includes("text/plain") && types.includes("text/html")) return;
   for (const file of [...files].filter(({ type }) => type.startsWith("image/"))) {
     event.preventDefault();
@@ -59,6 +67,7 @@ function pasteImages(event) {
 
 const picture = (url) => html("img", { src: url, alt: "Pasted image" });
 
+/** Set the images of the next message, and show a preview of each. A click on a preview removes the image. */
 function setPasted(urls) {
   pasted = urls;
   const button = { type: "button", title: "Remove this image", "aria-label": "Remove this image" };
@@ -69,46 +78,54 @@ function setPasted(urls) {
   byId("pasted").replaceChildren(...urls.map(preview));
 }
 
+/** Fill the list of models. After a failure, show the reason and disable sending. */
 async function loadModels() {
   let failure = null;
   try {
     const { data } = await (await call("models", { headers: { "x-api-key": apiKey } })).json();
     if (!data.length) throw new Error("No model is served yet. Wait until a worker is ready.");
     const current = byId("model").value;
-    byId("model").replaceChildren(...data.map(({ id }) => new Option(id, id, false, id === current)));
+    const options = data.map(({ id }) => Object.assign(new Option(id, id), { selected: id === current }));
+    byId("model").replaceChildren(...options);
   } catch (error) {
     failure = error;
   }
+
   const needsKey = failure?.status === 401;
   const keyProblem = apiKey ? "The API refused this key (401)." : "The API needs a valid key (401). Enter one here.";
   byId("chat-problem").textContent = needsKey ? keyProblem : failure?.message;
   byId("chat-problem").hidden = !failure;
   byId("key-form").hidden = !needsKey;
-  byId("model").hidden = byId("send").disabled = Boolean(failure);
+  byId("model").hidden = Boolean(failure);
+  byId("send").disabled = Boolean(failure);
 }
 
+/** Show the user's message, stream the answer below it, and add both to the history if the answer completes. */
 async function runTurn(text, images) {
   const parts = images.map((url) => ({ type: "image_url", image_url: { url } }));
   if (text) parts.push({ type: "text", text });
   const messages = [...history, { role: "user", content: images.length ? parts : text }];
+
   const question = html("p", { class: "question" }, images.map(picture), text);
   const answer = html("p", { class: "answer" });
   const turn = html("div", { class: "turn", "aria-busy": true }, question, answer);
   byId("turns").querySelector(".empty")?.remove();
   byId("message").value = "";
   setPasted([]);
-  // An image has no height until it is decoded.
+  // An image has no height until it is decoded, so scroll on by its height then.
   for (const image of question.children) image.onload = () => (byId("turns").scrollTop += image.height);
   appendAndFollow(byId("turns"), turn);
+
   setRunning(new AbortController());
   try {
     const served = await streamAnswer(messages, (piece) => appendAndFollow(answer, piece));
     history = [...messages, { role: "assistant", content: answer.textContent }];
-    appendAndFollow(turn, receipt(served));
+    appendAndFollow(turn, cacheSummary(served));
   } catch (error) {
     const reason = running.signal.aborted ? "Stopped" : error.message.replace(/\.$/, "");
     appendAndFollow(turn, problem(`${reason}. This turn is not kept.`));
     if (!running.signal.aborted) {
+      // Put the failed message back, unless the user has begun another.
       byId("message").value ||= text;
       if (!pasted.length) setPasted(images);
     }
@@ -128,9 +145,10 @@ function setRunning(controller) {
 /** Append a child, and keep the end of the chat in view unless the user has scrolled up. */
 function appendAndFollow(parent, child) {
   const turns = byId("turns");
-  const atEnd = turns.scrollHeight - turns.scrollTop - turns.clientHeight < 40;
+  const wasAtEnd = turns.scrollHeight - turns.scrollTop - turns.clientHeight < NEAR_END_PIXELS;
+  const isNewTurn = parent === turns;
   parent.append(child);
-  if (atEnd || parent === turns) turns.scrollTop = turns.scrollHeight;
+  if (wasAtEnd || isNewTurn) turns.scrollTop = turns.scrollHeight;
 }
 
 /** Pass each piece of the answer to `onText`, and return the response's `segue` object (docs/api.md). */
@@ -144,9 +162,11 @@ async function streamAnswer(messages, onText) {
     stream_options: { include_usage: true },
   });
   const options = { method: "POST", body, headers: { "x-api-key": apiKey }, signal: running.signal };
-  const reader = (await call("chat/completions", options)).body.pipeThrough(new TextDecoderStream()).getReader();
+  const response = await call("chat/completions", options);
+  const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
+
   let served = null;
-  let unfinished = "";
+  let unfinished = ""; // A read can end in the middle of a line of the server-sent events.
   for (let read = await reader.read(); !read.done; read = await reader.read()) {
     const lines = (unfinished + read.value).split("\n");
     unfinished = lines.pop();
@@ -162,10 +182,11 @@ async function streamAnswer(messages, onText) {
 }
 
 /** Show where the prompt's KV cache came from. The API's `cached_tokens` includes the restored ones. */
-function receipt(served) {
+function cacheSummary(served) {
   const tiers = Object.entries(served.restored_by_tier).map(([tier, { tokens }]) => [tier, tokens]);
   const onDevice = served.cached_tokens - served.restored_tokens;
   const restoredFrom = served.restored_tokens ? ` (${tiers.map(([tier]) => tier).join(", ")})` : "";
+  const restoredColor = served.restored_tokens ? served.tier : "ram";
   const why = { class: "link", onclick: () => showDecision(served.request_id) };
   return html(
     "div",
@@ -174,9 +195,9 @@ function receipt(served) {
     html(
       "p",
       {},
-      key("device", `${count(onDevice)} cached`),
-      key(served.restored_tokens ? served.tier : "ram", `${count(served.restored_tokens)} restored${restoredFrom}`),
-      key("computed", `${count(served.computed_tokens)} computed`),
+      legend("device", `${count(onDevice)} cached`),
+      legend(restoredColor, `${count(served.restored_tokens)} restored${restoredFrom}`),
+      legend("computed", `${count(served.computed_tokens)} computed`),
     ),
     html(
       "p",

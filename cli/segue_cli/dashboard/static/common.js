@@ -1,6 +1,7 @@
 // Helpers for calling the server and building elements.
 // Text from the cluster or the model must reach the page only as a child given to `html` or `svg`, never as markup.
 
+// The labels for where a token's KV cache can come from. Each key is also a color class in style.css.
 export const SOURCES = {
   device: "Device",
   ram: "RAM",
@@ -20,7 +21,8 @@ export const clock = (unixMs) => new Date(unixMs).toLocaleTimeString("en-GB");
 
 /** Call the dashboard's server. A failure throws an Error with a readable message and the HTTP `status`. */
 export async function call(path, { headers, ...options } = {}) {
-  const request = new Request(`api/${path}`, { ...options, headers: { ...headers, "x-token": location.hash.slice(1) } });
+  const token = location.hash.slice(1); // The link that the command prints ends with "#TOKEN".
+  const request = new Request(`api/${path}`, { ...options, headers: { ...headers, "x-token": token } });
   const response = await fetch(request).catch(() => {
     throw new Error("The dashboard's server does not answer. Is `segue up` or `segue dashboard` still running?");
   });
@@ -30,6 +32,7 @@ export async function call(path, { headers, ...options } = {}) {
   throw Object.assign(new Error(message), { status: response.status });
 }
 
+/** Set attributes and append children. An attribute whose value is a function is an event handler, such as onclick. */
 function fill(element, attributes, children) {
   for (const [name, value] of Object.entries(attributes)) {
     if (typeof value === "function") element[name] = value;
@@ -39,27 +42,35 @@ function fill(element, attributes, children) {
   return element;
 }
 
+// These create an element, as in html("p", { class: "muted" }, "text"). An empty array as a child adds nothing.
 export const html = (tag, attributes = {}, ...children) => fill(document.createElement(tag), attributes, children);
 export const svg = (tag, attributes = {}, ...children) =>
   fill(document.createElementNS("http://www.w3.org/2000/svg", tag), attributes, children);
 
 export const empty = (text) => html("p", { class: "empty" }, text);
 export const problem = (text) => html("p", { class: "problem" }, text);
-export const key = (color, ...label) => html("span", { class: "key" }, html("i", { class: color }), ...label);
+
+/** A label after a small square of the color class `color`. */
+export const legend = (color, ...label) => html("span", { class: "key" }, html("i", { class: color }), ...label);
 
 /** A stacked bar. `parts` maps a color class to a size, and `total` is the size of a full bar. */
 export function bar(parts, total = sum(Object.values(parts))) {
-  const segments = Object.entries(parts).filter(([, size]) => size > 0).map(([color, size]) => {
-    const segment = html("i", { class: color, title: `${SOURCES[color] ?? color}: ${count(size)}` });
-    segment.style.width = `${(100 * size) / total}%`;
-    return segment;
+  const nonEmpty = Object.entries(parts).filter(([, size]) => size > 0);
+  const blocks = nonEmpty.map(([color, size]) => {
+    const block = html("i", { class: color, title: `${SOURCES[color] ?? color}: ${count(size)}` });
+    block.style.width = `${(100 * size) / total}%`;
+    return block;
   });
-  return html("div", { class: "bar" }, segments);
+  return html("div", { class: "bar" }, blocks);
 }
 
 /** A table. `columns` lists [heading, class], and each row lists its cells. */
 export function table(columns, rows) {
-  const line = (tag, cells) => html("tr", {}, cells.map((cell, i) => html(tag, { class: columns[i][1] ?? "" }, cell)));
-  const head = html("thead", {}, line("th", columns.map(([heading]) => heading)));
-  return html("table", {}, head, html("tbody", {}, rows.map((cells) => line("td", cells))));
+  const headings = columns.map(([heading]) => heading);
+  const classes = columns.map(([, className]) => className ?? "");
+  const row = (tag, cells) => html("tr", {}, cells.map((cell, index) => html(tag, { class: classes[index] }, cell)));
+
+  const head = html("thead", {}, row("th", headings));
+  const body = html("tbody", {}, rows.map((cells) => row("td", cells)));
+  return html("table", {}, head, body);
 }

@@ -1,13 +1,17 @@
-// The panel that shows why one request went where it did.
+// The dashboard's "Routing decision" panel, which shows why a request went to its worker.
+// The records have the form that `to_json` in decisions/records.py gives them, plus an `explanation`.
 
-import { SOURCES, bar, byId, call, clock, count, duration, empty, html, key, problem, sleep, table } from "./common.js";
+import {
+  SOURCES, bar, byId, call, clock, count, duration, empty, html, legend, problem, sleep, table,
+} from "./common.js";
 
 const RETRY_MS = 2000;
 const TRIES = 8; // By default, a router writes a record within 5 s of the request's end.
 const TIERS = { ...SOURCES, gpu: SOURCES.device, inflight: "Running prefill" };
+// The parts of a TTFT, by their color class in style.css.
 const PHASES = { wait: "queue or load", restore: "restore", prefill: "prefill", first: "first step" };
 
-let chosen = null;
+let chosen = null; // The latest call of `showDecision`, as { requestId }.
 
 /** Highlight the chosen request wherever it is drawn. */
 export function markChosen() {
@@ -18,16 +22,25 @@ export function markChosen() {
 
 /** Load and show a request's decision records. A later call takes the panel over. */
 export async function showDecision(requestId) {
-  const choice = (chosen = { requestId });
-  const show = (...children) => chosen === choice && byId("decision").replaceChildren(...children);
+  const thisCall = { requestId };
+  chosen = thisCall;
+  const show = (...children) => {
+    if (chosen === thisCall) byId("decision").replaceChildren(...children);
+  };
+
   byId("request-id").value = requestId;
   byId("decision-panel").scrollIntoView({ block: "nearest" });
   markChosen();
   show(empty("Loading…"));
+
   try {
-    for (let tries = 0; tries < TRIES && chosen === choice; tries++) {
-      const records = await (await call(`decisions?request=${encodeURIComponent(requestId)}`)).json();
-      if (records.length) return show(...records.map((record) => plan(record, records.length > 1)));
+    for (let tries = 0; tries < TRIES && chosen === thisCall; tries++) {
+      const response = await call(`decisions?request=${encodeURIComponent(requestId)}`);
+      const records = await response.json();
+      if (records.length) {
+        show(...records.map((record) => renderPlan(record, { withHeading: records.length > 1 })));
+        return;
+      }
       show(empty("Waiting for the record. The router writes it a few seconds after the request ends."));
       await sleep(RETRY_MS);
     }
@@ -37,8 +50,9 @@ export async function showDecision(requestId) {
   }
 }
 
-function plan(record, isOneOfSeveral) {
-  const predicted = record.ranked.map((candidate, index) => ({
+/** Return a table row for each candidate. Loading a prefix overlaps with queueing, so only the longer counts. */
+function predictedRows(record) {
+  return record.ranked.map((candidate, index) => ({
     ...candidate,
     label: "predicted",
     offered: record.attempts.some((attempt) => attempt.choice === index),
@@ -50,7 +64,12 @@ function plan(record, isOneOfSeveral) {
       first: candidate.first_token_ms,
     },
   }));
-  const measured = record.attempts.filter((attempt) => attempt.measured_ttft_ms !== null).map((attempt) => {
+}
+
+/** Return a table row for each attempt that delivered a token. */
+function measuredRows(record) {
+  const answered = record.attempts.filter((attempt) => attempt.measured_ttft_ms !== null);
+  return answered.map((attempt) => {
     const { queue_ms: wait, restore_ms: restore, prefill_ms: prefill, first_token_ms: first } = attempt.timings;
     return {
       label: "measured",
@@ -60,7 +79,11 @@ function plan(record, isOneOfSeveral) {
       ttft_ms: attempt.measured_ttft_ms,
     };
   });
-  const rows = [...measured, ...predicted];
+}
+
+/** Render one decision record: its explanation, and bars that compare the measured and predicted TTFTs. */
+function renderPlan(record, { withHeading }) {
+  const rows = [...measuredRows(record), ...predictedRows(record)];
   const longestMs = Math.max(...rows.map((row) => row.ttft_ms));
   const columns = [["", "muted"], ["Worker"], ["Cached tokens"], ["", "grow"], ["TTFT", "number"]];
   const cells = rows.map((row) => [
@@ -74,10 +97,10 @@ function plan(record, isOneOfSeveral) {
   return html(
     "article",
     {},
-    isOneOfSeveral ? html("h3", {}, `${clock(record.decided_ms)}, after ${count(record.resumed_at)} output tokens`) : [],
+    withHeading ? html("h3", {}, `${clock(record.decided_ms)}, after ${count(record.resumed_at)} output tokens`) : [],
     html("p", { class: "explanation" }, record.explanation.join(" ")),
     table(columns, cells),
-    html("p", { class: "muted" }, Object.entries(PHASES).map(([color, label]) => key(color, label))),
+    html("p", { class: "muted" }, Object.entries(PHASES).map(([color, label]) => legend(color, label))),
     pruned ? html("p", { class: "muted" }, `Candidates left out: ${pruned}`) : [],
   );
 }

@@ -1,14 +1,16 @@
-// Poll the cluster's overview (cli/segue_cli/overview.py) and draw it.
+// The dashboard's entry point. It polls the cluster's overview every second and draws it.
+// cli/segue_cli/overview.py describes the fields: `fleet` is the router's view of the workers, and `traffic` has the
+// latest requests. Either is null if it could not be read.
 
 import { startChat } from "./chat.js";
 import {
-  SOURCES, bar, byId, call, clock, count, duration, empty, html, key, percent, problem, sleep, sum, table,
+  SOURCES, bar, byId, call, clock, count, duration, empty, html, legend, percent, problem, sleep, sum, table,
 } from "./common.js";
 import { markChosen, showDecision } from "./decision.js";
 import { ttftChart } from "./ttft_chart.js";
 
 const REFRESH_MS = 1000;
-const drawn = new Map();
+const drawn = new Map(); // The JSON of the data that each element shows, by the element's id.
 
 /** Redraw an element only if its data has changed, so that clicks, focus and selected text survive a refresh. */
 function draw(id, data, render) {
@@ -19,15 +21,18 @@ function draw(id, data, render) {
 }
 
 const badge = (state) => html("span", { class: `badge ${state}` }, state);
+const routerStatus = ({ router, readiness }) => [`router ${router} `, badge(readiness)];
 
+/** The headline numbers at the top of the page. */
 function figures({ fleet, traffic }) {
   const total = (field) => sum(fleet.workers.map(field));
+  const readyWorkers = fleet?.workers.filter((worker) => worker.state === "ready");
   const figure = (name, value, note) =>
     html("div", {}, html("dt", {}, name), html("dd", {}, value ?? "–"), html("dd", { class: "muted" }, note ?? ""));
   return [
     figure(
       "Workers ready",
-      fleet && `${total((worker) => worker.state === "ready")} of ${fleet.workers.length}`,
+      fleet && `${readyWorkers.length} of ${fleet.workers.length}`,
       fleet && `${total((worker) => worker.running)} running`,
     ),
     figure(
@@ -46,7 +51,7 @@ function workers(fleet) {
   if (!fleet.workers.length) return empty("No worker has registered yet. Loading a model can take minutes.");
   const columns = [
     ["Worker"], ["State"], ["Model", "muted"], ["Running", "number"], ["Waiting", "number"], ["Queue delay", "number"],
-    [["KV cache ", key("used", "in use"), key("cached", "cached")], "grow"], ["Tokens", "number"],
+    [["KV cache ", legend("used", "in use"), legend("cached", "cached")], "grow"], ["Tokens", "number"],
   ];
   const load = (worker) => [
     `${worker.running} / ${worker.lanes}`,
@@ -68,7 +73,7 @@ function tiers({ tokens }) {
   if (!total) return empty("No request has had an answer yet.");
   const columns = [["KV cache from"], ["", "grow"], ["Tokens", "number"], ["Share", "number"]];
   return table(columns, Object.entries(tokens).map(([source, size]) =>
-    [key(source, SOURCES[source]), bar({ [source]: size }, total), count(size), percent(size / total)]));
+    [legend(source, SOURCES[source]), bar({ [source]: size }, total), count(size), percent(size / total)]));
 }
 
 function requests(traffic) {
@@ -99,7 +104,7 @@ async function refresh() {
   const overview = await call("overview").then((response) => response.json());
   const { router, fleet, traffic } = overview;
   draw("problems", [overview.fleet_error, overview.traffic_error].filter(Boolean), (texts) => texts.map(problem));
-  draw("router", [router, fleet?.readiness ?? "unreachable"], ([, state]) => [`router ${router} `, badge(state)]);
+  draw("router", { router, readiness: fleet?.readiness ?? "unreachable" }, routerStatus);
   draw("figures", overview, figures);
   draw("workers", fleet, workers);
   draw("tiers", traffic, withRequests(tiers));

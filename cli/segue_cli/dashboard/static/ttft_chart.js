@@ -3,16 +3,25 @@
 import { SOURCES, duration, empty, svg } from "./common.js";
 import { showDecision } from "./decision.js";
 
-const [WIDTH, HEIGHT] = [480, 200];
-const [LEFT, RIGHT, TOP, BOTTOM] = [66, WIDTH - 20, 8, HEIGHT - 36];
+const WIDTH = 480;
+const HEIGHT = 200;
+// The edges of the plot. The margins hold the labels of the axes.
+const LEFT = 66;
+const RIGHT = WIDTH - 20;
+const TOP = 8;
+const BOTTOM = HEIGHT - 36;
 
 const tickLabel = (ms) => (ms < 1000 ? `${ms} ms` : `${ms / 1000} s`);
 const decades = (ms) => Math.log10(Math.max(ms, 1));
+// A point has the color of the source that supplied most of its prompt's KV cache.
 const largestSource = (tokens) => Object.keys(tokens).sort((a, b) => tokens[b] - tokens[a])[0] ?? "computed";
 
+/** Draw the `traffic` of the overview that main.js polls. A click on a point shows its routing decision. */
 export function ttftChart({ requests }) {
   const points = requests.filter((request) => request.measured_ttft_ms !== null);
   if (!points.length) return empty("No request has had an answer yet.");
+
+  // Both axes span the same whole powers of ten, from 10^low to 10^high milliseconds.
   const values = points.flatMap((point) => [point.predicted_ttft_ms, point.measured_ttft_ms]).map(decades);
   const low = Math.floor(Math.min(...values));
   const high = Math.max(low + 1, Math.ceil(Math.max(...values)));
@@ -26,6 +35,8 @@ export function ttftChart({ requests }) {
     svg("text", { x: x(ms), y: BOTTOM + 16 }, tickLabel(ms)),
     svg("text", { x: LEFT - 6, y: y(ms) + 4, class: "end" }, tickLabel(ms)),
   ]);
+
+  // The newest request is drawn last, on top of the others.
   const dots = points.toReversed().map((point) => {
     const source = largestSource(point.tokens);
     const times = `predicted ${duration(point.predicted_ttft_ms)}, measured ${duration(point.measured_ttft_ms)}`;
