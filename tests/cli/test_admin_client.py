@@ -26,6 +26,7 @@ def on_ssd(*groups: OpaqueGroup) -> worker_pb2.DescribeResponse:
     return worker_pb2.DescribeResponse(observation=worker_pb2.Heartbeat(held=held))
 
 
+# The state reaches the bucket at the second lookup, and the worker's SSD at the third.
 @pytest.mark.parametrize(("worker", "lookups"), [(None, 2), ("worker:7000", 3)])
 async def test_a_hybrid_is_durable_with_the_state_at_its_last_chunk_and_no_tail(worker, lookups, monkeypatch) -> None:
     model = registration_pb2.Model(chunk_tokens=CHUNK)

@@ -133,7 +133,7 @@ def test_the_users_environment_is_never_erased(tmp_path: Path, has_pip: bool, fl
     assert (packages / "thesis.py").exists()
     assert set(folder.iterdir()) == entries
     assert result.returncode == (0 if has_pip else 1)
-    assert has_pip or "-m ensurepip" in result.stderr
+    assert ("-m ensurepip" in result.stderr) == (not has_pip)
 
 
 @pytest.mark.parametrize(

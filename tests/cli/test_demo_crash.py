@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import NamedTuple
 from unittest.mock import AsyncMock, Mock
 
 import pytest
@@ -12,7 +13,13 @@ from segue_cli.demo.crash import stream_through_crash
 from segue_cli.demo.report import Report
 
 
-def stream(resumed_at: int, tokens: int, numbers: Sequence[int] = (0, 1, 2)) -> BackgroundStream:
+class StepResult(NamedTuple):
+    report: Report
+    requested_lengths: list[int]
+    narration: str
+
+
+def stream(*, resumed_at: int, tokens: int, numbers: Sequence[int] = (0, 1, 2)) -> BackgroundStream:
     """Return a stream of deltas with these sequence numbers, and a final event with the number 3."""
     details = dict.fromkeys(("cached_tokens", "restored_tokens", "computed_tokens", "predicted_ttft_ms"), 0)
     details_and_worker = {**details, "worker": "worker-0", "tier": "none"}
@@ -26,30 +33,32 @@ def stream(resumed_at: int, tokens: int, numbers: Sequence[int] = (0, 1, 2)) -> 
     response = {"status": "incomplete", "output": [message], "segue": served.model_dump()}
     deltas = [{"type": "response.output_text.delta", "delta": "a", "sequence_number": number} for number in numbers]
     last = {"type": "response.incomplete", "response": response, "sequence_number": 3}
-    return BackgroundStream(0.0, [*deltas, last], arrivals=[1.0], reconnects=1)
+    return BackgroundStream(start=0.0, events=[*deltas, last], arrivals=[1.0], reconnects=1)
 
 
-async def run_step(*streams: BackgroundStream, safe_to_kill: bool = True) -> tuple[Report, list[int], str]:
-    """Return the report, the lengths of the requested answers and the narration, on workers of 100 tokens/s."""
-    cluster = Mock(children=(), workers_start_in_turn=False, etcd_server=Mock(safe_to_kill=safe_to_kill))
+async def run_step(*streams: BackgroundStream, safe_to_kill: bool = True) -> StepResult:
+    """Run the step on workers of 100 tokens/s. It first asks for 3 s of output, which is 300 tokens."""
+    cluster = Mock(children=(), workers_start_sequentially=False, etcd_server=Mock(safe_to_kill=safe_to_kill))
     api = Mock(respond_in_background=AsyncMock(side_effect=streams))
     report = Report(page_size=16)
     report.add_turn("earlier", Mock(tokens_per_s=100.0))
     lines: list[str] = []
     await stream_through_crash(cluster, api, report, lines.append)
-    return report, [call.args[1] for call in api.respond_in_background.await_args_list], "\n".join(lines)
+    lengths = [call.args[1] for call in api.respond_in_background.await_args_list]
+    return StepResult(report, lengths, "\n".join(lines))
 
 
 async def test_a_late_kill_is_repeated_with_a_longer_answer() -> None:
-    report, lengths, _ = await run_step(stream(0, 300), stream(20, 1_200))
-    assert report.ok and lengths == [300, 1_200]
-    assert report.turns[-1].note == "resumed after token 20 of 1200: 4 events, 0 missing, 0 repeated"
+    result = await run_step(stream(resumed_at=0, tokens=300), stream(resumed_at=20, tokens=1_200))
+    assert result.report.ok and result.requested_lengths == [300, 1_200]
+    assert result.report.turns[-1].note == "resumed after token 20 of 1200: 4 events, 0 missing, 0 repeated"
 
 
 async def test_the_step_fails_if_no_kill_interrupts_an_answer() -> None:
-    report, lengths, _ = await run_step(stream(0, 300), stream(0, 1_200), stream(0, 1_900))
-    assert lengths == [300, 1_200, 1_900]
-    assert [check.passed for check in report.checks] == [False]
+    lengths = [300, 1_200, 1_900]  # Each retry asks for four times as many tokens, up to the limit of 1,900.
+    result = await run_step(*(stream(resumed_at=0, tokens=length) for length in lengths))
+    assert result.requested_lengths == lengths
+    assert [check.passed for check in result.report.checks] == [False]
 
 
 @pytest.mark.parametrize(
@@ -57,10 +66,10 @@ async def test_the_step_fails_if_no_kill_interrupts_an_answer() -> None:
     [((0, 2), "1 missing, 0 repeated"), ((0, 1, 1, 2), "0 missing, 1 repeated"), ((0, 2, 1), "0 missing, 0 repeated")],
 )
 async def test_missing_repeated_or_reordered_events_fail(numbers: Sequence[int], counts: str) -> None:
-    report, _, _ = await run_step(stream(20, 300, numbers))
-    assert not report.ok and report.turns[-1].note.endswith(counts)
+    result = await run_step(stream(resumed_at=20, tokens=300, numbers=numbers))
+    assert not result.report.ok and result.report.turns[-1].note.endswith(counts)
 
 
 async def test_an_etcd_that_can_lose_data_is_not_killed() -> None:
-    _, lengths, narration = await run_step(safe_to_kill=False)
-    assert not lengths and "skipped" in narration
+    result = await run_step(safe_to_kill=False)
+    assert not result.requested_lengths and "skipped" in result.narration

@@ -32,6 +32,7 @@ async def test_a_model_is_removed_only_after_its_workers_have_left(catalog: Runn
     await catalog.stub.Register(registration("w-new", make_model(), name="new"))
     await catalog.wait_for_workers("w-old", "w-new")
     assert await workers_by_name(catalog) == {"new": ["w-new"], "org/old": ["w-old"]}
+    # The columns are name, workers, variants and context.
     assert (await models(catalog, "ls")).splitlines()[2].split() == ["org/old", "1", "1", "8,192"]
     assert "(w-old), which would register it again" in await models(catalog, "rm org/old", exit_code=1)
 

@@ -154,7 +154,8 @@ def test_bad_remote_options_are_refused_before_anything_starts(flags: str, messa
 def test_engine_options_reach_the_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
     write_script("python", f"echo {VLLM_VERSION}+cu130")
     monkeypatch.setenv("SEGUE_WORKER_VLLM_PYTHON", "./python")
-    monkeypatch.setattr("segue_cli.up.run", run := Mock(return_value=0))
+    run = Mock(return_value=0)
+    monkeypatch.setattr("segue_cli.up.run", run)
     assert CliRunner().invoke(app, ["up", "--engine", "vllm", "--vllm-args", "--enforce-eager"]).exit_code == 0
     (spec,) = run.call_args.args
     assert (spec.engine, spec.workers) == ("vllm", 1)
@@ -166,8 +167,10 @@ def test_up_packs_the_native_engines_weights_unless_told_otherwise(
     monkeypatch: pytest.MonkeyPatch, variable: str, expected: str
 ) -> None:
     monkeypatch.setenv("SEGUE_WORKER_QUANTIZATION", variable)
-    monkeypatch.setattr("segue_cli.up.run", up := Mock(return_value=0))
-    monkeypatch.setattr("segue_cli.demo.command.run", demo := Mock(return_value=0))
+    up = Mock(return_value=0)
+    demo = Mock(return_value=0)
+    monkeypatch.setattr("segue_cli.up.run", up)
+    monkeypatch.setattr("segue_cli.demo.command.run", demo)
     assert [CliRunner().invoke(app, [command]).exit_code for command in ("up", "demo")] == [0, 0]
     assert up.call_args.args[0].worker_settings == {"quantization": expected}
     assert demo.call_args.args[0].worker_settings == {}

@@ -1,4 +1,7 @@
-"""The `segue cache` commands against a running catalog, in an 80-column terminal."""
+"""The `segue cache` commands against a running catalog, in an 80-column terminal.
+
+TOKENS makes a chain of four chunks: three full ones and a tail of 32 tokens. OTHER_TOKENS makes two full chunks.
+"""
 
 from __future__ import annotations
 
@@ -25,6 +28,9 @@ from tests.services.catalog.support.server import TIMEOUT_S, VOLUME, RunningCata
 from tests.support.processes import run_command
 
 pytestmark = pytest.mark.slow
+
+EXIT_USAGE = 2
+EXIT_PENDING = 3
 
 
 class CacheCommand:
@@ -76,10 +82,12 @@ async def test_purge_asks_for_confirmation_and_waits_for_workers(
     assert (await segue.json("purge", tenant.owner, "--dry-run"))["totals"]["chunks_removed"] == 4
     await segue("purge", tenant.owner, exit_code=1)
     assert len(await catalog.chunks()) == 4
-    result = await segue.json("purge", tenant.owner, "--yes", "--wait", "0", exit_code=3)
+    result = await segue.json("purge", tenant.owner, "--yes", "--wait", "0", exit_code=EXIT_PENDING)
     assert result["totals"]["chunks_removed"] == 4
     assert result["pending"] == [{"worker": "w", "volume_id": VOLUME, "reason": "unconfirmed"}]
-    assert f"pending: worker w, volume {VOLUME}" in await segue("purge", tenant.owner, "--dry-run", exit_code=3)
+    assert f"pending: worker w, volume {VOLUME}" in await segue(
+        "purge", tenant.owner, "--dry-run", exit_code=EXIT_PENDING
+    )
     version = (await catalog.servicer.cleanup.rules("")).version
     await catalog.stub.ConfirmPurges(cleanup_pb2.ConfirmPurgesRequest(worker="w", volume_id=VOLUME, version=version))
     assert "pending" not in await segue("purge", tenant.owner, "--dry-run")
@@ -99,7 +107,7 @@ async def test_purge_fails_while_the_tenant_keeps_storing_data(
             yield
 
     monkeypatch.setattr(Remover, "purge", store_and_purge)
-    result = await segue.json("purge", tenant.owner, "--yes", "--wait", "0", exit_code=3)
+    result = await segue.json("purge", tenant.owner, "--yes", "--wait", "0", exit_code=EXIT_PENDING)
     assert (result["pending"], result["data_left"]) == ([], True)
 
 
@@ -152,6 +160,8 @@ async def test_verify_reports_each_kind_of_fault(catalog: RunningCatalog, tenant
     assert intact == {"chunks": 6, "bytes": sum(map(len, tenant.bodies.values())), "faults": []}
 
     full, windowed = ([chunk.receipts[index].key for chunk in chunks] for index in (0, 1))
+    # Damage the chains in six ways: flip a bit, cut an object short, store another object's bytes, delete an object,
+    # change a record's token range, and delete a parent's record.
     flipped = bytearray(tenant.bodies[full[0]])
     flipped[len(flipped) // 2] ^= 1
     await catalog.store.put(full[0], bytes(flipped))
@@ -185,6 +195,7 @@ async def test_verify_repair_removes_chunks_with_missing_objects(
     predicted = await segue.json("verify", "--facts-only", "--repair", "--dry-run", exit_code=1)
     assert (predicted["faults"], predicted["repair"]["dry_run"]) == ([], True)
     assert [item["key"] for item in predicted["repair"]["missing"]] == [chunks[1].receipts[0].key]
+    # The second chunk would go, and with it its two descendants.
     assert predicted["repair"]["totals"]["chunks_removed"] == 3 and len(await catalog.chunks()) == 4
     result = await segue.json("verify", "--repair")
     assert [fault["reason"] for fault in result["faults"]] == ["missing"]
@@ -244,8 +255,8 @@ async def test_errors_name_their_cause(catalog: RunningCatalog, tenant: Tenant, 
     assert output.startswith("segue: catalog at 127.0.0.1:1") and output.count("\n") == 1
     assert "no chunk hash starts with abcd" in await segue("show", "abcd", exit_code=1)
     assert "`segue cache owner TENANT`" in await segue("purge", "xyz", "--yes", exit_code=1)
-    await segue("verify", "--dry-run", exit_code=2)
-    await segue("verify", "--repair", "--hash", "ab", exit_code=2)
+    await segue("verify", "--dry-run", exit_code=EXIT_USAGE)
+    await segue("verify", "--repair", "--hash", "ab", exit_code=EXIT_USAGE)
     await catalog.checkpoint(tenant, OTHER_TOKENS)
     segue.env["SEGUE_CATALOG_S3_SECRET_KEY"] = "wrong"
     assert "secret key" in await segue("verify", exit_code=1)

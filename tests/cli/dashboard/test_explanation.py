@@ -11,6 +11,7 @@ from segue_cli.dashboard.explanation import explain
 
 
 def decision(ttfts_ms: list[float], choice: int = 0, **fields: Any) -> decisions_pb2.DecisionRecord:
+    """Return a plan that ranks w0, w1, ... with these predicted TTFTs, and whose only offer went to index `choice`."""
     ranked = [common_pb2.Candidate(worker=f"w{index}", ttft_ms=ms) for index, ms in enumerate(ttfts_ms)]
     attempt = decisions_pb2.DecisionAttempt(attempt=1, choice=choice, outcome=decisions_pb2.ATTEMPT_OUTCOME_COMPLETED)
     return decisions_pb2.DecisionRecord(prompt_tokens=1_200, ranked=ranked, attempts=[attempt], **fields)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from segue.contracts.v1 import decisions_pb2
 from segue.protocol.messages import DeclineReason, Timings, Usage
 from segue_router.controller.effects import AttemptRecord, Decision, Outcome
@@ -12,10 +14,37 @@ from tests.services.router.routing.support import random_case
 def random_record(seed: int, workers: int = 20, avoid: tuple[str, ...] = ()) -> decisions_pb2.DecisionRecord:
     """Record a decision in which the first candidate declined and the second completed."""
     case = random_case(seed, workers)
-    attempts = (
-        AttemptRecord(1, 0, Outcome.DECLINED, DeclineReason.QUEUE_FULL, "", 10.0, None, Usage(), Timings()),
-        AttemptRecord(2, 1, Outcome.COMPLETED, DeclineReason.UNSPECIFIED, "", 10.0, 11.0, Usage(), Timings()),
+    declined = AttemptRecord(
+        attempt=1,
+        choice=0,
+        outcome=Outcome.DECLINED,
+        decline=DeclineReason.QUEUE_FULL,
+        detail="",
+        predicted_ttft_ms=10.0,
+        measured_ttft_ms=None,
+        usage=Usage(),
+        timings=Timings(),
     )
-    ranked = case.plan(avoid=avoid).ranked
-    decision = Decision(case.request.request_id, 1, "acme", "m", 100, 0, 0.0, ranked, (), attempts, avoid, 5)
-    return to_record(decision, "router", 1_000)
+    completed = replace(
+        declined,
+        attempt=2,
+        choice=1,
+        outcome=Outcome.COMPLETED,
+        decline=DeclineReason.UNSPECIFIED,
+        measured_ttft_ms=11.0,
+    )
+    decision = Decision(
+        request_id=case.request.request_id,
+        plan_id=1,
+        tenant="acme",
+        model="m",
+        prompt_tokens=100,
+        resumed_at=0,
+        decided_ms=0.0,
+        ranked=case.plan(avoid=avoid).ranked,
+        pruned=(),
+        attempts=(declined, completed),
+        avoid=avoid,
+        revision=5,
+    )
+    return to_record(decision, router="router", decided_ms=1_000)

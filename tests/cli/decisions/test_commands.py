@@ -18,6 +18,7 @@ from tests.cli.decisions.support import random_record
 from tests.services.catalog.support.server import RunningCatalog
 
 NOW_MS = round(time.time() * 1_000)
+# The records are a minute apart, so 150 s ago lies between the third and the fourth.
 BEFORE_NEWEST_THREE = dt.datetime.fromtimestamp(NOW_MS / 1_000 - 150, dt.UTC).isoformat()
 
 
@@ -74,7 +75,7 @@ async def test_list_filters_by_request_time_worker_and_reason(
     assert await cli.listed(f"--worker {worker}") == offered
     assert await cli.listed("--reason timed-out") == ["r1"]
     assert await cli.listed("--reason queue-full") == ["r0", *ids[2:]]
-    assert (await cli.text("list")).count("declined (queue-full), completed") == 11
+    assert (await cli.text("list")).count("declined (queue-full), completed") == len(records) - 1  # All but r1.
 
 
 async def test_show_prints_every_term_of_every_candidate(cli: Cli, records: list[decisions_pb2.DecisionRecord]) -> None:

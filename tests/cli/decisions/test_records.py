@@ -8,19 +8,22 @@ import pytest
 
 from segue.contracts.v1 import common_pb2, decisions_pb2
 from segue_cli.decisions import tables
-from segue_cli.decisions.records import parse_reason, parse_time, to_json
+from segue_cli.decisions.records import ReasonFilter, parse_reason, parse_time, to_json
 from tests.cli.decisions.support import random_record
 
 
 def test_a_reason_is_an_outcome_or_a_decline_reason() -> None:
-    assert parse_reason("worker-lost") == (decisions_pb2.ATTEMPT_OUTCOME_WORKER_LOST, 0)
-    assert parse_reason("QUEUE_FULL") == (0, common_pb2.DECLINE_REASON_QUEUE_FULL)
-    assert parse_reason("") == (0, 0)
+    assert parse_reason("worker-lost") == ReasonFilter(outcome=decisions_pb2.ATTEMPT_OUTCOME_WORKER_LOST, decline=0)
+    assert parse_reason("QUEUE_FULL") == ReasonFilter(outcome=0, decline=common_pb2.DECLINE_REASON_QUEUE_FULL)
+    assert parse_reason("") == ReasonFilter(outcome=0, decline=0)
 
 
 def test_a_time_is_an_age_or_an_iso_timestamp() -> None:
-    assert [parse_time(text, 10**7) for text in ("", "90s", "1.5h")] == [0, 9_910_000, 4_600_000]
-    assert parse_time("2026-01-31T12:00:00+00:00", 0) == 1_769_860_800_000
+    now_ms = 10**7
+    assert parse_time("", now_ms) == 0
+    assert parse_time("90s", now_ms) == now_ms - 90 * 1_000
+    assert parse_time("1.5h", now_ms) == now_ms - 90 * 60 * 1_000
+    assert parse_time("2026-01-31T12:00:00+00:00", now_ms=0) == 1_769_860_800_000
 
 
 def test_enum_values_from_a_newer_version_are_shown_as_unknown() -> None:
@@ -45,5 +48,6 @@ def test_tables_fit_80_columns_without_cutting_anything(
     text = capsys.readouterr().out
     assert max(map(len, text.splitlines())) <= 80 and "…" not in text
     assert text.count(record.request_id) == 2 and "[/not markup]" in text
+    # The name is in the list's row, and in each row of the two tables of the decision.
     assert text.count("segue-worker-12") == 1 + len(record.attempts) + len(record.ranked)
     assert all(f"{candidate.ttft_ms:.1f}" in text for candidate in record.ranked)

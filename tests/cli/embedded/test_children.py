@@ -45,7 +45,7 @@ def exits_within(pid: int, seconds: float) -> bool:
     return not alive(pid)
 
 
-async def test_killed_child_is_restarted_with_growing_pauses(tmp_path: Path) -> None:
+async def test_killed_child_is_restarted_with_growing_delays(tmp_path: Path) -> None:
     lines: list[str] = []
     async with Supervisor(lambda _name, line: lines.append(line)) as supervisor:
         child = await supervisor.start(spec(tmp_path))
@@ -57,8 +57,8 @@ async def test_killed_child_is_restarted_with_growing_pauses(tmp_path: Path) -> 
         assert len(set(pids)) == 4
         assert child.exit_code == -signal.SIGKILL
     assert not any(pid is not None and alive(pid) for pid in pids)
-    pauses = [line.rpartition(" in ")[2] for line in lines if "starting it again" in line]
-    assert pauses == ["0.01 s", "0.02 s", "0.04 s"]
+    delays = [line.rpartition(" in ")[2] for line in lines if "starting it again" in line]
+    assert delays == ["0.01 s", "0.02 s", "0.04 s"]
     assert "supervisor: was killed by SIGKILL; starting it again in 0.01 s" in lines
 
 
@@ -146,7 +146,7 @@ async def test_children_stop_last_started_first(tmp_path: Path) -> None:
     assert ended == ["worker", "router", "etcd"]
 
 
-async def test_stop_during_the_pause_before_a_restart(tmp_path: Path) -> None:
+async def test_stop_during_the_delay_before_a_restart(tmp_path: Path) -> None:
     async with Supervisor() as supervisor:
         child = await supervisor.start(spec(tmp_path, restart_delay_s=3_600, max_restart_delay_s=3_600))
         child.kill()

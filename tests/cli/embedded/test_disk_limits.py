@@ -16,7 +16,7 @@ from segue_worker.settings import WorkerSettings
 from tests.support.unstarted_cluster import start_without_processes
 
 GIB = 1 << 30
-BUCKET_OVERSHOOT = 1.05
+BUCKET_OVERSHOOT = 1.05  # An allowance for eviction lagging behind the uploads.
 
 
 async def settings_at_start(spec: ClusterSpec) -> tuple[CatalogSettings, list[WorkerSettings]]:
@@ -28,6 +28,7 @@ async def settings_at_start(spec: ClusterSpec) -> tuple[CatalogSettings, list[Wo
     return catalog, [load(WorkerSettings, [], environments[name]) for name in cluster.workers]
 
 
+# The limit is a quarter of the free space, and at most 20 GiB.
 @pytest.mark.parametrize(("free_gib", "limit_gib"), [(1_000, 20), (8, 2)])
 @pytest.mark.parametrize(("models", "workers"), [(("a",), 1), (("a", "b"), 3)], ids=str)
 async def test_the_caches_share_one_limit(

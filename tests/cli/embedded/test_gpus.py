@@ -119,6 +119,7 @@ def describe_workers(cluster: Cluster) -> list[str]:
     return descriptions
 
 
+# "0 at 0.4" is GPU 0 with a `gpu_memory_utilization` of 0.4: two workers split 80% of its memory.
 @pytest.mark.parametrize(
     ("gpus", "visible", "flags", "expected"),
     [
@@ -132,7 +133,7 @@ def describe_workers(cluster: Cluster) -> list[str]:
         (2, None, f"{VLLM} --model a --model b", ["0", "1"]),
         (2, None, "--device cpu", ["cpu", "cpu"]),
         (2, "", "", ["cpu", "cpu"]),
-        (8, None, VLLM, list("01234567")),
+        (8, None, VLLM, [str(gpu) for gpu in range(8)]),
         (8, None, f"{VLLM} --vllm-args='-tp 4'", ["0,1,2,3", "4,5,6,7"]),
         (8, None, f"{VLLM} --vllm-args='--tensor-parallel-size=3'", ["0,1,2", "3,4,5"]),
         (8, None, f"{VLLM} --device cuda:5", ["5"]),
@@ -141,7 +142,7 @@ def describe_workers(cluster: Cluster) -> list[str]:
         (8, "GPU-7abc,GPU-2abc,unknown,1", VLLM, ["GPU-7abc", "GPU-2abc"]),
     ],
 )
-async def test_the_visible_gpus_are_dealt_out(
+async def test_the_visible_gpus_are_assigned_to_the_workers(
     machine: Machine, monkeypatch: pytest.MonkeyPatch, gpus: int, visible: str | None, flags: str, expected: list[str]
 ) -> None:
     machine.add_gpus(gpus)
@@ -153,7 +154,7 @@ async def test_the_visible_gpus_are_dealt_out(
 def test_the_default_number_of_workers_fits_the_hosts_memory(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
     machine.add_gpus(8)
     monkeypatch.setattr("segue_cli.embedded.cluster.host_memory_bytes", lambda: 20 << 30)
-    assert machine.spec(VLLM).workers == 3
+    assert machine.spec(VLLM).workers == 3  # Each GPU's processes need 6 GiB.
 
 
 @pytest.mark.parametrize(
@@ -164,7 +165,7 @@ def test_the_default_number_of_workers_fits_the_hosts_memory(machine: Machine, m
         ("--workers 3", ["spawn 0", "spawn 1", "spawn 2"]),
     ],
 )
-async def test_only_copies_of_vllm_on_the_same_gpu_start_in_turn(
+async def test_only_copies_of_vllm_on_the_same_gpu_start_one_at_a_time(
     machine: Machine, flags: str, expected: list[str]
 ) -> None:
     machine.add_gpus(2)

@@ -49,7 +49,9 @@ def test_one_report_replaces_the_warnings_each_time_that_the_disk_is_full(
 ) -> None:
     terminal = io.StringIO()
     logs = ClusterLogs(tmp_path, Console(file=terminal), verbose=False)
-    for free_bytes in (0, 1 << 20, 0, 1 << 30, 0, 0):
+    still_full = 1 << 20
+    plenty = 1 << 30
+    for free_bytes in (0, still_full, 0, plenty, 0, 0):
         monkeypatch.setattr("shutil.disk_usage", Mock(return_value=Mock(free=free_bytes)))
         logs("router", WARNINGS[0])
     first_report, warning, second_report = terminal.getvalue().splitlines()
@@ -69,6 +71,6 @@ def test_warnings_are_shown_even_if_no_log_can_be_created(tmp_path: Path) -> Non
 def test_only_one_earlier_file_is_kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("segue_cli.embedded.logs._MAX_FILE_BYTES", 4)
     logs = ClusterLogs(tmp_path, Console(), verbose=False)
-    for line in "abcde":
+    for line in "abcde":  # Each line takes two bytes, so the file rotates after every second line.
         logs("router", line)
     assert {log.name: log.read_text() for log in tmp_path.iterdir()} == {"router.log.1": "c\nd\n", "router.log": "e\n"}

@@ -10,7 +10,7 @@ import grpc
 import pytest
 
 from segue_cli.embedded.children import Supervisor
-from segue_cli.embedded.etcd import EtcdServer, find_etcd, parse_version, survives_sigkill
+from segue_cli.embedded.etcd import EtcdServer, Version, find_etcd, parse_version, survives_sigkill
 from segue_cli.embedded.minio import MinioServer
 
 aetcd_rpc = pytest.importorskip("aetcd.rpc")
@@ -56,11 +56,11 @@ async def etcd_get(server: EtcdServer, key: bytes) -> list[bytes]:
     ],
 )
 def test_safe_to_kill_by_release(version: tuple[int, int, int], safe: bool) -> None:
-    assert survives_sigkill(version) is safe
+    assert survives_sigkill(Version(*version)) is safe
 
 
 def test_version_parsing_refuses_other_output() -> None:
-    assert parse_version("etcd Version: 3.5.16\nGit SHA: x\n") == (3, 5, 16)
+    assert parse_version("etcd Version: 3.5.16\nGit SHA: x\n") == Version(major=3, minor=5, patch=16)
     with pytest.raises(ValueError, match="not the output"):
         parse_version("bash: etcd: command not found")
 

@@ -59,8 +59,14 @@ def test_nothing_to_clear(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(
     ("free_gib", "held_gib", "gpus", "budget_gib"),
-    [(8, 0, 0, 2), (6, 2, 0, 2), (1_000, 0, 0, 20), (0, 0, 0, 0.25), (1_000, 0, 8, 250), (10_000, 0, 2, 400)],
-    ids=str,
+    [
+        pytest.param(8, 0, 0, 2, id="a quarter of the free space"),
+        pytest.param(6, 2, 0, 2, id="the cache's own files count as free"),
+        pytest.param(1_000, 0, 0, 20, id="at most 20 GiB without a GPU"),
+        pytest.param(0, 0, 0, 0.25, id="at least 256 MiB"),
+        pytest.param(1_000, 0, 8, 250, id="a quarter of the free space with GPUs"),
+        pytest.param(10_000, 0, 2, 400, id="at most 200 GiB for each GPU"),
+    ],
 )
 def test_the_budget_follows_the_disk_but_not_the_caches_own_size(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, free_gib: int, held_gib: int, gpus: int, budget_gib: float

@@ -23,6 +23,7 @@ def worker_spec(state: Path, models: int = 1, workers: int = 2) -> ChildSpec:
     return supervisor.spawn.call_args.args[0]
 
 
+# All workers of all models split 80% of the memory. A single worker keeps its engine's default.
 @pytest.mark.parametrize(("models", "workers", "share"), [(1, 1, None), (1, 2, "0.4"), (2, 2, "0.2")])
 def test_workers_split_the_gpu(tmp_path: Path, models: int, workers: int, share: str | None) -> None:
     env = worker_spec(tmp_path, models, workers).env

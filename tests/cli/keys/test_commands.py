@@ -52,6 +52,12 @@ def test_a_created_key_works_and_is_not_stored(path: Path) -> None:
     assert list(path.parent.iterdir()) == [path]
 
 
+def test_only_a_new_file_gets_the_hint_on_how_to_use_it() -> None:
+    hint = "start the cluster with `segue up --keys keys.toml`"
+    assert hint in CliRunner().invoke(app, "create alice").stderr
+    assert hint not in CliRunner().invoke(app, "create bob").stderr
+
+
 def test_keys_are_revoked_by_id_by_value_or_by_tenant() -> None:
     _, second, *others = [keys(f"create {tenant}") for tenant in ("alice", "alice", "bob", "bob")]
     first_id = json.loads(keys("list --json"))[0]["keys"][0]
@@ -68,7 +74,10 @@ def test_limits_change_one_at_a_time() -> None:
         keys(f"create {tenant}")
         keys(f"limit {tenant} --requests-per-minute 5 --tokens-per-minute 100")
     keys("limit bob --requests-per-minute none --concurrent-requests 2")
-    assert load().limits == {"a@example.org": Limits(5, 100, None), "bob": Limits(None, 100, 2)}
+    assert load().limits == {
+        "a@example.org": Limits(requests_per_minute=5, tokens_per_minute=100),
+        "bob": Limits(tokens_per_minute=100, concurrent_requests=2),
+    }
     keys("limit bob --tokens-per-minute none --concurrent-requests none")
     assert list(load().limits) == ["a@example.org"]
     keys("limit bob --stored-response-bytes 2TiB")
@@ -79,7 +88,11 @@ def test_limits_change_one_at_a_time() -> None:
 def test_a_handwritten_file_is_hashed_and_keeps_its_comments(heading: str) -> None:
     FILE.write_text(f'# Production\n{heading}sk-1 = "alice"\n[limits.alice]\ntokens_per_minute = 9 # Trial')
     key = keys("create bob")
-    assert load() == KeysFile({key_digest("sk-1"): "alice", key_digest(key): "bob"}, {"alice": Limits(None, 9)}, 0)
+    assert load() == KeysFile(
+        keys={key_digest("sk-1"): "alice", key_digest(key): "bob"},
+        limits={"alice": Limits(tokens_per_minute=9)},
+        plaintext_keys=0,
+    )
     assert "# Production" in FILE.read_text() and "# Trial" in FILE.read_text()
 
 

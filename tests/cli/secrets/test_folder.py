@@ -29,7 +29,8 @@ def test_prints_the_secrets_that_pods_need(tmp_path: Path) -> None:
 
 def test_every_access_key_is_random(tmp_path: Path) -> None:
     secrets = [secret for folder in ("one", "two") for secret in load_or_create(tmp_path / folder).values()]
-    assert len({secret["access-key"] for secret in secrets if "access-key" in secret}) == 6
+    # Each of the two folders has keys for three users: root, catalog and worker.
+    assert len({secret["access-key"] for secret in secrets if "access-key" in secret}) == 2 * 3
 
 
 def test_folder_layout_matches_existing_backups(tmp_path: Path) -> None:

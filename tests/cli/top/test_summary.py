@@ -44,10 +44,12 @@ def test_workers_show_their_state_queue_and_kv_usage() -> None:
         router_pb2.WorkerStatus(endpoint={"worker": "drained"}, listed=True),
         router_pb2.WorkerStatus(endpoint={"worker": "[silent]"}, listed=True),
     ]
-    fleet = Fleet("ready", 4, [summarize_worker(status, {"drained"}, {}) for status in statuses])
+    workers = [summarize_worker(status, drained={"drained"}, model_names={}) for status in statuses]
+    fleet = Fleet(readiness="ready", queued=4, workers=workers)
     lines = screen(Overview("router:7000", fleet, traffic_error=NO_CATALOG))
     assert lines[1:3] == ["workers 1 of 3 ready", "queue 3 running, 2 waiting on workers, 4 waiting in this router"]
     assert "--catalog HOST:PORT" in lines[3]
+    # Of 5 accepted requests, 2 wait and 3 run. Of 100 pages, 50 are free, 20 are cached and 30 are in use.
     assert lines[-3:] == ["busy ready 3/8 2 1,250 ███▒▒····· 30% 20%", "drained draining", "[silent] unreachable"]
 
 
@@ -56,22 +58,24 @@ def test_hit_rate_and_ttft_count_each_request_once() -> None:
     warm = {"cached_tokens": 500, "restored_tokens": 300, "restored_by_tier": from_ssd, "computed_tokens": 100}
     traffic = summarize_traffic(
         [
-            record("cold", 400, {"computed_tokens": 400}),
-            record("cold", 1, {"cached_tokens": 9_000, "computed_tokens": 1}, resumed_at=512),
-            record("warm", 80, warm),
-            record("cancelled", None, {}),
+            record("cold", ttft_ms=400, usage={"computed_tokens": 400}),
+            record("cold", ttft_ms=1, usage={"cached_tokens": 9_000, "computed_tokens": 1}, resumed_at=512),
+            record("warm", ttft_ms=80, usage=warm),
+            record("cancelled", ttft_ms=None, usage={}),
         ]
     )
     assert {request.worker for request in traffic.requests} == {"w1"}
     router, requests, hit_rate, ttft = screen(Overview("r:1", fleet_error="router at r:1: refused", traffic=traffic))
     assert "refused" in router and "the latest 3" in requests and "1 unfinished" in requests
+    # The resumed record is left out. The others have 1,000 tokens: 200 on the device, 300 from SSD and 500 computed.
     assert hit_rate == "hit rate 50% of tokens: device 20%, ram 0%, ssd 30%, peer 0%, object 0%"
+    # The prediction of 100 ms is off by 25% of 80 ms, and by 75% of 400 ms. The nearest-rank median is the lower.
     assert ttft == "TTFT p50 80 ms, p95 400 ms; median prediction error 25%"
 
 
 def test_a_preempted_request_that_resumes_has_the_outcome_of_its_last_plan() -> None:
-    preempted = record("r", 400, {"computed_tokens": 400})
-    resumed = record("r", 1, {"cached_tokens": 400}, resumed_at=9)
+    preempted = record("r", ttft_ms=400, usage={"computed_tokens": 400})
+    resumed = record("r", ttft_ms=1, usage={"cached_tokens": 400}, resumed_at=9)
     preempted.attempts[-1].outcome = decisions_pb2.ATTEMPT_OUTCOME_PREEMPTED
     resumed.decided_ms += 1
     assert summarize_traffic([preempted]).requests[0].outcome == "preempted"
@@ -80,5 +84,5 @@ def test_a_preempted_request_that_resumes_has_the_outcome_of_its_last_plan() -> 
 
 
 def test_an_idle_cluster_has_no_statistics() -> None:
-    lines = screen(Overview("r:1", Fleet("no-map", 0, []), traffic=summarize_traffic([])))
+    lines = screen(Overview("r:1", Fleet(readiness="no-map", queued=0, workers=[]), traffic=summarize_traffic([])))
     assert lines[-1] == "requests none ended in the last hour"

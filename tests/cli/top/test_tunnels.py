@@ -15,8 +15,8 @@ CELL = "ab" * 32 + "@north"
 
 def render_text(pool: pb.PoolStatus, previous: pb.PoolStatus | None = None) -> str:
     out = StringIO()
-    earlier = Sample(previous, 10.0) if previous is not None else None
-    Console(file=out, width=200).print(render(Sample(pool, 12.0), earlier, "router:7000"))
+    earlier = Sample(previous, at_s=10.0) if previous is not None else None
+    Console(file=out, width=200).print(render(Sample(pool, at_s=12.0), earlier, "router:7000"))
     return out.getvalue()
 
 
@@ -44,6 +44,7 @@ def test_screen_shows_coverage_generations_and_counters() -> None:
         ],
         counters=pb.PoolCounters(route_ends={"done": 30}, dropped={"no_route": 2}, removals={"lost": 1}),
     )
+    # 20 more routes have ended in the 2 s between the samples, which is 10 per second.
     previous = pb.PoolStatus(counters=pb.PoolCounters(route_ends={"done": 10}))
     text = render_text(pool, previous)
     for expected in (
