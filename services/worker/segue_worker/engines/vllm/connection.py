@@ -146,7 +146,7 @@ class HostConnection:
                 if event.error:
                     log.error("a copy of KV cache failed", kind=copy.kind, error=event.error)
                     self._failed_in_a_row[copy.kind] += 1
-                elif event.groups:
+                elif event.groups:  # A copy that had nothing to do says nothing about the device.
                     self._failed_in_a_row[copy.kind] = 0
             case protocol.Pong():
                 self._pending_ping = None
@@ -173,4 +173,4 @@ class HostConnection:
         finally:
             while self._copies:
                 copy_id, copy = self._copies.popitem()
-                copy.answer.set_result(protocol.Copied(copy_id, (), "it has stopped"))
+                copy.answer.set_result(protocol.Copied(copy_id, groups=(), error="it has stopped"))

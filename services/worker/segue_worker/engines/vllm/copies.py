@@ -69,6 +69,7 @@ class Copier:
         page_tokens = self._process.ready.block_size
         pages = stored.array(PAGES_TENSOR)
         # An object of a sliding window may lack the first pages of its chunk, so count back from its end.
+        # With pages of 16 tokens, an object of 4 pages that ends at 256 has pages 12 to 15, and `first` is 12.
         first = stored.metadata.end // page_tokens - len(pages)
         start = part.start // page_tokens - first
         end = part.end // page_tokens - first

@@ -13,6 +13,18 @@ counts the reserved blocks, and `PrefixTree` mirrors the prefix cache. Each admi
 
 A reservation pins the cached prefix in vLLM's prefix cache, and a restore adds pages to that cache. The job then starts
 like any request with a cache hit. A restore that fails therefore costs only the prefill that it would have saved.
+
+Between `submit` and QUEUED, a job may wait in two more stages: AWAITING_RESTORE while another job restores the same
+prefix, and FETCHING while its images are read. A job is `active` until it is RELEASING. Its positions are:
+
+    computed          the tokens whose KV cache is on the device
+    start             where its prefill began, or is expected to begin
+    reusable_tokens   the longest cache hit that it could use, which never includes its last input token
+    output_tokens     the new tokens that its reservation covers
+    indexed_pages     how many of its pages are in the `PrefixTree`
+
+The host knows pages by key, a hash of all tokens up to the page's end. `PrefixTree.extend` and `announce_end` update
+the tree, and return the ranges that need a checkpoint. The worker then calls `capture` to copy each into the RAM tier.
 """
 
 from __future__ import annotations
@@ -275,7 +287,7 @@ class VllmEngine(Engine):
     def release(self, assignment: AssignmentId) -> Sequence[CheckpointRange]:
         job = self._assignments.pop(assignment)
         if job.active:  # It was never submitted.
-            self._free_blocks(job, None)
+            self._free_blocks(job, result=None)
             self._start_jobs_awaiting_restore()
         return self._prefixes.announce_end(job)
 
@@ -315,6 +327,7 @@ class VllmEngine(Engine):
         return self._prefixes.cached_tokens(job.keys_between(0, job.reusable_tokens))
 
     def _pin_prefix(self, job: Job) -> None:
+        """Have the host protect from eviction the pages that the job needs to continue from `job.computed`."""
         pages = {part.group: job.keys_between(part.start, part.end) for part in self._info.layout.needed(job.computed)}
         job.known_to_host = True
         self._host.send(protocol.Pin(job.id, pages))
@@ -353,7 +366,8 @@ class VllmEngine(Engine):
         An image inside a pinned prefix need not be fetched.
         """
         spans = [span for span in find_image_spans(job.request.tokens) if span.end > job.computed]
-        # A longer prefix pins a second window. The reservation covers that, unless a restore has already pinned one.
+        # With sliding windows, pinning a longer prefix also pins the window at its end. The reservation has room for
+        # one such window, which a restore may have used already.
         has_restored = any(job.loaded.values())
         if spans and not has_restored:
             cached = self._cached_tokens(job)
@@ -367,7 +381,8 @@ class VllmEngine(Engine):
         try:
             async with images.fetch(job.request.tenant_salt, digests, partial(self._send_image, job)):
                 self._send_submit(job)
-                # Keep the files' bytes in the budget. `Job.advance` cancels this task when the prefill is over.
+                # The host holds the files until the prefill is over, so they must count against the fetcher's memory
+                # limit until then. This future never completes: `Job.advance` cancels the task after the prefill.
                 await self._event_loop.create_future()
         except ImagesLostError as error:
             result = JobEnded(job.assignment, error=str(error), invalid=True, lost_images=error.digests)
@@ -452,6 +467,7 @@ class VllmEngine(Engine):
         else:
             job.advance(JobStage.DECODING)
             first_token_ms = self._costs.decode_ms(self._count(JobStage.DECODING))
+            # `tokens_ahead` are the tokens of other prompts that came first in this job's steps.
             queued_ms = self._costs.prefill_ms(end - job.tokens_ahead, end)
             yield PrefillFinished(job.assignment, end - job.start, first_token_ms, queued_ms)
         yield from (RangeCompleted(job.assignment, chunk) for chunk in self._prefixes.extend(job))
@@ -463,6 +479,7 @@ class VllmEngine(Engine):
             job.append(tokens)
             job.computed = len(job.tokens) - 1  # The next step computes the KV cache of the last token.
             # vLLM can free a block of a window or of recurrent state only when the job moves to another page.
+            # It has done so if the new tokens reach back to the start of its current page.
             has_entered_page = 0 < job.computed % job.page_size <= len(tokens)
             if has_entered_page:
                 self._ledger.advance(job_id, job.computed, prefilling=False)
@@ -470,7 +487,7 @@ class VllmEngine(Engine):
 
             chunks = self._prefixes.extend(job)
             # The window at the last chunk is normally stored when the job ends. In a full cache it would be gone by
-            # then, so store it after every chunk.
+            # then, so store it once for each new chunk. `early_window_chunks` records the chunk count of the last time.
             indexed_chunks = job.indexed_pages * job.page_size // job.chunking.chunk_tokens
             if may_evict_windows and job.early_window_chunks < indexed_chunks:
                 job.early_window_chunks = indexed_chunks
@@ -512,7 +529,8 @@ class VllmEngine(Engine):
         pages = {part.group: job.keys_between(part.start, part.end) for part in chunk.ranges}
         counts = Counter({group: len(keys) for group, keys in pages.items()})
 
-        # Every loaded page stays pinned until the job starts, even if a later plan no longer needs it.
+        # Every loaded page stays pinned until the job starts, even if a later plan no longer needs it. So the ledger
+        # must cover the finished loads (`job.loaded`), those under way (`job.loading`) and this one.
         loaded = Counter({group: len(indices) for group, indices in job.loaded.items()})
         self._ledger.load(job.id, loaded + job.loading + counts)
 
@@ -556,7 +574,8 @@ class VllmEngine(Engine):
         groups = [self._info.layout.group(name) for name in targets]
         pages = {}
         for group in groups:
-            first_page = group.first_needed(len(token_range.tokens)) // self._info.page_size  # Skip to its window.
+            # A group with a window stores only the range's last pages, which the window includes.
+            first_page = group.first_needed(len(token_range.tokens)) // self._info.page_size
             pages[group.name] = keys[first_page:]
         captured = self._copier.capture(pages, targets) if pages else ()
 

@@ -38,6 +38,7 @@ from segue_worker.settings import WorkerSettings, default_host_memory_bytes
 
 log = get_logger(__name__)
 
+# The worker settings that become flags of vLLM.
 _VLLM_FLAGS = {
     "dtype": "--dtype",
     "max_context": "--max-model-len",
@@ -192,7 +193,10 @@ def _check_device(settings: WorkerSettings, device: str) -> None:
 
 
 def _describe(settings: WorkerSettings, folder: Path, ready: protocol.Ready, weights: str = "") -> EngineInfo:
-    """Check what vLLM has reported, and return the engine's properties. `weights` is as in `identify`."""
+    """Check what vLLM has reported, and return the engine's properties.
+
+    `weights` is the hash of the model's tensors. If it is empty, the hash is computed here.
+    """
     _check_device(settings, ready.model.variant.device)
     if settings.device == "auto" and ready.model.variant.device == "cpu" and has_nvidia_driver():
         warn_of_unused_gpu("this build of vLLM runs on the CPU", "set --vllm-python to a build for CUDA")

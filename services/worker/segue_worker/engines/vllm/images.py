@@ -8,7 +8,8 @@ arrives. That process keeps the files in memory until the job's prefill is over,
 3. It reads and verifies the files.
 4. It returns the bytes after its prefill.
 
-Each tenant also has lower limits of its own. Its jobs queue for these limits first, so other tenants can pass them.
+Each tenant also has its own limits on bytes and on concurrent reads. A job waits for its tenant's limit before it waits
+for the common one, so one tenant's backlog does not stand in front of other tenants' jobs.
 """
 
 from __future__ import annotations

@@ -110,7 +110,7 @@ class Job:
 
     def __post_init__(self) -> None:
         self.tokens = array("I", self.request.tokens.data)
-        self.append(())
+        self.append(())  # This computes the input's missing page keys.
 
     @property
     def owner(self) -> str:
@@ -123,6 +123,7 @@ class Job:
     @property
     def reusable_tokens(self) -> int:
         """The longest prefix that need not be computed. The last input token always is, for its logits."""
+        # A request for prompt logprobs needs the logits of every position.
         return 0 if self.request.scores_prompt else self.page_start(len(self.request.tokens) - 1)
 
     @property
@@ -175,11 +176,11 @@ class Job:
             return 0
         chunks = common_chunks(self.chunk_hashes, other.chunk_hashes)
         common = min(chunks * self.chunking.chunk_tokens, self.reusable_tokens)
-        if not self.window_interval:
+        if not self.window_interval:  # The model has no sparse layer groups, so a prefix may end with any chunk.
             return common
 
-        # The prefix must end where `other` keeps a window. Positions that it has passed are left to the `PrefixTree`,
-        # which knows whether their windows are still cached.
+        # The prefix must end where `other` will keep a window. Positions that `other` has already passed do not count
+        # here: their windows may be evicted, and the caller finds those that are still cached in the `PrefixTree`.
         reached = max(other.start, other.computed)
         window_ends = (other.start, *other.window_positions())
         return max((end for end in window_ends if reached <= end <= common), default=0)

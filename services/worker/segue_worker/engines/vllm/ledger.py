@@ -2,7 +2,8 @@
 
 vLLM starts a request when its prompt fits, and preempts it if the output does not. So `VllmEngine`, in the worker,
 reserves blocks here for a job's input and next output tokens, and vLLM runs the job only that far until the
-reservation grows. A page has the same tokens in all layers of a layer group, and takes one or more of vLLM's blocks.
+reservation grows. The ledger counts in vLLM's blocks. A page is often one block, but takes several if vLLM splits its
+layer group into several KV cache groups, or uses shorter blocks. A page's key is a hash of all tokens up to its end.
 
 Take a model with only full attention, pages of 16 tokens that take one block each, and a pool of 10 blocks:
 
@@ -43,8 +44,13 @@ Two kinds of page count for each job, even if the jobs have the same tokens:
 - A page that the job has yet to compute or restore, because vLLM can end up with two copies of it.
 - Sliding windows and recurrent state, which move on with their job. `host.block_usage` has their sizes.
 
-vLLM may evict a cached page just before the worker's request to pin it arrives. The ledger then counts too little until
-that job starts. `host.internals.budget` covers this case, by delaying any start or growth that does not fit.
+A job's count has two parts, which `GroupUsage.peak` computes for each cache group. Its own blocks are the most that it
+holds between steps. Its transient blocks are those beyond a sliding window that it holds only during a prefill step.
+Steps have a limited size, so one common headroom covers the transient blocks of all jobs.
+
+Until vLLM starts a job, the worker has its cached and restored pages pinned, which protects them from eviction. But
+vLLM may evict a cached page just before the request to pin it arrives. The ledger then counts too little until that job
+starts. `host.internals.budget` covers this case, by delaying any start or growth that does not fit.
 """
 
 from __future__ import annotations
@@ -112,6 +118,7 @@ class BlockLedger:
         self._page_size = layout.groups[0].page_tokens
         self._windows = {group.name: group.window for group in layout.groups if group.window}  # In tokens.
 
+        # A cache group has the name of its layer group. One without a name is a ring buffer, which is never stored.
         stored = [group for group in usage.groups if group.name]
         full_attention = [group for group in stored if group.name not in self._windows]
         self._blocks_per_full_page = self._blocks_per_page(full_attention)
@@ -164,7 +171,9 @@ class BlockLedger:
             return blocks > self._total_blocks
 
         total_pages = self._total_blocks // self._blocks_per_reported_page
+        # The index of the first length that is too long equals the number of lengths that fit.
         fitting_pages = bisect_left(range(1, total_pages + 1), True, key=is_too_long)
+        # With speculative decoding, draft tokens take `lookahead_tokens` positions beyond the sequence.
         return max(0, fitting_pages * self._page_size - self._usage.lookahead_tokens)
 
     def reserve(self, job: int, tokens: int, cached: Sequence[bytes]) -> None:
@@ -175,7 +184,8 @@ class BlockLedger:
         """
         account = _Account(_Progress(computed=len(cached) * self._page_size, reserved=tokens))
         pages_of_other_jobs = sum(map(self._ref_counts.__contains__, cached))
-        self._charge_if_fits(account, account.progress, pages_of_other_jobs * self._blocks_per_full_page)
+        shared_blocks = pages_of_other_jobs * self._blocks_per_full_page
+        self._charge_if_fits(account, account.progress, already_reserved=shared_blocks)
         self._accounts[job] = account
         self.mark_cached(job, cached)
 
@@ -235,7 +245,10 @@ class BlockLedger:
         )
 
     def _charge_if_fits(self, account: _Account, progress: _Progress, already_reserved: int = 0) -> None:
-        """Charge an account for `progress`, of whose blocks other jobs have `already_reserved` this many."""
+        """Charge an account for the peak of `progress`, or raise `AdmissionError`.
+
+        `already_reserved` is the number of these blocks that other jobs share, and that thus need not be available.
+        """
         own, transient = self._peak(progress)
         old_headroom = self._usage.headroom(self._transient_blocks)
         new_headroom = self._usage.headroom(self._transient_blocks + transient - account.transient_blocks)
@@ -279,7 +292,8 @@ class BlockLedger:
     def _pinned_blocks(self, group: GroupUsage, progress: _Progress) -> int:
         """Return the window blocks that are pinned for a waiting job, in one cache group.
 
-        They count in addition to the window that the job will use, because it may start from a later position.
+        They count in addition to the window that the job will use. If another job extends the cached prefix meanwhile,
+        this job starts from a later window, while the earlier one is still pinned.
         """
         window = self._windows.get(group.name)
         if window is None or progress.started:

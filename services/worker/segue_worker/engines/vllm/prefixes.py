@@ -8,13 +8,27 @@ computed or restored connects the two. With two pages to a chunk, and two prompt
               chunk A  │             chunk B
                        └── page 2'              A page inside a chunk gets a hash if a tail ends with it.
 
-vLLM can reuse a prefix if the full-attention groups have all of its pages, and each sliding-window group has the pages
-of its last window. Recurrent state is a window of one page. The tree has two outputs:
+A page's key is a hash of all tokens up to its end, and is the same in every layer group. A page here can take several
+of vLLM's blocks. vLLM can reuse a prefix if the full-attention groups have all of its pages, and each sliding-window
+group has the pages of its last window. Recurrent state is a window of one token, and thus takes one page.
 
-- It advertises reusable prefixes to the routers, at the end of each chunk and at a few positions inside chunks.
-- It announces ranges to the checkpointer, which then stores them. Each chunk is announced once for its full attention.
-  Windows are stored only at some boundaries (`Job.stores_window_at`), where the chunks that the window spans are
-  announced again, unless an earlier boundary has covered them.
+The tree has two outputs:
+
+- To advertise a prefix is to list it in heartbeats as reusable, until it is withdrawn. That happens at the end of each
+  chunk, and at a few positions inside chunks (`page_boundaries`).
+- To announce a chunk or tail is to return a `CheckpointRange` for it, which the checkpointer then stores.
+
+Each chunk is announced once for its full attention. Windows are stored only at some boundaries. At such a boundary, the
+chunks that the window spans are announced again `with_window`, unless an earlier boundary has covered them.
+
+The tree reads these parts of a `Job`, and writes only `indexed_pages`:
+
+    keys                  the key of each of its full pages
+    start                 the position at which its prefill began
+    computed              the tokens whose KV cache is on the device
+    indexed_pages         how many of its pages `extend` has added to the tree
+    purged                whether its tenant was purged, so that nothing more may be added
+    stores_window_at(n)   whether position n is a boundary at which it stores windows
 
 Evicting a full-attention page removes its whole subtree, so the tree is no larger than the cache. If a model has only
 sliding windows, a page stays until neither it nor a descendant is cached.
@@ -36,8 +50,8 @@ from segue_worker.engines.vllm.host.protocol import PageKeys
 from segue_worker.engines.vllm.job import Job
 from segue_worker.paging.advertised import AdvertisedPrefixes, page_boundaries
 
-# The sequence id of the ranges that `backfill` announces. No job has it. With the id of the job, the checkpointer could
-# take them for ranges that the job has restored, which it does not capture.
+# The sequence id of the ranges that `backfill` announces. No job has this id. Under a job's own id, the checkpointer
+# could mistake the ranges for ones that the job has restored, and would not capture them.
 _BACKFILL_ID = 0
 
 
@@ -103,7 +117,7 @@ class PrefixTree:
         self._page_size = info.page_size
         self._chunking = info.layout.chunking
 
-        # The following are all by layer group name.
+        # The following are all by layer group name. A window's length is in pages, and is 0 for full attention.
         self._window_pages = {
             group.name: math.ceil(group.window / info.page_size) if group.window else 0 for group in info.layout.groups
         }
@@ -142,6 +156,7 @@ class PrefixTree:
         return chunk_hash in self._advertised
 
     def changes_since(self, version: int | None) -> ResidencyUpdate:
+        """Return the changes of the advertised prefixes since `version`, or all of the prefixes for None."""
         return self._advertised.changes_since(version)
 
     def _first_gap(self, keys: Sequence[bytes], first: int, stop: int) -> int:
@@ -182,6 +197,7 @@ class PrefixTree:
             return []
 
         # An eviction may have removed pages that the job has added before, and the new pages need them as ancestors.
+        # The tree always has a prefix of the job's pages, so a binary search finds the first missing one.
         pages_in_tree = bisect_left(job.keys, True, hi=stop, key=lambda key: key not in self._by_key)
         first = min(job.indexed_pages, pages_in_tree)
         stop = self._first_gap(job.keys, first, stop)
@@ -215,6 +231,7 @@ class PrefixTree:
         """Return the indices among `pages` for which `extend` has work, so that a long cache hit costs little.
 
         These are the pages that are not in the tree, the last page, and any that ends a chunk or is to be advertised.
+        With 4 pages to a chunk, pages 0 to 11, and the first 10 in the tree, that is 3, 7, 10 and 11.
         """
         size = self._page_size
         pages_per_chunk = self._chunking.chunk_tokens // size
@@ -311,6 +328,7 @@ class PrefixTree:
 
         Call this when the job has ended, or earlier if its windows could be evicted by then.
         """
+        # Round down to a length at which a tail may end. In a model without tails, that is the end of a chunk.
         pages_per_tail_step = self._chunking.tail_tokens // self._page_size
         pages = job.indexed_pages // pages_per_tail_step * pages_per_tail_step
         page = self._by_key.get(job.keys[pages - 1]) if pages else None
@@ -333,8 +351,11 @@ class PrefixTree:
                 announced.discard(page.key)
 
     def backfill(self, failed: CheckpointRange, skip: Container[str]) -> list[CheckpointRange]:
-        """Announce `failed` and the chunks before it again, in order, except those whose hashes are in `skip`."""
-        ranges = []
+        """Announce `failed` and the chunks before it again, in order, except those whose hashes are in `skip`.
+
+        A chunk can be published only after its ancestors, so this repairs a chain of which storage lacks a part.
+        """
+        ranges = []  # From the last chunk to the first.
         page = self._by_hash.get(failed.hash)
         while page:
             if page.hash not in skip:
@@ -361,8 +382,8 @@ class PrefixTree:
         for name, window_chunks in self._sparse_groups.items():
             announced = self._announced_windows[name]
             first_chunk_start = boundary.end - window_chunks * self._chunking.chunk_tokens
-            # A checkpoint needs all of a chunk's pages that a window can include. A restore may have loaded only the
-            # last of them, but then the whole object is in storage.
+            # A chunk is marked only if its last `needed_pages` are cached. To be captured, it needs every page that a
+            # window can include. After a restore, its whole object is in storage, even if only one page was loaded.
             needed_pages = 1 if restored else self._window_pages[name]
 
             page: _Page | None = boundary

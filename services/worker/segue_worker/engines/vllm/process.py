@@ -1,7 +1,15 @@
 """Start and stop the host, the child process that runs vLLM. This runs in the worker.
 
 `factory` starts the host and waits until it has loaded the model. `HostConnection` then uses `write` and `receive` for
-the messages of `host.protocol`. The host's logs go to the worker's standard error.
+the messages of `host.protocol`. The host's logs go to the worker's standard error. The processes are:
+
+    worker
+    └── host          runs vLLM's scheduler, and leads a process group of its own
+        ├── ranks     run the model, one for each GPU, in the host's process group
+        └── cleanup   kills that group when the worker shuts the socket down or dies, or when the host exits
+
+The worker and the ranks also share memory. It is the worker's RAM tier, to and from which the ranks copy KV cache. The
+host inherits it as an empty file, and `share_memory` sets its size once the model is loaded.
 """
 
 from __future__ import annotations
@@ -37,7 +45,7 @@ class HostProcess:
 
     Attributes:
         ready: vLLM's description of itself, set by `start`.
-        memory: The shared memory, which is empty until `share_memory`. It has no name, and ends with the processes.
+        memory: The RAM tier, which is empty until `share_memory`. Its file has no name, and ends with the processes.
 
     Raises:
         StartError: If `python` cannot be executed.
@@ -100,7 +108,7 @@ class HostProcess:
     async def share_memory(self, size: int) -> memoryview:
         """Give the shared memory its size, and wait until every rank has mapped it. Call this once, after `start`.
 
-        On a GPU the ranks also pin all of it, which can take minutes and has no deadline.
+        On a GPU the ranks also page-lock (pin) all of it, which can take minutes and has no deadline.
 
         Raises:
             StartError: If the memory cannot be mapped.
@@ -156,6 +164,7 @@ class HostProcess:
         return protocol.decode(body)
 
     async def _fill(self, size: int) -> None:
+        """Read from the socket until `_received` has at least `size` bytes."""
         while len(self._received) < size:
             data = await asyncio.get_running_loop().sock_recv(self._socket, _READ_BYTES)
             if not data:
@@ -171,7 +180,7 @@ class HostProcess:
 
     async def stop(self) -> None:
         """End every vLLM process, so that none touches the shared memory any more. Idempotent."""
-        if self._memory_file.closed:
+        if self._memory_file.closed:  # An earlier call has finished.
             return
         try:
             self._socket.shutdown(socket.SHUT_WR)  # This makes the host's cleanup process kill the host and the ranks.

@@ -71,11 +71,11 @@ def adopt_serve_command(settings: WorkerSettings) -> WorkerSettings:
     engine_flags: list[str] = []
     for flag in _split_flags(words[len(command) :]):
         changes = _translate(flag, settings)
-        if changes is None:
+        if changes is None:  # The flag is for vLLM's engine.
             engine_flags += flag
             continue
         for name, value in changes.items():
-            if name == "aliases" or not given.get(name):
+            if name == "aliases" or not given.get(name):  # The new aliases include those that were given.
                 adopted[name] = value
                 flag_of_setting[name] = flag
             elif str(given[name]) != value and name != "served_model_name":  # Another name has become an alias.
@@ -92,7 +92,7 @@ def adopt_serve_command(settings: WorkerSettings) -> WorkerSettings:
 
 
 def _model_of(command: Sequence[str], settings: WorkerSettings) -> dict[str, Any]:
-    """Return the setting for the model in a leading `vllm serve MODEL`."""
+    """Return the setting for the model in a leading `vllm serve MODEL`, or nothing if the worker has its model."""
     variables = [word.partition("=")[0] for word in command if re.match(r"\w+=", word)]
     if variables:
         # Quote only the names, because a value may be a secret.
@@ -117,7 +117,12 @@ def _split_flags(words: Sequence[str]) -> Iterator[Sequence[str]]:
 
 
 def _translate(flag: Sequence[str], settings: WorkerSettings) -> dict[str, Any] | None:
-    """Return the worker settings that replace a flag, which may be empty, or None if the flag is for vLLM's engine."""
+    """Translate one flag with its values, and log a warning if it will not have its usual effect.
+
+    Returns:
+        The worker settings that replace the flag, an empty dictionary if the flag is dropped, or None if it stays in
+        `vllm_args` for vLLM's engine.
+    """
     name, equals, attached = flag[0].partition("=")
     name = name.replace("_", "-")
     values = [attached, *flag[1:]] if equals else flag[1:]

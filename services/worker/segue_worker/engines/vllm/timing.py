@@ -1,7 +1,8 @@
 """Feed vLLM's steps and queue into the cost model that all engines use. This module does no I/O.
 
 `VllmEngine` calls it in the worker: after each step that vLLM reports, and whenever a router needs the queue time to
-predict a TTFT. A job is an admitted request.
+predict a TTFT. A job is an admitted request. It is `active` until it has ended, and has `computed` tokens in the KV
+cache. A waiting job is expected to prefill from its `start`, the end of the prefix that it will reuse.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ _BATCH_SIZE_BITS = 3  # The significant bits that a batch size keeps when it is 
 
 
 def record_step(costs: StepCosts, events: Sequence[protocol.Event], jobs: Mapping[int, Job]) -> None:
-    """Learn from the step that an update reports, if any."""
+    """Learn from the step that an update reports, if any, and add to the `tokens_ahead` of its prefilling jobs."""
     step = next((event for event in events if isinstance(event, protocol.Stepped)), None)
     if step is None or step.prefill_tokens == step.decoding_jobs == 0:
         return

@@ -61,6 +61,12 @@ class GroupUsage:
             end: The position at which its reservation ends.
             prefilling: Whether it has yet to finish its prefill.
             pinned: Blocks before `start` that stay occupied even if the job starts from a later position.
+
+        A prefill of 160 tokens touches 10 blocks, of which a window of 32 tokens needs only 5 at a time:
+
+        >>> window = GroupUsage("w32", count=1, block_size=16, prefill_blocks=5, kept_tokens=32, headroom_blocks=8)
+        >>> window.peak(start=0, end=160, prefilling=True)
+        (5, 5)
         """
         first_pinned = max(0, start // self.block_size - pinned)
         first = min(self.first_block(start), first_pinned)

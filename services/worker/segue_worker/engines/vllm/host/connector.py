@@ -6,8 +6,8 @@ hooks copy nothing. Instead each rank has copy threads (`_RankServer`), and a so
 
     the host sends    a rank answers
                       its `ModelDescription`, as soon as vLLM has allocated its KV cache
-    the memfd         None, after its self-test
-    `MapMemory`       why it could not pin that memory, or an empty string
+    the memfd         None, after its self-test, which captures and loads a test page
+    `MapMemory`       why CUDA could not pin (page-lock) that memory, or an empty string
     (number, `Copy`)  (number, an error or an empty string), for each copy
 
 The memfd is the worker's RAM tier. A rank that cannot store its KV cache sends `StartFailed` instead of an answer.
@@ -43,7 +43,11 @@ _CONNECT_TIMEOUT_S = 10.0  # The ranks have already connected when the host acce
 
 @overrides(adds=("_fence",))
 class SegueConnector(PassiveConnector):
-    """Serves copies in a rank. In the scheduler, it makes vLLM wait for their blocks instead of preempting."""
+    """Serves copies in a rank. In the scheduler, it makes vLLM wait for their blocks instead of preempting.
+
+    Its per-step hooks only mark on the GPU's stream where each forward pass and each step ends. The `StepFence` uses
+    these marks to keep a copy from reading a block before its step has written it.
+    """
 
     has_pending_block_frees: Callable[[], bool]  # The host sets this on the scheduler's instance.
     # Only a rank's instance has these.

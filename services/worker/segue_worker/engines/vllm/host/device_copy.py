@@ -9,6 +9,8 @@ over the cache. In RAM, a rank's part of a stored object is a range of columns i
                                                                        page 1: | other ranks | c d | other ranks |
 
 A load does the reverse. A copy allocates nothing on the device, where vLLM has given nearly all memory to its cache.
+
+To pin RAM means here to page-lock it for DMA, and `host` has CUDA's meaning, the CPU's side.
 """
 
 from __future__ import annotations
@@ -196,6 +198,7 @@ class CudaCopier:
         if not capacity:  # The self-test finds this at startup.
             raise HostStartError(f"a layer's block of {extent_bytes} bytes exceeds the copy buffer: lower --page-size")
 
+        # With a capacity of 100, pages of 40 extents go two at a time, and a page of 250 goes as 100, 100 and 50.
         page_step = max(1, capacity // extents)
         extent_step = min(extents, capacity)
         for page, extent in itertools.product(range(0, pages, page_step), range(0, extents, extent_step)):

@@ -4,8 +4,8 @@ This runs in the host, the process with vLLM's scheduler. Before each step, `ser
 (request) to the `Preprocessor`, and the scheduler asks them how far each prefill may go.
 
 A preprocessed image takes 2 to 90 MB, however small its file is. So all jobs together hold only a few at a time, and a
-job's prefill waits before an image that is not ready. Each job's images are preprocessed in order, so a job that holds
-some can always use them up.
+job's prefill waits before an image that is not ready. Each job's images are preprocessed in order, so a job never holds
+later images while it waits for room for an earlier one. A preprocessed image is called an input, of the vision encoder.
 
 While several tenants have images, each gets one at a time, round robin. They then also alternate in vLLM's steps,
 because a job that waits for its next image leaves the rest of a step to the other jobs.
@@ -79,8 +79,9 @@ class JobImages:
     def move_to(self, position: int) -> None:
         """Record how many tokens the job has computed, and free the images that it has passed."""
         first = bisect.bisect_right(self.spans, position, key=lambda span: span.end)
-        # A job that has lost its prefix moves back. None of its inputs is then for its next image.
-        obsolete = self.inputs[: first - self.first] if first >= self.first else self.inputs[:]
+        # A job that has lost its cached prefix moves back. Its inputs then do not begin with its next image.
+        has_moved_back = first < self.first
+        obsolete = self.inputs[:] if has_moved_back else self.inputs[: first - self.first]
         del self.inputs[: len(obsolete)]
         for future in obsolete:
             future.cancel()
@@ -152,13 +153,14 @@ class Preprocessor:
         for nth in range(per_job):
             for job in chosen:
                 needs_nth_image = len(job.inputs) == nth and nth < job.remaining
-                # The oldest job may exceed the limit, which could be taken up by jobs that wait for its blocks.
+                # The oldest job may exceed the limit. Otherwise jobs that wait for its KV cache blocks could hold all
+                # inputs, and no job could go on.
                 is_oldest_without_input = job is jobs[0] and not job.inputs
                 if needs_nth_image and (held < limit or is_oldest_without_input):
                     image = job.spans[job.first + nth].image
                     job.inputs.append(self._thread.submit(self._preprocess, job.files[image.digest], image))
                     held += 1
-                    self._tenants.remove(job.tenant)
+                    self._tenants.remove(job.tenant)  # The tenant has had its turn, and moves to the end.
                     self._tenants.append(job.tenant)
 
     def _preprocess(self, file: bytes, image: Image) -> Any:

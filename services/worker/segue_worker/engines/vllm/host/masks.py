@@ -10,7 +10,8 @@ only once another thread has computed its mask. Two kinds of mask cannot be read
 - The masks that follow draft tokens depend on those tokens.
 
 Waking a thread costs more than most masks do, so the step computes these two kinds itself, one after another, for as
-long as they are cheap. llguidance's own batches would not tell which grammar was slow.
+long as they are cheap. The grammar library, llguidance, can compute a batch of masks in one call, but that would not
+tell which job's grammar was slow. A delay of up to `MASK_WAIT_S` for each step is tolerated, and is not counted.
 
 Once a job's masks have delayed the batch by `MAX_DELAY_S` in all, the job counts as slow. It then gets no draft tokens,
 and with async scheduling it runs only in every other step.
@@ -55,6 +56,13 @@ class JobMasks:
 
     The last three methods are those that vLLM calls on a `StructuredOutputGrammar`.
 
+    `accept_tokens` only records the new tokens. They reach the `Grammar` in one of two ways:
+
+    - Normally, `Grammar.advance` consumes them at once, and computes the next mask on another thread. `can_join_step`
+      leaves the job out of steps until that mask is ready.
+    - If the next step already includes the job (`_joins_early`), that step's `fill_rows` passes them to
+      `Grammar.masks_after`, which consumes them and computes the masks while the step waits.
+
     Attributes:
         error: The reason why the grammar has ended the job, if it has.
     """
@@ -92,7 +100,11 @@ class JobMasks:
         return result
 
     def can_join_step(self, *, token_pending: bool) -> bool:
-        """Return whether to schedule the job now. `token_pending` means that its last token is still being sampled."""
+        """Return whether to schedule the job now, and remember whether it joins the step before its token is known.
+
+        `token_pending` means that its last token is still being sampled. Otherwise this call may wait up to
+        `MASK_WAIT_S` for the job's mask.
+        """
         self._joins_early = token_pending and not self.is_slow
         if token_pending:
             return self._joins_early
@@ -137,9 +149,9 @@ class JobMasks:
 
     def accept_tokens(self, _request_id: str, tokens: Sequence[int]) -> bool:
         """Take a step's tokens for the next mask, or return False to make vLLM end the job with an error."""
-        if not all(map(allows, self._masks, tokens)):
+        if not all(map(allows, self._masks, tokens)):  # Each token is checked against the mask of its position.
             return False
-        if self.error or len(tokens) > len(self._masks):
+        if self.error or len(tokens) > len(self._masks):  # A token without a mask was sampled freely.
             self.error = self.error or InvalidJobError(NO_NEXT_TOKEN)
             return False
         if tokens[-1] not in self._stop_token_ids:

@@ -8,6 +8,10 @@ cache groups that have the same window into one layer group. For five sliding-wi
 
     vLLM's cache groups    | full | window | window | window | window | window |
     Segue's layer groups   | full |                   window                   |
+
+A page has the fewest tokens that make whole blocks in every cache group. In this example, with equal block sizes, a
+page of the window group is five blocks. On a rank, each block of a layer is one or more extents, which are contiguous
+ranges of bytes.
 """
 
 from __future__ import annotations
@@ -185,6 +189,7 @@ def layer_groups(model: ModelFacts, groups: Sequence[CacheGroupFacts]) -> dict[O
         raise unstorable("no attention layers")
 
     joined = {}
+    # Longest window first. None is full attention, and `STATE_WINDOW` (one token) is recurrent state.
     for window in sorted(windows, key=lambda window: window or math.inf, reverse=True):
         blocks_per_page = {
             index: stored_blocks(window, page_tokens, group.block_size)

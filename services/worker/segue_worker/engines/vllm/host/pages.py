@@ -1,16 +1,31 @@
 """Pin, load and capture pages in vLLM's prefix cache, and track the changes to report. This module does no I/O.
 
-It runs in the host, the process with vLLM's scheduler, where `server` calls it under the scheduler's lock. The worker's
-commands name pages by key. A page takes one or more blocks in each of its layer group's KV cache groups, and this
-module translates between the two. A job is one of the worker's requests.
+It runs in the host, the process with vLLM's scheduler, where `server` calls it under the scheduler's lock. A job is one
+of the worker's requests. A load copies pages from the worker's RAM tier to the device, and a capture copies them back.
+
+The worker's commands name pages, and vLLM manages blocks. In the simplest model a page is one block. But vLLM may split
+a layer group into several KV cache groups, whose blocks may be shorter than a page. Take pages of 32 tokens, and the
+page whose key (a hash of all tokens up to its end) is K. A block's hash is K and the offset of the block's last token:
+
+    layer group   vLLM's cache group   tokens per block   the page's blocks, each as a `BlockName`
+    full          0                    32                 (0, K + 31)
+    window        1                    16                 (1, K + 15), (1, K + 31)
+    window        2                    16                 (2, K + 15), (2, K + 31)
+
+So the `PageKeys` {"full": [K], "window": [K]} stand for five blocks. A block can be protected in three ways:
+
+    state          effect                                                  ends
+    pinned         it has a reference, so vLLM cannot reuse it             with the job's `release`, or the copy
+    kept           `discard` skips it, but vLLM may evict it as usual      when it is evicted
+    evicted last   vLLM reuses it only if no other block is free           with the job's next window or `release`
 
 vLLM enters a block into its prefix cache when it schedules the step that will fill it:
 
     allocated ── its step is scheduled ──▶ cached, unfilled ── its step is done ──▶ cached, filled ──▶ evicted
                                            can be pinned                            can also be captured and reported
 
-Later steps may rely on an unfilled block, but a copy runs beside the steps, and would read it too early. A block that
-depends on draft tokens is cached only when they have been accepted.
+Later steps may rely on an unfilled block, but a copy runs beside the steps, and would read it too early. With
+speculative decoding, vLLM caches a block that holds draft tokens only after the model has accepted those tokens.
 """
 
 from __future__ import annotations
@@ -30,7 +45,12 @@ BlockName = tuple[int, bytes]
 
 
 class BlockPool(Protocol):
-    """vLLM's reference-counted blocks, by id."""
+    """vLLM's reference-counted blocks, by id.
+
+    A block without a reference is free. It stays in the prefix cache until vLLM reuses it, which vLLM does in the order
+    in which the blocks became free. The pool calls `PageCache.on_cached` and `PageCache.on_evicting` for every change
+    of the prefix cache, also from within `allocate`, `insert`, `evict` and `evict_unused`.
+    """
 
     def names(self, cache_group: int, key: bytes) -> list[BlockName]:
         """Return the names of a page's stored blocks in one cache group, in token order."""
@@ -54,7 +74,7 @@ class BlockPool(Protocol):
         """Add a reference to each block."""
 
     def unpin(self, blocks: Sequence[int]) -> None:
-        """Drop a reference to each block. The last block will be evicted first."""
+        """Drop a reference to each block. Those that become free will be evicted in reverse order of `blocks`."""
 
     def count_unused(self, blocks: Iterable[int]) -> int:
         """Return how many of the blocks have no reference."""
@@ -72,7 +92,7 @@ class Copy:
 
     Attributes:
         to_device: True for a load, and False for a capture.
-        offsets: The byte at which each layer group's pages begin in the shared memory.
+        offsets: The byte at which each layer group's pages begin in the RAM tier, which the ranks have mapped.
         blocks: Block ids in token order, by layer group name and then by vLLM's cache group.
     """
 
@@ -99,6 +119,7 @@ class PageCache:
 
     Attributes:
         evicted_last: The blocks that vLLM should evict after all others, each with the job that has asked for that.
+            The pool reads this dictionary whenever it allocates.
     """
 
     def __init__(self, pool: BlockPool, cache_groups: Mapping[str, tuple[int, ...]]) -> None:
@@ -112,17 +133,17 @@ class PageCache:
         self.evicted_last: dict[int, int] = {}
         self._windows: dict[int, list[int]] = {}  # The blocks of each job's latest call to `evict_last`.
 
-        self._waiting: deque[Load | Capture] = deque()
-        self._copies: deque[_PendingCopy] = deque()
+        self._waiting: deque[Load | Capture] = deque()  # Copies that have not begun, and hold no blocks.
+        self._copies: deque[_PendingCopy] = deque()  # Copies that have begun, oldest first.
 
-        self._filled: set[int] = set()
+        self._filled: set[int] = set()  # Cached blocks whose KV cache has been written.
         self._unfilled: dict[int, BlockName] = {}  # Cached blocks that `take_unfilled` has not returned yet.
         self._changed: dict[BlockName, None] = {}  # An ordered set of the blocks to report.
 
     # --- Pins ---
 
     def pin(self, command: Pin) -> None:
-        """Pin the command's pages for its job, as far as they are still cached."""
+        """Pin the command's pages for its job, as far as they are still cached, and mark them as kept."""
         found = self._find(command.pages)
         blocks = [block for block in found if block is not None]
         if len(blocks) < len(found):
@@ -137,8 +158,8 @@ class PageCache:
     def release(self, job: int) -> None:
         """Unpin all of a job's blocks."""
         self._may_have_gaps.discard(job)
-        # The job's last window has yet to be checkpointed. Pinning it and unpinning it at the front of the list moves
-        # it behind the job's other blocks in the order of eviction.
+        # The worker has yet to capture the job's last window, so vLLM should evict it after the job's other blocks. The
+        # window may be free already. It is pinned only so that `unpin` can give it a new place in the eviction order.
         window = self._stop_evicting_last(job)
         self._pool.pin(window)
         self._pool.unpin(window + self._pinned.pop(job, []))
@@ -146,8 +167,9 @@ class PageCache:
     def unpin_unreusable(self, job: int, find_reusable: Callable[[], Container[int]]) -> None:
         """Unpin the blocks that a job must compute again, because they are not part of its cache hit.
 
-        Such blocks exist only if a pin found a gap, or after a restore, which can fail before its window or state.
-        Other jobs skip the costly `find_reusable`, which returns the blocks of the cache hit.
+        A cache hit needs every full-attention page from the first one on, and the window or recurrent state at its
+        end. So pinned blocks can be useless if `pin` has found a page missing, or if a restore has failed before it
+        loaded the window. Only in these jobs is the costly `find_reusable` called, which returns the blocks of the hit.
         """
         if job not in self._may_have_gaps:
             return
@@ -165,7 +187,8 @@ class PageCache:
     def discard(self, pages: PageKeys) -> None:
         """Remove pages from the prefix cache, so that vLLM reuses their blocks first, unless they were ever kept."""
         blocks = [block for block in self._find(pages) if block is not None and block not in self._kept]
-        self._pool.pin(blocks)  # A free block gets a new place in the order of eviction only when it is freed again.
+        # Pin and unpin only to reorder: a free block gets a new place in the eviction order when it is freed again.
+        self._pool.pin(blocks)
         self._pool.evict(blocks)
         self._pool.unpin(blocks)
 
@@ -206,38 +229,42 @@ class PageCache:
         self._waiting.append(command)
 
     def begin_copies(self, unreserved_blocks: Callable[[], int]) -> Iterator[Copy | Copied]:
-        """Yield each waiting copy that can begin now, or its answer if it has nothing to copy.
+        """Begin the waiting copies, in order, until one has to go on waiting.
 
         Admission reserves no blocks for captures, so copies may pin only the `unreserved_blocks()` that no running job
         needs. A copy that needs more waits until the earlier copies have finished. If it then still needs more, a
         capture goes ahead and briefly delays the jobs, and a load is answered with nothing copied.
+
+        Yields:
+            A `Copy` to send to the ranks, or the worker's answer `Copied` if a command ends without copying anything.
         """
         while self._waiting and len(self._copies) < _MAX_STARTED_COPIES:
             command = self._waiting[0]
             if isinstance(command, Load):
-                begun = self._begin_load(command, unreserved_blocks())
+                outcome = self._begin_load(command, unreserved_blocks())
             else:
-                begun = self._begin_capture(command, unreserved_blocks())
-            if begun is None:
+                outcome = self._begin_capture(command, unreserved_blocks())
+            if outcome is None:  # The command must wait for blocks.
                 return
             self._waiting.popleft()
-            yield begun
+            yield outcome
 
     def finish_copy(self, error: str = "") -> Copied:
-        """End the oldest copy. The blocks of a load that has failed with `error` stay out of the prefix cache."""
+        """End the oldest copy, and return the answer for the worker. `error` is empty unless a rank has failed.
+
+        The pages of a successful load enter the prefix cache, and stay pinned for the load's job.
+        """
         copy = self._copies.popleft()
         if not error and isinstance(copy.command, Load):
             for name, block in copy.blocks.items():
                 if self._pool.find(name) is None:  # Otherwise use the block that another load or job has filled.
-                    self._pool.insert(name, block)
-                    self._filled.add(block)
-                    del self._unfilled[block]  # `insert` has called `on_cached`, as if a step were to fill it.
+                    self._insert_filled(name, block)
                 self._changed[name] = None
             self._may_have_gaps.add(copy.command.job)
             self.pin(Pin(copy.command.job, copy.command.pages))
 
         self._pool.unpin(list(copy.blocks.values()))
-        return Copied(copy.command.id, () if error else copy.groups, error)
+        return Copied(copy.command.id, groups=() if error else copy.groups, error=error)
 
     def is_copying(self) -> bool:
         return bool(self._copies)
@@ -246,16 +273,24 @@ class PageCache:
         commands = (*self._waiting, *(copy.command for copy in self._copies))
         return any(isinstance(command, Load) and command.job == job for command in commands)
 
+    def _insert_filled(self, name: BlockName, block: int) -> None:
+        """Enter a loaded block into the prefix cache as filled, because no step will fill it."""
+        self._pool.insert(name, block)  # The pool calls `on_cached`, which records the block as unfilled.
+        self._filled.add(block)
+        del self._unfilled[block]
+
     def _begin_load(self, command: Load, unreserved_blocks: int) -> Copy | Copied | None:
-        """Return the copy to make, or the answer if it cannot be made, or None if it must wait."""
+        """Return a `Copy` if the load begins, an empty `Copied` if it is given up, or None if it must wait."""
         names = self._names(command.pages)
         if len(names) > unreserved_blocks:
-            return None if self._copies else Copied(command.id, ())
+            if self._copies:
+                return None  # The earlier copies may free blocks.
+            return Copied(command.id, groups=())
         blocks = dict(zip(names, self._pool.allocate(len(names)), strict=True))
         return self._begin(_PendingCopy(command, tuple(command.pages), blocks))
 
     def _begin_capture(self, command: Capture, unreserved_blocks: int) -> Copy | Copied | None:
-        """Return the same as `_begin_load`."""
+        """Return a `Copy` if the capture begins, an empty `Copied` if its pages are gone, or None if it must wait."""
         complete_groups = []
         blocks: dict[BlockName, int] = {}
         for group, keys in command.pages.items():
@@ -264,7 +299,7 @@ class PageCache:
                 complete_groups.append(group)
                 blocks |= found
         if not complete_groups:
-            return Copied(command.id, ())
+            return Copied(command.id, groups=())
 
         # Pinning a block that a job is using takes nothing from the pool.
         if self._copies and self._pool.count_unused(blocks.values()) > max(0, unreserved_blocks):
@@ -278,7 +313,7 @@ class PageCache:
         for (cache_group, _), block in copy.blocks.items():
             ids[cache_group].append(block)
         blocks = {group: {index: ids[index] for index in self._cache_groups[group]} for group in copy.groups}
-        return Copy(isinstance(copy.command, Load), copy.command.offsets, blocks)
+        return Copy(to_device=isinstance(copy.command, Load), offsets=copy.command.offsets, blocks=blocks)
 
     # --- Residency ---
 
@@ -304,7 +339,8 @@ class PageCache:
             self._filled.add(block)
             self._changed[name] = None
 
-            # vLLM reuses the oldest of equal blocks, but the worker expects later jobs to share the one that is in use.
+            # Two blocks can have one name, and a cache hit gets the older. The worker's admission assumes that later
+            # jobs share the block that is in use, so evict the older block if it is free.
             oldest = self._pool.find(name)
             if oldest is not None and oldest != block:
                 if oldest in self._kept:
@@ -322,7 +358,10 @@ class PageCache:
             self._changed[name] = None
 
     def take_changes(self) -> tuple[PageKeys, PageKeys]:
-        """Return the pages that were cached and the pages that were evicted since the last call."""
+        """Return the pages that were cached and the pages that were evicted since the last call.
+
+        A page counts as cached only if all its blocks are cached and filled.
+        """
         cached: dict[str, list[bytes]] = {}
         evicted: dict[str, list[bytes]] = {}
         for group, indices in self._cache_groups.items():
@@ -334,6 +373,7 @@ class PageCache:
         return cached, evicted
 
     def _find(self, pages: PageKeys) -> list[int | None]:
+        """Return all blocks of these pages, with None for each block that is not cached."""
         return [block for group in pages for block in self._pool.find_pages(self._cache_groups[group], pages[group])]
 
     def _find_filled(self, group: str, keys: Sequence[bytes]) -> dict[BlockName, int]:

@@ -59,7 +59,7 @@ def main(socket_fd: int, memory_fd: int) -> NoReturn:
     directory = start_cleanup_process(socket_fd)
     worker = Channel(socket.socket(fileno=socket_fd))
     try:
-        start = worker.receive()
+        start = worker.receive()  # Either `Start`, or a `Check` that precedes it.
         check_version()
         _prepare_environment(directory)
         # vLLM reads the environment when it is imported. It must precede PyTorch, whose libraries it prepares.

@@ -2,6 +2,9 @@
 
 A rank is vLLM's worker for one GPU. This runs in its copy threads, which `connector` starts.
 
+A page of a layer group takes one or more blocks in each of that group's cache groups (vLLM's KV cache groups). A stored
+page has a shard from each rank, except that ranks with the same bytes, called replicas, store one shard together.
+
 A layer's block is one or more extents, which are contiguous ranges of bytes. There are several if heads lie outside
 blocks, if padding separates kernel blocks, or if a recurrent layer has several states. For example:
 
@@ -62,7 +65,8 @@ def by_block(tensor: Tensor, blocks: int, block_stride: int) -> Tensor:
     if tensor.dim() < 2 or tensor.stride(0) == 0:
         raise ValueError(f"a tensor of shape {list(tensor.shape)} has no blocks")
     raw = tensor.unsqueeze(-1).view(torch.uint8)
-    # From one block to the next there are `step` entries. The first `count` are this layer's, as the last block shows.
+    # From one block to the next there are `step` entries, of which the first `count` are this layer's. The tensor ends
+    # with the last block's own entries. So with 3 blocks, a `step` of 4 and 10 entries, `count` is 10 - 2 * 4 = 2.
     step, remainder = divmod(block_stride, raw.stride(0))
     count = len(raw) - (blocks - 1) * step
     if remainder or not 0 < count <= step:
@@ -85,7 +89,10 @@ def extents_of(view: Tensor) -> list[tuple[int, int]]:
 
 
 class _Extent(NamedTuple):
-    """An extent that every page has, at `address + block id * stride`. Its block is number `column` of the page's."""
+    """An extent that every page has, at `address + block id * stride`.
+
+    `column` tells which of the page's blocks it lies in, as an index into a row of `RankCache._block_ids`.
+    """
 
     column: int
     address: int
@@ -99,7 +106,7 @@ class RankCache:
 
     Attributes:
         description: The model and its stored layout, for the worker.
-        fence: The thread that runs the model reports its steps to this.
+        fence: Delays copies until their steps are over on the GPU. The thread that runs the model reports to it.
     """
 
     def __init__(
@@ -338,7 +345,7 @@ class StepFence:
 
     def hold_current_stream(self) -> None:
         """Make the caller's stream wait for the latest step that may have been reported. This does not block."""
-        for forward, end in reversed(self._steps.copy()):
+        for forward, end in reversed(self._steps.copy()):  # Newest first. Another thread may append meanwhile.
             if forward is None or forward.query():  # vLLM cannot have reported a step whose forward pass still runs.
                 torch.cuda.current_stream().wait_event(end)
                 return

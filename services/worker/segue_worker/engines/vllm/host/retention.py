@@ -3,23 +3,29 @@
 The host, the process that runs vLLM's scheduler, has a `WindowRetention` for each running job (request), and applies
 its decisions after every step. The worker uses `answer_interval` to store windows at the same positions.
 
-A window serves only a request that continues exactly at its end, and is many times as large as the full attention of
-the same tokens. Recurrent state is a window of one page. So a job keeps only the windows that end at these boundaries:
+Here a window is the pages that a sliding-window or recurrent layer group needs to continue from one position. Recurrent
+state is a window of one token, and thus takes one page. Such groups are called sparse if the model also has full
+attention.
 
-    |------------------------ input ------------------------|------------- answer -------------|
-           ^                  ^                             ^            ^            ^        ^
-           where the          the end of the prefix that    the end      every                 the end of
-           job started        earlier requests share        of input     `answer_interval`     the answer
+Keeping every window would fill the cache, because these models have several sparse layers for each full-attention one.
+And a window helps only a request that continues exactly at its end. So a job keeps windows only at these boundaries:
 
-The end of the input serves a resumed stream, and a next turn that rewrites the answer. The boundaries inside the answer
-serve a stream that is preempted or loses its worker. The worker stores these, so only the latest need stay cached.
-Windows are stored at the ends of chunks, so each boundary also keeps the window of the last chunk before it.
+    boundary                                            serves                                        stays cached
+    where the job started                               requests with the same cache hit              until evicted
+    the end of the prefix that earlier requests share   requests with the same system prompt          until evicted
+    the end of the input                                a resume, or a turn that rewrites the answer  until evicted
+    every `answer_interval` tokens of the answer        a resume after a preemption or a lost worker  until the next
+    the end of the answer                               the next turn                                 until evicted
 
-vLLM's own sparse retention keeps no window in an answer. So vLLM caches every block, and the host discards the unwanted
-ones after each step. vLLM then reuses their blocks first, and they displace nothing from the cache.
+Each boundary keeps two windows, which may overlap. One ends with the last full page before the boundary, and gives the
+longest cache hit. The other ends with the last full chunk, because the worker can store a window only there.
 
-An answer can end long after its last chunk, and vLLM has freed that chunk's window by then. Reserving that window would
-cost lanes. Instead vLLM evicts it only if no other block is free, and the worker stores it early if few are.
+vLLM can thin out windows itself, but would then keep none inside an answer. So vLLM caches every block, and the host
+discards the unwanted ones after each step. vLLM reuses discarded blocks first, so they displace nothing from the cache.
+
+When a job ends, the worker stores the window at the job's last full chunk. vLLM may have freed that window many tokens
+earlier, and reserving blocks for it would leave room for fewer jobs. So the window is only marked to be evicted last
+(`Decision.evict_last`). If free blocks become scarce, the worker stores it without waiting for the job's end.
 """
 
 from __future__ import annotations
@@ -43,7 +49,7 @@ class Decision(NamedTuple):
     Attributes:
         keep: Pages at a boundary, which no job may discard.
         discard: Pages that no later request is likely to use.
-        evict_last: The window at the end of the job's last chunk, if the step has completed a chunk.
+        evict_last: The two windows at the job's position if the step has completed a chunk, and otherwise empty.
     """
 
     keep: Pages
@@ -64,6 +70,30 @@ def answer_interval(layout: Layout) -> int:
 class WindowRetention:
     """Sorts the window pages that one job computes into pages to keep and pages to discard.
 
+    Take pages of 128 tokens, chunks of 256, a window of one page, and an input of 700 tokens:
+
+        tokens   0       256     512     768     1024
+        pages    | 0 | 1 | 2 | 3 | 4 | 5 | 6 | 7 |
+
+    >>> full = OpaqueGroup(window=None, page_tokens=128, page_bytes=1)
+    >>> sliding = OpaqueGroup(window=128, page_tokens=128, page_bytes=1)
+    >>> retention = WindowRetention(Layout((full, sliding)), start=0, shared_tokens=0, input_tokens=700)
+
+    The prefill keeps the windows at the input's last full chunk (512) and its last full page (640):
+
+    >>> decision = retention.advance(700)
+    >>> decision.keep[sliding.name], decision.discard[sliding.name]
+    ({3, 4}, {0, 1, 2})
+
+    The answer could end at any time, so its latest windows are discarded only when it has moved on:
+
+    >>> retention.advance(896).discard[sliding.name]
+    set()
+    >>> retention.advance(1024).discard[sliding.name]
+    {5, 6}
+    >>> retention.last_pages()[sliding.name]
+    {7}
+
     Args:
         layout: The model's layer groups. If none is sparse, there is nothing to sort.
         start: The token position from which the job computes.
@@ -79,6 +109,7 @@ class WindowRetention:
 
         input_end = input_tokens - 1  # A cache hit never includes the last token.
         self._input_boundaries = (start, min(shared_tokens, input_end), input_end)
+        # Intervals are counted from the end of the input's last full chunk.
         self._first_interval_start = input_end // self._chunk_size * self._chunk_size
         self._computed = start
         # Pages that are kept if the job ends now, and discarded once it has moved on.
@@ -89,14 +120,19 @@ class WindowRetention:
         return {group.name: self._window_pages(group, [self._computed]) for group in self._groups}
 
     def advance(self, computed: int) -> Decision | None:
-        """Record that the job has computed this many tokens in all. Return None if that completes no page."""
+        """Record that the job has computed this many tokens in all.
+
+        Returns:
+            The decision, or None if no page was completed or the model has no sparse layer group.
+        """
         new_pages = range(self._computed // self._page_size, computed // self._page_size)
         if not new_pages or not self._groups:
             return None
         completes_chunk = self._computed // self._chunk_size < computed // self._chunk_size
         self._computed = computed
 
-        # The latest interval's boundary replaces the previous one, whose checkpoint has had time to copy its window.
+        # Two boundaries move with the job: its position, and the start of its current interval. The previous interval's
+        # window can go, because the worker has had a whole interval to store it.
         tokens_into_interval = max(0, computed - self._first_interval_start) % self._interval
         latest_boundaries = (computed, computed - tokens_into_interval)
 
@@ -122,8 +158,8 @@ class WindowRetention:
         pages: set[int] = set()
         for boundary in boundaries:
             chunk_end = boundary // self._chunk_size * self._chunk_size
-            first = group.first_needed(chunk_end)
-            if chunk_end - first > self._chunk_size:  # The objects of a longer window hold whole chunks.
+            first = group.first_needed(chunk_end)  # The position at which the window's first page begins.
+            if chunk_end - first > self._chunk_size:  # A window that spans several chunks is stored as whole chunks.
                 first -= first % self._chunk_size
             pages.update(range(first // size, chunk_end // size))
 

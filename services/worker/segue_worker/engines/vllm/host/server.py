@@ -1,7 +1,16 @@
 """The main loop of the host, the worker's child process for vLLM. `process.main` builds and runs the `Server`.
 
 It runs vLLM's steps, carries out the worker's commands, and reports the results as updates (see `protocol`). A job is
-one of the worker's requests. The ranks are vLLM's processes for each GPU, which also make the copies of KV cache.
+one of the worker's requests. The ranks are vLLM's processes for each GPU, which also make the copies of KV cache
+between the device and the worker's RAM tier. `Server` connects these parts:
+
+    Core              vLLM's engine core, with its block `pool`, and the `budget` that delays jobs that do not fit
+    PageCache         pins blocks against eviction, queues the copies, and tracks which pages are cached
+    WindowRetention   decides which of a job's sliding windows and recurrent states stay cached
+    Translator        converts a `Submit` into vLLM's request, and vLLM's outputs into events
+    Ranks             the sockets over which the ranks receive copies
+
+The work is divided among four threads:
 
     thread     loop             work
     steps      _run_steps       adds, grows and cancels jobs, and runs vLLM's steps; it sleeps while no job can run
@@ -10,6 +19,13 @@ one of the worker's requests. The ranks are vLLM's processes for each GPU, which
     images     in `images`      decodes and preprocesses the images that the next steps need
 
 One lock guards vLLM's scheduler and everything here. It is not held while the model runs, so copies overlap steps.
+
+A job's blocks pass through these hands:
+
+1. `Pin` and `Load` pin its cached prefix before it is submitted.
+2. When vLLM starts the job, vLLM holds the blocks itself, and the pins are dropped.
+3. When the job finishes, its full-attention blocks are pinned again, just before vLLM frees them.
+4. `Release` drops these pins. Until then, the worker's admission lets other jobs count on sharing the blocks.
 """
 
 from __future__ import annotations
@@ -51,7 +67,7 @@ class _Job:
 
     Attributes:
         submit: The worker's command.
-        request: vLLM's request, a `JobRequest`.
+        request: vLLM's request, a `JobRequest`. Its `images` is None for text, and otherwise a `JobImages`.
         retention: Decides which of its windows stay cached. It is None until vLLM starts the job.
         ended: Its last event, if the host has aborted it rather than vLLM finishing it.
         had_nan: Whether a step has computed NaN logits for it.
@@ -255,11 +271,12 @@ class Server:
         waiting: list[JobImages] = []
         for job_id, job in self._jobs.items():
             images = job.request.images
+            # `remaining` counts the images whose tokens are not all computed yet.
             if not images or not images.remaining or job.request.is_finished():
                 continue
             computed = job.request.num_computed_tokens
             if computed:
-                images.move_to(computed)
+                images.move_to(computed)  # This frees the images before that position.
 
             ended = images.failure(job_id)
             if ended:
@@ -278,6 +295,7 @@ class Server:
             self._ending.append(self._jobs[ended.job])
 
     def _on_nan(self, job_id: int) -> None:
+        """Abort a job that has NaN logits, and hold its blocks until `_zero_blocks_of` can wipe them."""
         job = self._jobs[job_id]
         if not job.had_nan:
             job.had_nan = True
@@ -393,7 +411,8 @@ class Server:
     def _zero_blocks_of(self, job: _Job) -> None:
         """Wipe a failed job's blocks. Some kernels multiply unused slots by zero, so a NaN would reach the next user.
 
-        Only the steps thread may call the ranks. It is the caller, because it reports right after a job's last step.
+        Only the steps thread may use `collective_rpc`. Although any thread can call `_report`, this always runs on the
+        steps thread, which reports the end of the job's last step before it releases the lock.
         """
         blocks = self._pages.release_failed_job(job.submit.job)
         if blocks:

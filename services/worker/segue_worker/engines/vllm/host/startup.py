@@ -4,7 +4,12 @@ This runs in the host, the worker's child process for vLLM. `process.main` calls
 to be downloaded, and `server.Server` calls `configure_images` and `load_engine`. Each function raises `HostStartError`,
 with a message for the operator, if the arguments or the model rule out a start.
 
-`directory` is always the host's private folder for sockets and temporary files.
+`directory` is always the host's private folder for sockets and temporary files. These fields of `Start` matter here:
+
+    model          the model's local folder
+    arguments      the engine flags, from the worker's settings and the operator's --vllm-args
+    may_run_code   whether --trust-remote-code may take effect, which it must not for a folder that Segue has downloaded
+    pinned_bytes   the size of the RAM tier, which CUDA will page-lock; vLLM must leave GPU memory for its page tables
 """
 
 from __future__ import annotations
@@ -29,7 +34,10 @@ from segue_worker.engines.vllm.host.sampling import ENGINE_ARGUMENTS
 
 
 class EngineSetup(NamedTuple):
-    """The `VllmConfig` to start with, and either the model's processor for images or the reason why it has none."""
+    """The `VllmConfig` to start with, and either the model's processor for images or the reason why it has none.
+
+    `text_only_reason` is empty if there is a `processor`.
+    """
 
     config: Any
     processor: ImageProcessor | None = None
@@ -38,7 +46,8 @@ class EngineSetup(NamedTuple):
 
 def check_start(worker: Channel, start: Start, directory: Path) -> None:
     """Answer the worker's `Check`, for a model whose folder has no weights yet."""
-    # vLLM remembers by path what it has found in the weights' headers, so the folder gets another name for now.
+    # vLLM caches the headers of a folder's weights by the folder's path. Under the real path, it would still believe
+    # after the download that there are none. So the check uses a link to the folder.
     alias = directory / "model-without-weights"
     alias.symlink_to(Path(start.model).absolute())
     config = configure(replace(start, model=str(alias)), directory)
@@ -46,8 +55,14 @@ def check_start(worker: Channel, start: Start, directory: Path) -> None:
 
 
 def configure(start: Start, directory: Path, overrides: Mapping[str, Any] | None = None) -> Any:
-    """Return the `VllmConfig`. It is text-only, unless `overrides` replaces the engine arguments that make it so."""
+    """Return the `VllmConfig` for the operator's arguments and those that Segue requires.
+
+    `REQUIRED` sets `language_model_only` and `skip_tokenizer_init`, which makes the config text-only. To take images,
+    `load_processor` calls this function again, with `overrides` that unset both.
+    """
+    # `spellings` has each flag as the operator has written it, so that an error can quote it.
     given, spellings = parse_arguments(start.arguments)
+    # The flag is removed from `given`, so that the first attempt below runs none of the model's code.
     may_run_code = given.pop("trust_remote_code", False) and start.may_run_code
     required = {**REQUIRED, **ENGINE_ARGUMENTS, "model": start.model, "kv_transfer_config": transfer_config(directory)}
     check_arguments(given, required, spellings)
@@ -66,7 +81,8 @@ def configure(start: Start, directory: Path, overrides: Mapping[str, Any] | None
             ) from None
         config = _configure_with_local_code(given | required, directory)
 
-    # vLLM replaces a draft model's folder by its target model, whose weights the fingerprint would not cover.
+    # Given a draft model for speculative decoding, vLLM would serve the target model that the draft's config names.
+    # The fingerprint would then cover the wrong weights.
     target = config.model_config.model
     if target != start.model:
         raise HostStartError(f"this is a draft model: serve {target}, and name it in --speculative-config")
@@ -76,6 +92,7 @@ def configure(start: Start, directory: Path, overrides: Mapping[str, Any] | None
 
 
 def _configure_with_local_code(arguments: dict[str, Any], directory: Path) -> Any:
+    """Return the config with the model's own code enabled, after cutting this process off from the Hub for good."""
     disconnect_hub(directory / "empty-hub-cache")
     try:
         return create_config(arguments | {"trust_remote_code": True})

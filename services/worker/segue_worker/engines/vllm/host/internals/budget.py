@@ -8,7 +8,11 @@ twice. The budget applies the same rules, those of `host.block_usage`, to the bl
 
     unreserved blocks = free blocks - blocks that the running requests have yet to allocate - headroom
 
-The headroom is for transient blocks, which a sliding window takes only during a prefill step.
+The headroom is for transient blocks, which a sliding window takes only during a prefill step. All other
+blocks of a request are its own blocks. `GroupUsage.peak` returns the most of each kind in one KV cache group.
+
+A request is `at_reservation_limit` when it has generated all its reserved tokens. To be quick, the budget keeps sums
+over the running requests, and it replaces vLLM's `get_computed_blocks` so that a prefix is not looked up twice.
 """
 
 from __future__ import annotations
@@ -36,8 +40,9 @@ class BlockBudget:
     def __init__(self, engine: Any, model: ModelDescription) -> None:
         self._scheduler = scheduler = engine.scheduler
         self._steps_in_flight: int = engine.batch_queue_size
+        # The positions beyond a request's last token that draft tokens can occupy.
         self._lookahead: int = self._steps_in_flight * scheduler.num_spec_tokens + scheduler.num_lookahead_tokens
-        self._growing: dict[Any, int] = {}  # The `reserved_tokens` that requests are waiting for.
+        self._growing: dict[Any, int] = {}  # By request, the new `reserved_tokens` that it is waiting for.
 
         # Sums over the first `_counted` running requests. Hundreds can start in one step, so each is added only once.
         self._counted = 0
@@ -70,7 +75,7 @@ class BlockBudget:
 
     def fits(self, request: Any) -> bool:
         """Return whether a waiting request could start now and never cause a preemption."""
-        if not self._scheduler.running:
+        if not self._scheduler.running:  # Waiting would free no block.
             return True
         hit = self._look_up(request)
         self._last_lookup = {request: hit}
@@ -142,10 +147,14 @@ class BlockBudget:
     def _look_up_once(self, request: Any, *limit: int | None) -> Any:
         """Replace vLLM's `get_computed_blocks`. Reuse the lookup of `fits`, unless the caller sets a limit."""
         found = self._last_lookup.pop(request, None)
-        return found if found and limit in ((), (None,)) else self._look_up(request, *limit)
+        is_unlimited = limit in ((), (None,))
+        return found if found and is_unlimited else self._look_up(request, *limit)
 
     def _unreserved_after(self, more_to_allocate: int, more_transient: int) -> int:
-        """Return the unreserved blocks that would remain after a further reservation, which can be negative."""
+        """Return the unreserved blocks that would remain after a further reservation, which can be negative.
+
+        This first brings the sums up to date, by adding the requests that have started since the last call.
+        """
         for request in self._scheduler.running[self._counted :]:
             to_allocate, transient = self._blocks_of_running(request, request.reserved_tokens)
             self._counted += 1
@@ -183,6 +192,7 @@ class BlockBudget:
             table = tables[index]
             own, transient = group.peak(start, end, prefilling=prefilling)
             if group.name in self._recurrent:
+                # The request needs no more than its peak, and no more than the positions that have no block yet.
                 first = group.first_block(start)
                 held = [block for block in table[first:] if not block.is_null]
                 unallocated = math.ceil(end / group.block_size) - first + group.scratch_blocks - len(held)
@@ -194,6 +204,7 @@ class BlockBudget:
             else:  # A sliding window, whose table begins with null blocks in place of the freed ones.
                 freed = bisect.bisect_left(table, True, key=lambda block: not block.is_null)
                 to_allocate = own - (len(table) - freed)
+            # The result is negative by at most the transient blocks, which the headroom already counts.
             total_to_allocate += group.count * max(to_allocate, -transient)
             total_transient += group.count * transient
         return total_to_allocate, total_transient

@@ -3,6 +3,10 @@
 The host, the process with vLLM's scheduler, calls `model_facts` and `check_windows` before it loads the weights. Each
 rank, vLLM's worker for one GPU, calls `rank_cache` when vLLM registers its KV cache with the connector. The facts go
 into the fingerprint, so even their keys must not change.
+
+A layer's tensors are viewed `by_block`, as bytes `[blocks, kernel blocks per block, ...]`. An extent is a contiguous
+range of bytes in one block. A cache group's window is None for full attention, and `STATE_WINDOW` (one token) for
+recurrent state. `unstorable` and `self_test_failed` build the `HostStartError` that refuses a model.
 """
 
 from __future__ import annotations
@@ -207,7 +211,8 @@ def _without_drafts(state: Tensor, module: Any, draft_tokens: int) -> Tensor:
 
 
 def _layer_facts(name: str, module: Any, spec: Any, views: Sequence[Tensor], ranks: int) -> LayerFacts:
-    # A model's config does not tell for certain which layers replicate their KV heads, so only a declaration counts.
+    # `shards` is the number of ranks that hold different bytes. A model's config does not tell for certain which layers
+    # replicate their KV heads, so a layer counts as replicated only if its spec says so.
     if not isinstance(spec, MambaSpec):
         shards = spec.max_tp_shards or ranks
     elif spec.tp_replicated:

@@ -12,6 +12,15 @@ One step goes through these calls:
 
 With async scheduling, the output is that of the previous step. Most methods of the connector and the scheduler override
 vLLM's, which `overrides` verifies.
+
+The scheduler adds two conditions to vLLM's own:
+
+- A request generates only the tokens that the worker has reserved, and then waits for its reservation to grow.
+  `BlockBudget` lets it start (`fits`) or grow (`grant_growth`) only if the blocks suffice. The budget caches sums over
+  the running requests, and `invalidate` resets the sums whenever a request may advance or end.
+- A prefill stops before an image that is not preprocessed yet. In `request.images`, `waits_for` returns the first such
+  image, and `is_blocked` tells whether it is the request's very next one. `inputs` has the preprocessed images from
+  index `first` on, and `move_to` frees those before a position.
 """
 
 from __future__ import annotations
@@ -176,7 +185,8 @@ class HostScheduler(Scheduler):  # type: ignore[misc]
         super()._preempt_request(*args, **kwargs)
 
     def _mamba_block_aligned_split(self, request: Any, count: int, cached: int = 0, external: int = 0) -> Any:
-        # vLLM can offer a connector the states that it saves, but a connector cannot choose their positions.
+        # vLLM calls this to choose the length of a prefill step of a recurrent model. Overriding it is the only way to
+        # choose the positions at which states are saved, because a connector has no hook for that.
         count = self.core.stop_at_states(request, request.num_computed_tokens + cached, count)
         return super()._mamba_block_aligned_split(request, count, cached, external)
 
@@ -328,7 +338,10 @@ class Core:
         return count
 
     def _full_attention_blocks(self, tables: Sequence[Sequence[int]]) -> list[int]:
-        """Return a request's blocks in token order, so that eviction takes all groups from the end."""
+        """Return a request's blocks in token order, so that eviction takes all groups from the end.
+
+        With two pages, the tables [a0, a1] and [b0, b1, b2, b3] give [a0, b0, b1, a1, b2, b3].
+        """
         columns = []  # Each has one block of every page.
         for index, count in self._full_blocks_per_page.items():
             columns += [tables[index][first::count] for first in range(count)]

@@ -80,6 +80,7 @@ def load_processor(text_only: Any, configure: Callable[[Mapping[str, Any]], Any]
     kind = model.hf_config.model_type
     if not model.is_multimodal_model:
         raise TextOnlyError("it has no vision encoder")
+    # A family is a set of model types whose images follow the same rule.
     family = next((name for name, family in FAMILIES.items() if kind.startswith(family.model_types)), None)
     if family is None:
         raise TextOnlyError(f"Segue has no rule for the images of {kind} models")
@@ -227,8 +228,9 @@ class ImageProcessor:
         model = self.config.model_config
         if not steps.enable_chunked_prefill:
             raise ValueError("a prefill must be able to wait for an image, so remove --no-enable-chunked-prefill")
-        # In these two cases, a job can finish an image only when the next one is ready. It would occupy the encoder's
-        # cache meanwhile, and the jobs that hold all preprocessed images could be waiting for that cache.
+        # In the next two cases, a job could finish an image only once its next image is preprocessed. That can
+        # deadlock: the job occupies the encoder's cache, while jobs that wait for that cache hold all the memory for
+        # preprocessed images.
         if self.config.num_prefill_lookahead_tokens > 1:
             raise ValueError("the draft model reads ahead from one image into the next, so use one draft token")
         if envs.VLLM_BATCH_INVARIANT and model.is_hybrid:

@@ -8,7 +8,8 @@ block's last token in the page. For a page of 64 tokens with the key K:
     blocks of 64 tokens   |              K + 63               |
     blocks of 16 tokens   | K + 15 | K + 31 | K + 47 | K + 63 |
 
-A block's name is its cache group and this hash.
+A block's name is its cache group and this hash. A cache group is one of vLLM's KV cache groups, of which each layer
+group has one or more. `observe` and `evict_last` patch vLLM's pool, once at startup.
 """
 
 from __future__ import annotations
@@ -36,7 +37,8 @@ class VllmBlockPool:
         require(self._pool.cached_block_hash_to_block, "get_one_block")
         self._page_size = page_size
         self._block_sizes: Sequence[int] = cache_manager.coordinator.group_block_sizes
-        # By cache group, the offsets of a page's stored blocks. A short window needs only the last ones.
+        # By cache group, the offsets of a page's stored blocks. With a sliding window that is shorter than a page, only
+        # the last blocks of a page are stored.
         self._stored_offsets: dict[int, list[bytes]] = {}
         for group in model.layout.groups:
             for index in model.cache_groups[group.name]:
@@ -80,7 +82,7 @@ class VllmBlockPool:
     def keys_of(self, request: Any, pages: Mapping[str, Iterable[int]]) -> PageKeys:
         """Return the keys of a request's pages, which are given as indices by layer group name."""
         hashes = request.block_hashes
-        step = self._page_size // self._pool.hash_block_size
+        step = self._page_size // self._pool.hash_block_size  # Hashes per page, which all begin with the page's key.
         return {group: [hashes[index * step][:KEY_BYTES] for index in indices] for group, indices in pages.items()}
 
     def observe(self, on_cached: Callable[[int], None], on_evicting: Callable[[int], None]) -> None:
@@ -137,7 +139,7 @@ class VllmBlockPool:
             make_block_hash_with_group_id(end, index) for index in cache_groups for end in self._stored_offsets[index]
         ]
         found = map(self._pool.cached_block_hash_to_block.get_one_block, [key + end for key in keys for end in ends])
-        return [block and block.block_id for block in found]
+        return [block and block.block_id for block in found]  # A block that is not cached stays None.
 
     def name_of(self, block: int) -> tuple[int, bytes] | None:
         packed = self._pool.blocks[block].block_hash
@@ -155,6 +157,7 @@ class VllmBlockPool:
         self._pool.touch(list(map(self._pool.blocks.__getitem__, blocks)))
 
     def unpin(self, blocks: Sequence[int]) -> None:
+        # vLLM evicts blocks in the order in which they were freed, and the last of `blocks` must be evicted first.
         self._pool.free_blocks(map(self._pool.blocks.__getitem__, reversed(blocks)))
 
     def count_unused(self, blocks: Iterable[int]) -> int:
@@ -171,4 +174,5 @@ class VllmBlockPool:
         return [key + offset for key in keys for offset in offsets]
 
     def _offsets(self, block_size: int) -> list[bytes]:
+        """Return the encoded offset of each block's last token in a page: 15, 31, 47 and 63 in the module's example."""
         return [last.to_bytes(_OFFSET_BYTES, "little") for last in range(block_size - 1, self._page_size, block_size)]

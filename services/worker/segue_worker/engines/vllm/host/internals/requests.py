@@ -2,6 +2,9 @@
 
 `host.sampling` calls this in the host, the process with vLLM's scheduler. A job is one of the worker's requests. The
 functions that take a `worker` run in each rank (vLLM's worker for one GPU) instead, and patch its model runner once.
+
+V1 is vLLM's older model runner, which only vLLM 0.32 has. The rank patches have two purposes: with speculative decoding
+they attribute NaN logits to the right request, and on V1 they let a request resume with earlier output.
 """
 
 from __future__ import annotations
@@ -36,9 +39,13 @@ _FINISH_REASONS = {
 class JobRequest(Request):  # type: ignore[misc]
     """A request that may already have output, and whose grammar Segue evaluates.
 
+    `next_decode_eligible_step` and `spec_token_ids` are plain attributes in vLLM, which its scheduler reads for every
+    step. As properties, they let a request sit out a step or take fewer draft tokens.
+
     Attributes:
         input_tokens: Its length at the start, including earlier output.
         reserved_tokens: The length at which it waits for its reservation to grow.
+        masks: Its grammar, if it has one. The grammar `is_slow` once its masks have delayed the batch too much.
     """
 
     block_tables: Sequence[Sequence[int]] = ()  # The block ids of each cache group, once it has finished.
@@ -184,6 +191,7 @@ def _sum_rows(counts: torch.Tensor, first_rows: torch.Tensor, sampled: torch.Ten
         first_rows: `[requests]`, the index of each request's first row.
         sampled: `[requests]`, the number of tokens that each request has gained.
     """
+    # `totals[i]` is the sum of the rows before row i, so a difference of two totals is the sum of a range of rows.
     totals = torch.nn.functional.pad(counts.cumsum(0), (1, 0))
     return totals[first_rows + sampled.clamp(min=1)] - totals[first_rows]
 
