@@ -274,6 +274,7 @@ def test_no_response_type_of_a_viewer_can_hold_tokens_salts_or_bytes() -> None:
                 assert field.type != field.TYPE_BYTES, field.full_name
                 assert not (field.is_repeated and "token" in field.name), field.full_name
                 assert not re.search("salt|tenant|sha256|parent", field.name), field.full_name
+                assert field.containing_type.name != "PurgeRecord", field.full_name
 
 
 async def test_reading_a_prompt_joining_as_a_worker_and_purging_are_refused(secured: Secured) -> None:
