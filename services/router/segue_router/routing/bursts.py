@@ -9,7 +9,11 @@ decodes every request while the other workers idle. The planner applies two rule
 2. Spread (`BurstPolicy`). After the first few requests, slightly slower workers count as tied too, and the request
    goes to the tied worker that has had the fewest requests of the burst.
 
-Both rules return a `TieBreak`, which tells `pick.rank` which candidates are tied and how to order them.
+Both rules return a `TieBreak`, which tells `pick.rank` which candidates are tied and how to order them. Its `key`
+is hashed to order the tied workers, `window_ms` widens the tie, and `min_cached_tokens` keeps shorter prefixes out.
+
+A `Burst` has the `chunk_hashes` of its first request. `burst.workers` has one item for each request so far, so its
+length is the size of the burst. `config.RoutingConfig` describes the thresholds.
 """
 
 from __future__ import annotations
@@ -33,8 +37,8 @@ _SPREAD_SLACK = 0.5  # Spreading may delay a request by this share of the prefil
 def initial_tiebreak(match: PrefixMatch, prefill_ms_per_token: float, min_prefill_ms: float) -> TieBreak:
     """Break ties by the first uncached chunk if the uncached chunks take at least `min_prefill_ms` to prefill."""
     chain = match.variant.chain
-    cached = max([match.stored_tokens, *match.local_tokens.values()])
-    new_tokens = chain.full_end - cached
+    cached = max([match.stored_tokens, *match.local_tokens.values()])  # The longest prefix that is cached anywhere.
+    new_tokens = chain.full_end - cached  # Up to the end of the prompt's last whole chunk.
     if new_tokens <= 0 or new_tokens * prefill_ms_per_token < min_prefill_ms:
         return DEFAULT_TIEBREAK
     first_new_chunk = next(chunk for chunk in chain.chunks if chunk.end > cached)
@@ -76,7 +80,11 @@ class BurstPolicy:
         return burst
 
     def spread(self, burst: Burst) -> TieBreak | None:
-        """Return a tie wide enough to include the workers that should share the burst, or None to route normally."""
+        """Return a tie wide enough to include the workers that should share the burst, or None to route normally.
+
+        For example, if the cached prefix saves 800 ms of prefill, workers that have it or can restore it are tied
+        with the best candidate even if they are up to 400 ms slower.
+        """
         best = self.ranked[0]
         chunk_tokens = self.match.variant.chain.chunking.chunk_tokens
         tokens = best.cached_tokens - best.cached_tokens % chunk_tokens  # Other workers can fetch only whole chunks.
@@ -102,7 +110,7 @@ class BurstPolicy:
         if tokens > burst_tokens(self.match, self.fleet, self.now_ms):
             return None  # The request continues its own conversation, which the rest of the burst does not share.
         if self._is_worth_fetching(tokens):
-            return None
+            return None  # Other workers can restore the prefix from a peer instead.
 
         sharing = {
             candidate.worker
@@ -142,6 +150,7 @@ class BurstPolicy:
         return tokens * best.prefill_ms_per_token >= _MIN_FETCH_SPEEDUP * fetch_ms
 
     def _is_long(self, tokens: int) -> bool:
+        """Return whether a prefix takes so long to prefill that the rules for bursts apply."""
         return tokens * self.ranked[0].prefill_ms_per_token >= self.fleet.config.coalesce_min_prefill_ms
 
     def _max_copies(self) -> int:

@@ -120,6 +120,7 @@ class CostModel:
         # A ratio of sums lets long prompts dominate; the time of a ten-token prefill says little about the rate.
         measured_ms = min(timings.prefill_ms, _OUTLIER_RATIO * predicted_ms)
         self._measured_ms = _CORRECTION_DECAY * self._measured_ms + measured_ms
+        # The prediction included the correction of that time. Dividing by it gives the worker's uncorrected time.
         self._reported_ms = _CORRECTION_DECAY * self._reported_ms + predicted_ms / candidate.correction
         low, high = CORRECTION_BOUNDS
         self.prefill_correction = min(high, max(low, self._measured_ms / self._reported_ms))
@@ -181,10 +182,12 @@ class OverheadEstimator:
         tier = candidate.tier
         error_ms = timings.first_token_ms - first_step_ms + timings.prefill_ms - prefill_ms
         if tier in RESTORE_TIERS and timings.restore_ms > 0:
+            # The measurement covers both predicted parts: the read into host memory and the copy to the device.
             error_ms += timings.restore_ms - candidate.load_ms - candidate.restore_ms
         elif tier in RESTORE_TIERS:
             tier = Tier.GPU  # The prefix turned out to be in device pages already.
-        # A mispredicted queue says nothing about the tier, so a wait counts only if none was expected.
+        # A mispredicted queue says nothing about the tier, so a wait counts only if none was expected. None is
+        # expected if the predicted queue clears before the prefix is loaded.
         if candidate.queue_ms <= candidate.load_ms and tier is not Tier.INFLIGHT:
             error_ms += timings.queue_ms
 
@@ -217,6 +220,9 @@ def _bucket_value(buckets: Mapping[int, float], size: int, default: float) -> fl
     """Look `size` up in a table that maps ascending upper limits to values.
 
     A size beyond the last limit gets the last value, and an empty table gives `default`.
+
+    >>> [_bucket_value({8: 20.0, 32: 35.0}, size, default=50.0) for size in (8, 9, 100)]
+    [20.0, 35.0, 35.0]
     """
     value = default
     for limit, value in buckets.items():

@@ -11,6 +11,9 @@ For a new request, the tunnel pool's `no_coverage` setting decides:
 
 A stream that has already delivered tokens can use direct calls too. Otherwise it waits until its own deadline.
 
+Such a stream is `pinned` to the variant that generated its latest token, and can continue only on that variant or on
+one with the same weights. For a new request, `pinned` is "", and any variant of its model name is acceptable.
+
 Waiting is pointless after a rollout has replaced something that the request needs: the weights that generated a
 stream's tokens, or the tokenizer that produced a request's ids. `_replaced_wait_s` detects that and shortens the wait.
 """
@@ -63,7 +66,7 @@ class Coverage:
         """Record the catalog's endpoint map."""
         self._listed = endpoints
         for endpoint in endpoints:
-            for key in product(endpoint.models, (endpoint.tokenizer, "")):  # A request may accept any tokenizer.
+            for key in product(endpoint.models, (endpoint.tokenizer, "")):  # "" stands for any tokenizer.
                 self._newest_epochs[key] = max(endpoint.epoch, self._newest_epochs.get(key, 0))
 
     def apply(
@@ -121,7 +124,12 @@ class Coverage:
         """Return how long a request may wait if no listed worker has an `acceptable` variant and its tokenizer.
 
         The catalog does not know whether a stopped worker will return. But a rollout or a rollback starts its workers
-        later than the workers that it replaces, and an epoch is the Unix time at which a worker registered.
+        later than the workers that it replaces, and an epoch is the Unix time at which a worker registered. So the
+        variant counts as replaced if the model name no longer refers to it, or if the name's listed workers are newer
+        than every worker that ever suited the request.
+
+        `fingerprints` are the variants of the request's model name, and `staying` the listed workers that are not
+        draining.
         """
         # The listed workers of the model name. None of them suits the request.
         other_epochs = [endpoint.epoch for endpoint in staying if set(endpoint.models).intersection(fingerprints)]

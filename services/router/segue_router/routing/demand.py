@@ -36,8 +36,8 @@ def estimate_demand(match: PrefixMatch, fleet: Fleet, best: Candidate | None) ->
 
     # With long sequences, the KV cache limits the batch before the lanes do.
     batch_size = view.heartbeat.lanes or 1
-    output_tokens = match.request.predicted_tokens()
-    capacity = view.load.pages.total * view.heartbeat.page_tokens
+    output_tokens = match.request.predicted_tokens()  # `max_new_tokens`, but at most one quantum.
+    capacity = view.load.pages.total * view.heartbeat.page_tokens  # In tokens; 0 if the worker has not reported it.
     if capacity:
         # A reservation grows with its answer, so take the mean of its first and its last size.
         first_output_tokens = min(match.reserved_output_tokens, output_tokens)
@@ -50,7 +50,7 @@ def estimate_demand(match: PrefixMatch, fleet: Fleet, best: Candidate | None) ->
     other_assignments = sum([each.other_assignments for each in views])
     share = own_assignments / (own_assignments + other_assignments)
     # A new router has no assignments yet, but its waiting requests compete for freed capacity like any other router's.
-    if view.heartbeat.routers:
+    if view.heartbeat.routers:  # The number of routers that the worker reports.
         share = max(share, 1 / view.heartbeat.routers)
 
     decoding = sum([each.load.decoding for each in views])

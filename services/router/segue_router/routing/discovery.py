@@ -7,10 +7,11 @@ elects one of them to carry the heartbeats. The registry does no I/O. It applies
   higher sequence number than the previous heartbeat.
 - Heartbeats report only the changes to a worker's caches. An election tells the worker the last sequence number that
   arrived, so replacing a tunnel loses no change.
-- If changes were missed, the registry asks for a full report. That has two parts: a snapshot of the device's prefixes,
-  in one heartbeat, and a listing of RAM and SSD, over several. Changes to the device are ignored until the snapshot.
+- If changes were missed, the registry asks for a full report. Its first part is a snapshot of the device's prefixes,
+  in one heartbeat with the flag `snapshot`. Changes to the device are ignored until then. Its second part is a listing
+  of RAM and SSD, over several heartbeats, of which the first has the flag `held_reset`.
 - Closing a tunnel to an old epoch ends the assignments on that tunnel and does not affect the current process.
-- A process that sends nothing for `unresponsive_ms` is *unresponsive*. Its requests go on, and its next frame makes it
+- A process that sends nothing for `unresponsive_ms` is unresponsive. Its requests go on, and its next frame makes it
   responsive again.
 - A process becomes unavailable when it sends nothing for `expiry_ms`, reports a crash, or loses its last tunnel, or
   when a newer epoch appears.
@@ -268,6 +269,7 @@ class WorkerRegistry:
 
         # A heartbeat covers its own changes and those of `repeats` earlier ones. A full report is needed after a gap,
         # and after an expiry, at which the router discarded what it knew about the worker's caches.
+        # For example, heartbeat 12 with 2 repeats covers 10 to 12, so it leaves no gap after heartbeat 9.
         has_gap = heartbeat.sequence - heartbeat.repeats != record.sequence + 1
         if has_gap or record.silent:
             record.awaiting_snapshot = True
@@ -342,7 +344,7 @@ class WorkerRegistry:
         return Rejection.OLD_SEQUENCE if heartbeat.sequence <= record.sequence else None
 
     def _replace_process(self, worker: str, epoch: int, now_ms: float, effects: list[DiscoveryEffect]) -> WorkerRecord:
-        """Create the record of a new process and report the worker's previous process as lost."""
+        """Create the record of a new process and append the loss of the worker's previous process to `effects`."""
         old = self._workers.get(worker)
         # Inserting the worker again moves it to the end, so the first key is the least recently started worker.
         self._newest_epochs[worker] = max(epoch, self._newest_epochs.pop(worker, 0))
@@ -362,8 +364,8 @@ class WorkerRegistry:
         return record
 
     def _elect(self, record: WorkerRecord, effects: list[DiscoveryEffect]) -> None:
-        """Move the heartbeats to the oldest tunnel."""
+        """Move the heartbeats to the oldest tunnel, and append the election to `effects`."""
         self._last_term += 1
         record.elected = record.tunnels[0]
         is_complete = not (record.awaiting_snapshot or record.awaiting_listing)
-        effects.append(Elect(record.elected, self._last_term, record.sequence if is_complete else 0))
+        effects.append(Elect(record.elected, self._last_term, sequence=record.sequence if is_complete else 0))

@@ -9,6 +9,8 @@ tiers can change the decision in only two ways:
 
 `plan_on_device` then ranks only the workers that have the prefix on their device. If all of them decline, the router
 machine requests a full plan.
+
+`request.max_cached_tokens` is the part of the prompt that can come from a cache: normally all but its last token.
 """
 
 from __future__ import annotations
@@ -40,16 +42,20 @@ def device_prefix(
     chain = variant.chain
     views = fleet.views()
     index = fleet.prefix_index
+    # A stale worker has declined this request because it had evicted a prefix that the index still listed.
     excluded = {*avoid, *fleet.stale_workers(request.request_id)}
 
     def holders(prefix_hash: str) -> list[str]:
         workers = index.in_gpu(prefix_hash)
         return [worker for worker in workers if worker not in excluded and fleet.takes_requests(views[worker])]
 
-    # Find the last whole chunk on a device. Then look for more pages, after the prompt's last chunk and after that one.
+    # 1. Find the prompt's last whole chunk that is on a device.
     end = next((chunk.end for chunk in reversed(chain.chunks) if holders(chunk.hash)), 0)
     whole_chunks = Prefix(end, chain.hash_at(end))
-    parents = dict.fromkeys([Prefix(chain.full_end, chain.head), whole_chunks])
+
+    # 2. A device may have some more pages. Look for them after all of the prompt's whole chunks, and then after the
+    #    chunk from step 1. The prefixes come longest first, so the first one that a worker has is the result.
+    parents = dict.fromkeys([Prefix(chain.full_end, chain.head), whole_chunks])  # They may be equal.
     with_pages = (prefix for parent in parents for prefix in page_prefixes(request, parent, chain.chunking, index))
     longest = next((prefix for prefix in with_pages if holders(prefix.hash)), whole_chunks)
 
@@ -94,12 +100,14 @@ def plan_on_device(
         start = tokens - tokens % variant.chain.chunking.chunk_tokens
         if tokens:
             min_tokens[variant.model.fingerprint] = start
-        # A request of a burst may be sent to a worker that has to restore the whole prefix, so it needs a full search.
+        # Once enough recent requests share a new prefix (a burst), later ones are spread over other workers. Such a
+        # worker may have to restore the whole prefix, so the request needs a full search.
         burst = fleet.active_burst(variant.chain.chunks, now_ms)
         may_spread = burst is not None and len(burst.workers) > fleet.config.burst_min_requests
         narrowed.append(variant if may_spread else replace(variant, stored_from=start))
     plan = plan_request(request, narrowed, fleet, now_ms, avoid)
 
+    # Keep the candidates that have, on their device, all whole chunks of the longest prefix.
     hits = {}
     for option in plan.ranked:
         candidate = option.candidate

@@ -6,6 +6,13 @@ To add a constraint, write a predicate here and list it in `FILTERS`. No other c
 - a `WorkerView`, which has the worker's id, its latest `heartbeat` and its `load`;
 - a `FilterContext`, which has the `request`, its cached prefixes, and values that are computed once per request.
 
+The capacity filters read these counts:
+
+    view.free_pages             The worker's free pages, less those of this router's recent offers.
+    view.load.pages.evictable   Pages of cached prefixes that the worker can free.
+    view.load.pages.total       All of its pages; 0 if it has not reported them.
+    view.load.headroom_tokens   KV cache that offers cannot get, because accepted answers will grow into it.
+
 Filters run for every worker on every request, so keep them cheap. They see slightly stale state, and the worker checks
 admission again when the offer arrives.
 """
@@ -203,6 +210,9 @@ def find_draining_holders(matches: Sequence[PrefixMatch], fleet: Fleet) -> set[s
     """Return the draining workers that hold much more of a conversation than any worker that is not draining.
 
     Such a worker can start the conversation's next turn at once, and a handover then moves the stream and its KV cache.
+    "Much more" is at least `LONG_CONVERSATION_TOKENS` on its device, in its RAM or on its SSD (`local_tokens`). A
+    worker is left out if it is `withheld`, which means that this router's tunnels to it take no new requests.
+
     `matches` has one item for each variant of the request's model.
     """
     views = fleet.views()

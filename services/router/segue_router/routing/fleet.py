@@ -7,6 +7,11 @@ Heartbeats arrive about once a second, so many requests would pick the same idle
 Like the Kubernetes scheduler, the router therefore assumes that an offer will be accepted, and adds the request's
 prefill time, pages and prefixes to its worker at once. This `AssumedLoad` is dropped when the assignment ends, or when
 a heartbeat arrives that must include it.
+
+The fleet also remembers recent offers for other parts of routing: the bursts of requests that share a new prefix, the
+restores that are using the network, and the full workers that were recently asked to preempt.
+
+A `Process` is the pair of a worker id and an epoch. A tenant tag is a hash that stands for a tenant in worker reports.
 """
 
 from __future__ import annotations
@@ -98,7 +103,7 @@ class WorkerView:
         heartbeat: Its latest heartbeat.
         first_seen_ms: When its process's first heartbeat arrived, even if the router has lost it since.
         costs: Its calibrated costs.
-        load: Queue and page counts from its latest heartbeat or offer reply.
+        load: Queue and page counts from its latest heartbeat or offer reply. `load.active` counts all its assignments.
         load_received_ms: When `load` arrived.
         withheld: This router's tunnels to it take no new requests, for example because an operator has drained it.
         expired: It has been missing from the endpoint map for longer than the tunnel pool's grace period.
@@ -239,7 +244,8 @@ class Fleet:
         """Return the workers that may accept a request although they are full, by preempting other answers.
 
         A worker preempts the tenant that holds the largest share of it, or the background work of the request's own
-        tenant. It preempts nothing for a prefetch.
+        tenant. It preempts nothing for a prefetch. Its `load` names the former as `dominant_tenant` ("" for none), and
+        lists the tenants that have background work in `background_tenants`.
         """
         if request.prefetch:
             return set()
@@ -275,6 +281,8 @@ class Fleet:
             previous = view.heartbeat
             readiness_changed = previous.draining != heartbeat.draining or previous.models != heartbeat.models
 
+        # A heartbeat lists changes to the device's prefixes. With `reset`, it is a full report or follows a gap, so the
+        # known prefixes are discarded. After a gap, `apply_resident` is False until a full report arrives.
         if accepted.apply_resident:
             self.prefix_index.apply(heartbeat, now_ms, accepted.reset)
         elif accepted.reset:
@@ -348,7 +356,11 @@ class Fleet:
         return self._stale_workers.get(request_id, frozenset())
 
     def account(self, feedback: Feedback, now_ms: float) -> None:
-        """Apply the router machine's feedback about one assignment."""
+        """Apply the router machine's feedback about one assignment.
+
+        `LoadAssumed` reports its offer, and `LoadReleased` its end. In between, `AttemptJudged` says whether it
+        completed or failed, and `AttemptMeasured` has the times from which the worker's costs are calibrated.
+        """
         assignment = feedback.assignment
         if isinstance(feedback, LoadAssumed):
             self._assume_load(assignment, feedback.candidate, feedback.prompt, now_ms)
@@ -388,7 +400,7 @@ class Fleet:
             return
 
         self.suspensions.offered(view.worker, now_ms)
-        if prompt.preempting_tenant is not None:
+        if prompt.preempting_tenant is not None:  # The workers were full, so this offer asks for a preemption.
             backoff_until_ms = now_ms + _PREEMPTION_BACKOFF_MS
             view.preempting_offers[prompt.preempting_tenant] = PreemptingOffer(assignment, backoff_until_ms)
         if prompt.burst is not None:
@@ -420,7 +432,9 @@ class Fleet:
             if now_ms < oldest.expires_ms and len(self._bursts) < _MAX_BURSTS:
                 break
             del self._bursts[oldest.key]
-        return self._bursts.setdefault(burst.key, burst) if now_ms < burst.expires_ms else burst
+        if now_ms >= burst.expires_ms:
+            return burst  # It has expired since the plan was made, so it is not registered.
+        return self._bursts.setdefault(burst.key, burst)
 
     def _drop_assumed_load(self, view: WorkerView, assignment: AssignmentId) -> None:
         assumed = view.assumed_loads.pop(assignment, None)
@@ -428,7 +442,10 @@ class Fleet:
             self.prefix_index.unassume(view.worker, assumed.prefixes)
 
     def _is_reported_by_now(self, assumed: AssumedLoad, now_ms: float) -> bool:
-        """Return whether a report that arrives now must include the assignment, because it was accepted earlier."""
+        """Return whether a report that arrives now must include the assignment, because it was accepted earlier.
+
+        A report can be overtaken by the acceptance, so it must arrive at least `settle_ms` later.
+        """
         return assumed.accepted_ms is not None and now_ms >= assumed.accepted_ms + self.config.settle_ms
 
     def _engine_timeout_ms(self, worker: str) -> int:

@@ -34,6 +34,9 @@ the copies. `score` decides whether a restore is faster than a prefill.
 >>> match.gpu_tokens("a"), match.gpu_tokens("b"), match.stored_tokens
 (512, 256, 1024)
 
+`variant.chain` has the prompt's whole `chunks`, each with its `hash` and the position of its `end`. `chain.base` is the
+hash of the empty prefix. `chain.head` and `chain.full_end` are the hash and the end of the last whole chunk.
+
 On vLLM, a layer group with a sliding window or recurrent state is sparse: it is stored only at some chunk boundaries,
 and a restore can end only at those boundaries. Other matches of such a model cannot be reused. They still show how much
 of the prompt is shared with earlier requests, which tells the worker where those groups are worth storing.
@@ -247,15 +250,15 @@ def _match_device_pages(request: GenerationRequest, chain: chains.Chain, index: 
     previous_holders: Collection[str] = ()
     for chunk in reversed(chain.chunks):
         holders = index.in_gpu(chunk.hash)
-        if holders != previous_holders:
+        if holders != previous_holders:  # The same holders would all have a longer match already.
             previous_holders = holders
-            longest = dict.fromkeys(holders, Prefix(chunk.end, chunk.hash)) | longest  # Earlier matches win.
+            longest = dict.fromkeys(holders, Prefix(chunk.end, chunk.hash)) | longest  # A longer match stays.
 
     # A match may continue for some pages into the next chunk. Each search costs hashes, so search only after the
     # prompt's last whole chunk, after the best few matches, and at the start of the prompt.
     best_matches = sorted(set(longest.values()), reverse=True)[:_MAX_PAGE_SEARCHES]
     parents = [Prefix(chain.full_end, chain.head), *best_matches, Prefix(0, chain.base)]
-    for parent in dict.fromkeys(parents):
+    for parent in dict.fromkeys(parents):  # Without duplicates.
         for prefix in page_prefixes(request, parent, chain.chunking, index):
             for worker in index.in_gpu(prefix.hash):
                 if longest.get(worker, NO_PREFIX) < prefix:
@@ -279,7 +282,8 @@ def page_prefixes(
 ) -> Iterator[Prefix]:
     """Yield the prompt's prefixes that end at a page inside the chunk after `parent`, longest first.
 
-    To save hashes, this skips the lengths at which no worker has any prefix.
+    With pages (`chunking.tail_tokens`) of 16 tokens, a parent of 256 and a prompt of 300, the lengths are 288 and 272.
+    To save hashes, a length is skipped unless some prefix on some device has that length (`index.ends`).
     """
     start = parent.tokens
     limit = min(request.max_cached_tokens, start + chunking.chunk_tokens - 1)
@@ -297,7 +301,9 @@ def _match_stored_chunks(request: GenerationRequest, variant: Variant, index: Ti
     chunks = variant.chain.chunks[first_chunk:]
     entries = list(variant.entries[: len(chunks)])
 
-    # Workers may have more chunks than the catalog lists, for example while they are still uploading them.
+    # Workers may have more chunks than the catalog lists, for example while they are still uploading them. If the
+    # catalog lists 2 of 5 chunks and a worker has the fourth, the fifth is dropped, and the third and fourth get
+    # entries without objects.
     locations_by_chunk = [index.find(chunk.hash) for chunk in chunks]
     while len(locations_by_chunk) > len(entries) and not locations_by_chunk[-1]:
         locations_by_chunk.pop()
@@ -335,7 +341,7 @@ def _longest_tail(
     if catalog_tail is not None and catalog_tail.chunk.start != start:
         catalog_tail = None  # It does not continue `parent`.
 
-    # Look for a longer tail on the workers. There is nothing to find if none of them has reported RAM or an SSD.
+    # Look for a longer tail on the workers. `index` is false if none of them has reported RAM or an SSD.
     chunking = variant.chain.chunking
     if index and start % chunking.chunk_tokens == 0:
         tokens = request.tokens[start : min(request.max_cached_tokens, start + chunking.chunk_tokens)]
@@ -373,7 +379,7 @@ def _entry_without_objects(node: chains.Node) -> ChunkEntry:
 
 
 def _copies(chunk: Chunk, group: LayerGroup, holders: Mapping[tuple[Tier, str], Collection[str]]) -> Copies:
-    object_sizes = {receipt.group: receipt.size for receipt in chunk.receipts}
+    object_sizes = {receipt.group: receipt.size for receipt in chunk.receipts}  # One receipt for each object in S3.
     size = object_sizes.get(group.name) or group.stored_bytes(chunk.end - chunk.start)
     ram = holders.get((Tier.RAM, group.name), ())
     ssd = holders.get((Tier.SSD, group.name), ())

@@ -6,6 +6,7 @@ rendezvous hash of request and worker. The hash keeps routers with the same view
 unlike a random choice it is reproducible.
 
 For a burst of requests with a common prefix, `bursts` supplies a `TieBreak` that changes the width and order of a tie.
+Its `window_ms` widens the tie, `min_cached_tokens` keeps shorter prefixes out, and `key` and `offset` set the order.
 """
 
 from __future__ import annotations
@@ -46,6 +47,7 @@ def rank(
         gpu_tokens = {candidate.worker: candidate.cached_tokens for candidate in tied if candidate.tier is Tier.GPU}
         workers.sort(key=lambda worker: -gpu_tokens.get(worker, 0))
 
+    # Rotate the order by `offset`: with an offset of 1, the workers a, b, c rank as b, c, a.
     places = {worker: (place - tiebreak.offset) % len(workers) for place, worker in enumerate(workers)}
     return sorted(tied, key=lambda candidate: places[candidate.worker]) + others
 
@@ -53,7 +55,10 @@ def rank(
 def favor_least_used(
     candidates: Collection[Candidate], avoid: Collection[str], tiebreak: TieBreak, counts: Mapping[str, int]
 ) -> TieBreak:
-    """Return `tiebreak` rotated so that `rank` starts with the tied worker that has the lowest count."""
+    """Return `tiebreak` rotated so that `rank` starts with the tied worker that has had the fewest requests.
+
+    `counts` has the number of the burst's requests that each worker has had.
+    """
     tied = _split_ties(candidates, avoid, tiebreak).tied
     usage = [counts.get(worker, 0) for worker in _hash_order(tied, tiebreak.key)]
     return replace(tiebreak, offset=usage.index(min(usage)) if usage else 0)

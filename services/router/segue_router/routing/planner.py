@@ -4,6 +4,12 @@
 Its result is a `Plan`: the candidates in the order in which they get offers, or the reason why there is none. Along the
 way, a counter named `pruned` records how many workers and candidates were left out, by reason.
 
+Two kinds of plan single out one worker: the plan for a request's `preferred_worker`, and the plan that asks a worker to
+reserve capacity for a starved request (`with_starvation_reservation`).
+
+A `tiebreak` says how candidates with nearly equal scores are ordered. A burst is a run of requests that share a long,
+new prefix (see `bursts`). It changes the tiebreak, so that the prefix is computed once and its requests are spread.
+
 Planning only reads the fleet. A plan affects later plans once it leads to an offer (`feedback.LoadAssumed`).
 """
 
@@ -75,6 +81,7 @@ def _plan_on_workers(
 
     # Match.
     matches = [match_prefix(request, variant, fleet) for variant in variants]
+    # A draining worker stays eligible if it holds much more of the conversation than any other worker.
     holders = find_draining_holders(matches, fleet)
     contexts = [
         filter_context(match, fleet, now_ms, draining_holders=holders, capacity_exempt=preempting_workers)
@@ -200,6 +207,7 @@ def with_starvation_reservation(
     therefore added as the last candidate. The other arguments are those of `plan_request`.
     """
     matches = [match_prefix(request, variant, fleet) for variant in variants]
+    # Exempt all workers from the capacity filters, because the reservation is meant for a worker that is full.
     contexts = [filter_context(match, fleet, now_ms, capacity_exempt=fleet.views()) for match in matches]
     allowed = _allowed_workers(fleet, only_worker)
     views = [view for context in contexts for view in filter_workers(allowed, context).accepted]
@@ -239,6 +247,7 @@ def _plan_on_preferred_worker(
     contexts = [filter_context(match_prefix(request, variant, fleet), fleet, now_ms) for variant in variants]
     pruned = Counter({"not-preferred": len(fleet.views()) - 1})
     plan = _plan_on_worker(view, contexts, fleet, now_ms, pruned)
+    # `is_fast_path` makes the router machine ask for a full plan if this worker declines.
     return None if plan is None else replace(plan, is_fast_path=True)
 
 

@@ -6,6 +6,8 @@ tiers:
 - GPU: the whole prefix is in device pages. Workers report only some lengths (`segue_worker.paging.advertised`).
 - INFLIGHT: a running prefill will reach that length. The router also adds these itself when it sends an offer.
 
+A heartbeat lists changes: `resident` has the worker's new prefixes of both tiers, and `gone` the ones that it has lost.
+
 Copies in RAM and on SSD are in `tier_index`, and the catalog tracks S3. Times are ms on the router's clock.
 """
 
@@ -76,7 +78,7 @@ class PrefixIndex:
         for resident in heartbeat.resident:
             prefix = resident.hash
             if prefix in lengths:
-                continue
+                continue  # It is already known to be in this worker's device pages.
             if resident.tier is on_device:
                 lengths[prefix] = resident.end
                 new_ends.append(resident.end)
@@ -105,7 +107,8 @@ class PrefixIndex:
     def assume(self, worker: str, arrivals: Mapping[str, float]) -> list[str]:
         """Mark prefixes as in flight before a heartbeat confirms it. Return the newly marked ones, for `unassume`.
 
-        `arrivals` maps each prefix hash, shortest prefix first, to the time at which it should be computed.
+        `arrivals` maps each prefix hash, shortest prefix first, to the time at which it should be computed. The longest
+        prefix is also remembered for `was_offered`, and `unassume` does not undo that.
         """
         if arrivals:
             longest_prefix = list(arrivals)[-1]

@@ -12,6 +12,10 @@ its window. Recurrent state counts as a window of one token. For example, with c
     can end here     no     no     yes    yes
 
 A restore of 768 tokens reads three full-attention objects and the last two window objects.
+
+`match.stored` lists the prompt's chunks in order. Each has its `copies`: for every layer group, the workers that have
+the object in RAM or on SSD, and whether S3 has it. A group's `window` is 0 for full attention. Tiers compare by their
+distance from the device: RAM < SSD < PEER < OBJECT.
 """
 
 from __future__ import annotations
@@ -62,7 +66,7 @@ def possible_restores(
     `peer_readers` is the number of workers that would share the peer's bandwidth, including this one.
     """
     if resident_tokens < match.variant.stored_from or not match.stored:
-        return  # Nothing is stored, or the match left out chunks that this worker lacks.
+        return  # Nothing is stored, or `match.stored` starts after the worker's prefix ends, which would leave a gap.
     costs = view.costs
     peer = costs.tier_cost(Tier.PEER, peer_readers)
     store = costs.tier_cost(Tier.OBJECT)
@@ -88,7 +92,8 @@ def possible_restores(
                 return  # Every longer prefix needs this full-attention object too.
             bytes_by_tier[tier] = bytes_by_tier.get(tier, 0) + size
 
-        # Subtract the objects that have slid out of their window.
+        # Subtract the objects that have slid out of their window. In the module's example, the window object that ends
+        # at 256 is needed by prefixes shorter than 256 + 300, so it is subtracted at 768.
         while window_reads and window_reads[0][0] <= chunk.end:
             _, tier, size = heappop(window_reads)
             bytes_by_tier[tier] -= size

@@ -8,6 +8,15 @@ therefore calls the following, in this order, on the workers that passed the fil
 3. `Scorer` builds the candidates of those workers, one for each tier that has a prefix of the prompt.
 4. `penalize_recomputation` adds a penalty to candidates that would slow other requests with avoidable prefill.
 
+A `view` is the router's state of one worker (`fleet.WorkerView`). Its `batch_size` counts its assignments, `step_ms`
+is a decode step over them, and `first_step_ms` is a decode step with one more. `idle_at_ms` is when its queued prefills
+should be done. A `match` says where the prompt is cached (`match.PrefixMatch`):
+
+    gpu             By worker, the longest prefix in device pages.
+    inflight        By worker, the prefixes that running prefills will produce.
+    stored          The chunks in any worker's RAM, on any SSD or in S3. They end at `stored_tokens`.
+    local_tokens    By worker, the end of its last copy on its own device, in its RAM or on its SSD.
+
 A candidate's score is its TTFT plus that penalty. Code that runs for every worker compares with `if`, because calls to
 `min` and `max` are a measurable part of a decision.
 """
@@ -125,6 +134,7 @@ def worker_terms(views: Sequence[WorkerView], prompt_tokens: int, now_ms: float)
         correction = calibrated / rate if rate else 1.0
 
         # With chunked prefill, every step also decodes the running batch. The last step counts as the first token.
+        # So 5,000 tokens in steps of 2,048 take three steps, and two decode steps are added to the prefill.
         step_tokens = view.heartbeat.max_num_batched_tokens
         decode_ms = view.step_ms * ((prompt_tokens - 1) // step_tokens) if step_tokens else 0.0
         ms_per_token = calibrated + correction * decode_ms / prompt_tokens
@@ -140,7 +150,10 @@ def worker_terms(views: Sequence[WorkerView], prompt_tokens: int, now_ms: float)
 def shortlist(
     workers: list[WorkerTerms], match: PrefixMatch, size: int, avoid: Collection[str], tiebreak_key: str
 ) -> list[WorkerTerms]:
-    """Return the `size` workers with the lowest estimated TTFT, treating ties and `avoid` as `pick.rank` does.
+    """Return the `size` workers with the lowest estimated TTFT.
+
+    Estimates up to `tie_limit_ms` of the best are tied. As in `pick.rank`, a tie goes to the longest prefix on a
+    device, and then to a hash of `tiebreak_key` and the worker. The workers in `avoid` recently failed the request.
 
     A third of the places go to the longest cached prefixes, however busy their workers are. Burst handling needs those
     workers as candidates, or it would send every request to yet another idle worker to be prefilled again.
@@ -204,7 +217,7 @@ def _estimate_ttfts_ms(
 
         # Compare that prefill with a restore from the worker's cheapest remote tier that has the last stored chunk.
         if stored_tokens > cached:
-            for tier in view.costs.source_tiers:
+            for tier in view.costs.source_tiers:  # Cheapest first.
                 if tier in remote_tiers:
                     size = match.restore_bytes(stored_tokens - cached)
                     load_ms = view.costs.transfer_ms(tier, size)
@@ -218,7 +231,14 @@ def _estimate_ttfts_ms(
 
 
 class Scorer:
-    """Builds the candidates for one prompt and model variant, and counts rejected alternatives in `pruned`."""
+    """Builds the candidates for one prompt and model variant.
+
+    It adds the alternatives that it rejects to the caller's counter `pruned`, under these reasons:
+
+    - "capacity": the worker lacks the pages.
+    - "break-even": the restore takes too long compared with a prefill of the same tokens.
+    - "dominated": the same tier of the same worker has a better candidate.
+    """
 
     def __init__(self, context: FilterContext, fleet: Fleet, now_ms: float, pruned: Counter[str]) -> None:
         match = context.match
@@ -244,8 +264,8 @@ class Scorer:
         # Reuse the prefix in device pages, as it is or extended by a restore.
         restores: list[Candidate] = []
         if gpu.tokens and self._fits(view, gpu.tokens):
-            candidates.append(self._candidate(terms, Tier.GPU, gpu, gpu.tokens))
-            restores = self._restore_candidates(terms, gpu.tokens)
+            candidates.append(self._candidate(terms, Tier.GPU, gpu, resident_tokens=gpu.tokens))
+            restores = self._restore_candidates(terms, resident_tokens=gpu.tokens)
 
         # Start from empty pages, with a full prefill or a restore.
         if self._fits(view, resident_tokens=0):
@@ -302,7 +322,7 @@ class Scorer:
                 best[restore.tier] = restore
                 best_cost_ms[restore.tier] = cost_ms
         self._pruned["dominated"] += worthwhile - len(best)
-        self._restore_starts[view.worker] = resident_tokens
+        self._restore_starts[view.worker] = resident_tokens  # `with_chain` needs it later.
 
         candidates = []
         for tier, restore in best.items():
@@ -317,7 +337,7 @@ class Scorer:
         The worker runs the shorter of two restores first, so one of them waits for as long as the shorter one takes.
         """
         if restore.tier < Tier.PEER:
-            return 0.0
+            return 0.0  # The worker's own RAM and SSD need no network.
         running = (load for load in self._remote_loads if load.worker == view.worker)
         return sum(min(load.until_ms - self._now_ms, restore.load_ms) for load in running)
 

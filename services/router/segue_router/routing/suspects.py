@@ -72,6 +72,7 @@ def place_suspect(
     if newest is None or now_ms < suspect.crashed_at_ms + WAIT_AFTER_CRASH_MS:
         return _WAIT
 
+    # Wait instead of risking the only worker that outlived the crash. A worker that appeared later may be risked.
     is_only_survivor = len(suitable) == 1 and newest.first_seen_ms <= suspect.crashed_at_ms
     is_connecting = now_ms < newest.first_seen_ms + WAIT_AFTER_START_MS
     if is_only_survivor or is_connecting:

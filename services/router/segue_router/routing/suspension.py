@@ -45,7 +45,7 @@ class _Record:
         failures: The failed attempts whose requests then completed elsewhere.
         tenants: The tenants of those requests.
         backoff_ms: The time between probes.
-        last_probe_ms: When the last probe was offered. It is infinite before the first, so no failure is later.
+        last_probe_ms: When the last probe was offered. Before the first it is infinite, so no failure is a probe's.
         next_probe_ms: When the next probe is due.
     """
 
@@ -123,10 +123,11 @@ class Suspensions:
         previous = self._records.get(worker)
         served = previous.served_ms if previous else {}
         other_tenants = [other for other in served if other != tenant]
-        served_ms = {other: served[other] for other in other_tenants[-1:]}
+        served_ms = {other: served[other] for other in other_tenants[-1:]}  # The most recent tenant is the last key.
         served_ms[tenant] = now_ms
         self._records[worker] = _Record(served_ms)
-        if self._faulty.pop(worker, None):
+        was_faulty = self._faulty.pop(worker, None) is not None
+        if was_faulty:
             self.update()
 
         for failed_worker, failure in self._failed.pop(request_id, {}).items():
@@ -162,14 +163,16 @@ class Suspensions:
     def _probe_delay_ms(self, worker: str, request: GenerationRequest) -> float:
         """Return how long a probe must be overdue before this request may serve as the probe.
 
-        The delay is 0 for a request that would survive a failed probe. A request that has already been failed, or that
-        has a short deadline, is used only if no better one has come for a while.
+        A faulty worker may stall a probe until its engine times out. Requests that would suffer more wait longer:
+
+        - A request that some worker has already failed: `PROBE_FALLBACK_MS`.
+        - A request whose deadline would not outlast a stall: the engine's timeout, up to `PROBE_FALLBACK_MS`.
+        - Any other request: no delay.
         """
         if self.failed_workers(request):
             return PROBE_FALLBACK_MS
         timeout_ms = self._engine_timeout_ms(worker) or _UNREPORTED_ENGINE_TIMEOUT_MS
         if request.deadline_ms < PROBE_DEADLINE_FACTOR * timeout_ms:
-            # Only a stall would fail this request, so one such request is risked per timeout.
             return min(timeout_ms, PROBE_FALLBACK_MS)
         return 0.0
 

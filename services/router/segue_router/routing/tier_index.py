@@ -8,9 +8,14 @@ one 64-bit entry in a sorted array. Heartbeats name a chunk by the first 56 bits
     short hash   | 16 bits: which array | 40 bits |
     entry                               | 40 bits | 24 bits: location id |
 
+For example, the short hash 0x1234_5566778899 at location 7 is the entry 0x5566778899_000007 in array (bucket) 0x1234.
+
 A location is one layer group in one tier of one worker. The entries of a chunk are adjacent, so a binary search finds
 all of them. Forgetting a worker only drops its location ids. Lookups skip entries with unknown ids, and later
 heartbeats delete those entries a few thousand at a time.
+
+A heartbeat's `held` lists the short hashes that were added to and removed from each of its worker's locations. With
+`held_reset`, the worker starts to list everything again.
 """
 
 from __future__ import annotations
@@ -71,6 +76,7 @@ class TierIndex:
         if not bucket:
             return []
 
+        # The chunk's entries differ only in the location id, so an entry minus the lowest possible one is its id.
         lowest_entry = (key & _HASH_MASK) << _LOCATION_BITS
         entries = bucket[bisect_left(bucket, lowest_entry) : bisect_left(bucket, lowest_entry + _LOCATION_MASK + 1)]
         location_ids = [location_id for entry in entries if (location_id := entry - lowest_entry) in self._locations]

@@ -1,7 +1,10 @@
 """Export the state of the router's tunnel pool as the `segue_router_pool_*` Prometheus metrics.
 
-The server calls `export_pool_metrics` once. Each field of `PoolMetrics` declares one metric with its label and help
-text. An endpoint is "listed" while it is in the catalog's map, and "vanished" for a grace period after it leaves.
+The server calls `export_pool_metrics` once. Each field of `PoolMetrics` declares one metric, which is named after the
+field. `gauge` and `counter` take the help text. `gauge_by` and `counter_by` first take a label's name and values, and
+the field holds a number for each value.
+
+An endpoint is "listed" while it is in the catalog's map, and "vanished" for a grace period after it leaves.
 """
 
 from __future__ import annotations
@@ -35,7 +38,8 @@ class PoolMetrics:
 
 def export_pool_metrics(pool: TunnelPool, exporter: Metrics) -> None:
     """Make every scrape read the pool's state."""
-    exporter.export_each("pool", PoolMetrics, lambda: [((), measure(pool.status()))])
+    no_labels = ()
+    exporter.export_each("pool", PoolMetrics, lambda: [(no_labels, measure(pool.status()))])
 
 
 def measure(status: PoolStatus) -> PoolMetrics:

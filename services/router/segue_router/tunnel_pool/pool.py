@@ -5,7 +5,9 @@ The pool keeps a few writers (tunnels) open to each worker endpoint. `workers.tu
 
 All decisions are made by the state machine `PoolCore`. `_feed` passes it an event, and `_apply` performs the effects
 that it returns. Dials, probes and generation commits run in their own tasks and report back with further events. A
-tunnel that has connected is published, which means that the core adds it to the pool.
+tunnel that has connected is published, which means that the core adds it to the pool. (This has nothing to do with
+publishing a chunk.) A probe is a test connection to a quarantined endpoint, and a commit is the step in which a new
+generation of writers replaces the old one. `events.Effects` describes each effect.
 
 Everything runs on one event loop. `bind` selects a writer and opens the route in one synchronous step under the
 registry's binding lock, so it never sees a half-finished change to the set of writers.
@@ -373,6 +375,7 @@ class TunnelPool:
         """Dial an endpoint, publish the tunnel and keep it running until it ends."""
         published = False
         try:
+            # If the dial replaces a writer but ends unpublished, this frees that writer to be replaced later.
             with self._core.replacements.reservation(dial.writer):
                 async with self._open_tunnel(dial.endpoint, self._handlers) as tunnel:
                     async with self._guard:
@@ -390,7 +393,7 @@ class TunnelPool:
     def _on_writer_task_done(self, writer: WriterId, _task: asyncio.Task[None]) -> None:
         # A task that is cancelled before its first step never runs, so it cannot report the cancellation itself.
         del self._writer_tasks[writer]
-        if writer in self._core.refill.dials:
+        if writer in self._core.refill.dials:  # The core still counts the dial as in flight.
             self._feed(DialAbandoned(writer))
 
     async def _probe(self, endpoint: Endpoint) -> None:
@@ -413,7 +416,7 @@ class TunnelPool:
             running = asyncio.create_task(tunnel.run(), name=f"tunnel to {endpoint.worker}")
             try:
                 await tunnel.ready(CONNECT_TIMEOUT_S)
-                timer.cancel()
+                timer.cancel()  # The timeout covers only the dial, not the life of the tunnel.
                 yield tunnel
                 await running
             finally:
@@ -484,7 +487,7 @@ class TunnelPool:
                 run_callback(hooks.on_notice, notice)
         if effects.readiness is not None and hooks.on_readiness is not None:
             run_callback(hooks.on_readiness, effects.readiness)
-        if effects.retry_binds:
+        if effects.retry_binds:  # Wake the binds that wait now. Later ones wait for the new event.
             self._state_changed.set()
             self._state_changed = asyncio.Event()
         if effects.released:
@@ -548,7 +551,7 @@ class TunnelPool:
 
     def _load_of(self, writer: WriterId) -> int:
         tunnel = self._writers[writer].tunnel
-        return tunnel.routes + tunnel.writer.waiting_items
+        return tunnel.routes + tunnel.writer.waiting_items  # `tunnel.writer` sends its frames. It is no `Writer`.
 
     def _track_close(self, unbound: RouteUnbound, on_closed: OnClosed | None) -> OnClosed:
         """Return a route's close callback, which informs the core and then calls `on_closed`."""
@@ -616,6 +619,7 @@ def _describe_dial_error(error: Exception) -> str:
 
 
 def _end_reason(closed: Closed) -> EndReason:
+    """Classify the end of a tunnel for the core. `EXPECTED_ENDS` are the reasons for a deliberate close."""
     if not closed.by_peer:
         return EndReason.CLOSED if closed.reason in EXPECTED_ENDS else EndReason.LOST
     if closed.reason is CloseReason.IDLE:

@@ -11,6 +11,9 @@ assignment has its own task, and its own route on a tunnel to the worker:
       |<------ Result ------|
 
 A route that ends early is reported as `RouteDropped`, so that the machine can retry or resume the request.
+
+If the worker has no tunnel, the pool's `no_coverage` setting decides: the assignment waits for a tunnel, is dropped, or
+runs as a direct gRPC call. Offer replies also update the fleet, which is routing's view of each worker's load.
 """
 
 from __future__ import annotations
@@ -81,11 +84,11 @@ class _Assignment:
         return self.candidate.worker
 
     def relay(self, payload: bytes) -> bool:
-        """Return whether the payload is a token run. If so, forward it unless the output fences it."""
+        """Return whether the payload is a token run. If so, forward it unless it is late or repeated."""
         run = read_run(payload)
         if run is None:
             return False
-        if self.output.relay(self.id.attempt, run):
+        if self.output.relay(self.id.attempt, run):  # This also advances the output's position.
             self.forward(payload)
         return True
 
@@ -143,7 +146,7 @@ class Assignments:
             except ChannelFullError:
                 assignment.route.close(CloseReason.CANCELLED)  # A close bypasses the full queue and also cancels.
             except RouteClosedError:
-                return
+                return  # Closing the route has cancelled the work already.
 
     def close(self, effect: CloseRoute) -> None:
         """Release the route or direct call of an assignment that has ended."""
@@ -248,14 +251,16 @@ class Assignments:
         await dispatched
 
     def _dispatch(self, assignment: _Assignment, message: TunnelValue) -> bool:
-        """Feed a worker's message to the state machine and return whether to keep reading."""
+        """Feed a worker's message to the machine, which may call `close` at once. Return whether to keep reading."""
         match message:
             case OfferReply():
                 self._fleet.observe_reply(assignment.worker, message, now_ms())
+                # PREFIX_GONE means that the worker has evicted the prefix on which the offer was based.
                 if message.reason is DeclineReason.PREFIX_GONE and message.epoch == assignment.epoch:
                     self._fleet.invalidate_prefix(message.assignment.request_id, assignment.candidate)
                 self._feed(ReplyReceived(assignment.worker, message))
-                # A late acceptance triggers another cancel, to which the worker will respond with a result.
+                # Keep reading after an acceptance even if the assignment has ended here. The machine then sends
+                # another cancel, to which the worker will respond with a result.
                 return message.accepted or not assignment.closed.is_set()
             case Delta():
                 self._feed(DeltaReceived(assignment.worker, message))

@@ -46,7 +46,11 @@ class HeartbeatOrder:
         self._waiters.setdefault(worker, []).append(_Waiter(epoch, sequence, callback, timer))
 
     def release(self, worker: str, give_up_through: float = 0) -> None:
-        """Run the callbacks whose heartbeat has arrived or has a sequence number up to `give_up_through`."""
+        """Run the worker's callbacks whose heartbeat has arrived.
+
+        Callbacks that wait for a sequence number up to `give_up_through` run too, even without their heartbeat. A
+        waiter's timeout passes its own number, and the default of 0 gives up on none.
+        """
         ready = []
         for waiter in self._waiters.pop(worker, ()):
             if waiter.sequence > give_up_through and self._is_outstanding(worker, waiter.epoch, waiter.sequence):

@@ -10,6 +10,12 @@ which worker processes are alive, and then updates:
 
 A worker process is identified by its worker id and its epoch, which grows with each restart. The router has several
 tunnels to each process and elects one of them to carry the heartbeats.
+
+The monitor also sets three flags on the fleet's view of a worker:
+
+    withheld       No tunnel to the worker accepts new requests. `view.draining` is then true as well.
+    expired        The worker has left the endpoint map, and the pool's grace period for it is over.
+    unresponsive   The worker has missed a heartbeat, but does not count as lost yet.
 """
 
 from __future__ import annotations
@@ -89,6 +95,7 @@ class WorkerMonitor:
         self.codec = codec
         self._machine = machine  # Only read here; changes go through `feed`.
         self._feed = feed
+        # `run` checks the workers at each step of this clock, `STEPS` times within `expiry_ms`.
         self._clock = SilenceClock(config.expiry_ms / 1_000 / STEPS)
         self._tunnels: dict[int, _OpenTunnel] = {}  # By tunnel id.
         self._unidentified: dict[int, _OpenTunnel] = {}  # The tunnels without an epoch.
@@ -138,12 +145,12 @@ class WorkerMonitor:
             else:
                 self._apply([effect])
         self._identify_tunnels(pool, message.worker)
-        self.order.release(message.worker)
+        self.order.release(message.worker)  # Deliver the results that were waiting for this heartbeat.
 
     def update_routable(self, pool: TunnelPool) -> None:
         """Exclude workers from routing while their tunnels accept no new requests, for example during a drain."""
         for worker in self.fleet.views():
-            self.fleet.withhold(worker, not pool.can_bind(WorkerTarget(worker)))
+            self.fleet.withhold(worker, withheld=not pool.can_bind(WorkerTarget(worker)))
         self._replan_if_coverage_changed()
 
     async def run(self) -> None:
@@ -194,9 +201,9 @@ class WorkerMonitor:
         heartbeat = accepted.heartbeat
         self._reported_lost_epochs.pop(heartbeat.worker, None)
         self.fleet.observe(accepted, now_ms())
-        self.fleet.withhold(heartbeat.worker, not pool.can_bind(WorkerTarget(heartbeat.worker)))
+        self.fleet.withhold(heartbeat.worker, withheld=not pool.can_bind(WorkerTarget(heartbeat.worker)))
         if not heartbeat.draining:
-            pool.note_heartbeat(heartbeat.worker)
+            pool.note_heartbeat(heartbeat.worker)  # This extends its grace period if it has left the endpoint map.
 
         view = self.fleet.views()[heartbeat.worker]
         view.expired = not pool.has_endpoint(heartbeat.worker)
@@ -207,7 +214,7 @@ class WorkerMonitor:
         if heartbeat.draining or view.expired:
             self._report_leaving_workers()
 
-        if self._machine.waiting:
+        if self._machine.waiting:  # Requests are queued at this router.
             # Wake at least one request on every heartbeat. A needless wake-up only costs one plan.
             free_lanes = heartbeat.lanes - heartbeat.load.active
             self._feed(CapacityFreed(max(1, free_lanes)))
@@ -219,7 +226,7 @@ class WorkerMonitor:
         self._leaving = self.fleet.leaving()
         for worker, epoch in sorted(set(self._leaving.unresponsive).difference(before.unresponsive)):
             log.info("worker unresponsive", worker=worker, epoch=epoch)
-        if self._leaving.processes or before.processes:
+        if self._leaving.processes or before.processes:  # An empty report replaces the last one that listed any.
             self._feed(self._leaving)
 
     def _replan_if_coverage_changed(self) -> None:

@@ -5,17 +5,34 @@ three reasons:
 
 1. An endpoint has fewer Active writers than its floor, the target number.
 2. A pending generation, which will replace the current writers, has fewer than the floor for an endpoint.
-3. A single writer is due to be replaced.
+3. A single writer, the victim, is due to be replaced. This tests that dials to its endpoint still work.
 
 For example, an endpoint with a floor of 3, one Active writer and one dial in flight needs one more dial. `Refill` then
 applies backoff and the limit on concurrent dials. Nothing here does I/O: `TunnelPool` performs the returned dials.
 Times are the caller's monotonic seconds.
+
+The decisions depend on this state of the pool's other components:
+
+    generations.active      The number of the generation whose writers take routes.
+    generations.committed   The endpoint map for which the active generation was built. None before the first map.
+    generations.pending     The generation that is being dialed to succeed it, or None. With `replace_all`, it needs
+                            new writers to every endpoint. Otherwise it takes over the existing Active writers.
+    generations.current     The numbers of the active and the pending generation.
+
+    entry.listed            The endpoint is in the latest stable map. An unlisted one is kept for a grace period.
+    entry.drained           An operator has taken the endpoint out of use.
+    endpoints.dialable()    The endpoints that are not drained.
+    endpoints.listed()      The endpoints that are listed and not drained.
+
+    record.in_generation    The writer is Warm or Active, and is not being closed.
+    refill.dials            The dials in flight, by the id of the writer that each will become.
 """
 
 from __future__ import annotations
 
 from collections import Counter, deque
 from collections.abc import Iterable, Mapping
+from operator import itemgetter
 from typing import NamedTuple
 
 from segue_router.tunnel_pool.core.endpoints import EndpointSet
@@ -84,7 +101,10 @@ class Dialer:
         return StartedDials(self._begin(allowed.requests, now), allowed.retry_at)
 
     def start_queued(self, now: float) -> list[Dial]:
-        """Start queued dials in place of finished ones. The next `start_needed` finds any that are dropped here."""
+        """Start queued dials in place of finished ones, between two reconciliations.
+
+        A queued request that may no longer start is dropped. The next `start_needed` repeats it if it is still needed.
+        """
         dials = []
         for cells, queue in self._queued.items():
             while queue and self._refill.has_capacity(cells):
@@ -129,7 +149,8 @@ class Dialer:
         requests = []
         for entry in self._endpoints:
             key = entry.endpoint.key
-            # A new endpoint belongs to the pending generation. One that has just left the map is still refilled.
+            # An endpoint that joined the map after the last commit is dialed for the pending generation instead.
+            # An unlisted endpoint is still refilled here, because the catalog may have dropped it by mistake.
             is_new = entry.listed and key not in committed_endpoints
             if entry.drained or is_new:
                 continue
@@ -157,6 +178,7 @@ class Dialer:
             if endpoint.key not in pending.map.by_key:
                 continue
 
+            # A writer is fresh if it was dialed for the pending generation, or that generation takes it over.
             connected = [record for record in self._inventory.of_endpoint(endpoint.key) if is_fresh(record, pending)]
             in_flight = 0
             for dial in self._refill.of_endpoint(endpoint.key):
@@ -170,7 +192,7 @@ class Dialer:
     def _replacement_dials(self, policy: PoolPolicy, now: float) -> list[DialRequest]:
         """Return the dials that replace single writers, at most one at a time per endpoint."""
         if not policy.shadow_writers:
-            return []
+            return []  # Only endpoints with spare (shadow) writers have single writers replaced.
 
         sole = sole_endpoints(self._endpoints.dialable())
         already_replacing = {self._refill.dials[new_writer].endpoint.key for new_writer, _victim in self._replacements}
@@ -179,8 +201,8 @@ class Dialer:
             key = endpoint.key
             if key in already_replacing:
                 continue
-            writers = self._replacements.unreserved(self._inventory.active(key))
-            victim = self._rotation.choose_victim(policy, key, writers, sole=key in sole, now=now)
+            not_being_replaced = self._replacements.unreserved(self._inventory.active(key))
+            victim = self._rotation.choose_victim(policy, key, not_being_replaced, sole=key in sole, now=now)
             if victim is not None:
                 requests.append(DialRequest(endpoint, self._generations.active, replaces=victim.writer))
         return requests
@@ -195,15 +217,17 @@ class Dialer:
         writers = Counter(record.key for record in self._inventory if record.in_generation)
         writers.update(dial.endpoint.key for dial in self._refill.dials.values())
 
-        def failures_and_writer_number(request: DialRequest) -> tuple[int, int]:
-            # `sorted` calls this once for each request, in order, so it numbers each endpoint's writers.
+        # Number each request by the writer that it would add: 2 if its endpoint has or is dialing one writer already.
+        prioritized = []
+        for request in requests:
             key = request.endpoint.key
             writers[key] += 1
-            return self._refill.failures(key), writers[key]
-
-        return sorted(requests, key=failures_and_writer_number)
+            priority = (self._refill.failures(key), writers[key])
+            prioritized.append((priority, request))
+        return [request for _priority, request in sorted(prioritized, key=itemgetter(0))]
 
     def _begin(self, requests: Iterable[DialRequest], now: float) -> list[Dial]:
+        """Record each request as a dial in flight, and reserve its victim so that no other dial replaces it."""
         dials = []
         for request in requests:
             dial = self._refill.begin(request)

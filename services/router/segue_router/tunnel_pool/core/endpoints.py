@@ -10,8 +10,10 @@ does not close healthy tunnels:
           ^-----is listed again------'
 
 Each heartbeat starts the grace period again, because a worker that has only lost the catalog can still serve. But such
-a worker misses purges, so the period ends `MAX_UNLISTED_S` after the endpoint vanished at the latest. There is no grace
-period if the endpoint was expected to go: an operator drained it, or its worker shut down or restarted elsewhere.
+a worker misses purges, so the period ends `MAX_UNLISTED_S` after the endpoint vanished at the latest.
+
+There is no grace period if the endpoint was expected to go: an operator drained it, or its worker shut down or
+restarted elsewhere.
 
 Times are the caller's monotonic seconds.
 """
@@ -137,7 +139,7 @@ class MapDebouncer:
 
     def _settled(self, unstable: UnstableMap, now: float) -> bool:
         if self.accepted is None or not self.accepted.endpoints:
-            return True  # The change can only add endpoints, or bring back vanished ones.
+            return True  # No endpoint is listed, so the change cannot remove one and is safe to accept at once.
         if self.unsettled_since is not None and now - self.unsettled_since >= MAP_UNSETTLED_S:
             return True
 

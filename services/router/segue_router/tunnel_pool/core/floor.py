@@ -10,7 +10,8 @@
 4. Lower the floors to fit the policy's cap, but not below that minimum or one writer per endpoint.
 5. Give the writers that an unreachable endpoint lacks to the other endpoints of its cell.
 
-Steps 1 to 4 are `Floors.targets`, and step 5 is `compensate_for_unreachable`. Times are the caller's monotonic seconds.
+Steps 1 to 4 are `Floors.targets`, and step 5 is `compensate_for_unreachable`. The lower-case names are settings of
+`PoolPolicy`. Times are the caller's monotonic seconds.
 """
 
 from __future__ import annotations
@@ -138,8 +139,8 @@ class Floors:
 class _ExtraWriter(NamedTuple):
     """A writer that an endpoint could add. Sorting spreads them evenly, and then prefers the lost address family."""
 
-    earlier_extras: int
-    is_other_family: bool
+    earlier_extras: int  # The writers above its own floor that the endpoint would have before this one.
+    is_other_family: bool  # Whether its address family differs from that of the unreachable endpoints.
     key: EndpointKey
 
 

@@ -13,6 +13,9 @@ The fifth endpoint's old writers then remain as a fallback.
 
 Coverage is counted per endpoint, per cell, and per group (`CellFamily`), which is the IPv4 or the IPv6 part of a cell.
 Times are the caller's monotonic seconds.
+
+A `record` is one writer. It is `in_generation` while it is Warm or Active and not being closed, and `active` while it
+is also Active. The serving writers are those that accept routes now: the Active ones and the fallbacks.
 """
 
 from __future__ import annotations
@@ -84,7 +87,7 @@ class CommitObstacle(StrEnum):
     NONE = ""
     EMPTY_MAP = "empty-map"  # The map is empty although writers are still serving.
     RATIO = "ratio"  # Coverage is below `min_fresh_ratio`.
-    MISSING = "missing"  # Coverage is incomplete and `stale_mode` is "never".
+    MISSING = "missing"  # Coverage is incomplete, and `stale_mode` "never" forbids fallback writers.
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,7 +138,11 @@ class Generations:
         self.committed = accepted
 
     def request(self, trigger: Trigger, accepted: DesiredMap, now: float) -> PendingGeneration | None:
-        """Request a generation for the accepted map. Return the pending generation that it supersedes, if any."""
+        """Request a generation for `accepted`, the latest stable endpoint map.
+
+        Returns:
+            The previous pending generation if it was for another map and is now discarded. Otherwise None.
+        """
         previous = self.pending
         replace_all = trigger is not Trigger.MAP
         triggers = frozenset({trigger})
@@ -165,7 +172,8 @@ class Generations:
         previous = self.drop()
         if previous is None:
             raise PoolBugError("there is no pending generation to expire")
-        if previous.triggers - {Trigger.PERIODIC}:
+        other_triggers = previous.triggers - {Trigger.PERIODIC}
+        if other_triggers:
             self._last_number += 1
             self.pending = replace(previous, key=replace(previous.key, generation=self._last_number), created_at=now)
         return previous
@@ -230,8 +238,8 @@ def assess(
         pending: The generation to assess.
         records: All writers.
         used: The endpoints that are in the map and that no operator has drained.
-        dialable: Those endpoints, and the ones that have left the map but are still in their grace period.
-        policy: The current policy.
+        dialable: The `used` endpoints, and the ones that have left the map but are still in their grace period.
+        policy: Supplies `min_fresh_ratio`, `stale_mode`, and `survivability_min`, the writers that a cell must keep.
     """
     serving = count_coverage(records)
     fresh = count_coverage(records, lambda record: is_fresh(record, pending))

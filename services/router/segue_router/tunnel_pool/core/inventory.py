@@ -10,7 +10,10 @@ between, its *contour* (lifecycle state) only moves forward. `TRANSITIONS` lists
 A fallback is an old writer whose endpoint a new generation of writers failed to reach. It gets routes only if no Active
 writer can take them.
 
-*Coverage* is the number of writers that accept routes. It is counted per endpoint, per cell, and per group, which is
+This module also decides when a draining writer is closed (`sweep_draining`) and when a fallback stops accepting routes
+(`fallback_can_end`).
+
+Coverage is the number of writers that accept routes. It is counted per endpoint, per cell, and per group, which is
 the IPv4 or the IPv6 part of a cell. Times are the caller's monotonic seconds.
 """
 
@@ -108,7 +111,7 @@ class WriterRecord:
     closing: Transition | None = None  # Set from the decision to close the tunnel until it has ended.
     fallback: bool = False  # Whether this draining writer accepts routes that no Active writer can take.
     stale_until: float | None = None  # When the fallback role expires; None if it lasts until it is replaced.
-    warned: bool = False  # Whether the drain TTL warning was issued.
+    warned: bool = False  # Whether the operator was warned that it has drained for longer than `drain_ttl_s`.
     superseded: bool = False  # Whether a newer process has replaced the one that this writer leads to.
 
     @property
@@ -380,7 +383,7 @@ def fallback_can_end(
         serving: Coverage including fallbacks.
         listed: The endpoints in the accepted map.
         required: The cell-family groups that must stay covered.
-        policy: The current policy.
+        policy: Supplies `survivability_min`, each cell's minimum number of writers.
         now: The current time.
     """
     groups_are_covered = all(active.groups[group] for group in record.endpoint.groups if group in required)

@@ -20,6 +20,23 @@ An endpoint is in one of three states:
     vanished   It has left the map, but keeps its writers for a grace period, in case the catalog is wrong.
     drained    It is in the map, but an operator has taken it out of use.
 
+`endpoints.dialable()` returns the listed and the vanished endpoints, and `endpoints.listed()` only the listed ones.
+Neither returns a drained endpoint.
+
+A `record` is the state of one writer. These of its attributes decide what happens to it:
+
+    live               The pool has not begun to close it. Afterwards `closing` has the reason.
+    active             It is live and Active.
+    in_generation      It is live, and Warm or Active.
+    serving            It accepts new routes, because it is Active or a `fallback`.
+    bound              The number of its open routes.
+    replaced_by_timer  It drains only because of a periodic replacement. It is exempt from the force-close deadline,
+                       at which other draining writers are closed even if they have routes.
+
+`generations.active` is the active generation's number, or 0 before the first map, and `generations.committed` is the
+map for which it was built. Coverage is counted per endpoint, per cell, and per group, which is the IPv4 or the IPv6
+part of a cell. The policy's `survivability_min` is the number of serving writers that each cell must keep.
+
 The machine is level-triggered, like a Kubernetes controller. An event updates only the state that it is about. Then
 `_reconcile` compares the whole state with the policy, in the same order of steps for every event. A reconciliation
 visits every endpoint, so `handle` skips or postpones it for the frequent events.
@@ -274,7 +291,8 @@ class PoolCore:
     def _finish_reconciliation(self, deadlines: Iterable[float | None]) -> None:
         """Report a change of readiness, and ask for a `Tick` at the next of the `deadlines`, or after `tick_s`."""
         has_map = self.debouncer.accepted is not None
-        if self._gate.update(self.policy, self.served_cells(), self.coverage(), has_map, self._now):
+        readiness_changed = self._gate.update(self.policy, self.served_cells(), self.coverage(), has_map, self._now)
+        if readiness_changed:
             self._effects.readiness = self.readiness
 
         upcoming = [at for at in deadlines if at is not None and at > self._now]
@@ -361,7 +379,7 @@ class PoolCore:
         record = self.inventory.get(event.writer)
         if record is None:
             return False
-        self.inventory.count_bound(record, 1, self._now)
+        self.inventory.count_bound(record, change=1, now=self._now)
         return self.floors.record_demand(record.endpoint.cells, self._now)
 
     def _on_route_unbound(self, event: RouteUnbound) -> bool:
@@ -369,10 +387,11 @@ class PoolCore:
         record = self.inventory.get(event.writer)
         if record is None:
             return False
-        self.inventory.count_bound(record, -1, self._now)
+        self.inventory.count_bound(record, change=-1, now=self._now)
         return not record.bound and record.contour is Contour.DRAINING
 
     def _on_bind_held(self, target: WorkerTarget) -> None:
+        """Count a request that waits for a writer as traffic, so that its worker's cells get their full floors."""
         cells = cells_of(endpoint for endpoint in self.endpoints.dialable() if endpoint.worker == target.worker)
         self.floors.record_demand(cells, self._now)
 
@@ -410,7 +429,7 @@ class PoolCore:
         """Retire a writer and stop using it even as a fallback."""
         self._retire(record, reason)
         if record.fallback:
-            self.inventory.set_fallback(record, False)
+            self.inventory.set_fallback(record, fallback=False)
 
     def _evict(self, record: WriterRecord, reason: Transition) -> None:
         """Close a writer without waiting for its routes."""
@@ -469,7 +488,8 @@ class PoolCore:
         if victim is None or not victim.active:
             self.replacements.release(dial.writer)
             return False
-        if self.replacements.commit(dial.writer) != victim.writer:
+        retiring_writer = self.replacements.commit(dial.writer)  # None if the reservation has been released.
+        if retiring_writer != victim.writer:
             return False
         self._drain(victim, Transition.REPLACED)
         victim.replaced_by_timer = True
@@ -530,7 +550,7 @@ class PoolCore:
     def _on_identified(self, writer: WriterId, epoch: int) -> None:
         """Record which worker process a writer leads to, and close the writer if the map has a newer process."""
         record = self.inventory.get(writer)
-        if record is None or epoch <= 0:
+        if record is None or epoch <= 0:  # An epoch of 0 is unknown.
             return
         self.inventory.identify(record, epoch)
         entry = self.endpoints.get(record.key)
@@ -592,16 +612,17 @@ class PoolCore:
         """Apply an operator's drain, even if it leaves a cell without writers."""
         for entry in self.endpoints:
             key = entry.endpoint.key
-            if key.worker != event.worker or event.address not in ("", key.address):
+            address_matches = not event.address or event.address == key.address  # No address means all of them.
+            if key.worker != event.worker or not address_matches:
                 continue
             self.endpoints.set_drained(key, event.drained)
-            if not event.drained:
+            if not event.drained:  # The operator has put the endpoint back into use.
                 self.refill.reset(key)
                 continue
             self._cancel_dials(self.refill.of_endpoint(key))
             for record in self.inventory.of_endpoint(key):
                 self._withdraw(record, Transition.OPERATOR)
-            if self.endpoints.get(key) is None:
+            if self.endpoints.get(key) is None:  # `set_drained` has removed it, because it had vanished.
                 self._release_endpoint(key)
 
     def _release_endpoint(self, key: EndpointKey) -> None:
@@ -686,8 +707,9 @@ class PoolCore:
         serving = self.coverage()
         for record in fallbacks:
             if fallback_can_end(record, active, serving, listed, required, self.policy, self._now):
-                self.inventory.set_fallback(record, False)
+                self.inventory.set_fallback(record, fallback=False)
                 serving.subtract(record)
+        # Of the groups that the last commit left uncovered, keep those that still have no Active writer.
         self.generations.missing_at_commit = uncovered(self.generations.missing_at_commit & required, active)
 
     # --- Dials and probes ---
@@ -761,7 +783,7 @@ class PoolCore:
             self._notify(NoticeKind.PENDING_EXPIRED, f"generation {expired.key.generation}")
             self._reassign_writers(expired, next_generation=None)
 
-        if not self.policy.reinit_interval_s or not generations.active:
+        if not self.policy.reinit_interval_s or not generations.active:  # Periodic swaps are off, or there is no map.
             generations.reinit_at = None
         elif generations.reinit_at is None:
             self._schedule_reinit()
@@ -846,12 +868,13 @@ class PoolCore:
             self._drain(record, Transition.LEFT_STALE)
             record.replaced_by_timer = replaced_by_timer
             until = self._now + STALE_TTL_S if self.policy.stale_mode is StaleMode.TTL else None
-            self.inventory.set_fallback(record, True, until)
+            self.inventory.set_fallback(record, fallback=True, until=until)
 
     # --- Shutdown ---
 
     def _begin_shutdown(self, grace_s: float) -> None:
-        if not self.shutdown.begin(grace_s, self._now):
+        is_first_request = self.shutdown.begin(grace_s, self._now)  # A later one can only shorten the grace period.
+        if not is_first_request:
             return
         self._gate.close()
         self._effects.readiness = self.readiness

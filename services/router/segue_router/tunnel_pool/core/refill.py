@@ -11,6 +11,8 @@ An endpoint is also quarantined if it *flaps*, that is, if its tunnels repeatedl
 endpoint of a cell, or any endpoint of a cell without writers, is in *outage mode* instead. Its backoff is at most 2 s,
 and it is never quarantined.
 
+`Probes` schedules test connections, which can end a quarantine early.
+
 This module only keeps state; `TunnelPool` performs the dials. Times are the caller's monotonic seconds.
 """
 
@@ -287,6 +289,7 @@ class Probes:
         `PROBE_INTERVAL_S` after it becomes unused.
         """
         unused = dict.fromkeys(unused)
+        # Forget the endpoints that are in use again, so that their interval starts afresh next time.
         for key in [key for key in self._last_probe_at if key not in unused and key not in self.in_flight]:
             del self._last_probe_at[key]
 

@@ -107,7 +107,8 @@ class Rotation:
     ) -> WriterRecord | None:
         """Return the endpoint's writer to replace now, if any.
 
-        An endpoint with spare writers replaces its oldest idle writer every `SHADOW_ROTATION_S`.
+        An endpoint with spare writers replaces its oldest idle writer every `SHADOW_ROTATION_S`. The first call for
+        such an endpoint starts that interval. A writer is idle if `bound`, its number of open routes, is 0.
 
         Args:
             policy: The current policy.
@@ -119,7 +120,8 @@ class Rotation:
         if not sole or not policy.shadow_writers:
             self._last_rotated_at.pop(key, None)
             return None
-        if now - self._last_rotated_at.setdefault(key, now) < SHADOW_ROTATION_S:
+        last_rotated_at = self._last_rotated_at.setdefault(key, now)
+        if now - last_rotated_at < SHADOW_ROTATION_S:
             return None
 
         idle = [record for record in writers if not record.bound]

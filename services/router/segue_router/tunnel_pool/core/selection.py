@@ -2,8 +2,11 @@
 
 The result is a ranking, so that the caller can try the next writer if a send queue is full. The writers are first split
 into levels by `Preference`. Within a level, routes fill one writer before they use the next, so the loads 10, 200, 300
-and 400 rank as 200, 10, 300, 400. The tokens of one decode step then travel in one frame, which matters because each
-frame costs as much to send and receive as dozens of tokens.
+and 400 rank as 200, 10, 300, 400: first the writers below `FULL_LOAD`, busiest first, and then the full ones, least
+loaded first. The tokens of one decode step then travel in one frame, which matters because each frame costs as much to
+send and receive as dozens of tokens.
+
+A `record` is one writer. It is `serving` if it accepts new routes, and `degraded` if its tunnel reports poor health.
 """
 
 from __future__ import annotations
@@ -78,6 +81,7 @@ class WriterSelector:
 def _writers_to(inventory: Inventory, target: WorkerTarget) -> Sequence[WriterRecord]:
     records = inventory.of_worker(target.worker)
     if not target.epoch:
-        return records
-    # An unconfirmed epoch may be outdated. Such a writer is tried, and the worker rejects a mismatch itself.
+        return records  # Any process of the worker will do.
+    # Until the worker confirms a writer's epoch, it comes from the endpoint map and may be outdated. Such a writer is
+    # tried, and the worker rejects a mismatch itself.
     return [record for record in records if not record.epoch_confirmed or record.epoch == target.epoch]

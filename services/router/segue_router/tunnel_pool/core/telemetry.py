@@ -2,6 +2,10 @@
 
 `take_snapshot` copies it out of the `PoolCore`. A writer is one tunnel, and a group (`CellFamily`) is the IPv4 or the
 IPv6 part of a cell. Fields that end in `_s` are durations in seconds.
+
+The catalog's endpoint map passes three stages: it is read, it is accepted once it is stable, and it is committed when a
+generation of writers for it becomes active. An endpoint is listed while it is in the accepted map, and drained if an
+operator has taken it out of use.
 """
 
 from __future__ import annotations
@@ -76,16 +80,16 @@ class PendingView:
     """The progress of the generation of writers that is waiting to be committed."""
 
     generation: int
-    replace_all: bool
-    triggers: tuple[str, ...]
+    replace_all: bool  # Whether it redials every tunnel, instead of taking over the existing ones.
+    triggers: tuple[str, ...]  # The reasons for which it was requested.
     age_s: float
     waiting_s: float  # Time since the request, including expired and superseded attempts.
-    writers: int
+    writers: int  # Its writers that have connected.
     deficit: int  # Writers still needed to reach every endpoint's floor.
     ratio: float  # The fraction of the endpoint map that its writers cover.
     missing_groups: tuple[CellFamily, ...]
     missing_endpoints: tuple[EndpointKey, ...]
-    obstacle: CommitObstacle
+    obstacle: CommitObstacle  # Why it cannot be committed yet, or NONE.
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,7 +100,7 @@ class PoolSnapshot:
     generation: int
     map: MapView
     pending: PendingView | None
-    next_reinit_s: float | None
+    next_reinit_s: float | None  # Time until the next periodic swap; None if none is scheduled.
     missing_at_commit: tuple[CellFamily, ...]  # Groups that the last commit left uncovered and that still are.
     missing_groups: tuple[CellFamily, ...]  # Groups without a writer that accepts routes.
     writers: tuple[WriterView, ...]
@@ -110,7 +114,7 @@ class PoolSnapshot:
     dial_failures: int
     flaps: int
     quarantines: int
-    removals: Mapping[Transition, int]
+    removals: Mapping[Transition, int]  # Writers that have ended, by reason.
 
 
 def take_snapshot(core: PoolCore, now: float) -> PoolSnapshot:
@@ -120,7 +124,7 @@ def take_snapshot(core: PoolCore, now: float) -> PoolSnapshot:
     refill = core.refill
     writers = tuple(_writer_view(core, record, now) for record in inventory)
     serving = core.coverage()
-    current = generations.current
+    current = generations.current  # The numbers of the active and the pending generation.
     warm = [record for record in inventory if record.contour is Contour.WARM]
     phases = Counter(core.replacements.phases().values())
     groups = {group for endpoint in core.endpoints.dialable() for group in endpoint.groups}
@@ -172,7 +176,7 @@ def _endpoint_views(core: PoolCore, now: float) -> tuple[EndpointView, ...]:
     views = []
     for entry in core.endpoints:
         key = entry.endpoint.key
-        target = core.targets.get(key)
+        target = core.targets.get(key)  # A drained endpoint has no floor.
         views.append(
             EndpointView(
                 key=key,
@@ -213,6 +217,7 @@ def _pending_view(core: PoolCore, now: float) -> PendingView | None:
         return None
     number = pending.key.generation
     members = [record for record in core.inventory if record.generation == number and record.live]
+    # `assessment.fresh` counts the writers that were dialed for the generation, or that it takes over.
     deficit = 0
     for key in pending.map.by_key:
         target = core.targets.get(key)
