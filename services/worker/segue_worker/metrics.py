@@ -1,4 +1,9 @@
-"""Prometheus metrics for the worker's load and KV cache, read at scrape time. Storage exports its own counters."""
+"""Prometheus metrics for the worker's load and KV cache, read at scrape time. Storage exports its own counters.
+
+Each dataclass field below declares one metric, which is named after the field. `gauge` and `counter` take the help
+text. `gauge_by` and `counter_by` declare a dict with one series per key, and take the label's name, the keys to start
+with, and the help text.
+"""
 
 from __future__ import annotations
 
@@ -58,6 +63,7 @@ def export_metrics(metrics: Metrics, worker: Worker) -> None:
     def queue_gauge() -> Iterator[tuple[Sequence[str], QueueGauge]]:
         yield (worker.engine.describe().served_model_name,), QueueGauge(worker.observer.load().queue_ms / 1e3)
 
+    # The first argument is a prefix for the metrics' names. At each scrape, the function yields label values and data.
     metrics.export_each("", QueueGauge, queue_gauge, labels=("model_name",))
     metrics.export_each("", PageGauges, page_gauges, labels=("group",))
     metrics.export_each("", WorkerCounts, lambda: [((), _read_counts(worker, warmup))])

@@ -36,11 +36,22 @@ def _report(stage: str, fraction: float) -> None:
 
 
 def _s3_config_from_aws_variables() -> S3Config:
-    """Locate a model's bucket as `aws s3` would. It cannot be in a local cluster's own store, which is private."""
+    """Return the store for a model named `s3://...`, from the same environment variables that `aws s3` reads.
+
+    The worker's own S3 settings do not apply: a local cluster's store is private to it, and so holds no models.
+    """
     region = os.environ.get("AWS_REGION") or os.environ.get("AWS_DEFAULT_REGION") or "us-east-1"
     endpoint = os.environ.get("AWS_ENDPOINT_URL") or f"https://s3.{region}.amazonaws.com"
     url = urlsplit(re.sub("://.*@", "://", endpoint))  # S3 uses no login from a URL, and errors would quote it.
-    return S3Config(url.netloc, "", "", "", url.scheme == "https", region, os.environ.get("AWS_CA_BUNDLE"))
+    return S3Config(
+        endpoint=url.netloc,
+        bucket="",  # The model's URL names the bucket.
+        access_key="",  # Empty keys select the AWS credential chain.
+        secret_key="",
+        secure=url.scheme == "https",
+        region=region,
+        ca_file=os.environ.get("AWS_CA_BUNDLE"),
+    )
 
 
 def main() -> int:
@@ -56,16 +67,19 @@ def main() -> int:
         model = open_model(
             args.model,
             args.cache_dir,
-            _report,
-            require_family if args.engine == "native" else lambda _: None,
-            args.tokenizer,
+            progress=_report,
+            # `require_family` rejects an architecture that the native engine does not implement.
+            check_model_type=require_family if args.engine == "native" else lambda _: None,
+            tokenizer=args.tokenizer,
             needs_weights=args.engine != "remote",
             store=_s3_config_from_aws_variables(),
         )
         if args.engine == "vllm" and model.needs_download:
             _report("checking vLLM's arguments", 0.0)
             settings = load(WorkerSettings, ["--engine=vllm", f"--model={args.model}"], os.environ)
-            asyncio.run(check_before_download(adopt_serve_command(settings), model))
+            # `vllm_args` may hold a whole `vllm serve` command. Turn its flags into settings, as the worker would.
+            settings = adopt_serve_command(settings)
+            asyncio.run(check_before_download(settings, model))
         folder = model.fetch_weights(_report)
     except (ModelError, SettingsError, StartError) as error:
         _print_event(error=str(error))

@@ -12,16 +12,18 @@ periods rather than single reads. A busy period starts with a read and ends when
     intervals  | skipped | sample | sample        one sample
 
 A long period is sampled in intervals of about half a second. The first interval is skipped, because new connections
-need that time to reach their speed. So is an interval in which many reads failed or were cancelled, because their bytes
-that were under way never arrive.
+need that time to reach their speed. An interval in which many reads failed or were cancelled is skipped too, because
+the bytes that those reads had under way never arrive.
 
 A few reads cannot fill a link: one object arrives from S3 at a fraction of the rate of sixteen. So only a period with
 many reads measures the bandwidth. The time of any other period, such as a probe, counts as latency.
 
-A tier that looks slow is not used, and so would never be measured again. The prior is therefore the best that the tier
-can be expected to do, and a measurement that is worse than the prior expires. A single slow sample may come from one
-stalled read, so it expires within seconds. Each further sample doubles that time. A much faster sample replaces all
-earlier ones.
+A tier that looks slow is not used, and so would never be measured again. Three rules prevent that:
+
+1. The initial estimate, the prior, is the best that the tier can be expected to do.
+2. A measurement that is worse than the prior expires. A single slow sample may come from one stalled read, so it
+   expires after 5 s. Each further sample doubles that time, up to 120 s.
+3. A sample that is more than three times as fast as the average replaces all earlier ones.
 """
 
 from __future__ import annotations
@@ -65,7 +67,7 @@ class ReadSample:
 
     Attributes:
         received: Returns the bytes that have arrived so far. They count even if the read is cancelled.
-        bytes: The size of the read, which the reader sets on success.
+        bytes: The size of the read, which the reader sets on success. A read that ends with 0 has failed.
         counted: The bytes that earlier samples have included.
     """
 
@@ -200,11 +202,11 @@ class CostMeter:
         period.intervals += 1
         self._interval = _Interval(start_s=now_s)
 
-        # A period that ends this soon is too short to do without its first interval, so it is sampled as a whole.
+        # A period that ends within two intervals is too short to skip the first, so it is sampled as a whole.
         if not self._active and period.intervals <= 2:
             self._add_sample(period.bytes, (now_s - period.start_s) * 1e3, period.reads, includes_latency=True)
             return
-        if period.intervals == 1:
+        if period.intervals == 1:  # The connections are still speeding up.
             return
 
         # An interval with many failures is still better than no current measurement at all.

@@ -61,6 +61,7 @@ async def build(settings: WorkerSettings, service: Service, engine: Engine | Non
     """
     await check_advertised_address(listen=settings.listen, advertise=settings.advertise, catalogs=settings.catalog)
     if settings.engine == "vllm":
+        # `vllm_args` may hold a whole `vllm serve` command. Flags with an equivalent worker setting move there.
         settings = adopt_serve_command(settings)
     catalog = open_catalog_channel(settings.catalog, service.transport)
     service.on_close("catalog channel", partial(catalog.close, None))
@@ -88,7 +89,8 @@ async def build(settings: WorkerSettings, service: Service, engine: Engine | Non
     async def shut_down(grace_s: float) -> None:
         if service.failed:
             worker.attach.close(crashed=True)
-            worker.drainer.linger_s = 0.0  # Routers have forgotten what this worker holds.
+            # Do not wait for returning streams or for peers, because routers have forgotten what this worker holds.
+            worker.drainer.linger_s = 0.0
         await worker.drain_and_disconnect(grace_s)
 
     service.on_drain(shut_down)
@@ -129,6 +131,8 @@ async def _start_cleaner(
         await _catch_up(cleaner, worker.settings)
     service.spawn(cleaner.run(), "purges and retention")
 
+    # The cleaner must catch up after a lost lease, and when the catalog announces a change. It also repeats a purge if
+    # a request that began before the purge is admitted afterwards.
     registration.before_reregister = cleaner.refresh
     registration.on_cleanup_version = cleaner.note_version
     worker.interpreter.on_admitted = cleaner.note_request
@@ -178,7 +182,10 @@ async def _create_engine(settings: WorkerSettings, service: Service) -> Engine:
 
 
 def _read_bundle(settings: WorkerSettings, folder: Path | None, images: ImageRule | TextOnly | None = None) -> Bundle:
-    """Pack the files that the ingress needs. An echo engine without a model folder borrows the tiny model's."""
+    """Pack the files that the ingress needs. An echo engine without a model folder borrows the tiny model's.
+
+    `images` is the engine's rule for images in prompts, or its reason for serving only text.
+    """
     if folder is None:
         with tempfile.TemporaryDirectory() as scratch:
             write_tiny_without_weights(Path(scratch))
@@ -201,13 +208,13 @@ def _read_bundle(settings: WorkerSettings, folder: Path | None, images: ImageRul
 async def _open_storage(
     settings: WorkerSettings, service: Service, engine: Engine, catalog: grpc.aio.Channel, worker_id: str
 ) -> NullStorage | Storage:
-    if settings.engine in ("echo", "remote"):
+    if settings.engine in ("echo", "remote"):  # The worker has no KV cache of theirs to store.
         return NullStorage(engine)
     # Imported here so that those engines run without the S3 client.
     from segue_worker.kv_transfer.settings import storage_settings, warn_of_small_ram_tier
     from segue_worker.kv_transfer.storage import open_storage
 
-    keep_freed_memory(TRANSFER_BUFFER_BYTES)
+    keep_freed_memory(TRANSFER_BUFFER_BYTES)  # Makes malloc reuse transfer buffers instead of mapping new ones.
     chosen = storage_settings(settings, engine.describe().layout, worker_id)
     warn_of_small_ram_tier(chosen.ram_bytes, engine.describe(), engine.stats())
     storage = await open_storage(

@@ -92,7 +92,10 @@ class Worker:
             registration.worker_id, settings.zone, self.machine, engine, storage, bundle, timeout_s
         )
         self.heartbeats = HeartbeatSender(self.observer)
-        self.restores = RestoreManager(engine, storage.restorer, info.layout.sparse_groups, lambda: len(self.machine))
+        self.restores = RestoreManager(
+            engine, storage.restorer, info.layout.sparse_groups, requests=lambda: len(self.machine)
+        )
+        # Only the default timeout adapts to slow steps. A timeout that the operator has set is exact.
         self.watchdog = EngineWatchdog(engine, timeout_s, allow_slow_steps=settings.engine_timeout_s is None)
         self.interpreter = Interpreter(
             self.machine, engine, self.restores, storage.checkpointer, self.heartbeats, self.watchdog
@@ -146,6 +149,7 @@ class Worker:
                 tasks.create_task(self.registration.keep_bundle(), name="bundle")
                 tasks.create_task(self._update_tier_costs(), name="tier costs")
         except ExceptionGroup as group:  # Before Python 3.11.4, `except*` would wrap the error again.
+            # A drain that expires at once cancels all assignments, and declines further offers.
             self.interpreter.drain()
             self.interpreter.expire_drain()
             raise group.exceptions[0] from None
@@ -153,6 +157,7 @@ class Worker:
     def report_engine_failure(self) -> None:
         """Tell every connected router that the engine has died or hung, and which prompts may be the cause."""
         offers = self.machine.offers_in_first_step()
+        # `prompt_key` is the router's hash of the prompt. A direct call has none.
         prompts = tuple(sorted({offer.prompt_key for offer in offers if offer.prompt_key}))
         self.attach.report_crash(CrashReport(self.machine.epoch, prompts))
         for offer in offers:

@@ -14,8 +14,29 @@ An offer that passes the admission checks goes through these phases. The phases 
                        v                                          v
                      VOIDED -> GONE                             FENCED -> GONE
 
-`state.Phase` explains each phase, and `TABLE` lists the legal transitions. The offer is accepted when it leaves
-RESERVING with its pages. It is then WAITING until `shares.TenantShares` gives it one of the engine's lanes.
+    CLAIMING    The offer has preempted other assignments (its victims), and waits until they are released.
+    RESERVING   The engine has been asked for pages. If it grants them, the offer is accepted.
+    RESTORING   Stored KV cache is being loaded.
+    WAITING     `shares.TenantShares` has not given the assignment one of the engine's lanes yet.
+    QUEUED      It has been submitted to the engine, which has not begun its prefill.
+    ENDING      The result is sent, but the engine may still use the pages.
+    FENCED      It was cancelled, but the engine or a restore may still use the pages.
+    VOIDED      It was cancelled before the engine answered the request for pages.
+    GONE        The machine has forgotten it.
+
+`TABLE` lists the legal transitions.
+
+Admission
+---------
+An offer is declined if it is invalid for this process, if the worker lacks capacity, or if the queue is much longer
+than the router predicted. The checks read these fields:
+
+    request.resumed             The input ends with the output of earlier attempts.
+    request.interrupted         The stream was preempted, or lost its worker or router.
+    offer.candidate             The router's prediction for this worker. A `tier` below PEER is on the worker itself.
+    offer.starved_ms            How long a starved request has waited. It is 0 for all other requests.
+    offer.reserve_if_declined   The router asks for a starvation reservation.
+    pages.total                 The size of the KV cache. It is 0 if the event has no page counts: no limit is known.
 
 Cancellation
 ------------
@@ -32,21 +53,26 @@ until they are released. A starved request that may preempt nothing gets a starv
 
 Growing reservations
 --------------------
-A reservation covers the input and the next `growth_tokens` of output. For example, if `growth_tokens` is 64:
+A reservation covers the input and the next `growth_tokens` of output. An assignment's state tracks that in output
+tokens: `reserved_tokens` are covered, `max_tokens` is the most that this worker can generate for it, and at
+`growth_check_at` the machine next decides about growth. For example, if `growth_tokens` is 64:
 
     generated   action
     32          Half is used, so the reservation grows to 96. The engine never has to wait for that.
                 If the KV cache is full, the growth is retried after every release, and on a timer.
     48          If it has still not grown, only a quarter is left, so assignments are preempted.
 
-Offers must leave headroom for this growth. An answer that fills this worker's context or KV cache is preempted too,
-because another worker may be larger.
+Offers must leave some KV cache free for this growth, which is called the headroom.
+
+An answer that fills this worker's context or whole KV cache is preempted, because another worker may be larger.
 
 Draining
 --------
 A draining worker runs its assignments until routers have handed them over to other workers. Meanwhile it accepts only
-offers that continue a stream or a conversation. Routers prepare a handover with a prefetch on the other worker. That
-runs like any request, except that the number of prefetches is limited and that nothing is preempted for them.
+offers that continue a stream or a conversation.
+
+Routers prepare a handover with a prefetch on the successor. A prefetch runs like any request, except that the number of
+prefetches is limited and that nothing is preempted for them.
 
 Guarantees
 ----------
@@ -231,7 +257,8 @@ class WorkerMachine:
         epoch: The epoch of this process. Offers for another epoch are declined.
         contexts: The maximum sequence length in tokens, by fingerprint of each loaded model.
         config: The worker's limits.
-        fence: Evaluates the guards, and counts the events that they stop.
+        fence: Counts ignored events. `fence.stops(reason, condition, event)` returns `condition`, and counts the event
+            if that is true.
         tokenizer: The digest of the worker's tokenizer. Offers that name another tokenizer are declined.
 
     Attributes:
@@ -279,9 +306,9 @@ class WorkerMachine:
 
         self._growth_refused: dict[AssignmentState, None] = {}  # The answers that wait to grow, as an ordered set.
         self._has_growth_timer = False
-        # The tokens that recent preemptions for KV cache free, by victim, and when the engine's counts will show them.
+        # By victim, the tokens of KV cache that recent preemptions will free.
         self._freeing: dict[AssignmentId, int] = {}
-        self._freed_at_ms = 0.0
+        self._freed_at_ms = 0.0  # When the engine's page counts should show those tokens as available.
 
     # --- Dispatch ---
 
@@ -388,7 +415,8 @@ class WorkerMachine:
             return None
         if after >= state.growth_check_at:
             return None
-        if before < MIN_RUN_TOKENS <= after:  # From now on, another tenant may be able to claim the lane.
+        # From `MIN_RUN_TOKENS` on, even a tenant's only assignment may lose its lane to another tenant.
+        if before < MIN_RUN_TOKENS <= after:
             return None
 
         state.generated_tokens = after
@@ -534,6 +562,7 @@ class WorkerMachine:
             return _Refusal(DeclineReason.INSUFFICIENT_PAGES, "capacity is being freed for another request")
 
         reservations = self._starvation_reservations(event.pages, self._now)
+        # A reservation holds back a competing request whose input and reserved output exceed its spare tokens.
         if any(reservation.holds_back(request, state.sequence_tokens) for reservation in reservations):
             return _Refusal(DeclineReason.INSUFFICIENT_PAGES, "capacity is reserved for a starved request")
 
@@ -734,8 +763,9 @@ class WorkerMachine:
         state.computed_tokens = event.computed_tokens
         state.cached_tokens = input_tokens - event.computed_tokens
 
-        # The time since `LaneGranted` is reported in three parts: queued_ms | prefill | first_token_ms.
-        if state.scheduled_at_ms is None:
+        # The time since `LaneGranted` is reported in three parts: queued_ms | prefill | first_token_ms. For example, if
+        # the lane was granted at 0 and it is now 100, with parts of 20 and 10, the prefill lasted from 20 to 90.
+        if state.scheduled_at_ms is None:  # The engine sent no `LaneGranted`.
             state.prefilled_at_ms = self._now
         else:
             state.prefilled_at_ms = max(state.scheduled_at_ms, self._now - event.first_token_ms)
@@ -749,7 +779,8 @@ class WorkerMachine:
         if len(event.tokens) > left:
             raise ControllerBugError(state.phase.value, "TokensSampled", f"{len(event.tokens)} tokens, {left} are left")
 
-        # A suspect's first token lets the next suspect start, and after `MIN_RUN_TOKENS` the lane may be claimed.
+        # Early tokens can let a waiting assignment start. A suspect's first token unblocks the next suspect, and from
+        # `MIN_RUN_TOKENS` on, another tenant may claim this lane.
         if state.generated_tokens < MIN_RUN_TOKENS:
             self._lanes_may_change = True
         assignment = state.offer.assignment
@@ -833,7 +864,7 @@ class WorkerMachine:
             self._grow(state)
 
     def _on_growth_refused(self, state: AssignmentState) -> None:
-        """Wait for other answers to end while the reservation lasts, and preempt when it is about to run out."""
+        """Undo the growth. Wait for other answers to end, and preempt only when the reservation is about to run out."""
         growth_tokens = self.config.growth_tokens
         self._transition(state, Trigger.GROWTH_REFUSED, Phase.DECODING)
         self._shares.resize(state, state.reserved_before_growth)
@@ -844,7 +875,8 @@ class WorkerMachine:
             state.growth_check_at = preempt_at
         else:
             state.growth_check_at = state.max_tokens  # A release or the timer causes the next try, and no token does.
-            # Free enough for every answer that waits to grow, unless this answer becomes a victim itself.
+            # Free enough for every answer that waits to grow. A victim leaves `_growth_refused`, so the loop also ends
+            # if this answer becomes a victim itself.
             while state in self._growth_refused and self._freeing_tokens() < len(self._growth_refused) * growth_tokens:
                 self._preempt_for_kv_cache(self._shares.growth_victim(state))
 
@@ -853,7 +885,10 @@ class WorkerMachine:
             self._effects.append(SetGrowthTimer(_GROWTH_RETRY_MS))
 
     def _preempt_for_starved(self, state: AssignmentState, pages: Pages) -> None:
-        """Before `state` grows, preempt answers until each starved request that holds it back would fit."""
+        """Before `state` grows, preempt answers until the starved requests that its growth would delay have room.
+
+        Only answers that have generated their quantum are preempted, and `state` may be one of them.
+        """
         if self.draining:
             return
         while self._starvation and state.phase is Phase.DECODING:
@@ -866,12 +901,16 @@ class WorkerMachine:
 
     def _preempt_for_kv_cache(self, victim: AssignmentState) -> None:
         """Preempt an assignment, and count its KV cache as being freed, so that no more are preempted than needed."""
-        self._freeing[victim.offer.assignment] = self._shares.discard(victim)
+        freed_tokens = self._shares.discard(victim)
+        self._freeing[victim.offer.assignment] = freed_tokens
         self._freed_at_ms = self._now + _RELEASE_DELAY_MS
         self._preempt(victim)
 
     def _freeing_tokens(self) -> int:
-        """Return the KV cache that recent preemptions will free, which the engine's counts may not show yet."""
+        """Return the KV cache that recent preemptions will free, which the engine's counts may not show yet.
+
+        Once all victims are gone and the release delay has passed, this forgets them and returns 0.
+        """
         if self._now >= self._freed_at_ms and self._assignments.keys().isdisjoint(self._freeing):
             self._freeing.clear()
         return sum(self._freeing.values())

@@ -5,9 +5,10 @@ out. Only the worker can make them, because a tenant's requests reach it through
 
 Tenants compete for three resources: lanes, KV cache, and places among `max_requests`. The shares are weighted max-min
 fair. A tenant's usage of a resource is the amount that it holds, divided by its tenant weight. A free lane goes to the
-waiting tenant with the lowest usage, so a tenant that is alone may use everything. When a resource has run out, a
-tenant may claim some, which means that another tenant's assignments (the victims) are preempted. Either of two rules
-allows that:
+waiting tenant with the lowest usage, so a tenant that is alone may use everything.
+
+When a resource has run out, a tenant may claim some, which means that another tenant's assignments (the victims) are
+preempted. Either of two rules allows that:
 
 1. Lower usage: the claimant's usage afterwards is lower than the other tenant's usage now, and the other tenant
    keeps an assignment. Each such claim makes usage more even, so two tenants never take a lane back and forth.
@@ -37,6 +38,19 @@ Three kinds of request are special:
   it then could deadlock several such answers.
 - A prefetch, which loads a stream's KV cache ahead of a handover, waits for a free lane and claims nothing. It is
   preempted in place of an answer wherever that frees enough.
+
+The choices depend on these attributes of an `AssignmentState`, its `offer` and the offer's `request`:
+
+    phase                 RESTORING or WAITING without a lane; QUEUED, PREFILLING or DECODING with one;
+                          FENCED if it was cancelled but the engine may still be running it
+    preemptible           false only for a non-preemptible answer that has a token
+    reserved_tokens       the output that its reservation covers, which can grow up to `max_tokens`
+    first_index           the number of output tokens that earlier attempts generated
+    chunk_keys            a hash for each `ACCOUNTING_TOKENS` (256) of input, which covers all earlier input too
+    offer.starved_ms      above 0 for a starved request
+    request.resumed       the input ends with the output of earlier attempts
+    request.interrupted   the stream was preempted, or lost its worker or router
+    request.tenant_tag    a hash that stands for the tenant's name in reports to routers
 """
 
 from __future__ import annotations
@@ -275,7 +289,11 @@ class TenantShares:
         return freed_tokens
 
     def release(self, state: AssignmentState) -> None:
-        """Forget an assignment that has left the engine. Until then, a cancelled suspect delays the other suspects."""
+        """Forget an assignment that has left the engine.
+
+        This comes after `discard`, and matters only for a suspect: while the engine may still be running a cancelled
+        suspect, the other suspects must wait.
+        """
         self._suspects.discard(state)
 
     def resize(self, state: AssignmentState, reserved_tokens: int) -> None:
@@ -328,8 +346,8 @@ class TenantShares:
         has_free_lane = sum(lanes.values()) < self._config.lanes
 
         if not has_free_lane and 2 * max(lanes.values()) <= self._config.lanes:
-            # No tenant has a majority, so only rule 1 (lower usage) can apply. Checking it here spares a search for
-            # victims for each of hundreds of tenants.
+            # A shortcut, which spares a search for victims for each of hundreds of tenants. No tenant has a majority,
+            # so only rule 1 (lower usage) can apply, and only against a tenant that has more than one lane.
             highest_usage = max((usage[name] for name in lanes if lanes[name] > 1), default=0.0)
             waiting_tenants = [
                 name for name in waiting_tenants if (lanes[name] + 1) / self._tenants[name].weight < highest_usage
@@ -405,7 +423,8 @@ class TenantShares:
         if not has_free_lane:
             waiting = [state for state in waiting if not state.offer.request.prefetch]
 
-        # If two suspects were in their first step at a crash, the innocent one would be quarantined too.
+        # Only one suspect at a time may be in the engine without a token. If two were there at a crash, the innocent
+        # one would be quarantined too.
         if any(state.phase in _IN_ENGINE and not state.generated_tokens for state in self._suspects):
             waiting = [state for state in waiting if not state.offer.suspect]
         return waiting
@@ -451,14 +470,15 @@ class TenantShares:
     ) -> AssignmentState | None:
         """Return the answer to preempt for starved requests before `growing` grows, or None if it may simply grow.
 
-        An answer must yield if it has generated its quantum and one of the unmet `reservations` holds it back. If that
-        is true of `growing`, the victim is the first in preemption order of all answers that must yield.
+        `reservations` are those of the starved requests that do not fit yet. An answer must yield if it has generated
+        its quantum, and one of the reservations would refuse it even one more token. If that is true of `growing`, the
+        victim is the first in preemption order of all answers that must yield.
         """
 
         def must_yield(state: AssignmentState) -> bool:
             if not self._has_used_quantum(state):
                 return False
-            return any(reservation.holds_back(state.offer.request, 1) for reservation in reservations)
+            return any(reservation.holds_back(state.offer.request, tokens=1) for reservation in reservations)
 
         if not must_yield(growing):
             return None
@@ -483,6 +503,7 @@ class TenantShares:
         client_is_waiting = request.interrupted and not request.is_background
         outranks_prefetches = client_is_waiting and resource is not Resource.LANES
         if victims or outranks_prefetches:
+            # If prefetches alone free enough, they replace the victims.
             return self._prefetch_victims(resource, shortfall) or victims
         return []
 

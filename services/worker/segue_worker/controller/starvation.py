@@ -20,8 +20,9 @@ longest wait. It holds back the tenant's own requests, except more urgent ones. 
 three limits that keep a greedy tenant from stalling them:
 
 - Its tenant must have no other assignment on the worker.
-- Among such reservations, only the one with the longest wait applies to other tenants. A request's wait begins when its
-  tenant's previous request has started, so tenants are served in round robin however long their backlogs are.
+- Among such reservations, only the one with the longest wait applies to other tenants. The router reports the wait as
+  `offer.starved_ms`, and counts it from the start of the tenant's previous request. So tenants are served in round
+  robin however long their backlogs are.
 - Large reservations, for more than a quarter of the KV cache, apply to other tenants for at most a minute at a time,
   and for at most a quarter of all time.
 """
@@ -94,7 +95,7 @@ class StarvationReservations:
     """The starvation reservations of one worker. Times are milliseconds on the caller's clock."""
 
     def __init__(self) -> None:
-        self._by_tenant: dict[str, _StarvedRequest] = {}  # The keys are tenant tags.
+        self._by_tenant: dict[str, _StarvedRequest] = {}  # By `tenant_tag`, a hash of the tenant's name.
         self._throttle = _HoldBackThrottle()
 
     def __len__(self) -> int:
@@ -118,11 +119,11 @@ class StarvationReservations:
 
         current = self._by_tenant.get(request.tenant_tag)
         if current is not None:
-            if current.request_id == request.request_id:
+            if current.request_id == request.request_id:  # A renewal.
                 waiting_since_ms = current.waiting_since_ms
                 tokens = max(tokens, current.tokens)
             elif (current.priority, current.waiting_since_ms) <= (request.priority, waiting_since_ms):
-                return
+                return  # The current request is more urgent, or is as urgent and has waited at least as long.
 
         if tenant_has_assignments:
             scope = _Scope.OWN_TENANT
@@ -134,7 +135,7 @@ class StarvationReservations:
         self._by_tenant[request.tenant_tag] = _StarvedRequest(
             request.request_id, request.priority, waiting_since_ms, tokens, scope, now_ms + RESERVATION_TTL_MS
         )
-        self._advance(now_ms)
+        self._advance(now_ms)  # A new large reservation may begin a period of holding back.
 
     def on_accepted(self, offer: Offer, now_ms: float) -> None:
         """End the reservation of an accepted offer, if it has one."""
@@ -142,7 +143,7 @@ class StarvationReservations:
         starved = self._by_tenant.get(offer.request.tenant_tag)
         if starved is not None and starved.request_id == offer.request.request_id:
             del self._by_tenant[offer.request.tenant_tag]
-            self._advance(now_ms)
+            self._advance(now_ms)  # Without this reservation, a period of holding back may end.
 
     def current(self, available_tokens: float, now_ms: float) -> tuple[StarvationReservation, ...]:
         """Return the unexpired reservations, as the worker enforces them and reports them to routers.

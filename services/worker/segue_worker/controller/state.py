@@ -43,8 +43,8 @@ class AssignmentState:
         arrival: The offer's sequence number on this worker.
         received_at_ms: When the ingress received the request. A resumed answer thus keeps its age.
         max_tokens: The most output tokens that fit `max_new_tokens`, the context and the whole KV cache.
-        reserved_tokens: The output tokens that the reservation covers, including a `Grow` that may yet be refused.
-        reserved_before_growth: The value of `reserved_tokens` to return to if the last `Grow` is refused.
+        reserved_tokens: The output tokens that the reservation covers, including a growth that may yet be refused.
+        reserved_before_growth: The value of `reserved_tokens` to return to if the engine refuses the last growth.
         growth_check_at: The value of `generated_tokens` at which the machine next decides about growth.
         victims: While CLAIMING, the offers of the preempted assignments whose release it waits for.
         cached_tokens: The prefix length on the device when the run starts, including restored tokens.
@@ -78,7 +78,7 @@ class AssignmentState:
 
     @cached_property
     def first_index(self) -> int:
-        """The position of this attempt's first token in the request's output."""
+        """The position of this attempt's first token in the request's output. `output_start` is the prompt's length."""
         return len(self.offer.request.tokens) - self.offer.request.output_start
 
     @property
@@ -99,7 +99,7 @@ class AssignmentState:
         key = 0
         keys = []
         for end in range(size, len(data) + 1, size):
-            key = hash((key, data[end - size : end]))
+            key = hash((key, data[end - size : end]))  # Chained, so that a key covers all earlier chunks.
             keys.append(key)
         return tuple(keys)
 

@@ -140,9 +140,9 @@ class AttachServer:
             log.warning("ignoring a malformed control message", peer=tunnel.peer, reason=error.reason)
             return
         match message:
-            case ElectTunnel():
+            case ElectTunnel():  # The router wants its heartbeats on this tunnel.
                 self._heartbeats.elect(tunnel, message.term, message.sequence)
-            case SnapshotRequest():
+            case SnapshotRequest():  # The router needs the full set of cached prefixes, instead of changes.
                 self._heartbeats.send_snapshot(tunnel)
             case _:
                 self.ignored_messages += 1
@@ -156,7 +156,8 @@ class AttachServer:
                 route.close(CloseReason.PROTOCOL, "the first message on a route must be an offer")
                 return
             validate_request(offer.request)
-        except UnknownFieldError as error:  # It comes from a newer router, which can offer it to a newer worker.
+        except UnknownFieldError as error:
+            # The offer comes from a newer router, which can try a newer worker. `error.request` is the decoded part.
             sink = TunnelSink(route, self.codec, self._heartbeats)
             self._interpreter.decline_unknown_field(cast(Offer, error.request), error.detail, sink)
             return
@@ -176,8 +177,8 @@ class AttachServer:
             try:
                 message = self.codec.decode(await route.receive())
             except RouteClosedError as error:
-                # The router closed the route, or it overflowed. In the other cases the assignment has ended, or
-                # `_on_tunnel_lost` cancels it.
+                # Cancel if the router closed the route, or if the route's buffer overflowed. After any other close,
+                # either the assignment has ended, or `_on_tunnel_lost` cancels it.
                 if error.closed.by_peer or error.closed.reason is CloseReason.RESOURCE_EXHAUSTED:
                     self._interpreter.caller_disconnected(assignment, sink)
                 return

@@ -8,9 +8,10 @@ SIGTERM and the `Drain` RPC both call `Drainer.drain`. It takes these steps:
     5 s         Cancel the remaining requests, which routers resume as soon as they can.
     2.5 s       Stop uploading and leave the catalog, so that the process can close its resources.
 
-With a grace period below 25 s, the last two times are a fifth and a tenth of it. The drain ends early when no request
-or upload is left, no next turn is expected, and peers have stopped fetching KV cache. The engine, heartbeats and
-`FetchChunk` work until the drain ends.
+The code expresses these times in margins. One margin is 2.5 s, or a tenth of the grace period if that is less.
+
+The drain ends early when no request or upload is left, no next turn is expected, and peers have stopped fetching KV
+cache. The engine, heartbeats and `FetchChunk` work until the drain ends.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ _MAX_MARGIN_S = 2.5
 # Each step must end this many margins before the deadline.
 _REQUESTS_END = 2.0
 _UPLOADS_END = 1.0
-_UPLOADS_ABORT = 0.8
+_UPLOADS_ABORT = 0.8  # The uploads are cancelled if they have not stopped by themselves.
 _DEREGISTRATION_END = 0.5
 
 
@@ -99,7 +100,10 @@ class Drainer:
         self._last_request = -math.inf
 
     async def drain(self, grace_s: float | None = None) -> DrainResult:
-        """Start the drain, or wait for the one already started. The earliest deadline of all callers applies."""
+        """Start the drain, or wait for the one already started. The earliest deadline of all callers applies.
+
+        Without `grace_s`, the first caller gets the default grace period, and a later one keeps the current deadline.
+        """
         if grace_s is None:
             grace_s = self._default_grace_s if self._task is None else math.inf
         deadline = time.monotonic() + grace_s
@@ -140,7 +144,7 @@ class Drainer:
         cancelled = self._interpreter.expire_drain()
 
         # Releasing an assignment queues its last checkpoints, so the flush comes after the last release.
-        await self._wait(lambda: len(self._interpreter.machine) == 0, _UPLOADS_END)
+        await self._wait(lambda: len(self._interpreter.machine) == 0, _UPLOADS_END)  # No assignment is left.
         unpublished = await self._flush()
 
         await self._wait(self._peers_have_left, _UPLOADS_END)
@@ -149,7 +153,10 @@ class Drainer:
         return DrainResult(cancelled, unpublished)
 
     def _requests_have_left(self) -> bool:
-        """Return whether no request has been here for `linger_s`, and none is expected. It must be called regularly."""
+        """Return whether no request has been here for `linger_s`, and none is expected.
+
+        This method itself records when it last saw a request, so it must be polled.
+        """
         if not self._interpreter.idle:
             self._last_request = time.monotonic()
             return False

@@ -7,7 +7,8 @@ A router opens several tunnels, and elects one of them to carry its heartbeats. 
 and the highest term wins. A router without an elected tunnel gets no heartbeats.
 
 The first heartbeat has a snapshot of the prefixes on the device, and later ones carry only changes. The RAM and SSD
-tiers hold too much for a snapshot, so they are listed over several heartbeats, one page of the listing at a time.
+tiers hold too much for a snapshot, so their listing is paginated over several heartbeats. A `ResidencyCursor` marks how
+much a router has been told, and the observer reports the changes since a cursor.
 
 Heartbeats are numbered per router without gaps, so the router can detect a lost heartbeat and request a new snapshot.
 The last heartbeats on a closing tunnel are often lost, so an election names the heartbeat from which to continue:
@@ -41,11 +42,14 @@ _INTERVAL_S = 1.0
 _DEBOUNCE_S = 0.03
 """The delay of an early heartbeat, within which further changes share it."""
 _PAGE_INTERVALS = 0.85
-"""Heartbeat intervals between the pages of a listing, so that a new router is not flooded by a busy fleet."""
+"""The least time between two pages of the RAM and SSD listing, as a fraction of the heartbeat interval.
+
+Every regular heartbeat can thus carry a page, but early ones add few, so a busy fleet does not flood a new router.
+"""
 _MAX_REMEMBERED_ROUTERS = 64
 """Disconnected routers are remembered up to this total, so that their numbering continues if they reconnect."""
 _MAX_REMEMBERED_CURSORS = 64
-"""An election can continue from this many recent heartbeats, which is more than a tunnel's window holds."""
+"""An election can continue from this many recent heartbeats, which is more than can be in flight on a tunnel."""
 
 
 @dataclass(slots=True, eq=False)
@@ -57,7 +61,8 @@ class _RouterStream:
         term: The term of the latest election.
         elected: The tunnel that carries the heartbeats, if any.
         cursors: For each recent heartbeat, by number, the cached prefixes that had been reported with it.
-        base: The heartbeat whose changes the next one continues. Without its cursor, the next one is a snapshot.
+        base: The number of the heartbeat that the router is assumed to have. The next one carries the changes since
+            then. If `cursors` lacks that number, as it always lacks 0, the next heartbeat is a snapshot.
         due_at: When the next heartbeat is due.
         next_page_at: From when a heartbeat may carry the next page of the RAM and SSD listing.
         may_be_waiting: Whether the last load or reply that the router saw could make it queue a request.
@@ -124,7 +129,7 @@ class HeartbeatSender:
         """Send this tunnel's router the device's prefixes now, and begin to list the tiers again."""
         stream = self._by_tunnel.get(tunnel.tunnel_id)
         if stream:
-            stream.base = 0
+            stream.base = 0  # No heartbeat has this number, so there is no cursor to continue from.
             self._send(stream)
 
     def last_sequence(self, tunnel_id: int) -> int:
@@ -173,7 +178,10 @@ class HeartbeatSender:
             await wait_until_set(self._rescheduled, until_next_s)
 
     def _is_short_of_capacity(self, load: Load) -> bool:
-        """Return whether a router that sees this load would hold back the largest request that fits this worker."""
+        """Return whether a router that sees this load would hold back the largest request that fits this worker.
+
+        `headroom_tokens` is the KV cache that the worker keeps free so that its running answers can grow.
+        """
         pages = load.pages
         info = self._observer.info
         largest_request_tokens = min(pages.total * info.page_size, info.model.max_context)
@@ -188,11 +196,12 @@ class HeartbeatSender:
 
         next_page = now >= stream.next_page_at
         since = stream.cursors.get(stream.base)
-        # After an election, this many heartbeats may have been lost, and their changes are sent again.
+        # After an election, this many heartbeats may have been lost, and their changes are sent again. In the module's
+        # example, that is 9 - 7 = 2.
         repeats = 0 if since is None else stream.last_sequence - stream.base
         heartbeat, cursor = self._observer.heartbeat(
             stream.last_sequence + 1,
-            since or ResidencyCursor(),
+            since or ResidencyCursor(),  # An empty cursor asks for a snapshot.
             next_page=next_page,
             repeats=repeats,
             routers=self.routers,

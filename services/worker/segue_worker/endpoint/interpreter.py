@@ -16,12 +16,16 @@ A typical request takes these steps:
     OfferReceived       Reserve
     ReservationMade     Reply, StartRestore (if there are stored chunks to load)
     RestoreDone         StartRun (when a lane is free)
+    PrefillDone         (none)
     TokensSampled       EmitDelta. Most later tokens bypass the inbox; see `_on_job_event`.
     Finished            EmitResult
     Quiesced            Release
 
 Memory safety rests on one rule. The machine releases a reservation only after `Quiesced`, which says that nothing uses
 its pages any more. That event is sent exactly once for each job that the engine got, and for each stopped restore.
+
+The interpreter asks the machine about two phases of an assignment. GONE means that the machine does not know it: it is
+new, declined or released. FENCED means that the machine has cancelled it, and waits for its `Quiesced`.
 """
 
 from __future__ import annotations
@@ -151,7 +155,7 @@ class Interpreter:
         watchdog: EngineWatchdog,
     ) -> None:
         self.machine = machine
-        self.results = {status.name.lower(): 0 for status in ResultStatus if status}
+        self.results = {status.name.lower(): 0 for status in ResultStatus if status}  # 0 is UNSPECIFIED.
         self.on_admitted: Callable[[GenerationRequest], None] = lambda request: None
         self.on_engine_failed: Callable[[], None] = lambda: None
         self._engine = engine
@@ -167,9 +171,11 @@ class Interpreter:
         # While a duplicate offer is handled: the sink for its decline, which must not reach the original's caller.
         self._duplicate_sink: ResponseSink | None = None
 
-        # While an engine step's events are handled: the results to send at the end.
+        # While an engine step's events are handled: the results to send at the end. At other times it is None, and
+        # results are sent at once.
         self._step_results: list[_UnsentResult] | None = None
-        # The page counts for that step. They are read only once, because reading them can visit every job.
+        # The page counts for that step, or None until they are needed. Reading them can visit every job, so they are
+        # read again only after a release.
         self._step_pages: Pages | None = None
         # The results of cancelled prefetches, which are sent when their pages are released.
         self._cancelled_prefetches: dict[AssignmentId, _UnsentResult] = {}
@@ -239,7 +245,8 @@ class Interpreter:
 
     def offer(self, offer: Offer, tunnel_id: int, sink: ResponseSink) -> None:
         """Accept or decline an offer. The reply goes to `sink` at once, unless it must wait for preemptions."""
-        if self.machine.phase(offer.assignment) is Phase.GONE:
+        is_new = self.machine.phase(offer.assignment) is Phase.GONE
+        if is_new:
             self._sinks[offer.assignment] = sink
         else:
             self._duplicate_sink = sink
@@ -253,7 +260,7 @@ class Interpreter:
             self.on_admitted(offer.request)
 
     def decline_unknown_field(self, offer: Offer, detail: str, sink: ResponseSink) -> None:
-        """Decline an offer that could not be decoded in full, and so must not reach the state machine."""
+        """Decline an offer that has a field of a newer protocol version. It must not reach the state machine."""
         load = self.machine.load(self._engine.queue_ms(), self._page_counts(), time.monotonic() * 1e3)
         reply = OfferReply(
             offer.assignment,
@@ -387,7 +394,8 @@ class Interpreter:
 
         self._admitted[assignment] = _Admitted(offer, reservation, trace, self._sinks[assignment].tunnel_id)
 
-        # The checkpointer counts the uses of each prefix. The choices of one new request are a single use.
+        # The checkpointer counts the uses of each prefix. A request with `n` choices arrives as `n` offers, of which
+        # only the first counts. An attempt that continues an earlier one always counts.
         request = offer.request
         if request.choice_index == 0 or request.resumed or request.interrupted:
             self._checkpointer.note_prompt(offer.fingerprint, request, reservation.chunk_hashes)
@@ -403,6 +411,7 @@ class Interpreter:
         if reply.accepted:
             self._sinks[reply.assignment].send(reply)
         else:
+            # The decline of a duplicate must leave the original's sink open.
             _send_last(self._duplicate_sink or self._sinks.pop(reply.assignment), reply)
 
     def _send_result(self, result: Result) -> None:
@@ -462,7 +471,11 @@ def _send_last(sink: ResponseSink, response: OfferReply | Result) -> None:
 
 
 def _expected_cached_tokens(offer: Offer) -> int:
-    """Return the prefix length that the router assumed to be on this worker's device."""
+    """Return the prefix length that the router assumed to be on this worker's device.
+
+    `offer.candidate` is the router's prediction for this worker, and `offer.chain` has the stored chunks to restore.
+    `max_cached_tokens` excludes the tokens that must be computed in any case, such as the last one.
+    """
     if offer.candidate.tier in (Tier.GPU, Tier.INFLIGHT):
         return min(offer.candidate.cached_tokens, offer.request.max_cached_tokens)
     if offer.chain:  # The chunks to restore are useless without everything before them.

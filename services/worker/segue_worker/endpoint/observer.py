@@ -2,7 +2,12 @@
 
 `heartbeats.HeartbeatSender` decides when a router gets a heartbeat, and keeps a `ResidencyCursor` for each router. This
 module builds the message from the state machine's load, the engine's costs, and the prefixes that are cached on the
-device, being prefilled, or stored in RAM and on SSD.
+device, being prefilled, or stored in RAM and on SSD. Each kind of prefix has its own fields:
+
+    prefixes          heartbeat fields    what a router without a cursor gets
+    on the device     resident, gone      all of them at once, with `snapshot` set
+    being prefilled   resident, gone      all of them, up to a limit, as in every heartbeat
+    in RAM, on SSD    held                a listing that is paginated over several heartbeats, begun by `held_reset`
 """
 
 from __future__ import annotations
@@ -75,9 +80,9 @@ class Observer:
             self.address,
             self._zone,
             address_family(self.address),
-            (self.info.model.fingerprint,),
-            self._engine.stats().largest_group.total,
-            self._storage.volume_id,
+            models=(self.info.model.fingerprint,),
+            capacity_pages=self._engine.stats().largest_group.total,
+            volume_id=self._storage.volume_id,
             bundle=self._bundle.digest if self._bundle else "",
             tokenizer=self._machine.tokenizer,
             aliases=self._bundle.aliases if self._bundle else (),
@@ -145,7 +150,7 @@ class Observer:
 
     def describe(self) -> worker_pb2.DescribeResponse:
         """Build the response to `Worker.Describe`."""
-        snapshot, _ = self.heartbeat(0, ResidencyCursor())
+        snapshot, _ = self.heartbeat(sequence=0, cursor=ResidencyCursor())
         disk = self._storage.disk_usage()
         response = worker_pb2.DescribeResponse(
             endpoint=cast(registration_pb2.Endpoint, to_proto(self.endpoint())),

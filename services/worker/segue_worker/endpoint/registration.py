@@ -9,6 +9,9 @@ the same epoch. If the catalog knows a larger epoch, another process has taken o
 Before it registers, the worker publishes its model's bundle, from which ingresses take the tokenizer and chat template.
 If the object store is down, the worker registers anyway and publishes later. Of all workers with the same bundle, the
 first in the endpoint map keeps checking that the bucket has the bundle, and publishes it again if it is missing.
+
+Lease renewals and endpoint maps also carry a cleanup version, which changes with the catalog's purges and retention
+limits. This module only passes it on, to the code that erases the worker's caches.
 """
 
 from __future__ import annotations
@@ -98,7 +101,8 @@ class Registration:
 
     Attributes:
         reregistrations: How often the worker has registered again after losing its lease.
-        before_reregister: Awaited before the worker registers again after losing its lease. May raise `CatalogError`.
+        before_reregister: Awaited before the worker registers again after losing its lease, so that it can apply the
+            purges that it has missed. May raise `CatalogError`.
         on_cleanup_version: Called with the version of the catalog's purges and retention limits, which every endpoint
             map and lease renewal carries.
     """
@@ -190,7 +194,7 @@ class Registration:
             await asyncio.sleep(delay_s)
 
     def note_endpoints(self, endpoint_map: registration_pb2.EndpointMap) -> None:
-        """Read from the catalog's latest endpoint map whether this worker must check the bundle."""
+        """Read from a new endpoint map whether this worker must check the bundle, and pass on the cleanup version."""
         digest = self.bundle.digest if self.bundle else ""
         with_bundle = (endpoint.worker for endpoint in endpoint_map.endpoints if endpoint.bundle == digest)
         first_worker = next(with_bundle, self.worker_id)
@@ -223,7 +227,10 @@ class Registration:
             log.warning("deregistration failed; the lease will expire instead", error=_status(error))
 
     async def _try_publish_bundle(self) -> None:
-        """Publish the bundle. Only an error that a retry cannot fix is raised."""
+        """Publish the bundle, and raise only an error that a retry cannot fix.
+
+        Any other error adds to `_bundle_failures`, which makes `keep_bundle` retry with backoff.
+        """
         failures = self._bundle_failures
         self._bundle_failures = 0
         try:
@@ -254,7 +261,7 @@ class Registration:
         except grpc.aio.AioRpcError as error:
             if error.code() is not grpc.StatusCode.NOT_FOUND:
                 raise
-            await self._reregister(lease.epoch)
+            await self._reregister(lease.epoch)  # The catalog no longer has the lease.
             return
 
         if response.latest_epoch > lease.epoch:

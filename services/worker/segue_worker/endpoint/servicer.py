@@ -49,7 +49,7 @@ class WorkerServicer(worker_pb2_grpc.WorkerServicer):
         self._require_registration()
         offer = self._make_offer(request, context.time_remaining())
         sink = StreamSink()
-        unknown = unknown_field(request)
+        unknown = unknown_field(request)  # Describes a field that a newer caller has set, if there is one.
         if unknown:
             self._interpreter.decline_unknown_field(offer, unknown, sink)
         else:
@@ -98,7 +98,7 @@ class WorkerServicer(worker_pb2_grpc.WorkerServicer):
 
         epoch = self._interpreter.machine.epoch
         fingerprint = message.fingerprint or self._observer.info.model.fingerprint
-        chain = tuple(from_proto(ChunkEntry, entry) for entry in message.chain)
+        chain = tuple(from_proto(ChunkEntry, entry) for entry in message.chain)  # Stored chunks to restore.
         tier = Tier.OBJECT if chain else Tier.NONE
         # Predicting the actual queue time keeps the offer from being declined as QUEUE_LONGER.
         queue_ms = self._observer.load().queue_ms

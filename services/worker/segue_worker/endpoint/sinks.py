@@ -2,6 +2,9 @@
 
 The `interpreter` has one sink for each assignment. A sink never blocks or raises, so one caller cannot stall the
 others. A slow caller receives merged token runs, and messages for a disconnected caller are dropped.
+
+An accepted offer gets an `OfferReply`, a `Delta` with its first tokens, a `TokenRun` for each later step, and a
+`Result`. A declined offer gets only the reply.
 """
 
 from __future__ import annotations
@@ -57,6 +60,7 @@ class TunnelSink:
             # The result may overtake a heartbeat on another tunnel. This number lets the router wait for it.
             response = replace(response, heartbeat=self._heartbeats.last_sequence(self.tunnel_id))
         elif isinstance(response, OfferReply):
+            # A router that has seen this worker full gets an early heartbeat when capacity comes free.
             self._heartbeats.note_reply(self.tunnel_id, response)
         self._route.post(self._codec.encode(response))
 
@@ -89,7 +93,7 @@ class StreamSink:
                 self._buffer.append(pb.WorkerGenerateResponse(delta=cast(pb.Delta, to_proto(response))))
             case TokenRun():
                 run = cast(common_pb2.TokenRun, to_proto(response))
-                # If the caller has not read the previous run yet, this one is merged into it.
+                # If the caller has not read the previous run yet, `extend_run` tries to append this run to it.
                 follows_unread_run = self._buffer and self._buffer[-1].HasField("run")
                 if not (follows_unread_run and extend_run(self._buffer[-1].run, run)):
                     self._buffer.append(pb.WorkerGenerateResponse(run=run))

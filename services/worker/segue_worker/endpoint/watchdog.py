@@ -6,14 +6,17 @@ two failures.
 
 A hung engine makes the worker exit. The engine is hung if either of these takes longer than the timeout:
 
-- Its next step, while it has a job. A step for any job counts, and so does a layer if the engine reports layers, so a
-  long prompt or queue does not matter. A job that only waits for its images or for another job's restore needs no step.
-  The end of a job is no progress, because the engine can cancel or reject a job without the device.
+- Its next progress, while it has a job that needs a step. A job needs none while it waits for its images
+  (`fetching_jobs`) or for another job's prefix (`coalesced_jobs`).
 - One of its `pending_calls`, such as a copy of KV cache. Waiting for storage is not among them.
 
-A stalled stream, which gets no token while other streams do, costs only its own attempt. But a remote vLLM may just
-have preempted the stream. vLLM preempts the latest request first, and continues it before any later request. So with
-jobs 1, 2 and 3 in order of submission, and no token for job 2:
+Progress is a step for any job or, if the engine reports layers, the start of a layer. So a long prompt or queue does
+not look like a hang. The end of a job is no progress, because the engine can cancel or reject a job without the device.
+
+A stalled stream gets no token while other streams do. The stream's timer then starts, and if it reaches the timeout,
+only that attempt fails. But a remote vLLM may merely have preempted the stream, which is no stall. vLLM preempts the
+latest request first, and continues it before any later request. So with jobs 1, 2 and 3 in order of submission, and no
+token for job 2:
 
     tokens for   meaning                                    job 2's timer
     job 1        job 2 may be waiting for job 1 to end      restarts
@@ -49,6 +52,8 @@ _SLOW_STEP_FACTOR = 5
 @dataclass(slots=True)
 class _Job:
     """A submitted job.
+
+    The watchdog clears a job's timer and flags by replacing the record with a new `_Job` of the same number.
 
     Attributes:
         number: Its place in the order of submission, from 1.
@@ -114,7 +119,7 @@ class EngineWatchdog:
 
     async def wait_for_hang(self) -> str:
         """Return a description of the hang, with a remedy. While the engine is healthy, this does not return."""
-        clock = SilenceClock(self._timeout_s / STEPS)
+        clock = SilenceClock(self._timeout_s / STEPS)  # It ticks `STEPS` times per timeout, once for each check.
         while (hang := self.check(clock.now())) is None:
             await clock.step()
         return hang
@@ -143,12 +148,14 @@ class EngineWatchdog:
             elif job.generated or assignment in stats.delayed_jobs:  # A delay that the engine reports is no stall.
                 self._jobs[assignment] = _Job(job.number, streaming=job.streaming or job.generated)
             elif not job.streaming or job.overtaken:
-                continue
+                continue  # Either no token is expected yet, or the timer must keep running.
             elif job.silent_since_s is None:
-                # A later job's token may still belong to this stream's last step, so it does not overtake it yet.
+                # The timer starts once another job has generated. That token may come from the same step as this
+                # stream's last token, so even a later job does not count as overtaking yet.
                 if self._latest_served:
                     job.silent_since_s = now_s
             elif progressed:
+                # Restart the timer. If a later job has generated, this restart is the last.
                 job.silent_since_s = now_s
                 job.overtaken = self._latest_served > job.number
 
@@ -167,6 +174,7 @@ class EngineWatchdog:
         needs_step = len(self._jobs) > stats.coalesced_jobs + stats.fetching_jobs
         jobs_awaiting_step = self._jobs if needs_step and not progressed else ()
         awaited: list[AssignmentId | PendingCall] = [*jobs_awaiting_step, *self._engine.pending_calls()]
+        # A wait that continues keeps its start time, a new one starts now, and a finished one is dropped.
         self._waiting_since_s = {item: self._waiting_since_s.get(item, now_s) for item in awaited}
         if not awaited:
             return None
@@ -179,7 +187,7 @@ class EngineWatchdog:
         return f"the engine did not {task} within {limit_s:.3g} s; check the device, or raise engine_timeout_s"
 
     def _exceeded_limit_s(self, waited_s: float) -> float | None:
-        """Return the time limit if a wait has reached it."""
+        """Return the time limit if a wait has reached it, and None if the wait is still within the limit."""
         if waited_s < self._timeout_s:
             return None
         if not self._allow_slow_steps:

@@ -4,7 +4,7 @@
 
     cache_dir/s3/SOURCE/      SOURCE is a hash of the model's URL
         VERSION/              the files; VERSION is a hash of the objects' names, sizes and ETags
-        VERSION.lease         a lock file
+        VERSION.lease         a file for `flock`, unrelated to etcd's leases
         complete.json         names the last version whose download finished
 
 Objects can be replaced, so every start lists them, and each read demands the listed ETag. A version's folder therefore
@@ -102,6 +102,7 @@ class BucketRepository(Repository):
         """Delete this prefix's earlier versions, and then the oldest models of other prefixes until the weights fit."""
         own_versions = self.folder.parent
         lock_files = own_versions.parent.glob("*/*.lease")
+        # This prefix's versions sort first. The version in use is among them, but its lock protects it.
         for lock_file in sorted(lock_files, key=lambda file: (file.parent != own_versions, file.stat().st_mtime)):
             if lock_file.parent == own_versions or shutil.disk_usage(own_versions).free < needed_bytes:
                 _delete_if_unused(lock_file)
@@ -119,6 +120,7 @@ class BucketRepository(Repository):
             staged.replace(self.folder.with_name(_COMPLETE_FILE))
 
     def _other_copies(self, name: str) -> Iterable[Path]:
+        """Return the file's unfinished download, which the check of the disk space counts as stored."""
         return [partial_path(self.folder / name)]
 
     def _list(self, prefix: str) -> dict[str, ListedObject]:
@@ -163,7 +165,8 @@ class BucketRepository(Repository):
                         count = body.read_into(block[: end - target.tell()])
                         if not count:
                             break
-                        on_bytes(target.write(block[:count]))
+                        written = target.write(block[:count])
+                        on_bytes(written)
             if target.tell() < end:
                 raise SourceOutageError(f"the download of {item.key} was cut short", "Check the connection")
 
@@ -189,7 +192,11 @@ def _versions_folder(model: BucketModel, cache_dir: Path) -> Path:
 
 
 def _lock_version(folder: Path) -> int | None:
-    """Keep other processes from deleting a version, and return the descriptor that holds the lock."""
+    """Keep other processes from deleting a version, until this process exits.
+
+    Returns:
+        The descriptor that holds the lock, which is never closed, or None if the lock could not be taken.
+    """
     try:
         folder.parent.mkdir(parents=True, exist_ok=True)
         descriptor = os.open(folder.with_suffix(".lease"), os.O_RDONLY | os.O_CREAT, 0o666)
@@ -215,7 +222,7 @@ def _last_complete_download(model: BucketModel, cache_dir: Path, needs_weights: 
         if any((local.folder / name).stat().st_size != size for name, size in record["sizes"].items()):
             return None
         if needs_weights:
-            local.shards()  # A download for the remote engine has none.
+            local.shards()  # Raises if the weights are missing, as in a download for the remote engine.
     except (OSError, ValueError, ModelFilesError):
         return None
     return local
@@ -230,7 +237,7 @@ def _is_down(model: BucketModel, store: S3Config) -> bool:
                 client.list_objects(model.prefix)
 
         try:
-            retry(probe, wait_s=0)
+            retry(probe, wait_s=0)  # Even without a wait, `retry` makes a few attempts.
         except SourceOutageError:
             return True
     return False

@@ -6,6 +6,9 @@ Files go to the hub client's own cache, which other programs share, and the clie
 (HF_TOKEN, HF_HOME, HF_ENDPOINT, SSL_CERT_FILE). A finished download is recorded as the symbolic link
 `cache_dir/OWNER--NAME[@REVISION]`. The link pins the commit: later starts make no network request, and an upstream
 commit cannot invalidate the stored KV cache.
+
+The client's cache has a folder for each commit, `snapshots/COMMIT`, whose files are links into a shared `blobs` folder.
+Below, the small files are the configuration and the tokenizer, and a shard is one safetensors file of the weights.
 """
 
 from __future__ import annotations
@@ -121,12 +124,12 @@ class _HubRepository(Repository):
 
     def fetch(self, name: str, on_bytes: Callable[[int], None] = lambda _: None) -> None:
         def download() -> None:
+            # The hook goes on the client's shared HTTP session, and thus applies to the whole process.
             hooks = get_session().event_hooks["response"]
             if _resume_after_server_errors not in hooks:
                 hooks.append(_resume_after_server_errors)
-            hf_hub_download(
-                self._model.repository, name, revision=self.folder.name, tqdm_class=_progress_bar_class(on_bytes)
-            )
+            commit = self.folder.name
+            hf_hub_download(self._model.repository, name, revision=commit, tqdm_class=_progress_bar_class(on_bytes))
             sync_to_disk(self.folder / name)
 
         self._call(download)
@@ -195,7 +198,8 @@ def _progress_bar_class(on_bytes: Callable[[int], None]) -> type[tqdm]:
         def update(self, n: float | None = 1) -> None:
             nonlocal reported
             self.n += int(n or 0)
-            # Xet downloads drive two bars and a retry rewinds one, so only a new maximum is reported.
+            # Only a new maximum over all bars is reported, or bytes would count twice. The hub's Xet protocol drives
+            # two bars for one file, and a retry rewinds a bar.
             new = self.n - reported
             if new > 0:
                 reported += new

@@ -110,6 +110,8 @@ class Repository(ABC):
     def shards(self) -> dict[str, int]:
         """Return the bytes of each file of the weights, by name. The index, if there is one, must have been fetched.
 
+        The weights are the files that the index lists, or else `model.safetensors`, or else all safetensors files.
+
         Raises:
             ModelFilesError: If there are no weights, a shard is missing, or the index is invalid.
         """

@@ -109,7 +109,8 @@ def open_model(
         raise NoTokenizerError(model)
     check_disk_space(repository, shards, max_bytes)
 
-    # A local folder with these files would get another hash than a download of the same model.
+    # The hash of the weights covers every safetensors file in the folder, but a download fetches only `shards`. With
+    # further files, a local folder and a download of the same model would get different hashes.
     unused_shards = sorted(name for name in repository.sizes if is_shard(name) and name not in shards)
     if shards and unused_shards:
         log.warning("downloads leave out these files, but a folder's hash covers them", files=",".join(unused_shards))

@@ -25,15 +25,19 @@ T = TypeVar("T")
 async def fetch_metadata(
     settings: WorkerSettings, check_model_type: Callable[[str], object] = lambda _: None
 ) -> ModelFolder:
-    """Fetch the small files of the configured model, as `open_model` does."""
+    """Fetch the configuration and tokenizer of the configured model, and check that its weights fit the disk.
+
+    `check_model_type` receives the configuration's `model_type`, and may raise to reject the model.
+    """
+    # The weights share `disk_limit_bytes` with the SSD tier.
     ssd_tier_bytes = settings.chunk_dir_cap if settings.chunk_dir else 0
     fetch = partial(
         open_model,
         settings.model,
         settings.cache_dir.expanduser(),
         progress_logger(),
-        check_model_type,
-        settings.tokenizer,
+        check_model_type=check_model_type,
+        tokenizer=settings.tokenizer,
         needs_weights=settings.engine != "remote",
         store=to_s3_config(settings),
         wait_s=settings.startup_wait_s,

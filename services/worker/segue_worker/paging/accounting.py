@@ -13,7 +13,15 @@ window as a new spare:
                                 ^           ^
                            first_mapped    end of the computed tokens
 
-A page is freed when no page table maps it and no copy has it pinned.
+A page is freed when no page table maps it and no copy has it pinned. Each layer group's `PageAllocator` keeps these
+values for every page:
+
+    refs             the page tables that map it
+    protected_refs   those of the tables whose sequence is in use. Without any, a mapped page counts as evictable.
+    pins             the checkpoints and copy-on-write operations that are reading it
+    states           FREE, RESERVED (empty), LOADING (being restored), RESIDENT (valid), or EVICTING (given up)
+
+A sequence's `end` is its number of computed tokens, and a reservation's `max_end` is the most that it may compute.
 """
 
 from __future__ import annotations
@@ -57,7 +65,8 @@ class PageAccounting:
         self.captures: set[Capture] = set()
         self.evicted_pages: Counter[EvictionReason] = Counter()
         self._sequence_ids = itertools.count(1)
-        # For each (group id, page) that is unmapped but still pinned: the reservation that gets it afterwards.
+        # For each (group id, page) that is unmapped but still pinned: the reservation that gets it afterwards, or None
+        # if it is to be freed.
         self._recycle_after_unpin: dict[tuple[int, int], Reservation | None] = {}
 
     # --- Pages ---
@@ -181,7 +190,10 @@ class PageAccounting:
         self.sync_protection(sequence)
 
     def sync_protection(self, sequence: CachedSequence) -> None:
-        """Update the evictable page counts if `sequence.in_use`, which protects it from eviction, has changed."""
+        """Update the evictable page counts if a sequence has come into use or become idle.
+
+        `sequence.in_use` says whether a request needs it now. `sequence.protected` is the value last counted.
+        """
         if sequence.protected == sequence.in_use:
             return
         sequence.protected = sequence.in_use
@@ -235,7 +247,8 @@ class PageAccounting:
         reservation.cached_tokens = match.end
         sequence.page_hashes = source.page_hashes[:full_pages]
 
-        # The shared chunks need no second checkpoint. The sequence may know of more, if it restored them earlier.
+        # The shared chunks need no second checkpoint, so the branch inherits how far its source was handed to the
+        # checkpointer (`announced_end`) and stored (`durable_end`). Its own values are higher if it has restored more.
         announced_by_source = min(source.announced_end, self.sizes.chunk_start(match.end))
         sequence.announced_end = max(sequence.announced_end, announced_by_source)
         sequence.durable_end = max(sequence.durable_end, min(source.durable_end, match.end))
@@ -282,7 +295,7 @@ class PageAccounting:
             if sequence.first_mapped[group_id] >= self.first_window_page(sequence, group_id):
                 group = self.groups[group_id].name
                 raise PageStateError(f"{reservation.assignment} ran out of reserved pages of {group} at position {end}")
-            self.trim_window(sequence, group_id, sequence.first_mapped[group_id] + 1, reservation)
+            self.trim_window(sequence, group_id, first_kept=sequence.first_mapped[group_id] + 1, recycle_to=reservation)
 
         # Mapping up to a chunk ahead saves uploads of the page table during decode.
         lookahead = min(self.sizes.chunk // self.sizes.page, self.pages_left_to_map(reservation, group_id))
@@ -295,8 +308,9 @@ class PageAccounting:
     def free_surplus(self, reservation: Reservation, group_id: int) -> None:
         """Free the spare and out-of-window pages that a running request will not need before its end.
 
-        Nothing is freed while other requests wait to share this one's prefix (its followers). Its next step begins
-        before they can start, and would otherwise discard the window at the end of that prefix.
+        Nothing is freed while the request has followers, which are other requests that wait to branch from its prefix.
+        The request's next step begins before they can branch, and would otherwise discard the window that they need. A
+        follower stops counting once it has started or ended.
         """
         if reservation.followers:
             followers = map(self.reservations.get, reservation.followers)
@@ -310,7 +324,9 @@ class PageAccounting:
         recyclable = max(0, self._first_useful_page(sequence, group_id) - first_mapped)
         surplus = len(reservation.spare[group_id]) + recyclable - needed
         if surplus > 0:
-            discarded = self.trim_window(sequence, group_id, first_mapped + min(recyclable, surplus), reservation)
+            # The out-of-window pages first become spares, and then the spares that are not needed are freed.
+            first_kept = first_mapped + min(recyclable, surplus)
+            discarded = self.trim_window(sequence, group_id, first_kept, recycle_to=reservation)
             self.evicted_pages[EvictionReason.WINDOW] += discarded
             self.free_spares(reservation, group_id, keep=needed)
 
@@ -339,8 +355,12 @@ class PageAccounting:
     def _first_useful_page(self, sequence: CachedSequence, group_id: int) -> int:
         """Return the first page table index that is needed to continue the sequence or to checkpoint it.
 
-        A chat template may rewrite the answer in the next turn's prompt, which then shares only this prompt. So the
-        window at the prompt's end is kept too, unless the answer has already recycled some of its pages.
+        That is the lowest of three indices:
+
+        1. The start of the window at the sequence's end.
+        2. The start of the window at the prompt's end, unless some of its pages have been recycled already. A chat
+           template may rewrite the answer, and the next turn then shares only the prompt.
+        3. The start of the first range that waits for its checkpoint.
         """
         window = self.groups[group_id].window
         page = self.sizes.page

@@ -11,9 +11,23 @@ sequence and copies a partial last page (copy-on-write). With 16 tokens per page
     branch          |   0   |   1   |   3   |   4   |     if it is running: page 3 starts as a copy of page 2
                     |    shared     |  own pages    |
 
-A request never runs out of pages within its reservation. Sliding windows need care for that. A running request counts
-on recycling the pages that leave its window for its next tokens, which it cannot do once a branch shares them. The
-branch therefore reserves as many replacement pages, and gives them to the running request.
+A request never runs out of pages within its reservation. A full-attention group has a page for every position up to
+`max_end`. A sliding-window group has fewer: it keeps `spare` pages outside its table, and recycles the pages that
+leave its window for its next tokens. A page that a branch shares cannot be recycled. So a branch from a running request
+reserves replacement pages, and adds them to that request's spares.
+
+A request that has not started can also wait for an earlier request, its leader, to compute a prefix that they share
+(`pending_prefix`), and then branch from it (`switch_to_longer_prefix`).
+
+The code uses these names from `prefix_cache` and `sequence`:
+
+    Match                          a cached prefix: the first `match.end` tokens of `match.sequence`
+    sequence.end                   the number of computed tokens
+    sequence.reservation           the request that is extending the sequence, or None
+    sequence.in_use                a request extends the sequence or has yet to copy a page of it. Otherwise it is idle.
+    sequence.first_mapped          for each layer group, the table index below which pages have left the window
+    sequence.pending_checkpoints   computed ranges that are not stored yet, and would be lost in an eviction
+    sequence.purged                its tenant was purged, so no other request may use it
 """
 
 from __future__ import annotations
@@ -116,7 +130,8 @@ class Admission:
         if assignment in self._accounting.reservations:
             raise PageStateError(f"{assignment} already has a reservation")
         if request.recompute:
-            return Allocation(self._reserve(assignment, request, chunk_hashes, None, now_s), (), tuple(chunk_hashes))
+            cached_tokens = self._reserve(assignment, request, chunk_hashes, match=None, now_s=now_s)
+            return Allocation(cached_tokens, chunks_to_restore=(), chunk_hashes=tuple(chunk_hashes))
 
         # The router chose this worker for a prefix. If that is gone, it should plan again.
         match = self._find_prefix(request.namespace, request.tokens, chunk_hashes)
@@ -159,8 +174,8 @@ class Admission:
             branch = match
             in_place = False
 
-        # Count the pages that each layer group needs.
-        # A branch needs a page of its own for the copy of a partial page.
+        # Count the pages that each layer group needs. In the module's example, the first own page is at table index 3
+        # in place, but at index 2 for a branch, which needs a page for its copy of the partial page.
         first_own_page = sizes.num_pages(cached_tokens) if in_place else cached_tokens // sizes.page
         copy_source = branch.sequence if branch and cached_tokens % sizes.page else None
         max_end = len(request.tokens) + max(1, request.max_new_tokens) - 1  # The last token needs no KV cache.
@@ -177,7 +192,7 @@ class Admission:
             # Share before evicting, so that one common page does not protect the rest of a long source sequence.
             accounting.share_prefix(reservation, branch)
         try:
-            self._evict_until_free(needed, copy_source, now_s)
+            self._evict_until_free(needed, keep=copy_source, now_s=now_s)
         except InsufficientPagesError:
             sequence.reservation = None
             if not in_place:
@@ -193,17 +208,17 @@ class Admission:
         sequence.last_used_s = now_s
         if branch:
             self._give_replacements(branch, replacements)
-            if copy_source:  # This had to wait, because the copy's target is one of the new pages.
+            if copy_source:  # Such a branch can share only now, because the copy's target is one of the new pages.
                 accounting.share_prefix(reservation, branch)
         accounting.map_full_attention_pages(reservation)
-        accounting.sync(sequence)
+        accounting.sync(sequence)  # Updates the prefix cache, and the count of evictable pages.
         return cached_tokens
 
     def grow(self, reservation: Reservation, output_tokens: int, now_s: float) -> None:
         """Extend a reservation to this much output, or raise `InsufficientPagesError` and change nothing."""
         max_end = max(reservation.max_end, reservation.sequence.prompt_end + output_tokens - 1)
         needed = [self._pages_to_grow(reservation, group_id, max_end) for group_id in range(len(self._groups))]
-        self._evict_until_free(needed, None, now_s)
+        self._evict_until_free(needed, keep=None, now_s=now_s)
         for spare, pages in zip(reservation.spare, self._accounting.allocate(needed), strict=True):
             spare.extend(pages)
         self._accounting.map_full_attention_pages(reservation)
@@ -238,7 +253,9 @@ class Admission:
     ) -> tuple[Match | None, tuple[ChunkEntry, ...]]:
         """Return the cached prefix to start from, and the chunks to restore after it.
 
-        A restore starts at a chunk boundary, so `match` is shortened to one if the stored chunks reach further.
+        A restore starts at a chunk boundary, so `match` is shortened to one if the stored chunks reach further. With
+        300 cached tokens and chunks up to 1,024, the result is a match of 256 tokens and the chunks from there on.
+        A match of None means position 0. If no restore is possible or useful, the result is `match` and no chunks.
         """
         # The last token must be computed, so a chunk that includes it is of no use.
         chain = [entry for entry in request.chain if entry.chunk.end < len(request.tokens)]
@@ -303,7 +320,8 @@ class Admission:
             return []
 
         plan: list[_Victim] = []
-        # A page is freed when its last user goes, so the simulation counts down copies of the user counts.
+        # A page's users are the page tables that map it and the copies that read it. It is freed when the last one
+        # goes. `users()` returns a new array, so counting down changes nothing in the allocators.
         users = [allocator.users() for allocator in allocators]
         # The planned start of each trimmed page table, by (sequence, group id).
         trimmed_to: dict[tuple[CachedSequence, int], int] = {}
@@ -341,7 +359,11 @@ class Admission:
     def _pages_of(
         self, victim: _Victim, trimmed_to: dict[tuple[CachedSequence, int], int]
     ) -> Iterator[tuple[int, list[int]]]:
-        """Yield the table entries that an eviction would unmap, by group id. `trimmed_to` has the earlier trims."""
+        """Yield the table entries that an eviction would unmap, by group id.
+
+        A plan may first trim a sequence's window and later evict the whole sequence. So each trim is recorded in
+        `trimmed_to`, and its entries are not yielded again.
+        """
         sequence = victim.sequence
         for group_id, table in enumerate(sequence.tables):
             start = max(sequence.first_mapped[group_id], trimmed_to.get((sequence, group_id), 0))
@@ -355,17 +377,20 @@ class Admission:
     # --- Reusing a prefix that is computed after admission ---
 
     def pending_prefix(self, reservation: Reservation, ignore: Collection[AssignmentId]) -> PendingPrefix | None:
-        """Return the longest prefix worth waiting for: an earlier request shares it, and it is not cached yet."""
+        """Return the longest prefix worth waiting for: an earlier request shares it, and it is not cached yet.
+
+        This also adds the request to the leader's `followers`, for which the leader keeps its sliding windows mapped.
+        """
         sequence = reservation.sequence
         chunk = self._sizes.chunk
         hashes = sequence.chunk_hashes[: (len(sequence.tokens) - 1) // chunk]
 
         # Find the leader: the earlier request that shares the most chunks, and has not computed them yet.
         leader = None
-        num_chunks = sequence.end // chunk
+        num_chunks = sequence.end // chunk  # The count to beat: at first, the chunks that the request has already.
         end = 0
         for assignment, earlier in self._accounting.reservations.items():
-            if earlier is reservation or num_chunks >= len(hashes):
+            if earlier is reservation or num_chunks >= len(hashes):  # Reservations are in order of admission.
                 break
             other = earlier.sequence
             if len(other.chunk_hashes) <= num_chunks or other.chunk_hashes[num_chunks] != hashes[num_chunks]:
@@ -428,7 +453,11 @@ class Admission:
 
 
 def common_chunks(left: Sequence[str], right: Sequence[str]) -> int:
-    """Count the leading hashes that two chains share. Each hash covers all earlier ones, so binary search works."""
+    """Count the leading hashes that two chains share. Each hash covers all earlier ones, so binary search works.
+
+    >>> common_chunks(["a", "ab", "abc"], ["a", "ab", "abx", "abxy"])
+    2
+    """
     return bisect_left(range(min(len(left), len(right))), True, key=lambda index: left[index] != right[index])
 
 

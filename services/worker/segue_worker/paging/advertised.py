@@ -36,7 +36,7 @@ def page_boundaries(chunking: Chunking, cached_tokens: int, prompt_tokens: int) 
 
     - 1, 2, 4, ... pages into the first chunk. They reveal at least half of a system prompt that is shorter than a
       chunk, before any other conversation has shared it.
-    - Where the request continued a cached prefix. From its second use on, a shared prefix is known to the page.
+    - Where the request continued a cached prefix. From a prefix's second use on, routers thus know its last page.
     - The prompt's last two pages, for a repeated prompt, its other choices, or a next turn that rewrites the answer.
       Chat templates often rewrite the prompt's last few tokens too.
 
@@ -112,7 +112,8 @@ class AdvertisedPrefixes:
         if version is None or not 0 <= self._version - version <= len(self._log):
             return ResidencyUpdate(self._version, (*self._chunks.values(), *self._tails.values()), (), snapshot=True)
 
-        # A prefix may have changed several times. Only its present state is reported.
+        # The changes after `version` are the last entries of the log. A prefix may have changed several times, so its
+        # present state is reported, which is None if it has been withdrawn.
         changed = {
             prefix_hash: self._chunks.get(prefix_hash) or self._tails.get(prefix_hash)
             for prefix_hash in islice(reversed(self._log), self._version - version)

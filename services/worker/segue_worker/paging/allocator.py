@@ -5,7 +5,8 @@ normally goes through these states:
 
     FREE --> RESERVED --> [LOADING] --> RESIDENT --> EVICTING --> FREE
 
-A page stays RESIDENT after its request has ended. It is evictable while only idle sequences map it.
+Page tables belong to cached token sequences, and several tables can share a page. A page stays RESIDENT after its
+request has ended. It is evictable while only idle sequences map it, which are those that no request uses.
 """
 
 from __future__ import annotations
@@ -69,8 +70,8 @@ class PageAllocator:
         refs: The number of page tables that map the page.
         protected_refs: How many of those belong to sequences that are in use and so cannot be evicted.
         pins: The number of checkpoint and copy-on-write operations that are reading the page.
-        generations: A counter that is incremented when the page loses its contents, so that a late load can be
-            recognized.
+        invalidations: How often the page has been evicted or its load abandoned. A restore compares this count before
+            and after a load, to recognize a load that has arrived too late.
     """
 
     def __init__(self, group: str, total: int) -> None:
@@ -80,7 +81,7 @@ class PageAllocator:
         self.refs = array("i", [0]) * total
         self.protected_refs = array("i", [0]) * total
         self.pins = array("i", [0]) * total
-        self.generations = [0] * total
+        self.invalidations = [0] * total
         self.num_evictable = 0
         self._count_by_state = [0] * len(PageState)
         self._count_by_state[PageState.FREE] = total
@@ -118,7 +119,7 @@ class PageAllocator:
         heapq.heappush(self._free, page)
 
     def set_state(self, page: int, state: PageState) -> None:
-        """Move a page to its next state. An eviction or an abandoned load starts a new generation of the page."""
+        """Move a page to its next state. An eviction or an abandoned load also adds to `invalidations`."""
         old = self.states[page]
         if state not in _NEXT_STATES[old]:
             raise self._error(page, f"cannot go from {old.name} to {state.name}")
@@ -126,7 +127,7 @@ class PageAllocator:
         self._count_by_state[old] -= 1
         self._count_by_state[state] += 1
         if state is PageState.EVICTING or (old is PageState.LOADING and state is PageState.RESERVED):
-            self.generations[page] += 1
+            self.invalidations[page] += 1
 
     def adjust_refs(self, page: int, *, refs: int = 0, protected_refs: int = 0) -> None:
         """Add to, or subtract from, a page's reference counts."""
@@ -155,7 +156,7 @@ class PageAllocator:
 
         all_refs[pages] = new_refs
         all_protected[pages] = new_protected
-        # A protected page is also referenced, so the evictable pages are the difference.
+        # Every protected page is also referenced, so evictable pages = referenced pages - protected pages.
         self.num_evictable += int(np.count_nonzero(new_refs) - np.count_nonzero(new_protected))
         self.num_evictable -= int(np.count_nonzero(old_refs) - np.count_nonzero(old_protected))
         unreferenced: list[int] = pages[new_refs == 0].tolist()

@@ -16,7 +16,20 @@ evicted. Sequences with a common prefix share its full pages. With 16 tokens per
     page 5         reserved for B's next tokens
     pages 6, ...   free
 
-A layer group with a sliding window unmaps the pages that have left the window, so the start of its table is empty.
+A request extends an idle sequence in place if its cached prefix is that whole sequence. Otherwise it gets a new one.
+These attributes of a sequence decide what the pool does:
+
+    end                  the number of computed tokens
+    known_end            `end`, less the tokens whose ids the step loop has not reported yet
+    first_mapped         for each layer group, the table index below which pages have left the sliding window
+    in_use               a request extends the sequence or has yet to copy a page of it, so it cannot be evicted
+    purged               its tenant was purged, so it is hidden from other requests and from checkpoints
+    announced_end        the end of the full chunks that have been announced (see below) or restored
+    announced_tail_end   the same for tails
+    durable_end          the end of the prefix that is known to be stored, which makes eviction cheaper
+
+`PageAccounting` holds the sequences, reservations and pages. After a sequence has changed, its `sync` and
+`index_progress` methods bring the prefix cache up to date.
 
 One assignment makes these calls:
 
@@ -30,7 +43,7 @@ One assignment makes these calls:
 
 `append_tokens` and `release` announce each chunk that has become ready to store, by returning a `CheckpointRange`. The
 range is pending until the checkpointer calls `settle_checkpoint`. Meanwhile the checkpointer may copy its pages,
-between `begin_capture` and `end_capture`.
+between `begin_capture` and `end_capture`. The pages are pinned for that time: even if evicted, they are not reused.
 
 The event loop, the step loop and the checkpointer call the pool from different threads. Every method takes the same
 lock and does no I/O. Times are seconds on any monotonic clock.
@@ -121,7 +134,7 @@ class PagePool:
             sequence = reservation.sequence
             added_nothing = not reservation.in_place and sequence.end == reservation.cached_tokens
 
-            accounting.finish_copies(reservation)
+            accounting.finish_copies(reservation)  # Unpins the source of a copy-on-write that was never made.
             del accounting.reservations[assignment]
             accounting.index_progress(sequence)
 
@@ -145,7 +158,7 @@ class PagePool:
             # Keep it cached for the conversation's next turn.
             ranges = (*self._announce_chunks(sequence, assignment), *self._announce_tail(sequence, assignment))
             self._prefix_cache.add_turn_end(sequence)
-            accounting.trim_idle_sequence(sequence)
+            accounting.trim_idle_sequence(sequence)  # Frees the pages that have left a sliding window.
             accounting.sync(sequence)
             return ranges
 
@@ -204,9 +217,11 @@ class PagePool:
     def pending_prefix(self, assignment: AssignmentId, ignore: Collection[AssignmentId] = ()) -> PendingPrefix | None:
         """Return the longest prefix that the request could reuse by delaying `begin`, if there is one.
 
-        The request that is about to compute the prefix is the leader, and this request becomes its follower. A leader
-        must have been admitted earlier, so that waits form no cycle, and must not be in `ignore`. It keeps the pages
-        that leave its sliding windows for its followers, unless it needs them for its own next tokens.
+        The request that is about to compute the prefix is the leader. A leader must have been admitted earlier, so that
+        waits form no cycle, and must not be in `ignore`. Only a request that has not started can wait.
+
+        The call also registers this request as a follower of the leader. A leader keeps the pages that leave its
+        sliding windows for its followers, unless it needs them for its own next tokens.
         """
         with self._lock:
             reservation = self._reservation(assignment)
@@ -282,7 +297,7 @@ class PagePool:
             if reservation is None:
                 return
             sequence = reservation.sequence
-            self._accounting.finish_copies(reservation)
+            self._accounting.finish_copies(reservation)  # The engine makes any copy-on-write before the first step.
             for allocator, table in zip(self._accounting.allocators, sequence.tables, strict=True):
                 for page in table[sequence.end // self.sizes.page : self.sizes.num_pages(end)]:
                     if allocator.states[page] is PageState.RESERVED:
@@ -369,7 +384,8 @@ class PagePool:
             if sequence is None or sequence.purged or failed.start in sequence.pending_checkpoints:
                 return []
 
-            sequence.durable_end = 0
+            sequence.durable_end = 0  # It is unknown which of the earlier chunks are missing.
+            # For a failed range [512, 560), these are the hashes of [0, 256), [256, 512) and [512, 560).
             hashes = (*sequence.chunk_hashes[: failed.start // chunk], failed.hash)
             return [
                 self._announce(sequence, failed.assignment, start, min(start + chunk, failed.end))

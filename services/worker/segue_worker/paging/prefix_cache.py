@@ -18,7 +18,20 @@ A hash only finds candidates; the tokens are always compared.
 
 To keep the index small, a sequence is entered once per chunk instead of once per page. Such an entry is a span: the
 sequence's consecutive indexed pages within one chunk. Sequences with a common prefix have equal spans there, and share
-the entries that lead from page hashes to those spans.
+the entries that lead from page hashes to those spans. With 16 pages per chunk, the sequence above has two spans:
+
+    table indices   page boundaries     a lookup goes
+    0-15            16, 32, ... 256     from a boundary's hash (`_pages`) to its spans, and from those (`_spans`)
+    16-17           272, 288            to the sequences
+
+The cache keeps three attributes of each sequence up to date:
+
+    page_hashes     at index i, the hash of the boundary at the end of page i
+    indexed_pages   the table indices whose boundaries are in the index. A sliding window moves the start up.
+    turn_ends       the positions of its turn ends that are in the index
+
+It reads `known_end`, the number of computed tokens whose ids are known, and `first_mapped`, each layer group's table
+index below which pages have left the sliding window. A `purged` sequence belongs to a purged tenant.
 
 Routers are told only some of these positions (see `advertised`), with the ends of turns rounded down to 16 tokens.
 """
@@ -145,6 +158,7 @@ class PrefixCache:
         first = bisect_left(range(count), True, key=lambda index: self._can_start_at(sequence, (index + 1) * page))
         old = sequence.indexed_pages
         self._set_indexed_pages(sequence, range(first, count))
+        # Only the pages after the old range are new, unless the range now starts earlier.
         first_new = max(first, old.stop) if first >= old.start else first
         self._advertise(sequence, first_new)
 
@@ -158,9 +172,12 @@ class PrefixCache:
             self._remove_turn_end(sequence, end)
 
     def add_turn_end(self, sequence: CachedSequence) -> None:
-        """Index the sequence's current end, and that end rounded down to `TAIL_TOKENS`, which is advertised."""
+        """Index the sequence's current end, and that end rounded down to a multiple of `TAIL_TOKENS` (16).
+
+        For 300 tokens, those are 300 and 288. Only the rounded position has a hash of its own and is advertised.
+        """
         for end in {sequence.end, sequence.end // TAIL_TOKENS * TAIL_TOKENS}:
-            is_indexed = end % self._sizes.chunk == 0 or end in sequence.turn_ends
+            is_indexed = end % self._sizes.chunk == 0 or end in sequence.turn_ends  # A chunk's end is a page boundary.
             if is_indexed or not self._can_start_at(sequence, end):
                 continue
             sequence.turn_ends.add(end)
@@ -204,7 +221,7 @@ class PrefixCache:
         sequence.indexed_pages = new
 
     def _move_window_start(self, sequence: CachedSequence, old: range, new: range) -> None:
-        """Update `_window_starts` for a change of the sequence's indexed pages."""
+        """Update `_window_starts` for a change of the sequence's indexed pages. A range from index 0 has no entry."""
         page = self._sizes.page
         if old and old.start:
             parent = self._last_chunk_hash(sequence, (old.start + 1) * page)
@@ -275,7 +292,13 @@ def _span_key(sequence: CachedSequence, span: range) -> _SpanKey:
 
 
 def _changed_chunks(old: range, new: range, per_chunk: int) -> list[int]:
-    """Return the first page index of each chunk in which two ranges of page indices differ, in order."""
+    """Return the first page index of each chunk in which two ranges of page indices differ, in order.
+
+    These ranges differ at the indices 0-3 and 40-49:
+
+    >>> _changed_chunks(range(0, 40), range(4, 50), per_chunk=16)
+    [0, 32, 48]
+    """
     firsts: set[int] = set()
     for left, right in ((old, new), (new, old)):
         before_right = range(left.start, min(left.stop, right.start))

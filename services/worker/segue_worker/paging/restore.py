@@ -1,10 +1,17 @@
 """Track the KV cache pages that a restore fills from storage.
 
-Through `pool.PagePool`, a restore calls `plan` for its destination pages, `mark_loaded` after each chunk, and `finish`.
+A restore extends a request's cached sequence, which has `end` computed tokens and one page table per layer group.
+Through `pool.PagePool`, the restore makes three calls. They change the state of its pages:
 
-A restore extends a request's cached sequence. A full-attention layer group loads every missing position. A
-sliding-window group loads only the last window, which can leave a gap in its page table. With 256 tokens on the device,
-a restore up to 1,280, and a window of 512:
+    call          change of state                 meaning
+    plan          RESERVED -> LOADING             The empty pages are chosen as destinations.
+    mark_loaded   LOADING -> RESIDENT             One chunk has arrived, so its pages hold valid KV cache.
+    finish        LOADING, RESIDENT -> RESERVED   Pages beyond the final `end` count as empty, and prefill fills them.
+
+A full-attention layer group (`window` is 0) loads every missing position, into pages that are already in its table.
+A sliding-window group loads only the last window, which can leave a gap of `UNMAPPED` entries. It takes its pages from
+`reservation.spare`, the request's reserved pages that are in no table. With 256 tokens on the device, a restore up to
+1,280, and a window of 512:
 
     tokens           0        256      512      768      1024     1280
     full attention   | cached |  load  |  load  |  load  |  load  |
@@ -12,6 +19,9 @@ a restore up to 1,280, and a window of 512:
 
 The sequence's end moves only once every group is complete, so prefill can fall back to the original prefix if the
 restore fails. The window's pages before the gap are given up only after the restore has succeeded.
+
+Three methods of `PageAccounting` take pages out of a table: `unmap` clears one entry, `truncate` cuts off the end, and
+`trim_window` clears the start. With `recycle_to=reservation`, an unshared page becomes a spare again instead of free.
 """
 
 from __future__ import annotations
@@ -37,7 +47,11 @@ class RestoreTracker:
         self._sizes = accounting.sizes
 
     def plan(self, reservation: Reservation, chunks: Sequence[ChunkEntry]) -> tuple[ChunkPages, ...]:
-        """Choose the destination pages of each chunk and mark them as loading. This replaces any earlier plan."""
+        """Choose the destination pages of each chunk and mark them as loading.
+
+        If a chunk turns out to be unavailable, the restore plans again with fewer chunks. The new plan replaces the
+        earlier one, and omits the pages that have been loaded.
+        """
         sequence = reservation.sequence
         sizes = self._sizes
         end = chunks[-1].chunk.end
@@ -62,16 +76,20 @@ class RestoreTracker:
         )
 
     def mark_loaded(self, reservation: Reservation | None, chunk: ChunkPages) -> int:
-        """Mark a chunk's pages as resident, and return how many were skipped because their load had been abandoned."""
+        """Mark a chunk's pages as resident, and return how many were skipped because their load had been abandoned.
+
+        `reservation` is None if the request has released it since the plan. All pages are skipped in that case.
+        """
         loading = reservation.loading if reservation else {}
         skipped = 0
         for target in chunk.groups:
             group_id = self._accounting.group_ids[target.group]
             allocator = self._accounting.allocators[group_id]
             for page in target.pages:
-                # If the page has lost its contents since the plan, its generation has changed.
-                planned_generation = loading.pop((group_id, page), None)
-                if planned_generation == allocator.generations[page]:
+                # The allocator counts how often each page has lost its contents. A load is valid only if the current
+                # plan includes the page, and the count has not changed since that plan.
+                invalidations_at_plan = loading.pop((group_id, page), None)
+                if invalidations_at_plan == allocator.invalidations[page]:
                     allocator.set_state(page, PageState.RESIDENT)
                 else:
                     skipped += 1
@@ -86,18 +104,24 @@ class RestoreTracker:
         if end > sequence.end and all(self._is_complete(sequence, group_id, end) for group_id in group_ids):
             sequence.end = end
             reservation.restored_end = end
-            # Restored chunks need no checkpoint.
-            sequence.durable_end = max(sequence.durable_end, end)
-            sequence.announced_end = max(sequence.announced_end, self._sizes.chunk_start(end))
-            if end % self._sizes.chunk:
-                sequence.announced_tail_end = max(sequence.announced_tail_end, end)
+            self._mark_as_stored(sequence, end)
             for group_id in self._accounting.window_group_ids:
                 self._trim_before_gap(reservation, group_id)
 
         for group_id in group_ids:
             self._discard_past_end(reservation, group_id)
         reservation.restoring = False
-        self._accounting.sync(sequence)
+        self._accounting.sync(sequence)  # Enters the restored prefix into the prefix cache.
+
+    def _mark_as_stored(self, sequence: CachedSequence, end: int) -> None:
+        """Record that the first `end` tokens are in storage already, so that they are not checkpointed again.
+
+        The pool checkpoints only full chunks after `announced_end`, and only a tail that passes `announced_tail_end`.
+        """
+        sequence.durable_end = max(sequence.durable_end, end)
+        sequence.announced_end = max(sequence.announced_end, self._sizes.chunk_start(end))
+        if end % self._sizes.chunk:
+            sequence.announced_tail_end = max(sequence.announced_tail_end, end)
 
     def _map_window(self, reservation: Reservation, group_id: int, indices: range) -> None:
         """Make `indices` the only mapped table entries past the sequence's end, keeping pages that are loaded."""
@@ -115,21 +139,24 @@ class RestoreTracker:
     def _start_loads(
         self, reservation: Reservation, group_id: int, first_page: int, chunk: Chunk
     ) -> Iterator[GroupPages]:
-        """Mark a chunk's empty pages as loading, and yield them in groups of consecutive positions."""
+        """Mark a chunk's empty pages from table index `first_page` on as loading, and yield them.
+
+        Each `GroupPages` covers consecutive positions. If an earlier plan has loaded the pages of positions 32-63 of
+        a chunk that covers 0-255, the results cover 0-31 and 64-255.
+        """
         allocator = self._accounting.allocators[group_id]
         table = reservation.sequence.tables[group_id]
         page_size = self._sizes.page
         first = max(first_page, chunk.start // page_size)
         start = first * page_size
         chunk_pages = table[first : self._sizes.num_pages(chunk.end)]
-        # Pages that an earlier plan has loaded are RESIDENT, and are skipped.
         for state, consecutive in groupby(chunk_pages, lambda page: allocator.states[page]):
             pages = tuple(consecutive)
             end = min(start + len(pages) * page_size, chunk.end)
             if state is PageState.RESERVED:
                 for page in pages:
                     allocator.set_state(page, PageState.LOADING)
-                    reservation.loading[group_id, page] = allocator.generations[page]
+                    reservation.loading[group_id, page] = allocator.invalidations[page]
                 yield GroupPages(allocator.group, start, end, pages)
             start = end
 
@@ -152,6 +179,7 @@ class RestoreTracker:
     def _trim_before_gap(self, reservation: Reservation, group_id: int) -> None:
         """Unmap the old prefix of a sliding-window group if it does not touch the restored window."""
         table = reservation.sequence.tables[group_id]
+        # Walk back from the table's end to the gap, or to index 0 if there is no gap.
         first_kept = len(table)
         while first_kept and table[first_kept - 1] != UNMAPPED:
             first_kept -= 1
@@ -167,6 +195,6 @@ class RestoreTracker:
             return
         for page in sequence.tables[group_id][length:]:
             if allocator.states[page] is PageState.RESIDENT:
-                # The page stays mapped, and reaches RESERVED by way of EVICTING.
+                # The page stays mapped. The allocator lets a page leave RESIDENT only by way of EVICTING.
                 allocator.set_state(page, PageState.EVICTING)
                 allocator.set_state(page, PageState.RESERVED)

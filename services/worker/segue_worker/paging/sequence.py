@@ -52,10 +52,11 @@ class CachedSequence:
         prompt_end: Length of the last request's prompt.
         reservation: The request that is extending the sequence, if any.
         pending_copies: Number of branches that have yet to copy a partial page from it.
-        protected: The value of `in_use` that the allocators' counts currently reflect.
+        protected: Whether the allocators count its pages as protected from eviction. It follows `in_use`, with a lag
+            until the next `PageAccounting.sync_protection`.
         purged: Whether its tenant was purged. It is then neither indexed nor checkpointed, and ends with its request.
         announced_end: End of the last full chunk that was announced for checkpointing, or was restored.
-        announced_tail_end: The same for partial chunks.
+        announced_tail_end: End of the last tail that was announced or restored.
         durable_end: End of the last range that is known to be stored.
         pending_checkpoints: Ranges that were announced but are not yet stored or dropped, by start position.
         page_hashes: The hash of the prefix that ends with each full computed page.
@@ -116,7 +117,8 @@ class Reservation:
         copies: Copy-on-write operations still to be made. Their source pages are pinned.
         copy_source: The sequence that they copy from.
         restoring: Whether a restore is in progress.
-        loading: For each (group id, page) being restored, the page's generation when the load was planned.
+        loading: For each (group id, page) being restored, how often the page had lost its contents when the load
+            was planned (`PageAllocator.invalidations`).
         restored_end: The prefix length after a restore, or 0 if there was none.
         followers: The requests that wait for this request to compute a prefix that they share.
     """
@@ -138,7 +140,11 @@ class Reservation:
 
     @property
     def can_switch_prefix(self) -> bool:
-        """Whether the request could still exchange its cached prefix for a longer one."""
+        """Whether the request could still exchange its cached prefix for a longer one.
+
+        The exchange empties the sequence's page tables, so the sequence must be the request's own new one, and no
+        restore or step may be writing to it.
+        """
         has_computed = self.sequence.end != max(self.cached_tokens, self.restored_end)
         has_started = self.restoring or has_computed
         return not (self.recompute or self.in_place or has_started)

@@ -48,7 +48,7 @@ class PageSizes:
 
         For 1,100 tokens, the last boundary is 1,024. A window of 300 starts at 724, in the chunk that starts at 512:
 
-        >>> PageSizes(page=16, chunk=256).first_kept_page(window=300, end=1100)
+        >>> PageSizes(page=16, chunk=256).first_kept_page(window=300, end=1100)  # 512 / 16
         32
         """
         return self.chunk_start(window_start(window, self.chunk_start(end))) // self.page
@@ -63,12 +63,19 @@ class PageSizes:
         return min(new_pages, self.peak_window_pages(window) - recyclable) if window else new_pages
 
     def peak_window_pages(self, window: int) -> int:
-        """Return the most pages that a sliding-window group holds for one request."""
+        """Return the most pages that a sliding-window group holds for one request.
+
+        A window of 512 keeps up to 767 tokens, and a step adds 512. That makes 80 pages. The result adds one page of
+        margin, and the 16 pages of a chunk that a checkpoint is copying:
+
+        >>> PageSizes(page=16, chunk=256, step=512).peak_window_pages(window=512)
+        97
+        """
         # `first_kept_page` keeps the window in whole chunks, and then the chunk that is being filled.
         window_chunks = -(-window // self.chunk)
         max_kept_tokens = window_chunks * self.chunk + self.chunk - 1
         peak_pages = self.num_pages(max_kept_tokens + self.step) + 1
-        pinned_pages = self.chunk // self.page  # A checkpoint may pin one chunk that has left the window.
+        pinned_pages = self.chunk // self.page  # A checkpoint may still read one chunk that has left the window.
         return peak_pages + pinned_pages
 
 
