@@ -61,6 +61,10 @@ from tests.support.polling import until
 SALT = "ab" * 32
 EPOCH = 1_000
 TIMEOUT_S = 60.0
+NUM_PAGES = 256
+"""The default size of each layer group's KV cache, in pages of 16 tokens."""
+DIRECT_NEW_TOKENS = 6
+"""The default `max_new_tokens` of `generate_request`."""
 CODEC = TunnelCodec()
 _request_numbers = itertools.count(1)
 
@@ -76,7 +80,8 @@ def stored_chain(model: Model, tokens: tuple[int, ...], start: int = 0) -> tuple
 
 def generate_request(tokens: Any, **overrides: Any) -> worker_pb2.WorkerGenerateRequest:
     """Build the argument of a direct Generate call."""
-    fields = {"request_id": f"r{next(_request_numbers)}", "max_new_tokens": 6, "tenant_salt": SALT} | overrides
+    fields = {"request_id": f"r{next(_request_numbers)}", "max_new_tokens": DIRECT_NEW_TOKENS, "tenant_salt": SALT}
+    fields |= overrides
     return worker_pb2.WorkerGenerateRequest(request=common_pb2.GenerationRequest(tokens=tokens, **fields))
 
 
@@ -149,12 +154,12 @@ class Exchange:
 
     async def finish(self) -> Result:
         """Collect the delta and the token runs until the result arrives."""
-        while isinstance(
-            message := CODEC.decode(await asyncio.wait_for(self.route.receive(), TIMEOUT_S)), Delta | TokenRun
-        ):
+        while True:
+            message = CODEC.decode(await asyncio.wait_for(self.route.receive(), TIMEOUT_S))
+            if isinstance(message, Result):
+                return message
+            assert isinstance(message, Delta | TokenRun)
             self.deltas.append(message)
-        assert isinstance(message, Result)
-        return message
 
     def cancel(self, epoch: int = EPOCH) -> None:
         self.route.try_send(CODEC.encode(Cancel(self.offer.assignment, epoch)))
@@ -199,11 +204,14 @@ async def running(
     make_storage: Callable[[Engine], KVStorage] = NullStorage,
     *,
     paused: bool = False,
-    num_pages: int = 256,
+    num_pages: int = NUM_PAGES,
     heartbeat_s: float = 0.2,
     **overrides: Any,
 ) -> AsyncIterator[RunningWorker]:
-    """Run an echo worker on a free loopback port. `overrides` are worker settings."""
+    """Run an echo worker on a free loopback port. `overrides` are worker settings.
+
+    If `paused` is set, the engine finishes no step until the test calls its `step` or `resume`.
+    """
     defaults = {"engine": "echo", "lanes": 2, "max_num_batched_tokens": 256}
     settings = WorkerSettings(**defaults | overrides)
     engine = PausableEngine(settings, num_pages)
@@ -258,6 +266,7 @@ class FakeRouter:
         return next(filter(matches, self.heartbeats[start:]))
 
     def elect(self, term: int = 1, sequence: int = 0) -> None:
+        """Ask for heartbeats on this tunnel. `sequence` is that of the last heartbeat that the router has received."""
         self.tunnel.try_control(CODEC.encode(ElectTunnel(term, sequence)))
 
     def request_snapshot(self) -> None:

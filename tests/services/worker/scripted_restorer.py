@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from typing import NamedTuple
 
 from segue.protocol.messages import Tier
 from segue_worker.engines.base import Engine
@@ -23,17 +24,30 @@ from tests.services.worker.harness import (
 )
 
 PROMPT = tuple(range(1_500))
+STORED_TOKENS = 1_488
+"""The part of `PROMPT` that can be stored, which is the largest multiple of 16: five chunks and a tail."""
+BYTES_PER_CHUNK = 1_000
+
+
+class Outcome(NamedTuple):
+    """One scripted restore. It loads `loaded_chunks` chunks, or all if that is None, and then ends with `end`."""
+
+    loaded_chunks: int | None
+    end: RestoreEnd
+
+
+FULL_RESTORE = Outcome(loaded_chunks=None, end=RestoreEnd.DONE)
 
 
 class ScriptedRestorer:
     """Gives each restore attempt the next outcome in `script`.
 
     Args:
-        script: For each attempt, the number of chunks to load (None for all) and how it ends, or an error to raise.
+        script: For each attempt, its outcome or an error to raise.
         paused: If true, the second chunk stays in flight until `resume` is set.
     """
 
-    def __init__(self, *script: tuple[int | None, RestoreEnd] | Exception, paused: bool = False) -> None:
+    def __init__(self, *script: Outcome | Exception, paused: bool = False) -> None:
         self._script = list(script)
         self._paused = paused
         self.plans: list[RestorePlan] = []
@@ -61,12 +75,16 @@ class ScriptedRestorer:
                 await asyncio.wait_for(self.resume.wait(), TIMEOUT_S)
             await self._engine.load(plan.assignment, chunk, [])
             end = chunk.entry.chunk.end
-            on_loaded(LoadedChunk(end, Tier.SSD, 1_000))
+            on_loaded(LoadedChunk(end, Tier.SSD, BYTES_PER_CHUNK))
         return RestoreOutcome(RestoreEnd.STOPPED if stop.is_set() else outcome, end)
 
 
 async def offer_restore(
-    worker: RunningWorker, router: FakeRouter, tokens: tuple[int, ...] = PROMPT, start: int = 0, end: int = 1_488
+    worker: RunningWorker,
+    router: FakeRouter,
+    tokens: tuple[int, ...] = PROMPT,
+    start: int = 0,
+    end: int = STORED_TOKENS,
 ) -> Exchange:
     """Offer a prompt whose positions [start, end) are supposedly on SSD."""
     chain = stored_chain(worker.model, tokens[:end], start)

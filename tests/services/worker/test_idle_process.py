@@ -43,10 +43,10 @@ async def calls_after(catalog: Process, method: str, count: int) -> Counter[str]
 async def test_an_idle_worker_does_not_poll(etcd_server: EtcdServer, s3_server: MinioServer, launch: Launch) -> None:
     catalog = await launch(catalog_process(etcd_server.endpoint, s3_server.service_settings, lease_ttl_s=15))
     await launch(worker_process(catalog))
-    await calls_after(catalog, "ConfirmPurges", 1)
+    await calls_after(catalog, "ConfirmPurges", count=1)
     # The first announcements can overtake the rules, and then cost one more call.
-    before = await calls_after(catalog, "KeepAlive", 2)
-    after = await calls_after(catalog, "KeepAlive", before["KeepAlive"] + 1)
+    before = await calls_after(catalog, "KeepAlive", count=2)
+    after = await calls_after(catalog, "KeepAlive", count=before["KeepAlive"] + 1)
     assert not (after - before).keys() & {"GetCleanupRules", "ConfirmPurges", "RecordUse", "WatchEndpoints"}
 
 
@@ -59,7 +59,7 @@ async def test_the_watch_brings_a_purge_also_after_a_catalog_restart(
     catalog = catalog_process(etcd_server.endpoint, store | {"s3_create_bucket": "true"}, lease_ttl_s=3_600)
     await launch(catalog)
     worker = await launch(worker_process(catalog, engine=engine, model="tiny", **store))
-    await calls_after(catalog, "KeepAlive", 1)
+    await calls_after(catalog, "KeepAlive", count=1)
     for count in (1, 2):
         async with open_channel(catalog.target, Transport()) as channel:
             request = maintenance_pb2.PurgeRequest(owner=OWNER, wait_ms=int(TIMEOUT_S * 1_000))

@@ -37,4 +37,5 @@ async def test_requests_and_pages_are_reported_during_and_after_a_prefill() -> N
         await worker.wait_idle()
         assert read("num_requests_running") == read("kv_cache_usage_perc") == read("pages", state="in_use") == 0
         assert read("pages", state="evictable") > 0
-        assert (read("results_total", status="completed"), read("prefilled_tokens_total")) == (2, 200)
+        assert read("results_total", status="completed") == len(streams)
+        assert read("prefilled_tokens_total") == 100 * len(streams)

@@ -74,17 +74,19 @@ async def test_a_conversation_continues_on_another_worker_and_after_a_kill(
     (fingerprint,) = (await wait_for_endpoint(catalog, first.settings["worker_id"])).models
 
     answer, usage = await generate(first, PROMPT)
-    assert (usage.cached_tokens, usage.computed_tokens) == (0, 700)
+    assert (usage.cached_tokens, usage.computed_tokens) == (0, len(PROMPT))
     metrics = await asyncio.to_thread(first.http_get, "/metrics")
     assert "segue_worker_prefilled_tokens_total 700.0" in metrics, "the warm-up does not count"
     next_turn = [*PROMPT, *answer, 9, 8, 7]
+    # The next turn has 723 tokens. The first turn has computed 719, because its last output token has no KV cache.
+    # A stored tail is a multiple of 16 tokens, so 704 of them are stored.
     chain = await wait_until_stored(catalog, fingerprint, next_turn[:704])
     expected, usage = await generate(first, next_turn)
-    assert (usage.cached_tokens, usage.computed_tokens) == (719, 4)
+    assert (usage.cached_tokens, usage.computed_tokens) == (719, len(next_turn) - 719)
 
     answer, usage = await generate(second, next_turn, chain)
     assert answer == expected
-    assert (usage.restored_tokens, usage.computed_tokens) == (704, 19)
+    assert (usage.restored_tokens, usage.computed_tokens) == (704, len(next_turn) - 704)
     tiers = {part.tier for part in usage.restored_by_tier}
     assert tiers and tiers <= {common_pb2.TIER_PEER, common_pb2.TIER_OBJECT}  # Measured costs decide between them.
 

@@ -17,6 +17,7 @@ from segue.contracts.v1 import worker_pb2, worker_pb2_grpc
 from segue.service.settings import load
 from segue_worker.settings import WorkerSettings
 from tests.services.worker.harness import (
+    DIRECT_NEW_TOKENS,
     TIMEOUT_S,
     generate_request,
 )
@@ -32,7 +33,7 @@ async def test_a_worker_registers_serves_and_deregisters_on_sigterm(catalog: Pro
     async with grpc.aio.insecure_channel(worker.target) as channel:
         stub = worker_pb2_grpc.WorkerStub(channel)
         responses = [response async for response in stub.Generate(generate_request([1, 2, 3], tenant_salt=""))]
-        assert responses[-1].result.usage.generated_tokens == 6
+        assert responses[-1].result.usage.generated_tokens == DIRECT_NEW_TOKENS
         assert (await stub.Describe(worker_pb2.DescribeRequest())).endpoint.epoch == endpoint.epoch > 0
     metrics = await asyncio.to_thread(worker.http_get, "/metrics")
     for sample in ('results_total{status="completed"} 1', "prefilled_tokens_total 3", "registered 1", "pages{"):
@@ -59,13 +60,13 @@ async def test_a_worker_killed_by_a_prompt_restarts_with_a_larger_epoch(
     crash_log = tmp_path / "crashes"
     monkeypatch.setenv("PYTHONPATH", str(REPO_ROOT / "tests/support/poison"), prepend=os.pathsep)
     monkeypatch.setenv("POISON_LOG", str(crash_log))
-    kills_in_prefill = [400, 1, 0]
+    kills_in_prefill = [400, 1, 0]  # The poison prefix and its mode 1, as tests/support/poison describes them.
     worker = await launch(worker_process(catalog, worker_id="crashing"))
     first_epoch = (await wait_for_endpoint(catalog, "crashing")).epoch
     async with grpc.aio.insecure_channel(worker.target) as channel:
         stub = worker_pb2_grpc.WorkerStub(channel)
         harmless = [response async for response in stub.Generate(generate_request([7, 8, 1, 9]))]
-        assert harmless[-1].result.usage.generated_tokens == 6
+        assert harmless[-1].result.usage.generated_tokens == DIRECT_NEW_TOKENS
         with pytest.raises(grpc.aio.AioRpcError) as failure:
             async for response in stub.Generate(generate_request(kills_in_prefill)):
                 assert not response.delta.tokens

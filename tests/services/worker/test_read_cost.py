@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import statistics
 from contextlib import ExitStack
 
 import pytest
@@ -10,7 +11,9 @@ import pytest
 from segue_worker.read_cost import FIRST_SAMPLE_TTL_S, MEASUREMENT_TTL_S, CostMeter, ReadCost
 
 CHUNK_BYTES = 32 << 20
-PRIOR = ReadCost(latency_ms=10.0, bytes_per_ms=3e6)
+GB_PER_S = 1e6
+"""One gigabyte a second, in the meter's unit of bytes per millisecond."""
+PRIOR = ReadCost(latency_ms=10.0, bytes_per_ms=3 * GB_PER_S)
 
 
 class Clock:
@@ -30,9 +33,9 @@ def read_together(meter: CostMeter, clock: Clock, reads: int, seconds: float) ->
 
 def test_a_probe_sets_the_latency_and_keeps_the_prior_bandwidth() -> None:
     meter = CostMeter(PRIOR)
-    meter.observe(1, 30.0)
+    meter.observe(size=1, ms=30.0)
     cost = meter.estimate()
-    assert (cost.latency_ms, cost.bytes_per_ms, cost.samples) == pytest.approx((30.0, 3e6, 1))
+    assert (cost.latency_ms, cost.bytes_per_ms, cost.samples) == pytest.approx((30.0, 3 * GB_PER_S, 1))
 
 
 def test_single_reads_do_not_lower_the_bandwidth_of_many() -> None:
@@ -48,7 +51,7 @@ def test_one_period_of_many_reads_replaces_the_prior() -> None:
     clock = Clock()
     meter = CostMeter(PRIOR, clock)
     read_together(meter, clock, reads=16, seconds=16 * CHUNK_BYTES / 0.7e9)
-    assert meter.estimate().bytes_per_ms == pytest.approx(0.7e6, rel=0.05)
+    assert meter.estimate().bytes_per_ms == pytest.approx(0.7 * GB_PER_S, rel=0.05)
 
 
 @pytest.mark.parametrize("reads", [3, 16])
@@ -68,6 +71,7 @@ def test_reads_that_are_unfinished_or_cancelled_count_with_the_bytes_that_arrive
     meter = CostMeter(PRIOR, clock)
 
     def received() -> int:
+        """Return the bytes of one of 16 reads that share 0.1 GB/s."""
         return int(clock.now * 0.1e9 / 16)
 
     with ExitStack() as stack:
@@ -77,9 +81,9 @@ def test_reads_that_are_unfinished_or_cancelled_count_with_the_bytes_that_arrive
             with meter.reading(received):
                 clock.now = 1.0
             clock.now = 2.0
-        assert meter.estimate().bytes_per_ms == pytest.approx(0.1e6, rel=0.1)
+        assert meter.estimate().bytes_per_ms == pytest.approx(0.1 * GB_PER_S, rel=0.1)
         clock.now = 2.2
-    assert meter.estimate().bytes_per_ms == pytest.approx(0.1e6, rel=0.1)
+    assert meter.estimate().bytes_per_ms == pytest.approx(0.1 * GB_PER_S, rel=0.1)
 
 
 def test_the_slow_start_of_a_long_period_is_left_out() -> None:
@@ -91,7 +95,7 @@ def test_the_slow_start_of_a_long_period_is_left_out() -> None:
         assert meter.estimate().samples == 0
         for _ in range(40):
             read_together(meter, clock, reads=1, seconds=CHUNK_BYTES / 2e9)
-        assert meter.estimate().bytes_per_ms == pytest.approx(2e6, rel=0.1)
+        assert meter.estimate().bytes_per_ms == pytest.approx(2 * GB_PER_S, rel=0.1)
 
 
 def test_the_cancelled_reads_of_an_abandoned_restore_leave_a_measured_bandwidth_alone() -> None:
@@ -104,7 +108,7 @@ def test_the_cancelled_reads_of_an_abandoned_restore_leave_a_measured_bandwidth_
             read_together(meter, clock, reads=1, seconds=CHUNK_BYTES / 0.7e9)
         clock.now += 0.7
         cancelled.enter_context(meter.reading(lambda: 1))
-    assert meter.estimate().bytes_per_ms == pytest.approx(0.7e6)
+    assert meter.estimate().bytes_per_ms == pytest.approx(0.7 * GB_PER_S)
 
 
 def test_failed_read_is_not_a_sample() -> None:
@@ -122,8 +126,8 @@ def test_continuous_load_is_sampled_periodically() -> None:
     with meter.reading():
         for _ in range(100):
             read_together(meter, clock, reads=1, seconds=CHUNK_BYTES / 1e9)
-        assert meter.estimate().samples > 3
-        assert meter.estimate().bytes_per_ms == pytest.approx(1e6, rel=0.05)
+        assert meter.estimate().samples > 3  # The reads take 3.4 s, and a sample covers about half a second.
+        assert meter.estimate().bytes_per_ms == pytest.approx(1 * GB_PER_S, rel=0.05)
 
 
 def test_a_slow_measurement_expires_although_single_reads_go_on() -> None:
@@ -133,7 +137,7 @@ def test_a_slow_measurement_expires_although_single_reads_go_on() -> None:
         read_together(meter, clock, reads=16, seconds=10.0)
     expires_s = clock.now + MEASUREMENT_TTL_S
     while clock.now < expires_s:
-        assert meter.estimate().bytes_per_ms < 0.1e6
+        assert meter.estimate().bytes_per_ms < 0.1 * GB_PER_S
         read_together(meter, clock, reads=1, seconds=1.0)
     assert meter.estimate().bytes_per_ms == pytest.approx(PRIOR.bytes_per_ms)
     clock.now += MEASUREMENT_TTL_S
@@ -145,7 +149,7 @@ def test_a_fast_measurement_is_kept() -> None:
     meter = CostMeter(PRIOR, clock)
     read_together(meter, clock, reads=100, seconds=100 * CHUNK_BYTES / 10e9)
     clock.now += 10 * MEASUREMENT_TTL_S
-    assert meter.estimate().bytes_per_ms == pytest.approx(10e6, rel=0.05)
+    assert meter.estimate().bytes_per_ms == pytest.approx(10 * GB_PER_S, rel=0.05)
 
 
 @pytest.mark.parametrize(("reads", "typical_ms"), [(1, 100.0), (32, 500.0)])
@@ -155,6 +159,7 @@ def test_estimate_tracks_the_typical_time_despite_stalls(reads: int, typical_ms:
     predictions = []
     for number in range(400):
         duration_ms = typical_ms * rng.lognormvariate(0.0, 0.3)
+        # One sample in twenty is a stall that takes 50 times as long.
         meter.observe(reads * CHUNK_BYTES, duration_ms * (50 if number % 20 == 0 else 1), reads)
         predictions.append(meter.estimate().predict_ms(reads * CHUNK_BYTES))
-    assert sum(predictions[50:]) / 350 == pytest.approx(typical_ms, rel=0.2)
+    assert statistics.mean(predictions[50:]) == pytest.approx(typical_ms, rel=0.2)

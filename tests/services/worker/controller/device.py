@@ -79,6 +79,7 @@ class Device:
         return offer.assignment
 
     def fill(self, tenant: str, count: int, **options: Any) -> list[AssignmentId]:
+        """Make `count` equal offers for one tenant."""
         return [self.offer(tenant, **options) for _ in range(count)]
 
     def step(self) -> None:
@@ -119,7 +120,7 @@ class Device:
         self.feed(events.Quiesced(assignment))
 
     def load(self) -> Load:
-        return self.machine.load(0.0, self._pages(), self.now)
+        return self.machine.load(queue_ms=0.0, pages=self._pages(), now_ms=self.now)
 
     def running(self) -> list[AssignmentId]:
         return [key for key in self.started if self.machine.phase(key) in (Phase.QUEUED, Phase.DECODING)]

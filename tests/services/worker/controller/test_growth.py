@@ -23,7 +23,7 @@ def test_an_undisturbed_answer_reserves_little_and_never_waits() -> None:
     device = growing(tokens=10_000)
     answer = device.offer("a", budget=ENDLESS)
     assert device.load().pages.free == 10_000 - 10 - GROWTH_TOKENS
-    assert device.run(3_200) == 0 and device.started == [answer] and not device.preempted
+    assert device.run(steps=3_200) == 0 and device.started == [answer] and not device.preempted
     # It grew after every 32 tokens, and holds the prompt of 10, the output of 3,200 and the next reservation.
     assert device.growths == 100 and device.load().pages.free == 10_000 - 3_210 - GROWTH_TOKENS
 
@@ -32,7 +32,7 @@ def test_non_preemptible_answers_that_cannot_grow_do_not_deadlock() -> None:
     device = growing(tokens=1_200)
     older, younger = device.fill("a", 2, non_preemptible=True)
     assert device.load().pages.free == 1_200 - 2 * (10 + GROWTH_TOKENS)
-    assert device.run(990) == 0
+    assert device.run(steps=990) == 0
     assert device.preempted == [younger]
     assert device.generated[older] == 990
 
@@ -42,7 +42,7 @@ def test_only_a_preemptible_answer_gives_up_its_lane_after_its_quantum(non_preem
     device = growing(lanes=1)
     answer = device.offer("a", budget=ENDLESS, non_preemptible=non_preemptible)
     urgent = device.offer("a", priority=-1)
-    device.run(QUANTUM_TOKENS + 2 * GROWTH_TOKENS)
+    device.run(steps=QUANTUM_TOKENS + 2 * GROWTH_TOKENS)
     assert device.running() == [answer if non_preemptible else urgent]
 
 
@@ -52,7 +52,7 @@ def test_an_answer_is_preempted_when_it_fills_the_worker(limit: str, non_preempt
     device = growing(**{limit: 500})
     answer = device.offer("a", budget=ENDLESS, non_preemptible=non_preemptible)
     # The prompt takes 10 of the 500 tokens.
-    assert device.run(600) == 0 and device.preempted == [answer] and device.generated[answer] == 490
+    assert device.run(steps=600) == 0 and device.preempted == [answer] and device.generated[answer] == 490
 
 
 def test_the_youngest_is_preempted_and_a_resumed_answer_keeps_its_age() -> None:
@@ -60,14 +60,14 @@ def test_the_youngest_is_preempted_and_a_resumed_answer_keeps_its_age() -> None:
     older = device.offer("a", budget=ENDLESS, age_ms=10)
     youngest = device.offer("a", budget=ENDLESS)
     resumed = device.offer("a", budget=ENDLESS, age_ms=5_000, interrupted=True)
-    assert device.run(900) == 0 and device.preempted == [youngest, older] and device.running() == [resumed]
+    assert device.run(steps=900) == 0 and device.preempted == [youngest, older] and device.running() == [resumed]
 
 
 def test_the_tenant_above_its_share_loses_the_kv_cache() -> None:
     device = growing(tokens=2_000)
     heavy = device.fill("a", 3, budget=ENDLESS)
     light = device.offer("b", budget=ENDLESS)
-    device.run(800)
+    device.run(steps=800)
     assert device.preempted == [heavy[2], heavy[1]] and device.running() == [heavy[0], light]
 
 
@@ -95,11 +95,9 @@ def test_growth_does_not_visit_the_other_answers(monkeypatch: pytest.MonkeyPatch
     device = growing(lanes=100, max_requests=200, tokens=200_000)
     answers = device.fill("a", 101, budget=ENDLESS)
     for _ in range(QUANTUM_TOKENS // 32):
-        device.decode(answers[0], 32)
-    assert (
-        device.offer("a", prompt=199_000, starved_ms=2_000, priority=1) in device.declined
-        and device.load().starvation_reservations
-    )
+        device.decode(answers[0], tokens=32)
+    assert device.offer("a", prompt=199_000, starved_ms=2_000, priority=1) in device.declined
+    assert device.load().starvation_reservations
     visited = set()
     growths = device.growths
 
@@ -108,7 +106,8 @@ def test_growth_does_not_visit_the_other_answers(monkeypatch: pytest.MonkeyPatch
         return object.__getattribute__(state, name)
 
     monkeypatch.setattr(AssignmentState, "__getattribute__", read)
-    device.decode(answers[0], 32)
+    device.decode(answers[0], tokens=32)
+    # Apart from the growing answer, only the one that waits for a lane is visited.
     assert device.growths == growths + 1 and visited == {answers[0], answers[-1]}
 
 
@@ -116,7 +115,7 @@ def test_an_answer_that_ends_in_time_spares_a_preemption() -> None:
     device = growing(tokens=200)
     long = device.offer("a", budget=150)
     short = device.offer("a", prompt=20, budget=70)
-    assert device.run(150) == 0 and not device.preempted and device.generated == {long: 150, short: 70}
+    assert device.run(steps=150) == 0 and not device.preempted and device.generated == {long: 150, short: 70}
 
 
 def test_offers_leave_headroom_for_growth() -> None:
@@ -130,14 +129,14 @@ def test_offers_leave_headroom_for_growth() -> None:
 def test_a_starved_request_preempts_the_youngest_answers_that_have_used_their_quantum() -> None:
     device = growing(tokens=10_000)
     answers = [device.offer("a", prompt=1_000, budget=ENDLESS, tokens=(number,) * 1_000) for number in range(4)]
-    device.run(QUANTUM_TOKENS - 200)
+    device.run(steps=QUANTUM_TOKENS - 200)
     assert device.offer("a", prompt=6_000, starved_ms=2_000, name="large") in device.declined
-    device.run(199)
+    device.run(steps=199)
     assert not device.preempted
     device.now += RESERVATION_TTL_MS
     device.run()
     assert device.offer("a", prompt=6_000, starved_ms=2_000, name="large") in device.declined
-    device.run(GROWTH_TOKENS // 2)
+    device.run(steps=GROWTH_TOKENS // 2)
     assert device.preempted == [answers[3], answers[2], answers[1]]
     assert device.offer("a", prompt=2_000, interrupted=True) in device.declined
     device.step()
@@ -149,16 +148,16 @@ def test_a_long_answer_gives_up_one_place_among_max_requests() -> None:
     answers = device.fill("a", 3, budget=ENDLESS)
     device.run(QUANTUM_TOKENS)
     assert device.offer("a", starved_ms=2_000, name="late") in device.declined
-    device.run(100)
+    device.run(steps=100)
     assert device.preempted == answers[-1:] and device.offer("a", starved_ms=2_000, name="late") in device.running()
 
 
 def test_more_tenants_than_lanes_are_served_in_round_robin() -> None:
     device = growing(lanes=3)
     first, *_ = (device.offer(tenant, budget=ENDLESS) for tenant in "abc")
-    device.run(100)
+    device.run(steps=100)
     waiting = device.offer("d", budget=ENDLESS)
-    device.run(QUANTUM_TOKENS - 101)
+    device.run(steps=QUANTUM_TOKENS - 101)
     assert not device.preempted
     device.run()
     assert device.preempted == [first] and waiting in device.running()
@@ -172,7 +171,7 @@ def test_a_tenants_own_request_gets_a_lane_if_it_is_more_urgent_or_has_waited_lo
     device = growing(lanes=1)
     long = device.offer("a", budget=ENDLESS)
     waiting = device.offer("a", budget=ENDLESS, priority=priority)
-    device.run(4_000)
+    device.run(steps=4_000)
     assert device.running() == [waiting if steps else long] and device.generated[long] == (steps or 4_000)
 
 
@@ -204,7 +203,7 @@ def test_a_full_queue_keeps_the_cache_full_and_causes_few_preemptions(mean_outpu
             age_ms = int(device.now - arrival)
             key = device.offer("a", budget=length - done, name=name, tokens=tokens, output_start=1_000, age_ms=age_ms)
             inside[key] = queue.popleft()
-        waits += device.run(4)
+        waits += device.run(steps=4)
         usage.append(sum(1_000 + done + device.generated[key] for key, (_, done, _, _) in inside.items()) / capacity)
     steady = usage[len(usage) // 4 :]
     assert sum(steady) / len(steady) > 0.93 and not waits and not device.declined

@@ -112,8 +112,8 @@ def test_worker_state_checks_run_in_order() -> None:
     assert declined(Driver().offer(make_offer(candidate=long), queue_ms=1_501.0)).reason is DeclineReason.QUEUE_LONGER
 
 
-# The prefix saves 1,000 tokens of 5 ms each, and the router predicted 100 ms. A peer's prefix leaves the margin at 200
-# ms.
+# The prefix saves 1,000 tokens of 5 ms each, and the router predicted 100 ms.
+# A peer's prefix leaves the margin at 200 ms.
 @pytest.mark.parametrize(
     ("tier", "queue_ms", "is_accepted"),
     [(Tier.GPU, 5_100.0, True), (Tier.SSD, 5_100.0, True), (Tier.GPU, 5_101.0, False), (Tier.PEER, 301.0, False)],
@@ -129,7 +129,9 @@ def test_a_longer_queue_is_accepted_while_the_workers_own_prefix_saves_more(
 def test_refused_reservation_declines_the_offer(reason: DeclineReason) -> None:
     driver = Driver()
     driver.offer(make_offer())
-    reply = declined(driver.feed(events.ReservationRefused(ASSIGNMENT, reason, "3 of 9 pages", 5.0, PAGES)))
+    reply = declined(
+        driver.feed(events.ReservationRefused(ASSIGNMENT, reason, "3 of 9 pages", queue_ms=5.0, pages=PAGES))
+    )
     assert (reply.reason, reply.detail) == (reason, "3 of 9 pages")
     assert len(driver.machine) == 0 and not any(isinstance(effect, effects.Release) for effect in driver.log)
     # A late duplicate of the declined offer is recognized.
@@ -141,11 +143,11 @@ def test_restore_prefill_and_decode_report_usage_and_timings() -> None:
     driver.offer(make_offer(chain=CHAIN))
     emitted = driver.feed(events.ReservationMade(ASSIGNMENT, resident_tokens=0, queue_ms=20.0, pages=PAGES))
     assert isinstance(emitted[0], effects.Reply) and emitted[0].reply.accepted and emitted[0].reply.load.active == 1
-    assert emitted[1] == effects.StartRestore(make_offer(chain=CHAIN), 0)
+    assert emitted[1] == effects.StartRestore(make_offer(chain=CHAIN), resident_tokens=0)
     driver.feed(events.FetchStarted(ASSIGNMENT), after=3)
     restored = (TierTokens(Tier.SSD, tokens=4, bytes=400),)
-    emitted = driver.feed(events.RestoreDone(ASSIGNMENT, 4, restored), after=10)
-    assert emitted == [effects.StartRun(ASSIGNMENT, make_offer().request, 4)]
+    emitted = driver.feed(events.RestoreDone(ASSIGNMENT, cached_tokens=4, restored=restored), after=10)
+    assert emitted == [effects.StartRun(ASSIGNMENT, make_offer().request, cached_tokens=4)]
     driver.feed(events.LaneGranted(ASSIGNMENT), after=2)
     driver.feed(events.PrefillDone(ASSIGNMENT, computed_tokens=1), after=7)
     delta = driver.feed(events.TokensSampled(ASSIGNMENT, (11, 12)), after=4)[0]
@@ -160,38 +162,42 @@ def test_restore_prefill_and_decode_report_usage_and_timings() -> None:
         restored_by_tier=restored,
     )
     first = delta.delta.timings
-    assert driver.machine.next_run(ASSIGNMENT, (13,)) == TokenRun(2, (13,))
-    assert driver.feed(events.TokensSampled(ASSIGNMENT, (14,))) == [effects.EmitRun(1, ASSIGNMENT, TokenRun(3, (14,)))]
+    assert driver.machine.next_run(ASSIGNMENT, (13,)) == TokenRun(index=2, tokens=(13,))
+    assert driver.feed(events.TokensSampled(ASSIGNMENT, (14,))) == [
+        effects.EmitRun(tunnel=1, assignment=ASSIGNMENT, run=TokenRun(index=3, tokens=(14,)))
+    ]
     driver.feed(events.Finished(ASSIGNMENT, FinishReason.STOP))
     assert driver.result.usage.generated_tokens == 4
     timings = driver.result.timings
     assert timings == first
     # These are the `after` values above. The queue time is 3 ms before the restore and 2 ms after it.
     assert (timings.queue_ms, timings.restore_ms, timings.prefill_ms, timings.first_token_ms) == (5, 10, 7, 4)
-    assert timings.ttft_ms == 26
+    assert timings.ttft_ms == 5 + 10 + 7 + 4
     assert not any(isinstance(effect, effects.Release) for effect in driver.log)  # The pages are still in use.
     assert driver.feed(events.Quiesced(ASSIGNMENT)) == [effects.Release(ASSIGNMENT)]
     assert len(driver.machine) == 0
 
 
-@pytest.mark.parametrize(("first_token_ms", "times"), [(0.0, (9, 0)), (4.0, (5, 4)), (30.0, (0, 9))])
+# The step takes 9 ms, and the engine reports how much of that went to the first token.
+@pytest.mark.parametrize(("reported_ms", "prefill_ms", "first_token_ms"), [(0.0, 9, 0), (4.0, 5, 4), (30.0, 0, 9)])
 def test_last_prefill_step_is_split_between_prefill_and_first_token(
-    first_token_ms: float, times: tuple[float, float]
+    reported_ms: float, prefill_ms: float, first_token_ms: float
 ) -> None:
     driver = Driver()
     driver.offer(make_offer())
     driver.feed(events.ReservationMade(ASSIGNMENT, resident_tokens=0))
     driver.feed(events.LaneGranted(ASSIGNMENT), after=3)
-    driver.feed(events.PrefillDone(ASSIGNMENT, 5, first_token_ms), after=9)
+    driver.feed(events.PrefillDone(ASSIGNMENT, computed_tokens=5, first_token_ms=reported_ms), after=9)
     delta = driver.feed(events.TokensSampled(ASSIGNMENT, (11,)))[0]
     assert isinstance(delta, effects.EmitDelta)
     timings = delta.delta.timings
-    assert (timings.prefill_ms, timings.first_token_ms) == times
-    assert (timings.queue_ms, timings.ttft_ms) == (3, 12)
+    assert (timings.prefill_ms, timings.first_token_ms) == (prefill_ms, first_token_ms)
+    assert (timings.queue_ms, timings.ttft_ms) == (3, 3 + 9)
 
 
-@pytest.mark.parametrize(("queued_ms", "times"), [(0.0, (3, 5, 4)), (2.0, (5, 3, 4)), (30.0, (8, 0, 4))])
-def test_time_spent_on_earlier_prompts_counts_as_queueing(queued_ms: float, times: tuple[float, ...]) -> None:
+# The queue takes 3 ms and the prefill 5 ms, of which the engine reports `queued_ms` as spent on earlier prompts.
+@pytest.mark.parametrize(("queued_ms", "queue_ms", "prefill_ms"), [(0.0, 3, 5), (2.0, 5, 3), (30.0, 8, 0)])
+def test_time_spent_on_earlier_prompts_counts_as_queueing(queued_ms: float, queue_ms: float, prefill_ms: float) -> None:
     driver = Driver()
     driver.offer(make_offer())
     driver.feed(events.ReservationMade(ASSIGNMENT, resident_tokens=0))
@@ -200,16 +206,17 @@ def test_time_spent_on_earlier_prompts_counts_as_queueing(queued_ms: float, time
     delta = driver.feed(events.TokensSampled(ASSIGNMENT, (11,)))[0]
     assert isinstance(delta, effects.EmitDelta)
     timings = delta.delta.timings
-    assert (timings.queue_ms, timings.prefill_ms, timings.first_token_ms) == times and timings.ttft_ms == 12
+    assert (timings.queue_ms, timings.prefill_ms, timings.first_token_ms) == (queue_ms, prefill_ms, 4)
+    assert timings.ttft_ms == 3 + 9
 
 
 def test_failed_restore_falls_back_to_prefill() -> None:
     driver = Driver()
     driver.offer(make_offer(chain=CHAIN))
     driver.feed(events.ReservationMade(ASSIGNMENT, resident_tokens=0))
-    assert driver.feed(events.RestoreFailed(ASSIGNMENT, 2, (TierTokens(Tier.SSD, 2),), "gone")) == [
-        effects.StartRun(ASSIGNMENT, make_offer().request, 2)
-    ]
+    assert driver.feed(
+        events.RestoreFailed(ASSIGNMENT, cached_tokens=2, restored=(TierTokens(Tier.SSD, tokens=2),), reason="gone")
+    ) == [effects.StartRun(ASSIGNMENT, make_offer().request, cached_tokens=2)]
     driver.feed(events.PrefillDone(ASSIGNMENT, computed_tokens=3))
     delta = driver.feed(events.TokensSampled(ASSIGNMENT, (1,)))[0]
     assert isinstance(delta, effects.EmitDelta) and delta.delta.usage.cached_tokens == 2
@@ -232,7 +239,7 @@ def test_resumed_attempt_continues_the_token_index() -> None:
     delta = driver.feed(events.TokensSampled(second, (82,)))[0]
     assert isinstance(delta, effects.EmitDelta)
     assert delta.delta.index == 2 and delta.delta.usage == Usage(prompt_tokens=3, computed_tokens=5, generated_tokens=1)
-    assert driver.machine.next_run(second, (83, 84)) == TokenRun(3, (83, 84))
+    assert driver.machine.next_run(second, (83, 84)) == TokenRun(index=3, tokens=(83, 84))
 
 
 STAGES = ["reserving", "restoring", "queued", "prefilling", "decoding"]
@@ -262,7 +269,7 @@ def test_cancel_stops_output_at_once_and_releases_after_quiescence(stage: str, c
         case "cancel":
             driver.feed(events.CancelReceived(Cancel(ASSIGNMENT, EPOCH)))
         case "tunnel":
-            driver.feed(events.TunnelLost(1))
+            driver.feed(events.TunnelLost(tunnel=1))
         case "drain":
             driver.feed(events.DrainRequested())
             driver.feed(events.DrainExpired())
@@ -302,7 +309,7 @@ def test_cancel_stops_output_at_once_and_releases_after_quiescence(stage: str, c
     "end",
     [
         [events.CancelReceived(Cancel(ASSIGNMENT, EPOCH))],
-        [events.TunnelLost(1)],
+        [events.TunnelLost(tunnel=1)],
         [events.DrainRequested(), events.DrainExpired()],
         [events.Finished(ASSIGNMENT, FinishReason.STOP)],
         [events.RunFailed(ASSIGNMENT, "out of memory")],
@@ -315,7 +322,7 @@ def test_runs_lie_between_the_delta_and_the_end_and_within_the_budget(end: list[
     driver.feed(events.TokensSampled(ASSIGNMENT, (1,)))
     assert driver.machine.next_run(ASSIGNMENT, ()) is None
     assert driver.machine.next_run(ASSIGNMENT, (2, 3, 4, 5)) is None
-    assert driver.machine.next_run(ASSIGNMENT, (2,)) == TokenRun(1, (2,))
+    assert driver.machine.next_run(ASSIGNMENT, (2,)) == TokenRun(index=1, tokens=(2,))
     for event in end:
         driver.feed(event)
     assert driver.machine.next_run(ASSIGNMENT, (3,)) is None

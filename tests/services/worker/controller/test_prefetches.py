@@ -30,7 +30,7 @@ def test_a_prefetch_waits_for_a_free_lane_and_then_goes_before_new_requests() ->
     device = Device(lanes=2, growth_tokens=GROWTH_TOKENS)
     first, _ = device.fill("a", 2, budget=10 * QUANTUM_TOKENS)
     waiting = prefetch(device, "b")
-    device.run(2 * QUANTUM_TOKENS)
+    device.run(steps=2 * QUANTUM_TOKENS)
     assert device.machine.phase(waiting) is Phase.WAITING and not device.preempted
     device.finish(first)
     device.offer("b")
@@ -48,7 +48,7 @@ def test_a_prefetch_gives_way_to_an_answer_that_cannot_grow() -> None:
     device = Device(lanes=1, tokens=1_000, growth_tokens=GROWTH_TOKENS)
     answer = device.offer("a", prompt=500, budget=400)
     waiting = prefetch(device, "b", prompt=300)
-    assert device.run(400) == 0
+    assert device.run(steps=400) == 0
     assert device.preempted == [waiting] and device.generated[answer] == 400
 
 

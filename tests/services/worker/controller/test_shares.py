@@ -21,7 +21,7 @@ def test_a_lone_tenant_uses_everything_and_is_never_preempted() -> None:
 
 
 @pytest.mark.parametrize(("weight", "lanes"), [(1.0, 4), (3.0, 6), (0.01, 1)])
-def test_lanes_are_divided_by_weight_and_every_tenant_gets_one(weight: float, lanes: int) -> None:
+def test_lanes_are_divided_by_tenant_weight_and_every_tenant_gets_one(weight: float, lanes: int) -> None:
     device = Device()
     device.fill("a", 20)
     device.fill("b", 20, weight=weight)
@@ -162,19 +162,19 @@ def test_a_tenants_only_answer_runs_a_while_and_does_not_take_its_lane_back() ->
     device = Device(lanes=1)
     long = device.offer("a")
     short = device.offer("b")
-    device.decode(long, MIN_RUN_TOKENS - 1)
+    device.decode(long, tokens=MIN_RUN_TOKENS - 1)
     assert not device.preempted
     device.decode(long)
     assert device.preempted == [long] and device.running() == [short]
     device.offer("a", output_start=5, interrupted=True)
-    device.decode(short, 10 * MIN_RUN_TOKENS)
+    device.decode(short, tokens=10 * MIN_RUN_TOKENS)
     assert device.running() == [short]
 
 
 def test_equal_tenants_do_not_preempt_each_other() -> None:
     device = Device(lanes=4)
     for tenant in "abcd":
-        device.decode(device.offer(tenant), 100)
+        device.decode(device.offer(tenant), tokens=100)
     device.offer("e")
     assert not device.preempted
 
@@ -213,7 +213,7 @@ def test_a_tenants_only_answer_gets_more_than_its_share_and_keeps_it(output_star
     device.fill("a", 10)
     large = device.offer("b", prompt=7_000, output_start=output_start)
     device.step()
-    device.decode(large, 100)
+    device.decode(large, tokens=100)
     assert device.offer("a", interrupted=True) in device.declined and device.lanes() == {"a": 2, "b": 1}
 
 
@@ -228,7 +228,7 @@ def test_a_shared_prompt_counts_once() -> None:
     device = Device(lanes=32)
     device.fill("choices", 16, prompt=10_240, budget=100)
     single = device.offers[device.offer("single", prompt=20_000)].request
-    assert device.machine.load(0.0, Pages(), 0.0).dominant_tenant == single.tenant_tag
+    assert device.machine.load(queue_ms=0.0, pages=Pages(), now_ms=0.0).dominant_tenant == single.tenant_tag
 
 
 def test_a_full_queue_frees_a_place_for_another_tenant() -> None:
@@ -238,7 +238,7 @@ def test_a_full_queue_frees_a_place_for_another_tenant() -> None:
     light = device.offer("b", prompt=50_000)
     assert device.preempted == [heavy[5], heavy[1]] and light in device.running()
     device.offer("a")
-    load = device.machine.load(0.0, Pages(), 0.0)
+    load = device.machine.load(queue_ms=0.0, pages=Pages(), now_ms=0.0)
     assert load.queue_full and load.dominant_tenant == device.offers[heavy[0]].request.tenant_tag
 
 
@@ -248,7 +248,9 @@ def test_an_abandoned_claim_frees_the_worker_for_everyone(lost_tunnel: bool) -> 
     device.fill("a", 2)
     light = device.offer("b")
     assert device.machine.phase(light) is Phase.CLAIMING
-    device.feed(events.TunnelLost(1) if lost_tunnel else events.CancelReceived(Cancel(light, 7)))
+    device.feed(
+        events.TunnelLost(tunnel=1) if lost_tunnel else events.CancelReceived(Cancel(light, device.machine.epoch))
+    )
     device.step()
     assert device.machine.phase(light) is Phase.GONE and device.offer("a") in device.running()
 
@@ -272,13 +274,15 @@ def test_every_answer_ends_although_preempted_ones_return_at_once(
     arrivals: list[tuple[str, int]], lanes: int, tight: bool
 ) -> None:
     device = Device(lanes, tokens=1_000 if tight else 10**9, max_requests=8)
-    weights = {"a": 1.0, "b": 1.0, "c": 5.0}
+    tenant_weights = {"a": 1.0, "b": 1.0, "c": 5.0}
     # The tenant, the generated tokens and the output length of each answer that is not on the worker.
     outside = [(tenant, 0, 100 * size) for tenant, size in arrivals]
     inside: dict[AssignmentId, tuple[str, int, int]] = {}
     for _ in range(sum(length for _, _, length in outside) // 20 + 10):
         for tenant, done, length in outside:
-            key = device.offer(tenant, 10 + done, length - done, weights[tenant], output_start=10)
+            key = device.offer(
+                tenant, prompt=10 + done, budget=length - done, weight=tenant_weights[tenant], output_start=10
+            )
             inside[key] = (tenant, done, length)
         device.step()
         for key in device.running():
@@ -286,7 +290,7 @@ def test_every_answer_ends_although_preempted_ones_return_at_once(
             if key not in device.preempted:
                 inside[key] = (tenant, done + 20, length)
                 if done + 20 < length:
-                    device.decode(key, 20)
+                    device.decode(key, tokens=20)
                 else:
                     device.finish(key)
                     del inside[key]

@@ -60,12 +60,8 @@ def test_the_longest_wait_wins_within_a_tenant_and_among_tenants() -> None:
     device, _ = busy("c", "d", "e")
     for tenant, name, starved_ms in [("a", "a1", 2_000), ("a", "a2", 4_000), ("a", "a3", 3_000), ("b", "b1", 5_000)]:
         ask(device, tenant, starved_ms=starved_ms, name=name)
-    assert {
-        reservation.request_id: reservation.all_tenants for reservation in device.load().starvation_reservations
-    } == {
-        "a2": False,
-        "b1": True,
-    }
+    reservations = device.load().starvation_reservations
+    assert {each.request_id: each.all_tenants for each in reservations} == {"a2": False, "b1": True}
     ask(device, "a", name="urgent", priority=-1)
     assert {reservation.request_id for reservation in device.load().starvation_reservations} == {"urgent", "b1"}
 

@@ -1,4 +1,4 @@
-"""What a worker tells its routers when its engine fails."""
+"""The crash report that a worker sends to its routers when its engine fails."""
 
 from __future__ import annotations
 
@@ -31,7 +31,9 @@ async def test_every_router_learns_which_prompts_were_in_their_first_step(cancel
         worker.interpreter.on_engine_events([EngineFailed()])
 
         await until(lambda: router.tunnel.closed and idle.tunnel.closed)
-        assert router.crash_reports == idle.crash_reports == [CrashReport(EPOCH, prompts=(2,))]
+        assert (
+            router.crash_reports == idle.crash_reports == [CrashReport(EPOCH, prompts=(prefilling.offer.prompt_key,))]
+        )
 
 
 async def test_a_full_send_queue_does_not_lose_the_report() -> None:

@@ -37,7 +37,7 @@ async def test_a_drain_waits_for_a_long_conversations_next_turn_while_a_router_c
         async with connect(worker, "router") as router:
             router.elect()
             await router.generate(PROMPT)
-            await router.generate(HISTORY, 1, prefetch=True)
+            await router.generate(HISTORY, max_new_tokens=1, prefetch=True)
             assert not worker.interpreter.expects_next_turn(GRACE_S)
             await router.generate(HISTORY)
             draining = asyncio.create_task(worker.drainer.drain(GRACE_S))
@@ -46,13 +46,14 @@ async def test_a_drain_waits_for_a_long_conversations_next_turn_while_a_router_c
             await router.generate(HISTORY, tier=Tier.GPU, cached_tokens=LONG_CONVERSATION_TOKENS)
             assert not draining.done()
         assert (await draining).clean
+        # The prefetch does not count as a completed request.
         assert worker.interpreter.results["completed"] == 3
 
 
 async def test_a_cancelled_prefetch_ends_after_its_pages_and_prefix_are_advertised() -> None:
     async with running(paused=True, heartbeat_s=GRACE_S, **FITS_HISTORY) as worker, connect(worker) as router:
         router.elect()
-        prefetch = await router.offer(HISTORY, 1, prefetch=True)
+        prefetch = await router.offer(HISTORY, max_new_tokens=1, prefetch=True)
         await worker.engine.step(2)
         prefetch.cancel()
         await worker.wait_for_phase(prefetch, Phase.FENCED)

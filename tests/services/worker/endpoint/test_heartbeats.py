@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import NamedTuple
 from unittest.mock import patch
 
 import pytest
@@ -14,7 +15,7 @@ from segue_worker.endpoint.observer import ResidencyCursor
 from segue_worker.kv_transfer.tiers.base import TierKind
 from segue_worker.kv_transfer.tiers.local.journal import TierJournal
 from segue_worker.paging.advertised import AdvertisedPrefixes
-from tests.services.worker.harness import EPOCH, connect, running, stored_chain
+from tests.services.worker.harness import EPOCH, NUM_PAGES, connect, running, stored_chain
 from tests.services.worker.kv_transfer.tiers.local.test_journal import FINGERPRINT, LAYOUT, key_of
 from tests.support.polling import until
 
@@ -35,14 +36,15 @@ def replay(heartbeats: Sequence[Heartbeat]) -> set[tuple[str, Tier]]:
 async def test_heartbeats_start_with_a_snapshot_after_the_election() -> None:
     async with running(heartbeat_s=0.02) as worker, connect(worker, "router-a") as router:
         router.request_snapshot()
-        assert (await router.generate(PROMPT)).heartbeat == 0
+        assert (await router.generate(PROMPT)).heartbeat == 0  # Heartbeats count from 1, so the result names none.
         assert not router.heartbeats
         router.elect()
         await until(lambda: len(router.heartbeats) >= 2)
         first, second = router.heartbeats[:2]
         assert (first.sequence, first.snapshot, first.epoch, first.worker) == (1, True, EPOCH, "w")
         assert (second.sequence, second.snapshot) == (2, False)
-        assert (second.load.pages.total, second.lanes, second.max_num_batched_tokens) == (256, 2, 256)
+        assert second.load.pages.total == NUM_PAGES
+        assert (second.lanes, second.max_num_batched_tokens) == (2, 256)  # The defaults of `running`.
         assert second.prefill
 
 
@@ -50,12 +52,12 @@ async def test_changes_add_up_to_a_snapshot_through_prefill_and_eviction() -> No
     async with running(paused=True, heartbeat_s=0.02, num_pages=100) as worker, connect(worker, "router-a") as router:
         digest = stored_chain(worker.model, PROMPT)[0].chunk.hash
         router.elect()
-        exchange = await router.offer(PROMPT, 20)
+        exchange = await router.offer(PROMPT, max_new_tokens=20)
         await until(lambda: (digest, Tier.INFLIGHT) in replay(router.heartbeats))
         worker.engine.resume()
         await exchange.finish()
         await until(lambda: (digest, Tier.GPU) in replay(router.heartbeats))
-        evicting = await router.generate(tuple(range(5_000, 6_400)), 20)
+        evicting = await router.generate(tuple(range(5_000, 6_400)), max_new_tokens=20)
         await until(lambda: len(router.heartbeats) >= evicting.heartbeat)
         known = replay(router.heartbeats)
         assert known and (digest, Tier.GPU) not in known
@@ -100,7 +102,7 @@ async def test_a_result_names_a_heartbeat_that_advertised_its_prefix() -> None:
         await elected.next_heartbeat()
         for index, router in enumerate([elected, sibling] * 5):
             prompt = PROMPT[index : index + 40]
-            sequence = (await router.generate(prompt, 1)).heartbeat
+            sequence = (await router.generate(prompt, max_new_tokens=1)).heartbeat
             await until(lambda sequence=sequence: len(elected.heartbeats) >= sequence)
             digest = stored_chain(worker.model, prompt[:16])[0].chunk.hash
             assert (digest, Tier.GPU) in replay(elected.heartbeats[:sequence])
@@ -124,14 +126,15 @@ async def test_an_election_repeats_the_changes_that_the_router_missed() -> None:
         worker.storage.journal = journal
         old.elect(term=1)
         first = await old.next_heartbeat()
-        journal.record(TierKind.SSD, key_of(7), True)
+        journal.record(TierKind.SSD, key_of(7), present=True)
         await old.generate(PROMPT)
         await worker.wait_idle()
         new.elect(term=2, sequence=first.sequence)
         repeated = await new.next_heartbeat()
         assert repeated.repeats == repeated.sequence - first.sequence - 1 > 0
         assert not repeated.snapshot and not repeated.held_reset and repeated.held[0].added == (7,)
-        assert replay([first, repeated]) == replay([worker.observer.heartbeat(0, ResidencyCursor())[0]]) != set()
+        snapshot, _ = worker.observer.heartbeat(sequence=0, cursor=ResidencyCursor())
+        assert replay([first, repeated]) == replay([snapshot]) != set()
         new.elect(term=3, sequence=1_000)  # The worker does not know this heartbeat.
         assert (await new.next_heartbeat(lambda heartbeat: heartbeat.snapshot)).held_reset
 
@@ -151,6 +154,7 @@ async def test_a_request_causes_early_heartbeats_only_for_its_router_and_a_drain
             await cancelled.finish()
             worker.engine.resume()
             await until(lambda: len(own.heartbeats) > 1)  # It reports the released pages.
+            # The result names a further heartbeat, although the interval is far from over.
             assert (await own.generate(PROMPT)).heartbeat > 2
             await worker.wait_idle()
         assert len({call.args for call in send_soon.call_args_list}) == 1, "only one tunnel is due early"
@@ -182,25 +186,32 @@ async def test_a_router_that_saw_no_capacity_learns_early_that_another_routers_r
         assert not waiting.heartbeats[-1].load.active
 
 
+class ListingPage(NamedTuple):
+    """One heartbeat's part of the listing of the RAM and SSD tiers, which begins with the newest chunks."""
+
+    is_first: bool
+    chunks: set[int]
+
+
 async def test_a_listing_is_paced_and_goes_on_after_an_election() -> None:
     journal = TierJournal(LAYOUT, FINGERPRINT, page_size=2)
     for number in range(5):
-        journal.record(TierKind.SSD, key_of(number), True)
+        journal.record(TierKind.SSD, key_of(number), present=True)
 
-    def listed(heartbeat: Heartbeat) -> tuple[bool, set[int]]:
-        return heartbeat.held_reset, {number for held in heartbeat.held for number in held.added}
+    def listed(heartbeat: Heartbeat) -> ListingPage:
+        return ListingPage(heartbeat.held_reset, {number for held in heartbeat.held for number in held.added})
 
     async with running(heartbeat_s=600) as worker, connect(worker, "a") as old, connect(worker, "a") as new:
         worker.storage.journal = journal
         with patch("segue_worker.endpoint.heartbeats._PAGE_INTERVALS", 0):
             old.elect(term=1)
-            assert listed(await old.next_heartbeat()) == (True, {4, 3})
+            assert listed(await old.next_heartbeat()) == ListingPage(is_first=True, chunks={4, 3})
         new.elect(term=2, sequence=1)
-        assert listed(await new.next_heartbeat()) == (False, {2, 1})
+        assert listed(await new.next_heartbeat()) == ListingPage(is_first=False, chunks={2, 1})
         worker.heartbeats.send_now()
-        assert listed(await new.next_heartbeat()) == (False, set())
+        assert listed(await new.next_heartbeat()) == ListingPage(is_first=False, chunks=set())
         new.request_snapshot()
-        assert listed(await new.next_heartbeat()) == (True, {4, 3})
+        assert listed(await new.next_heartbeat()) == ListingPage(is_first=True, chunks={4, 3})
 
 
 async def test_the_snapshot_of_a_very_large_device_fits_a_frame() -> None:

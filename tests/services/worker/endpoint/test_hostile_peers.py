@@ -47,7 +47,7 @@ async def test_invalid_input_is_counted_and_changes_nothing(soak: bool) -> None:
         connect(worker) as attacker,
         open_channel(worker.target, Transport()) as channel,
     ):
-        exchange = await router.offer(PROMPT, rounds + 5, attempt=3)
+        exchange = await router.offer(PROMPT, max_new_tokens=rounds + 5, attempt=3)
 
         for _ in range(rounds):
             await worker.engine.step()
@@ -71,7 +71,7 @@ def message_attacks(exchange: Exchange, attacker: Tunnel, rng: random.Random) ->
     wrong_epoch = rng.choice([0, EPOCH - 1, EPOCH + 1, 1 << 60])
     old_attempt = AssignmentId(current.request_id, rng.randrange(1, current.attempt))
     other = AssignmentId(f"other-{rng.randrange(1 << 30)}", 1)
-    delta = encode(Delta(current, EPOCH, 0, (1,)))
+    delta = encode(Delta(current, EPOCH, index=0, tokens=(1,)))
 
     def altered_offer(assignment: AssignmentId = current, epoch: int = EPOCH, **request_changes: Any) -> bytes:
         altered = replace(offer, assignment=assignment, epoch=epoch, request=replace(offer.request, **request_changes))
@@ -94,7 +94,7 @@ def message_attacks(exchange: Exchange, attacker: Tunnel, rng: random.Random) ->
         control("control garbage", garbage(rng), "wire/malformed"),
         control("truncated control message", truncated(delta, rng), "wire/malformed"),
         control("future control message", future_message(rng), "wire/unknown-type", "ignored"),
-        control("heartbeat from a router", encode(Heartbeat("w", EPOCH, 1)), "ignored"),
+        control("heartbeat from a router", encode(Heartbeat("w", EPOCH, sequence=1)), "ignored"),
         control("offer without a route", encode(offer), "ignored"),
         new_route("garbage offer", garbage(rng), "wire/malformed"),
         new_route("truncated offer", truncated(encode(offer), rng), "wire/malformed"),
@@ -105,7 +105,7 @@ def message_attacks(exchange: Exchange, attacker: Tunnel, rng: random.Random) ->
         new_route("future offer", future_message(rng), "wire/unknown-type", "ignored"),
         new_route("cancel without an offer", encode(Cancel(current, EPOCH)), "ignored"),
         new_route("snapshot request on a route", encode(SnapshotRequest()), "ignored"),
-        new_route("election on a route", encode(ElectTunnel(1 << 40)), "ignored"),
+        new_route("election on a route", encode(ElectTunnel(term=1 << 40)), "ignored"),
         new_route("wrong epoch", altered_offer(other, wrong_epoch, request_id=other.request_id), "decline/wrong_epoch"),
         new_route("duplicate offer", encode(offer), "decline/duplicate"),
     ]

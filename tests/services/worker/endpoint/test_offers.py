@@ -22,7 +22,7 @@ from segue.protocol.messages import (
 from segue.tunnel import CloseReason
 from segue_worker.controller.state import Phase
 from segue_worker.engines.base import JobEnded
-from tests.services.worker.harness import CODEC, EPOCH, close_reason, connect, generate_request, running
+from tests.services.worker.harness import CODEC, EPOCH, NUM_PAGES, close_reason, connect, generate_request, running
 from tests.support.crashes import recorded_crashes
 from tests.support.polling import until
 
@@ -31,13 +31,13 @@ PROMPT = tuple(range(100, 140))
 
 async def test_an_accepted_offer_streams_tokens_and_a_result() -> None:
     async with running() as worker, connect(worker) as router:
-        exchange = await router.offer(PROMPT, 5)
+        exchange = await router.offer(PROMPT, max_new_tokens=5)
         assert exchange.reply.accepted and exchange.reply.load.active == 1
         result = await exchange.finish()
         assert (result.status, result.finish_reason) == (ResultStatus.COMPLETED, FinishReason.LENGTH)
         assert (exchange.deltas[0].index, exchange.tokens) == (0, list(PROMPT[:5]))
         usage = result.usage
-        assert (usage.prompt_tokens, usage.cached_tokens, usage.computed_tokens) == (40, 0, 40)
+        assert (usage.prompt_tokens, usage.cached_tokens, usage.computed_tokens) == (len(PROMPT), 0, len(PROMPT))
         assert usage.generated_tokens == 5
         assert await close_reason(exchange.route) is CloseReason.DONE
         await worker.wait_idle()
@@ -45,25 +45,25 @@ async def test_an_accepted_offer_streams_tokens_and_a_result() -> None:
 
 async def test_the_next_turn_reuses_prompt_and_answer() -> None:
     async with running() as worker, connect(worker) as router:
-        await router.generate(PROMPT, 5)
+        await router.generate(PROMPT, max_new_tokens=5)
         result = await router.generate((*PROMPT, *PROMPT[:5], 1, 2, 3), tier=Tier.GPU, cached_tokens=32)
-        # The first turn's last output token has no KV cache.
-        assert (result.usage.cached_tokens, result.usage.computed_tokens) == (44, 4)
+        # The first turn's last output token has no KV cache, so it is computed with the three new ones.
+        assert (result.usage.cached_tokens, result.usage.computed_tokens) == (len(PROMPT) + 4, 1 + 3)
         await worker.wait_idle()
 
 
 async def test_a_resumed_attempt_continues_the_output() -> None:
     async with running() as worker, connect(worker) as router:
-        resumed = await router.offer(PROMPT + PROMPT[:5], 7, attempt=2, output_start=len(PROMPT))
+        resumed = await router.offer(PROMPT + PROMPT[:5], max_new_tokens=7, attempt=2, output_start=len(PROMPT))
         await resumed.finish()
         assert (resumed.deltas[0].index, resumed.tokens) == (5, list(PROMPT[5:12]))
 
 
 async def test_an_answer_grows_until_it_fills_the_kv_cache_and_is_then_preempted() -> None:
     async with running(num_pages=16) as worker, connect(worker) as router:
-        exchange = await router.offer(PROMPT, 1 << 20)
+        exchange = await router.offer(PROMPT, max_new_tokens=1 << 20)
         assert (await exchange.finish()).status is ResultStatus.PREEMPTED
-        assert len(exchange.tokens) == 16 * 16 - len(PROMPT)
+        assert len(exchange.tokens) == 16 * 16 - len(PROMPT)  # 16 pages of 16 tokens.
         await worker.wait_idle()
 
 
@@ -73,7 +73,7 @@ async def test_an_answer_grows_until_it_fills_the_kv_cache_and_is_then_preempted
         (DeclineReason.WRONG_EPOCH, {"epoch": 7}),
         (DeclineReason.MODEL_NOT_LOADED, {"fingerprint": "cd" * 32}),
         (DeclineReason.CONTEXT_EXCEEDED, {"tokens": (1,) * 8_192}),
-        (DeclineReason.INSUFFICIENT_PAGES, {"tokens": (1,) * 8_000}),
+        (DeclineReason.INSUFFICIENT_PAGES, {"tokens": (1,) * 8_000}),  # The pages hold 4,096 tokens.
         (DeclineReason.DEADLINE_PASSED, {"deadline_ms": 0}),
         (DeclineReason.PREFIX_GONE, {"tier": Tier.GPU, "cached_tokens": 16}),
     ],
@@ -82,18 +82,18 @@ async def test_decline_reasons_of_an_idle_worker(reason: DeclineReason, options:
     async with running(max_context=8_192) as worker, connect(worker) as router:
         exchange = await router.offer(**{"tokens": PROMPT} | options)
         assert (exchange.reply.accepted, exchange.reply.reason) == (False, reason)
-        assert exchange.reply.detail and exchange.reply.load.pages.total == 256
+        assert exchange.reply.detail and exchange.reply.load.pages.total == NUM_PAGES
         assert await close_reason(exchange.route) is CloseReason.DONE
         await worker.wait_idle()
 
 
 async def test_the_queue_time_counts_the_output_of_requests_that_wait_for_a_lane() -> None:
     async with running(paused=True, lanes=1, echo_prefill_ms=0, echo_decode_ms=10) as worker, connect(worker) as router:
-        await router.offer((1, 2), 5)
+        await router.offer((1, 2), max_new_tokens=5)
         await worker.engine.step()
         before_ms = worker.engine.queue_ms()
-        await router.offer((3, 4), 300)
-        assert worker.engine.queue_ms() == before_ms + 300 * 10
+        await router.offer((3, 4), max_new_tokens=300)
+        assert worker.engine.queue_ms() == before_ms + 300 * 10  # 300 tokens at 10 ms each.
 
 
 async def test_decline_reasons_of_a_busy_worker() -> None:
@@ -101,7 +101,7 @@ async def test_decline_reasons_of_a_busy_worker() -> None:
         running(paused=True, max_requests=2, lanes=1, echo_decode_ms=50) as worker,
         connect(worker) as router,
     ):
-        original = await router.offer(PROMPT, 200, request_id="original")
+        original = await router.offer(PROMPT, max_new_tokens=200, request_id="original")
         await worker.engine.step()
         assert (await router.offer(PROMPT, queue_ms=0.0)).reply.reason is DeclineReason.QUEUE_LONGER
         assert (await router.offer(PROMPT)).reply.accepted
@@ -121,7 +121,7 @@ async def test_pages_are_released_after_the_current_step_when_a_request_is_aband
     async with running(paused=True, lanes=2) as worker, connect(worker) as router:
         if phase is Phase.QUEUED:  # The engine takes the next request only after this one's step.
             await worker.wait_for_phase(await router.offer(PROMPT), Phase.PREFILLING)
-        exchange = await router.offer(PROMPT, 400)
+        exchange = await router.offer(PROMPT, max_new_tokens=400)
         if phase is Phase.DECODING:
             await worker.engine.step()
         await worker.wait_for_phase(exchange, phase)
@@ -140,7 +140,7 @@ async def test_pages_are_released_after_the_current_step_when_a_request_is_aband
         assert worker.engine.stats().largest_group.reserved >= GROWTH_TOKENS // 16
         worker.engine.resume()
         await worker.wait_idle()
-        assert worker.engine.steps < 10
+        assert worker.engine.steps < 10, "the engine did not generate all 400 tokens"
 
 
 async def test_a_cancel_for_an_earlier_attempt_or_epoch_is_ignored() -> None:
@@ -159,7 +159,7 @@ async def test_a_cancel_for_an_earlier_attempt_or_epoch_is_ignored() -> None:
 
 async def test_the_deltas_of_one_step_share_a_frame() -> None:
     async with running(paused=True, lanes=16) as worker, connect(worker) as router:
-        exchanges = [await router.offer(PROMPT, 30) for _ in range(16)]
+        exchanges = [await router.offer(PROMPT, max_new_tokens=30) for _ in range(16)]
         while not worker.interpreter.idle:
             await worker.engine.step()
         await asyncio.gather(*(exchange.finish() for exchange in exchanges))
@@ -170,7 +170,7 @@ async def test_the_deltas_of_one_step_share_a_frame() -> None:
 @pytest.mark.slow
 async def test_a_slow_reader_misses_no_token() -> None:
     async with running() as worker, connect(worker) as router:
-        exchange = await router.offer(PROMPT, 2_000)
+        exchange = await router.offer(PROMPT, max_new_tokens=2_000)
         await worker.wait_idle()
         await exchange.finish()
         assert exchange.tokens == list(PROMPT * 50)
@@ -191,7 +191,7 @@ async def test_malformed_messages_do_not_affect_other_routes() -> None:
 
 async def test_requests_fail_when_the_engine_shuts_down() -> None:
     async with running(paused=True) as worker, connect(worker) as router:
-        exchange = await router.offer(PROMPT, 100)
+        exchange = await router.offer(PROMPT, max_new_tokens=100)
         worker.engine.resume()
         await worker.engine.aclose()
         assert (await exchange.finish()).status is ResultStatus.FAILED
@@ -237,7 +237,7 @@ async def test_an_internal_error_during_an_offer_stops_the_worker() -> None:
 
 
 async def test_a_request_with_an_unknown_field_is_declined() -> None:
-    future_field = b"\xf8\x07\x01"
+    future_field = b"\xf8\x07\x01"  # Protobuf's encoding of field 127 with the value 1.
     async with running() as worker, connect(worker) as router:
         known = await router.offer((1, 2, 3))
         await known.finish()

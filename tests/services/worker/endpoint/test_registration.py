@@ -27,11 +27,13 @@ from tests.services.worker.harness import TIMEOUT_S
 from tests.services.worker.processes import Process, catalog_process, wait_for_endpoint
 from tests.support.polling import until
 
-MODEL = echo_model("echo", 100, 100)
+MODEL = echo_model("echo", max_context=100, vocab_size=100)
 
 
 async def register(registration: Registration, timeout_s: float = TIMEOUT_S) -> int:
-    endpoint = Endpoint(registration.worker_id, 0, "127.0.0.1:1", family="ipv4", models=(MODEL.fingerprint,))
+    endpoint = Endpoint(
+        registration.worker_id, epoch=0, address="127.0.0.1:1", family="ipv4", models=(MODEL.fingerprint,)
+    )
     return await registration.register(endpoint, [MODEL], ["echo"], timeout_s)
 
 
@@ -55,7 +57,7 @@ async def test_the_epoch_survives_a_catalog_outage(etcd_server, s3_server, launc
 
 async def test_a_renewal_keeps_its_place_at_a_slow_catalog(catalog: Process, monkeypatch: pytest.MonkeyPatch) -> None:
     async with open_channel(catalog.target, Transport()) as channel, asyncio.TaskGroup() as tasks:
-        registration = Registration(channel, catalog.target, "patient")
+        registration = Registration(channel, catalog.target, "renewing")
         await register(registration)
         first = registration._lease
         # Any real catalog is slower than this.
@@ -87,13 +89,14 @@ async def test_a_lost_bundle_is_published_again(catalog: Process, s3_config, mon
 async def test_one_worker_checks_each_bundle_and_another_takes_over(monkeypatch: pytest.MonkeyPatch) -> None:
     bundle = pack({"tokenizer.json": b"{}"})
     registration = Registration(Mock(), "catalog", "b", bundle)
-    monkeypatch.setattr(registration, "_publish_bundle", check := AsyncMock())
-    for first_bundle, expected in ((bundle.digest, False), ("another", True)):
+    check = AsyncMock()
+    monkeypatch.setattr(registration, "_publish_bundle", check)
+    for first_bundle, is_checked in ((bundle.digest, False), ("another", True)):
         endpoints = [{"worker": "a", "bundle": first_bundle}, {"worker": "b", "bundle": bundle.digest}]
         registration.note_endpoints(registration_pb2.EndpointMap(endpoints=endpoints))
         with patch("asyncio.sleep", side_effect=[None, asyncio.CancelledError]), pytest.raises(asyncio.CancelledError):
             await registration.keep_bundle()  # It runs for exactly one interval.
-        assert check.called == expected
+        assert check.called == is_checked
 
 
 async def test_a_renewal_announces_the_version_of_the_cleanup_rules(catalog: Process) -> None:
@@ -146,6 +149,6 @@ async def test_a_worker_that_lost_its_lease_returns_only_after_applying_purges(
         registration.before_reregister = apply_purges
         renewing = tasks.create_task(registration.run())
         await until(lambda: registration.reregistrations)
-        assert returns_so_far == [0, 0]
+        assert returns_so_far == [0, 0], "both the failed call and its retry came before the registration"
         renewing.cancel()
         await registration.deregister()

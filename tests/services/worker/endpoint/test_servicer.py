@@ -12,7 +12,7 @@ from segue.protocol.messages import DeclineReason, ResultStatus
 from segue.service.errors import read_error
 from segue_worker.controller.state import Phase
 from segue_worker.endpoint.observer import address_family
-from tests.services.worker.harness import EPOCH, connect, generate_request, running
+from tests.services.worker.harness import EPOCH, NUM_PAGES, connect, generate_request, running
 from tests.support.polling import until
 
 PROMPT = tuple(range(100, 140))
@@ -39,7 +39,14 @@ async def test_generate_reports_a_decline_as_resource_exhausted() -> None:
 
 
 @pytest.mark.parametrize(
-    "fields", [{"tokens": ()}, {"max_new_tokens": 0}, {"tenant_salt": "xyz"}, {"request_id": ""}, {"output_start": 41}]
+    "fields",
+    [
+        {"tokens": ()},
+        {"max_new_tokens": 0},
+        {"tenant_salt": "xyz"},
+        {"request_id": ""},
+        {"output_start": len(PROMPT) + 1},
+    ],
 )
 async def test_generate_rejects_a_malformed_request(fields: dict[str, object]) -> None:
     async with running() as worker:
@@ -75,8 +82,9 @@ async def test_describe_reports_identity_cached_prefixes_and_assignments() -> No
         assert (endpoint.worker, endpoint.epoch, endpoint.address) == ("w", EPOCH, worker.target)
         assert response.models[0].fingerprint == worker.model.fingerprint
         assert response.observation.snapshot
+        # The chunk, and the `page_boundaries` of 300 tokens: 1, 2, 4 and 8 pages, and the last two whole pages.
         assert {prefix.end for prefix in response.observation.resident} == {16, 32, 64, 128, 256, 272, 288}
-        assert [pages.total for pages in response.pages.values()] == [256, 256]
+        assert [pages.total for pages in response.pages.values()] == [NUM_PAGES, NUM_PAGES]
         assert [assignment.request_id for assignment in response.assignments] == ["running"]
 
 
@@ -115,6 +123,7 @@ async def test_the_checkpointer_learns_of_prompts_and_of_a_drain_while_requests_
         await router.offer(PROMPT)
         for continuation in ({"output_start": 30}, {"interrupted": True}, {"choice_index": 1}):
             assert (await router.offer(PROMPT, **continuation)).reply.accepted
+        # A further choice of the same prompt is not reported, so the four offers make three calls.
         calls = checkpointer.note_prompt.call_args_list
         assert [call.args for call in calls] == [(worker.engine.describe().model.fingerprint, ANY, ANY)] * 3
         requests = [call.args[1] for call in calls]

@@ -11,7 +11,8 @@ from segue_worker.controller.state import Phase
 from tests.services.worker.harness import connect, running
 from tests.support.polling import until
 
-LONG = 1_000
+LONG_ANSWER_TOKENS = 1_000
+# For each resource, settings under which four requests use it up.
 FULL = {
     "lanes": {"lanes": 4},
     "pages": {"lanes": 8, "num_pages": 32},
@@ -22,7 +23,7 @@ FULL = {
 @pytest.mark.parametrize("resource", FULL)
 async def test_another_tenant_starts_within_a_few_steps(resource: str) -> None:
     async with running(paused=True, **FULL[resource]) as worker, connect(worker) as router:
-        heavy = [await router.offer((number,) * 24, LONG, tenant="heavy") for number in range(4)]
+        heavy = [await router.offer((number,) * 24, LONG_ANSWER_TOKENS, tenant="heavy") for number in range(4)]
         await worker.engine.step(10)
         offering = asyncio.create_task(router.offer((0, 1, 2), tenant="light"))
         assert (await heavy[-1].finish()).status is ResultStatus.PREEMPTED
@@ -36,16 +37,16 @@ async def test_another_tenant_starts_within_a_few_steps(resource: str) -> None:
         await worker.wait_idle()
 
 
-async def test_a_claim_whose_tunnel_is_lost_leaves_nothing_behind() -> None:
+async def test_an_offer_that_loses_its_tunnel_while_claiming_pages_leaves_nothing_behind() -> None:
     async with running(paused=True, **FULL["pages"]) as worker, connect(worker) as router:
-        heavy = [await router.offer((number,) * 24, LONG, tenant="heavy") for number in range(4)]
+        heavy = [await router.offer((number,) * 24, LONG_ANSWER_TOKENS, tenant="heavy") for number in range(4)]
         await worker.engine.step(2)
         async with connect(worker) as other_router:
             offering = asyncio.create_task(other_router.offer((0, 1, 2), tenant="light"))
             assert (await heavy[-1].finish()).status is ResultStatus.PREEMPTED
             assert (await router.offer((5,), tenant="heavy")).reply.reason is DeclineReason.INSUFFICIENT_PAGES
             offering.cancel()
-        await until(lambda: len(worker.machine) == 4)
+        await until(lambda: len(worker.machine) == len(heavy))
         worker.interpreter.cancel_all()
         worker.engine.resume()
         await worker.wait_idle()

@@ -15,17 +15,16 @@ from segue.silence import STEPS
 from segue_worker.controller.machine import Phase
 from segue_worker.endpoint.watchdog import EngineWatchdog
 from segue_worker.engines.base import EngineEvent, EngineStats, JobEnded, PrefillProgress, TokensGenerated
-from segue_worker.kv_transfer.base import RestoreEnd
 from segue_worker.settings import WorkerSettings
 from tests.services.worker.harness import connect, running
-from tests.services.worker.scripted_restorer import PROMPT, ScriptedRestorer, offer_restore
+from tests.services.worker.scripted_restorer import FULL_RESTORE, PROMPT, ScriptedRestorer, offer_restore
 from tests.support.polling import until
 
 TIMEOUT_S = WorkerSettings(engine="echo").effective_engine_timeout_s
 
 
 def is_healthy(watchdog: EngineWatchdog, start_s: float = 0.0) -> bool:
-    """Let several timeouts pass."""
+    """Let several timeouts pass, and return whether the watchdog has found no hang."""
     return not any([watchdog.check(start_s + count * TIMEOUT_S) for count in range(4)])
 
 
@@ -54,6 +53,7 @@ async def test_steps_that_are_known_to_be_slow_get_more_time() -> None:
     async with running(paused=True, echo_decode_ms=60_000) as worker, connect(worker) as router:
         await router.offer(PROMPT[:10])
         assert is_healthy(worker.watchdog)
+        # The timeout is five times the predicted step of 60 s.
         assert "within 300 s" in worker.watchdog.check(301)
 
 
@@ -94,18 +94,19 @@ async def test_cancellations_and_rejected_jobs_neither_hide_nor_fake_a_hang() ->
 
 
 async def test_waiting_for_storage_is_not_a_hang() -> None:
-    restorer = ScriptedRestorer((None, RestoreEnd.DONE), paused=True)
+    restorer = ScriptedRestorer(FULL_RESTORE, paused=True)
     async with running(restorer.make_storage, echo_prefill_ms=1_000) as worker, connect(worker) as router:
         leader = await offer_restore(worker, router)
         follower = await router.offer(PROMPT)
         await until(lambda: worker.engine.stats().coalesced_jobs == 1)
         assert worker.watchdog.check(0) is worker.watchdog.check(1e6) is None
         restorer.resume.set()
-        await leader.finish(), await follower.finish()
+        await leader.finish()
+        await follower.finish()
 
 
 async def test_a_stuck_copy_to_the_device_is_a_hang() -> None:
-    async with running(ScriptedRestorer((None, RestoreEnd.DONE)).make_storage) as worker, connect(worker) as router:
+    async with running(ScriptedRestorer(FULL_RESTORE).make_storage) as worker, connect(worker) as router:
         copied = asyncio.Event()
         worker.engine._write_pages = lambda *_: copied.wait()
         exchange = await offer_restore(worker, router)
@@ -185,7 +186,7 @@ def test_streams_may_wait_for_a_long_prefill_and_a_prompt_for_later_streams() ->
     for name in "de":
         streams.watchdog.job_submitted(job(name))
     streams.run(["a"], seconds=1)
-    assert streams.run([], seconds=100, events=[PrefillProgress(job("e"), 1)]) is None
+    assert streams.run([], seconds=100, events=[PrefillProgress(job("e"), end=1)]) is None
     assert streams.run(["a", "b", "c", "e"], seconds=100) is None and not streams.stalled
 
 

@@ -35,6 +35,8 @@ StoredObjects = dict[tuple[str, str], bytes]
 
 _HOST_BYTES = 128 << 20
 _ALIGNMENT = 4_096
+NEW_TOKENS = 4
+"""The default length of an answer."""
 
 
 def prompt(length: int, seed: int = 0) -> tuple[int, ...]:
@@ -96,7 +98,9 @@ class Driver:
             else:
                 self.runs[event.assignment].events.append(event)
 
-    def reserve(self, tokens, max_new_tokens=4, *, output_tokens=None, min_cached_tokens=0, chain=(), **fields) -> Run:
+    def reserve(
+        self, tokens, max_new_tokens=NEW_TOKENS, *, output_tokens=None, min_cached_tokens=0, chain=(), **fields
+    ) -> Run:
         assignment = AssignmentId(f"r{len(self.runs)}", 1)
         fields = {"output_start": len(tokens), "max_new_tokens": max_new_tokens, "tenant_salt": SALT} | fields
         request = GenerationRequest(assignment.request_id, "model", tokens, **fields)
@@ -119,18 +123,19 @@ class Driver:
         run.ranges = [*(event.range for event in run.events_of(RangeCompleted)), *self.engine.release(run.assignment)]
         return run
 
-    async def generate(self, tokens, max_new_tokens=4, **options) -> Run:
+    async def generate(self, tokens, max_new_tokens=NEW_TOKENS, **options) -> Run:
         return await self.finish(self.submit(self.reserve(tokens, max_new_tokens, **options)))
 
     async def capture(self, chunk: CheckpointRange, groups: Collection[str] | None = None) -> StoredObjects | None:
         """Capture the named layer groups, or all that a checkpoint would. Return None if the range is gone."""
+        layout = self.info.layout
+        if groups is None:
+            skipped = () if chunk.with_window else layout.sparse_groups
+            groups = [group.name for group in layout.groups if group.name not in skipped]
+
         targets = {}
-        for group in self.info.layout.groups:
-            if (
-                (chunk.with_window or group.name not in self.info.layout.sparse_groups)
-                if groups is None
-                else group.name in groups
-            ):
+        for group in layout.groups:
+            if group.name in groups:
                 metadata = ObjectMetadata(
                     chunk.fingerprint, chunk.parent, chunk.hash, chunk.owner, group.name, chunk.start, chunk.end
                 )
@@ -150,7 +155,8 @@ class Driver:
             views = []
             for part in chunk.ranges:
                 stored = objects[chunk.entry.chunk.hash, part.group]
-                (data := self.allocate(len(stored)))[:] = stored
+                data = self.allocate(len(stored))
+                data[:] = stored
                 views.append(view_object(data))
             await self.engine.load(run.assignment, chunk, views)
 
@@ -159,6 +165,6 @@ class Driver:
         runs = []
         with pytest.raises(AdmissionError) as refused:
             for seed in itertools.count(100):
-                runs.append(self.reserve(prompt(200, seed), 20))  # noqa: PERF401
+                runs.append(self.reserve(prompt(200, seed), max_new_tokens=20))  # noqa: PERF401
         assert refused.value.reason is DeclineReason.INSUFFICIENT_PAGES
         return runs

@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from segue.continuation.tenancy import owner
-from segue.images import Image
+from segue.images import Image, TextOnly
 from segue.protocol.messages import AssignmentId, DeclineReason, FinishReason, Sampling, Tier, TierCost
 from segue_cli.embedded.models import DEMO_MODEL, default_cache
 from segue_worker.engines.base import (
@@ -34,7 +34,7 @@ from segue_worker.engines.native.model.load import load
 from segue_worker.engines.vllm.engine import VllmEngine
 from segue_worker.models.tiny import write_tiny
 from segue_worker.settings import WorkerSettings
-from tests.services.worker.engines.driver import Driver, prompt
+from tests.services.worker.engines.driver import NEW_TOKENS, Driver, prompt
 from tests.services.worker.engines.vllm.shared_host import shared_host
 from tests.services.worker.harness import SALT, assert_no_pages_in_use, stored_chain
 from tests.support.engines import DEVICE, vllm_settings
@@ -122,7 +122,7 @@ async def test_warm_up_provides_costs_and_leaves_nothing_behind(driver: Driver) 
 
 async def test_events_follow_the_documented_order(driver: Driver) -> None:
     page = driver.info.page_size
-    run = await driver.generate(prompt(500), 24 + page, sampling=Sampling(logprobs=2))
+    run = await driver.generate(prompt(500), max_new_tokens=24 + page, sampling=Sampling(logprobs=2))
     milestones = run.events_of(JobStarted | PrefillFinished | TokensGenerated | JobEnded)
     order = [event_type for event_type, _ in itertools.groupby(map(type, milestones))]
     assert order == [JobStarted, PrefillFinished, TokensGenerated, JobEnded]
@@ -139,19 +139,19 @@ async def test_events_follow_the_documented_order(driver: Driver) -> None:
 
 async def test_a_job_waits_at_the_end_of_its_reservation_and_continues_when_that_grows(driver: Driver) -> None:
     sampling = Sampling(temperature=0.9, seed=7)
-    run = driver.submit(driver.reserve(prompt(40), 150, output_tokens=1, sampling=sampling))
+    run = driver.submit(driver.reserve(prompt(40), max_new_tokens=150, output_tokens=1, sampling=sampling))
     for reserved, grown in ((1, 2), (2, 9), (9, 150)):
         await until(lambda: len(run.tokens) >= reserved)  # noqa: B023
-        await driver.generate(prompt(20, seed=grown), 8)  # The steps of another job prove that this one sits out.
+        await driver.generate(prompt(20, seed=grown), max_new_tokens=8)  # The engine steps, but without this job.
         assert len(run.tokens) == reserved
         driver.engine.grow(run.assignment, grown)
     await driver.finish(run)
     assert (run.computed_tokens, len(run.events_of(JobStarted))) == (40, 1)
-    assert run.tokens == (await driver.generate(prompt(40), 150, sampling=sampling)).tokens
+    assert run.tokens == (await driver.generate(prompt(40), max_new_tokens=150, sampling=sampling)).tokens
 
 
 async def test_a_refused_growth_changes_nothing_and_the_waiting_job_can_be_cancelled(driver: Driver) -> None:
-    run = driver.submit(driver.reserve(prompt(40), 1_000, output_tokens=2))
+    run = driver.submit(driver.reserve(prompt(40), max_new_tokens=1_000, output_tokens=2))
     await until(lambda: len(run.tokens) == 2)
     others = driver.fill_cache()
     before = driver.engine.stats().pages
@@ -171,9 +171,9 @@ async def test_a_stop_token_is_reported_and_ends_the_job(driver: Driver) -> None
 
 async def test_a_sampled_stream_resumes_identically_on_another_engine(driver: Driver, new_driver) -> None:
     sampling = Sampling(temperature=0.9, frequency_penalty=0.8, seed=7)
-    whole = await driver.generate(prompt(40), 16, sampling=sampling)
+    whole = await driver.generate(prompt(40), max_new_tokens=16, sampling=sampling)
     other = await new_driver()
-    resumed = await other.generate(prompt(40) + whole.tokens[:6], 10, sampling=sampling, output_start=40)
+    resumed = await other.generate(prompt(40) + whole.tokens[:6], max_new_tokens=10, sampling=sampling, output_start=40)
     assert resumed.tokens == whole.tokens[6:]
 
 
@@ -183,6 +183,7 @@ async def test_logprobs_have_the_requested_alternatives(driver: Driver, alternat
     run = await driver.generate(prompt(20), sampling=sampling)
     first, *later = run.events_of(TokensGenerated)
     scores = first.prompt_logprobs
+    # The first of the 20 prompt tokens has no logprob.
     assert len(scores.logprobs) == 19 and len(scores.top_ids) == len(scores.top_logprobs) == 19 * alternatives
     assert {len(entry.top_ids) for event in (first, *later) for entry in event.logprobs} == {alternatives}
     resumed = await driver.generate(prompt(20) + run.tokens, sampling=sampling, output_start=20)
@@ -199,13 +200,13 @@ async def test_prompt_logprobs_bypass_cached_running_and_stored_prefixes(driver:
     runs.append(await driver.generate(tokens, sampling=sampling, chain=stored_chain(driver.info.model, tokens)))
     expected = runs[0].events_of(TokensGenerated)[0].prompt_logprobs.logprobs
     for run in runs:
-        assert (run.reservation, run.computed_tokens) == (Reservation(0, ()), 300)
+        assert (run.reservation, run.computed_tokens) == (Reservation(cached_tokens=0, chunks_to_restore=()), 300)
         assert run.events_of(TokensGenerated)[0].prompt_logprobs.logprobs == pytest.approx(expected, abs=1e-3)
     assert (await driver.generate(tokens)).computed_tokens <= driver.info.page_size
 
 
 async def test_choices_share_the_pages_of_a_running_prompt(driver: Driver) -> None:
-    first = driver.submit(driver.reserve(prompt(40), 1_000))
+    first = driver.submit(driver.reserve(prompt(40), max_new_tokens=1_000))
     await until(lambda: first.tokens)
     assert (await driver.generate(prompt(40), choice_index=1)).computed_tokens == 40 % driver.info.page_size
     driver.engine.cancel(first.assignment)
@@ -215,27 +216,29 @@ async def test_choices_share_the_pages_of_a_running_prompt(driver: Driver) -> No
 @needs_model
 async def test_min_tokens_counts_the_output_of_all_attempts(driver: Driver) -> None:
     fields = {"sampling": Sampling(min_tokens=6, logit_bias=((1, 90.0), (5, 100.0))), "stop_token_ids": (1, 5)}
-    whole = await driver.generate(prompt(20), 20, **fields)
+    whole = await driver.generate(prompt(20), max_new_tokens=20, **fields)
+    # The bias makes a stop token follow as soon as the six tokens allow it.
     assert (len(whole.tokens), whole.events[-1].finish_reason) == (7, FinishReason.STOP)
-    resumed = await driver.generate(prompt(20) + whole.tokens[:4], 16, output_start=20, **fields)
+    resumed = await driver.generate(prompt(20) + whole.tokens[:4], max_new_tokens=16, output_start=20, **fields)
     assert resumed.tokens == whole.tokens[4:]
 
 
 @pytest.mark.matrix
 @needs_model
 @pytest.mark.parametrize("stop", [1, 5, 4])
+# The grammar allows 3 to 7 tokens, and the bias selects the stop token as early as `min_tokens` permits.
 @pytest.mark.parametrize(("min_tokens", "length"), [(0, 3), (5, 5), (20, 7)])
 async def test_a_grammar_is_followed_resumed_and_ended_by_any_stop_token(
     driver: Driver, stop: int, min_tokens: int, length: int
 ) -> None:
     grammar = "start: <[10-19]> <[20-29]> <[30-39]>{1,5}"
-    sampling = Sampling(1.0, grammar=grammar, min_tokens=min_tokens, logit_bias=((stop, 100.0),))
+    sampling = Sampling(temperature=1.0, grammar=grammar, min_tokens=min_tokens, logit_bias=((stop, 100.0),))
     fields = {"sampling": sampling, "stop_token_ids": (1, 4, 5)}
-    whole = await driver.generate(prompt(20), 20, **fields)
+    whole = await driver.generate(prompt(20), max_new_tokens=20, **fields)
     assert [token // 10 for token in whole.tokens[:-1]] == [1, 2, 3, 3, 3, 3, 3][:length]
     assert (whole.tokens[-1], whole.events[-1].finish_reason) == (stop, FinishReason.STOP)
     for cut in (1, length):
-        resumed = await driver.generate(prompt(20) + whole.tokens[:cut], 20, output_start=20, **fields)
+        resumed = await driver.generate(prompt(20) + whole.tokens[:cut], max_new_tokens=20, output_start=20, **fields)
         assert resumed.tokens == whole.tokens[cut:]
 
 
@@ -273,7 +276,7 @@ async def test_requests_that_a_purge_finds_finish_but_share_and_leave_nothing(dr
     engine = driver.engine
     tokens = prompt(300)
     expected = await driver.generate(tokens)
-    running = driver.submit(driver.reserve(tokens, 500))
+    running = driver.submit(driver.reserve(tokens, max_new_tokens=500))
     await until(lambda: running.tokens)
     waiting = driver.reserve(tokens)
     leader, follower = (driver.submit(driver.reserve(prompt(270, seed=1))) for _ in range(2))
@@ -287,10 +290,10 @@ async def test_requests_that_a_purge_finds_finish_but_share_and_leave_nothing(dr
             driver.reserve(shared, min_cached_tokens=256)
     for run in (driver.submit(waiting), leader, follower):
         assert not (await driver.finish(run)).ranges
-    assert waiting.tokens == expected.tokens and len(leader.tokens) == len(follower.tokens) == 4
+    assert waiting.tokens == expected.tokens and len(leader.tokens) == len(follower.tokens) == NEW_TOKENS
     assert not engine.residency_since(None).added
     engine.cancel(running.assignment)
-    assert (await driver.finish(running)).ranges == announced and running.tokens[:4] == expected.tokens
+    assert (await driver.finish(running)).ranges == announced and running.tokens[:NEW_TOKENS] == expected.tokens
     assert not engine.residency_since(None).added
     assert (await driver.generate(tokens)).computed_tokens == 300
 
@@ -314,10 +317,11 @@ async def test_a_prefix_whose_restore_a_purge_overtakes_serves_only_its_own_requ
 
 async def test_checkpoints_that_are_never_settled_neither_block_admission_nor_pile_up(driver: Driver) -> None:
     engine = driver.engine
-    capacity = len(empty := driver.fill_cache())
+    empty = driver.fill_cache()
+    capacity = len(empty)
     for filler in empty:
         engine.release(filler.assignment)
-    runs = [await driver.generate(prompt(768, seed), 1) for seed in range(12)]
+    runs = [await driver.generate(prompt(768, seed), max_new_tokens=1) for seed in range(12)]
     announced = {chunk for run in runs for chunk in run.ranges}
     evicted = {chunk for chunk in announced if await driver.capture(chunk) is None}
     assert evicted >= set(runs[0].ranges) and evicted < announced
@@ -346,30 +350,30 @@ async def test_an_invalid_request_fails_alone(driver: Driver) -> None:
     invalid = await driver.generate(prompt(20), sampling=Sampling(grammar="no such grammar"), stop_token_ids=(1,))
     assert "grammar" in invalid.events[-1].error and invalid.events[-1].invalid
     assert "no such" not in invalid.events[-1].error, "errors are logged, so they must not quote the request"
-    assert len((await driver.finish(valid)).tokens) == 4
+    assert len((await driver.finish(valid)).tokens) == NEW_TOKENS
 
 
 async def test_a_text_only_model_says_why_and_refuses_an_image(driver: Driver) -> None:
-    assert isinstance(driver.info.images, str) and driver.info.images
-    refused = await driver.generate((*prompt(20), *Image("ab" * 17, 64, 64).run(300), *prompt(20)))
+    assert isinstance(driver.info.images, TextOnly) and driver.info.images.reason
+    refused = await driver.generate((*prompt(20), *Image("ab" * 17, 64, 64).placeholder_ids(300), *prompt(20)))
     assert refused.events[-1].invalid and not refused.ranges
-    assert len((await driver.generate(prompt(20))).tokens) == 4
+    assert len((await driver.generate(prompt(20))).tokens) == NEW_TOKENS
 
 
 @pytest.mark.parametrize("started", [False, True])
 async def test_cancel_ends_the_job(driver: Driver, started: bool) -> None:
-    run = driver.submit(driver.reserve(prompt(20), 2_000))
+    run = driver.submit(driver.reserve(prompt(20), max_new_tokens=2_000))
     if started:
         await until(lambda: run.tokens)
     driver.engine.cancel(run.assignment)
     assert (await driver.finish(run)).events[-1] == JobEnded(run.assignment, cancelled=True)
     driver.engine.cancel(run.assignment)
     driver.engine.cancel(AssignmentId("unknown", 1))
-    assert len((await driver.generate(prompt(20))).tokens) == 4
+    assert len((await driver.generate(prompt(20))).tokens) == NEW_TOKENS
 
 
 async def test_close_cancels_all_jobs_and_fails_later_ones(driver: Driver) -> None:
-    *runs, late = [driver.reserve(prompt(260), 200) for _ in range(3)]
+    *runs, late = [driver.reserve(prompt(260), max_new_tokens=200) for _ in range(3)]
     for run in runs:
         driver.submit(run)
     await driver.engine.aclose()
@@ -381,20 +385,22 @@ async def test_close_cancels_all_jobs_and_fails_later_ones(driver: Driver) -> No
 
 
 @pytest.mark.matrix
+# The 900 tokens are stored as three chunks and a tail that ends at 896.
 @pytest.mark.parametrize(("available_chunks", "restored_tokens"), [(4, 896), (2, 512), (0, 0)])
 async def test_captured_chunks_replace_prefill_on_another_engine(
     driver: Driver, new_driver, available_chunks: int, restored_tokens: int
 ) -> None:
     tokens = prompt(900)
     restored_tokens -= restored_tokens % driver.info.layout.chunking.tail_tokens
-    objects = await driver.checkpoint(await driver.generate(tokens[:513], 1))  # It leaves its windows at 512.
-    original = await driver.generate(tokens, 8)
+    # It leaves its windows at 512.
+    objects = await driver.checkpoint(await driver.generate(tokens[:513], max_new_tokens=1))
+    original = await driver.generate(tokens, max_new_tokens=8)
     objects |= await driver.checkpoint(original)
 
     other = await new_driver()
     chain = stored_chain(driver.info.model, tokens)
-    run = other.reserve(tokens, 8, chain=chain)
-    assert run.reservation == Reservation(0, chain)
+    run = other.reserve(tokens, max_new_tokens=8, chain=chain)
+    assert run.reservation == Reservation(cached_tokens=0, chunks_to_restore=chain)
     await other.load(run, other.engine.plan_load(run.assignment, chain)[:available_chunks], objects)
     if 0 < available_chunks < len(chain):
         await other.load(run, other.engine.plan_load(run.assignment, chain[:available_chunks]), objects)
@@ -405,7 +411,7 @@ async def test_captured_chunks_replace_prefill_on_another_engine(
 
 
 async def test_concurrent_captures_of_one_running_sequence_match_serial_ones(driver: Driver) -> None:
-    run = driver.submit(driver.reserve(prompt(520), 1_000))
+    run = driver.submit(driver.reserve(prompt(520), max_new_tokens=1_000))
     await until(lambda: run.tokens)
     chunks = [event.range for event in run.events_of(RangeCompleted)][:2] * 2
     concurrent = await asyncio.gather(*map(driver.capture, chunks))
@@ -422,7 +428,8 @@ async def test_a_capture_overwrites_whatever_its_memory_held(driver: Driver) -> 
     allocate = driver.allocate
 
     def allocate_used(size: int) -> memoryview:
-        (memory := allocate(size))[:] = b"\xa5" * size
+        memory = allocate(size)
+        memory[:] = b"\xa5" * size
         return memory
 
     driver.allocate = allocate_used
@@ -434,12 +441,12 @@ async def test_overlapped_loads_restore_several_requests(driver: Driver, new_dri
     expected = []
     objects = {}
     for tokens in prompts:
-        original = await driver.generate(tokens, 8)
+        original = await driver.generate(tokens, max_new_tokens=8)
         objects |= await driver.checkpoint(original)
         expected.append((original.tokens, len(tokens) % driver.info.layout.chunking.tail_tokens))
 
     other = await new_driver()
-    runs = [other.reserve(tokens, 8, chain=stored_chain(other.info.model, tokens)) for tokens in prompts]
+    runs = [other.reserve(tokens, max_new_tokens=8, chain=stored_chain(other.info.model, tokens)) for tokens in prompts]
     plans = [other.engine.plan_load(run.assignment, run.reservation.chunks_to_restore) for run in runs]
     await asyncio.gather(
         *(other.load(run, [chunk], objects) for run, plan in zip(runs, plans, strict=True) for chunk in plan)
@@ -473,7 +480,7 @@ async def test_a_dropped_chain_can_be_backfilled(driver: Driver) -> None:
 
 async def test_a_prefix_is_reported_as_in_flight_then_cached_then_evicted(driver: Driver) -> None:
     engine = driver.engine
-    engine.set_tier_costs([TierCost(Tier.SSD, 1.0, 1e6)])
+    engine.set_tier_costs([TierCost(Tier.SSD, latency_ms=1.0, bytes_per_ms=1e6)])
     digest = stored_chain(driver.info.model, prompt(256))[0].chunk.hash
     empty = engine.residency_since(None)
     run = driver.reserve(prompt(300))
@@ -489,7 +496,7 @@ async def test_a_prefix_is_reported_as_in_flight_then_cached_then_evicted(driver
         engine.release(filler.assignment)
     if isinstance(engine, VllmEngine):  # It evicts a block when it needs it, not when the block is reserved.
         for seed in range(1, 5):
-            for chunk in (await driver.generate(prompt(768, seed), 1)).ranges:
+            for chunk in (await driver.generate(prompt(768, seed), max_new_tokens=1)).ranges:
                 engine.settle_checkpoint(chunk, durable=True)
     assert digest in engine.residency_since(cached.version).removed
     assert await driver.capture(run.ranges[0]) is None

@@ -26,11 +26,11 @@ from tests.services.worker.kv_transfer.support.harness import RAM_BYTES, TIMEOUT
 
 pytestmark = pytest.mark.slow
 
-FULL = OpaqueGroup(None, 400, 4_000)
-STATE = OpaqueGroup(STATE_WINDOW, 400, 30_000)
-TWO_CHUNKS = OpaqueGroup(800, 400, 30_000)
+FULL = OpaqueGroup(window=None, page_tokens=400, page_bytes=4_000)
+STATE = OpaqueGroup(window=STATE_WINDOW, page_tokens=400, page_bytes=30_000)
+TWO_CHUNKS = OpaqueGroup(window=800, page_tokens=400, page_bytes=30_000)
 HYBRID = Layout((FULL, STATE))
-SMALL_PAGES = Layout((OpaqueGroup(None, 48, 1_000),))
+SMALL_PAGES = Layout((OpaqueGroup(window=None, page_tokens=48, page_bytes=1_000),))
 TOKENS = random_tokens(4 * 400 + 90)
 
 
@@ -116,13 +116,13 @@ async def test_a_lost_state_neither_drops_chunks_nor_starts_a_backfill(start):
     ranges = computed(worker, 400)
     worker.engine.compute(ranges, without=[STATE.name])
     worker.enqueue(ranges)
-    assert await worker.drain() == 1
+    assert await worker.drain() == 1  # The number of ranges that did not become durable.
     assert worker.engine.outcomes(ranges) == [False, True, True, True]
     assert await stored_states(worker) == []
     worker.engine.backfill.assert_not_called()
 
 
-async def test_a_retry_keeps_the_wish_for_a_state(start):
+async def test_a_retry_still_stores_the_state(start):
     worker = await start("origin")
     worker.enqueue(computed(worker, 1_200))
     worker.checkpointer.expire(time.monotonic() + 3_600)
@@ -146,7 +146,8 @@ async def test_a_state_is_captured_before_the_backlog_of_chunks(start):
 
 @pytest.mark.parametrize(("window", "stored"), [(STATE, (400, 1_600)), (TWO_CHUNKS, (400, 1_200, 1_600))])
 async def test_a_failed_restore_goes_straight_to_the_previous_whole_window(start, catalog, window, stored):
-    worker = await start("origin", Model(layout := Layout((FULL, window))))
+    layout = Layout((FULL, window))
+    worker = await start("origin", Model(layout))
     worker.enqueue(computed(worker, *stored))
     assert await worker.drain() == 0
     entries = tuple(await worker.lookup(TOKENS))

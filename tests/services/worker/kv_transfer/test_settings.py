@@ -69,7 +69,9 @@ def test_the_startup_wait_and_the_ssds_lifetime_reach_the_storage(defaults) -> N
     ("device", "ram_gib", "warns"), [("cuda", 3, True), ("cuda", 4, False), ("cuda", 0, False), ("cpu", 3, False)]
 )
 def test_a_ram_tier_below_the_gpus_cache_is_a_warning(caplog, device: str, ram_gib: int, warns: bool) -> None:
-    layout = Layout((OpaqueGroup(None, 64, 1 << 20), OpaqueGroup(128, 64, 16 << 20)))
+    layout = Layout(
+        (OpaqueGroup(None, page_tokens=64, page_bytes=1 << 20), OpaqueGroup(128, page_tokens=64, page_bytes=16 << 20))
+    )
     info = Mock(layout=layout, page_size=64, **{"model.variant": f"{device}.bfloat16"})
     warn_of_small_ram_tier(ram_gib * GIB, info, EngineStats({group.name: Pages(4_096) for group in layout.groups}, {}))
     assert len(caplog.records) == warns

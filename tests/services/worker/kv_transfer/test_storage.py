@@ -102,7 +102,8 @@ async def test_startup_fails_if_the_bucket_is_unusable(start_worker, s3):
 
 async def test_startup_waits_for_the_stores_user_and_bucket(start_worker, monkeypatch):
     errors = [StoreDeniedError("minio:9000", "InvalidAccessKeyId"), BucketMissingError("minio:9000", "segue")]
-    monkeypatch.setattr(S3Client, "ensure_bucket", check := Mock(side_effect=[*errors, None]))
+    check = Mock(side_effect=[*errors, None])
+    monkeypatch.setattr(S3Client, "ensure_bucket", check)
     await start_worker(startup_wait_s=86_400)
     assert check.call_count == 3
 

@@ -122,7 +122,7 @@ async def test_a_cut_range_continues_where_it_ended(source: Source, monkeypatch:
     model = await source.open()
     monkeypatch.setattr(S3Client, "download", download)
     assert contents(await fetch_weights(model)) == FILES
-    assert offsets == [0, 50_000] * 3
+    assert offsets == [0, 50_000] * 3  # Each of the three shards takes two requests.
 
 
 async def test_a_silent_store_is_given_up_and_leaves_no_shard(source: Source) -> None:
@@ -137,23 +137,23 @@ async def test_a_silent_store_is_given_up_and_leaves_no_shard(source: Source) ->
 
 async def test_a_changed_object_is_noticed(source: Source) -> None:
     old = await source.fetch_and_exit()
-    weights = weights_identity(old)
+    old_hash = weights_identity(old)
     source.put({"README.md": b"no part of the model"})
     assert await source.fetch_and_exit() == old
 
-    source.put({"1.safetensors": shard("tensorX", 200_000)})
+    source.put({"1.safetensors": shard("tensorX", size=200_000)})
     model = await source.open()
     assert not old.exists()
-    source.put({"1.safetensors": shard("tensorY", 200_000)})
+    source.put({"1.safetensors": shard("tensorY", size=200_000)})
     with pytest.raises(ModelFilesError, match=r"1\.safetensors of model .* was replaced or deleted during"):
         await fetch_weights(model)
-    await until(lambda: len(source.local_shards()) == 2)
-    assert weights_identity(await source.fetch()) != weights
+    await until(lambda: len(source.local_shards()) == 2)  # The two that did not change.
+    assert weights_identity(await source.fetch()) != old_hash
 
 
 async def test_a_version_is_kept_while_it_is_in_use(source: Source) -> None:
     old = await source.fetch()
-    source.put({"1.safetensors": shard("tensorX", 200_000)})
+    source.put({"1.safetensors": shard("tensorX", size=200_000)})
     assert await source.fetch() != old and contents(old) == FILES
 
 
@@ -221,7 +221,8 @@ async def test_segue_up_finds_the_bucket_as_the_aws_cli_does(source: Source, mon
 async def test_sigterm_ends_a_download_and_the_next_start_completes_it(source: Source) -> None:
     async with FaultProxy("127.0.0.1", source.server.s3_port) as proxy:
         proxy.cut_after(10 << 20, DOWN)
-        source.put({"0.safetensors": (large := shard("tensor0", 20 << 20))})
+        large = shard("tensor0", size=20 << 20)
+        source.put({"0.safetensors": large})
         settings = source.server.service_settings | {"s3_endpoint": f"http://{proxy.address}", "engine": "native"}
         settings |= {"model": source.url, "cache_dir": str(source.cache_dir), "startup_wait_s": "86400"}
         worker = worker_process(Mock(target="127.0.0.1:9"), **settings).start()
@@ -241,10 +242,10 @@ async def test_sigterm_ends_a_download_and_the_next_start_completes_it(source: S
 
 async def test_an_outage_starts_the_last_complete_version_without_the_startup_wait(source: Source) -> None:
     await source.fetch()
-    source.put({"1.safetensors": shard("tensorX", 200_000)})
+    source.put({"1.safetensors": shard("tensorX", size=200_000)})
     latest = await source.fetch_and_exit()
     assert await source.fetch(s3_endpoint="http://127.0.0.1:9", startup_wait_s=86_400) == latest
-    source.put({"1.safetensors": shard("tensorY", 200_000)})
+    source.put({"1.safetensors": shard("tensorY", size=200_000)})
     await source.open()  # This begins another version, and would delete one that is not in use.
     assert await source.fetch(s3_endpoint="http://127.0.0.1:9") == latest
     with pytest.raises(ModelMissingError, match="denies access"):

@@ -18,6 +18,7 @@ from segue_worker.models.source import resolve
 from tests.services.worker.harness import TIMEOUT_S
 from tests.services.worker.models.shards import shard, sharded_model
 
+GIB = 1 << 30
 FILES = sharded_model()
 SHARDS = {name: len(body) for name, body in FILES.items() if name.endswith(".safetensors")}
 
@@ -110,12 +111,12 @@ def test_a_download_that_hangs_has_a_deadline(tmp_path: Path, monkeypatch: pytes
 def test_only_missing_shards_need_free_space_but_all_count_against_a_limit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("shutil.disk_usage", lambda _: Mock(free=3 << 30))
-    shards = {"0.safetensors": 2 << 30, "1.safetensors": 2 << 30}
+    monkeypatch.setattr("shutil.disk_usage", lambda _: Mock(free=3 * GIB))
+    shards = {"0.safetensors": 2 * GIB, "1.safetensors": 2 * GIB}
     repository = repository_that(tmp_path, sizes=shards)
     with pytest.raises(ModelFilesError, match=r"take 4\.0 GiB, but there is space for 3\.0 GiB.*disk\.modelGiB"):
         check_disk_space(repository, shards, None)
     (tmp_path / "0.safetensors").touch()
-    check_disk_space(repository, shards, 4 << 30)
+    check_disk_space(repository, shards, 4 * GIB)
     with pytest.raises(ModelFilesError, match=r"space for 3\.5 GiB"):
-        check_disk_space(repository, shards, 7 << 29)
+        check_disk_space(repository, shards, 7 * GIB // 2)

@@ -48,7 +48,7 @@ async def test_revision_is_downloaded_even_if_another_is_cached(hub: Hub) -> Non
 
 
 async def test_downloads_only_needed_files_and_reports_progress(hub: Hub) -> None:
-    hub.files["one.safetensors"] = shard("a", 25 << 20)
+    hub.files["one.safetensors"] = shard("a", size=25 << 20)
     fractions: list[float] = []
     folder = await prepare(MODEL, hub.root / "segue", lambda _stage, fraction: fractions.append(fraction))
     assert set(hub.requested) == {"info", *NEEDED}
@@ -60,7 +60,7 @@ async def test_downloads_only_needed_files_and_reports_progress(hub: Hub) -> Non
 
 
 async def test_a_shard_continues_after_a_cut_and_a_server_error(hub: Hub) -> None:
-    hub.files["one.safetensors"] = shard("a", 11 << 20)
+    hub.files["one.safetensors"] = shard("a", size=11 << 20)
     hub.faults = {"one.safetensors": ["cut", "503"], "two.safetensors": ["503"], "info": ["503"]}
     folder = await download(hub)
     assert (folder / "one.safetensors").read_bytes() == hub.files["one.safetensors"]
@@ -84,7 +84,8 @@ async def test_a_new_commit_needs_no_space_for_the_shards_that_it_shares(
 
 
 async def test_the_leftovers_of_a_killed_download_are_deleted(hub: Hub) -> None:
-    (blobs := hub.root / "hub" / "models--owner--model" / "blobs").mkdir(parents=True)
+    blobs = hub.root / "hub" / "models--owner--model" / "blobs"
+    blobs.mkdir(parents=True)
     (blobs / "old.incomplete").touch()
     os.utime(blobs / "old.incomplete", (0, 0))
     (blobs / "running.incomplete").touch()
@@ -140,6 +141,7 @@ async def test_recovers_from_a_partial_download_and_a_cleared_cache(hub: Hub) ->
     hub.errors.clear()
     hub.requested.clear()
     await download(hub)
+    # Shards are fetched in parallel, so the first attempt may or may not have finished one.safetensors.
     assert set(hub.requested) - {"one.safetensors"} == {"info", "two.safetensors"}
     shutil.rmtree(hub.root / "hub")
     assert (await download(hub) / "two.safetensors").read_bytes() == shard("b")

@@ -52,6 +52,7 @@ def test_the_tiny_model_generates_varied_tokens_and_tokenizes_any_text(tmp_path:
     out = model.generate(torch.tensor([ids]), max_new_tokens=120, do_sample=False, eos_token_id=None)[0, len(ids) :]
     assert len(set(out.tolist())) > 30
     logits = model(out[None]).logits[0].detach().topk(2).values
+    # The best token usually leads by a clear margin, so that rounding seldom changes a greedy answer.
     assert float((logits[:, 0] - logits[:, 1]).median()) > 0.2
     special = [tokenizer.convert_tokens_to_ids(t) for t in ("<pad>", "<eos>", "<bos>", "<unk>", "<start_of_turn>")]
     assert special == [0, 1, 2, 3, 4]
@@ -131,7 +132,9 @@ def test_a_killed_build_is_never_used_and_a_second_one_waits(tmp_path: Path) -> 
     victim.join(30)
     assert not (tmp_path / "slow").exists()
 
-    started, proceed = context.Event(), context.Event()  # The killed process may still own the old locks.
+    # The killed process may still own the locks of the old events.
+    started = context.Event()
+    proceed = context.Event()
     builder = context.Process(target=_build_slowly, args=(tmp_path, started, proceed))
     builder.start()
     assert started.wait(240)

@@ -20,6 +20,7 @@ from tests.services.worker.harness import TIMEOUT_S
 from tests.services.worker.processes import worker_process
 from tests.support.hub import COMMIT, MODEL
 
+# A repository without files. Its error about config.json shows that the lookup has succeeded.
 EMPTY = Mock(sha=COMMIT, siblings=[])
 
 
@@ -30,7 +31,8 @@ def http_error(status: int) -> HfHubHTTPError:
 @pytest.fixture
 def look_up(monkeypatch: pytest.MonkeyPatch) -> Mock:
     monkeypatch.setattr("segue_worker.models.repository._BACKOFF", Backoff(initial_s=0, max_s=0))
-    monkeypatch.setattr("segue_worker.models.hub.HfApi.model_info", mock := Mock())
+    mock = Mock()
+    monkeypatch.setattr("segue_worker.models.hub.HfApi.model_info", mock)
     return mock
 
 

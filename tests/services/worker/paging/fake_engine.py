@@ -23,14 +23,15 @@ from segue_worker.paging.sizing import GroupSpec, PageSizes
 from segue_worker.paging.tables import ChunkPages
 from tests.simulator.checks.pool_integrity import check_integrity
 
-TENANT = Namespace("ff" * 32, "11" * 32, "aa" * 16)
-OTHER_TENANT = Namespace("ff" * 32, "22" * 32, "bb" * 16)
+TENANT = Namespace(fingerprint="ff" * 32, root="11" * 32, owner="aa" * 16)
+OTHER_TENANT = Namespace(fingerprint="ff" * 32, root="22" * 32, owner="bb" * 16)
 
 Slot = tuple[int, int]
 """Fake KV cache for one token: its position, and a hash of the tenant and of all tokens up to it."""
 
 
 def ids(count: int, first: int = 0) -> tuple[int, ...]:
+    """Return `count` consecutive token ids. Prompts that begin with different ids share no prefix."""
     return tuple(range(first, first + count))
 
 
@@ -84,8 +85,9 @@ class FakeEngine:
         step_tokens: int = 256,
         reload_cost: ReloadCostFunction = default_reload_cost,
     ) -> None:
-        groups = [GroupSpec(f"w{window}", window, (window_pages or pages) if window else pages) for window in windows]
-        self.pool = PagePool(groups, PageSizes(page_size, 256, step_tokens), reload_cost)
+        window_pages = window_pages or pages
+        groups = [GroupSpec(f"w{window}", window, window_pages if window else pages) for window in windows]
+        self.pool = PagePool(groups, PageSizes(page=page_size, chunk=256, step=step_tokens), reload_cost)
         self.jobs: list[Job] = []
         self.checkpoints: list[CheckpointRange] = []
         self.now_s = 0.0
@@ -118,7 +120,7 @@ class FakeEngine:
 
     def load(self, job: Job, chunk: ChunkPages) -> None:
         for part in chunk.groups:
-            self._write(part.group, part.pages, 0, job.expected_kv(part.start, part.end))
+            self._write(part.group, part.pages, start=0, slots=job.expected_kv(part.start, part.end))
         assert self.pool.mark_loaded(job.assignment, chunk)
 
     def restore(self, job: Job, chunks: Sequence[ChunkEntry]) -> None:
@@ -135,7 +137,7 @@ class FakeEngine:
         job.started = True
         job.chunks_to_restore = ()
         for copy in start.copies:
-            self._write(copy.group, [copy.target], 0, self.read(copy.group, [copy.source], 0, copy.slots))
+            self._write(copy.group, [copy.target], start=0, slots=self.read(copy.group, [copy.source], 0, copy.slots))
 
     def step(self, job: Job, max_tokens: int, next_token: int | None = None) -> None:
         """Compute up to `max_tokens` tokens, and "sample" the next one if they reach the end of the sequence."""

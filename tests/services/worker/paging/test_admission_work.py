@@ -17,12 +17,13 @@ def admission_calls(history_tokens: int, dropped_tokens: int) -> int:
     engine = FakeEngine(pages=history_tokens // PAGE_TOKENS + 100, page_size=PAGE_TOKENS, step_tokens=4_096)
     engine.generate(ids(history_tokens))
     kept_tokens = history_tokens - dropped_tokens
-    prompt = ids(kept_tokens) + ids(700, 100_000)
+    prompt = ids(kept_tokens) + ids(700, first=100_000)
     calls = 0
 
     def count(frame: FrameType, event: str, _arg: object) -> None:
         nonlocal calls
-        calls += event in ("call", "c_call") and frame.f_globals.get("__name__", "").startswith("segue.")
+        if event in ("call", "c_call") and frame.f_globals.get("__name__", "").startswith("segue."):
+            calls += 1
 
     previous = sys.getprofile()
     sys.setprofile(count)

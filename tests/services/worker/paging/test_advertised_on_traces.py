@@ -78,6 +78,7 @@ def test_the_router_misses_under_a_page_per_request(shape: Shape) -> None:
     pages = 2_048
     steps = list(run(requests, pages))
     assert sum(step.cached for step in steps) > 0.5 * sum(request.input_tokens for request in requests)
+    # The router misses less than a chunk of any request, and less than a page on average.
     assert all(0 <= step.cached - step.matched < 256 for step in steps)
     assert sum(step.cached - step.matched for step in steps) < 16 * len(steps)
     # A full device has one chunk for every 16 pages.

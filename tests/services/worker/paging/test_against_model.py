@@ -19,6 +19,8 @@ from tests.services.worker.paging.fake_engine import OTHER_TENANT, TENANT, FakeE
 from tests.simulator.checks.pool_integrity import check_integrity
 
 PAGE = 16
+CHUNK = 256
+MAX_TURN_ENDS = 16  # As in `prefix_cache`.
 
 
 @dataclass(eq=False)
@@ -96,11 +98,12 @@ class ModelPool:
         sequence.running = False
         sequence.last_used_s = now_s
         del sequence.pages[math.ceil(end / PAGE) :]
-        sequence.turn_ends |= {position for position in (end, end // 16 * 16) if position % 256}
-        sequence.turn_ends = set(sorted(sequence.turn_ends)[-16:])
+        sequence.turn_ends |= {position for position in (end, end // PAGE * PAGE) if position % CHUNK}
+        sequence.turn_ends = set(sorted(sequence.turn_ends)[-MAX_TURN_ENDS:])
 
 
 def random_prompt(rng: random.Random) -> list[int]:
+    """Return the start of one of three documents that share 300 tokens. It often ends at or near a chunk's end."""
     length = rng.choice([rng.randint(1, 700), 255, 256, 257, 272, 512, 513])
     variant = rng.randrange(3)
     return ([1] * 300 + [2 + variant] * 120 + [9 + variant, 10 + variant] * 150)[:length]
@@ -132,7 +135,8 @@ def test_the_pool_agrees_with_the_model(seed: int) -> None:
             engine.begin(job)
             sequences[job] = sequence
             admitted += 1
-            cache_hits += job.end > 0
+            if job.end > 0:
+                cache_hits += 1
         elif rng.random() < 0.6:
             job, sequence = rng.choice(list(sequences.items()))
             engine.run_until(job, min(job.end + rng.randint(1, 300), job.max_end))

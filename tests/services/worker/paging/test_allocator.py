@@ -22,14 +22,14 @@ def test_pages_freed_in_any_order_are_allocated_in_ascending_order() -> None:
 @pytest.mark.parametrize("window", [0, 512])
 @pytest.mark.parametrize("restore", [False, True])
 def test_a_chunk_is_one_run_on_fresh_and_recycled_pages(window: int, restore: bool) -> None:
-    engine = FakeEngine([window], pages=17)
+    engine = FakeEngine([window], pages=17)  # Exactly the pages for 257 tokens, so later requests get recycled ones.
     for token in range(3):
         job = engine.reserve([token] * 257)
         if restore:
             engine.restore(job, stored_chain(job.tokens))
         engine.run_until(job, 257)
         assert job.pages.tables[f"w{window}"] == list(range(17))
-        engine.pool.discard(job.assignment, 0.0)
+        engine.pool.discard(job.assignment, now_s=0.0)
 
 
 def test_invalid_operations_raise_and_change_nothing() -> None:

@@ -9,8 +9,8 @@ from tests.simulator.checks.pool_integrity import check_integrity
 
 def test_a_leader_keeps_its_window_until_its_follower_has_started() -> None:
     engine = FakeEngine(windows=(0, 64), step_tokens=2_048)
-    leader = engine.reserve(ids(400) + ids(1_000, 10_000), max_new_tokens=100)
-    follower = engine.reserve(ids(400) + ids(20, 20_000))
+    leader = engine.reserve(ids(400) + ids(1_000, first=10_000), max_new_tokens=100)
+    follower = engine.reserve(ids(400) + ids(20, first=20_000))
     prefix = engine.pool.pending_prefix(follower.assignment)
     assert prefix is not None
 
@@ -28,8 +28,8 @@ def test_a_leader_keeps_its_window_until_its_follower_has_started() -> None:
 
 def test_a_follower_is_released_when_the_leader_recycles_the_window_of_their_prefix() -> None:
     engine = FakeEngine(windows=(0, 64))
-    leader = engine.reserve(ids(400) + ids(2_000, 10_000), max_new_tokens=100)
-    follower = engine.reserve(ids(400) + ids(20, 20_000))
+    leader = engine.reserve(ids(400) + ids(2_000, first=10_000), max_new_tokens=100)
+    follower = engine.reserve(ids(400) + ids(20, first=20_000))
     prefix = engine.pool.pending_prefix(follower.assignment)
     assert prefix is not None and not engine.pool.followers_to_recheck({follower.assignment: prefix})
 

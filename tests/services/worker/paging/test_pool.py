@@ -27,18 +27,18 @@ def test_a_full_pool_evicts_the_sequence_that_was_idle_longest() -> None:
     reload_cost = Mock(wraps=default_reload_cost)
     engine = FakeEngine(pages=64, reload_cost=reload_cost)
     for first in (1_000, 2_000, 3_000, 4_000):
-        engine.generate(ids(250, first))
+        engine.generate(ids(250, first))  # Each takes 16 pages.
     assert engine.pool.pages()["w0"].free == 0
-    assert engine.generate(ids(262, 1_000)) == 250  # Extending the oldest sequence protects it.
-    reload_cost.assert_called_with(250, 240)
+    assert engine.generate(ids(262, first=1_000)) == 250  # Extending the oldest sequence protects it.
+    reload_cost.assert_called_with(250, 240)  # A sequence's length, and the multiple of 16 that is stored.
     assert engine.pool.evicted_pages() == {"capacity": 16}
     with pytest.raises(PrefixGoneError):
-        engine.reserve(ids(250, 2_000), min_cached_tokens=1)
+        engine.reserve(ids(250, first=2_000), min_cached_tokens=1)
 
 
 def test_pending_checkpoints_protect_only_the_pages_that_are_being_copied() -> None:
     engine = FakeEngine(pages=32)
-    engine.generate(ids(400), settle=False)
+    engine.generate(ids(400), settle=False)  # 16 pages for the chunk and 9 for the tail, which leaves 7.
     pool = engine.pool
     ranges = engine.checkpoints
     assert [(part.start, part.end, part.tail) for part in ranges] == [(0, 256, False), (256, 400, True)]
@@ -47,6 +47,7 @@ def test_pending_checkpoints_protect_only_the_pages_that_are_being_copied() -> N
         engine.reserve(ids(256), namespace=OTHER_TENANT)
     pool.end_capture(tail)
     assert engine.reserve(ids(256), namespace=OTHER_TENANT).end == 0
+    # The whole sequence is evicted, but the pages of its chunk become free only when their capture ends.
     assert pool.evicted_pages() == {"pressure": 25}
     assert (pool.pages()["w0"].evicting, pool.pages()["w0"].free) == (16, 0)
     check_integrity(pool)
@@ -60,15 +61,16 @@ def test_a_short_match_does_not_protect_a_long_sequence_from_eviction(shared: in
     engine = FakeEngine(pages=40)
     engine.generate(ids(40))
     engine.generate(ids(600))
-    assert engine.generate(ids(shared) + ids(600, 5_000)) == 32
+    # Only the two whole pages are reused. Copying a partial page would keep its sequence, whose pages are needed.
+    assert engine.generate(ids(shared) + ids(600, first=5_000)) == 32
 
 
 def test_surplus_window_pages_are_freed_before_a_long_request_ends() -> None:
-    engine = FakeEngine((0, 32), window_pages=100)
+    engine = FakeEngine(windows=(0, 32), window_pages=100)
     job = engine.reserve(ids(4_099))
     free_pages = []
     while job.end < job.max_end:
-        engine.step(job, 64)
+        engine.step(job, max_tokens=64)
         engine.settle_all()
         check_integrity(engine.pool)
         free_pages.append(engine.pool.pages()["w32"].free)
@@ -85,7 +87,7 @@ def test_an_incomplete_restore_falls_back_to_the_cached_prefix(windows: tuple[in
     engine = FakeEngine(windows)
     engine.generate(ids(256))
     job = engine.reserve(ids(1_100), chain=stored_chain(ids(1_024)))
-    for chunk in engine.pool.plan_restore(job.assignment, job.chunks_to_restore)[1:]:
+    for chunk in engine.pool.plan_restore(job.assignment, job.chunks_to_restore)[1:]:  # The first is left out.
         engine.load(job, chunk)
     assert engine.pool.finish_restore(job.assignment, 1_024) == 256
     check_integrity(engine.pool)
@@ -94,7 +96,7 @@ def test_an_incomplete_restore_falls_back_to_the_cached_prefix(windows: tuple[in
 
 def test_a_chain_with_gaps_or_other_tokens_is_not_restored() -> None:
     chain = stored_chain(ids(768))
-    for invalid in (chain[1:], chain[::2], stored_chain(ids(768, 1))):
+    for invalid in (chain[1:], chain[::2], stored_chain(ids(768, first=1))):
         assert FakeEngine().reserve(ids(800), chain=invalid).chunks_to_restore == ()
 
 
@@ -120,7 +122,8 @@ def test_a_shared_prefix_is_reported_once_and_only_later_requests_wait_for_it() 
     leader = engine.reserve((*ids(1_000), 1))
     follower = engine.reserve((*ids(1_000), 2))
     engine.run_until(leader, 600)
-    assert [(prefix.end, prefix.remaining) for prefix in pool.inflight_prefixes()] == [(768, 168)]
+    # The last chunk that the two prompts share ends at 768.
+    assert [(prefix.end, prefix.remaining) for prefix in pool.inflight_prefixes()] == [(768, 768 - 600)]
     assert pool.pending_prefix(follower.assignment).leader == leader.assignment
     assert pool.pending_prefix(leader.assignment) is None
     assert pool.pending_prefix(follower.assignment, ignore={leader.assignment}) is None
@@ -135,12 +138,12 @@ def test_common_chunks_counts_the_shared_hashes(shared: int, left: int, right: i
 
 
 def test_calls_out_of_order_are_rejected() -> None:
-    engine = FakeEngine((0, 300))
+    engine = FakeEngine(windows=(0, 300))
     pool = engine.pool
     job = engine.reserve(ids(600))
     engine.run_until(job, 600)
     with pytest.raises(PageStateError, match="already has a reservation"):
-        pool.reserve(job.assignment, AllocationRequest(TENANT, TokenIds([0]), 1), 0.0)
+        pool.reserve(job.assignment, AllocationRequest(TENANT, TokenIds([0]), max_new_tokens=1), now_s=0.0)
     with pytest.raises(PageStateError, match="reserved 600"):
         job.pages.prepare(601)
     with pytest.raises(PageStateError, match="inside a page"):
@@ -150,7 +153,7 @@ def test_calls_out_of_order_are_rejected() -> None:
         pool.begin_capture(engine.checkpoints[1])
     engine.release(job)
     with pytest.raises(UnknownReservationError):
-        pool.release(job.assignment, 0.0)
+        pool.release(job.assignment, now_s=0.0)
     check_integrity(pool)
 
 

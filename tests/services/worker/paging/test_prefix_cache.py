@@ -14,16 +14,17 @@ def test_a_sequence_is_reused_at_its_end_last_page_and_last_chunk(windows: tuple
     engine = FakeEngine(windows)
     engine.generate(ids(length))
     for shared in (length, length // 16 * 16, length // 256 * 256):
-        assert engine.reserve(ids(shared) + ids(4, 5_000)).end == shared
+        assert engine.reserve(ids(shared) + ids(4, first=5_000)).end == shared
     assert engine.reserve(ids(length), namespace=OTHER_TENANT).end == 0
     assert engine.reserve(ids(length)[::-1]).end == 0
 
 
+# The cached prefix is whole pages. For 530 shared tokens it would end at 528, whose window begins before 512.
 @pytest.mark.parametrize(("shared", "cached"), [(100, 0), (530, 0), (550, 544), (700, 688), (900, 896)])
 def test_a_page_is_reused_only_if_its_sliding_window_is_still_cached(shared: int, cached: int) -> None:
     engine = FakeEngine(windows=(0, 32))
     engine.generate(ids(1_000))  # The sliding-window group keeps the positions from 512 on.
-    assert engine.generate(ids(shared) + ids(20, 5_000)) == cached
+    assert engine.generate(ids(shared) + ids(20, first=5_000)) == cached
 
 
 def test_a_hash_collision_does_not_cause_a_false_match(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -31,4 +32,4 @@ def test_a_hash_collision_does_not_cause_a_false_match(monkeypatch: pytest.Monke
     monkeypatch.setattr(prefix_cache, "node_hash", lambda parent, tokens: "ab" * 32)
     engine = FakeEngine()
     engine.generate(ids(512))
-    assert engine.reserve(ids(513, 1)).end == 0
+    assert engine.reserve(ids(513, first=1)).end == 0

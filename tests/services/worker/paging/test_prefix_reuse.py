@@ -65,11 +65,12 @@ def test_at_most_one_page_of_a_resident_prefix_is_recomputed(
     worker = Worker(page)
     worker.generate(ids(prompt), ids(answer, prompt))
     shared = min(shared, prompt + answer - 1)  # The last sampled token has no KV cache.
-    second = ids(shared) + ids(suffix, 5_000)
+    second = ids(shared) + ids(suffix, first=5_000)
     whole_pages = min(shared, len(second) - 1) // page * page
     choice = worker.routed(second)
     cached = worker.generate(second)
     assert shared - page <= whole_pages <= cached <= shared
+    # The router knows all whole chunks, and at least half of a shorter prefix.
     assert max(whole_pages // 2, whole_pages // 256 * 256) <= choice.cached_tokens <= cached
     if whole_pages:
         assert (choice.worker, choice.tier) == ("holder", Tier.GPU)
@@ -79,7 +80,7 @@ def test_at_most_one_page_of_a_resident_prefix_is_recomputed(
 @pytest.mark.parametrize("system_tokens", [16, 47, 100, 255, 700])
 def test_conversations_that_share_a_short_system_prompt_are_routed_to_it(system_tokens: int) -> None:
     worker = Worker()
-    first, second, third = (ids(system_tokens) + ids(600, 10_000 * number) for number in (1, 2, 3))
+    first, second, third = (ids(system_tokens) + ids(600, first=10_000 * number) for number in (1, 2, 3))
     worker.generate(first)
     choice = worker.routed(second)
     assert (choice.worker, choice.tier) == ("holder", Tier.GPU) and choice.cached_tokens >= system_tokens // 2
@@ -89,9 +90,9 @@ def test_conversations_that_share_a_short_system_prompt_are_routed_to_it(system_
 @pytest.mark.parametrize("windows", [(0,), (0, 128)])
 def test_a_next_turn_is_matched_to_the_page_even_if_it_rewrites_the_answer(windows: tuple[int, ...]) -> None:
     worker = Worker(windows=windows)
-    worker.generate(ids(1_125), ids(100, 1_125))
+    worker.generate(ids(1_125), ids(100, first=1_125))
     for shared in (1_225, 1_125, 1_119):  # The whole turn, its prompt, and that without a generation prompt.
-        assert worker.routed(ids(shared) + ids(40, 9_000)).cached_tokens == shared // 16 * 16
+        assert worker.routed(ids(shared) + ids(40, first=9_000)).cached_tokens == shared // 16 * 16
 
 
 def test_another_tenant_reuses_nothing() -> None:
@@ -99,7 +100,7 @@ def test_another_tenant_reuses_nothing() -> None:
     worker.generate(ids(208))
     assert worker.routed(ids(208), "ef" * 32).cached_tokens == 0
     assert worker.generate(ids(208), salt="ef" * 32) == 0
-    assert worker.generate(ids(208)) == 192
+    assert worker.generate(ids(208)) == 192  # The last token is always computed, so its page is not reused.
 
 
 def test_only_recently_used_pages_are_advertised_but_all_are_reused(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -107,7 +108,7 @@ def test_only_recently_used_pages_are_advertised_but_all_are_reused(monkeypatch:
     worker = Worker()
     for first in (0, 1_000, 2_000):
         worker.generate(ids(256, first))
-    assert len(worker.pool.changes_since(None).added) == 3 + 12
+    assert len(worker.pool.changes_since(None).added) == 3 + 12  # Three chunks, and `MAX_TAILS` other prefixes.
     assert worker.routed(ids(100)).cached_tokens == 0
     assert worker.generate(ids(100)) == 96
     assert worker.routed(ids(100)).cached_tokens == 96
@@ -116,7 +117,7 @@ def test_only_recently_used_pages_are_advertised_but_all_are_reused(monkeypatch:
 def test_a_shared_template_page_does_not_skip_the_catalog_lookup() -> None:
     worker = Worker()
     request = make_request(208)
-    worker.generate(ids(20) + ids(100, 5_000))
+    worker.generate(ids(20) + ids(100, first=5_000))
     assert not device_prefix(request, make_variant(MODEL, request), worker.fleet(), 0.0)
     worker.generate(request.tokens)
     assert device_prefix(request, make_variant(MODEL, request), worker.fleet(), 0.0)
@@ -129,6 +130,7 @@ def test_a_rewritten_answer_continues_from_the_window_at_its_prompts_end(window:
     engine = FakeEngine(windows=(0, window), pages=2_000)
     prompt = ids(4_080)
     for step in range(1, 4):
-        cached = engine.generate(history := prompt + ids(688, 10_000 * step), ids(answer_tokens, 90_000))
+        history = prompt + ids(688, first=10_000 * step)
+        cached = engine.generate(history, ids(answer_tokens, first=90_000))
         assert cached == (len(prompt) if step > 1 else 0)
         prompt = history

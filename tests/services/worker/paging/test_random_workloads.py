@@ -89,7 +89,8 @@ class Workload:
             assert self.pool.pages() == before
             self.counts["rejections"] += 1
             return None
-        self.counts["partial page matches"] += job.end % 16 > 0
+        if job.end % 16:
+            self.counts["partial page matches"] += 1
         return job
 
     def new_request(self) -> None:
@@ -130,13 +131,13 @@ class Workload:
         """Continue an ended request twice. The first extends its sequence, so the second must copy the partial page."""
         job = self.cancel()
         for token in (3, 4):
-            self.try_reserve([*job.tokens[: job.end], token], 1, job.namespace)
+            self.try_reserve([*job.tokens[: job.end], token], max_new_tokens=1, namespace=job.namespace)
 
     def purge(self) -> None:
         namespace = self.rng.choice(self.engine.jobs).namespace
         running = {job.assignment for job in self.engine.jobs if job.namespace == namespace}
         assert set(self.pool.purge(namespace.owner)) == running
-        job = self.try_reserve(document(0, 600), 1, namespace)
+        job = self.try_reserve(document(0, length=600), max_new_tokens=1, namespace=namespace)
         if job:
             assert job.end == 0
 
@@ -161,7 +162,11 @@ class Workload:
         job = self.restore(max_chunks=1)
         running = [other for other in self.engine.jobs if other.started and other.namespace == job.namespace]
         use_running = running and self.rng.random() < 0.5
-        other = running[-1] if use_running else self.try_reserve([*job.tokens, 9], 40, job.namespace)
+        other = (
+            running[-1]
+            if use_running
+            else self.try_reserve([*job.tokens, 9], max_new_tokens=40, namespace=job.namespace)
+        )
         if other:
             self.engine.run_until(other, min(job.end + self.rng.randint(200, 800), len(other.tokens)))
         check_integrity(self.pool)
@@ -201,7 +206,7 @@ class Workload:
         capture = self.rng.choice(list(self._captures))
         assert self._contents(capture) == self._captures.pop(capture), "pinned pages were overwritten"
         self.pool.end_capture(capture)
-        self.pool.end_capture(capture)
+        self.pool.end_capture(capture)  # A repetition is ignored.
 
     def settle(self) -> None:
         token_range = self.rng.choice(self.engine.checkpoints)
@@ -255,7 +260,7 @@ def fill_pool(workload: Workload, conversations: list[list[int]]) -> None:
         if not workload.try_reserve(prompt, rng.choice([1, 15, 16, 17, 100, 300])):
             break
     while all(pages.free > 0.05 * pages.total for pages in workload.pool.pages().values()):
-        assert workload.try_reserve(ids(rng.randint(1, 50), rng.randrange(1 << 30)), 8)
+        assert workload.try_reserve(ids(rng.randint(1, 50), rng.randrange(1 << 30)), max_new_tokens=8)
 
 
 @pytest.mark.slow

@@ -14,7 +14,7 @@ from segue_worker.kv_transfer.base import (
 )
 from segue_worker.kv_transfer.null import NullStorage
 from tests.services.worker.harness import Exchange, RunningWorker, connect, running
-from tests.services.worker.scripted_restorer import PROMPT, ScriptedRestorer, offer_restore
+from tests.services.worker.scripted_restorer import FULL_RESTORE, PROMPT, Outcome, ScriptedRestorer, offer_restore
 from tests.support.polling import until
 
 PREFILL_MS = 100.0
@@ -127,7 +127,10 @@ async def test_followers_survive_the_loss_of_the_leaders_tunnel() -> None:
 
 @pytest.mark.parametrize(
     ("script", "leader_tokens"),
-    [([(None, RestoreEnd.DONE)], 12), ([(3, RestoreEnd.GONE), (0, RestoreEnd.UNAVAILABLE)], 1_500)],
+    [
+        ([FULL_RESTORE], 12),
+        ([Outcome(loaded_chunks=3, end=RestoreEnd.GONE), Outcome(loaded_chunks=0, end=RestoreEnd.UNAVAILABLE)], 1_500),
+    ],
     ids=["restored", "recomputed"],
 )
 async def test_followers_wait_for_a_restoring_leader_and_count_in_the_queue(script, leader_tokens: int) -> None:
@@ -147,7 +150,7 @@ async def test_followers_wait_for_a_restoring_leader_and_count_in_the_queue(scri
 
 @pytest.mark.parametrize(("cached_tokens", "loaded_chunks"), [(0, 0), (512, 0), (0, 1)])
 async def test_a_request_whose_restore_falls_short_becomes_a_follower(cached_tokens: int, loaded_chunks: int) -> None:
-    restorer = ScriptedRestorer((loaded_chunks, RestoreEnd.GONE), (None, RestoreEnd.DONE))
+    restorer = ScriptedRestorer(Outcome(loaded_chunks=loaded_chunks, end=RestoreEnd.GONE), FULL_RESTORE)
     async with paused_worker(restorer) as worker, connect(worker) as router:
         leader = await router.offer(PROMPT)
         await worker.engine.step(cached_tokens // 64)
@@ -159,7 +162,7 @@ async def test_a_request_whose_restore_falls_short_becomes_a_follower(cached_tok
 
 
 async def test_one_follower_computes_for_all_when_a_restore_takes_longer_than_prefill() -> None:
-    restorer = ScriptedRestorer((None, RestoreEnd.DONE), paused=True)
+    restorer = ScriptedRestorer(FULL_RESTORE, paused=True)
     async with paused_worker(restorer, echo_prefill_ms=0.01) as worker, connect(worker) as router:
         leader = await offer_restore(worker, router)
         followers = [await router.offer(branch(number)) for number in range(5)]

@@ -48,10 +48,11 @@ async def prefilled_ranges(driver: Driver, host: ScriptedHost, tokens: int) -> l
     return [event.range for event in run.events_of(RangeCompleted)]
 
 
+# A chunk has 8 pages. A window of 11 pages needs only the last 3 of the first chunk, and skips the other 5.
 @pytest.mark.parametrize(("window", "skipped_pages"), [(3 * PAGE, 0), (11 * PAGE, 5), (STATE_WINDOW, 0)])
 async def test_a_load_points_at_its_pages_within_each_object(window: int, skipped_pages: int) -> None:
     async with scripted(make_ready((None, window))) as (driver, host):
-        run, loads = plan(driver, 512)
+        run, loads = plan(driver, tokens=512)
         last = next(load for load in loads if len(load.ranges) == 2)
         full, partial = objects = objects_of(driver, last)
         full.array(PAGES_TENSOR)[0] = 1
@@ -66,7 +67,7 @@ async def test_a_load_points_at_its_pages_within_each_object(window: int, skippe
 
 async def test_objects_that_the_ranks_could_not_copy_are_refused() -> None:
     async with scripted() as (driver, host):
-        run, (first, second) = plan(driver, 512)
+        run, (first, second) = plan(driver, tokens=512)
         (stored,) = objects_of(driver, first)
         with pytest.raises(ValueError, match="ends at 256 lacks"):
             await driver.engine.load(run.assignment, second, [stored])
@@ -77,8 +78,10 @@ async def test_objects_that_the_ranks_could_not_copy_are_refused() -> None:
 
 async def test_loads_and_captures_do_not_wait_for_each_others_answers() -> None:
     async with scripted(make_ready(blocks=200)) as (driver, host):
-        calls = [asyncio.create_task(driver.capture(chunk)) for chunk in await prefilled_ranges(driver, host, 1_024)]
-        run, loads = plan(driver, 2_048)
+        calls = [
+            asyncio.create_task(driver.capture(chunk)) for chunk in await prefilled_ranges(driver, host, tokens=1_024)
+        ]
+        run, loads = plan(driver, tokens=2_048)
         calls += [start_load(driver, run, load) for load in loads]
         copies = [await host.take(kind) for kind in [protocol.Capture] * 4 + [protocol.Load] * 8]
         await host.report(*(protocol.Copied(copy.id, tuple(copy.pages)) for copy in reversed(copies)))
@@ -88,7 +91,7 @@ async def test_loads_and_captures_do_not_wait_for_each_others_answers() -> None:
 
 async def test_loads_under_way_count_against_the_reserved_window() -> None:
     async with scripted(make_ready((None, 256))) as (driver, host):
-        run, loads = plan(driver, 512)
+        run, loads = plan(driver, tokens=512)
         abandoned = start_load(driver, run, loads[-1])
         first = await host.take(protocol.Load)
         (shorter,) = driver.engine.plan_load(run.assignment, [loads[0].entry])
@@ -106,7 +109,7 @@ async def test_loads_under_way_count_against_the_reserved_window() -> None:
 
 async def test_a_failed_load_is_logged_and_raised_and_leaves_a_gap() -> None:
     async with scripted() as (driver, host):
-        run, loads = plan(driver, 512)
+        run, loads = plan(driver, tokens=512)
         calls = [start_load(driver, run, load) for load in loads]
         first, second = [await host.take(protocol.Load) for _ in calls]
         with patch("segue_worker.engines.vllm.connection.log") as log:
@@ -121,7 +124,8 @@ async def test_captures_that_keep_failing_stop_the_worker_although_loads_succeed
     crashes = []
     with handle_crashes(lambda _, error: crashes.append(str(error))):
         async with scripted() as (driver, host):
-            (chunk,), (run, (load,)) = await prefilled_ranges(driver, host, 256), plan(driver, 256)
+            (chunk,) = await prefilled_ranges(driver, host, tokens=256)
+            run, (load,) = plan(driver, tokens=256)
             for error in ["Xid 79"] * (MAX_FAILED_COPIES - 1) + [""] + ["Xid 79"] * MAX_FAILED_COPIES:
                 assert not crashes
                 calls = start_load(driver, run, load), asyncio.create_task(driver.capture(chunk))
@@ -133,7 +137,9 @@ async def test_captures_that_keep_failing_stop_the_worker_although_loads_succeed
                 )
                 _, result = await asyncio.gather(*calls, return_exceptions=True)
                 assert isinstance(result, CopyError) == bool(error)
-            assert crashes == ["5 captures of KV cache failed in a row; see the errors above, and check the device"]
+            assert crashes == [
+                f"{MAX_FAILED_COPIES} captures of KV cache failed in a row; see the errors above, and check the device"
+            ]
 
 
 @pytest.mark.parametrize("ending", ["death", "aclose"])
@@ -148,7 +154,7 @@ async def test_a_copy_ends_only_when_the_ranks_are_gone(ending: str) -> None:
     with handle_crashes(lambda *_: None):
         async with scripted() as (driver, host):
             host.stop = stop
-            run, (load,) = plan(driver, 256)
+            run, (load,) = plan(driver, tokens=256)
             loading = start_load(driver, run, load)
             await host.take(protocol.Load)
             closing = [asyncio.create_task(driver.engine.aclose())] if ending == "aclose" else []

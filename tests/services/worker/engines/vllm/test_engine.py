@@ -66,7 +66,7 @@ async def test_blocks_stay_reserved_until_the_host_has_released_them() -> None:
 async def test_growth_reaches_the_host_only_after_the_job_and_only_if_it_fits() -> None:
     async with scripted() as (driver, host):
         engine = driver.engine
-        run = driver.reserve(prompt(40), 10**6, output_tokens=1)
+        run = driver.reserve(prompt(40), max_new_tokens=10**6, output_tokens=1)
         engine.grow(run.assignment, 2)
         driver.submit(run)
         submit = await host.take(protocol.Submit)
@@ -78,7 +78,10 @@ async def test_growth_reaches_the_host_only_after_the_job_and_only_if_it_fits() 
             engine.grow(run.assignment, 100 * PAGE)
         assert submit.output_tokens == 2 and run.assignment in engine.stats().delayed_jobs
         engine.grow(run.assignment, 3)
-        assert await host.take(protocol.Grow) == protocol.Grow(submit.job, 3) and not engine.stats().delayed_jobs
+        assert (
+            await host.take(protocol.Grow) == protocol.Grow(submit.job, output_tokens=3)
+            and not engine.stats().delayed_jobs
+        )
         await host.report(protocol.Ended(submit.job, FinishReason.STOP))
         engine.grow(run.assignment, 100 * PAGE)
 
@@ -87,6 +90,7 @@ async def test_a_running_prompt_is_pinned_for_its_other_choices_and_counted_once
     async with scripted() as (driver, host):
         tokens = prompt(90 * PAGE + 5)
         await prefill(driver, host, tokens)
+        # The cache has 100 blocks. The first request takes 91, and each further choice one.
         for _ in range(9):
             assert driver.reserve(tokens).reservation.cached_tokens == 90 * PAGE
             assert [len(keys) for keys in (await host.take(protocol.Pin)).pages.values()] == [90]
@@ -113,6 +117,7 @@ async def test_an_aborted_load_keeps_its_memory_and_blocks_until_the_host_is_don
         assert_no_pages_in_use(engine)
 
 
+# A page has 32 tokens, so these tails have half a page, and one and a half.
 @pytest.mark.parametrize(("stored_tokens", "planned_ends"), [(272, [256]), (304, [256, 288])])
 async def test_only_whole_pages_of_a_tail_are_restored(stored_tokens: int, planned_ends: list[int]) -> None:
     async with scripted() as (driver, _):

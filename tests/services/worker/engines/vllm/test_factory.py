@@ -99,15 +99,31 @@ def test_a_build_that_leaves_the_gpu_unused_gets_a_warning(
     monkeypatch.setattr("segue_worker.engines.vllm.factory.has_nvidia_driver", lambda: has_driver)
     (tmp_path / "config.json").write_text("{}")
     ready = make_ready()
-    variant = NumericVariant(device, "float32", "none", "vllm", "float32", 2)
+    variant = NumericVariant(
+        device=device, dtype="float32", quant="none", attention="vllm", head_product="float32", revision=2
+    )
     model = replace(ready.model, variant=variant)
     _describe(WorkerSettings(device=setting), tmp_path, replace(ready, model=model), "ab" * 32)
     assert ("running on the CPU" in caplog.text) == warns
 
 
-def test_the_weights_cover_the_tensors_the_config_and_its_overrides_but_not_the_numerics(tmp_path: Path) -> None:
-    old = NumericVariant("cuda", "float16", "none", "vllm-0_32_0-v1-flash_attn-tp1", "float16", 2)
-    new = NumericVariant("cuda", "bfloat16", "fp8", "vllm-0_36_0-v2-flashinfer-tp2", "float32", 2)
+def test_the_weights_hash_covers_the_tensors_the_config_and_its_overrides_but_not_the_numerics(tmp_path: Path) -> None:
+    old = NumericVariant(
+        device="cuda",
+        dtype="float16",
+        quant="none",
+        attention="vllm-0_32_0-v1-flash_attn-tp1",
+        head_product="float16",
+        revision=2,
+    )
+    new = NumericVariant(
+        device="cuda",
+        dtype="bfloat16",
+        quant="fp8",
+        attention="vllm-0_36_0-v2-flashinfer-tp2",
+        head_product="float32",
+        revision=2,
+    )
 
     def describe(variant: NumericVariant = old, tensors: str = "ab", config: str = "{}", **overrides: object) -> Model:
         (tmp_path / "config.json").write_text(config)

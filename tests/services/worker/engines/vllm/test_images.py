@@ -56,7 +56,7 @@ class Bucket(AsyncS3Client):
         for number in numbers:
             digest = image_digest(salt, file_of(number))
             self.objects[image_key(owner(salt), digest)] = file_of(number)
-            tokens += Image(digest, 64, 64).run(length)
+            tokens += Image(digest, 64, 64).placeholder_ids(length)
         return tuple(tokens)
 
     async def _attempt(self, operation, request, timeout_s):
@@ -112,7 +112,7 @@ async def prefill(host: ScriptedHost, submit: protocol.Submit, step_ms: float = 
     length = len(submit.tokens)
     await host.report(
         protocol.Started(submit.job, cached_tokens=0),
-        protocol.Prefilled(submit.job, length, length),
+        protocol.Prefilled(submit.job, end=length, num_tokens=length),
         protocol.Stepped(ms=step_ms, prefill_tokens=length, decoding_jobs=0),
         sampled(submit.job, 7),
         cached=protocol.page_keys(submit.root, submit.tokens, PAGE),
@@ -151,7 +151,7 @@ async def test_each_image_beyond_the_cached_prefix_is_fetched_once() -> None:
         assert (submit.pinned_tokens, files) == (4 * PAGE, files_of(3))
         driver.submit(driver.reserve((*first, *bucket.upload(4))))
         assert (await submitted(host))[1] == files_of(3, 4)
-        assert driver.engine.stats().fetched_images == 6
+        assert driver.engine.stats().fetched_images == 3 + 1 + 2
 
 
 @pytest.mark.parametrize(("length", "needed"), [(128, (3,)), (129, (2, 3))])
@@ -189,6 +189,7 @@ async def test_all_lost_images_are_reported_at_once_as_the_requests_fault() -> N
         bucket.objects |= {key_of(2): file_of(9), key_of(4): b"", key_of(5): bytes(MAX_IMAGE_BYTES + 1)}
         ended = await released(driver, host, driver.submit(driver.reserve(tokens)))
         assert ended.invalid and ended.lost_images == tuple(files_of(1, 2, 4, 5))
+        # Only images 2 and 3 have a plausible size and are read. Image 2 then fails its digest.
         assert host.commands == [protocol.ImageFile(1, digest_of(3), file_of(3))] and bucket.calls["read"] == 2
         assert_no_pages_in_use(driver.engine)
 
@@ -210,7 +211,7 @@ async def test_a_hundred_images_are_read_in_parallel_from_a_store_that_fails_one
         assert bucket.waiting == images.CONCURRENT_READS
         bucket.open.set()
         assert (await submitted(host))[1] == files_of(*range(100))
-        assert bucket.calls.total() == 210
+        assert bucket.calls.total() == 210  # A stat and a read for each image, and ten retries.
 
 
 async def test_one_image_does_not_wait_for_the_reads_of_a_hundred() -> None:
@@ -236,7 +237,8 @@ async def test_an_unavailable_bucket_fails_the_job_as_retryable(fault: str) -> N
             bucket.open.clear()
         with patch.object(images, "_TIMEOUT_S", 0.001 if fault == "hang" else 3_600):
             ended = (await driver.generate(tokens)).events[-1]
-        assert "unavailable" in ended.error and not (ended.invalid or bucket.waiting or host.commands)
+        assert "unavailable" in ended.error and not ended.invalid
+        assert not bucket.waiting and not host.commands
         assert_no_pages_in_use(driver.engine)
 
 
@@ -249,10 +251,10 @@ async def test_a_fetching_job_grows_counts_as_queued_and_is_no_hang() -> None:
         await prefill(host, submit, step_ms=512)
         await host.report(protocol.Ended(submit.job, FinishReason.LENGTH), protocol.Released(submit.job))
         bucket.open.clear()
-        run = driver.submit(driver.reserve(bucket.upload(1), 100, output_tokens=1))
+        run = driver.submit(driver.reserve(bucket.upload(1), max_new_tokens=100, output_tokens=1))
         watchdog.job_submitted(run.assignment)
         engine.grow(run.assignment, 50)
-        assert engine.queue_ms() == 2 * PAGE
+        assert engine.queue_ms() == 2 * PAGE  # The measured step took 2 ms per token.
         assert watchdog.check(0) is watchdog.check(1e6) is None
         bucket.open.set()
         assert (await submitted(host))[0].output_tokens == 50 and protocol.Grow not in map(type, host.commands)
@@ -370,7 +372,7 @@ async def test_a_tenant_does_not_wait_for_the_reads_of_all_jobs_of_another() -> 
         await until(lambda: bucket.waiting)
         with patch.object(bucket._client, "stat", wraps=bucket._client.stat) as stat:
             bucket.open.set()
-            await until(lambda: stat.call_count == 25)
+            await until(lambda: stat.call_count == 3 * 8 + 1)
         is_other = [owner(OTHER_SALT) in call.args[0] for call in stat.call_args_list]
         assert is_other.index(True) <= images.CONCURRENT_READS
 
@@ -383,5 +385,6 @@ async def test_a_chunk_with_runs_is_captured_with_its_ids() -> None:
         await prefill(host, submit)
         await host.report(protocol.Ended(submit.job, FinishReason.LENGTH))
         await released(driver, host, run)
-        ((chunk,), (entry,)) = run.ranges, stored_chain(driver.info.model, tokens)
+        (chunk,) = run.ranges
+        (entry,) = stored_chain(driver.info.model, tokens)
         assert (chunk.hash, tuple(chunk.tokens)) == (entry.chunk.hash, tokens)

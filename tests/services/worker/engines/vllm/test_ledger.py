@@ -109,7 +109,7 @@ class Allocator:
         self._cache = {key: block for key, block in self._cache.items() if block in used}
 
     def _lookup(self, document: int, prompt: int) -> list[bytes]:
-        return list(itertools.takewhile(self._cache.__contains__, keys(document, (prompt - 1) // PAGE)))
+        return list(itertools.takewhile(self._cache.__contains__, keys(document=document, pages=(prompt - 1) // PAGE)))
 
     def _window_pages(self, start: int, end: int) -> set[tuple[int, int]]:
         return {
@@ -153,7 +153,7 @@ def test_the_longest_sequence_fits_whatever_part_is_cached(
 ) -> None:
     ledger = BlockLedger.for_host(make_ready(windows, blocks, drafts=drafts))
     tokens = ledger.max_sequence_tokens()
-    ledger.reserve(1, tokens, keys(0, int(tokens * cached_fraction) // PAGE))
+    ledger.reserve(job=1, tokens=tokens, cached=keys(document=0, pages=int(tokens * cached_fraction) // PAGE))
     assert tokens > 0
     if windows == (None,):  # With windows, the limit allows for the worst case, which this sequence need not be.
         assert ledger.available == 0
@@ -162,7 +162,7 @@ def test_the_longest_sequence_fits_whatever_part_is_cached(
 def test_a_shared_prefix_counts_once_until_its_last_user_is_released() -> None:
     ledger = BlockLedger.for_host(make_ready(blocks=100))
     for job in range(10):
-        ledger.reserve(job, 91 * PAGE, keys(0, 90))
+        ledger.reserve(job=job, tokens=91 * PAGE, cached=keys(document=0, pages=90))
     for job in range(9):
         ledger.release(job)
     assert ledger.available == 100 - 91
@@ -171,19 +171,19 @@ def test_a_shared_prefix_counts_once_until_its_last_user_is_released() -> None:
 def test_a_job_that_misses_its_prefix_is_charged_for_its_own_copy() -> None:
     ledger = BlockLedger.for_host(make_ready(blocks=100))
     for job in range(2):
-        ledger.reserve(job, 60 * PAGE, keys(0, 59))
+        ledger.reserve(job=job, tokens=60 * PAGE, cached=keys(document=0, pages=59))
     ledger.start(1, cached=[])  # The two jobs now take 120 blocks.
     with pytest.raises(AdmissionError, match="0 are available"):
-        ledger.reserve(2, 1, [])
+        ledger.reserve(job=2, tokens=1, cached=[])
 
 
 def test_growth_takes_only_the_further_pages_and_fails_without_them() -> None:
     ledger = BlockLedger.for_host(make_ready(blocks=10))
-    ledger.reserve(1, 8 * PAGE + 1, [])
+    ledger.reserve(job=1, tokens=8 * PAGE + 1, cached=[])
     with pytest.raises(AdmissionError, match="needs 2 KV cache blocks, and 1 are"):
-        ledger.grow(1, 10 * PAGE + 1)
+        ledger.grow(job=1, tokens=10 * PAGE + 1)
     for tokens, available in ((9 * PAGE, 1), (9 * PAGE + 1, 0), (10 * PAGE, 0)):
-        ledger.grow(1, tokens)
+        ledger.grow(job=1, tokens=tokens)
         assert ledger.available == available
 
 
@@ -204,14 +204,14 @@ def test_prefills_share_one_headroom_for_their_windows_until_the_last_has_ended(
 
 def test_a_short_turn_after_a_long_prefix_needs_no_blocks_for_whole_prefill_steps() -> None:
     ledger = BlockLedger.for_host(make_ready(windows=(512,), blocks=100))
-    ledger.reserve(job=1, tokens=91 * PAGE, cached=keys(0, 90))
+    ledger.reserve(job=1, tokens=91 * PAGE, cached=keys(document=0, pages=90))
     assert ledger.available == 100 - WINDOW_CACHE_GROUPS * (512 // PAGE + 1)  # The cached window and the new page.
 
 
 def test_recurrent_state_takes_a_few_blocks_whatever_the_length_and_more_with_draft_tokens() -> None:
     for drafts, full_pages in ((0, 50), (3, 51)):  # Draft tokens reach into one more page.
         ledger = BlockLedger.for_host(make_ready(windows=(None, STATE_WINDOW), blocks=100, drafts=drafts))
-        ledger.reserve(job=1, tokens=50 * PAGE, cached=keys(0, 10))
+        ledger.reserve(job=1, tokens=50 * PAGE, cached=keys(document=0, pages=10))
         # The pinned state, the state after the last finished step, one for each step in flight, and one for each draft.
         waiting_states = 1 + 1 + STEPS_IN_FLIGHT + drafts
         assert ledger.available == 100 - full_pages - WINDOW_CACHE_GROUPS * waiting_states

@@ -125,6 +125,7 @@ async def test_only_boundaries_with_a_state_are_advertised_and_reused(hybrid: Hy
 @pytest.mark.parametrize("hybrid", [Sizes(page=96)], indirect=True)
 async def test_with_small_pages_a_state_is_stored_at_the_end_of_a_chunk_and_never_in_a_tail(hybrid: Hybrid) -> None:
     ranges = await hybrid.turn(prompt(800))
+    # A chunk is the three pages that reach 256 tokens.
     assert [(token_range.end, token_range.with_window) for token_range in ranges] == [(288, False), (576, True)]
     assert await hybrid.capture(ranges[1]) == {hybrid.full: 3, hybrid.state: 1}
 
@@ -155,7 +156,8 @@ async def test_a_long_answer_leaves_a_state_at_intervals(hybrid: Hybrid) -> None
 @pytest.mark.parametrize("window", [STATE_WINDOW, 100])
 async def test_the_window_of_a_running_turn_is_stored_once_as_soon_as_reservations_could_evict_it(window: int) -> None:
     async with scripted(make_ready((None, window), blocks=100)) as (driver, host):
-        run = driver.submit(driver.reserve(tokens := prompt(250), max_new_tokens=300))
+        tokens = prompt(250)
+        run = driver.submit(driver.reserve(tokens, max_new_tokens=300))
 
         def announced() -> list[CheckpointRange]:
             return [event.range for event in run.events_of(RangeCompleted)]
@@ -188,6 +190,7 @@ THREE_CHUNKS = pytest.mark.parametrize("hybrid", [Sizes(window=600, page=32)], i
 async def test_a_boundary_adds_its_window_to_earlier_chunks_unless_another_boundary_has(hybrid: Hybrid) -> None:
     ranges = await hybrid.turn(prompt(1_600), output=300)
     assert {token_range.end for token_range in ranges} == set(range(256, 1_900, 256))
+    # The three chunks before the prompt's last boundary at 1,536, and before the answer's at 1,792.
     assert states(ranges) == [1_024, 1_280, 1_536, 1_792]
     assert await hybrid.capture(ranges[-1]) == {hybrid.full: 8, hybrid.state: 8}
     assert states(await hybrid.turn(prompt(1_600) + prompt(500, seed=1), cached=1_600)) == [1_792, 2_048]
@@ -220,4 +223,4 @@ async def test_a_window_that_vllm_has_evicted_in_part_is_not_stored(hybrid: Hybr
 async def test_of_a_window_shorter_than_a_chunk_only_its_pages_are_stored(hybrid: Hybrid) -> None:
     ranges = await hybrid.turn(prompt(900))
     assert states(ranges) == [768]
-    assert await hybrid.capture(ranges[-1]) == {hybrid.full: 8, hybrid.state: 4}
+    assert await hybrid.capture(ranges[-1]) == {hybrid.full: 8, hybrid.state: 4}  # 100 tokens take four pages.

@@ -64,7 +64,7 @@ async def test_a_drain_gives_up_on_a_catalog_that_stays_full(start_worker, catal
     catalog.servicer.records.budget.owns_bucket = False
     worker = await start_worker()
     worker.prefill()
-    assert await worker.checkpointer.drain(3_600) == PROMPT_CHUNKS
+    assert await worker.checkpointer.drain(timeout_s=3_600) == PROMPT_CHUNKS
     assert not await chunk_objects(catalog)
 
 
@@ -149,9 +149,10 @@ async def test_uploads_continue_while_a_publication_waits_for_its_first_retry(st
         worker.prefill(PROMPT[:256])
         await until(lambda: worker.counts.checkpoint.errors["catalog"])
         worker.prefill(random_tokens(4_096))
-        await until(lambda: stages(worker) == [Stage.UPLOADED] * 17)
+        await until(lambda: stages(worker) == [Stage.UPLOADED] * (1 + 4_096 // 256))
 
 
+# The fifth chunk is a tail of 64 tokens, whose prefill takes 64 ms or 6.4 ms.
 @pytest.mark.parametrize(("ms_per_token", "in_drain", "stored"), [(1.0, False, 5), (0.1, False, 4), (0.1, True, 5)])
 async def test_a_tail_that_is_cheap_to_compute_stays_local(start_worker, ms_per_token, in_drain, stored):
     settings = CheckpointSettings(min_tail_prefill_ms=50)
@@ -163,4 +164,6 @@ async def test_a_tail_that_is_cheap_to_compute_stays_local(start_worker, ms_per_
     assert await worker.drain() == 0
     assert len(await worker.lookup()) == stored
     assert len(worker.files()) == len(worker.ram.objects()) == PROMPT_OBJECTS
-    assert worker.counts.checkpoint.local_only == 5 - stored and not any(worker.counts.checkpoint.dropped.values())
+    assert worker.counts.checkpoint.local_only == PROMPT_CHUNKS - stored and not any(
+        worker.counts.checkpoint.dropped.values()
+    )

@@ -1,7 +1,7 @@
 """Captured objects hold the engine's bytes and fit into the memory reserved for them."""
 
 import mmap
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, nullcontext
 from unittest.mock import Mock
 
 import pytest
@@ -21,7 +21,12 @@ from tests.services.worker.kv_transfer.support.fake_engine import (
     read_kv,
 )
 
-BFLOAT16_LAYOUT = Layout.from_layers([LayerSpec(0, 512, 2, 16, "bfloat16"), LayerSpec(1, None, 2, 16, "bfloat16")])
+BFLOAT16_LAYOUT = Layout.from_layers(
+    [
+        LayerSpec(index=0, window=512, kv_heads=2, head_dim=16, dtype="bfloat16"),
+        LayerSpec(index=1, window=None, kv_heads=2, head_dim=16, dtype="bfloat16"),
+    ]
+)
 
 
 @pytest.mark.parametrize("layout", [LAYOUT, BFLOAT16_LAYOUT, GEMMA_LAYOUT])
@@ -46,6 +51,7 @@ def test_a_capture_that_fills_nothing_stores_nothing(result):
     engine = Mock(capture=Mock(side_effect=[result]))
     (token_range,) = Model().ranges(random_tokens(256))
     ram = RamTier(memoryview(mmap.mmap(-1, 1 << 20)), cap=1 << 20)
-    with ExitStack() as held, suppress(MemoryError):  # The third case raises, and must free its memory too.
+    outcome = pytest.raises(MemoryError) if isinstance(result, MemoryError) else nullcontext()
+    with ExitStack() as held, outcome:
         assert capture(engine, ram, token_range, LAYOUT.groups, held) == []
     assert (ram.used, ram.objects()) == (0, ())

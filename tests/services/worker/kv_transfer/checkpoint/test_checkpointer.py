@@ -37,7 +37,10 @@ async def test_chunks_saved_by_another_worker_are_only_cached_locally(start_work
     worker = await start_worker()
     await origin.save(tokens)
     entries = await worker.save(tokens)
-    assert (origin.store.counts.transfers["write"], worker.store.counts.transfers["write"]) == (2 * len(entries), 0)
+    assert (origin.store.counts.transfers["write"], worker.store.counts.transfers["write"]) == (
+        OBJECTS_PER_CHUNK * len(entries),
+        0,
+    )
     assert worker.counts.checkpoint.durable["already_durable"] == len(entries)
     await until(lambda: len(worker.ssd.objects()) == OBJECTS_PER_CHUNK * len(entries))
     assert set(await worker.restore(entries, "worker", tokens)) == {Tier.SSD}
@@ -46,7 +49,7 @@ async def test_chunks_saved_by_another_worker_are_only_cached_locally(start_work
 async def test_a_prefix_shared_by_two_requests_is_captured_and_uploaded_once(start_worker):
     worker = await start_worker()
     ranges = worker.prefill(PROMPT[:768]) + worker.prefill(PROMPT[:512] + random_tokens(256))
-    assert worker.checkpointer.pending == 6
+    assert worker.checkpointer.pending == 3 + 3  # Two chunks are in both requests, so four are distinct.
     assert await worker.drain() == 0
     assert all(worker.engine.outcomes(ranges))
     assert list(worker.engine.captures.values()) == [1] * 4
@@ -189,7 +192,7 @@ async def test_a_refused_lookup_does_not_prevent_the_upload(start_worker, monkey
     monkeypatch.setattr(CatalogClient, "stored_groups", lookup)
     worker = await start_worker()
     await worker.save()
-    assert sum(len(call.args[0]) for call in lookup.call_args_list) == 5
+    assert sum(len(call.args[0]) for call in lookup.call_args_list) == PROMPT_CHUNKS
 
 
 async def test_a_refused_chunk_does_not_fail_the_rest_of_its_batch(start_worker, model, monkeypatch):
@@ -201,7 +204,12 @@ async def test_a_refused_chunk_does_not_fail_the_rest_of_its_batch(start_worker,
     with patch.object(CheckpointQueue, "start_publish", return_value=[]):
         valid = worker.prefill(PROMPT[:512])
         worker.enqueue(parentless)
-        await until(lambda: worker.store.counts.transfers["write"] == 8 and worker.counts.checkpoint.uploading == 0)
+        await until(
+            lambda: (
+                worker.store.counts.transfers["write"] == 4 * OBJECTS_PER_CHUNK
+                and worker.counts.checkpoint.uploading == 0
+            )
+        )
     valid += worker.prefill(PROMPT[:256])
     assert await worker.drain() == 2
     assert worker.engine.outcomes(valid + parentless) == [True, True, True, False, False]
@@ -226,7 +234,7 @@ async def test_a_drain_stops_at_its_timeout_and_closing_drops_the_rest(start_wor
     worker = await start_worker(s3_proxy=s3_proxy, checkpoint=CheckpointSettings(put_timeout_s=0.2))
     break_link(s3_proxy, "blackhole")
     ranges = worker.prefill()
-    assert await worker.checkpointer.drain(0.2) == PROMPT_CHUNKS
+    assert await worker.checkpointer.drain(timeout_s=0.2) == PROMPT_CHUNKS
     assert not worker.engine.settled
     await worker.checkpointer.aclose()
     ranges += worker.prefill(random_tokens(256))
@@ -260,6 +268,6 @@ async def test_a_drain_never_uploads_a_corrupt_local_copy(start_worker):
     ranges = await drop_during_outage(worker)
     (path,) = worker.files(ranges[2].hash, FULL)
     path.write_bytes(corrupt(path.read_bytes()))
-    assert await worker.drain() == 3
+    assert await worker.drain() == 3  # The corrupt chunk and its two descendants.
     assert len(await worker.lookup()) == 2
     assert worker.ssd.counts.errors["corrupt"] == 1

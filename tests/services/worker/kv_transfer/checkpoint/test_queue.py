@@ -67,7 +67,7 @@ class QueueMachine(RuleBasedStateMachine):
     @rule(seconds=st.floats(0, 5))
     def expire(self, seconds):
         self.now += seconds
-        for checkpoint in self.queue.overdue(self.now, 10):
+        for checkpoint in self.queue.overdue(self.now, timeout_s=10):
             self.settled += self.queue.settle(checkpoint, Outcome.TIMED_OUT)
 
     @rule(limit=st.integers(1, 5), stored_chunks=st.integers(0, 5), unavailable=st.booleans())
@@ -143,7 +143,7 @@ class QueueMachine(RuleBasedStateMachine):
 
     @invariant()
     def no_chunk_waits_for_a_dropped_parent(self):
-        dropped = set(self.queue._dropped_hashes) - self.pending_hashes()
+        dropped = set(self.queue._dropped_keys) - self.pending_hashes()
         captured = (
             each for each in self.queue.pending() if each.stage not in (Stage.AWAITING_CAPTURE, Stage.CAPTURING)
         )
@@ -278,7 +278,7 @@ def flooded_queue(max_pending: int, *, captured: bool, reused: bool):
 @pytest.mark.parametrize("reused", [False, True])
 @pytest.mark.parametrize("captured", [False, True])
 def test_a_full_queue_drops_chunks_of_the_longest_backlog(captured: bool, reused: bool):
-    _, put = flooded_queue(6, captured=captured, reused=reused)
+    _, put = flooded_queue(max_pending=6, captured=captured, reused=reused)
     assert hashes(put("a", "aa")) == ["ffffff", "fffff"]
     assert [dropped.range.owner for dropped in put(*"ghijklmn", owner="flood")] == ["flood"] * 8
 
@@ -286,7 +286,7 @@ def test_a_full_queue_drops_chunks_of_the_longest_backlog(captured: bool, reused
 @pytest.mark.parametrize("captured", [False, True])
 @pytest.mark.parametrize("draining", [False, True])
 def test_tenants_are_served_round_robin_but_a_drain_saves_reused_chunks_first(captured: bool, draining: bool):
-    queue, put = flooded_queue(10, captured=captured, reused=True)
+    queue, put = flooded_queue(max_pending=10, captured=captured, reused=True)
     put("a", "aa")
     queue.draining = draining
     order = []
@@ -327,9 +327,8 @@ def test_a_reused_chunk_that_is_stuck_before_its_upload_holds_up_no_other_in_a_d
     queue.mark_reused(["b"])
     queue.draining = True
     stuck = queue.pending()[-1]
-    for step in (queue.start_capture, lambda: queue.finish_capture(stuck), lambda: queue.start_lookup(max_chunks=1))[
-        :steps
-    ]:
+    all_steps = (queue.start_capture, lambda: queue.finish_capture(stuck), lambda: queue.start_lookup(max_chunks=1))
+    for step in all_steps[:steps]:
         step()
     assert stuck.reused and stuck.stage is list(Stage)[steps]
     assert hashes(iter(queue.start_upload, None)) == ["a"]

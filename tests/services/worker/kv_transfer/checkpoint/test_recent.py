@@ -23,6 +23,7 @@ def test_windows_of_several_chunks_are_taken_whole():
     for chunk in chunks:
         recent.add(replace(chunk, with_window=True))
     taken = recent.take_prefixes(prompt_ends={chunks[2].hash})
+    # The two chunks before the end of the prompt, and the two before the end of the answer.
     assert [chunk.end // 256 for chunk in taken if chunk.with_window] == [2, 3, 7, 8]
 
 

@@ -280,7 +280,7 @@ async def test_an_evicted_prefix_is_stored_again_at_the_next_turn_without_a_wast
     worker = await start(checkpoint=CheckpointSettings(min_tail_prefill_ms=50), prefill_ms_per_token=0.01)
     await serve(worker, CHAT[:1_000])
     await wait_idle(worker)
-    await evict_to(catalog, 2)
+    await evict_to(catalog, chunks=2)
     assert len(await worker.lookup(CHAT)) == 1
     writes = worker.store.counts.transfers["write"]
     assert await serve(worker, CHAT[:next_turn]) == 1_000
@@ -294,7 +294,7 @@ async def test_an_evicted_prefix_is_stored_again_from_a_local_tier(start, catalo
     worker = await start(**tiers)
     await serve(worker, CHAT[:1_024])
     await wait_idle(worker)
-    await evict_to(catalog, 1)
+    await evict_to(catalog, chunks=1)
     assert not await worker.lookup(CHAT)
     capture = worker.engine.capture
     worker.engine.capture = lambda source, targets: capture(source, targets) if source.start >= 1_024 else None
@@ -309,7 +309,7 @@ async def test_a_conversation_that_exceeds_the_budget_causes_no_upload_loop(star
 
     async def publish_and_evict(*arguments):
         await publish(*arguments)
-        await evict_to(catalog, 3)
+        await evict_to(catalog, chunks=3)
 
     with patch.object(client, "publish", publish_and_evict):
         for length in (1_024, 1_280, 1_536):
@@ -337,6 +337,7 @@ async def test_a_worker_can_upload_only_during_its_drain(start, catalog, tiers):
     for prompt in (CHAT[:600], CHAT, once):
         await serve(worker, prompt)
         await wait_idle(worker)
+    # CHAT has six chunks and a tail, its first turn had another tail, and `once` has two chunks.
     assert counts.local_only == counts.enqueued == 10 and not await chunk_objects(catalog)
     if tiers:
         worker.engine.capture = Mock(return_value=None)
@@ -345,8 +346,10 @@ async def test_a_worker_can_upload_only_during_its_drain(start, catalog, tiers):
         assert await worker.drain() == 0
     uploaded = list(dict.fromkeys(call.args[0].hash for call in put.call_args_list))
     expected = [token_range.hash for tokens in (CHAT, once) for token_range in worker.model.ranges(tokens)]
-    # A chunk that only the device has goes to the back of the queue, until the engine has announced it again.
-    assert uploaded == expected if tiers else set(uploaded) == set(expected)
+    if tiers:
+        assert uploaded == expected
+    else:  # A chunk that only the device has goes to the back of the queue, until the engine has announced it again.
+        assert set(uploaded) == set(expected)
     assert bool(counts.retries["backfill"]) != bool(tiers)
     other = await start()
     with patch.object(other.engine, "load", AsyncMock()):

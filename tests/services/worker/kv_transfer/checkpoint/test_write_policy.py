@@ -89,6 +89,7 @@ async def test_a_stalled_store_does_not_hold_up_local_tiers_and_reused_chunks_go
         await until(uploading.is_set)
         used_once = worker.prefill(random_tokens(1_024))
         reused = worker.prefill()
+        # With this one there are 1 + 4 + 5 + 1 chunks, and all but the first wait for their upload.
         last = worker.prefill(random_tokens(256, seed=2))
         await until(
             lambda: all(len(tier.objects()) == OBJECTS_PER_CHUNK * 11 for tier in worker.storage.tiers.local.tiers)
@@ -134,7 +135,7 @@ async def test_reused_chunks_outlast_an_outage_of_any_length(start_worker):
     with failing_uploads(worker):
         reused = worker.prefill()
         used_once = worker.prefill(random_tokens(512))
-        await until(lambda: len(worker.ssd.objects()) == OBJECTS_PER_CHUNK * 7)
+        await until(lambda: len(worker.ssd.objects()) == OBJECTS_PER_CHUNK * (PROMPT_CHUNKS + 2))
         worker.note_prompt()
         await expire_all(worker)
     await worker.wait_idle()
@@ -199,6 +200,7 @@ async def test_a_drain_ignores_the_bandwidth_limit_and_saves_displaced_chunks(st
     for tokens in (PROMPT, *(random_tokens(256, seed) for seed in (2, 3, 4))):
         worker.prefill(tokens)
         await until(lambda: all(entry.stage is Stage.AWAITING_UPLOAD for entry in pending()))
+    # One of the 1 + 5 + 3 chunks is published, five fit the queue, and three are dropped.
     await until(lambda: len(worker.ssd.objects()) == OBJECTS_PER_CHUNK * 9 and counts.dropped["queue_full"] == 3)
     assert counts.durable["published"] == 1
     assert await worker.drain() == 0
@@ -206,11 +208,11 @@ async def test_a_drain_ignores_the_bandwidth_limit_and_saves_displaced_chunks(st
 
 
 def test_the_pacer_keeps_its_rate_despite_late_timers_and_saves_no_idle_time():
-    pacer = UploadPacer(1_000)
+    pacer = UploadPacer(bytes_per_s=1_000)
     now = 500.0
     for _ in range(100):
-        pacer.charge(5_000, now)
-        pacer.refund(5_000)
-        pacer.charge(100, now)
+        pacer.charge(size=5_000, now=now)
+        pacer.refund(size=5_000)
+        pacer.charge(size=100, now=now)
         now += pacer.delay_s(now) + 0.01
-    assert now == pytest.approx(510, abs=0.1)
+    assert now == pytest.approx(500 + 10, abs=0.1)  # 100 charges of 100 bytes take 10 s.

@@ -29,7 +29,7 @@ from segue_worker.kv_transfer.tiers.errors import MissingObjectError
 from segue_worker.kv_transfer.tiers.ssd import erasure as ssd_erasure
 from segue_worker.kv_transfer.tiers.ssd.files import DirectoryFiles
 from tests.services.catalog.support.server import RunningCatalog, job_result
-from tests.services.worker.kv_transfer.support.fake_engine import random_tokens
+from tests.services.worker.kv_transfer.support.fake_engine import OBJECTS_PER_CHUNK, random_tokens
 from tests.services.worker.kv_transfer.support.faults import stalled
 from tests.services.worker.kv_transfer.support.harness import (
     RAM_BYTES,
@@ -84,7 +84,7 @@ class Cleaned:
         with failing_uploads(self.worker):
             self.worker.engine.compute(ranges)
             self.worker.enqueue(ranges)
-            await until(lambda: len(self.worker.files(ranges[0].hash)) == 2)
+            await until(lambda: len(self.worker.files(ranges[0].hash)) == OBJECTS_PER_CHUNK)
             await expire_all(self.worker)
             await self.worker.wait_idle()
 
@@ -93,12 +93,20 @@ class Cleaned:
 
     def repeats_purge(self, age_s: float) -> bool:
         """Admit a request of this age, and return whether that has started the purge again."""
-        request = GenerationRequest("request", "model", SECRET, 200, 1, tenant_salt=self.worker.model.salt)
+        request = GenerationRequest(
+            "request", "model", SECRET, output_start=200, max_new_tokens=1, tenant_salt=self.worker.model.salt
+        )
         before = self.cleaner._running.get(self.owner)
         self.cleaner.note_request(replace(request, age_ms=int(age_s * 1_000)))
         return self.cleaner._running.get(self.owner) is not before
 
+    async def until_purged(self) -> None:
+        """Wait until the catalog no longer lists the purge as pending on this worker."""
+        await self.until_pending()
+
     async def until_pending(self, *reasons: int) -> None:
+        """Wait until the catalog lists the purge as pending on this worker for exactly these reasons."""
+
         async def read() -> tuple[int, ...]:
             pending = await self.catalog.servicer.cleanup.pending(self.owner)
             return tuple(item.reason for item in pending if item.worker == self.worker.folder.name)
@@ -153,9 +161,11 @@ async def test_a_purge_erases_files_that_the_index_lacks(start):
     assert node.places(SECRET) == EVERYWHERE
 
     await node.order_purge()
-    await node.until_pending()
+    await node.until_purged()
     assert (node.places(SECRET), node.device_purges) == (set(), [node.owner])
-    assert len(worker.ram.objects()) == len(worker.ssd.objects()) == len(worker.files()) == 2, "the other tenant's"
+    assert len(worker.ram.objects()) == len(worker.ssd.objects()) == len(worker.files()) == OBJECTS_PER_CHUNK, (
+        "the other tenant's"
+    )
 
 
 @pytest.mark.parametrize("has_pages", [True, False])
@@ -163,14 +173,16 @@ async def test_a_purge_erases_what_an_earlier_request_brings_back(start, has_pag
     node = await start()
     await node.cache(KEPT)
     node.salts |= {REQUEST: node.worker.model.salt, AssignmentId("other", 1): "ab" * 32, AssignmentId("bad", 1): ""}
-    node.reserved += [REQUEST] * has_pages
+    if has_pages:
+        node.reserved.append(REQUEST)
     await node.order_purge()
     await node.until_pending(PENDING_REASON_IN_USE)
     await until(lambda: not node.places(KEPT))
     await node.cache(SECRET)
     del node.salts[REQUEST]
-    await node.until_pending()
+    await node.until_purged()
     assert not node.places(SECRET)
+    # A request without pages may get some after the first purge of the device, so the device is purged again.
     assert len(node.device_purges) == (1 if has_pages else 2)
 
 
@@ -180,7 +192,7 @@ async def test_only_a_request_from_before_a_purge_starts_it_again_whatever_the_c
     node = await start()
     before_purge = time.monotonic()
     await node.order_purge()
-    await node.until_pending()
+    await node.until_purged()
     after_purge = time.monotonic()
     node.salts[REQUEST] = node.worker.model.salt
     node.reserved.append(REQUEST)
@@ -188,11 +200,12 @@ async def test_only_a_request_from_before_a_purge_starts_it_again_whatever_the_c
     assert not node.repeats_purge(time.monotonic() - after_purge)
     assert (node.places(SECRET), len(node.device_purges)) == (EVERYWHERE, 1)
 
-    with patch.object(cleaner_module, "time", Mock(monotonic=Mock(return_value=(now := time.monotonic())))):
+    now = time.monotonic()
+    with patch.object(cleaner_module, "time", Mock(monotonic=Mock(return_value=now))):
         assert node.repeats_purge(now - before_purge)
     await node.until_pending(PENDING_REASON_IN_USE)
     del node.salts[REQUEST]
-    await node.until_pending()
+    await node.until_purged()
     assert (node.places(SECRET), len(node.device_purges)) == (set(), 2)
 
 
@@ -207,9 +220,10 @@ async def test_a_worker_that_starts_after_a_purge_knows_which_requests_precede_i
 
     with patch.object(EtcdClient, "lease_remaining_s", five_minutes_later):
         node = await start(ssd_bytes=0)
-    await node.until_pending()
-    assert not node.repeats_purge(290)
-    assert node.repeats_purge(300 + 5 * TIMEOUT_S)
+    await node.until_purged()
+    # The purge is 300 s old, plus however long this test has taken.
+    assert not node.repeats_purge(age_s=290)
+    assert node.repeats_purge(age_s=300 + 5 * TIMEOUT_S)
 
 
 @pytest.mark.matrix
@@ -237,7 +251,7 @@ async def test_a_purge_is_pending_until_a_transfer_has_ended(start, start_worker
         await node.until_pending(reason)
         await node.cleaner.refresh()
         await node.until_pending(reason)
-    await node.until_pending()
+    await node.until_purged()
     await worker.wait_idle()
     assert not node.places(SECRET)
 
@@ -266,7 +280,7 @@ async def test_a_bad_disk_delays_only_the_deletion_of_files(start, fault):
         await node.order_purge()
         await node.until_pending(PENDING_REASON_DISK)
         assert (node.places(SECRET), node.device_purges) == ({"files"}, [node.owner])
-    await node.until_pending()
+    await node.until_purged()
     assert not node.places(SECRET)
 
 
@@ -274,7 +288,7 @@ async def test_a_hung_read_is_blamed_on_the_disk_and_does_not_keep_other_chunks_
     node = await start()
     worker = node.worker
     entries = await worker.save(SECRET)
-    await until(lambda: len(worker.ssd.objects()) == 2)
+    await until(lambda: len(worker.ssd.objects()) == OBJECTS_PER_CHUNK)
     for key in worker.ram.objects():
         worker.ram.remove(key)
     node.salts[REQUEST] = worker.model.salt
@@ -290,8 +304,9 @@ async def test_a_hung_read_is_blamed_on_the_disk_and_does_not_keep_other_chunks_
         await node.cache(NEWER)
         del node.salts[REQUEST]
         await node.until_pending(PENDING_REASON_DISK)
+        # No tier lists the chunk. Its files may remain for as long as the disk hangs.
         assert node.places(NEWER) <= {"files"}
-    await node.until_pending()
+    await node.until_purged()
     assert not node.places(SECRET) | node.places(NEWER)
 
 
@@ -310,7 +325,7 @@ async def test_a_volume_applies_a_missed_purge_before_serving_and_only_once(star
     await node.aclose()
 
     node = await start()
-    await node.until_pending()
+    await node.until_purged()
     assert node.places(NEWER) == {"ssd", "files"}
 
 
@@ -318,7 +333,7 @@ async def test_a_volume_applies_a_missed_purge_before_serving_and_only_once(star
 async def test_a_new_worker_applies_an_earlier_purge_to_its_engine_once(start, options):
     node = await start(**options)
     await node.order_purge()
-    await node.until_pending()
+    await node.until_purged()
     await node.aclose()
 
     node = await start(run=False, **options)
@@ -330,16 +345,16 @@ async def test_a_new_worker_applies_an_earlier_purge_to_its_engine_once(start, o
 
 
 async def test_an_ephemeral_volume_is_not_pending_without_its_worker_but_is_purged_if_it_returns(start, tmp_path):
-    ssd = SsdSettings(tmp_path / "pod", 1 << 30, 0, ephemeral=True)
+    ssd = SsdSettings(tmp_path / "pod", cap_bytes=1 << 30, keep_free_bytes=0, ephemeral=True)
     node = await start(name="pod", ssd=ssd)
     await node.order_purge()
-    await node.until_pending()  # The catalog now has a confirmation.
+    await node.until_purged()  # The catalog now has a confirmation.
     await node.cache(SECRET)
     epoch = await node.worker.register()
     await node.aclose()
     await node.catalog.stub.Deregister(registration_pb2.DeregisterRequest(worker="pod", epoch=epoch))
     await node.order_purge()
-    await node.until_pending()
+    await node.until_purged()
 
     node = await start(name="pod", ssd=ssd, run=False)
     assert node.places(SECRET) == {"ssd", "files"}
@@ -361,7 +376,7 @@ async def test_a_disk_that_hangs_in_a_missed_purge_does_not_block_the_start(star
         assert node.places(SECRET) == {"files"}
         await node.run()
         await node.until_pending(PENDING_REASON_DISK)
-    await node.until_pending()
+    await node.until_purged()
     assert not node.places(SECRET)
 
 
@@ -377,6 +392,7 @@ async def test_a_refresh_hides_what_was_purged_while_the_worker_was_cut_off(star
             await node.cleaner.refresh()
     assert node.places(SECRET) == EVERYWHERE
     await node.cleaner.refresh()
+    # A refresh only hides the chunk. Its files are deleted in the background, and may be gone already.
     assert node.places(SECRET) <= {"files"} and node.device_purges == [node.owner]
 
 

@@ -16,13 +16,20 @@ from segue_worker.kv_transfer.base import RestorePlan
 from segue_worker.kv_transfer.restore.budget import RestoreBudget, predict_prefill_ms, resumable_positions
 from segue_worker.kv_transfer.settings import RestoreSettings
 
-FULL = Layout.from_layers([LayerSpec(0, None, 1, 16, "float32")])
-MIXED = Layout.from_layers([LayerSpec(0, 512, 1, 16, "float32"), LayerSpec(1, None, 1, 16, "float32")])
+FULL = Layout.from_layers([LayerSpec(index=0, window=None, kv_heads=1, head_dim=16, dtype="float32")])
+MIXED = Layout.from_layers(
+    [
+        LayerSpec(index=0, window=512, kv_heads=1, head_dim=16, dtype="float32"),
+        LayerSpec(index=1, window=None, kv_heads=1, head_dim=16, dtype="float32"),
+    ]
+)
 SLACK_MS = 300.0
 SETTINGS = RestoreSettings(slack_ms=SLACK_MS)
 ONE_MS_PER_TOKEN = [PrefillCost(up_to_tokens=1 << 20, ms_per_token=1.0)]
 PREFILL_COSTS = st.lists(st.floats(0.01, 10.0), min_size=1, max_size=4).map(
-    lambda rates: [PrefillCost(512 * 2**index, rate) for index, rate in enumerate(sorted(rates))]
+    lambda rates: [
+        PrefillCost(up_to_tokens=512 * 2**index, ms_per_token=rate) for index, rate in enumerate(sorted(rates))
+    ]
 )
 
 
@@ -44,9 +51,9 @@ def test_prefill_time_is_the_sum_over_chunks(costs, first, count):
 
 
 def test_a_position_is_resumable_only_if_its_sliding_window_is_loaded():
-    assert resumable_positions(make_plan(FULL, 5), FULL) == {256, 512, 768, 1_024, 1_280}
-    assert resumable_positions(make_plan(MIXED, 5), MIXED) == {1_280}
-    assert resumable_positions(make_plan(MIXED, 2), MIXED) == {256, 512}
+    assert resumable_positions(make_plan(FULL, chunks=5), FULL) == {256, 512, 768, 1_024, 1_280}
+    assert resumable_positions(make_plan(MIXED, chunks=5), MIXED) == {1_280}
+    assert resumable_positions(make_plan(MIXED, chunks=2), MIXED) == {256, 512}
 
 
 @given(
@@ -79,7 +86,7 @@ def test_there_is_no_limit_before_prefill_is_measured():
 
 
 def test_the_rest_of_a_restore_may_take_as_long_as_the_queue_and_twice_the_prefill_of_the_rest():
-    plan = replace(make_plan(FULL, 4), queue_ms=500.0, prefill_factor=2)
+    plan = replace(make_plan(FULL, chunks=4), queue_ms=500.0, prefill_factor=2)
     budget = RestoreBudget(plan, predicted_ms=0.0, prefill=ONE_MS_PER_TOKEN, settings=SETTINGS)
     assert budget.max_remaining_ms(position=0, elapsed_ms=0.0) == plan.queue_ms + 2 * 1_024 + SLACK_MS
     # One chunk is left, and the wait for the device is over.
@@ -107,7 +114,7 @@ def test_a_long_prefill_takes_as_long_as_the_engine_has_measured():
 
 def test_a_fresh_worker_expects_a_long_prompt_to_cost_more_per_token():
     # At the measured rate it would take 4,000 ms. An 8B model on an H100 needs about 10,500 ms.
-    assert 6_500 < predict_prefill_ms([PrefillCost(512, 0.04)], 0, 100_000) < 10_500
+    assert 6_500 < predict_prefill_ms([PrefillCost(up_to_tokens=512, ms_per_token=0.04)], 0, 100_000) < 10_500
 
 
 @pytest.mark.parametrize("layout", [FULL, MIXED])

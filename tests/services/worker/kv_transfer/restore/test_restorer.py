@@ -37,6 +37,7 @@ from tests.services.worker.kv_transfer.support.faults import (
 from tests.services.worker.kv_transfer.support.harness import RAM_BYTES, RESTORE, fix_latency
 from tests.support.polling import until
 
+# How a restore has ended, and the prefix length that it has reached, as `try_restore` returns them.
 COMPLETE = (RestoreEnd.DONE, len(PROMPT))
 
 # --- Bad data ---
@@ -167,7 +168,7 @@ async def test_a_short_restore_overtakes_a_long_one_unless_it_is_a_prefetch(star
     entries = await (await start_worker("other")).save(tokens)
     worker = await start_worker(restore=replace(RESTORE, fetch_bytes=1))
     # The long one has so much left that its head start of some milliseconds does not count.
-    worker.store.meter.estimate = lambda: ReadCost(0.0, bytes_per_ms=0.1, samples=1)
+    worker.store.meter.estimate = lambda: ReadCost(latency_ms=0.0, bytes_per_ms=0.1, samples=1)
     ended = []
 
     async def restore(name, plan):

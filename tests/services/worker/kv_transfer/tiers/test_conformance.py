@@ -28,12 +28,10 @@ from segue_worker.kv_transfer.tiers.errors import (
 from segue_worker.kv_transfer.tiers.ssd.tier import SsdTier
 from tests.services.worker.kv_transfer.tiers.support.background import NEVER_S, TIMEOUT_S, wait_until
 from tests.services.worker.kv_transfer.tiers.support.memory import delivers, read
-from tests.services.worker.kv_transfer.tiers.support.samples import sample
+from tests.services.worker.kv_transfer.tiers.support.samples import Sample, sample
 from tests.support.objects import EncodedObject
 
 SEEDS = itertools.count(1)
-
-Sample = tuple[EncodedObject, ExpectedObject]
 
 
 @dataclass
@@ -245,7 +243,8 @@ def test_writes_are_atomic_for_readers(harness, chunk):
 def test_read_reports_its_progress(harness, chunk):
     encoded, expected = chunk
     put(harness, encoded)
-    read(harness.source, expected, transfer=(transfer := Transfer()))
+    transfer = Transfer()
+    read(harness.source, expected, transfer=transfer)
     assert transfer.progress.size == encoded.size
 
 
@@ -262,7 +261,7 @@ def test_expired_timeout_gives_bytes_or_a_timeout_error(harness, chunk):
     encoded, expected = chunk
     put(harness, encoded)
     with suppress(TierTimeoutError):  # A tier may finish before it checks the time. No other error is allowed.
-        read(harness.source, expected, 1e-6)
+        read(harness.source, expected, timeout_s=1e-6)
 
 
 def test_read_updates_the_cost_estimate(harness, chunk):
@@ -292,7 +291,7 @@ def test_a_tier_measures_itself_and_refuses_calls_once_closed(request, fixture, 
 
 
 def test_capacity_is_exact_across_restarts(open_bounded_tier):
-    size = sample(0)[0].size
+    size = sample(0).encoded.size
     cap = 3 * size + size // 2
     tier = open_bounded_tier(cap)
     for round_ in range(3):
@@ -308,28 +307,28 @@ def test_capacity_is_exact_across_restarts(open_bounded_tier):
 
 def test_unused_object_is_evicted_first(open_bounded_tier):
     objects = [sample(50_000 + seed) for seed in range(4)]
-    tier = open_bounded_tier(3 * objects[0][0].size)
+    tier = open_bounded_tier(3 * objects[0].encoded.size)
     for encoded, _ in objects[:3]:
         tier.put(encoded.key, encoded.parts, timeout_s=TIMEOUT_S)
     for _, expected in (objects[0], objects[2]):
         read(tier, expected)
-    tier.put(objects[3][0].key, objects[3][0].parts, timeout_s=TIMEOUT_S)
-    assert set(tier.objects()) == {objects[index][0].key for index in (0, 2, 3)}
+    tier.put(objects[3].encoded.key, objects[3].encoded.parts, timeout_s=TIMEOUT_S)
+    assert set(tier.objects()) == {objects[index].encoded.key for index in (0, 2, 3)}
 
 
 def test_oversized_object_is_refused_without_evicting(open_bounded_tier):
     small = sample(60_000, tokens=range(16))
     large = sample(60_001)
-    tier = open_bounded_tier(large[0].size - 1)
-    tier.put(small[0].key, small[0].parts, timeout_s=TIMEOUT_S)
+    tier = open_bounded_tier(large.encoded.size - 1)
+    tier.put(small.encoded.key, small.encoded.parts, timeout_s=TIMEOUT_S)
     with pytest.raises(TierFullError):
-        tier.put(large[0].key, large[0].parts, timeout_s=TIMEOUT_S)
-    assert tier.objects() == (small[0].key,)
+        tier.put(large.encoded.key, large.encoded.parts, timeout_s=TIMEOUT_S)
+    assert tier.objects() == (small.encoded.key,)
 
 
 def test_concurrent_reads_writes_and_evictions(open_bounded_tier):
     objects = [sample(70_000 + seed) for seed in range(12)]
-    tier = open_bounded_tier(4 * objects[0][0].size)
+    tier = open_bounded_tier(4 * objects[0].encoded.size)
     seen = Counter[str]()
     failures: list[BaseException] = []
 
@@ -356,7 +355,8 @@ def test_concurrent_reads_writes_and_evictions(open_bounded_tier):
     for thread in threads:
         thread.join(TIMEOUT_S)
     assert not failures, failures
-    assert seen["read"] > 10 and seen["created"] > 4 + 10, "nothing was evicted"
-    assert tier.used == len(tier.objects()) * objects[0][0].size
+    assert seen["read"] > 10
+    assert seen["created"] > 4 + 10, "the tier holds four objects, so more than ten must have been evicted"
+    assert tier.used == len(tier.objects()) * objects[0].encoded.size
     assert not (tier.counts.errors["failed"] or tier.counts.errors["missing"])
     assert tier.occupancy().readers == 0

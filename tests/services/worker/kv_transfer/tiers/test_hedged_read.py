@@ -45,7 +45,7 @@ class FakeSource:
     delay_s: float = 0.0
     reads: int = 0
     deliveries: int = 0
-    meter: CostMeter = field(default_factory=lambda: CostMeter(ReadCost(1.0, 1e6)))
+    meter: CostMeter = field(default_factory=lambda: CostMeter(ReadCost(latency_ms=1.0, bytes_per_ms=1e6)))
 
     def read_into(self, key, buffer, *, timeout_s, transfer):
         self.reads += 1
@@ -109,7 +109,7 @@ def test_a_reachable_good_source_always_wins(script, max_hedges):
 
     if isinstance(result, FetchedObject):
         assert "good" in behaviours
-    elif times_out:
+    elif times_out:  # With so short a timeout, even a good source may be too slow.
         assert result.reason is (RestoreEnd.CORRUPT if pool.counts.corrupt else RestoreEnd.UNAVAILABLE)
     else:
         assert "good" not in behaviours
@@ -128,10 +128,11 @@ async def test_a_source_that_loses_to_a_hedge_is_cancelled_and_cools_down(behavi
     assert pool.in_cooldown(slow) and not pool.in_cooldown(fast)
 
 
+# The peer gets a third, or three quarters, of the 12 reads.
 @pytest.mark.parametrize(("peer_speed", "store_speed", "peer_reads"), [(1, 2, 4), (3, 1, 9)])
 async def test_concurrent_reads_are_divided_between_a_peer_and_s3_by_bandwidth(peer_speed, store_speed, peer_reads):
     def source(kind: TierKind, speed: int) -> FakeSource:
-        meter = CostMeter(ReadCost(0.0, speed * REQUEST.size / TIMEOUT_S / 1e3))
+        meter = CostMeter(ReadCost(latency_ms=0.0, bytes_per_ms=speed * REQUEST.size / TIMEOUT_S / 1e3))
         return FakeSource(kind, "stalled", meter=meter)
 
     peer = source(TierKind.PEER, peer_speed)
@@ -154,7 +155,7 @@ async def test_without_hedging_a_slow_source_is_awaited():
 
 
 async def test_reads_share_the_hedge_limit_and_end_when_cancelled():
-    far_store = FakeSource(TierKind.OBJECT, "stalled", meter=CostMeter(ReadCost(1e3, 1e6)))
+    far_store = FakeSource(TierKind.OBJECT, "stalled", meter=CostMeter(ReadCost(latency_ms=1e3, bytes_per_ms=1e6)))
     sources = [FakeSource(TierKind.PEER, "late"), far_store]
     pool = make_pool(max_hedges=1)
     reads = asyncio.gather(*(make_read(pool, sources).run() for _ in range(4)))
@@ -192,7 +193,7 @@ async def test_a_time_limit_starts_with_its_read_and_grows_with_the_size(monkeyp
     for result in await asyncio.gather(*(make_read(pool, [source]).run() for _ in range(5))):
         result.cached.release()
     await pool.aclose()
-    assert limits == [pytest.approx(13)] * 5
+    assert limits == [pytest.approx(3 + 10)] * 5
 
 
 def polling(wait):
@@ -220,6 +221,7 @@ async def test_a_tier_whose_threads_are_stuck_holds_up_neither_queued_reads_nor_
     try:
         for _ in range(2):
             assert "timed out" in (await make_read(pool, [disk]).run()).detail
+        # The second read never gets the thread. The first may also time out before the thread has started it.
         assert disk.read_into.call_count <= 1 and pool.counts.hedging == 0
         pool.settings = RESTORE
         (await make_read(pool, [FakeSource(TierKind.OBJECT, "good")]).run()).cached.release()
@@ -231,6 +233,6 @@ async def test_a_tier_whose_threads_are_stuck_holds_up_neither_queued_reads_nor_
 async def test_the_cooldowns_of_departed_peers_are_forgotten():
     pool = make_pool(cooldown_s=0)
     for host in range(3):
-        pool.start_cooldown(Peer(Mock(), f"10.0.0.{host}:7000", 1))
+        pool.start_cooldown(Peer(Mock(), f"10.0.0.{host}:7000", epoch=1))
     assert len(pool._cooldown_until) == 1
     await pool.aclose()

@@ -10,17 +10,18 @@ from segue_worker.kv_transfer.tiers.hedging import HedgeDelay
 
 
 def test_initial_delay_is_four_times_the_prediction() -> None:
-    assert HedgeDelay(min_ms=1.0).delay_ms(50.0) == 200.0
+    assert HedgeDelay(min_ms=1.0).delay_ms(expected_ms=50.0) == 200.0
 
 
 def test_delay_follows_the_95th_percentile() -> None:
     hedge = HedgeDelay(min_ms=1.0)
     for index in range(64):
-        hedge.observe(10.0, 60.0 if index % 32 == 31 else 10.0)
-    assert hedge.delay_ms(10.0) == pytest.approx(20.0)  # Rare outliers do not raise the delay.
+        hedge.observe(expected_ms=10.0, actual_ms=60.0 if index % 32 == 31 else 10.0)
+    # Two outliers in 64 reads do not raise the delay above its minimum of twice the prediction.
+    assert hedge.delay_ms(expected_ms=10.0) == pytest.approx(20.0)
     for _ in range(64):
-        hedge.observe(10.0, 70.0)
-    assert hedge.delay_ms(10.0) == pytest.approx(70.0)
+        hedge.observe(expected_ms=10.0, actual_ms=70.0)
+    assert hedge.delay_ms(expected_ms=10.0) == pytest.approx(70.0)
 
 
 @given(

@@ -37,12 +37,12 @@ from segue_worker.kv_transfer.tiers.errors import (
 from segue_worker.kv_transfer.tiers.object_store import MAX_PUT_BYTES, MAX_RANGES, ObjectStoreTier
 from tests.services.worker.kv_transfer.tiers.support.background import NEVER_S, TIMEOUT_S, FaultyLink, wait_until
 from tests.services.worker.kv_transfer.tiers.support.memory import delivers, read
-from tests.services.worker.kv_transfer.tiers.support.samples import sample
+from tests.services.worker.kv_transfer.tiers.support.samples import Sample, sample
 from tests.support.fault_proxy import Direction
 
 DOWN = frozenset({Direction.DOWN})
 # Objects of this group are just over 1 MiB.
-LARGE = LayerGroup(None, 1, 64, "float32", tuple(range(8)))
+LARGE = LayerGroup(window=None, kv_heads=1, head_dim=64, dtype="float32", layers=tuple(range(8)))
 
 
 @pytest.fixture
@@ -66,7 +66,7 @@ def proxied(link: FaultyLink, store_config: S3Config) -> Iterator[ObjectStoreTie
 def large(store: ObjectStoreTier):
     encoded, expected = sample(time.monotonic_ns(), group=LARGE)
     store.put(encoded.key, encoded.parts, timeout_s=TIMEOUT_S)
-    return encoded, expected
+    return Sample(encoded, expected)
 
 
 def test_parallel_ranges_form_the_object(proxied: ObjectStoreTier, large) -> None:
@@ -79,7 +79,7 @@ def test_a_larger_object_gets_larger_ranges(store_config: S3Config, large) -> No
         closing(ObjectStoreTier(store_config, range_bytes=64 << 10, stall_timeout_s=NEVER_S)) as store,
         patch.object(S3Client, "download", autospec=True, side_effect=S3Client.download) as download,
     ):
-        read(store, large[1])
+        read(store, large.expected)
     assert len({call.args for call in download.call_args_list}) == MAX_RANGES
 
 
@@ -87,28 +87,28 @@ def test_connections_reset_on_accept(link: FaultyLink, proxied: ObjectStoreTier,
     link.apply(lambda proxy: setattr(proxy, "refuse", True))
     link.apply(lambda proxy: proxy.reset())
     with pytest.raises(UnreachableError):
-        read(proxied, large[1])
+        read(proxied, large.expected)
 
 
 def test_connection_refused(store_config: S3Config, large) -> None:
     store = ObjectStoreTier(replace(store_config, endpoint="127.0.0.1:9"), stall_timeout_s=NEVER_S)
     assert not store.check()
     with pytest.raises(UnreachableError):
-        read(store, large[1])
+        read(store, large.expected)
     store.close()
 
 
 def test_unresponsive_store_times_out(link: FaultyLink, proxied: ObjectStoreTier, large) -> None:
     link.apply(lambda proxy: proxy.blackhole(directions=DOWN))
     with pytest.raises(TierTimeoutError):
-        read(proxied, large[1], timeout_s=0.3)
+        read(proxied, large.expected, timeout_s=0.3)
     assert proxied.counts.errors["timeout"] >= 1
 
 
 def test_slow_link_times_out(link: FaultyLink, proxied: ObjectStoreTier, large) -> None:
     link.apply(lambda proxy: proxy.delay(30.0, DOWN))
     with pytest.raises(TierTimeoutError):
-        read(proxied, large[1], timeout_s=0.4)
+        read(proxied, large.expected, timeout_s=0.4)
 
 
 def test_reset_during_a_read_is_retried(link: FaultyLink, proxied: ObjectStoreTier, large) -> None:
@@ -119,23 +119,23 @@ def test_reset_during_a_read_is_retried(link: FaultyLink, proxied: ObjectStoreTi
             link.apply(lambda proxy: proxy.heal())
             return False
 
-    read(proxied, large[1], transfer=HealDuringBackoff())
+    read(proxied, large.expected, transfer=HealDuringBackoff())
     assert proxied.counts.errors["retried"] >= 1
 
 
 def test_retries_are_limited(link: FaultyLink, proxied: ObjectStoreTier, large) -> None:
     link.apply(lambda proxy: proxy.cut_after(1_000, DOWN))
     with pytest.raises(UnreachableError):
-        read(proxied, large[1])
+        read(proxied, large.expected)
 
 
 def test_reads_work_again_after_an_outage(link: FaultyLink, proxied: ObjectStoreTier, large) -> None:
     link.apply(lambda proxy: proxy.blackhole())
     with pytest.raises(TierTimeoutError):
-        read(proxied, large[1], timeout_s=0.3)
+        read(proxied, large.expected, timeout_s=0.3)
     link.apply(lambda proxy: proxy.heal())
     link.apply(lambda proxy: proxy.reset())
-    read(proxied, large[1])
+    read(proxied, large.expected)
 
 
 def test_cancellation_stops_a_running_read(store: ObjectStoreTier, large) -> None:
@@ -147,7 +147,7 @@ def test_cancellation_stops_a_running_read(store: ObjectStoreTier, large) -> Non
         return read_into(download, buffer)
 
     with patch.object(Download, "read_into", cancel_after_first_block), pytest.raises(AbortedError):
-        read(store, large[1], timeout_s=NEVER_S, transfer=transfer)
+        read(store, large.expected, timeout_s=NEVER_S, transfer=transfer)
 
 
 def test_transfers_neither_copy_nor_hash_the_object(store: ObjectStoreTier, huge) -> None:
@@ -189,7 +189,7 @@ def test_failed_read_returns_only_after_its_other_ranges(proxied: ObjectStoreTie
         return count
 
     with patch.object(Download, "read_into", fail_on_the_callers_thread), pytest.raises(AccessRefusedError):
-        read(proxied, large[1])
+        read(proxied, large.expected)
     assert not running
 
 
@@ -201,9 +201,9 @@ def test_abort_ends_calls_to_a_frozen_store(store_config: S3Config, large, huge,
         max_put_bytes = 5 << 20 if call == "multipart" else MAX_PUT_BYTES
         with closing(ObjectStoreTier(config, max_put_bytes=max_put_bytes, stall_timeout_s=NEVER_S)) as store:
             if call == "read":
-                result = caller.submit(read, store, large[1], NEVER_S)
+                result = caller.submit(read, store, large.expected, NEVER_S)
             else:
-                result = caller.submit(store.put, huge[0].key, huge[0].parts, timeout_s=NEVER_S)
+                result = caller.submit(store.put, huge.encoded.key, huge.encoded.parts, timeout_s=NEVER_S)
             with frozen.accept()[0] as connection:
                 connection.recv(1)
                 store.abort()
@@ -231,7 +231,7 @@ def test_stalled_read_fails_before_the_deadline(link: FaultyLink, store_config: 
     link.apply(lambda proxy: proxy.blackhole(directions=DOWN))
     store = ObjectStoreTier(replace(store_config, endpoint=link.proxy.address), stall_timeout_s=0.1)
     with closing(store), pytest.raises(TierTimeoutError):
-        read(store, large[1], timeout_s=NEVER_S)
+        read(store, large.expected, timeout_s=NEVER_S)
     assert (store.counts.errors["retried"], store.counts.errors["timeout"]) == (MAX_ATTEMPTS - 1, 1)
 
 
@@ -239,8 +239,8 @@ def test_wrong_secret(store_config: S3Config, large) -> None:
     store = ObjectStoreTier(replace(store_config, secret_key="wrong" * 8))
     for work in (
         store.check,
-        lambda: read(store, large[1]),
-        lambda: store.put(sample(5)[0].key, sample(5)[0].parts, timeout_s=TIMEOUT_S),
+        lambda: read(store, large.expected),
+        lambda: store.put(sample(5).encoded.key, sample(5).encoded.parts, timeout_s=TIMEOUT_S),
     ):
         with pytest.raises(AccessRefusedError, match="secret key"):
             work()
@@ -254,8 +254,8 @@ def test_the_check_of_the_bucket_is_retried(store: ObjectStoreTier) -> None:
 
 
 def test_a_chunk_of_a_70b_model_is_one_request(store: ObjectStoreTier) -> None:
-    key = sample(time.monotonic_ns())[0].key
-    body = memoryview(bytes((80 << 20) + 6_000))
+    key = sample(time.monotonic_ns()).encoded.key
+    body = memoryview(bytes((80 << 20) + 6_000))  # 80 layers of 1 MiB, and the header and token ids.
     with patch.object(store, "_client") as client:
         assert store.put(key, [body], timeout_s=TIMEOUT_S).created
     assert [name for name, _, _ in client.method_calls if name != "deadline"] == ["put"]
@@ -274,7 +274,7 @@ def test_secrets_are_not_shown(store_config: S3Config) -> None:
 
 def test_read_of_a_wrong_sized_object_fails(store: ObjectStoreTier, raw_client) -> None:
     encoded, expected = sample(time.monotonic_ns())
-    raw_client.put_object(store.bucket, encoded.key.text, io.BytesIO(b"something else"), 14)
+    raw_client.put_object(store.bucket, encoded.key.text, io.BytesIO(b"something else"), len(b"something else"))
     with pytest.raises(SizeMismatchError):
         read(store, expected)
 
@@ -317,7 +317,7 @@ def test_range_reads_of_any_size(proxied: ObjectStoreTier, raw_client, size: int
 
 
 # Objects of this group are 14 MiB, or three parts.
-HUGE = LayerGroup(None, 1, 256, "float32", tuple(range(28)))
+HUGE = LayerGroup(window=None, kv_heads=1, head_dim=256, dtype="float32", layers=tuple(range(28)))
 
 
 @pytest.fixture(scope="module")

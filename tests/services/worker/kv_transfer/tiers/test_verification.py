@@ -23,7 +23,11 @@ def source_of(data: bytes, error: Exception | None = None) -> Mock:
             raise error
         return ENCODED.key
 
-    return Mock(kind=TierKind.PEER, meter=CostMeter(ReadCost(1.0, 1.0)), read_into=Mock(side_effect=read_into))
+    return Mock(
+        kind=TierKind.PEER,
+        meter=CostMeter(ReadCost(latency_ms=1.0, bytes_per_ms=1.0)),
+        read_into=Mock(side_effect=read_into),
+    )
 
 
 def test_any_copy_is_stored_under_its_own_content_id() -> None:
@@ -50,5 +54,5 @@ def test_a_failed_read_frees_its_memory_and_only_corruption_is_reported(error, c
 def test_nothing_is_read_without_space_for_it() -> None:
     source = source_of(b"")
     with pytest.raises(TierFullError):
-        read_into_ram(source, EXPECTED, new_ram(4_096, 0), timeout_s=0)
+        read_into_ram(source, EXPECTED, new_ram(cap=4_096, surplus=0), timeout_s=0)
     assert not source.read_into.called

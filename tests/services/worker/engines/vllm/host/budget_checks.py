@@ -16,11 +16,13 @@ class Steps:
 
     def __init__(self, blocks: int, window: int | None = None) -> None:
         self.core = core_without_a_model(blocks, window)
-        self.scheduler, self.grow = self.core.scheduler, self.core.budget.grow
+        self.scheduler = self.core.scheduler
+        self.grow = self.core.budget.grow
         self._in_flight: deque = deque()
         self._jobs = 0
 
     def add(self, prompt: int, reserved: int, answer: int) -> JobRequest:
+        """Add a request. The arguments are its prompt, its reserved output and its whole output, in tokens."""
         self._jobs += 1
         generation = GenerationRequest(str(self._jobs), "", (self._jobs,) * prompt, prompt, answer)
         request = JobRequest(generation, {"max_tokens": answer}, None)
@@ -43,7 +45,7 @@ class Steps:
 class BudgetTest(unittest.TestCase):
     def test_growth_before_the_last_reserved_token_costs_no_step(self) -> None:
         steps = Steps(blocks=10)
-        request = steps.add(8, reserved=3, answer=100)
+        request = steps.add(prompt=8, reserved=3, answer=100)
         for count in range(100):
             steps.run()
             assert request.num_output_tokens == count
@@ -52,8 +54,8 @@ class BudgetTest(unittest.TestCase):
 
     def test_growth_that_does_not_fit_waits_for_another_request_to_end(self) -> None:
         steps = Steps(blocks=4)
-        growing = steps.add(8, reserved=8, answer=100)
-        other = steps.add(60, reserved=30, answer=30)
+        growing = steps.add(prompt=8, reserved=8, answer=100)
+        other = steps.add(prompt=60, reserved=30, answer=30)
         steps.run()
         steps.grow(growing, 108)
         steps.run(25)
@@ -63,7 +65,7 @@ class BudgetTest(unittest.TestCase):
 
     def test_a_request_at_its_reservation_limit_after_its_prefill_keeps_only_its_window(self) -> None:
         steps = Steps(blocks=100, window=512)
-        steps.add(1_024, reserved=1, answer=9)
+        steps.add(prompt=1_024, reserved=1, answer=9)
         steps.run(8)
         full_attention_blocks = 1_024 // 32
         window_blocks = 512 // 32
@@ -74,8 +76,9 @@ class BudgetTest(unittest.TestCase):
         """After NaN logits, the host zeroes the blocks in these tables."""
         steps = Steps(blocks=10)
         steps.scheduler.num_lookahead_tokens = 3
-        request = steps.add(31, reserved=5, answer=5)
+        request = steps.add(prompt=31, reserved=5, answer=5)
         steps.run()
+        # The 31 tokens fit one block of 32, but the draft tokens reach into a second.
         assert (request.num_computed_tokens, steps.core.pool.free_blocks) == (31, 8)
         steps.core.abort(int(request.request_id))
         assert [len(table) for table in request.block_tables] == [2]
@@ -91,7 +94,9 @@ class BudgetTest(unittest.TestCase):
             rng = random.Random(seed)
             steps = Steps(blocks=110, window=512)
             steps.scheduler.scheduler_config.long_prefill_token_threshold = 50 * (seed % 3)  # Prefills then overlap.
-            requests = [steps.add(rng.randint(1, 1_200), 1, rng.randint(2, 60)) for _ in range(30)]
+            requests = [
+                steps.add(prompt=rng.randint(1, 1_200), reserved=1, answer=rng.randint(2, 60)) for _ in range(30)
+            ]
             least_free = 110
             for _ in range(5_000):
                 requests = [request for request in requests if not request.is_finished()]
@@ -103,7 +108,8 @@ class BudgetTest(unittest.TestCase):
                 if len(held) == len(steps.scheduler.running) > 1 and steps.core.budget.unreserved_blocks() < 2:
                     steps.core.abort(int(held.pop().request_id))  # The worker would preempt it.
                 elif held and steps.core.budget.unreserved_blocks() >= 2:
-                    steps.grow(request := rng.choice(held), request.reserved_tokens + rng.randint(1, 32))
+                    request = rng.choice(held)
+                    steps.grow(request, request.reserved_tokens + rng.randint(1, 32))
                 steps.run()
                 least_free = min(least_free, steps.core.pool.free_blocks)
             steps.run(2)

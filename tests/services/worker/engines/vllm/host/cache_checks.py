@@ -37,7 +37,8 @@ else:
     from vllm.v1.core.kv_cache_planning import get_kv_cache_config_from_groups, get_kv_cache_groups
 
 BLOCKS = 300
-STALE = 255
+STALE = 255  # The byte that fills the memory which no block uses.
+# A block of one such layer has 8,192 bytes: keys and values of 32 tokens, 4 heads of 16, and 2 bytes each.
 HEADS = {"block_size": 32, "num_kv_heads": 4, "head_size": 16, "dtype": torch.bfloat16}
 LATENT = {"block_size": 64, "num_kv_heads": 1, "max_tp_shards": 1, "head_size": 576, "dtype": torch.uint8}
 PACKED = LATENT | {"state_content_bytes": 584, "alignment": 576, "model_version": "deepseek_v4"}
@@ -175,6 +176,7 @@ class CacheTest(unittest.TestCase):
         self.assert_stored(cache, [2 * 64 * 96])
 
     def test_recurrent_state_without_its_padding_and_its_rows_for_draft_tokens(self) -> None:
+        # The two parts of `state`, in bfloat16 and float32.
         size = 3 * 20 * 2 + 2 * 16 * 16 * 4
         for layout, kernel_block, drafts in (("LBNHC", 16, 0), ("BLHNC", None, 0), ("LBHNC", None, 2)):
             with self.subTest(layout):

@@ -141,6 +141,7 @@ class InternalsTest(unittest.TestCase):
             core.add(request)
         with patch.object(core.budget, "_blocks_to_finish", wraps=core.budget._blocks_to_finish) as count:
             step = scheduler.schedule()
+        # Each job of 8 + 40 tokens needs two of the 100 blocks.
         assert (len(scheduler.running), core.budget.unreserved_blocks()) == (50, 0) and count.call_count <= 2 * 60
         while ids := list(step.num_scheduled_tokens):
             rows = {name: row for row, name in enumerate(ids)}
@@ -160,6 +161,7 @@ class InternalsTest(unittest.TestCase):
             core.add(request)
             with patch.object(pool, "get_cached_block", wraps=pool.get_cached_block) as lookups:
                 step = scheduler.schedule()
+        # The second job finds 20 pages and misses the 21st, so it computes that page and its last token.
         assert (step.num_scheduled_tokens["1"], lookups.call_count) == (33, 21)
 
     def assert_refused(self, name: str, function, *arguments) -> None:

@@ -97,7 +97,8 @@ class StartupTest(unittest.TestCase):
 
     def test_a_config_cannot_make_vllm_load_other_weights(self) -> None:
         with tempfile.TemporaryDirectory() as folder:
-            write_model(target := Path(folder, "target"), LLAMA)
+            target = Path(folder, "target")
+            write_model(target, LLAMA)
             replaced = str(target), str(target), None
             with mock.patch("vllm.engine.arg_utils.maybe_override_with_speculators", return_value=replaced):
                 self.assertRaisesRegex(HostStartError, f"this is a draft model: serve {target}", check, LLAMA)

@@ -11,29 +11,31 @@ import PIL.ImageOps
 import pytest
 from PIL.ExifTags import Base
 
-from segue.images import Image, Run
+from segue.images import Image, ImageSpan
 from segue_worker.engines.base import InvalidJobError
 from segue_worker.engines.vllm.host.images import MAX_PREPROCESSED, JobImages, Preprocessor, decode
 from tests.support.vision_models import picture
 
-IMAGE = Image("a", 3, 2)
+IMAGE = Image(digest="a", width=3, height=2)
 FILE = picture(3, 2)
 
 
 def saved(pixels: PIL.Image.Image, file_format: str = "PNG", **options: Any) -> bytes:
-    pixels.save(file := io.BytesIO(), file_format, **options)
+    file = io.BytesIO()
+    pixels.save(file, file_format, **options)
     return file.getvalue()
 
 
 def job(count: int, position: int = 0, file: bytes = FILE, tenant: bytes = b"") -> JobImages:
     """Return a job with `count` images, one in every ten positions, that has computed `position` tokens."""
-    spans = [Run(10 * n + 1, 10 * n + 9, IMAGE) for n in range(count)]
+    spans = [ImageSpan(10 * n + 1, 10 * n + 9, IMAGE) for n in range(count)]
     return JobImages(spans, {IMAGE.digest: file}, position, tenant)
 
 
 @pytest.mark.parametrize("orientation", range(10))
 def test_an_image_is_rotated_once_as_its_exif_data_asks(orientation: int) -> None:
-    (exif := PIL.Image.Exif())[Base.Orientation] = orientation
+    exif = PIL.Image.Exif()
+    exif[Base.Orientation] = orientation
     file = saved(PIL.Image.open(io.BytesIO(picture(30, 20))), "JPEG", exif=exif)
     upright = PIL.ImageOps.exif_transpose(PIL.Image.open(io.BytesIO(file)))
     assert PIL.ImageOps.exif_transpose(decode(file, Image("a", *upright.size))).tobytes() == upright.tobytes()
@@ -84,7 +86,7 @@ def test_a_tenant_waits_only_for_the_image_of_another_that_is_in_progress(job_co
     later = job(1, tenant=b"other")
     preprocessor.start_next([*earlier, later])
     release.set()
-    assert [future.result(60) for future in later.inputs] == [1]
+    assert [future.result(60) for future in later.inputs] == [1], "it is processed right after image 0"
 
 
 def test_beside_another_tenant_one_image_does_not_wait_for_its_own_tenants_hundred() -> None:
@@ -134,7 +136,7 @@ def test_many_jobs_with_a_hundred_images_hold_only_a_few_and_all_finish() -> Non
         wait(jobs[0].inputs)
         assert not jobs[0].is_blocked()
         missing = jobs[0].waits_for()
-        steps = steps + 1
+        steps += 1
         jobs[0].move_to(missing.start if missing else 1000)
         if not missing:
             assert not jobs[0].files and not jobs.pop(0).inputs

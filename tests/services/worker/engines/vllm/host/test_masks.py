@@ -17,6 +17,7 @@ from segue_worker.engines.vllm.host import masks
 from segue_worker.engines.vllm.host.masks import MAX_DELAY_S, JobMasks, fill_bitmask
 from segue_worker.models.tiny import VOCAB, write_tiny
 
+# A bitmask that allows the tokens 1 and 34.
 ALLOWED = bytearray((1 << 1 | 1 << 34).to_bytes(VOCAB // 8, "little"))
 EOS = 1
 ANY = set(range(VOCAB))
@@ -43,13 +44,15 @@ class CountingExecutor(Executor):
 
     def submit(self, work, /, *args) -> Future:
         self.calls += 1
-        (future := Future()).set_result(work(*args))
+        future = Future()
+        future.set_result(work(*args))
         return future
 
 
 @pytest.fixture(scope="module")
 def compile_masks(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[..., JobMasks]]:
-    write_tiny(folder := tmp_path_factory.mktemp("model"))
+    folder = tmp_path_factory.mktemp("model")
+    write_tiny(folder)
     tokenizer = load_grammar_tokenizer(folder, [EOS])
 
     def compiled(source: str, executor: Executor | None = None) -> JobMasks:
@@ -80,6 +83,7 @@ def set_mask_cost(monkeypatch: pytest.MonkeyPatch, cpu_s: float) -> None:
 
 @pytest.mark.matrix
 @pytest.mark.parametrize("drafts", [(), (11,)])
+# Of the masks of 100 jobs, a step computes `in_step` itself, until it has used up `MASK_WAIT_S`.
 @pytest.mark.parametrize(("cpu_s", "in_step"), [(0.00009, 100), (0.4 * MASK_WAIT_S, 3), (1.0, 1)])
 def test_a_step_computes_cheap_masks_itself_and_hands_the_others_to_threads(
     compile_masks, monkeypatch: pytest.MonkeyPatch, drafts: tuple[int, ...], cpu_s: float, in_step: int
@@ -97,7 +101,8 @@ def test_a_step_computes_cheap_masks_itself_and_hands_the_others_to_threads(
 
 
 def test_a_slow_grammar_is_no_longer_evaluated_in_the_step(compile_masks, monkeypatch: pytest.MonkeyPatch) -> None:
-    job = compile_masks("start: <[10]>+", executor := CountingExecutor())
+    executor = CountingExecutor()
+    job = compile_masks("start: <[10]>+", executor)
     set_mask_cost(monkeypatch, 0.4 * MAX_DELAY_S)
     for joins in (True, True, False):
         allowed_tokens(job)
@@ -107,7 +112,8 @@ def test_a_slow_grammar_is_no_longer_evaluated_in_the_step(compile_masks, monkey
 
 
 def test_a_job_that_a_step_left_out_gets_its_mask_from_a_thread(compile_masks) -> None:
-    job = compile_masks("start: <[10]> <[11]>", executor := CountingExecutor())
+    executor = CountingExecutor()
+    job = compile_masks("start: <[10]> <[11]>", executor)
     allowed_tokens(job)
     executor.calls = 0
     assert job.can_join_step(token_pending=True) and job.accept_tokens("1", [10]) and not executor.calls
@@ -125,8 +131,9 @@ def test_a_grammar_that_fails_in_the_step_ends_only_its_job(compile_masks) -> No
     assert other.accept_tokens("1", [10])
 
 
-def test_a_job_sits_out_until_its_mask_is_ready() -> None:
-    job = JobMasks(grammar := ManualGrammar(), ())
+def test_a_job_joins_no_step_until_its_mask_is_ready() -> None:
+    grammar = ManualGrammar()
+    job = JobMasks(grammar, ())
     compiled = job.compiled()
     assert not compiled.done()
     grammar.mask.set_result(ALLOWED)
@@ -138,7 +145,8 @@ def test_a_job_sits_out_until_its_mask_is_ready() -> None:
 
 def test_a_job_whose_own_work_delayed_the_batch_is_slow(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(masks, "time", SimpleNamespace(monotonic=count(0, 0.6 * MAX_DELAY_S).__next__))
-    job = JobMasks(grammar := ManualGrammar(), ())
+    grammar = ManualGrammar()
+    job = JobMasks(grammar, ())
     grammar.mask.set_result(ALLOWED)
     for cpu_s, slow in ((0.0, False), (0.0, False), (9.0, False), (9.0, True)):
         grammar.cpu_s += cpu_s
@@ -148,8 +156,10 @@ def test_a_job_whose_own_work_delayed_the_batch_is_slow(monkeypatch: pytest.Monk
 
 
 def test_a_failed_grammar_lets_the_step_finish_and_rejects_its_token() -> None:
-    job = JobMasks(grammar := ManualGrammar(), ())
-    grammar.mask.set_exception(error := InvalidJobError("too complex"))
+    grammar = ManualGrammar()
+    job = JobMasks(grammar, ())
+    error = InvalidJobError("too complex")
+    grammar.mask.set_exception(error)
     assert job.compiled().exception() is error
     assert allowed_tokens(job) == [ANY] and not job.accept_tokens("1", [0])
 

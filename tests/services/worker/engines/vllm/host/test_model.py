@@ -1,4 +1,7 @@
-"""Which models are refused, and what the fingerprint does and does not depend on."""
+"""Which models are refused, and what the fingerprint does and does not depend on.
+
+A layer group's name, such as `w512-raw-p16-b5120`, has its window, the tokens in a page and the bytes of a page.
+"""
 
 import shutil
 from dataclasses import replace
@@ -58,19 +61,28 @@ def test_refusals_name_their_cause(changes: dict, message: str) -> None:
 
 
 def test_six_cache_groups_become_two_layer_groups() -> None:
-    description = describe_model(MODEL, [group(512)] * 5 + [group()])
+    description = describe_model(MODEL, [group(window=512)] * 5 + [group()])
     assert description.cache_groups == {"full-raw-p16-b1024": (5,), "w512-raw-p16-b5120": (0, 1, 2, 3, 4)}
 
 
 def test_a_page_spans_the_blocks_of_all_groups_including_those_that_are_not_stored() -> None:
-    description = describe_model(MODEL, [group(128, 64), group(None, 96, names=()), group(None, 32)])
+    description = describe_model(
+        MODEL,
+        [
+            group(window=128, block_size=64),
+            group(window=None, block_size=96, names=()),
+            group(window=None, block_size=32),
+        ],
+    )
     # The window covers only the last two of its three blocks in a page.
     assert description.cache_groups == {"full-raw-p192-b6144": (2,), "w128-raw-p192-b2048": (0,)}
     assert description.layout.chunking.chunk_tokens == 384
 
 
 def test_a_replicated_latent_is_stored_once_and_a_sharded_state_for_each_rank() -> None:
-    groups = [group(STATE_WINDOW, 784, extent_sizes=(24, 1000))] * 3 + [group(None, 784, replicas=8)]
+    groups = [group(window=STATE_WINDOW, block_size=784, extent_sizes=(24, 1000))] * 3 + [
+        group(window=None, block_size=784, replicas=8)
+    ]
     assert describe_model(replace(MODEL, ranks=8), groups).shard_bytes == {
         "full-raw-p784-b1024": (1024,),
         "state-raw-p784-b24576": (72,) * 8 + (3000,) * 8,
@@ -79,7 +91,7 @@ def test_a_replicated_latent_is_stored_once_and_a_sharded_state_for_each_rank() 
 
 def test_recurrent_state_needs_full_attention() -> None:
     with pytest.raises(HostStartError, match="recurrent layers but no full attention"):
-        describe_model(MODEL, [group(STATE_WINDOW), group(512)])
+        describe_model(MODEL, [group(STATE_WINDOW), group(window=512)])
 
 
 def test_the_variant_names_the_version_runner_backend_and_ranks() -> None:

@@ -85,7 +85,7 @@ def host(shared_host: Host, probe: Path) -> Iterator[Host]:
     """The shared host, which each test must leave without a leaked block, and without a NaN in any block."""
     shared_host.updates.clear()
     yield shared_host
-    assert not finish(shared_host, submit(shared_host, (7, 8, 9), 1)).error
+    assert not finish(shared_host, submit(shared_host, (7, 8, 9), count=1)).error
     assert probe.read_text().split()[-1] == "False"
     shared_host.ask(protocol.Ping(clear_cache=True), protocol.Pong)
     last = shared_host.updates[-1]
@@ -124,7 +124,7 @@ def reported_pages(host: Host, tokens: tuple[int, ...]) -> dict[str, list[int]]:
 def test_nan_in_mid_prefill_is_never_reported_as_cached(host: Host, probe: Path) -> None:
     page = host.ready.block_size
     tokens = (*prompt(2 * page + 3), POISON, *prompt(3 * page))
-    job = submit(host, tokens, 4)
+    job = submit(host, tokens, count=4)
     assert finish(host, job) == protocol.Ended(job, error=NAN_ERROR)
     assert probe.read_text().split()[-1] == "True"
     assert [event.end for event in host.events(protocol.Prefilled, job=job)] == [2 * page] and not output(host, job)
@@ -137,8 +137,10 @@ def test_nan_in_mid_prefill_is_never_reported_as_cached(host: Host, probe: Path)
 def test_nan_in_decode_fails_only_its_job_and_spares_a_shared_prefix(host: Host) -> None:
     shared = prompt(host.ready.block_size + 1)
     # With speculation, the drafts of the first job move the second one's logits to other rows.
-    healthy = submit(host, shared, 1_600, "start: (<[10]> <[11]>){800}")
-    poisoned = submit(host, shared, 20, f"start: <[20]> <[21]> <[22]> <[23]> <[24]> <[{POISON}]> <[13]>{{9}}")
+    healthy = submit(host, shared, count=1_600, grammar="start: (<[10]> <[11]>){800}")
+    poisoned = submit(
+        host, shared, count=20, grammar=f"start: <[20]> <[21]> <[22]> <[23]> <[24]> <[{POISON}]> <[13]>{{9}}"
+    )
     assert finish(host, poisoned) == protocol.Ended(poisoned, error=NAN_ERROR)
     assert output(host, poisoned) == [20, 21, 22, 23, 24, POISON]
     host.send(protocol.Cancel(healthy))

@@ -32,7 +32,8 @@ class Pool:
         return next((name for name, found in self.cached.items() if found == block), None)
 
     def allocate(self, count: int) -> list[int]:
-        self.pin(blocks := list(range(len(self.references), len(self.references) + count)))
+        blocks = list(range(len(self.references), len(self.references) + count))
+        self.pin(blocks)
         return blocks
 
     def insert(self, name: BlockName, block: int) -> None:
@@ -67,7 +68,8 @@ def begin(cache: PageCache, pool: Pool, *commands: Load | Capture) -> list[type]
 
 
 def with_loaded_pages(count: int) -> tuple[PageCache, Pool]:
-    cache = PageCache(pool := Pool(100), {"full": (0,)})
+    pool = Pool(size=100)
+    cache = PageCache(pool, {"full": (0,)})
     pool.on_cached = cache.on_cached
     for page in range(count):
         begin(cache, pool, load(page))
@@ -117,7 +119,8 @@ def test_a_failed_load_caches_and_holds_nothing() -> None:
 
 
 def test_a_job_cannot_discard_a_page_that_another_has_pinned_or_kept() -> None:
-    cache = PageCache(pool := Pool(100), {"window": (0,)})
+    pool = Pool(size=100)
+    cache = PageCache(pool, {"window": (0,)})
     pool.cached = {(0, key): block for block, key in enumerate((b"pinned", b"kept", b"neither"))}
     cache.pin(Pin(1, {"window": [b"pinned"]}))
     cache.release(1)
@@ -127,7 +130,8 @@ def test_a_job_cannot_discard_a_page_that_another_has_pinned_or_kept() -> None:
 
 
 def test_a_jobs_latest_window_is_evicted_last_until_it_loses_a_block_or_the_job_is_released() -> None:
-    cache = PageCache(pool := Pool(100), {"window": (0,)})
+    pool = Pool(size=100)
+    cache = PageCache(pool, {"window": (0,)})
     pool.cached = {(0, bytes([block])): block for block in range(6)}
     for job, blocks in ((1, (0, 1)), (1, (1, 2, 9)), (2, (3, 4))):
         cache.evict_last(job, {"window": [bytes([block]) for block in blocks]})

@@ -21,8 +21,10 @@ from tests.services.worker.engines.vllm.host.facts import MODEL
 
 BLOCKS = 14
 BLOCK = 32
-STALE = 255
+STALE = 255  # The byte that fills the memory which no copy should touch.
+# The order of the axes in memory, as vLLM names its layouts: layers, blocks, heads, tokens (N) and content.
 ORDERS = ["LBHNC", "LBNHC", "LHBNC", "BLHNC", "BLNHC", "BHLNC"]
+# By cache group, the blocks that are captured, and the blocks into which they are loaded.
 WRITTEN = {0: [5, 2], 1: [1, 9], 2: [3, 4]}
 LOADED = {0: [8, 12], 1: [11, 6], 2: [10, 7]}
 OFFSET = 4_100  # A stored object's pages are aligned to 4 bytes.
@@ -127,7 +129,7 @@ def test_padding_is_not_stored_and_layers_may_differ_in_size(odd: int) -> None:
     memory = torch.zeros(BLOCKS, 1024, dtype=torch.uint8)
     layers = [Layer(0, [packed(0, 584, memory)]), Layer(0, [packed(640, 128 + odd, memory)])]
     cache = round_trip([[*layers, Layer(2, [packed(0, 1000, memory)])]])
-    assert [group.page_bytes for group in cache.description.layout.groups] == [1000, 712 + odd]
+    assert [group.page_bytes for group in cache.description.layout.groups] == [1000, 584 + 128 + odd]
 
 
 def test_kernel_blocks_that_are_spread_over_a_padded_page_between_other_layers() -> None:
@@ -184,6 +186,7 @@ def test_a_stored_page_has_its_sections_in_order_and_each_section_its_shards() -
             memory[block] = 100 * index + 10 * block + torch.arange(64) // 8
         cache = rank_cache([Layer(2, [packed(at, size, memory)]) for at, size in ((0, 2), (8, 1), (16, 2))], index, 2)
         cache.copy(CpuCopier(), host, copy_of(cache, WRITTEN, to_device=False))
+    # Each row is a page. A byte is 100 * rank + 10 * block + layer, and layers of equal size form a section.
     assert host[OFFSET:][:20].reshape(2, 10).tolist() == [
         [30, 30, 32, 32, 130, 130, 132, 132, 31, 131],
         [40, 40, 42, 42, 140, 140, 142, 142, 41, 141],
@@ -255,6 +258,7 @@ class CudaRuntime:
 
     def cudaMemcpy2DAsync(self, target, target_pitch, source, source_pitch, width, height, kind, stream) -> int:
         assert stream is self.stream.cuda_stream and width <= min(target_pitch, source_pitch)
+        # The host's side of the copy. Kind 1 is cudaMemcpyHostToDevice, and kind 2 is cudaMemcpyDeviceToHost.
         first, pitch = {1: (source, source_pitch), 2: (target, target_pitch)}[kind]
         assert all((first in piece) == (first + (height - 1) * pitch + width - 1 in piece) for piece in self.pinned)
         for row in range(height):
@@ -310,6 +314,7 @@ def test_the_cuda_path_stores_the_same_bytes(
     assert np.array_equal(host, direct) and sum(map(len, cuda.pinned)) == len(host)
 
 
+# A shape is the rows and the bytes per row of one DMA. An object has two pages of three or five 1 KiB blocks.
 @pytest.mark.parametrize(("ranks", "shapes"), [(1, [(1, 6144), (1, 10240)]), (2, [(2, 3072), (2, 5120)])])
 def test_a_rank_needs_one_dma_for_each_object(cuda: CudaRuntime, ranks: int, shapes: list) -> None:
     cache = rank_cache(allocate(), ranks - 1, ranks)
@@ -341,14 +346,15 @@ def test_a_small_gpu_gives_less_memory_to_copies(
 ) -> None:
     monkeypatch.setattr(device_copy, "_reserved_copiers", [])
     monkeypatch.setattr(device_copy, "_placeholder", [])
-    monkeypatch.setattr(torch, "empty", allocate := Mock())
+    allocate = Mock()
+    monkeypatch.setattr(torch, "empty", allocate)
     monkeypatch.setattr(torch.cuda, "get_device_properties", lambda _: Mock(total_memory=device_gib << 30))
     device_copy.reserve_copiers(torch.device("cuda"), 1 << 30)
     sizes = [made.args[0] for made in allocate.call_args_list if made.kwargs["dtype"] == torch.uint8]
     assert sizes == [buffer_mib << 20] * (device_copy.COPY_THREADS + 1)
 
 
-def test_links_must_be_reserved_before_the_cache_is_sized(monkeypatch) -> None:
+def test_copiers_must_be_reserved_before_the_cache_is_sized(monkeypatch) -> None:
     monkeypatch.setattr(device_copy, "_reserved_copiers", [])
     with pytest.raises(HostStartError, match="sized its KV cache without space"):
         device_copy.take_copiers()

@@ -63,6 +63,7 @@ class Job:
 
 
 def submit(host: Host, sampling: Sampling, count: int, earlier: tuple[int, ...] = (), **fields) -> Job:
+    """Ask for `count` tokens. With `earlier` output, the job resumes an answer."""
     job = protocol.Submit(next(job_ids), bytes(32), PROMPT + earlier, len(PROMPT), count, sampling)
     host.send(replace(job, **fields))
     host.send(protocol.Release(job.job))
@@ -100,8 +101,8 @@ def host(request: pytest.FixtureRequest, folder: Path) -> Iterator[Host]:
 def test_penalties_apply_to_the_biased_logits(host: Host, logits: Logits) -> None:
     bias = {7: 60.0, 8: 58.0, 9: -math.inf, PROMPT[0]: 66.0}
     sampling = replace(PENALIZED, logit_bias=tuple(bias.items()))
-    output = submit(host, sampling, 12).tokens
-    resumed = submit(host, sampling, 5, output[:7])
+    output = submit(host, sampling, count=12).tokens
+    resumed = submit(host, sampling, count=5, earlier=output[:7])
     sequence = PROMPT + output
     rows = logits(sequence)
     rows[:, list(bias)] += torch.tensor(list(bias.values()))
@@ -113,12 +114,12 @@ def test_penalties_apply_to_the_biased_logits(host: Host, logits: Logits) -> Non
 @pytest.mark.parametrize(
     ("sampling", "expected"),
     [
-        (Sampling(1.0, top_k=2**32 - 1), {10, 11, 12}),
-        (Sampling(1.0, top_k=2), {10, 11}),
-        (Sampling(1.0, min_p=0.7), {10, 11}),
-        (Sampling(1.0, top_p=0.5, min_p=0.7), {10}),  # With top-p first, token 11 would remain too.
-        (Sampling(1.0, top_p=1e-6), {10}),
-        (Sampling(1e-40), {10}),
+        (Sampling(temperature=1.0, top_k=2**32 - 1), {10, 11, 12}),
+        (Sampling(temperature=1.0, top_k=2), {10, 11}),
+        (Sampling(temperature=1.0, min_p=0.7), {10, 11}),
+        (Sampling(temperature=1.0, top_p=0.5, min_p=0.7), {10}),  # With top-p first, token 11 would remain too.
+        (Sampling(temperature=1.0, top_p=1e-6), {10}),
+        (Sampling(temperature=1e-40), {10}),
     ],
 )
 def test_truncation_keeps_these_tokens(host: Host, logits: Logits, sampling: Sampling, expected: set[int]) -> None:
@@ -126,15 +127,17 @@ def test_truncation_keeps_these_tokens(host: Host, logits: Logits, sampling: Sam
     shares = {10: 0.4, 11: 0.35, 12: 0.25}
     bias = tuple((token, 80 + math.log(share) - float(raw[token])) for token, share in shares.items())
     sampling = replace(sampling, logit_bias=bias)
-    jobs = [submit(host, sampling, 1, tokens=PROMPT[:1], output_start=1, choice_index=index) for index in range(12)]
+    jobs = [
+        submit(host, sampling, count=1, tokens=PROMPT[:1], output_start=1, choice_index=index) for index in range(12)
+    ]
     assert {job.tokens[0] for job in jobs} == expected
 
 
 def test_each_seed_and_choice_has_its_own_repeatable_stream(host: Host) -> None:
     keys = [(0, 0), (0, 1), (1, 0), (2**32, 0), (2**63, 0), (2**64 - 1, 0)]
-    jobs = [submit(host, Sampling(2.0, seed=seed), 4, choice_index=choice) for seed, choice in keys]
+    jobs = [submit(host, Sampling(temperature=2.0, seed=seed), count=4, choice_index=choice) for seed, choice in keys]
     assert len({job.tokens for job in jobs}) == len(keys)
-    assert submit(host, Sampling(2.0, seed=2**64 - 1), 4).tokens == jobs[-1].tokens
+    assert submit(host, Sampling(temperature=2.0, seed=2**64 - 1), count=4).tokens == jobs[-1].tokens
 
 
 def test_resume_and_slices_keep_draws_penalties_and_grammar_together(host: Host, folder: Path) -> None:
@@ -142,35 +145,39 @@ def test_resume_and_slices_keep_draws_penalties_and_grammar_together(host: Host,
     grammar = LLMatcher.grammar_from_json_schema(schema, {"whitespace_flexible": False})
     sampling = replace(PENALIZED, temperature=1.5, top_p=0.98, seed=3, grammar=grammar, min_tokens=12)
     fields = {"stop_token_ids": (EOS,), "choice_index": 2}
-    whole = submit(host, sampling, 40, **fields).tokens
+    whole = submit(host, sampling, count=40, **fields).tokens
     assert len(json.loads(load_grammar_tokenizer(folder, [EOS]).decode_str(list(whole[:-1])))) == 9
-    slices = [submit(host, sampling, 3, whole[:cut], **fields) for cut in range(0, len(whole), 3)]
+    slices = [submit(host, sampling, count=3, earlier=whole[:cut], **fields) for cut in range(0, len(whole), 3)]
     assert sum((job.tokens for job in slices), ()) == whole
     assert host.wait(protocol.Started, job=slices[-1].id).cached_tokens == 2 * VLLM_BLOCK_SIZE > len(PROMPT)
-    uncached = submit(host, sampling, 31, whole[:9], root=b"x" * 32, **fields)
-    forgetful = submit(host, replace(sampling, presence_penalty=0, frequency_penalty=0), 31, whole[:9], **fields)
+    uncached = submit(host, sampling, count=31, earlier=whole[:9], root=b"x" * 32, **fields)
+    forgetful = submit(
+        host, replace(sampling, presence_penalty=0, frequency_penalty=0), count=31, earlier=whole[:9], **fields
+    )
     assert uncached.tokens == whole[9:] != forgetful.tokens
 
 
 def test_only_the_requests_stop_tokens_end_it_and_not_before_min_tokens(host: Host) -> None:
     sampling = Sampling(logit_bias=((EOS, 90.0), (9, 150.0)), min_tokens=3)
     stops = (9, VOCAB + 5)
-    whole, resumed = (submit(host, sampling, 9, earlier, stop_token_ids=stops) for earlier in ((), (EOS, EOS)))
-    short = submit(host, sampling, 2, stop_token_ids=stops)
+    whole, resumed = (
+        submit(host, sampling, count=9, earlier=earlier, stop_token_ids=stops) for earlier in ((), (EOS, EOS))
+    )
+    short = submit(host, sampling, count=2, stop_token_ids=stops)
     assert (whole.tokens, resumed.tokens, short.tokens) == ((EOS, EOS, EOS, 9), (EOS, 9), (EOS, EOS))
     assert (whole.ended.finish_reason, short.ended.finish_reason) == (FinishReason.STOP, FinishReason.LENGTH)
 
 
 def test_min_tokens_yields_to_a_complete_grammar(host: Host) -> None:
     sampling = Sampling(grammar="start: <[10]>{1,3}", logit_bias=((4, 100.0),))
-    jobs = [submit(host, replace(sampling, min_tokens=least), 9, stop_token_ids=(4,)) for least in (0, 2, 9)]
+    jobs = [submit(host, replace(sampling, min_tokens=least), count=9, stop_token_ids=(4,)) for least in (0, 2, 9)]
     assert [job.tokens for job in jobs] == [(10, 4), (10, 10, 4), (10, 10, 10, 4)]
 
 
 def test_logprobs_follow_the_grammars_mask_and_precede_all_other_stages(host: Host, logits: Logits) -> None:
     sampling = replace(PENALIZED, temperature=0.5, top_k=2, logit_bias=((11, 5.0),), grammar="start: <[10-19]>{9}")
     jobs = {
-        width: submit(host, replace(sampling, logprobs=width, prompt_logprobs=width), 3, stop_token_ids=(EOS,))
+        width: submit(host, replace(sampling, logprobs=width, prompt_logprobs=width), count=3, stop_token_ids=(EOS,))
         for width in (1, 21, 3)
     }
     for width, job in jobs.items():
@@ -190,15 +197,18 @@ def test_logprobs_follow_the_grammars_mask_and_precede_all_other_stages(host: Ho
 
 def test_a_resumed_job_and_a_prompt_of_one_token_have_no_prompt_logprobs(host: Host) -> None:
     sampling = Sampling(prompt_logprobs=2)
-    for job in (submit(host, sampling, 1, (7,)), submit(host, sampling, 1, tokens=(7,), output_start=1)):
+    for job in (
+        submit(host, sampling, count=1, earlier=(7,)),
+        submit(host, sampling, count=1, tokens=(7,), output_start=1),
+    ):
         assert [output.prompt_logprobs.logprobs for output in job.outputs] == [()]
 
 
 @pytest.mark.parametrize(
     ("sampling", "fields", "message"),
     [
-        (Sampling(math.nan), {}, "temperature"),
-        (Sampling(3.0), {}, "temperature"),
+        (Sampling(temperature=math.nan), {}, "temperature"),
+        (Sampling(temperature=3.0), {}, "temperature"),
         (Sampling(logit_bias=((VOCAB, 1.0),)), {}, "logit_bias"),
         (Sampling(logprobs=VOCAB + 2), {}, "logprobs"),
         (Sampling(min_tokens=1), {"stop_token_ids": tuple(range(129))}, "stop tokens"),
@@ -211,14 +221,14 @@ def test_a_resumed_job_and_a_prompt_of_one_token_have_no_prompt_logprobs(host: H
     ],
 )
 def test_an_invalid_job_is_its_own_error(host: Host, sampling: Sampling, fields: dict, message: str) -> None:
-    job = submit(host, sampling, 2, **fields)
+    job = submit(host, sampling, count=2, **fields)
     assert job.ended.invalid and not job.outputs
     assert message in job.ended.error and "secret" not in job.ended.error
 
 
 def test_a_grammar_that_fails_in_mid_answer_ends_only_its_job(host: Host) -> None:
-    other = submit(host, Sampling(), 8)
-    job = submit(host, Sampling(grammar='start: /[01]/ loop\nloop: "a" loop'), 9, stop_token_ids=(EOS,))
+    other = submit(host, Sampling(), count=8)
+    job = submit(host, Sampling(grammar='start: /[01]/ loop\nloop: "a" loop'), count=9, stop_token_ids=(EOS,))
     assert job.ended.invalid and job.outputs
     assert (0,) not in [output.tokens for output in job.outputs], "the failed step's token must be dropped"
     assert len(other.tokens) == 8
@@ -227,8 +237,8 @@ def test_a_grammar_that_fails_in_mid_answer_ends_only_its_job(host: Host) -> Non
 def test_a_resumed_job_starts_before_waiting_new_ones(host: Host) -> None:
     running = [submit(host, Sampling(), CONTEXT - len(PROMPT)) for _ in range(LANES)]
     host.wait(protocol.Started, job=running[-1].id)
-    new = submit(host, Sampling(), 1)
-    resumed = submit(host, Sampling(), 1, (7,))
+    new = submit(host, Sampling(), count=1)
+    resumed = submit(host, Sampling(), count=1, earlier=(7,))
     for job in running:
         host.send(protocol.Cancel(job.id))
     assert new.tokens and resumed.tokens

@@ -20,10 +20,13 @@ from tests.support.random_models import write_random_model
 pytestmark = [pytest.mark.vllm, pytest.mark.slow]
 
 PAGE = 32
+BLOCKS = 120  # vLLM has one more, which it keeps as its null block.
+BLOCKS_PER_LOAD = 8 + 4  # A chunk of full attention, and a window of 128 tokens.
+LOADING_JOB = 0  # The job that all loads are for.
 ROOT = hashlib.sha256(b"tenant").digest()
 ARGUMENTS = (
     f"--dtype float32 --enforce-eager -tp 2 --block-size {PAGE} --max-model-len 2048 --max-num-batched-tokens 128 "
-    "--num-gpu-blocks-override 121 --kv-cache-memory-bytes 100M --gpu-memory-utilization 0.1"
+    f"--num-gpu-blocks-override {BLOCKS + 1} --kv-cache-memory-bytes 100M --gpu-memory-utilization 0.1"
 )
 ENVIRONMENT = {"OMP_NUM_THREADS": "1", "VLLM_CPU_OMP_THREADS_BIND": "nobind"}
 PLACE_BYTES = 4 << 20  # Space for one stored object.
@@ -59,7 +62,8 @@ def shared_host(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Host]:
     model = write_random_model(tmp_path_factory.mktemp("model"), "gemma3_text", **layers)
     plugin = tmp_path_factory.mktemp("plugin")
     (plugin / "keep_async.py").write_text(ASYNC_PLUGIN)
-    (metadata := plugin / "keep_async-1.dist-info").mkdir()
+    metadata = plugin / "keep_async-1.dist-info"
+    metadata.mkdir()
     (metadata / "METADATA").write_text("Name: keep_async\nVersion: 1\n")
     (metadata / "entry_points.txt").write_text("[vllm.general_plugins]\nkeep_async = keep_async:register\n")
     with running_host(VLLM_PYTHON, {**os.environ, **ENVIRONMENT, "PYTHONPATH": str(plugin)}) as host:
@@ -76,7 +80,7 @@ def host(shared_host: Host) -> Iterator[Host]:
     yield shared_host
     clear_cache(shared_host)
     last = shared_host.updates[-1]
-    assert (last.free_blocks, last.preemptions, shared_host.resident) == (120, 0, set())
+    assert (last.free_blocks, last.preemptions, shared_host.resident) == (BLOCKS, 0, set())
 
 
 def clear_cache(host: Host) -> None:
@@ -102,7 +106,9 @@ def capture(host: Host, tokens: tuple[int, ...], chunk: int = 0) -> protocol.Cap
 
 
 def load(host: Host, tokens: tuple[int, ...], chunk: int = 0, place: int | None = None) -> protocol.Load:
-    return protocol.Load(chunk, 0, pages(host, tokens, chunk), offsets(host, chunk if place is None else place))
+    return protocol.Load(
+        chunk, LOADING_JOB, pages(host, tokens, chunk), offsets(host, chunk if place is None else place)
+    )
 
 
 def submit(host: Host, tokens: tuple[int, ...], new_tokens: int, root: bytes = ROOT) -> int:
@@ -120,7 +126,7 @@ def answer(host: Host, job: int) -> tuple[int, ...]:
 
 def test_chunks_captured_at_the_first_chance_restore_the_same_answer(host: Host) -> None:
     tokens = prompt(1030)
-    job = submit(host, tokens, 12)
+    job = submit(host, tokens, new_tokens=12)
     steps = itertools.count(1)
     for chunk in range(4):
         while len(host.ask(capture(host, tokens, chunk), protocol.Copied).groups) < (2 if chunk == 3 else 1):
@@ -131,16 +137,16 @@ def test_chunks_captured_at_the_first_chance_restore_the_same_answer(host: Host)
     for chunk in range(4):
         assert len(host.ask(load(host, tokens, chunk), protocol.Copied).groups) == 2
     clear_cache(host)  # The loaded pages are pinned.
-    host.ask(protocol.Release(0), protocol.Released)
+    host.ask(protocol.Release(LOADING_JOB), protocol.Released)
     before = host.updates[-1].prefilled_tokens
-    assert answer(host, submit(host, tokens, 12)) == expected
-    assert host.updates[-1].prefilled_tokens - before == 6
+    assert answer(host, submit(host, tokens, new_tokens=12)) == expected
+    assert host.updates[-1].prefilled_tokens - before == len(tokens) - 4 * 256
 
 
 def test_any_number_of_copies_begin_and_end_during_one_step(host: Host) -> None:
-    answer(host, submit(host, prompt(257), 1))
+    answer(host, submit(host, prompt(257), new_tokens=1))
     host.hold_steps.touch()
-    job = submit(host, prompt(20), 1)
+    job = submit(host, prompt(20), new_tokens=1)
     host.wait(protocol.Started, job=job)
     steps = len(host.events(protocol.Stepped))
     for count, command in enumerate([capture(host, prompt(257))] + [load(host, prompt(256), place=1)] * 3, 1):
@@ -150,23 +156,24 @@ def test_any_number_of_copies_begin_and_end_during_one_step(host: Host) -> None:
     assert len(host.events(protocol.Stepped)) == steps
     host.hold_steps.unlink()
     answer(host, job)
-    host.ask(protocol.Release(0), protocol.Released)
+    host.ask(protocol.Release(LOADING_JOB), protocol.Released)
     # The cache has capacity for only a few of these loads at once. The others have waited.
     assert [len(copied.groups) for copied in host.events(protocol.Copied)] == [2] * 128
 
 
 def test_generated_pages_are_cached_for_their_own_tenant_only(host: Host) -> None:
-    tokens = prompt(50) + answer(host, submit(host, prompt(50), 15))
+    tokens = prompt(50) + answer(host, submit(host, prompt(50), new_tokens=15))
     assert host.resident == {(group, key) for group, keys in pages(host, tokens, 0).items() for key in keys}
     for root, cached in ((ROOT, 64), (bytes(32), 0)):
-        answer(host, job := submit(host, tokens, 1, root))
+        job = submit(host, tokens, new_tokens=1, root=root)
+        answer(host, job)
         assert host.wait(protocol.Started, job=job).cached_tokens == cached
 
 
 def test_an_ended_job_keeps_its_full_attention_pages_until_its_release(host: Host) -> None:
     job = next(job_ids)
     tokens = prompt(3 * PAGE + 1)
-    host.send(protocol.Submit(job, ROOT, tokens, len(tokens), 1))
+    host.send(protocol.Submit(job, ROOT, tokens, output_start=len(tokens), max_new_tokens=1))
     host.wait(protocol.Ended, job=job)
     clear_cache(host)
     (full,) = (group.name for group in host.ready.model.layout.groups if not group.window)
@@ -174,29 +181,32 @@ def test_an_ended_job_keeps_its_full_attention_pages_until_its_release(host: Hos
     host.ask(protocol.Release(job), protocol.Released)
 
 
+# Full attention takes a block for every 32 tokens. The window of 128 tokens overlaps five.
 @pytest.mark.parametrize(("length", "blocks"), [(400, 13 + 5), (1200, 38 + 5)])
 def test_a_job_holds_only_the_blocks_inside_its_window(host: Host, length: int, blocks: int) -> None:
-    job = submit(host, prompt(length), 8)
+    job = submit(host, prompt(length), new_tokens=8)
     host.wait(Output, 4, job=job)
-    assert 120 - host.updates[-1].free_blocks == blocks
+    assert BLOCKS - host.updates[-1].free_blocks == blocks
     answer(host, job)
 
 
 def test_the_windows_that_a_long_prompt_has_passed_displace_no_other_prefix(host: Host) -> None:
-    answer(host, submit(host, prompt(513), 1))
-    answer(host, submit(host, prompt(2_000), 1))  # With all its windows, it would take 126 of the 120 blocks.
-    answer(host, job := submit(host, prompt(513), 1))
+    answer(host, submit(host, prompt(513), new_tokens=1))
+    # With all its windows, it would take 126 of the 120 blocks.
+    answer(host, submit(host, prompt(2_000), new_tokens=1))
+    job = submit(host, prompt(513), new_tokens=1)
+    answer(host, job)
     assert host.wait(protocol.Started, job=job).cached_tokens == 512
 
 
 def test_the_window_at_a_turns_last_chunk_outlasts_the_prompts_that_pass_through_the_cache(host: Host) -> None:
     job = next(job_ids)
     tokens = prompt(250)
-    host.send(protocol.Submit(job, ROOT, tokens, len(tokens), 200, output_tokens=150))
+    host.send(protocol.Submit(job, ROOT, tokens, output_start=len(tokens), max_new_tokens=200, output_tokens=150))
     host.wait(Output, 150, job=job)  # vLLM has now freed the window that ends at 256.
     tokens += tuple(token for output in host.events(Output, job=job) for token in output.tokens)
     for length in range(1_000, 1_004):
-        answer(host, submit(host, prompt(length), 1))
+        answer(host, submit(host, prompt(length), new_tokens=1))
     host.send(protocol.Cancel(job))
     host.ask(protocol.Release(job), protocol.Released)
     assert not host.resident & {(group, keys[0]) for group, keys in pages(host, prompt(1_000), 3).items()}
@@ -204,18 +214,18 @@ def test_the_window_at_a_turns_last_chunk_outlasts_the_prompts_that_pass_through
 
 
 def test_a_cancelled_job_ends_with_the_step_that_was_in_flight(host: Host) -> None:
-    job = submit(host, prompt(20), 2000)
+    job = submit(host, prompt(20), new_tokens=2000)
     host.wait(Output, job=job)
     host.send(protocol.Cancel(job))
     host.wait(protocol.Released, job=job)
     stepped, ended, _ = host.updates[-1].events
     assert isinstance(stepped, protocol.Stepped)
     assert ended == protocol.Ended(job, cancelled=True)
-    assert host.updates[-1].free_blocks == 120
+    assert host.updates[-1].free_blocks == BLOCKS
 
 
 def test_jobs_that_would_outgrow_the_cache_wait_instead_of_being_preempted(host: Host) -> None:
-    jobs = [submit(host, prompt(length), 40) for length in range(28, 60)]
+    jobs = [submit(host, prompt(length), new_tokens=40) for length in range(28, 60)]
     assert [len(answer(host, job)) for job in jobs] == [40] * len(jobs)
     assert 1 < max(step.decoding_jobs for step in host.events(protocol.Stepped)) < len(jobs)
 
@@ -223,17 +233,19 @@ def test_jobs_that_would_outgrow_the_cache_wait_instead_of_being_preempted(host:
 def test_loads_share_equal_pages_and_fail_when_the_cache_is_full(host: Host) -> None:
     for length in (256, 256, *range(257, 267)):
         host.ask(load(host, prompt(length)), protocol.Copied)
+    # The cache holds ten loads of `BLOCKS_PER_LOAD`, and the first two share their blocks.
     assert [bool(copied.groups) for copied in host.events(protocol.Copied)] == [True] * 11 + [False]
-    host.ask(protocol.Release(0), protocol.Released)
+    host.ask(protocol.Release(LOADING_JOB), protocol.Released)
 
 
 def test_loads_get_exactly_the_blocks_that_a_decoding_job_will_not_need(host: Host) -> None:
-    job = submit(host, prompt(20), 1700)  # It grows to 54 full-attention blocks and 6 for the window.
+    job = submit(host, prompt(20), new_tokens=1700)  # It grows to 54 full-attention blocks and 6 for the window.
     host.wait(Output, job=job)
     for length in range(256, 262):
         host.ask(load(host, prompt(length)), protocol.Copied)
     host.ask(protocol.Cancel(job), protocol.Released)
-    host.ask(protocol.Release(0), protocol.Released)
+    host.ask(protocol.Release(LOADING_JOB), protocol.Released)
+    # The other 60 blocks hold five loads.
     assert [bool(copied.groups) for copied in host.events(protocol.Copied)] == [True] * 5 + [False]
 
 
@@ -253,11 +265,11 @@ def test_a_release_waits_for_the_load(host: Host) -> None:
     os.kill(rank, signal.SIGSTOP)
     wait_until(lambda: all("State:\tT" in task.read_text() for task in Path(f"/proc/{rank}/task").glob("*/status")))
     host.send(load(host, prompt(256)))
-    host.send(protocol.Release(0))
+    host.send(protocol.Release(LOADING_JOB))
     first = host.ask(protocol.Release(-1), protocol.Released)
     os.kill(rank, signal.SIGCONT)
-    assert (first.job, host.updates[-1].free_blocks) == (-1, 120 - 12)
-    host.wait(protocol.Released, job=0)
+    assert (first.job, host.updates[-1].free_blocks) == (-1, BLOCKS - BLOCKS_PER_LOAD)
+    host.wait(protocol.Released, job=LOADING_JOB)
 
 
 def test_a_host_sleeps_while_it_is_idle_or_its_jobs_wait_for_growth(host: Host) -> None:
@@ -271,11 +283,12 @@ def test_a_host_sleeps_while_it_is_idle_or_its_jobs_wait_for_growth(host: Host) 
         return "sleeping" in before[0] and steps_thread() == before
 
     wait_until(slept)
-    host.send(protocol.Submit(job := next(job_ids), ROOT, prompt(20), 20, 10**6, output_tokens=2))
+    job = next(job_ids)
+    host.send(protocol.Submit(job, ROOT, prompt(20), output_start=20, max_new_tokens=10**6, output_tokens=2))
     host.send(protocol.Release(job))
     host.wait(Output, 2, job=job)
     wait_until(slept)
-    host.send(protocol.Grow(job, 3))
+    host.send(protocol.Grow(job, output_tokens=3))
     host.wait(Output, 3, job=job)
     host.ask(protocol.Cancel(job), protocol.Released)
     assert len(host.events(Output, job=job)) == 3
@@ -289,8 +302,9 @@ def test_the_shared_memory_takes_up_space_only_where_it_was_used(host: Host) -> 
 def test_every_port_is_on_loopback(host: Host) -> None:
     files = {str(fd.readlink()) for pid in (host.pid, *host.children()) for fd in Path(f"/proc/{pid}/fd").iterdir()}
     rows = [line.split() for table in Path("/proc/net").glob("tcp*") for line in table.read_text().splitlines()[1:]]
+    # The columns are 1 for the local address, 3 for the state (0A is LISTEN) and 9 for the socket's inode.
     listening = {row[1].split(":")[0] for row in rows if row[3] == "0A" and f"socket:[{row[9]}]" in files}
-    assert listening == {"0100007F"}
+    assert listening == {"0100007F"}  # 127.0.0.1, in little-endian hex.
 
 
 def test_the_death_of_a_rank_leaves_nothing(shared_host: Host) -> None:

@@ -16,7 +16,7 @@ import PIL.Image
 import pytest
 from transformers import AutoTokenizer
 
-from segue.images import DIGEST_BYTES, Image, find_runs
+from segue.images import DIGEST_BYTES, Image, find_image_spans
 from segue.protocol.messages import Sampling
 from segue.token_ids import TokenIds
 from segue_worker.engines.vllm.host import protocol
@@ -35,6 +35,7 @@ ARGUMENTS = (
     "--max-num-seqs 4 --kv-cache-memory-bytes 64M --gpu-memory-utilization 0.1"
 )
 CASES = dict.fromkeys([*((family, VLLM_036) for family in VISION_FAMILIES), ("smolvlm", VLLM_032_V1)])
+NEW_TOKENS = 3
 FILES = picture(400, 130, 1), picture(640, 640, 2)
 numbers = itertools.count(1)
 
@@ -79,14 +80,15 @@ class Model:
         tokens, *later = (tokenizer.encode(part, add_special_tokens=False) for part in text.split(rule.marker))
         for file, after in zip(files, later, strict=True):
             size = PIL.Image.open(io.BytesIO(file)).size
-            tokens += Image(digest(file), *size).run(rule.tokens(*size)) + after
+            tokens += Image(digest(file), *size).placeholder_ids(rule.tokens(*size)) + after
         root = next(numbers).to_bytes(32)
         images = {digest(file): file for file in files}
-        job = Job(0, root, TokenIds(tokens), len(tokens), 3, Sampling(logprobs=1), images=images)
+        job = Job(0, root, TokenIds(tokens), len(tokens), NEW_TOKENS, Sampling(logprobs=1), images=images)
         return replace(job, **fields)
 
     def logprobs_in_transformers(self, files: Sequence[bytes], answer: Sequence[int]) -> list[float]:
-        (chats := self.folder / "chats").write_text(json.dumps([{"messages": self.messages(files), "tokens": answer}]))
+        chats = self.folder / "chats"
+        chats.write_text(json.dumps([{"messages": self.messages(files), "tokens": answer}]))
         command = [self.build.python, "-P", REPO_ROOT / "tests/support/vision_reference.py", self.folder, chats]
         output = subprocess.check_output(command, env=plain_vllm_environment())
         return json.loads(output.splitlines()[-1])[0]["logprobs"]
@@ -136,12 +138,11 @@ def test_logprobs_are_those_of_transformers_cold_and_after_a_restore_inside_an_i
     job = model.job(files)
     layout = host.ready.model.layout
     page = host.ready.block_size
-    *_, last = find_runs(job.tokens)
+    *_, last = find_image_spans(job.tokens)
     cut = last.end // layout.chunking.chunk_tokens * layout.chunking.chunk_tokens
     assert last.start + 10 < cut < last.end - 10
-    (cancelled := model.job(files, job=next(numbers))).send(
-        host
-    )  # Its images must not go on counting against the limit.
+    cancelled = model.job(files, job=next(numbers))  # Its images must not go on counting against the limit.
+    cancelled.send(host)
     host.send(protocol.Cancel(cancelled.job))
     cold, beside = run_together(host, replace(job, shared_tokens=cut), model.job(files))
     assert cold.logprobs == pytest.approx(model.logprobs_in_transformers(files, cold.tokens), abs=1e-3)
@@ -166,7 +167,7 @@ def test_one_changed_pixel_misses_the_cache_from_its_image_on(model: Model, host
     pixels.putpixel((639, 639), (1, 2, 3))
     pixels.save(changed, "PNG")
     job = model.job()
-    _, last = find_runs(job.tokens)
+    _, last = find_image_spans(job.tokens)
     run(host, job)
     assert run(host, job).cached[0] > last.start
     assert run(host, model.job([FILES[0], changed.getvalue()], root=job.root)).cached[0] <= last.start
@@ -178,7 +179,7 @@ def test_only_gemmas_images_are_never_split_between_steps(model: Model, host: Ho
     first, second = run_together(host, *jobs)
     assert first.logprobs == pytest.approx(second.logprobs, abs=1e-4)
     ends = first.step_ends + second.step_ends
-    runs = find_runs(jobs[0].tokens)
+    runs = find_image_spans(jobs[0].tokens)
     assert any(run.start + 1 < end < run.end - 1 for run in runs for end in ends) == (model.family != "gemma4")
 
 
@@ -186,7 +187,7 @@ def test_a_lost_prefix_ends_the_job_as_retryable_before_it_starts(model: Model, 
     job = model.job()
     lost = replace(job, pinned_tokens=len(job.tokens) - 1, images={})
     before = run(host, lost)
-    assert len(run(host, job).tokens) == 3
+    assert len(run(host, job).tokens) == NEW_TOKENS
     scored = run(host, replace(lost, sampling=Sampling(prompt_logprobs=1)))  # vLLM starts these from the first token.
     for answer in (before, scored):
         assert "evicted" in answer.ended.error and not answer.ended.invalid and not answer.cached
@@ -194,16 +195,16 @@ def test_a_lost_prefix_ends_the_job_as_retryable_before_it_starts(model: Model, 
 
 def test_bad_runs_and_files_are_invalid(model: Model, host: Host) -> None:
     job = model.job(FILES[:1])
-    ((start, end, image),) = find_runs(job.tokens)
+    ((start, end, image),) = find_image_spans(job.tokens)
 
     def with_run(ids: Sequence[int]) -> Job:
         tokens = job.tokens[:start] + ids + job.tokens[end:]
         return replace(job, tokens=tokens, output_start=len(tokens))
 
     for bad, reason in (
-        (with_run(image.run(end - start + 1)), "but the prompt has"),
-        (with_run(image.run(6)[:5]), "outside the vocabulary"),
-        (with_run(image._replace(height=0).run(end - start)), "aspect ratio"),
+        (with_run(image.placeholder_ids(end - start + 1)), "but the prompt has"),
+        (with_run(image.placeholder_ids(6)[:5]), "outside the vocabulary"),
+        (with_run(image._replace(height=0).placeholder_ids(end - start)), "aspect ratio"),
         (replace(job, output_start=end - 1), "all in its prompt"),
         (replace(job, images={image.digest: FILES[0][:-100]}), "cannot be decoded"),
         (replace(job, images={image.digest: FILES[1]}), "does not have the 400 by 130 pixels"),
@@ -218,7 +219,7 @@ def test_placeholders_outside_a_run_are_text_and_prompt_logprobs_have_the_real_t
     placeholders = [config[name] for name in VISION_FAMILIES[model.family].token_ids]
     tokens = TokenIds(placeholders) + job.tokens + placeholders
     resumed = replace(job, tokens=tokens, output_start=len(tokens) - len(placeholders))
-    assert len(run(host, replace(resumed, sampling=Sampling(repetition_penalty=1.5))).tokens) == 3
+    assert len(run(host, replace(resumed, sampling=Sampling(repetition_penalty=1.5))).tokens) == NEW_TOKENS
     scored = run(host, model.job(FILES[:1], sampling=Sampling(prompt_logprobs=1)))
     assert len(scored.outputs[0].prompt_logprobs.logprobs) == len(job.tokens) - 1
 
@@ -228,7 +229,7 @@ def test_two_ranks_and_speculation_keep_the_logprobs(arguments: str, tmp_path: P
     model = Model("qwen", VLLM_036, write_vision_model(tmp_path, "qwen"))
     with model.start(arguments) as host:
         answer = run(host, model.job())
-    assert len(answer.tokens) == 3
+    assert len(answer.tokens) == NEW_TOKENS
     assert answer.logprobs == pytest.approx(model.logprobs_in_transformers(FILES, answer.tokens), abs=1e-3)
 
 

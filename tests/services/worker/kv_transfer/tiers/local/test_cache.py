@@ -16,12 +16,16 @@ from segue_worker.kv_transfer.tiers.base import TierKind
 from segue_worker.kv_transfer.tiers.local import cache as local_cache
 from segue_worker.kv_transfer.tiers.ssd import tier as ssd_module
 from segue_worker.kv_transfer.tiers.ssd.tier import SsdTier
-from tests.services.worker.kv_transfer.support.fake_engine import FULL, RESTORED_OBJECTS, random_tokens
+from tests.services.worker.kv_transfer.support.fake_engine import (
+    FULL,
+    PROMPT_CHUNKS,
+    PROMPT_OBJECTS,
+    RESTORED_OBJECTS,
+    random_tokens,
+)
 from tests.services.worker.kv_transfer.support.faults import stalled
 from tests.services.worker.kv_transfer.support.harness import RAM_BYTES, RESTORE, TIMEOUT_S, fix_tier_order
 from tests.support.polling import until
-
-OBJECTS = 10
 
 
 def advertised(worker, tier: Tier) -> set[tuple[int, str]]:
@@ -82,7 +86,7 @@ async def test_a_small_ram_tier_evicts_and_advertises_only_what_it_holds(start_w
 async def test_objects_that_do_not_fit_on_ssd_still_reach_s3(start_worker):
     worker = await start_worker(ssd_bytes=1_000)
     await worker.save()
-    assert worker.ssd.counts.errors["full"] == worker.counts.local_cache.ssd_writes_dropped == OBJECTS
+    assert worker.ssd.counts.errors["full"] == worker.counts.local_cache.ssd_writes_dropped == PROMPT_OBJECTS
 
 
 async def test_a_full_disk_costs_only_the_local_copies(start_worker, monkeypatch):
@@ -90,7 +94,8 @@ async def test_a_full_disk_costs_only_the_local_copies(start_worker, monkeypatch
     monkeypatch.setattr(os, "pwritev", Mock(side_effect=OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))))
     entries = await worker.save()
     errors = worker.ssd.counts.errors
-    assert errors["disk_full"] + errors["full"] == OBJECTS and errors["disk_full"] >= 1
+    # Writes that were under way fail as "disk_full". The tier then refuses the others as "full".
+    assert errors["disk_full"] + errors["full"] == PROMPT_OBJECTS and errors["disk_full"] >= 1
     assert set(await worker.restore(entries)) == {Tier.OBJECT}
     await worker.wait_idle()
     assert worker.ssd.used == 0 and not list((worker.folder / "tmp").iterdir())
@@ -126,7 +131,7 @@ async def test_a_disk_that_falls_behind_keeps_the_start_of_a_prefix(start_worker
             with worker.ram.borrow(key) as cached:
                 cache.write_behind(cached)
     await worker.wait_idle()
-    assert set(cache.ssd.objects()) == set(keys[:2]) and cache.counts.ssd_writes_dropped == 3
+    assert set(cache.ssd.objects()) == set(keys[:2]) and cache.counts.ssd_writes_dropped == PROMPT_CHUNKS - 2
 
 
 async def test_a_hung_disk_is_withdrawn_while_ram_and_s3_go_on(start_worker):
@@ -137,7 +142,9 @@ async def test_a_hung_disk_is_withdrawn_while_ram_and_s3_go_on(start_worker):
     prompt = random_tokens(1_024)
     with stalled(os, "pwritev") as hung:
         worker.prefill(prompt)
-        await until(lambda: hung.is_set() and counts.checkpoint.durable["published"] == 5 + 4)
+        await until(
+            lambda: hung.is_set() and counts.checkpoint.durable["published"] == PROMPT_CHUNKS + len(prompt) // 256
+        )
         assert set(await worker.restore(await worker.lookup(prompt), tokens=prompt)) == {Tier.RAM}
         let_time_pass(worker.ssd)
         assert reports_stall(worker) and not advertised(worker, Tier.SSD)
@@ -161,13 +168,16 @@ async def test_a_read_from_a_hung_disk_loses_to_s3_and_does_not_hold_up_closing(
 async def test_a_worker_starts_although_its_disk_hangs(start_worker, monkeypatch, tmp_path, call):
     """The first call hangs while the directory is indexed, and the second while the disk's speed is measured."""
     await (await start_worker("origin")).aclose()
-    monkeypatch.setattr(*((ssd_module, "START_STALL_S") if call == "scandir" else (local_cache, "STALL_S")), 0.01)
+    if call == "scandir":
+        monkeypatch.setattr(ssd_module, "START_STALL_S", 0.01)
+    else:
+        monkeypatch.setattr(local_cache, "STALL_S", 0.01)
     with stalled(os, call, lambda target, *_: isinstance(target, int) or str(tmp_path) in str(target)) as hung:
         worker = await start_worker("origin", ram_bytes=RAM_BYTES, measure_costs=True)
         fix_tier_order(worker.storage)
         await until(hung.is_set)
         worker.prefill()
-        await until(lambda: worker.counts.checkpoint.durable["published"] == 5)
+        await until(lambda: worker.counts.checkpoint.durable["published"] == PROMPT_CHUNKS)
         assert set(await worker.restore(await worker.lookup())) == {Tier.RAM}
         if call == "scandir":
             assert reports_stall(worker) and (worker.ssd, worker.storage.volume_id) == (None, "")

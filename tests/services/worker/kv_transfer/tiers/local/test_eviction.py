@@ -19,9 +19,9 @@ from segue_worker.kv_transfer.tiers.ssd.tier import SsdTier
 from tests.services.worker.kv_transfer.tiers.support.memory import new_ram
 from tests.services.worker.kv_transfer.tiers.support.samples import FINGERPRINT, GROUP
 
-QUIET, FLOOD, THIRD = range(3)
+QUIET, FLOOD, THIRD = range(3)  # Three tenants.
 SIZE = 100
-SLOTS = 12
+SLOTS = 12  # The objects of `SIZE` bytes that a tier can hold.
 HALF_LIFE_S = 600.0
 
 
@@ -75,6 +75,7 @@ def test_a_tenant_has_the_whole_tier_until_others_need_their_shares(tier) -> Non
     assert held(tier) == {FLOOD: SLOTS}
     write(tier, QUIET, range(SLOTS))
     write(tier, THIRD, range(SLOTS))
+    # Idle times decide between tenants with equal shares, so a share can be off by one object.
     assert len(held(tier)) == 3 and all(abs(count - SLOTS / 3) <= 1 for count in held(tier).values())
 
 
@@ -96,13 +97,14 @@ def test_shares_and_idle_times_survive_a_restart(tmp_path: Path) -> None:
     tier.close()
 
 
+# The size of the idle tenant counts double after each half-life, so after three it equals that of the flood.
 @pytest.mark.parametrize(("half_lives", "loser"), [(2.9, FLOOD), (3.1, QUIET)])
 def test_an_eighth_of_the_space_is_kept_for_three_half_lives(half_lives: float, loser: int) -> None:
     order = EvictionOrder(lambda size: 1.0, HALF_LIFE_S)
     now = half_lives * HALF_LIFE_S
-    order.add(key(QUIET, 0), SIZE, 0.0)
-    order.add(key(QUIET, 1), 1, now)  # A small request must not renew the tenant's other objects.
-    order.add(key(FLOOD, 0), 8 * SIZE, now)
+    order.add(key(QUIET, 0), size=SIZE, used_at=0.0)
+    order.add(key(QUIET, 1), size=1, used_at=now)  # A small request must not renew the tenant's other objects.
+    order.add(key(FLOOD, 0), size=8 * SIZE, used_at=now)
     assert evict(order) == key(loser, 0)
 
 
@@ -121,7 +123,7 @@ def test_the_victim_is_unprotected_and_belongs_to_the_largest_tenant(steps: list
             assert largest == (victim and sizes[victim.owner])
             assert victim is None or not is_protected.pop(victim)
         elif target not in is_protected:
-            order.add(target, SIZE, 0.0)
+            order.add(target, size=SIZE, used_at=0.0)
             is_protected[target] = False
         elif action == "remove":
             order.remove(target)
@@ -130,7 +132,7 @@ def test_the_victim_is_unprotected_and_belongs_to_the_largest_tenant(steps: list
             order.protect(target)
             is_protected[target] = action == "protect"
             if action == "use":
-                order.unprotect(target, 0.0)
+                order.unprotect(target, now=0.0)
 
 
 @pytest.mark.parametrize(
@@ -144,6 +146,6 @@ def test_a_large_sparse_window_lasts_as_long_as_the_chunks_that_need_it(full, wi
         name: ObjectKey(FINGERPRINT, f"{QUIET:032x}", f"{number:064x}", group, "00" * 32)
         for number, (name, group) in enumerate({"old": full, "window": window}.items())
     }
-    order.add(keys["old"], SIZE, 0.0)
-    order.add(keys["window"], 15 * SIZE, 1.0)
+    order.add(keys["old"], size=SIZE, used_at=0.0)
+    order.add(keys["window"], size=15 * SIZE, used_at=1.0)
     assert evict(order) == keys[first_victim]

@@ -8,6 +8,7 @@ from hypothesis import strategies as st
 from segue_worker.kv_transfer.tiers.local.extents import ALIGNMENT, Extents, aligned
 
 SIZE = 64 * ALIGNMENT
+ACTIONS = ("free", "take", "take", "take")
 
 
 def largest_gap(extents: dict[int, int]) -> int:
@@ -17,13 +18,15 @@ def largest_gap(extents: dict[int, int]) -> int:
     return max(gaps)
 
 
-@given(st.lists(st.tuples(st.integers(0, 20 * ALIGNMENT), st.integers(0, 99), st.integers(0, 3)), max_size=60))
-def test_extents_never_overlap_and_all_holes_coalesce(steps: list[tuple[int, int, int]]) -> None:
+@given(st.lists(st.tuples(st.integers(0, 20 * ALIGNMENT), st.integers(0, 99), st.sampled_from(ACTIONS)), max_size=60))
+def test_extents_never_overlap_and_all_holes_coalesce(steps: list[tuple[int, int, str]]) -> None:
+    """Each step has a size to take, a random number that selects extents to free or pin, and an action."""
     extents = Extents(SIZE + 100)
     taken = {}
     for size, choice, action in steps:
-        if action == 0 and taken:
-            extents.free(offset := sorted(taken)[choice % len(taken)])
+        if action == "free" and taken:
+            offset = sorted(taken)[choice % len(taken)]
+            extents.free(offset)
             del taken[offset]
             continue
         fits = largest_gap(taken) >= aligned(size)

@@ -13,7 +13,12 @@ from segue_router.routing.tier_index import TierIndex
 from segue_worker.kv_transfer.tiers.base import TierKind
 from segue_worker.kv_transfer.tiers.local.journal import TierJournal
 
-LAYOUT = Layout((LayerGroup(None, 1, 16, "float32", (0,)), LayerGroup(512, 1, 16, "float32", (1,))))
+LAYOUT = Layout(
+    (
+        LayerGroup(window=None, kv_heads=1, head_dim=16, dtype="float32", layers=(0,)),
+        LayerGroup(window=512, kv_heads=1, head_dim=16, dtype="float32", layers=(1,)),
+    )
+)
 FINGERPRINT = "ab" * 32
 
 
@@ -34,13 +39,13 @@ def test_the_router_catches_up_with_changes_before_and_during_a_snapshot(batches
     index = TierIndex()
     cursor = None
     objects = set()
-    for batch in [*batches, *[[]] * 40]:
+    for batch in [*batches, *[[]] * 40]:  # The empty batches let the listing finish.
         for kind, key, present in batch:
             journal.record(kind, key, present)
             (objects.add if present else objects.discard)((kind, key))
         report = journal.report(cursor)
         assert sum(len(held.added + held.removed) for held in report.held) <= 3, "one page and two pages of changes"
-        index.apply(Heartbeat("w", 1, 1, held=report.held, held_reset=report.reset))
+        index.apply(Heartbeat("w", epoch=1, sequence=1, held=report.held, held_reset=report.reset))
         cursor = report.cursor
     hashes = [key_of(number).hash for number in range(4)]
     known = {(tier, digest, group) for digest in hashes for tier, group in index.holders(index.find(digest))}
@@ -50,6 +55,6 @@ def test_the_router_catches_up_with_changes_before_and_during_a_snapshot(batches
 
 def test_objects_of_other_models_are_not_reported():
     journal = TierJournal(LAYOUT, FINGERPRINT)
-    journal.record(TierKind.SSD, replace(key_of(1), fingerprint="ef" * 32), True)
-    journal.record(TierKind.SSD, replace(key_of(1), group="other"), True)
+    journal.record(TierKind.SSD, replace(key_of(1), fingerprint="ef" * 32), present=True)
+    journal.record(TierKind.SSD, replace(key_of(1), group="other"), present=True)
     assert not journal.report(None).held

@@ -23,8 +23,11 @@ from tests.services.worker.kv_transfer.tiers.support.background import NEVER_S, 
 from tests.services.worker.kv_transfer.tiers.support.memory import commit, new_ram
 from tests.services.worker.kv_transfer.tiers.support.samples import FINGERPRINT, sample
 
-# A page stands for 1 MiB.
-CHUNK, STATE, CAP, SURPLUS = (pages * ALIGNMENT for pages in (32, 600, 20_000, 2_500))
+# Realistic sizes, scaled down so that one aligned page stands for 1 MiB.
+CHUNK = 32 * ALIGNMENT
+STATE = 600 * ALIGNMENT  # The recurrent state of a hybrid model.
+CAP = 20_000 * ALIGNMENT
+SURPLUS = 2_500 * ALIGNMENT  # The memory beyond the capacity, for objects in transit.
 BUSY = "aa" * 16
 QUIET = "bb" * 16
 HASHES = (f"{number:064x}" for number in count())
@@ -69,15 +72,19 @@ def test_an_object_above_the_capacity_only_passes_through() -> None:
 
 @pytest.mark.parametrize("ending", ["release", "close"])
 def test_an_allocation_waits_for_borrowers(ending: str) -> None:
-    ram = new_ram(CHUNK, 0)
+    ram = new_ram(CHUNK, surplus=0)
     held = add(ram, CHUNK)
     with pytest.raises(TierFullError, match="ram_bytes"):
         ram.allocate(CHUNK, timeout_s=0)
     with patch.object(ram._released, "wait", wraps=ram._released.wait) as wait, ThreadPoolExecutor(1) as executor:
         waiting = executor.submit(ram.allocate, CHUNK, timeout_s=NEVER_S)
         wait_until(lambda: wait.called)
-        held.release() if ending == "release" else ram.close()
-        assert isinstance(waiting.exception(TIMEOUT_S), TierClosedError if ending == "close" else type(None))
+        if ending == "release":
+            held.release()
+            assert waiting.exception(TIMEOUT_S) is None
+        else:
+            ram.close()
+            assert isinstance(waiting.exception(TIMEOUT_S), TierClosedError)
 
 
 def churn(ram: RamTier, rng: random.Random, steps: int, state_share: float) -> list[int]:
@@ -85,7 +92,13 @@ def churn(ram: RamTier, rng: random.Random, steps: int, state_share: float) -> l
     displaced = []
     keys = []
     for _ in range(steps):
-        size = STATE if rng.random() < state_share else CHUNK if rng.random() < 0.9 else rng.randrange(1, CHUNK)
+        if rng.random() < state_share:
+            size = STATE
+        elif rng.random() < 0.9:
+            size = CHUNK
+        else:
+            size = rng.randrange(1, CHUNK)  # A tail.
+
         before = ram.used
         with add(ram, size) as borrowed:
             keys.append(borrowed.key)
@@ -101,8 +114,8 @@ def churn(ram: RamTier, rng: random.Random, steps: int, state_share: float) -> l
 def test_a_state_among_chunks_evicts_about_its_own_size(state_share: float) -> None:
     ram = new_ram(CAP, SURPLUS)
     rng = random.Random(1)
-    churn(ram, rng, 1_500, 0.0)
-    displaced = churn(ram, rng, 2_000, state_share)
+    churn(ram, rng, steps=1_500, state_share=0.0)
+    displaced = churn(ram, rng, steps=2_000, state_share=state_share)
     assert len(displaced) > 5 and max(displaced) <= 4 * STATE and sum(displaced) <= 2 * STATE * len(displaced)
     assert ram.used >= 0.85 * CAP
 
@@ -110,27 +123,27 @@ def test_a_state_among_chunks_evicts_about_its_own_size(state_share: float) -> N
 def test_a_tenant_that_writes_states_evicts_its_own_objects() -> None:
     ram = new_ram(CAP, SURPLUS)
     rng = random.Random(2)
-    churn(ram, rng, 1_000, 0.0)
+    churn(ram, rng, steps=1_000, state_share=0.0)
     for _ in range(20):  # The quiet tenant's prompts end up all over the memory.
         for _ in range(5):
             add(ram, CHUNK, QUIET).release()
-        churn(ram, rng, 40, 0.0)
-    assert Counter(key.owner for key in ram.objects())[QUIET] == 100
-    churn(ram, rng, 2_000, 0.05)
-    assert Counter(key.owner for key in ram.objects())[QUIET] == 100
+        churn(ram, rng, steps=40, state_share=0.0)
+    assert Counter(key.owner for key in ram.objects())[QUIET] == 20 * 5
+    churn(ram, rng, steps=2_000, state_share=0.05)
+    assert Counter(key.owner for key in ram.objects())[QUIET] == 20 * 5
 
 
 class RamMachine(RuleBasedStateMachine):
     """After any operations, the accounting and callbacks match the contents and borrowed bytes are intact."""
 
-    SAMPLES: ClassVar = [sample(seed, tokens=range(seed, seed + 16 * (1 + seed % 16)))[0] for seed in range(16)]
+    SAMPLES: ClassVar = [sample(seed, tokens=range(seed, seed + 16 * (1 + seed % 16))).encoded for seed in range(16)]
     BYTES: ClassVar = {encoded.key: encoded.to_bytes() for encoded in SAMPLES}
 
     @initialize(cap=st.integers(20_000, 200_000))
     def start(self, cap: int) -> None:
         self.reported: set[ObjectKey] = set()
         self.size = (cap + 70_000) // ALIGNMENT * ALIGNMENT
-        self.ram = new_ram(cap, 70_000, on_changed=self.on_changed)
+        self.ram = new_ram(cap, surplus=70_000, on_changed=self.on_changed)
         self.held: list[BorrowedObject] = []
 
     def on_changed(self, key: ObjectKey, present: bool) -> None:
@@ -158,7 +171,9 @@ class RamMachine(RuleBasedStateMachine):
     @rule(index=st.integers(0, 15))
     def borrow(self, index: int) -> None:
         key = self.SAMPLES[index].key
-        self.held += filter(None, [borrowed := self.ram.borrow(key)])
+        borrowed = self.ram.borrow(key)
+        if borrowed is not None:
+            self.held.append(borrowed)
         assert (borrowed is not None) == (key in self.reported)
 
     @rule(index=st.integers(0, 30))
@@ -170,13 +185,16 @@ class RamMachine(RuleBasedStateMachine):
 
     @rule(index=st.integers(0, 15))
     def remove(self, index: int) -> None:
-        self.ram.remove(key := self.SAMPLES[index].key)
+        key = self.SAMPLES[index].key
+        self.ram.remove(key)
         assert key not in self.reported
 
     @invariant()
     def accounting_is_exact(self) -> None:
         counted = sum(len(self.BYTES[key]) for key in self.ram.objects())
-        assert counted <= self.ram.used and (self.held or counted == self.ram.used <= self.ram.cap)
+        assert counted <= self.ram.used
+        if not self.held:  # A borrowed object keeps its memory even if it is removed or exceeds the capacity.
+            assert counted == self.ram.used <= self.ram.cap
         assert self.ram.occupancy().readers == len(self.held) and self.reported == set(self.ram.objects())
 
     @invariant()

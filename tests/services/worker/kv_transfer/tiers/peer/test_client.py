@@ -38,19 +38,19 @@ from segue_worker.kv_transfer.tiers.ssd.tier import SsdTier
 from tests.services.worker.kv_transfer.tiers.support.background import NEVER_S, TIMEOUT_S, FaultyLink, wait_until
 from tests.services.worker.kv_transfer.tiers.support.memory import commit, delivers, new_ram, read
 from tests.services.worker.kv_transfer.tiers.support.peers import EPOCH, ServedPeer
-from tests.services.worker.kv_transfer.tiers.support.samples import sample
+from tests.services.worker.kv_transfer.tiers.support.samples import Sample, sample
 from tests.support.fault_proxy import Direction
 
 DOWN = frozenset({Direction.DOWN})
 # Objects of this group are just over 3 MiB, or four pieces.
-LARGE = LayerGroup(None, 1, 256, "float32", tuple(range(6)))
+LARGE = LayerGroup(window=None, kv_heads=1, head_dim=256, dtype="float32", layers=tuple(range(6)))
 
 
 @pytest.fixture
 def large(directory: SsdTier):
     encoded, expected = sample(time.monotonic_ns(), group=LARGE)
     directory.put(encoded.key, encoded.parts, timeout_s=TIMEOUT_S)
-    return encoded, expected
+    return Sample(encoded, expected)
 
 
 @pytest.fixture
@@ -97,23 +97,23 @@ def test_pieces_are_compatible_with_protobuf(length: int, offset: int) -> None:
 def test_stale_epoch_is_refused(served: ServedPeer, large) -> None:
     stale = served.connect(served.server.target, EPOCH - 1)
     with pytest.raises(StaleEpochError, match=str(EPOCH)):
-        read(stale, large[1])
+        read(stale, large.expected)
     with pytest.raises(StaleEpochError):
         served.probe(stale)
     assert served.client.counts.errors["stale_epoch"] == 2 and served.chunks.counts.served_bytes == 0
 
 
 def test_restarted_peer_requires_its_new_epoch(served: ServedPeer, large) -> None:
-    read(served.peer, large[1])
+    read(served.peer, large.expected)
     served.servicer.epoch = EPOCH + 1
     with pytest.raises(StaleEpochError):
-        read(served.peer, large[1])
-    read(served.connect(served.server.target, EPOCH + 1), large[1])
+        read(served.peer, large.expected)
+    read(served.connect(served.server.target, EPOCH + 1), large.expected)
 
 
 def test_channels_are_reused(served: ServedPeer, large) -> None:
     for _ in range(3):
-        read(served.connect(served.server.target), large[1])
+        read(served.connect(served.server.target), large.expected)
         served.probe(served.peer)
     assert served.dialed == [served.server.target]
 
@@ -144,7 +144,7 @@ def test_many_reads_share_few_streams(directory: SsdTier, large) -> None:
 def test_a_peer_that_stays_busy_refuses(served: ServedPeer, large) -> None:
     served.servicer.chunks = PeerServer([served.directory], PeerServerCounts(), max_streams=0)
     with pytest.raises(BusyPeerError):
-        read(served.peer, large[1])
+        read(served.peer, large.expected)
     assert served.client.counts.errors["busy"] == 1
 
 
@@ -168,8 +168,8 @@ class ScriptedChunks:
 
 
 def test_only_the_reading_thread_writes_and_cancelling_frees_the_server(served: ServedPeer, large) -> None:
-    key = large[1].key
-    buffer = memoryview(bytearray(large[0].size))
+    key = large.expected.key
+    buffer = memoryview(bytearray(large.encoded.size))
     first, second = (encode_piece(memoryview(b"x"), offset, buffer.nbytes, key.content_id) for offset in (0, 1))
     served.servicer.chunks = chunks = ScriptedChunks([first, second, None])
     transfer = Transfer()
@@ -195,13 +195,13 @@ def test_a_silent_peer_times_out(directory: SsdTier, large, silence_s: float, ti
     with closing(ServedPeer(directory, silence_s=silence_s)) as served:
         served.servicer.chunks = ScriptedChunks([None])
         with pytest.raises(TierTimeoutError):
-            read(served.peer, large[1], timeout_s)
+            read(served.peer, large.expected, timeout_s)
         assert served.client.counts.errors["timeout"] == 1
 
 
 def test_a_report_of_corruption_does_not_drop_an_intact_file(served: ServedPeer, large) -> None:
     with patch.object(served.directory, "verify", wraps=served.directory.verify) as verify:
-        served.peer.reject(large[1].key, SizeMismatchError("damaged in transit"))
+        served.peer.reject(large.expected.key, SizeMismatchError("damaged in transit"))
         wait_until(lambda: verify.called and not served.chunks.counts.streams)
     assert served.chunks.counts.served_bytes == 0 and delivers(served.peer, *large)
 
@@ -210,15 +210,15 @@ def test_reset_in_the_middle_of_a_body(served: ServedPeer, link: FaultyLink, lar
     cut = served.connect(link.proxy.address)
     link.apply(lambda proxy: proxy.cut_after(1_500_000, DOWN))
     with pytest.raises(UnreachableError):
-        read(cut, large[1])
+        read(cut, large.expected)
     link.apply(lambda proxy: proxy.heal())
     assert delivers(cut, *large)
 
 
 def test_connection_refused(served: ServedPeer, large) -> None:
-    with pytest.raises(TierError):
-        read(served.connect("127.0.0.1:9"), large[1])
-    assert served.client.counts.errors["failed"] + served.client.counts.errors["timeout"] == 1
+    with pytest.raises(UnreachableError):
+        read(served.connect("127.0.0.1:9"), large.expected)
+    assert served.client.counts.errors["failed"] == 1
 
 
 @pytest.mark.matrix
@@ -238,20 +238,20 @@ def test_connection_refused(served: ServedPeer, large) -> None:
     ],
 )
 def test_malformed_response_is_rejected(served: ServedPeer, large, fault: str, error: type[TierError]) -> None:
-    data = large[0].to_bytes()
-    size = large[0].size
+    data = large.encoded.to_bytes()
+    size = large.encoded.size
 
-    def piece(offset: int, end: int, content_id: str = large[0].content_id) -> pb.FetchChunkResponse:
+    def piece(offset: int, end: int, content_id: str = large.encoded.content_id) -> pb.FetchChunkResponse:
         return pb.FetchChunkResponse(offset=offset, data=data[offset:end], size=size, content_id=content_id)
 
     served.servicer.chunks = ScriptedChunks(
         {
-            "wrong size": [encode_piece(memoryview(data[:10]), 0, size + 1, large[0].content_id)],
+            "wrong size": [encode_piece(memoryview(data[:10]), 0, size + 1, large.encoded.content_id)],
             "gap": [piece(0, PIECE_BYTES), piece(2 * PIECE_BYTES, 3 * PIECE_BYTES)],
             "oversized piece": [piece(0, PIECE_BYTES + 1)],
             "too much": [
                 piece(0, PIECE_BYTES), piece(PIECE_BYTES, 2 * PIECE_BYTES), piece(2 * PIECE_BYTES, 3 * PIECE_BYTES),
-                encode_piece(memoryview(bytes(PIECE_BYTES)), 3 * PIECE_BYTES, size, large[0].content_id),
+                encode_piece(memoryview(bytes(PIECE_BYTES)), 3 * PIECE_BYTES, size, large.encoded.content_id),
             ],
             "too little": [piece(0, PIECE_BYTES)],
             "empty pieces": [piece(0, 0), piece(0, 0)],
@@ -262,7 +262,7 @@ def test_malformed_response_is_rejected(served: ServedPeer, large, fault: str, e
         }[fault]
     )  # fmt: skip
     with pytest.raises(error):
-        read(served.peer, replace(large[1], content=ANY_CONTENT))
+        read(served.peer, replace(large.expected, content=ANY_CONTENT))
 
 
 def test_least_recently_used_channel_is_closed(served: ServedPeer, link: FaultyLink, monkeypatch) -> None:

@@ -19,8 +19,10 @@ from tests.services.worker.kv_transfer.tiers.support.memory import commit, new_r
 from tests.services.worker.kv_transfer.tiers.support.samples import sample
 from tests.support.polling import until
 
-# Each of these takes four pieces.
-IN_RAM, ON_SSD = (sample(seed, group=LayerGroup(None, 1, 256, "float32", tuple(range(6))))[0] for seed in range(2))
+# An object of this group takes four pieces.
+LARGE = LayerGroup(window=None, kv_heads=1, head_dim=256, dtype="float32", layers=tuple(range(6)))
+IN_RAM = sample(seed=0, group=LARGE).encoded
+ON_SSD = sample(seed=1, group=LARGE).encoded
 
 
 def request(encoded, **fields) -> worker_pb2.FetchChunkRequest:
@@ -75,6 +77,7 @@ async def test_removal_during_a_stream_does_not_corrupt_it(server, ram, ssd, enc
 async def test_requests_beyond_the_limit_wait_in_a_bounded_queue(server, ssd):
     async with aclosing(server.stream(request(ON_SSD))) as stream:
         await anext(stream)
+        # Four requests may wait for each stream, and this server has one stream.
         waiting = [asyncio.ensure_future(receive(server.stream(request(IN_RAM)))) for _ in range(4)]
         await until(lambda: server.waiting == 4)
         assert ssd.occupancy().readers == server.counts.streams == 1

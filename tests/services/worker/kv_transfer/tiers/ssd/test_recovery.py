@@ -50,9 +50,9 @@ def test_a_wiped_directory_recovers(
         wipe(tmp_path)
         if read_first:
             with pytest.raises(MissingObjectError):
-                read(directory, sample(1)[1])
+                read(directory, sample(1).expected)
             assert removed_keys == old
-        new = {put(directory, 0), put(directory, 3)}
+        new = {put(directory, seed=0), put(directory, seed=3)}
         held.close()  # must not remove the new file with the same key
         assert removed_keys == old and set(directory.objects()) == new
         assert len(caplog.records) == 1 and str(tmp_path) in caplog.text
@@ -71,7 +71,7 @@ def test_a_directory_taken_by_another_process_is_left_alone(tmp_path: Path) -> N
         shutil.rmtree(tmp_path)
         with closing(SsdTier(tmp_path, cap=1 << 30)) as other:
             with pytest.raises(DirectoryError, match="another process"):
-                put(directory, 0)
+                put(directory, seed=0)
             assert (tmp_path / "node").read_text() == other.volume_id
 
 
@@ -87,8 +87,8 @@ def test_disk_errors_are_tier_errors_and_logged_once(
 ) -> None:
     failing = Mock(side_effect=OSError(errno.EIO, os.strerror(errno.EIO)))
     with closing(SsdTier(tmp_path, cap=1 << 30)) as directory:
-        removed = put(directory, 0)
-        damaged = put(directory, 1)
+        removed = put(directory, seed=0)
+        damaged = put(directory, seed=1)
         with pytest.MonkeyPatch.context() as patch:
             for call in calls.split():
                 patch.setattr(call, failing)
@@ -101,5 +101,5 @@ def test_disk_errors_are_tier_errors_and_logged_once(
             directory.reject(damaged, Mock(reason=ContentMismatchError.reason))
         assert failing.called and directory.counts.errors["failed"]
         assert len(caplog.records) == 1
-        put(directory, 4)
+        put(directory, seed=4)
         assert directory.used == sum((tmp_path / key.text).stat().st_size for key in directory.objects())

@@ -25,7 +25,7 @@ KEYS = [encoded.key for encoded, _ in SAMPLES]
 
 
 def put(ssd: SsdTier, index: int) -> None:
-    ssd.put(KEYS[index], SAMPLES[index][0].parts, timeout_s=TIMEOUT_S)
+    ssd.put(KEYS[index], SAMPLES[index].encoded.parts, timeout_s=TIMEOUT_S)
 
 
 def find(ssd: SsdTier, key: ObjectKey) -> tuple[ObjectKey, ...]:
@@ -34,7 +34,7 @@ def find(ssd: SsdTier, key: ObjectKey) -> tuple[ObjectKey, ...]:
 
 OPERATIONS = {
     "write": lambda ssd: put(ssd, 2),
-    "read": lambda ssd: read(ssd, SAMPLES[0][1]),
+    "read": lambda ssd: read(ssd, SAMPLES[0].expected),
     "remove": lambda ssd: ssd.remove(KEYS[0], timeout_s=TIMEOUT_S),
     "reject": lambda ssd: ssd.reject(KEYS[0], ContentMismatchError("damaged")),
 }
@@ -54,21 +54,21 @@ def test_any_hung_call_stalls_the_tier_until_it_returns(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, operation: str, call: str
 ) -> None:
     reported: dict[ObjectKey, bool] = {}
-    ssd = SsdTier(tmp_path, cap=2 * SAMPLES[0][0].size, on_changed=reported.__setitem__, stall_s=NEVER_S)
+    ssd = SsdTier(tmp_path, cap=2 * SAMPLES[0].encoded.size, on_changed=reported.__setitem__, stall_s=NEVER_S)
     with closing(ssd), ThreadPoolExecutor(1, thread_name_prefix="stuck") as executor:
         put(ssd, 0)
         put(ssd, 1)
         with stalled(os, call, lambda *_: threading.current_thread().name.startswith("stuck")) as hung:
             stuck = executor.submit(OPERATIONS[operation], ssd)
             assert hung.wait(TIMEOUT_S) and find(ssd, KEYS[1])
-            for _ in range(20):
+            for _ in range(20):  # More ticks than a call may take.
                 ssd._watch.tick(ssd._on_stall_changed)
             assert not find(ssd, KEYS[1]) and not any(reported.values())
             assert ssd.counts.errors["stalled"] == len(caplog.records) == 1
             assert ssd.occupancy().stalled == 1
             for refused in (
                 lambda: put(ssd, 3),
-                lambda: read(ssd, SAMPLES[1][1]),
+                lambda: read(ssd, SAMPLES[1].expected),
                 lambda: ssd.remove(KEYS[1], timeout_s=0),
             ):
                 with pytest.raises(TierTimeoutError, match="does not respond"):
@@ -78,7 +78,7 @@ def test_any_hung_call_stalls_the_tier_until_it_returns(
         assert not any(reported.values())
         ssd._watch.tick(ssd._on_stall_changed)
         assert {key for key in reported if reported[key]} == set(ssd.objects()) >= {KEYS[1]}
-        read(ssd, SAMPLES[1][1])
+        read(ssd, SAMPLES[1].expected)
         put(ssd, 3)
 
 
@@ -89,13 +89,13 @@ def test_a_file_that_is_being_deleted_is_not_written_again_meanwhile(tmp_path: P
             executor.submit(OPERATIONS["remove"], ssd)
             assert hung.wait(TIMEOUT_S)
             with pytest.raises(MissingObjectError):
-                read(ssd, SAMPLES[0][1])
+                read(ssd, SAMPLES[0].expected)
             with pytest.raises(TierTimeoutError):
-                ssd.put(KEYS[0], SAMPLES[0][0].parts, timeout_s=0)
+                ssd.put(KEYS[0], SAMPLES[0].encoded.parts, timeout_s=0)
             with pytest.raises(TierTimeoutError):
                 ssd.remove(KEYS[0], timeout_s=0)
         put(ssd, 0)
-        read(ssd, SAMPLES[0][1])
+        read(ssd, SAMPLES[0].expected)
 
 
 def test_the_stall_is_noticed_by_itself_and_closing_does_not_wait(tmp_path: Path) -> None:

@@ -75,14 +75,14 @@ def test_restart_indexes_objects_and_discards_other_files(tmp_path: Path) -> Non
 
 def test_restart_with_a_smaller_capacity_evicts(tmp_path: Path) -> None:
     first = SsdTier(tmp_path, cap=1 << 30)
-    samples = [sample(seed)[0] for seed in range(6)]
+    samples = [sample(seed).encoded for seed in range(6)]
     for encoded in samples:
         first.put(encoded.key, encoded.parts, timeout_s=5)
     first.close()
     removed_keys: list[ObjectKey] = []
     second = SsdTier(tmp_path, cap=2 * samples[0].size, on_changed=on_removal(removed_keys))
     assert second.used == bytes_on_disk(tmp_path) == 2 * samples[0].size
-    assert len(removed_keys) == 4 and not set(removed_keys) & set(second.objects())
+    assert len(removed_keys) == len(samples) - 2 and not set(removed_keys) & set(second.objects())
     second.close()
 
 
@@ -127,7 +127,8 @@ def test_only_the_latest_corrupt_files_are_kept(tmp_path: Path) -> None:
         (tmp_path / encoded.key.text).write_bytes(b"x")
         with pytest.raises(SizeMismatchError):
             read(directory, expected)
-    assert len(list((tmp_path / "quarantine").iterdir())) == 16 and directory.counts.errors["corrupt"] == 20
+    assert len(list((tmp_path / "quarantine").iterdir())) == ssd_files._MAX_CORRUPT_FILES < 20
+    assert directory.counts.errors["corrupt"] == 20
     directory.close()
 
 
@@ -145,34 +146,34 @@ def test_externally_deleted_file_is_dropped_from_the_index(tmp_path: Path) -> No
 
 def test_eviction_skips_borrowed_and_reused_files(tmp_path: Path) -> None:
     samples = [sample(seed) for seed in range(4)]
-    size = samples[0][0].size
+    size = samples[0].encoded.size
     directory = SsdTier(tmp_path, cap=3 * size)
     for encoded, _ in samples[:3]:
         directory.put(encoded.key, encoded.parts, timeout_s=5)
-    with directory.open(samples[0][0].key):
-        read(directory, samples[1][1])  # This leaves only the third file unused.
-        directory.put(samples[3][0].key, samples[3][0].parts, timeout_s=5)
-    assert set(directory.objects()) == {samples[0][0].key, samples[1][0].key, samples[3][0].key}
+    with directory.open(samples[0].encoded.key):
+        read(directory, samples[1].expected)  # This leaves only the third file unused.
+        directory.put(samples[3].encoded.key, samples[3].encoded.parts, timeout_s=5)
+    assert set(directory.objects()) == {samples[0].encoded.key, samples[1].encoded.key, samples[3].encoded.key}
     directory.close()
 
 
 def test_write_is_refused_when_all_files_are_borrowed(tmp_path: Path) -> None:
     samples = [sample(seed) for seed in range(3)]
-    directory = SsdTier(tmp_path, cap=2 * samples[0][0].size)
+    directory = SsdTier(tmp_path, cap=2 * samples[0].encoded.size)
     held = ExitStack()
     for encoded, _ in samples[:2]:
         directory.put(encoded.key, encoded.parts, timeout_s=5)
         held.enter_context(directory.open(encoded.key))
     with pytest.raises(TierFullError, match="nothing more can be evicted"):
-        directory.put(samples[2][0].key, samples[2][0].parts, timeout_s=5)
+        directory.put(samples[2].encoded.key, samples[2].encoded.parts, timeout_s=5)
     assert directory.counts.errors["full"] == 1 and directory.used == bytes_on_disk(tmp_path)
     held.close()
-    directory.put(samples[2][0].key, samples[2][0].parts, timeout_s=5)
+    directory.put(samples[2].encoded.key, samples[2].encoded.parts, timeout_s=5)
     directory.close()
 
 
 def test_keep_free_is_respected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    samples = [sample(seed)[0] for seed in range(4)]
+    samples = [sample(seed).encoded for seed in range(4)]
     size = samples[0].size
     directory = SsdTier(tmp_path, cap=1 << 30, keep_free=1_000)
     monkeypatch.setattr(ssd_files.DirectoryFiles, "free_bytes", lambda self: 1_000 + 2 * size - bytes_on_disk(tmp_path))
@@ -185,7 +186,7 @@ def test_keep_free_is_respected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
 
 @pytest.mark.parametrize("code", [errno.ENOSPC, errno.EDQUOT])
 def test_a_full_disk_in_the_middle_of_a_write(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: int) -> None:
-    samples = [sample(seed)[0] for seed in range(3)]
+    samples = [sample(seed).encoded for seed in range(3)]
     directory = SsdTier(tmp_path, cap=1 << 30, full_cooldown_s=0.0)
     directory.put(samples[0].key, samples[0].parts, timeout_s=5)
     pwritev = os.pwritev
@@ -216,7 +217,8 @@ def test_writes_are_suspended_after_a_full_disk(tmp_path: Path, monkeypatch: pyt
     monkeypatch.setattr(os, "pwritev", full)
     for seed in range(5):
         with pytest.raises(TierFullError):
-            directory.put(sample(seed)[0].key, sample(seed)[0].parts, timeout_s=5)
+            directory.put(sample(seed).encoded.key, sample(seed).encoded.parts, timeout_s=5)
+    # Only the first write reaches the disk. The other four are refused during the cooldown.
     assert attempts["writes"] == directory.counts.errors["disk_full"] == 1 and directory.counts.errors["full"] == 4
     directory.close()
 
@@ -241,6 +243,7 @@ class SsdMachine(RuleBasedStateMachine):
             assert encoded.key in self.directory.objects()
         except TierFullError:
             borrowed = sum(len(data) for data, *_ in self.held)
+            # Only an oversized object, or files that cannot be evicted, can cause a refusal.
             assert encoded.size > self.directory.cap or borrowed
 
     @rule(index=st.integers(0, 23))
@@ -250,6 +253,7 @@ class SsdMachine(RuleBasedStateMachine):
             stack = ExitStack()
             self.held.append((encoded.to_bytes(), stack.enter_context(self.directory.open(encoded.key))[0], stack))
         except MissingObjectError:
+            # A removed file stays on the disk for as long as it is borrowed.
             assert not (self.root / encoded.key.text).exists() or encoded.key not in self.directory.objects()
 
     @rule(index=st.integers(0, 30))
@@ -265,13 +269,13 @@ class SsdMachine(RuleBasedStateMachine):
 
     @rule(index=st.integers(0, 23))
     def remove(self, index: int) -> None:
-        key = self.SAMPLES[index][0].key
+        key = self.SAMPLES[index].encoded.key
         self.directory.remove(key, timeout_s=5)
         assert key not in self.directory.objects()
 
     @rule(index=st.integers(0, 23))
     def reject(self, index: int) -> None:
-        self.directory.reject(self.SAMPLES[index][0].key, ContentMismatchError("damaged"))
+        self.directory.reject(self.SAMPLES[index].encoded.key, ContentMismatchError("damaged"))
 
     @rule()
     def restart(self) -> None:
@@ -332,7 +336,7 @@ while True:
 
 @pytest.mark.slow
 def test_sigkill_leaves_only_complete_files(tmp_path: Path) -> None:
-    size = sample(0)[0].size
+    size = sample(0).encoded.size
     cap = 40 * size
     rng = random.Random(7)
     survived = 0
@@ -361,7 +365,7 @@ def test_sigkill_leaves_only_complete_files(tmp_path: Path) -> None:
 
 def test_find_returns_every_content_id_of_a_chunk(directory: SsdTier) -> None:
     tokens = list(range(256))
-    samples = [sample(seed, tokens=tokens)[0] for seed in range(3)]
+    samples = [sample(seed, tokens=tokens).encoded for seed in range(3)]
     for encoded in samples:
         directory.put(encoded.key, encoded.parts, timeout_s=5)
     key = samples[0].key
