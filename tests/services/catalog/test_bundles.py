@@ -142,7 +142,7 @@ async def test_aliases_outlive_their_workers_and_stay_with_their_name(catalog: R
 
     model = make_model()
     bundle = {"bundle": OLD.digest, "tokenizer": OLD.tokenizer}
-    for invalid in (["a b"], [str(number) for number in range(33)]):
+    for invalid in (["a b"], [str(number) for number in range(33)]):  # A space, and too many.
         refused = catalog.stub.Register(registration("a", model, aliases=invalid, **bundle))
         await expect_error(refused, "INVALID_ARGUMENT")
     lease = await catalog.stub.Register(registration("a", model, aliases=["gpt-*"], **bundle))

@@ -33,6 +33,7 @@ from tests.services.catalog.support.server import RunningCatalog, invalid_field,
 from tests.support.files import files_under, read_if_present
 
 OWNER, OTHER_OWNER = (tenant.owner for tenant in TENANTS)
+# The field with which a call pins its images for a response that will be stored.
 STORED = {"stored_within_s": 600}
 
 
@@ -129,7 +130,7 @@ async def test_uploads_that_await_a_slow_bucket_are_bounded(scene: Scene) -> Non
     assert scene.images() == [1, 2]
 
 
-async def test_an_temporary_image_goes_after_a_day_and_is_asked_for_well_before(scene: Scene) -> None:
+async def test_a_temporary_image_expires_after_a_day_and_is_requested_again_after_18_hours(scene: Scene) -> None:
     await scene.send(1, 2)
     scene.now_ms += 17 * HOUR_MS
     assert not await scene.missing(1, 2) and not await scene.used()
@@ -139,7 +140,7 @@ async def test_an_temporary_image_goes_after_a_day_and_is_asked_for_well_before(
     scene.now_ms += 5 * HOUR_MS
     before = dict(scene.objects), scene.etcd.revision
     (item,) = (await scene.collect(dry_run=True)).collected
-    assert (item.reason, item.owner, item.bytes) == (maintenance_pb2.COLLECT_REASON_OLD_IMAGE, OWNER, 4)
+    assert (item.reason, item.owner, item.bytes) == (maintenance_pb2.COLLECT_REASON_OLD_IMAGE, OWNER, len(b"file"))
     assert (scene.objects, scene.etcd.revision) == before
     assert await scene.after(0) == [1]
     assert not await scene.after(DAY_MS) and scene.is_empty()
@@ -213,12 +214,13 @@ async def test_a_collection_never_takes_an_image_that_is_being_pinned() -> None:
         scene.now_ms += 30 * DAY_MS - 18 * HOUR_MS + 1
         await scene.send(1)
         scene.now_ms += 18 * HOUR_MS - 1
-        await scene.collect(race := BeforeRequest(number, partial(scene.missing, 1, 2, **STORED)))
+        race = BeforeRequest(number, partial(scene.missing, 1, 2, **STORED))
+        await scene.collect(race)
         if not race.fired:
             break
         await scene.respond(2)
         assert await scene.after(2 * DAY_MS) == [1, 2] and await scene.used() == 2
-    assert number > 10
+    assert number > 10, "the collection made hardly any requests"
 
 
 async def test_pinned_images_fill_the_quota_and_deleting_their_responses_frees_it(scene: Scene) -> None:
@@ -262,6 +264,7 @@ async def test_a_flood_of_temporary_images_displaces_only_its_own_oldest(scene: 
         scene.now_ms += 1_000
         await scene.send(number)
         await upkeep.evict_images()
+    # Eviction leaves half of the limit of eight. Image 0 is pinned.
     assert scene.images() == [0, 37, 38, 39, 40] and scene.images(OTHER_OWNER) == [0]
 
 
@@ -331,7 +334,8 @@ async def test_background_work_keeps_up_with_two_busy_catalogs_whose_bucket_fail
             for upkeep in upkeeps:
                 upkeep.cancel()
     left = {int(key[-34:], 16) for key in await catalog.objects() if key.startswith("images/") and PINS not in key}
-    assert failures and left >= set(range(0, 90, 10)) and len(left) < 60
+    pinned = set(range(0, 90, 10))
+    assert failures and left >= pinned and len(left) < 60
 
 
 async def test_a_purge_removes_an_upload_that_races_its_first_pass_and_reports_endless_ones(scene: Scene) -> None:
@@ -339,12 +343,15 @@ async def test_a_purge_removes_an_upload_that_races_its_first_pass_and_reports_e
     numbers = itertools.count(999, -1)  # Each upload lands behind the listing.
 
     async def upload_once_purged(lowest: int) -> None:
-        if not scene.images() and (number := next(numbers)) >= lowest:
+        if scene.images():
+            return
+        number = next(numbers)
+        if number >= lowest:
             await scene.send(number, **STORED)
 
-    result = await scene.purge(tenant=0, hook=partial(upload_once_purged, 999))
+    result = await scene.purge(tenant=0, hook=partial(upload_once_purged, lowest=999))
     assert len(result.collected) == 2 and not result.data_left and scene.is_empty()
-    assert (await scene.purge(tenant=0, hook=partial(upload_once_purged, 0))).data_left
+    assert (await scene.purge(tenant=0, hook=partial(upload_once_purged, lowest=0))).data_left
 
 
 async def test_after_a_purge_no_file_holds_the_tenants_images(catalog: RunningCatalog, s3_server: MinioServer) -> None:
@@ -362,7 +369,8 @@ async def test_after_a_purge_no_file_holds_the_tenants_images(catalog: RunningCa
     objects = await catalog.objects()
     await job_result(catalog.stub.Purge(maintenance_pb2.PurgeRequest(owner=OWNER, dry_run=True)))
     assert await catalog.objects() == objects
-    assert files_with(mark) == 2 or type(s3_server) is not MinioServer, "only MinIO has a folder for each bucket"
+    if type(s3_server) is MinioServer:  # Only MinIO has a folder for each bucket.
+        assert files_with(mark) == 2
     result = await job_result(catalog.stub.Purge(maintenance_pb2.PurgeRequest(owner=OWNER)))
     assert len(result.collected) == 2 and not result.data_left and not files_with(mark)
     assert await catalog.objects() == {image_key(OTHER_OWNER, f"{1:034x}")}
@@ -378,5 +386,6 @@ async def test_maintenance_leaves_pinned_images_and_foreign_objects_alone(catalo
     with patch("segue.s3.client.LIST_PAGE_SIZE", 1), patch("segue.s3.async_client.LIST_PAGE_SIZE", 1):
         collected = await catalog.collect()
     rebuilt = await job_result(catalog.stub.Rebuild(maintenance_pb2.RebuildRequest()))
-    assert not (collected.collected or collected.totals.foreign_objects or rebuilt.objects or rebuilt.unusable)
+    assert not collected.collected and not collected.totals.foreign_objects
+    assert not rebuilt.objects and not rebuilt.unusable
     assert await catalog.objects() == objects

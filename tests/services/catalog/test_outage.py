@@ -102,7 +102,7 @@ async def test_every_call_fails_with_a_retry_hint_until_etcd_returns(
 async def test_collection_outlasts_a_short_outage_of_etcd(
     catalog: RunningCatalog, tenant: Tenant, proxied: RunningCatalog, etcd_proxy: FaultProxy
 ) -> None:
-    await catalog.checkpoint(tenant, TOKENS)
+    chunks = await catalog.checkpoint(tenant, TOKENS)
     proxied.clock.advance(40 * DAY_MS)
     refuse_connections(etcd_proxy)
     collection = asyncio.create_task(proxied.collect())
@@ -110,7 +110,7 @@ async def test_collection_outlasts_a_short_outage_of_etcd(
         lambda: proxied.metric("segue_catalog_etcd_seconds_count", operation="transaction", answered="false") > 1
     )
     etcd_proxy.heal()
-    assert (await collection).totals.chunks_removed == 4 and not await catalog.objects()
+    assert (await collection).totals.chunks_removed == len(chunks) and not await catalog.objects()
 
 
 async def test_endpoint_streams_keep_the_last_map_and_then_catch_up(
@@ -184,7 +184,7 @@ async def test_epochs_increase_across_lost_leases_etcd_kills_and_a_restore(
         for restart in range(50):
             response = await register(wrong_clock if restart % 3 == 1 else normal)
             epochs.append(response.epoch)
-            if restart % 5 == 2:
+            if restart % 5 == 2:  # The worker loses its lease, and returns under its epoch.
                 await retry_unavailable(normal.stub.ListModels, registration_pb2.ListModelsRequest())
                 await normal.etcd.revoke_lease(response.lease_id)
                 assert (await register(wrong_clock, epoch=response.epoch)).epoch == response.epoch

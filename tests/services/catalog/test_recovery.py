@@ -168,7 +168,7 @@ class Installation:
             if await self.catalog.etcd.retrying().get(self.catalog.keys.last_collection):
                 break
         with self.clock_file.open("ab") as shift:  # Rewriting the file would set the clock back for a moment.
-            shift.write(b"..")
+            shift.write(b"..")  # Each byte of the file advances the clock by an hour.
 
     async def until_collected(self) -> None:
         """Wait for the periodic collection that `make_all_objects_old` has made due."""

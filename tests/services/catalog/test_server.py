@@ -83,6 +83,7 @@ async def test_process_logs_the_budget_that_applies(base_settings: dict[str, str
     settings = base_settings | {"cache_budget_bytes": "3GiB", "etcd_quota_bytes": "64MiB"}
     async with Supervisor() as supervisor:
         child = await supervisor.start(service_spec("catalog", ServiceAddress.allocate(), settings, restart=False))
+    # The catalog allows one chunk for each KiB of etcd's quota.
     assert "bytes=3.0GiB chunks=65536" in str(child.tail)
 
 
@@ -124,7 +125,8 @@ async def run_catalog(texts: dict[str, str], check: Callable[[Service], Awaitabl
 
 async def test_restart_does_not_wait_for_the_object_store(base_settings: dict[str, str]) -> None:
     started = AsyncMock()
-    await run_catalog(base_settings | {"s3_bucket": (bucket := f"new-{hex_id(4)}")}, started)
+    bucket = f"new-{hex_id(4)}"
+    await run_catalog(base_settings | {"s3_bucket": bucket}, started)
     outage = {"s3_bucket": bucket, "s3_endpoint": "http://127.0.0.1:9", "startup_wait_s": "3600"}
     await run_catalog(base_settings | outage, started)
     assert started.await_count == 2

@@ -22,11 +22,12 @@ SECOND = "22" * 16
 async def test_merging_keeps_the_totals_and_forgets_empty_tenants(etcd: EtcdClient, prefix: str) -> None:
     keys = Keys(prefix)
     counter = UsageCounter(etcd, keys)
+    # These make more entries than fit into one transaction.
     for change in (
         Usage(bytes=7, chunks=2),
         Usage(bytes=7, chunks=2),
         Usage(bytes=-3, chunks=-1),
-    ):  # More entries than fit into one transaction.
+    ):
         await etcd.transact(success=[write for _ in range(50) for write in counter.writes({FIRST: change})])
     for change in (Usage(bytes=5, chunks=1), Usage(bytes=-5, chunks=-1)):
         await etcd.transact(success=counter.writes({SECOND: change}))
@@ -53,9 +54,9 @@ async def test_merge_between_two_pages_does_not_change_a_reading() -> None:
     counter = cluster.process().records.usage_counter
     for _ in range(21):
         cluster.etcd.transact(
-            (), [write for _ in range(100) for write in counter.writes({FIRST: Usage(bytes=1, chunks=1)})], ()
+            success=[write for _ in range(100) for write in counter.writes({FIRST: Usage(bytes=1, chunks=1)})]
         )
-    cluster.etcd.transact((), counter.writes({SECOND: Usage(bytes=1, chunks=1)}), ())
+    cluster.etcd.transact(success=counter.writes({SECOND: Usage(bytes=1, chunks=1)}))
     hook = BeforeRequest(2, partial(counter.read, merge=True))
     assert await cluster.process(hook).records.usage_counter.read() == {
         FIRST: Usage(bytes=2_100, chunks=2_100),
@@ -69,7 +70,7 @@ async def test_tenants_share_the_transactions_of_a_merge() -> None:
     changes = {f"{number:032x}": Usage(bytes=1, chunks=1) for number in range(66)}
     counter = cluster.process().records.usage_counter
     for _ in range(2):
-        cluster.etcd.transact((), counter.writes(changes), ())
+        cluster.etcd.transact(success=counter.writes(changes))
     revision = cluster.etcd.revision
     assert await counter.read(merge=True) == cluster.counted_usage() == dict.fromkeys(changes, Usage(bytes=2, chunks=2))
     # A tenant takes two deletions and one write, so 33 tenants fit into a transaction of 100 operations.
@@ -82,9 +83,9 @@ async def test_collection_corrects_the_usage_counter_after_records_were_deleted_
     cluster = MemoryCatalog()
     chunks = chain_of("main")
     await cluster.checkpoint(chunks)
-    cluster.etcd.transact((), [Delete(cluster.keys.chunk(chunk.owner, chunk.hash)) for chunk in chunks[kept:]], ())
+    cluster.etcd.transact(success=[Delete(cluster.keys.chunk(chunk.owner, chunk.hash)) for chunk in chunks[kept:]])
     await cluster.collect(dry_run=True)
-    assert cluster.counted_usage()[chunks[0].owner].chunks == 4
+    assert cluster.counted_usage()[chunks[0].owner].chunks == len(chunks)
     await cluster.collect()
     cluster.assert_consistent()
 

@@ -84,12 +84,13 @@ async def test_invalid_request_names_the_field(catalog: RunningCatalog) -> None:
 async def test_search_by_hash_reads_only_matches_and_a_bounded_number_of_tenants() -> None:
     cluster = MemoryCatalog()
     tenants = sorted((Tenant() for _ in range(150)), key=lambda tenant: tenant.owner)
-    (wanted,), _ = [await cluster.store_prompts(tenant, 2) for tenant in tenants][-1]
+    (wanted,), _ = [await cluster.store_prompts(tenant, count=2) for tenant in tenants][-1]
     records = cluster.process().records
     request = chunks_pb2.ListChunksRequest(hash_prefix=wanted.hash)
     with patch.object(records.etcd, "read", wraps=records.etcd.read) as read:
         first = await list_chunks(records, request)
     ranges = [call.args[0][0] for call in read.call_args_list if call.args[0][0].start.startswith(cluster.keys.chunks)]
+    # A page covers 100 tenants, and reads one key of each.
     assert not first.chunks and len(ranges) == 100 and all(found.end == found.start + b"\0" for found in ranges)
     request.page_token = first.next_page_token
     second = await list_chunks(records, request)

@@ -88,10 +88,11 @@ async def test_lookup_agrees_with_a_set_of_token_prefixes(
 async def test_longest_matching_tail_is_returned(catalog: RunningCatalog) -> None:
     tenant = Tenant()
     for length in (16, 48, 240):
-        await catalog.write_records(tenant, tenant.chain(make_tokens([1], length)))
+        await catalog.write_records(tenant, tenant.chain(make_tokens([1], extra=length)))
     await catalog.write_records(tenant, tenant.chain(make_tokens([1]) + [3] * 224))  # Another conversation's tail.
+    # For each number of tokens after the first chunk, the longest of the three tails that fits into them.
     for extra, expected in {15: 0, 16: 16, 47: 16, 48: 48, 239: 48, 240: 240, 255: 240, 600: 240}.items():
-        response = await catalog.stub.Lookup(tenant.lookup(make_tokens([1], extra)))
+        response = await catalog.stub.Lookup(tenant.lookup(make_tokens([1], extra=extra)))
         assert len(response.entries) == 1
         assert response.tail.chunk.end - response.tail.chunk.start == expected, extra
 

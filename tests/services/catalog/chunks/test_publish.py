@@ -43,10 +43,10 @@ def created(results: list[chunks_pb2.Published]) -> list[bool]:
 async def test_publishing_is_idempotent_and_visible_to_lookups(catalog: RunningCatalog, tenant: Tenant) -> None:
     chunks = tenant.chain(TOKENS)
     await catalog.upload(tenant, chunks)
-    assert created(await catalog.publish(tenant, chunks)) == [True] * 4
+    assert created(await catalog.publish(tenant, chunks)) == [True] * len(chunks)
     recorded = await catalog.chunks()
     assert object_keys(listed.chunk for listed in recorded.values()) == object_keys(chunks)
-    assert created(await catalog.publish(tenant, chunks)) == [False] * 4
+    assert created(await catalog.publish(tenant, chunks)) == [False] * len(chunks)
     assert await catalog.chunks() == recorded
     response = await catalog.stub.Lookup(tenant.lookup(TOKENS))
     assert found_hashes(response) == hashes(chunks) and response.entries[0].chunk.created_ms > 0
@@ -120,7 +120,7 @@ async def test_lost_object_is_hidden_blocks_children_and_can_be_replaced(
     await catalog.assert_consistent()
 
 
-async def test_different_parent_under_a_published_hash_are_a_conflict(catalog: RunningCatalog, tenant: Tenant) -> None:
+async def test_different_parent_under_a_published_hash_is_a_conflict(catalog: RunningCatalog, tenant: Tenant) -> None:
     chunks = await catalog.checkpoint(tenant, ONE_CHUNK)
     chunks[0].parent = "00" * 32
     assert await rejection(catalog, tenant, chunks, "ALREADY_EXISTS") == "CHUNK_CONFLICT"
@@ -164,7 +164,7 @@ async def test_concurrent_publishers_on_two_instances_agree_on_one_winner(
         calls = zip([catalog, other] * 3, chains, strict=True)
         responses = await gather(instance.publish(tenant, chunks) for instance, chunks in calls)
     recorded = await catalog.chunks()
-    assert len(recorded) == 4
+    assert len(recorded) == len(chains[0])
     for index, results in enumerate(zip(*responses, strict=True)):
         (winner,) = (chunks[index] for chunks, result in zip(chains, results, strict=True) if result.created)
         assert object_keys([recorded[winner.hash].chunk]) == object_keys([winner])
@@ -257,7 +257,8 @@ async def test_long_prompt_leaves_the_stores_threads_to_other_calls() -> None:
     tokens = make_tokens([1] * 100)
     in_flight = 0
     peak = 0
-    cluster.upload(chunks := TENANTS[0].chain(tokens))
+    chunks = TENANTS[0].chain(tokens)
+    cluster.upload(chunks)
 
     async def slow_request() -> None:
         nonlocal in_flight, peak

@@ -32,15 +32,15 @@ from tests.support.fault_proxy import FaultProxy
 
 async def test_transaction_runs_the_branch_that_its_comparisons_select(etcd: EtcdClient, prefix: str) -> None:
     key = f"{prefix}k".encode()
-    first = await etcd.transact(compare=[Unchanged(key, 0)], success=[Put(key, b"1")], failure=[Get(key)])
-    second = await etcd.transact(compare=[Unchanged(key, 0)], success=[Put(key, b"2")], failure=[Get(key)])
+    first = await etcd.transact(compare=[Unchanged(key, mod_revision=0)], success=[Put(key, b"1")], failure=[Get(key)])
+    second = await etcd.transact(compare=[Unchanged(key, mod_revision=0)], success=[Put(key, b"2")], failure=[Get(key)])
     assert first.succeeded and not second.succeeded
     assert second.reads[0][0].mod_revision == first.revision
     assert (await etcd.transact(compare=[Exists(key)])).succeeded
     assert not (await etcd.transact(compare=[Exists(key + b"?")])).succeeded
 
 
-@pytest.mark.parametrize("count", [0, 1, 99, 100, 101, 250])
+@pytest.mark.parametrize("count", [0, 1, MAX_OPERATIONS - 1, MAX_OPERATIONS, MAX_OPERATIONS + 1, 250])
 async def test_read_accepts_more_keys_than_fit_into_one_transaction(etcd: EtcdClient, prefix: str, count: int) -> None:
     keys = [f"{prefix}{index:04d}".encode() for index in range(count)]
     for batch in batched(keys, MAX_OPERATIONS):
@@ -51,8 +51,8 @@ async def test_read_accepts_more_keys_than_fit_into_one_transaction(etcd: EtcdCl
 
 
 async def test_oversized_transaction_is_rejected_before_sending(etcd: EtcdClient) -> None:
-    with pytest.raises(ValueError, match="101 operations"):
-        await etcd.transact(success=[Get(b"x")] * 101)
+    with pytest.raises(ValueError, match=f"{MAX_OPERATIONS + 1} operations"):
+        await etcd.transact(success=[Get(b"x")] * (MAX_OPERATIONS + 1))
 
 
 def test_prefix_end_increments_the_last_byte_that_can_grow() -> None:
@@ -92,6 +92,7 @@ async def test_retrying_client_repeats_only_unavailable_requests_and_gives_up(mo
     down = EtcdUnavailableError("etcd:1", "no leader")
     denied = EtcdDeniedError("etcd:1", "no role")
     async with etcd_client("127.0.0.1:1") as plain:
+        # A retrying client repeats a request six times. In each case, the last outcome reaches the caller.
         for client, outcomes in (
             (plain.retrying(), [down] * 6 + [rpc.TxnResponse()]),
             (plain.retrying(), [down] * 7),
@@ -160,7 +161,7 @@ async def test_write_is_not_resent_when_its_response_is_lost(etcd: EtcdClient, p
     key = f"{prefix}k".encode()
     async with etcd_client(f"127.0.0.1:{port}") as client:
         with pytest.raises(EtcdUnavailableError):
-            await client.transact(compare=[Unchanged(key, 0)], success=[Put(key, b"committed")])
+            await client.transact(compare=[Unchanged(key, mod_revision=0)], success=[Put(key, b"committed")])
     await server.stop(None)
     assert len(requests) == 1
     assert (await etcd.get(key)).value == b"committed"

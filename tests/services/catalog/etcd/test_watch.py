@@ -25,11 +25,13 @@ from tests.support.fault_proxy import FaultProxy
 from tests.support.polling import until
 
 
-def created(revision: int) -> Any:
-    return rpc.WatchResponse(header=rpc.ResponseHeader(revision=revision), created=True)
+def created(*, header: int) -> Any:
+    """Return the confirmation of a watch. `header` is the store's current revision."""
+    return rpc.WatchResponse(header=rpc.ResponseHeader(revision=header), created=True)
 
 
 def changed(*revisions: int, header: int) -> Any:
+    """Return one write at each of `revisions`. `header` is the store's current revision."""
     events = [rpc.Event(kv=rpc.KeyValue(key=b"p/k", mod_revision=revision)) for revision in revisions]
     return rpc.WatchResponse(header=rpc.ResponseHeader(revision=header), events=events)
 
@@ -89,41 +91,47 @@ async def events_until(stream: AsyncIterator[WatchEvent], kind: type) -> list[An
 
 
 async def test_watch_resumes_after_the_last_event_and_not_after_the_header_revision() -> None:
-    server = ScriptedEtcd([10], [[created(50), changed(11, 12, header=50)], [created(50), changed(13, header=50)]])
-    events = await server.first_events(6)
+    server = ScriptedEtcd(
+        listings=[10],
+        watches=[[created(header=50), changed(11, 12, header=50)], [created(header=50), changed(13, header=50)]],
+    )
+    events = await server.first_events(count=6)
     assert server.start_revisions == [11, 13] and write_revisions(events) == [11, 12, 13]
     assert list(map(type, events)) == [Snapshot, Resumed, Changes, Lost, Resumed, Changes]
 
 
 async def test_disconnect_before_the_first_event_resumes_after_the_listing() -> None:
-    server = ScriptedEtcd([10], [[created(40)], [created(60), changed(11, header=60)]])
-    events = await server.first_events(5)
+    server = ScriptedEtcd(listings=[10], watches=[[created(header=40)], [created(header=60), changed(11, header=60)]])
+    events = await server.first_events(count=5)
     assert server.start_revisions == [11, 11] and write_revisions(events) == [11]
 
 
 async def test_compaction_causes_a_new_listing_without_reporting_a_disconnect() -> None:
     compacted = rpc.WatchResponse(canceled=True, compact_revision=80)
-    server = ScriptedEtcd([10, 90], [[created(90), compacted], [created(90), changed(91, header=91)]])
-    events = await server.first_events(5)
+    server = ScriptedEtcd(
+        listings=[10, 90], watches=[[created(header=90), compacted], [created(header=90), changed(91, header=91)]]
+    )
+    events = await server.first_events(count=5)
     assert server.start_revisions == [11, 91]
     assert list(map(type, events)) == [Snapshot, Resumed, Snapshot, Resumed, Changes]
 
 
 async def test_revision_that_went_backwards_causes_a_new_listing() -> None:
-    server = ScriptedEtcd([10, 5], [[created(5)], [created(5), changed(6, header=6)]])
-    events = await server.first_events(4)
+    server = ScriptedEtcd(listings=[10, 5], watches=[[created(header=5)], [created(header=5), changed(6, header=6)]])
+    events = await server.first_events(count=4)
     assert server.start_revisions == [11, 6]
     assert list(map(type, events)) == [Snapshot, Snapshot, Resumed, Changes]
 
 
 async def test_disconnects_leak_no_tasks() -> None:
     before = asyncio.all_tasks()
-    await ScriptedEtcd([10], [[created(10)]] * 4).first_events(9)
+    # A snapshot, and four watches that each resume and are lost.
+    await ScriptedEtcd(listings=[10], watches=[[created(header=10)]] * 4).first_events(count=1 + 4 * 2)
     await until(lambda: asyncio.all_tasks() <= before)
 
 
 async def test_watch_that_is_never_confirmed_times_out() -> None:
-    events = await ScriptedEtcd([10], []).first_events(2, watch_timeout_s=0.1)
+    events = await ScriptedEtcd(listings=[10], watches=[]).first_events(count=2, watch_timeout_s=0.1)
     assert list(map(type, events)) == [Snapshot, Lost]
 
 

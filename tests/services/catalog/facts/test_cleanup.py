@@ -45,7 +45,7 @@ async def test_rules_change_with_each_purge_retention_and_collection() -> None:
     servicer = cluster.process()
     retention = maintenance_pb2.SetRetentionRequest(retention=maintenance_pb2.Retention(owner=OWNER, idle_hours=1))
     rules = await servicer.cleanup.rules("")
-    assert rules.retentions.default_retention.idle_hours == 72
+    assert rules.retentions.default_retention.idle_hours == 72  # The setting of `MemoryCatalog`.
     for change in (cluster.purge(tenant=0), servicer.retentions.set(retention), cluster.collect()):
         assert await servicer.cleanup.rules(rules.version) == cleanup_pb2.CleanupRules(version=rules.version)
         await change
@@ -92,7 +92,7 @@ async def test_a_new_worker_learns_a_lower_bound_of_each_purges_age() -> None:
     cluster.now_ms += HOUR_MS
     assert await ages_s() == [0, 99, 2_999]  # A second is subtracted, because etcd rounds a lease's time down.
     with patch("segue_catalog.facts.cleanup._MAX_AGE_READS", 2):
-        assert await ages_s() == [0, 99, 99]
+        assert await ages_s() == [0, 99, 99]  # The oldest is not read, and gets the age of the next newer one.
     cluster.etcd.expire_leases()
     assert await ages_s() == [86_399] * 3  # The leases last a day.
 
@@ -107,14 +107,14 @@ async def test_purge_is_pending_until_each_worker_and_volume_has_confirmed() -> 
             await workers.deregister(registration_pb2.DeregisterRequest(worker=worker, epoch=registered.epoch))
     assert not await pending(cluster)
 
-    assert len((await cluster.purge(tenant=0)).pending) == 3
+    assert len((await cluster.purge(tenant=0)).pending) == 3  # A stopped worker without a volume has nothing to erase.
     down = {"stopped-ssd": PENDING_REASON_WORKER_DOWN}
     assert await pending(cluster) == {"ssd": PENDING_REASON_UNCONFIRMED, "ram": PENDING_REASON_UNCONFIRMED} | down
-    await confirm(cluster, "ssd", "a", {OWNER: PENDING_REASON_IN_USE})
-    await confirm(cluster, "ram", "", {TENANTS[1].owner: PENDING_REASON_IN_USE})
+    await confirm(cluster, "ssd", volume_id="a", unfinished={OWNER: PENDING_REASON_IN_USE})
+    await confirm(cluster, "ram", volume_id="", unfinished={TENANTS[1].owner: PENDING_REASON_IN_USE})
     assert await pending(cluster) == {"ssd": PENDING_REASON_IN_USE} | down
-    await confirm(cluster, "ssd", "a")
-    await confirm(cluster, "renamed", "b")
+    await confirm(cluster, "ssd", volume_id="a")
+    await confirm(cluster, "renamed", volume_id="b")
     assert not await pending(cluster)
 
 
@@ -152,7 +152,7 @@ async def test_purge_does_not_wait_for_a_worker_that_deregistered_after_losing_i
 
 async def test_volume_is_forgotten_after_a_week_without_a_worker() -> None:
     cluster = MemoryCatalog()
-    await confirm(cluster, "w", "a")
+    await confirm(cluster, "w", volume_id="a")
     await cluster.purge(tenant=0)
     for elapsed_ms, expected in ((7 * DAY_MS - 1, {"w": PENDING_REASON_WORKER_DOWN}), (1, {})):
         cluster.now_ms += elapsed_ms

@@ -59,7 +59,7 @@ async def listed_ids(catalog: RunningCatalog, **filters: Any) -> list[str]:
 
 
 async def test_record_is_returned_unchanged(catalog: RunningCatalog) -> None:
-    record = decision("request", 1_000, declined_by="w1")
+    record = decision("request", decided_ms=1_000, declined_by="w1")
     await append(catalog, record)
     response = await catalog.stub.GetDecision(decisions_pb2.GetDecisionRequest(request_id="request"))
     assert list(response.records) == [record]
@@ -67,7 +67,7 @@ async def test_record_is_returned_unchanged(catalog: RunningCatalog) -> None:
 
 
 async def test_append_is_idempotent_in_any_order(catalog: RunningCatalog) -> None:
-    records = [decision(f"r{index}", 5_000 + index) for index in range(20)]
+    records = [decision(f"r{index}", decided_ms=5_000 + index) for index in range(20)]
     assert len(await append(catalog, *records)) == 1
     assert not await append(catalog, *reversed(records))
     assert len(await listed_ids(catalog)) == 20
@@ -77,7 +77,7 @@ async def test_append_is_idempotent_in_any_order(catalog: RunningCatalog) -> Non
 async def test_pages_run_from_newest_to_oldest_across_batches(
     catalog: RunningCatalog, batch_size: int, page_size: int
 ) -> None:
-    records = [decision(f"r{index}", 1 + index) for index in range(40)]
+    records = [decision(f"r{index}", decided_ms=1 + index) for index in range(40)]
     for batch in batched(records, batch_size):
         await append(catalog, *batch)
     assert await listed_ids(catalog, page_size=page_size) == [record.request_id for record in reversed(records)]
@@ -85,16 +85,18 @@ async def test_pages_run_from_newest_to_oldest_across_batches(
 
 
 async def test_listing_does_not_read_batches_beyond_its_page(catalog: RunningCatalog) -> None:
-    await append(catalog, decision("older", 1_000))
-    (newer,) = await append(catalog, decision("r0", 2_000), decision("r1", 2_001))
+    await append(catalog, decision("older", decided_ms=1_000))
+    (newer,) = await append(catalog, decision("r0", decided_ms=2_000), decision("r1", decided_ms=2_001))
     with patch.object(catalog.store, "read", wraps=catalog.store.read) as read:
         assert len((await catalog.stub.ListDecisions(decisions_pb2.ListDecisionsRequest(page_size=2))).records) == 2
     read.assert_called_once_with(newer)
 
 
 async def test_listing_applies_every_filter(catalog: RunningCatalog) -> None:
-    await append(catalog, decision("r0", 1_000), decision("r1", 1_001))
-    await append(catalog, decision("r2", 1_002), decision("r3", 1_003, "w2", declined_by="w1"))
+    await append(catalog, decision("r0", decided_ms=1_000), decision("r1", decided_ms=1_001))
+    await append(
+        catalog, decision("r2", decided_ms=1_002), decision("r3", decided_ms=1_003, worker="w2", declined_by="w1")
+    )
     assert await listed_ids(catalog, request_id="r3") == ["r3"]
     assert await listed_ids(catalog, worker="w1") == ["r3"]
     assert await listed_ids(catalog, decline=QUEUE_FULL) == ["r3"]
@@ -118,28 +120,29 @@ async def test_filtered_listing_continues_past_full_reads_and_full_pages(summari
             page = await decisions.list_page(query)
             found += [record.request_id for record in page.records]
             query.page_token = page.next_page_token
-            pages = pages + 1
+            pages += 1
+    # The even-numbered decisions are those of "w0", and they are listed from the newest down to `from_ms`.
     assert found == [f"r{index}" for index in range(78, 3, -2)] and pages > 1
 
 
 async def test_invalid_request_names_the_field(catalog: RunningCatalog) -> None:
-    wrong_choice = decision("r", 1)
+    wrong_choice = decision("r", decided_ms=1)
     wrong_choice.attempts[0].choice = 4
     assert await invalid_field(append(catalog)) == "records"
     assert await invalid_field(append(catalog, wrong_choice)) == "choice"
-    assert await invalid_field(append(catalog, decision("", 1))) == "request_id"
-    assert await invalid_field(append(catalog, decision("r", 0))) == "decided_ms"
+    assert await invalid_field(append(catalog, decision("", decided_ms=1))) == "request_id"
+    assert await invalid_field(append(catalog, decision("r", decided_ms=0))) == "decided_ms"
     assert await invalid_field(listed_ids(catalog, page_token="wrong")) == "page_token"
 
 
 async def test_corrupt_batch_is_skipped_until_it_is_appended_again(catalog: RunningCatalog) -> None:
-    await append(catalog, decision("intact", 1_000))
-    (key,) = await append(catalog, decision("corrupt", 2_000))
+    await append(catalog, decision("intact", decided_ms=1_000))
+    (key,) = await append(catalog, decision("corrupt", decided_ms=2_000))
     await catalog.store.put(key, b'{"request_id":"forged"}\n')
     with patch("segue_catalog.facts.decisions.log") as log:
         assert await listed_ids(catalog) == ["intact"]
     log.warning.assert_called_once_with("decision batch is missing or corrupt", key=key)
-    assert not await append(catalog, decision("corrupt", 2_000))
+    assert not await append(catalog, decision("corrupt", decided_ms=2_000))
     assert await listed_ids(catalog) == ["corrupt", "intact"]
 
 
@@ -147,6 +150,7 @@ async def test_corrupt_batch_is_skipped_until_it_is_appended_again(catalog: Runn
 async def test_oldest_batches_free_space_without_a_collection(limited: str) -> None:
     cluster = MemoryCatalog(claimed=False)
     process = cluster.process()
+    # Either setting makes a limit of 16 KiB, because the index gets 1/64 of etcd's quota.
     settings = {"etcd_quota_bytes": 1 << 20} if limited == "etcd" else {"decision_bytes": 16 << 10}
     replicas = [cluster.process(lambda: asyncio.sleep(0), **settings).decisions for _ in range(2)]
     for step in range(60):

@@ -23,12 +23,25 @@ async def test_stored_keys_and_values_are_stable() -> None:
     stored = {key.removeprefix(b"segue/"): kv.value for key, kv in cluster.etcd.keys.items()}
     (receipt,) = chunk.receipts
     (entry,) = (key for key in stored if key.startswith(f"cache/ledger/{tenant.owner}/".encode()))
-    assert stored.pop(entry) == struct.pack("<qq", receipt.size, 1)
+    assert stored.pop(entry) == struct.pack("<qq", receipt.size, 1)  # The bytes and the chunks.
+
+    # A `StoredChunk` in protobuf's wire format. Each field has a tag, and then a varint or a length and its bytes.
     time = "8080cea6a532"  # 20,000 days in milliseconds.
-    assert stored.pop(b"cache/chunks/" + bytes.fromhex(tenant.owner + chunk.hash)).hex() == (
-        f"0a20{FINGERPRINT}1220{chunk.parent}20800230{time}38{time}423a"
-        f"0a13{FULL.encode().hex()}1220{receipt.content_id}18{receipt.size % 128 + 128:02x}{receipt.size // 128:02x}"
-    )
+    size = f"{receipt.size % 128 + 128:02x}{receipt.size // 128:02x}"  # A varint of two bytes.
+    fields = {
+        "fingerprint": f"0a20{FINGERPRINT}",
+        "parent": f"1220{chunk.parent}",
+        "end": "208002",  # 256
+        "created_ms": f"30{time}",
+        "used_ms": f"38{time}",
+        "objects": "423a",  # One message, which has the next three fields.
+        "objects.group": f"0a13{FULL.encode().hex()}",
+        "objects.content_id": f"1220{receipt.content_id}",
+        "objects.size": f"18{size}",
+    }
+    record = stored.pop(b"cache/chunks/" + bytes.fromhex(tenant.owner + chunk.hash))
+    assert record.hex() == "".join(fields.values())
+
     expected = {
         "names/gemma": f'["{FINGERPRINT}"]',
         "names-version": "",

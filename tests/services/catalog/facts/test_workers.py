@@ -84,7 +84,7 @@ async def test_keepalive_extends_the_lease_in_etcd(catalog: RunningCatalog) -> N
             break
 
 
-async def test_replaced_process_cannot_disturb_its_successor(catalog: RunningCatalog) -> None:
+async def test_replaced_process_cannot_disturb_the_new_one(catalog: RunningCatalog) -> None:
     old = await catalog.stub.Register(registration("w", address="10.0.0.1:1"))
     new = await catalog.stub.Register(registration("w", address="10.0.0.2:2"))
     assert (await keep_alive(catalog, old)).latest_epoch == new.epoch > old.epoch

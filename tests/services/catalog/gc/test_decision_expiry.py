@@ -24,11 +24,11 @@ async def append(cluster: MemoryCatalog, batches: int) -> set[str]:
 async def test_batches_are_deleted_when_they_expire_and_no_earlier(index_lost: bool) -> None:
     cluster = MemoryCatalog()
     await cluster.collect()
-    older = await append(cluster, 120)
+    older = await append(cluster, batches=120)
     cluster.now_ms += 2 * DAY_MS
-    newer = await append(cluster, 1)
+    newer = await append(cluster, batches=1)
     if index_lost:
-        cluster.etcd.transact((), [DeletePrefix(cluster.keys.decisions.rstrip(b"/"))], ())
+        cluster.etcd.transact(success=[DeletePrefix(cluster.keys.decisions.rstrip(b"/"))])
 
     for days, dry_run, removed, left in (
         (0, False, 0, older | newer),

@@ -19,10 +19,10 @@ async def test_epoch_is_deleted_after_a_week_unless_its_worker_is_registered() -
         request.epoch = (await catalog.workers.register(request)).epoch
     await catalog.workers.deregister(registration_pb2.DeregisterRequest(worker="gone", epoch=newer.epoch))
 
-    for days, dry_run, expected in ((6, False, True), (2, True, True), (0, False, False)):
+    for days, dry_run, is_kept in ((6, False, True), (2, True, True), (0, False, False)):
         cluster.now_ms += days * DAY_MS
         await cluster.collect(dry_run=dry_run)
-        assert bool(await catalog.etcd.get(catalog.keys.epoch("gone"))) == expected
+        assert bool(await catalog.etcd.get(catalog.keys.epoch("gone"))) == is_kept
         assert await catalog.etcd.get(catalog.keys.epoch("running"))
 
     assert (await catalog.workers.register(newer)).epoch == newer.epoch

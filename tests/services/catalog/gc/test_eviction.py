@@ -46,7 +46,7 @@ async def test_either_budget_is_kept_at_the_expense_of_the_largest_tenants(resou
 
 async def test_least_recently_used_leaves_go_first() -> None:
     cluster = MemoryCatalog()
-    used, unused, newest = await cluster.store_prompts(TENANTS[0], 3, length=3)
+    used, unused, newest = await cluster.store_prompts(TENANTS[0], count=3, length=3)
     await cluster.use(used[:2])
     predicted, actual = [await cluster.collect(dry_run=dry_run, cache_budget_chunks=5) for dry_run in (True, False)]
     assert hashes(actual.collected) == hashes([used[2], *reversed(unused), newest[2]])
@@ -57,7 +57,7 @@ async def test_least_recently_used_leaves_go_first() -> None:
 
 async def test_one_scan_serves_several_evictions_and_later_uses_still_count() -> None:
     cluster = MemoryCatalog()
-    prompts = await cluster.store_prompts(TENANTS[0], 20)
+    prompts = await cluster.store_prompts(TENANTS[0], count=20)
     servicer = cluster.process(cache_budget_chunks=19)
     with patch.object(ChunkRecords, "scan", autospec=True, side_effect=ChunkRecords.scan) as scan:
         assert await servicer.collector.evict()
@@ -73,7 +73,7 @@ async def test_one_scan_serves_several_evictions_and_later_uses_still_count() ->
 async def test_superseded_states_go_before_any_chunk_but_free_no_record() -> None:
     async def hybrid_cluster() -> MemoryCatalog:
         cluster = MemoryCatalog()
-        await cluster.store_prompts(tenant, 1)
+        await cluster.store_prompts(tenant, count=1)
         await cluster.write_records(tenant, chat)
         return cluster
 
@@ -103,7 +103,7 @@ async def test_responses_and_bundles_are_neither_counted_nor_evicted() -> None:
     cluster = MemoryCatalog()
     calls = Calls(cluster)
     await calls.new_leaseholder(1)
-    cluster.objects[BUNDLES_PREFIX + "ab" * 32] = MemoryObject(b"a tokenizer", 0)
+    cluster.objects[BUNDLES_PREFIX + "ab" * 32] = MemoryObject(b"a tokenizer", modified_ms=0)
     others = dict(cluster.objects)
     assert calls.keys("responses/") and not cluster.counted_usage()
     await cluster.checkpoint(chain_of("main"))
@@ -114,7 +114,7 @@ async def test_responses_and_bundles_are_neither_counted_nor_evicted() -> None:
 
 async def test_store_that_refuses_deletions_does_not_drain_the_cache() -> None:
     cluster = MemoryCatalog()
-    prompts = await cluster.store_prompts(Tenant(), 20)
+    prompts = await cluster.store_prompts(Tenant(), count=20)
     collector = cluster.process(cache_budget_chunks=19).collector
     with patch.object(MemoryStore, "remove_many", side_effect=StoreUnavailableError("store:1", "SlowDown")):
         for _ in range(4):
@@ -129,8 +129,9 @@ async def test_two_evictions_at_once_do_not_remove_the_excess_twice() -> None:
     """An operator lowers the budget, and runs `segue cache gc` while the periodic eviction is at work."""
     for request in count(1):
         cluster = MemoryCatalog()
-        await cluster.store_prompts(TENANTS[0], 12)
-        await cluster.evict(hook := BeforeRequest(request, partial(cluster.evict, keep=6)), keep=6)
+        await cluster.store_prompts(TENANTS[0], count=12)
+        hook = BeforeRequest(request, partial(cluster.evict, keep=6))
+        await cluster.evict(hook, keep=6)
         # Depending on the interleaving, the chunks that one run has marked for deletion still count in the other's
         # usage, which can cost one more chunk. Removing the excess twice would leave none.
         assert len(cluster.chunks()) in (5, 6)
@@ -142,7 +143,7 @@ async def test_two_evictions_at_once_do_not_remove_the_excess_twice() -> None:
 async def test_many_tenants_share_one_request_to_delete() -> None:
     cluster = MemoryCatalog()
     for _ in range(10):
-        await cluster.store_prompts(Tenant(), 3)
+        await cluster.store_prompts(Tenant(), count=3)
     with patch.object(MemoryStore, "remove_many", autospec=True, side_effect=MemoryStore.remove_many) as remove:
         await cluster.evict(keep=20)
     assert remove.call_count == 1 and len(cluster.records()) == 20
@@ -151,7 +152,7 @@ async def test_many_tenants_share_one_request_to_delete() -> None:
 async def test_removal_queue_from_before_the_loss_of_etcd_is_not_used() -> None:
     """The revisions of the new etcd are lower, so every chunk would seem unused since the queue's scan."""
     cluster = MemoryCatalog(etcd=EtcdState(revision=1_000))
-    prompts = await cluster.store_prompts(TENANTS[0], 20)
+    prompts = await cluster.store_prompts(TENANTS[0], count=20)
     servicer = cluster.process(cache_budget_chunks=19)
     await servicer.upkeep.refresh_ownership()
     await servicer.collector.evict()
@@ -160,7 +161,8 @@ async def test_removal_queue_from_before_the_loss_of_etcd_is_not_used() -> None:
     await servicer.upkeep.refresh_ownership()
     await cluster.rebuild(adopt=True)
     cluster.now_ms += 1
-    await cluster.checkpoint(in_use := TENANTS[0].chain(make_tokens([2, 1, 1]), groups=[FULL]))
+    in_use = TENANTS[0].chain(make_tokens([2, 1, 1]), groups=[FULL])
+    await cluster.checkpoint(in_use)
     await servicer.collector.evict()
     assert in_use[0].hash == prompts[2][0].hash and set(hashes(in_use)) <= set(cluster.chunks())
 
@@ -169,7 +171,7 @@ async def test_removal_queue_from_before_the_loss_of_etcd_is_not_used() -> None:
 async def test_among_many_tenants_a_few_lose_up_to_a_tenth_of_their_share(keep: int, passes: int) -> None:
     cluster = MemoryCatalog()
     for _ in range(6):
-        await cluster.store_prompts(Tenant(), 1, length=20)
+        await cluster.store_prompts(Tenant(), count=1, length=20)
     with patch("segue_catalog.gc.eviction._MAX_TENANTS_PER_PASS", 2):
         for number in range(1, passes + 1):
             assert await cluster.evict(keep=keep)

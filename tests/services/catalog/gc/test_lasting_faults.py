@@ -44,7 +44,7 @@ def undeletable(monkeypatch: pytest.MonkeyPatch) -> set[str]:
 
 async def test_eviction_continues_past_an_undeletable_object(undeletable: set[str]) -> None:
     cluster = MemoryCatalog()
-    (oldest,), *_ = await cluster.store_prompts(TENANTS[0], 20)
+    (oldest,), *_ = await cluster.store_prompts(TENANTS[0], count=20)
     undeletable |= object_keys([oldest])
     for keep in (18, 12, 6):
         assert await cluster.evict(keep=keep)
@@ -58,13 +58,13 @@ async def test_eviction_continues_past_an_undeletable_object(undeletable: set[st
 
 async def test_store_that_refuses_every_key_does_not_drain_the_cache(undeletable: set[str]) -> None:
     cluster = MemoryCatalog()
-    await cluster.store_prompts(TENANTS[0], 20)
+    await cluster.store_prompts(TENANTS[0], count=20)
     undeletable.update(cluster.objects)
     collector = cluster.process(cache_budget_chunks=19).collector
     for _ in range(4):
         with pytest.raises(StoreDeniedError):
             await collector.evict()
-    assert len(cluster.chunks()) == 18
+    assert len(cluster.chunks()) == 18, "only the two chunks of the first eviction are unpublished"
 
 
 async def test_collection_removes_everything_else_and_then_fails(undeletable: set[str]) -> None:
@@ -164,7 +164,7 @@ async def test_unreadable_record_counts_as_absent_and_is_removed(job: str) -> No
         Put(cluster.keys.chunk(leaf.owner, leaf.hash), b"\xff"),
         Put(cluster.keys.usage_deltas(leaf.owner) + b"x", b""),
     ]
-    cluster.etcd.transact((), writes, ())
+    cluster.etcd.transact(success=writes)
     if job == "purge":
         assert not (await cluster.purge(tenant=0)).data_left and not cluster.records()
     elif job == "evict":

@@ -10,7 +10,8 @@ from tests.services.catalog.support.memory_catalog import FINGERPRINT, MemoryCat
 async def test_orphan_is_deleted_after_exactly_an_hour() -> None:
     cluster = MemoryCatalog()
     await cluster.checkpoint(chain_of("main"))
-    cluster.upload(duplicates := chain_of("late_fork", seed=1))
+    duplicates = chain_of("late_fork", seed=1)
+    cluster.upload(duplicates)
     cluster.now_ms += HOUR_MS - 1
     assert not (await cluster.collect()).collected
     cluster.now_ms += 1

@@ -62,12 +62,12 @@ async def test_a_purge_does_not_depend_on_what_etcd_knows(fault: str) -> None:
     if fault == "empty etcd":  # No worker registers the model again.
         cluster.etcd = EtcdState()
     elif fault == "foreign bucket":
-        cluster.objects[OWNERSHIP_KEY] = MemoryObject(b"another 0", 0)
+        cluster.objects[OWNERSHIP_KEY] = MemoryObject(b"another 0", modified_ms=0)
     elif fault == "lost usage counter":
-        cluster.etcd.transact((), [DeletePrefix(cluster.keys.usage_deltas(OWNER))], ())
+        cluster.etcd.transact(success=[DeletePrefix(cluster.keys.usage_deltas(OWNER))])
     else:
         for folder in (f"v1/{FINGERPRINT}", "v1/no-model", "responses"):
-            cluster.objects[f"{folder}/{OWNER}/copy.bak"] = MemoryObject(b"tokens", 0)
+            cluster.objects[f"{folder}/{OWNER}/copy.bak"] = MemoryObject(b"tokens", modified_ms=0)
     await purge(cluster)
     assert set(cluster.objects) == object_keys(OTHERS) | {OWNERSHIP_KEY}
 
@@ -92,7 +92,8 @@ async def test_a_purge_needs_no_lock(outer: Job, inner: Job) -> None:
 
     for number in count(1):
         cluster = await two_tenants()
-        await outer(cluster, hook := BeforeRequest(number, run_inner))
+        hook = BeforeRequest(number, run_inner)
+        await outer(cluster, hook)
         if not hook.fired:
             break
         cluster.assert_clean()
@@ -130,7 +131,8 @@ async def test_unfinished_uploads_are_aborted_or_reported(denied: str) -> None:
     cluster = await two_tenants()
     with patch.multiple(MemoryStore, uploads=uploads, abort=abort, create=True):
         result = await cluster.purge(tenant=0)
-    assert (result.data_left, unfinished) == ((True, [*own, others]) if denied else (False, [others]))
+    assert result.data_left == bool(denied)
+    assert unfinished == ([*own, others] if denied else [others])
     assert result.totals.chunks_removed == len(OWN)
 
 
@@ -139,9 +141,9 @@ async def shared_journal() -> tuple[Calls, str]:
     calls = Calls(MemoryCatalog())
     holder = await calls.new_leaseholder(1)
     await calls.start(holder, 2, OTHER_OWNER)
-    await calls.sync(holder, output(1, 2), output(2, 2))
-    await calls.spill(holder, output(1, 3), output(2, 3))
-    await calls.sync(holder, output(1, 4), output(2, 4))
+    await calls.sync(holder, output(1, end=2), output(2, end=2))
+    await calls.spill(holder, output(1, end=3), output(2, end=3))
+    await calls.sync(holder, output(1, end=4), output(2, end=4))
     assert calls.traces_of(1) & calls.spills() and calls.traces_of(1) & calls.keys("journals/")
     return calls, holder
 
@@ -163,15 +165,15 @@ async def test_a_purge_clears_the_journals_without_an_ingress(state: str) -> Non
     if state != "empty etcd":
         holder = holder if state == "idle" else await calls.new_leaseholder()
         assert list(await calls.sync(holder, claims=2)) == [2]
-        await calls.sync(holder, output(2, 5, 4))
-        assert (await calls.read(2, owner=OTHER_OWNER)).outputs[0].tokens == tokens(2, 5)
+        await calls.sync(holder, output(2, end=5, start=4))
+        assert (await calls.read(2, owner=OTHER_OWNER)).outputs[0].tokens == tokens(2, end=5)
 
 
 @pytest.mark.parametrize("purge_is_outer", [True, False])
 async def test_a_write_of_a_journal_does_not_undo_a_purge(purge_is_outer: bool) -> None:
     async def write(hook: Hook) -> None:
         with suppress(BackgroundConflictError):
-            await calls.hooked(hook).spill(holder, output(1, 5), output(2, 5))
+            await calls.hooked(hook).spill(holder, output(1, end=5), output(2, end=5))
 
     async def run_inner() -> None:
         await (write(calls.hook) if purge_is_outer else purge(calls.catalog))
@@ -182,9 +184,11 @@ async def test_a_write_of_a_journal_does_not_undo_a_purge(purge_is_outer: bool) 
         await (purge(calls.catalog, hook) if purge_is_outer else write(hook))
         if not hook.fired:
             break
-        assert not calls.traces_of(1) and not any(tokens(1, 5, 4) in it.body for it in calls.catalog.objects.values())
-        await calls.sync(holder, output(2, 6))
-        assert (await calls.read(2, owner=OTHER_OWNER)).outputs[0].tokens == tokens(2, 6)
+        assert not calls.traces_of(1) and not any(
+            tokens(1, end=5, start=4) in it.body for it in calls.catalog.objects.values()
+        )
+        await calls.sync(holder, output(2, end=6))
+        assert (await calls.read(2, owner=OTHER_OWNER)).outputs[0].tokens == tokens(2, end=6)
     assert number > 5
 
 
@@ -209,6 +213,7 @@ async def test_the_cost_of_a_purge_does_not_depend_on_other_tenants_chunks() -> 
             await cluster.checkpoint(TENANTS[1].chain(make_tokens([100 + number, 1])))
         costs.append(Counter())
         with patch.object(MemoryEtcd, "transact", counted_transact), patch.object(MemoryStore, "list", counted_list):
-            await purge(cluster, hook := RequestCounter())
+            hook = RequestCounter()
+            await purge(cluster, hook)
         costs[-1].update(all_requests=hook.requests)
     assert costs[0] == costs[1] and costs[0]["keys_read"] >= len(OWN)

@@ -89,7 +89,8 @@ def test_selections_agree_with_a_naive_reference(nodes: list[Node], time_ms: int
     assert checked(forest.unreachable([node.id for node in lost], time_ms)) == {
         node.id for node in nodes if set(path(node)) & {*lost, *detached}
     }
-    assert forest.superseded_windows()[1] == 0
+    _, superseded_bytes = forest.superseded_windows()
+    assert superseded_bytes == 0
 
 
 class Kind(Enum):
@@ -215,4 +216,5 @@ def test_states_of_a_model_without_attention_are_never_superseded() -> None:
     for number in range(1, 8):
         chunk = chunks_pb2.StoredChunk(parent=(number - 1).to_bytes(8), start=256 * (number - 1), objects=[STATE])
         forest.add(number.to_bytes(8), chunk)
-    assert not len(forest.superseded_windows()[0])
+    superseded, _ = forest.superseded_windows()
+    assert not len(superseded)

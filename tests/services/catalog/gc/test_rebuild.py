@@ -44,7 +44,7 @@ async def test_rebuild_restores_identical_records_and_is_idempotent(
     catalog.clock.fixed_ms = unix_ms()
     await catalog.checkpoint(tenant, TOKENS)
     await catalog.checkpoint(tenant, OTHER_TOKENS)
-    before = await catalog.chunks()
+    before = await catalog.chunks()  # Four chunks of the first prompt, and two of the second.
     await catalog.etcd.transact(success=[DeletePrefix(catalog.keys.chunks), DeletePrefix(catalog.keys.usage_deltas())])
     assert (await rebuild(catalog, dry_run=True)).published == 6 and not await catalog.chunks()
     result = await rebuild(catalog)
@@ -80,7 +80,7 @@ async def test_damaged_objects_are_reported_and_skipped(catalog: RunningCatalog,
     result = await rebuild(catalog)
     consequences = {windowed[1]: "incomplete"}
     assert rejections(result) == {key: reason for key, (_, reason) in damage.items()} | consequences
-    assert result.published == 4
+    assert result.published == len(intact) + 2  # Damaged chunks 0 and 2 still have their full-attention objects.
     repair = await job_result(catalog.stub.Repair(maintenance_pb2.RepairRequest()))
     assert hashes(repair.collected) == [damaged[2].hash], "it has no parent"
     chunks = await catalog.chunks()
@@ -95,7 +95,7 @@ async def test_marked_objects_are_not_restored() -> None:
     cluster.now_ms += 4 * DAY_MS
     with patch.object(MemoryStore, "remove_many", side_effect=SimulatedCrash), suppress(SimulatedCrash):
         await cluster.collect()
-    assert (await cluster.rebuild()).objects == 8 and not cluster.chunks()
+    assert (await cluster.rebuild()).objects == len(object_keys(chain_of("main"))) and not cluster.chunks()
 
 
 async def test_chunks_of_an_unregistered_model_are_kept(catalog: RunningCatalog) -> None:

@@ -38,10 +38,10 @@ async def repair(catalog: RunningCatalog, **options: Any) -> maintenance_pb2.Rep
 
 
 async def test_intact_cache_is_not_changed(catalog: RunningCatalog, tenant: Tenant) -> None:
-    await catalog.checkpoint(tenant, TOKENS)
+    chunks = await catalog.checkpoint(tenant, TOKENS)
     result = await repair(catalog)
-    assert not result.collected and not result.missing and result.totals.objects_examined == 8
-    assert len(await catalog.chunks()) == 4
+    assert not result.collected and not result.missing and result.totals.objects_examined == len(object_keys(chunks))
+    assert len(await catalog.chunks()) == len(chunks)
 
 
 async def test_chunk_with_a_missing_object_is_removed_with_its_descendants(
@@ -53,16 +53,16 @@ async def test_chunk_with_a_missing_object_is_removed_with_its_descendants(
     await catalog.store.remove(lost_key)
 
     for dry_run in (True, False):
-        assert len(await catalog.chunks()) == 6
+        assert len(await catalog.chunks()) == len(chunks + unrelated)
         result = await repair(catalog, dry_run=dry_run)
         assert [item.key for item in result.missing] == [lost_key]
         assert hashes(result.collected) == hashes(reversed(chunks[1:]))
     assert set(await catalog.chunks()) == {chunks[0].hash, *hashes(unrelated)}
     await catalog.assert_consistent()
-    assert catalog.metric("segue_catalog_collected_total", reason="object_missing") == 3
+    assert catalog.metric("segue_catalog_collected_total", reason="object_missing") == len(chunks[1:])
 
     await catalog.checkpoint(tenant, TOKENS)
-    assert len(await catalog.chunks()) == 6 and not (await repair(catalog)).collected
+    assert len(await catalog.chunks()) == len(chunks + unrelated) and not (await repair(catalog)).collected
 
 
 async def test_emptied_object_counts_as_missing(catalog: RunningCatalog, tenant: Tenant) -> None:
@@ -145,7 +145,8 @@ async def test_crash_at_any_request_of_a_repair_leaves_a_prefix_of_the_chain() -
         with suppress(SimulatedCrash):
             await cluster.repair(BeforeRequest(request, crash))
             break
-        lengths.add(length := len(cluster.chunks()))
+        length = len(cluster.chunks())
+        lengths.add(length)
         assert set(cluster.chunks()) == set(hashes(chunks[:length]))
         await cluster.repair()
         assert set(cluster.chunks()) == set(hashes(chunks[:2]))

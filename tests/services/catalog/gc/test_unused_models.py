@@ -59,8 +59,8 @@ def records(cluster: MemoryCatalog) -> set[str]:
 async def test_upgrades_keep_only_what_is_in_use_or_recent() -> None:
     cluster = MemoryCatalog()
     await cluster.collect()
-    await run_worker(cluster, 0, "scaled-to-zero")
-    await run_worker(cluster, 1, stays=True)
+    await run_worker(cluster, version=0, name="scaled-to-zero")
+    await run_worker(cluster, version=1, stays=True)
     for version in range(2, 150):
         await run_worker(cluster, version)
     uploaded = {bundle_key(version) for version in range(150)}
@@ -92,14 +92,14 @@ async def test_bundle_that_a_worker_has_just_found_is_not_deleted() -> None:
     for request in count(1):
         cluster = MemoryCatalog()
         await cluster.collect()
-        await put_bundle(cluster, 0, upload=True)
+        await put_bundle(cluster, version=0, upload=True)
         await cluster.collect()
         cluster.now_ms += UNUSED_BUNDLE_MS
         answers = []
 
         async def check(cluster: MemoryCatalog = cluster, answers: list[str] = answers) -> None:
             try:
-                answers.append("stored" if await put_bundle(cluster, 0, upload=False) else "missing")
+                answers.append("stored" if await put_bundle(cluster, version=0, upload=False) else "missing")
             except CatalogUnavailableError:
                 answers.append("retry")
 
@@ -116,13 +116,13 @@ async def test_model_that_returns_during_a_collection_keeps_its_record(returns_b
     for request in count(1):
         cluster = MemoryCatalog()
         await cluster.collect()
-        await run_worker(cluster, 0)
+        await run_worker(cluster, version=0)
         await cluster.process().models.set_name(pb.SetNameRequest(name="gemma"))
         returned = []
 
         async def bring_back(cluster: MemoryCatalog = cluster, returned: list[bool] = returned) -> None:
             if returns_by == "registration":
-                await run_worker(cluster, 0)
+                await run_worker(cluster, version=0)
             elif fingerprint(0) in records(cluster):
                 await cluster.process().models.set_name(pb.SetNameRequest(name="gemma", fingerprints=[fingerprint(0)]))
             else:

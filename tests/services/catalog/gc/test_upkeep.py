@@ -96,6 +96,7 @@ async def test_failed_collection_is_overdue_and_repeated_after_five_minutes(
     outage = StoreUnavailableError("store:1", "connection refused")
     with patch.object(catalog.store, "read", side_effect=outage), pytest.raises(StoreUnavailableError):
         await upkeep.collect_if_due()
+    # The collection became due an hour ago.
     for clock.now_s, overdue_s in ((299, 3_600), (300, 0)):
         await upkeep.collect_if_due()
         await upkeep.measure_cache()
@@ -227,6 +228,7 @@ async def test_eviction_waits_for_the_lock_and_starts_when_its_holder_has_gone()
         await until(lambda: servicer.etcd.used_bytes.await_count > 3 and servicer.records.budget.exceeded.is_set())
         assert len(cluster.chunks()) == 4
         cluster.etcd.expire_leases()
+        # Eviction aims just below the budget of three chunks.
         await until(lambda: len(cluster.records()) == 2)
     cluster.assert_clean()
 

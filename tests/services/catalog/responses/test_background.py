@@ -38,13 +38,13 @@ async def calls() -> Calls:
 async def test_output_is_read_from_any_position_across_spills(calls: Calls) -> None:
     holder = await calls.new_leaseholder(1)
     assert await calls.tokens(1) == b""
-    await calls.sync(holder, output(1, 2))
-    await calls.spill(holder, output(1, 4, 2))
-    await calls.spill(holder, output(1, 6, 3))
-    await calls.sync(holder, output(1, 8, 6))
+    await calls.sync(holder, output(1, end=2))
+    await calls.spill(holder, output(1, end=4, start=2))
+    await calls.spill(holder, output(1, end=6, start=3))
+    await calls.sync(holder, output(1, end=8, start=6))
     assert len(calls.spills()) == len(calls.keys("journals/")) == 1
     for start in range(10):
-        assert list((await calls.read(1, start=start)).outputs) == [output(1, 8, min(start, 8))]
+        assert list((await calls.read(1, start=start)).outputs) == [output(1, end=8, start=min(start, 8))]
     history = [*calls.catalog.etcd.history.values(), calls.catalog.etcd.keys]
     assert not any(token_mark(1) in kv.value for keys in history for kv in keys.values())
 
@@ -52,6 +52,7 @@ async def test_output_is_read_from_any_position_across_spills(calls: Calls) -> N
 async def test_stored_tokens_and_the_ending_are_final_and_the_variant_follows_new_tokens(calls: Calls) -> None:
     holder = await calls.new_leaseholder(1)
     name = response_id(1)
+    # A token has four bytes. Every "xxxx" would overwrite a token or follow the ending, and must be ignored.
     await calls.sync(holder, pb.Output(id=name, tokens=b"aaaa", fingerprint="first", weights_hash="w", cached_tokens=1))
     await calls.sync(
         holder, pb.Output(id=name, tokens=b"xxxxbbbb", fingerprint="second", weights_hash="w", cached_tokens=2)
@@ -67,14 +68,14 @@ async def test_stored_tokens_and_the_ending_are_final_and_the_variant_follows_ne
 
 async def test_a_finished_response_leaves_one_counted_object(calls: Calls) -> None:
     holder = await calls.new_leaseholder(1)
-    await calls.sync(holder, output(1, 2))
-    await calls.spill(holder, output(1, 4, ended=True))
+    await calls.sync(holder, output(1, end=2))
+    await calls.spill(holder, output(1, end=4, ended=True))
     await calls.assert_bytes_are_counted()
     for _repetition in range(2):
         await calls.finish(holder, 1)
         await calls.assert_bytes_are_counted()
     assert (await calls.read(1)).ended_ids == [response_id(1)] and await calls.body(1) == FINISHED
-    assert not await calls.sync(holder, output(1, 4)) and len(calls.traces_of(1)) == 1
+    assert not await calls.sync(holder, output(1, end=4)) and len(calls.traces_of(1)) == 1
     await calls.delete(1)
     await calls.assert_bytes_are_counted()
     assert (await calls.read(1)).deleted_ids == [response_id(1)] and not calls.traces_of(1)
@@ -83,7 +84,7 @@ async def test_a_finished_response_leaves_one_counted_object(calls: Calls) -> No
 @pytest.mark.parametrize(("responses", "length"), [(1, 1), (30, 1_000)])
 async def test_a_sync_writes_one_object_however_many_tokens_it_has(calls: Calls, responses: int, length: int) -> None:
     holder = await calls.new_leaseholder(*range(responses))
-    outputs = [output(number, length) for number in range(responses)]
+    outputs = [output(number, end=length) for number in range(responses)]
     revision = calls.catalog.etcd.revision
     with patch.object(MemoryStore, "put", autospec=True, side_effect=MemoryStore.put) as put:
         await calls.sync(holder, *outputs)
@@ -94,13 +95,13 @@ async def test_a_sync_writes_one_object_however_many_tokens_it_has(calls: Calls,
 async def test_only_the_leaseholder_can_write_and_only_the_tenant_can_read_or_cancel(calls: Calls) -> None:
     holder = await calls.new_leaseholder(1)
     other = await calls.new_leaseholder()
-    assert not await calls.sync(other, output(1, 4, ended=True), claims=10)
+    assert not await calls.sync(other, output(1, end=4, ended=True), claims=10)
     await calls.finish(other, 1)
     with pytest.raises(BackgroundConflictError):
         await calls.start(other, 1)
     await calls.cancel(1, OTHER_OWNER)
     assert await calls.tokens(1) == b"" and await calls.body(1) == QUEUED
-    (held,) = (await calls.sync(holder, output(1, 2))).values()
+    (held,) = (await calls.sync(holder, output(1, end=2))).values()
     assert not held.cancelled and not held.holder
     assert await calls.read(1, owner=OTHER_OWNER) == pb.ReadBackgroundResponse(ended_ids=[response_id(1)])
     await calls.assert_bytes_are_counted()
@@ -118,14 +119,16 @@ async def test_claims_are_limited_and_keep_tokens_and_cancellations(calls: Calls
     numbers = range(MAX_CLAIMS + 3)
     former = await calls.new_leaseholder(*numbers)
     claimant = await calls.new_leaseholder()
-    await calls.sync(former, output(0, 2))
-    await calls.spill(former, output(0, 3), output(1, 2))
+    await calls.sync(former, output(0, end=2))
+    await calls.spill(former, output(0, end=3), output(1, end=2))
     await calls.release(former)
     assert not await calls.sync(claimant, claims=0)
     await calls.cancel(1)
+    # However many it asks for, a sync claims at most `MAX_CLAIMS`.
     for claims, total in ((2, 2), (2**32 - 1, MAX_CLAIMS + 2), (5, len(numbers)), (0, len(numbers))):
-        assert len(held := await calls.sync(claimant, claims=claims)) == total
-        assert (await calls.tokens(0), await calls.tokens(1)) == (tokens(0, 3), tokens(1, 2))
+        held = await calls.sync(claimant, claims=claims)
+        assert len(held) == total
+        assert (await calls.tokens(0), await calls.tokens(1)) == (tokens(0, end=3), tokens(1, end=2))
     assert [number for number in held if held[number].cancelled] == [1]
     assert not calls.keys(f"journals/{former}") and not any(former.encode() in key for key in calls.catalog.etcd.keys)
 
@@ -134,10 +137,10 @@ async def test_claims_are_limited_and_keep_tokens_and_cancellations(calls: Calls
 async def test_an_expired_lease_passes_the_response_on_and_fences_its_leaseholder(catalog: RunningCatalog) -> None:
     stub = catalog.stub
     renewal = pb.RenewBackgroundLeaseRequest()
-    async with catalog.second_instance(background_lease_s=3_600) as patient:
-        former, claimant = [(await patient.stub.RenewBackgroundLease(renewal)).holder for _ in range(2)]
+    async with catalog.second_instance(background_lease_s=3_600) as long_leases:
+        former, claimant = [(await long_leases.stub.RenewBackgroundLease(renewal)).holder for _ in range(2)]
     await stub.StartBackground(pb.StartBackgroundRequest(holder=former, response=stored(1)))
-    await stub.SyncBackground(pb.SyncBackgroundRequest(holder=former, outputs=[output(1, 2)]))
+    await stub.SyncBackground(pb.SyncBackgroundRequest(holder=former, outputs=[output(1, end=2)]))
     claim = pb.SyncBackgroundRequest(holder=claimant, max_claims=1, full_at_bytes=1)
     assert not (await stub.SyncBackground(claim)).held
 
@@ -149,12 +152,12 @@ async def test_an_expired_lease_passes_the_response_on_and_fences_its_leaseholde
             await asyncio.sleep(0.1)
     for call in (
         stub.RenewBackgroundLease(pb.RenewBackgroundLeaseRequest(holder=former)),
-        stub.SyncBackground(pb.SyncBackgroundRequest(holder=former, outputs=[output(1, 4)])),
+        stub.SyncBackground(pb.SyncBackgroundRequest(holder=former, outputs=[output(1, end=4)])),
         stub.FinishBackground(pb.FinishBackgroundRequest(holder=former, response=stored(1, FINISHED))),
         stub.StartBackground(pb.StartBackgroundRequest(holder=former, response=stored(2))),
     ):
         await expect_error(call, "FAILED_PRECONDITION")
-    assert list((await stub.ReadBackground(read_request([1]))).outputs) == [output(1, 2)]
+    assert list((await stub.ReadBackground(read_request([1]))).outputs) == [output(1, end=2)]
 
 
 def damage(calls: Calls, key: str, how: str) -> None:
@@ -167,12 +170,12 @@ def damage(calls: Calls, key: str, how: str) -> None:
 async def test_the_responses_of_a_damaged_journal_end_and_do_not_start_again(calls: Calls, how: str) -> None:
     holder = await calls.new_leaseholder(1)
     claimant = await calls.new_leaseholder()
-    await calls.sync(holder, output(1, 2))
+    await calls.sync(holder, output(1, end=2))
     damage(calls, calls.keys("journals/").pop(), how)
     assert await calls.read(1) == pb.ReadBackgroundResponse()
     for error in (BackgroundConflictError, BackgroundLeaseLostError):
         with pytest.raises(error):
-            await calls.sync(holder, output(1, 4))
+            await calls.sync(holder, output(1, end=4))
     assert not await calls.sync(claimant, claims=1) and not await calls.sync(claimant, claims=1)
     assert (await calls.read(1)).ended_ids == [response_id(1)] and not calls.keys("journals/")
 
@@ -180,12 +183,12 @@ async def test_the_responses_of_a_damaged_journal_end_and_do_not_start_again(cal
 @pytest.mark.parametrize("how", ["lost", "corrupt"])
 async def test_a_damaged_spill_affects_only_the_readers_that_need_it(calls: Calls, how: str) -> None:
     holder = await calls.new_leaseholder(1, 2)
-    await calls.sync(holder, output(1, 2), output(2, 2))
+    await calls.sync(holder, output(1, end=2), output(2, end=2))
     await calls.spill(holder)
     damage(calls, min(calls.spills()), how)
-    await calls.spill(holder, output(1, 4, 2), output(2, 4, 2))
-    assert list((await calls.read(1, 2)).outputs) == [output(2, 4)]
-    assert list((await calls.read(1, start=2)).outputs) == [output(1, 4, 2)]
+    await calls.spill(holder, output(1, end=4, start=2), output(2, end=4, start=2))
+    assert list((await calls.read(1, 2)).outputs) == [output(2, end=4)]
+    assert list((await calls.read(1, start=2)).outputs) == [output(1, end=4, start=2)]
 
 
 async def test_invalid_requests_change_nothing(calls: Calls) -> None:
@@ -196,9 +199,9 @@ async def test_invalid_requests_change_nothing(calls: Calls) -> None:
     outside = stored(2)
     outside.id = f"../{OTHER_OWNER}/{name}"
     for call in (
-        calls.sync(holder, output(1, 1), output(1, 3, 2)),
+        calls.sync(holder, output(1, end=1), output(1, end=3, start=2)),  # It would leave a gap.
         calls.sync(holder, pb.Output(id=name, start=2**32 - 1)),
-        calls.sync(holder, pb.Output(id=name, tokens=b"abcde")),
+        calls.sync(holder, pb.Output(id=name, tokens=b"abcde")),  # These are not whole tokens.
         calls.sync(""),
         calls.sync(f"{holder}/"),
         calls.release("../locks/collection"),
@@ -227,6 +230,7 @@ async def test_claims_stop_at_the_memory_limit_except_for_some_cancelled_respons
     for _ in range(2):  # The second call is that of a leaseholder which has missed the first reply.
         assert list(await calls.sync(holder, claims=100, full_at_bytes=size + 1)) == [0, 1]
 
+    # Even a full leaseholder claims cancelled responses until they take 16 MiB, which two of these exceed.
     last = [MAX_CLAIMS + 2, MAX_CLAIMS + 3, MAX_CLAIMS + 4]
     for number in last:
         await calls.cancel(number)

@@ -41,13 +41,13 @@ class Scene:
     async def create(cls) -> Scene:
         calls = await new_cluster()
         scene = cls(calls, await calls.new_leaseholder(1, 2), [await calls.new_leaseholder() for _ in range(2)])
-        await calls.sync(scene.holder, output(1, 1))
-        await calls.spill(scene.holder, output(1, 2))
-        await calls.sync(scene.holder, output(1, 3))
+        await calls.sync(scene.holder, output(1, end=1))
+        await calls.spill(scene.holder, output(1, end=2))
+        await calls.sync(scene.holder, output(1, end=3))
         return scene
 
     async def settle(self) -> dict[str, set[int]]:
-        """Let all holders sync until nothing is left to claim, and return the responses of each."""
+        """Let all leaseholders sync until nothing is left to claim, and return the responses of each."""
         held = {}
         for holder in [self.holder, *self.others] * 2:
             with suppress(BackgroundLeaseLostError):
@@ -59,11 +59,11 @@ Action = Callable[[Scene, Calls], Awaitable[object]]
 
 
 async def append(scene: Scene, calls: Calls) -> None:
-    await calls.sync(scene.holder, output(1, 4, 3), output(2, 4))
+    await calls.sync(scene.holder, output(1, end=4, start=3), output(2, end=4))
 
 
 async def spill(scene: Scene, calls: Calls) -> None:
-    await calls.spill(scene.holder, output(1, 5, 3))
+    await calls.spill(scene.holder, output(1, end=5, start=3))
 
 
 async def claim(scene: Scene, calls: Calls, claimant: int = 0) -> None:
@@ -72,8 +72,8 @@ async def claim(scene: Scene, calls: Calls, claimant: int = 0) -> None:
 
 
 async def rival_claim(scene: Scene, calls: Calls) -> None:
-    await claim(scene, calls, 1)
-    await calls.spill(scene.others[1], output(1, 6, 3))
+    await claim(scene, calls, claimant=1)
+    await calls.spill(scene.others[1], output(1, end=6, start=3))
 
 
 async def collect(scene: Scene, calls: Calls) -> None:
@@ -81,7 +81,7 @@ async def collect(scene: Scene, calls: Calls) -> None:
 
 
 async def finish(scene: Scene, calls: Calls) -> None:
-    await calls.sync(scene.holder, output(1, 4, 3, ended=True))
+    await calls.sync(scene.holder, output(1, end=4, start=3, ended=True))
     await calls.finish(scene.holder, 1)
 
 
@@ -113,7 +113,7 @@ async def interleavings(first: Action, second: Action, crash_after: int = 0) -> 
         with suppress(SimulatedCrash, *REFUSALS):
             await first(scene, scene.calls.hooked(hook))
         if not race.fired:
-            assert number > 2
+            assert number > 2, "the first action made hardly any requests"
             return
         yield scene
 
@@ -140,7 +140,8 @@ async def test_output_that_was_read_stays_and_has_one_leaseholder(
     async for scene in interleavings(first, second_then_read, crash_after):
         calls = scene.calls
         now = await calls.tokens(1)
-        assert tokens(1, 6).startswith(now) and now.startswith(seen) and seen.startswith(tokens(1, 3))
+        # Either write may win. The output only grows, from the three stored tokens to at most six.
+        assert tokens(1, end=6).startswith(now) and now.startswith(seen) and seen.startswith(tokens(1, end=3))
         assert sorted(number for held in (await scene.settle()).values() for number in held) == [1, 2]
         await calls.catalog.collect()
         assert await calls.tokens(1) == now and len(calls.keys("journals/")) == 1
@@ -158,7 +159,8 @@ async def test_a_sync_is_refused_if_the_lease_ends_before_its_commit() -> None:
     async for scene in interleavings(spill, release):
         assert await scene.calls.tokens(1) == at_release and len(scene.calls.spills()) == 1
         outcomes.add(at_release)
-    assert outcomes == {tokens(1, 3), tokens(1, 5)}
+    # The lease has ended both before and after the commit.
+    assert outcomes == {tokens(1, end=3), tokens(1, end=5)}
 
 
 @pytest.mark.parametrize("second", [spill, rival_claim])
@@ -167,7 +169,7 @@ async def test_a_read_during_a_write_has_all_output_or_none(second: Action, othe
     async def read(scene: Scene, calls: Calls) -> None:
         reply = await calls.read(*range(10, 10 + others), 1)
         assert response_id(1) not in reply.ended_ids
-        assert all(found.tokens.startswith(tokens(1, 3)) for found in reply.outputs)
+        assert all(found.tokens.startswith(tokens(1, end=3)) for found in reply.outputs)
 
     assert [scene async for scene in interleavings(read, second)]
 
@@ -199,7 +201,8 @@ async def test_a_start_that_loses_its_lease_stores_nothing() -> None:
 
 async def test_of_two_starts_with_one_id_only_one_gets_the_response() -> None:
     async def start(scene: Scene, calls: Calls) -> None:
-        await calls.start(scene.others[calls is scene.calls], 3)
+        is_second = calls is scene.calls  # The first action gets calls with a hook.
+        await calls.start(scene.others[1 if is_second else 0], 3)
 
     async for scene in interleavings(start, start):
         assert sum(3 in held for held in (await scene.settle()).values()) == 1
@@ -210,7 +213,7 @@ async def test_the_next_leaseholder_completes_a_finish_that_crashed(crash_after:
     async for scene in interleavings(finish, claim, crash_after):
         calls = scene.calls
         claimant = scene.others[0]
-        await calls.sync(claimant, output(1, 4, 3, ended=True))
+        await calls.sync(claimant, output(1, end=4, start=3, ended=True))
         await calls.finish(claimant, 1)
         await scene.settle()
         await calls.catalog.collect()
@@ -262,7 +265,7 @@ async def test_a_removed_response_that_a_crash_has_stored_again_is_never_served(
 async def test_a_stalled_finish_does_not_restore_what_the_next_leaseholder_finished(removal: Action) -> None:
     async def finish_and_remove(scene: Scene, calls: Calls) -> None:
         await claim(scene, calls)
-        await calls.sync(scene.others[0], output(1, 4, 3, ended=True))
+        await calls.sync(scene.others[0], output(1, end=4, start=3, ended=True))
         await calls.finish(scene.others[0], 1)
         await removal(scene, calls)
 
@@ -273,7 +276,7 @@ async def test_a_stalled_finish_does_not_restore_what_the_next_leaseholder_finis
 @pytest.mark.matrix
 @pytest.mark.parametrize("seed", range(6))
 async def test_random_interleavings_and_crashes_never_change_output(seed: int) -> None:
-    """Each holder generates different tokens, as workers can in bf16, and has two overlapping syncs."""
+    """Each leaseholder generates different tokens, as workers can in bf16, and has two overlapping syncs."""
     rng = random.Random(seed)
     steady = await new_cluster()
     numbers = range(4)
@@ -298,7 +301,7 @@ async def test_random_interleavings_and_crashes_never_change_output(seed: int) -
     async def write(holder: str) -> None:
         held: list[int] = []
         for _ in range(6):
-            outputs = [output(number, 0) for number in held]
+            outputs = [output(number, end=0) for number in held]
             for number, new in zip(held, outputs, strict=True):
                 new.start = len(seen[number]) // 4
                 new.tokens = holder[:4].encode() * 2

@@ -117,6 +117,7 @@ async def test_periodic_collections_list_many_responses_less_often(catalog: Runn
                 await collector.collect_periodically(OrphanSearch())
                 listed_at.append(any(call.args[0] == "responses/" for call in spy.call_args_list))
                 spy.reset_mock()
+    # After a listing of two responses, the next waits for 2 // rate hours, but at most a day: 0, 2 and then 24 hours.
     assert [hour for hour, listed in enumerate(listed_at) if listed] == [0, 1, 2, 3, 4, 6, 8, 32]
     catalog.clock.advance(30 * DAY_MS)
     assert (await collector.collect_periodically(OrphanSearch())).responses_removed == 2
@@ -170,7 +171,8 @@ async def test_chunk_maintenance_ignores_responses(catalog: RunningCatalog, tena
     collected = await catalog.collect()
     rebuilt = await job_result(catalog.stub.Rebuild(maintenance_pb2.RebuildRequest()))
     repaired = await job_result(catalog.stub.Repair(maintenance_pb2.RepairRequest()))
-    assert not (collected.collected or collected.totals.foreign_objects or rebuilt.unusable or repaired.collected)
+    assert not collected.collected and not collected.totals.foreign_objects
+    assert not rebuilt.unusable and not repaired.collected
     assert await get(catalog, tenant.owner) == b"text"
 
 
@@ -267,6 +269,7 @@ async def test_a_quota_holds_while_etcd_is_down(catalog: RunningCatalog, monkeyp
     monkeypatch.setattr(tenant_bytes, "_OUTAGE_BACKOFF_S", 0.0)
     assert await fill(catalog, 0)
     with patch.object(catalog.etcd, "transact", side_effect=EtcdUnavailableError("etcd", "down")):
+        # Five responses fit, and the first is stored already.
         assert [await fill(catalog, number) for number in range(1, 7)] == 4 * [True] + 2 * [False]
     async with catalog.second_instance() as second:
         assert await usage(catalog) == await usage(second) == await bucket_bytes(catalog)
@@ -293,6 +296,7 @@ async def test_a_large_response_is_copied_in_threads_and_returned_unchanged() ->
     assert is_equal and to_thread.call_count > 1
 
 
+# The first read fetches 64 KiB, so a longer head takes a second read.
 @pytest.mark.parametrize(("head_bytes", "reads"), [(100, 1), (100_000, 2)])
 async def test_a_head_is_read_without_the_rest(head_bytes: int, reads: int) -> None:
     responses = MemoryCatalog().process().responses

@@ -13,6 +13,7 @@ from tests.services.catalog.support.memory_stores import Hook, no_hook
 
 OWNER = TENANTS[0].owner
 SPILL_MS = 20_000
+"""After this long, a sync moves tokens from the leaseholder's journal to spills, which are objects of each response."""
 QUEUED = b"queued"
 FINISHED = b"a finished response"
 
@@ -27,16 +28,18 @@ def token_mark(number: int) -> bytes:
 
 
 def tokens(number: int, end: int, start: int = 0) -> bytes:
+    """Return the positions [start, end) of a response's output, as four bytes per token."""
     return b"".join(token_mark(number) + bytes([position % 256]) for position in range(start, end))
 
 
 def output(number: int, end: int, start: int = 0, *, ended: bool = False) -> pb.Output:
+    """Return the positions [start, end) of a response's output."""
     ending = pb.Ending(ended_ms=1) if ended else None
     return pb.Output(id=response_id(number), start=start, tokens=tokens(number, end, start), ending=ending)
 
 
 def stored(number: int, body: bytes = QUEUED, owner: str = OWNER) -> responses_pb2.PutResponseRequest:
-    job = b"job" + (tokens(number, 4) if body == FINISHED else b"")
+    job = b"job" + (tokens(number, end=4) if body == FINISHED else b"")
     return responses_pb2.PutResponseRequest(owner=owner, id=response_id(number), body=body, job=job)
 
 
@@ -77,6 +80,7 @@ class Calls:
     async def sync(
         self, holder: str, *outputs: pb.Output, claims: int = 0, full_at_bytes: int = 1
     ) -> dict[int, pb.RunningResponse]:
+        """Store outputs, claim up to `claims` abandoned responses, and return all that `holder` runs, by number."""
         request = pb.SyncBackgroundRequest(
             holder=holder, outputs=outputs, max_claims=claims, full_at_bytes=full_at_bytes
         )
@@ -125,7 +129,9 @@ class Calls:
         return {
             key
             for key, found in self.catalog.objects.items()
-            if response_id(number) in key or tokens(number, 1) in found.body or tokens(number, 4, 3) in found.body
+            if response_id(number) in key
+            or tokens(number, end=1) in found.body
+            or tokens(number, end=4, start=3) in found.body
         }
 
 

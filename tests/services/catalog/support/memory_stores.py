@@ -62,7 +62,7 @@ class EtcdState:
         return tuple(self.keys[key] for key in sorted(self.keys) if key.startswith(prefix))
 
     def transact(
-        self, compare: Sequence[Comparison], success: Sequence[Operation], failure: Sequence[Operation]
+        self, compare: Sequence[Comparison] = (), success: Sequence[Operation] = (), failure: Sequence[Operation] = ()
     ) -> TxnResult:
         assert max(len(compare), len(success), len(failure)) <= MAX_OPERATIONS
         succeeded = all(self._holds(comparison) for comparison in compare)
