@@ -9,6 +9,9 @@ loop and must not block it.
                          `endpoint.drain`         The worker is about to leave.
     peer_server          `endpoint.fetching`      Another worker asks for an object.
     journal              `endpoint.observer`      A heartbeat is due. It also reads the disk usage and the costs.
+
+`endpoint` is the package that serves routers and peers. The journal is the record of which objects RAM and the SSD
+hold, from which routers learn where a prefix is cached.
 """
 
 from __future__ import annotations
@@ -30,12 +33,15 @@ from segue_worker.engines.base import CheckpointRange, ChunkLoad
 class RestorePlan:
     """The stored chunks to load into the engine for one request.
 
+    This is unrelated to the router's plan of candidates. If a plan stops early, `restore.manager` may make another one
+    for a shorter prefix, so a request can have several.
+
     Attributes:
         assignment: The request attempt whose reservation receives the KV cache.
         fingerprint: The model variant that computed the chunks.
         owner: The tenant's id in object keys.
         boundary: Token position at the end of the last chunk.
-        chunks: Consecutive chunks, in prompt order.
+        chunks: Consecutive chunks in prompt order, each with its catalog entry and the layer groups to load.
         spent_ms: Time that earlier plans for this assignment have used since they last loaded a chunk.
         queue_ms: The predicted wait until the device could start a prefill.
         prefill_factor: How many times as long as a prefill the restore may take. It is above 1 if a prefill would
@@ -150,7 +156,10 @@ class Checkpointer(Protocol):
     """Saves computed KV cache in the background, without delaying decode."""
 
     def enqueue(self, token_range: CheckpointRange) -> None:
-        """Queue a range. Exactly one `KVConnector.settle_checkpoint` call follows, at once if the queue is full."""
+        """Queue a chunk that the engine has computed, described by its range of tokens.
+
+        The engine gets the result in exactly one call of `KVConnector.settle_checkpoint`, which may come at once.
+        """
         ...
 
     def note_prompt(self, fingerprint: str, request: GenerationRequest, chunk_hashes: Sequence[str]) -> None:
@@ -164,7 +173,7 @@ class Checkpointer(Protocol):
         ...
 
     def begin_drain(self) -> None:
-        """Lift the upload bandwidth limit, and from now on save every tenant's reused chunks before all others."""
+        """Lift the upload bandwidth limit, and from now on save first the chunks that later requests have reused."""
         ...
 
     @property
@@ -209,12 +218,14 @@ class ChunkServer(Protocol):
 class JournalCursor:
     """Marks how much of the tiers' contents one router has received. Only the journal interprets its fields.
 
-    A new router first gets a snapshot of all objects, one page per heartbeat, and from the start also the changes.
+    A new router gets a snapshot: the list of all objects, sent newest first in batches of one for each heartbeat. The
+    code calls such a batch a page, as in pagination. Each heartbeat also carries the changes since the previous one.
 
     Attributes:
-        version: The number of changes that the router has received.
-        snapshot: The journal's entries when the snapshot was taken, oldest first. Empty once all have been sent.
-        unsent: The number of entries at the start of `snapshot` that have not been sent yet.
+        version: The number of changes that the journal had recorded, up to the last one that the router knows.
+        snapshot: The objects at the time of the snapshot, each encoded as an integer, oldest first. Empty once all
+            have been sent.
+        unsent: The number of objects at the start of `snapshot` that have not been sent yet.
     """
 
     version: int

@@ -1,4 +1,9 @@
-"""Prometheus metrics of KV cache transfer. The tiers declare their own in `segue_worker.kv_transfer.tiers.metrics`."""
+"""Prometheus metrics of KV cache transfer. The tiers declare their own in `segue_worker.kv_transfer.tiers.metrics`.
+
+Each dataclass field is one metric. Components update it as a plain number, and the exporter reads it at scrape time.
+`counter(help)` and `gauge(help)` declare an integer that starts at 0. `counter_by(label, values, help)` declares a dict
+with one such counter for each value of a label, which is updated as in `counts.errors["store"] += 1`.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +13,18 @@ from segue.counters import counter, counter_by, gauge
 from segue_worker.kv_transfer.base import Outcome, RestoreEnd
 from segue_worker.kv_transfer.tiers.base import TierKind
 
-_RESTORE_OUTCOMES = ("skipped", "too_slow", "failed", *(end.name.lower() for end in RestoreEnd))
+_RESTORE_OUTCOMES = (
+    "skipped",  # Not started, because prefill was predicted to be faster.
+    "too_slow",  # Started, but given up for prefill.
+    "failed",  # Ended by an unexpected exception.
+    *(end.name.lower() for end in RestoreEnd),
+)
+_RETRY_CAUSES = (
+    "reuse",  # A dropped chunk has appeared in a new request's prompt.
+    "restore",  # A restore has found a chunk in a cache, but S3 lacks it.
+    "backfill",  # A chunk is missing from a stored prefix, so the prefix is saved again.
+    "drain",  # The worker is about to leave, and saves what it has dropped or deferred.
+)
 _DURABLE_OUTCOMES = [outcome.name.lower() for outcome in Outcome if outcome.durable]
 _DROP_REASONS = [
     outcome.name.lower() for outcome in Outcome if not outcome.durable and outcome is not Outcome.LOCAL_ONLY
@@ -17,7 +33,7 @@ _DROP_REASONS = [
 
 @dataclass
 class RestoreCounts:
-    """Metrics of loading stored KV cache into the engine."""
+    """Metrics of loading stored KV cache into the engine. A hedged read asks a second source while one is slow."""
 
     attempts: dict[str, int] = counter_by("outcome", _RESTORE_OUTCOMES, "Restore attempts that have ended")
     bytes: dict[str, int] = counter_by("tier", [kind.value for kind in TierKind], "Bytes restored to the device")
@@ -37,7 +53,7 @@ class CheckpointCounts:
     durable: dict[str, int] = counter_by("outcome", _DURABLE_OUTCOMES, "Chunks that are in the object store")
     local_only: int = counter("Chunks that the settings keep out of the object store")
     dropped: dict[str, int] = counter_by("reason", _DROP_REASONS, "Chunks that were not saved")
-    retries: dict[str, int] = counter_by("cause", ("reuse", "restore", "backfill", "drain"), "Chunks enqueued again")
+    retries: dict[str, int] = counter_by("cause", _RETRY_CAUSES, "Chunks enqueued again")
     errors: dict[str, int] = counter_by("target", ("store", "catalog"), "Calls that failed and will be repeated")
     captured_bytes: int = counter("Bytes of KV cache copied from the device")
     uploading: int = gauge("Chunks being uploaded")

@@ -23,8 +23,8 @@ from segue_worker.kv_transfer.base import (
 class NullStorage:
     """Storage without tiers: restores find nothing, and checkpoints are dropped at once."""
 
-    volume_id = ""
-    eraser = None
+    volume_id = ""  # There is no SSD directory to identify.
+    eraser = None  # A purge has nothing to delete here.
 
     def __init__(self, engine: KVConnector) -> None:
         self.restorer = _NullRestorer()

@@ -2,6 +2,16 @@
 
 At startup, `storage_settings` derives them from the operator's `WorkerSettings`, the number of cores and the size of
 the model's chunks. Most fields here are thus not settings that an operator can change.
+
+The engine allocates one block of host memory, through which all transfers pass. Its size is the sum of:
+
+    ram_bytes             The RAM tier's cached objects.
+    restore.fetch_bytes   Objects on their way from the SSD, a peer or S3 to the device.
+    write_buffer_bytes    Captured objects that wait for the SSD or S3.
+    running transfers     One checkpoint's objects for each capture thread, upload and hedged read.
+
+A hedged read asks a second source for an object while the first is slow. A chunk's sparse layer groups (its "window")
+are saved by a checkpoint of their own, and can be far larger than its other groups, so they are sized separately.
 """
 
 from __future__ import annotations
@@ -58,17 +68,17 @@ class RestoreSettings:
 
     Attributes:
         read_threads: Threads for reading each of the SSD, peers and S3.
-        concurrent_loads: Chunks of one restore that are being copied to the device at once. Each of a vLLM rank's two
-            copy threads then has its next chunk waiting.
+        concurrent_loads: Chunks of one restore that are being copied to the device at once. A vLLM rank has two copy
+            threads, and the default gives each one chunk to copy and one to start next.
         fetch_bytes: Maximum bytes that are being fetched or wait to be copied to the device. The SSD, peers and S3
-            each have this limit. Host memory includes space for one of the three, and the RAM tier evicts objects
-            if more is needed.
+            each have this limit, but host memory includes the amount only once. If several of them are read at the
+            same time, the RAM tier evicts objects to make up the difference.
         read_timeout_s: The fixed part of the time limit for one read, counted from when a thread starts it.
         min_read_bytes_per_s: The time limit also includes the time to read the object at this rate.
         cooldown_s: How long a source is avoided after it failed or stalled.
         max_hedges: Maximum reads beyond one per object, including cancelled remote reads that are still running.
         min_hedge_delay_ms: Minimum time before a slow read is also sent to the next source.
-        slack_ms: The minimum margin by which a restore may exceed its time limits; see `restore.budget`.
+        slack_ms: The minimum margin by which a restore may exceed its time limits before the worker prefills instead.
     """
 
     read_threads: int = 4
@@ -164,8 +174,9 @@ def max_chunk_bytes(layout: Layout, skip_groups: Collection[str] = ()) -> int:
 
 def max_checkpoint_bytes(layout: Layout) -> int:
     """Return the most memory that one checkpoint needs: for a chunk's sparse layer groups, or for its others."""
-    chunk_bytes = max_chunk_bytes(layout, layout.sparse_groups)
-    return max(chunk_bytes, max_chunk_bytes(layout) - chunk_bytes)
+    chunk_bytes = max_chunk_bytes(layout, skip_groups=layout.sparse_groups)
+    window_bytes = max_chunk_bytes(layout) - chunk_bytes
+    return max(chunk_bytes, window_bytes)
 
 
 def storage_settings(settings: WorkerSettings, layout: Layout, worker_id: str = "") -> StorageSettings:
@@ -231,8 +242,9 @@ def _thread_count(wanted: int, bytes_per_thread: int) -> int:
 def _default_uploads(wanted_threads: int, chunk_bytes: int) -> int:
     """Return the default number of concurrent uploads.
 
-    An upload has only one connection, which is slow. Chunks of n times `_BYTES_PER_UPLOAD` therefore get n times as
-    many uploads, unless they are so large that each is sent in parallel parts anyway.
+    An upload has only one connection, which is slow, so larger chunks get more uploads: with 4 threads, chunks of
+    16 MiB get 4 and chunks of 48 MiB get 12. Chunks above `MAX_PUT_BYTES` get no extra uploads, because each is sent
+    in parallel parts anyway.
     """
     threads = _thread_count(wanted_threads, chunk_bytes)
     if chunk_bytes > MAX_PUT_BYTES:
@@ -242,8 +254,9 @@ def _default_uploads(wanted_threads: int, chunk_bytes: int) -> int:
 
 
 def warn_of_small_ram_tier(ram_bytes: int, info: EngineInfo, stats: EngineStats) -> None:
-    """Log a warning if the RAM tier holds fewer tokens than a GPU's KV cache, which it then mostly repeats."""
-    # Only full attention grows with the tokens. Its stored size counts a layer that all ranks replicate once.
+    """Warn if the RAM tier holds fewer tokens than a GPU's KV cache. It then mostly duplicates what the GPU has."""
+    # Compare tokens and not bytes, since a layer that all ranks replicate is stored only once. Only a full-attention
+    # group, which has no window, grows with the tokens.
     group = next((group for group in info.layout.groups if group.window is None), info.layout.groups[0])
     gpu_tokens = stats.pages[group.name].total * info.page_size
     ram_tokens = ram_bytes // group.bytes_per_token

@@ -43,7 +43,16 @@ class StorageError(StartError):
 
 
 class Storage:
-    """The `KVStorage` of a worker with real tiers. Create it with `open_storage`."""
+    """The `KVStorage` of a worker with real tiers. Create it with `open_storage`.
+
+    Attributes:
+        journal: Tracks the contents of RAM and the SSD, for heartbeats.
+        usage: Tells the catalog which chunks prompts use, so that it keeps them.
+        checkpointer: Saves computed chunks.
+        restorer: Loads stored chunks into the engine.
+        eraser: Deletes purged and expired chunks.
+        peer_server: Sends cached objects to other workers.
+    """
 
     def __init__(
         self,
@@ -63,9 +72,17 @@ class Storage:
         self._costs = RestoreCosts(tiers.meters(), engine.load_meter, prefill)
         self._reads = SharedReads(tiers.local.ram, settings.restore, counts.restore)
         self.checkpointer = ChunkCheckpointer(
-            engine, layout, tiers, self._reads, catalog, self.usage, prefill, settings.checkpoint, counts.checkpoint
+            engine=engine,
+            layout=layout,
+            tiers=tiers,
+            reads=self._reads,
+            catalog=catalog,
+            usage=self.usage,
+            prefill=prefill,
+            settings=settings.checkpoint,
+            counts=counts.checkpoint,
         )
-        self.restorer = ChunkRestorer(engine, layout, tiers, self._reads, self._costs, self._on_restored)
+        self.restorer = ChunkRestorer(engine, layout, tiers, self._reads, self._costs, on_restored=self._on_restored)
         ssd_path = None if settings.ssd is None else settings.ssd.path
         self.eraser = Eraser(tiers.local, ssd_path, self.checkpointer, self._reads)
         self.peer_server = PeerServer(tiers.local.tiers, counts.peer_server)
@@ -76,12 +93,16 @@ class Storage:
         ]
 
     def _on_restored(self, plan: RestorePlan, load: ChunkLoad) -> None:
-        """Have a restored chunk saved if S3 lacks it. The worker that computed it may never upload it."""
+        """Have a restored chunk saved if S3 lacks it. The worker that computed it may never upload it.
+
+        S3 lacks the chunk if the catalog has no receipt, its record of an object in S3, for one of the loaded layer
+        groups. It also lacks the chunk if a read has found one of the recorded objects missing or corrupt.
+        """
         chunk = load.entry.chunk
-        # A receipt is the catalog's record of an object in S3. A read may have found that object missing or corrupt.
+        # `take_lost` also clears the mark, so it is called for every receipt.
         lost = [receipt for receipt in chunk.receipts if self.tiers.store.take_lost(receipt.key)]
         if lost:
-            self.checkpointer.forget_durable(chunk.hash)
+            self.checkpointer.forget_durable(chunk.hash)  # Otherwise it would skip a chunk that it has saved before.
 
         loaded_groups = {part.group for part in load.ranges}
         is_recorded = bool(chunk.receipts) and chunk.has_groups(loaded_groups)
@@ -117,6 +138,7 @@ class Storage:
         await self.tiers.aclose()
         with suppress(TimeoutError):
             async with asyncio.timeout(_FINAL_FLUSH_TIMEOUT_S):
+                # Report the uploads that will never be published, and the latest uses of chunks.
                 await asyncio.gather(self.checkpointer.report_abandoned(), self.usage.flush())
 
 

@@ -52,7 +52,7 @@ class CatalogRefusedError(CatalogError):
 
 
 class CatalogClient:
-    """Calls the catalog over a channel that the caller owns. All methods but the watches may raise `CatalogError`."""
+    """Calls the catalog over a channel that the caller owns. All but `watch_endpoints` may raise `CatalogError`."""
 
     def __init__(self, channel: grpc.aio.Channel, timeout_s: float) -> None:
         self._stub = catalog_pb2_grpc.CatalogStub(channel)  # type: ignore[no-untyped-call, unused-ignore]
@@ -62,11 +62,13 @@ class CatalogClient:
         """Look up consecutive chunks of one prefix.
 
         Returns:
-            The names of the layer groups that are in S3, by the hash of each chunk that the catalog knows. None if the
-            catalog lacks the first chunk's parent.
+            The names of the layer groups that are in S3, by chunk hash. A chunk that the catalog does not know is
+            left out, so the dict may be empty. None means that even the first chunk's parent is unknown, so that none
+            of these chunks can be published yet.
         """
         first = chain[0]
-        # Continuing from the parent's hash makes the tenant's salt, which checkpoints do not carry, unnecessary.
+        # The catalog hashes the tokens to find the chunks. From the start of a prompt, that would need the tenant's
+        # salt, which checkpoints do not carry. Continuing `after` the parent's hash does not.
         request = chunks_pb2.LookupRequest(
             fingerprint=first.fingerprint, owner=first.owner, after=first.parent, start=first.start, verify_objects=True
         )
@@ -76,6 +78,7 @@ class CatalogClient:
         reply: chunks_pb2.LookupResponse = await self._call(self._stub.Lookup, request)
         if reply.parent_missing:
             return None
+        # A chunk's record has one receipt for each of its objects in S3.
         entries = [*reply.entries, reply.tail] if reply.HasField("tail") else reply.entries
         return {entry.chunk.hash: frozenset(receipt.group for receipt in entry.chunk.receipts) for entry in entries}
 
@@ -99,6 +102,7 @@ class CatalogClient:
         return rules
 
     async def confirm_purges(self, progress: cleanup_pb2.ConfirmPurgesRequest) -> None:
+        """Report which purges this worker has finished."""
         await self._call(self._stub.ConfirmPurges, progress)
 
     async def watch_endpoints(self, on_map: Callable[[registration_pb2.EndpointMap], None]) -> None:

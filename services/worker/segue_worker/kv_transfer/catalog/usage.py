@@ -32,10 +32,11 @@ class UsageReporter:
         Args:
             owner: The tenant's id in object keys.
             hashes: The hashes of the prefix's chunks and its tail, in order.
-            prompt_chunks: For a model with sparse layer groups, how many of these chunks precede the answer. The
-                catalog keeps the window at that boundary. Otherwise 0.
+            prompt_chunks: How many of these chunks precede the answer, so that the catalog keeps the sparse layer
+                groups at that boundary. Pass 0 for a model without such groups.
         """
         if hashes:
+            # To keep reports small, they carry only the first digits of each hash, concatenated.
             packed = bytes.fromhex("".join([chunk_hash[:SHORT_HASH_DIGITS] for chunk_hash in hashes]))
             self._pending[hashes[-1]] = chunks_pb2.Use(owner=owner, short_hashes=packed, prompt_chunks=prompt_chunks)
         if len(self._pending) > _MAX_PENDING:

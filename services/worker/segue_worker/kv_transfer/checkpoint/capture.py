@@ -22,13 +22,13 @@ _ALLOCATION_TIMEOUT_S = 5.0
 def object_metadata(token_range: CheckpointRange, group: Group) -> ObjectMetadata:
     """Return the identity of a chunk's object for one layer group."""
     return ObjectMetadata(
-        token_range.fingerprint,
-        token_range.parent,
-        token_range.hash,
-        token_range.owner,
-        group.name,
-        token_range.start,
-        token_range.end,
+        fingerprint=token_range.fingerprint,
+        parent=token_range.parent,
+        hash=token_range.hash,
+        owner=token_range.owner,
+        group=group.name,
+        start=token_range.start,
+        end=token_range.end,
     )
 
 
@@ -64,7 +64,7 @@ def capture(
             metadata = object_metadata(token_range, group)
             targets[group.name] = begin_object(metadata, group, token_range.tokens, partial(allocate, group))
 
-        filled_groups = engine.capture(token_range, targets) or ()
+        filled_groups = engine.capture(token_range, targets) or ()  # None if the engine has evicted the chunk.
 
         objects = []
         for name in filled_groups:

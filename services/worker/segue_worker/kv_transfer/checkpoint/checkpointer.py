@@ -1,6 +1,6 @@
 """Saves computed KV cache chunks in the background, from the device to S3.
 
-The endpoint calls `enqueue` for each chunk that the engine completes. The chunk then passes through four steps:
+The worker calls `enqueue` for each chunk that the engine completes. The chunk then passes through four steps:
 
     device ──1 capture──▶ RAM ──2 look up──▶ not in S3 ──3 upload──▶ S3 ──4 publish──▶ durable
                            │          │                                                   ▲
@@ -18,11 +18,23 @@ event loop only does bookkeeping. Copying, hashing and writing run on low-priori
 A chunk holds no memory between the steps, so that checkpoints never block admission. Its upload takes it from RAM, or
 else from the device or the SSD. Failed calls to S3 and the catalog are repeated until the chunk times out.
 
-A checkpoint is settled, which ends it, when its chunk is durable or is dropped; `base.Outcome` lists the reasons.
-`retries` decides when a dropped chunk is enqueued again.
+The checkpointer also reports each admitted prompt to the catalog (`note_prompt`), finishes its backlog before the
+worker leaves (`drain`), and drops the chunks of a purged tenant (`drop_owner`).
 
-A range with `with_window` set becomes two checkpoints. One saves the chunk's sparse layer groups (its "window": sliding
-windows or recurrent state), and the other saves the remaining groups.
+Terms from the neighbouring modules:
+
+    range       A `CheckpointRange`: one sequence's request to save one chunk. If its `sequence_id` is `NO_SEQUENCE`,
+                it is a retry whose bytes can come only from RAM or the SSD, and not from the device.
+    checkpoint  The queue's entry for one chunk. Several sequences may compute that chunk, and each adds its range to
+                `checkpoint.ranges`, even while a step is running. `checkpoint.range` is the first of them.
+    window      A chunk's sparse layer groups: sliding windows or recurrent state. A range with `with_window` set
+                becomes two checkpoints, one for the window (`is_window`) and one for the other groups.
+    settle      To end a checkpoint, because its chunk is durable or is dropped. `base.Outcome` lists the reasons. This
+                can happen during any `await`, and the queue ignores the later results of a `settled` checkpoint.
+    reused      A chunk that has appeared in the prompt of a later request. The queue gives it priority.
+    backfill    Enqueuing a whole prefix again, because one of its chunks is missing. `retries` decides on that, and on
+                all other cases in which a dropped chunk is enqueued again.
+    borrow      To protect an object in RAM from eviction while it is read.
 """
 
 from __future__ import annotations
@@ -79,6 +91,7 @@ _MAX_REMEMBERED_HASHES = 32_768
 _MAX_LOST_UPLOADS = 6
 """How often a chunk is uploaded again because the catalog deleted its objects before they were published."""
 _CACHE_FULL = "CACHE_FULL"
+"""The catalog publishes nothing for now: the bucket is over its budget or not owned, or etcd is nearly full."""
 _CACHE_FULL_WAIT_S = 10.0
 """A drain waits this long for the catalog to evict chunks. The other causes of CACHE_FULL need an operator."""
 
@@ -130,10 +143,12 @@ class ChunkCheckpointer:
         group_names = [group.name for group in layout.groups]
         self._queue = CheckpointQueue(settings.max_pending, group_names, layout.sparse_groups)
         self._changed = asyncio.Event()  # Wakes the loops after a change to the queue.
-        max_deferred = settings.max_pending // 2  # The other half is for the requests that run during a drain.
+        # With `upload=drain`, the chunks deferred until the drain may fill half of the queue when it begins. The other
+        # half is for the requests that are still running then.
+        max_deferred = settings.max_pending // 2
         self._retrier = CheckpointRetrier(engine, layout, self._queue, self.enqueue, max_deferred, counts)
-        # For a model with sparse layer groups: the hash of each recent prompt's last full chunk. The engine saves a
-        # window there, which the next turn needs if the client rewrites the answer.
+        # For a model with sparse layer groups: the set of the hashes of recent prompts' last full chunks. If a client
+        # sends an answer back rewritten, its next turn matches only up to there, and needs the window of that chunk.
         self._prompt_ends: LRUCache[str, None] = LRUCache(_MAX_REMEMBERED_HASHES)
 
         # Captures and uploads.
@@ -208,7 +223,8 @@ class ChunkCheckpointer:
             try:
                 await self._publish(batch)
             except CatalogError as error:
-                if self._publish_backoff.failures or error.reason == _CACHE_FULL:  # A single failure is routine.
+                failed_before = self._publish_backoff.failures > 0  # A single failure is routine.
+                if failed_before or error.reason == _CACHE_FULL:
                     self._can_publish.clear()
                 await self._requeue_and_back_off(batch, error, self._publish_backoff)
 
@@ -229,7 +245,7 @@ class ChunkCheckpointer:
         self._changed.set()
         await backoff.wait(error.retry_after_s)
 
-    # --- Calls from the endpoint, restores and purges ---
+    # --- Calls from admission, the engine, restores and purges ---
 
     def enqueue(self, token_range: CheckpointRange) -> None:
         """Queue a chunk without blocking. The engine learns the result through `settle_checkpoint`."""
@@ -256,6 +272,8 @@ class ChunkCheckpointer:
         prompt = self._prompt_chunks(fingerprint, request, chunk_hashes)
 
         # The catalog and the drain keep the window at the end of a prompt in preference to those within an answer.
+        # The prompt ends at `output_start`. Its last token is always prefilled, so a prompt of 512 tokens can reuse
+        # only one chunk of 256, and one of 513 tokens can reuse two.
         chunks_before_output = 0
         if self._layout.sparse_groups:
             chunks_before_output = max(0, request.output_start - 1) // prompt.chunk_tokens
@@ -267,7 +285,8 @@ class ChunkCheckpointer:
         for tier in self._tiers.local.tiers:
             tier.touch(prompt.hashes)
 
-        # If resuming an answer counted as a reuse, every long answer would compete with reused prefixes in a drain.
+        # A request that continues an earlier attempt's answer does not count as a reuse. Otherwise every long answer
+        # would compete with reused prefixes in a drain.
         is_reuse = not (request.resumed or request.interrupted)
         self._retrier.note_use(prompt, is_reuse=is_reuse)
         if is_reuse:
@@ -348,7 +367,7 @@ class ChunkCheckpointer:
         self.begin_drain()
         to_retry = deque(self._retrier.take_all_dropped())
         unsaved: set[str] = set()
-        self._dropped_during_drain = unsaved
+        self._dropped_during_drain = unsaved  # `_count` keeps this set up to date as checkpoints are settled.
 
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
@@ -407,13 +426,14 @@ class ChunkCheckpointer:
         for cached in objects:
             self._tiers.local.write_behind(cached)
 
-        # Only the first capture of a range from the engine shows that the chunk is gone, and only if no other range
-        # has joined meanwhile. In all other cases, the upload looks for a copy.
-        is_first_capture = checkpoint.stage is Stage.CAPTURING and checkpoint.range.sequence_id != NO_SEQUENCE
-        if not is_first_capture or len(checkpoint.ranges) != ranges_before:
+        # The rest detects an evicted chunk early. In three cases, that is left to the upload, which looks for a copy.
+        is_repeated_or_settled = checkpoint.stage is not Stage.CAPTURING  # A repeated capture keeps its later stage.
+        is_from_cache = checkpoint.range.sequence_id == NO_SEQUENCE
+        has_untried_range = len(checkpoint.ranges) != ranges_before
+        if is_repeated_or_settled or is_from_cache or has_untried_range:
             return
-        missing = [group for group in _missing_groups(groups, objects) if not group.window]
-        all_on_ssd = all(self._tiers.candidates(_local_request(checkpoint, group)) for group in missing)
+        missing_full_attention = [group for group in _missing_groups(groups, objects) if not group.window]
+        all_on_ssd = all(self._tiers.candidates(_local_request(checkpoint, group)) for group in missing_full_attention)
         if not all_on_ssd:
             self._settle(checkpoint, Outcome.EVICTED)
 
@@ -473,10 +493,12 @@ class ChunkCheckpointer:
             stored = await self._catalog.stored_groups(list(ranges.values()))
         except CatalogRefusedError:
             stored = {}  # The lookup only saves work. Publishing will reveal a real problem.
-        if self._can_publish.is_set():
+        if self._can_publish.is_set():  # A successful lookup does not end a series of failed publications.
             self._catalog_failure = None
 
-        if stored is None:  # The catalog lacks the first chunk's parent. That is a gap, unless the parent is pending.
+        # None means that the catalog lacks the first chunk's parent. That is expected if the parent was in the queue
+        # before the call, or is now. Otherwise the stored prefix has a gap, and this chunk cannot be published.
+        if stored is None:
             stored = {}
             if not parent_was_pending and first.parent_key not in self._queue:
                 self._queue.forget_durable(first.range.hash)
@@ -484,7 +506,8 @@ class ChunkCheckpointer:
 
         for checkpoint in chain:
             self._apply(self._queue.finish_lookup(checkpoint, stored.get(checkpoint.range.hash, ())))
-            # A cheap tail is not uploaded. It was looked up so that even a short turn detects an evicted prefix.
+            # A cheap tail is not uploaded. It was looked up all the same, because a short turn may compute no other
+            # chunk, and only a lookup reveals that the catalog has evicted the prefix before it.
             if not self._queue.draining and self._is_cheap_tail(checkpoint.range):
                 self._settle(checkpoint, Outcome.LOCAL_ONLY)
 
@@ -548,11 +571,11 @@ class ChunkCheckpointer:
         # its full-attention layers, it would be useless.
         missing = _missing_groups(groups, objects)
         lacks_full_attention = any(not group.window for group in missing)
-        if lacks_full_attention or not objects or checkpoint.settled:
+        if lacks_full_attention or not objects or checkpoint.settled:  # Nothing will be uploaded.
             self._pacer.refund(sum(sizes.values()))
-            if len(checkpoint.ranges) > ranges_before:  # A backfill or another request has offered a copy meanwhile.
+            if len(checkpoint.ranges) > ranges_before:  # A range has joined meanwhile, and may still be on the device.
                 self._queue.requeue([checkpoint])
-            elif checkpoint.stored_groups and not lacks_full_attention:
+            elif checkpoint.stored_groups and not lacks_full_attention:  # S3 has all that can still be saved.
                 self._settle(checkpoint, Outcome.ALREADY_DURABLE)
             else:
                 self._settle(checkpoint, Outcome.NOT_RESIDENT)
@@ -607,7 +630,12 @@ class ChunkCheckpointer:
             self._settle(checkpoint, Outcome.PUBLISHED)
 
     async def _handle_refusal(self, batch: Sequence[Checkpoint], error: CatalogRefusedError) -> None:
-        """Drop the refused chunk or upload it again. Raise the error for a backoff, unless a backfill will help."""
+        """Drop the chunk that the catalog has refused to publish, or upload it again.
+
+        Raises:
+            CatalogError: So that the publish loop backs off. A missing parent raises nothing, since dropping the chunk
+                starts a backfill, which repairs the prefix.
+        """
         if len(batch) > 1:  # One bad chunk fails the whole call, so publish them separately to save the others.
             for checkpoint in batch:
                 if not checkpoint.settled:
@@ -619,7 +647,8 @@ class ChunkCheckpointer:
             self._settle(checkpoint, Outcome.MISSING_PARENT)
             return
 
-        # Objects with the same bytes, and thus the same keys, have just been evicted or abandoned.
+        # An earlier upload of the same bytes had the same keys. The catalog may have just deleted the objects under
+        # those keys, as evicted or abandoned, and this upload with them.
         objects_were_deleted = error.reason in ("NOT_DURABLE", "BEING_COLLECTED")
         if objects_were_deleted and checkpoint.lost_uploads < _MAX_LOST_UPLOADS:
             self._queue.upload_again(checkpoint)
@@ -659,7 +688,8 @@ class ChunkCheckpointer:
             self._retrier.note_settlement(settlement)
             # The engine expects one result for each range. Of a range's two checkpoints, the window's is reported,
             # because a window becomes durable only after its chunk.
-            if settlement.is_window == settlement.range.with_window:
+            is_final_for_range = settlement.is_window == settlement.range.with_window
+            if is_final_for_range:
                 self._engine.settle_checkpoint(settlement.range, durable=settlement.outcome.durable)
 
         self._retrier.backfill_gaps(settlements)
@@ -690,7 +720,7 @@ def _missing_groups(groups: Sequence[Group], objects: Sequence[BorrowedObject]) 
 
 
 def _local_request(checkpoint: Checkpoint, group: Group) -> ObjectRequest:
-    """Describe one of a checkpoint's objects, to be found only in this worker's RAM or on its SSD."""
+    """Describe one of a checkpoint's objects. It names no remote copy, so `TierSet.candidates` gives only the SSD."""
     return ObjectRequest(object_metadata(checkpoint.range, group), group, checkpoint.range.tokens)
 
 

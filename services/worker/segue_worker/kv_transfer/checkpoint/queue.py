@@ -9,8 +9,12 @@ the next checkpoint for each. This module does no I/O and reads no clock.
     3  write to S3            AWAITING_UPLOAD   →   UPLOADING
     4  record in the catalog  UPLOADED          →   PUBLISHING
 
-From any stage, a checkpoint can go to SETTLED, which means that its chunk is durable or has been dropped. Every
-enqueued range then gets exactly one `Settlement`. Ranges of the same chunk share one checkpoint.
+From any stage, a checkpoint can go to SETTLED, which means that its chunk is durable or has been dropped.
+
+**Ranges.** A `CheckpointRange` is one sequence's request to save a chunk. Ranges of the same chunk share a checkpoint,
+and each gets its own `Settlement` when that checkpoint ends. A range that joins a captured checkpoint causes a repeated
+capture, because RAM may have lost the chunk. The checkpoint then waits for step 1 again without changing its stage, so
+it can be in two waiting lists at once.
 
 **Dependencies.** In S3, a chunk is useless without its parent, the preceding chunk of its prefix. It is therefore
 published after its parent, and dropped with its parent. The sparse layer groups of a chunk (its "window": sliding
@@ -20,13 +24,14 @@ windows or recurrent state) have a checkpoint of their own, which is a child of 
                    ▲
                    └── window of chunk 1   Dropping the window affects nothing else.
 
-A descendant is dropped only after its capture, so that RAM and the SSD still get it. More generally, nothing that
-happens after a capture keeps another chunk from being captured.
+A chunk whose parent has been dropped is still captured before it is dropped too, so that RAM and the SSD get it. For
+the same reason, captures have their own limit, which a backlog of uploads cannot use up.
 
 **Order.** S3 often cannot keep up with a GPU, so the queue prefers the chunks that have proved useful. A chunk is
 "reused" once it appears in the prompt of a later request.
 
-- Tenants are served round robin. In a drain, tenants without reused chunks wait for those with some.
+- Tenants, which the code calls owners, are served round robin.
+- In a drain, tenants without reused chunks wait for those with some.
 - Within a tenant, `Priority` decides, and then the order of arrival, so that parents precede their children.
 - Reused chunks never time out, so they outlast an outage.
 - A full queue drops a chunk of the tenant with the longest backlog.
@@ -78,7 +83,8 @@ _REQUEUE_STAGE = {
 class Priority(enum.IntEnum):
     """The order in which one tenant's checkpoints leave a waiting stage. Lower values go first.
 
-    Windows go ahead only for their capture, because the engine evicts them sooner. Later they rank like chunks.
+    The two window priorities apply only to the capture, because the engine evicts windows sooner than other layer
+    groups. In the later stages, a window is REUSED or NORMAL like any chunk.
     """
 
     REUSED_WINDOW = 0
@@ -115,7 +121,7 @@ class Checkpoint:
 
     Attributes:
         ranges: Every range that was enqueued for this chunk. Any of them can be captured.
-        waiting_since: When its timeout began, in seconds: at its first range, the end of its upload, or a drain.
+        waiting_since: The start of its timeout, in seconds. It is reset when its upload ends and when a drain begins.
         reused: Whether a later request has used the chunk, which gives it priority.
         is_window: Whether it saves the sparse layer groups, rather than all others.
         stage: Its position in the pipeline.
@@ -147,6 +153,7 @@ class Checkpoint:
 
     @property
     def parent_key(self) -> str:
+        """The key of the checkpoint that must be durable first: the preceding chunk, or a window's own chunk."""
         return self.range.hash if self.is_window else self.range.parent
 
     @property
@@ -199,12 +206,12 @@ class _WaitingList:
         return next(reversed(lowest_priority))
 
     def select_next(self, priorities: Sequence[Priority]) -> Checkpoint | None:
-        """Return the next checkpoint that has one of `priorities`, without removing it. Its tenant goes to the back."""
+        """Return the next checkpoint that has one of `priorities`, without removing it, and advance the round robin."""
         for owner, by_priority in self._tenants.items():
             for priority in priorities:
                 waiting = by_priority[priority]
                 if waiting:
-                    self._tenants[owner] = self._tenants.pop(owner)
+                    self._tenants[owner] = self._tenants.pop(owner)  # This moves the tenant to the back.
                     return next(iter(waiting))
         return None
 
@@ -244,10 +251,10 @@ class CheckpointQueue:
         }
         self._uploading: set[Checkpoint] = set()
 
-        # Sets of checkpoint keys. A key leaves the first set when it is enqueued again.
-        self._dropped_hashes: LRUCache[str, None] = LRUCache(_MAX_REMEMBERED_HASHES)
-        self._durable_hashes: LRUCache[str, None] = LRUCache(_MAX_REMEMBERED_HASHES)
-        self._reused_hashes: LRUCache[str, None] = LRUCache(_MAX_REMEMBERED_HASHES)
+        # Bounded sets of checkpoint keys. A dropped key is forgotten when it is enqueued again.
+        self._dropped_keys: LRUCache[str, None] = LRUCache(_MAX_REMEMBERED_HASHES)
+        self._durable_keys: LRUCache[str, None] = LRUCache(_MAX_REMEMBERED_HASHES)
+        self._reused_keys: LRUCache[str, None] = LRUCache(_MAX_REMEMBERED_HASHES)
 
     def __len__(self) -> int:
         return len(self._pending)
@@ -279,7 +286,7 @@ class CheckpointQueue:
             return []
 
         checkpoint = Checkpoint([token_range], waiting_since=now, reused=self.was_reused(key), is_window=is_window)
-        self._dropped_hashes.pop(key, None)
+        self._dropped_keys.pop(key, None)
         self._pending[key] = checkpoint
         awaiting_capture.add(checkpoint)
         if awaiting_capture.lengths.total() <= self._max_pending:
@@ -295,28 +302,31 @@ class CheckpointQueue:
 
     def is_pending_or_durable(self, key: str) -> bool:
         """Return whether a checkpoint is in the queue, or is remembered as durable."""
-        return key in self._pending or key in self._durable_hashes
+        return key in self._pending or key in self._durable_keys
 
     def note_reuse(self, key: str) -> None:
         """Give priority to a checkpoint, whether it is pending or is enqueued later."""
-        self._reused_hashes[key] = None
+        self._reused_keys[key] = None
         checkpoint = self._pending.get(key)
         if checkpoint is not None:
             self._raise_priority(checkpoint)
 
     def was_reused(self, key: str) -> bool:
-        return key in self._reused_hashes
+        return key in self._reused_keys
 
     @property
     def all_durable(self) -> bool:
         """Whether no chunk is pending or remembered as dropped."""
-        return not self._pending and not self._dropped_hashes
+        return not self._pending and not self._dropped_keys
 
     def mark_reused(self, prompt_hashes: Sequence[str]) -> list[str]:
-        """Mark a new prompt's chunks as reused, up to the last one that is pending or dropped.
+        """Mark a new prompt's chunks as reused, up to the last one that is unsaved: pending or dropped.
+
+        The last unsaved windows are marked too, as many as a restore needs. If chunks 1 to 5 are durable, dropped,
+        pending, durable and unknown, then chunks 1 to 3 are marked, and the key of chunk 2 is returned.
 
         Returns:
-            The keys of the marked checkpoints that have been dropped, parents first.
+            The keys of the marked checkpoints that have been dropped: the chunks in prompt order, then the windows.
         """
         keys = list(prompt_hashes)
         while keys and not self._is_pending_or_dropped(keys[-1]):
@@ -324,15 +334,16 @@ class CheckpointQueue:
 
         # A restore reads only the last window of a prefix, which may span several chunks.
         if self._sparse_groups:
-            window_keys = (checkpoint_key(chunk_hash, is_window=True) for chunk_hash in reversed(prompt_hashes))
-            keys += islice(filter(self._is_pending_or_dropped, window_keys), self._window_chunks)
+            last_to_first = (checkpoint_key(chunk_hash, is_window=True) for chunk_hash in reversed(prompt_hashes))
+            unsaved_windows = filter(self._is_pending_or_dropped, last_to_first)
+            keys += islice(unsaved_windows, self._window_chunks)
 
         for key in keys:
             self.note_reuse(key)
-        return [key for key in keys if key in self._dropped_hashes]
+        return [key for key in keys if key in self._dropped_keys]
 
     def _is_pending_or_dropped(self, key: str) -> bool:
-        return key in self._pending or key in self._dropped_hashes
+        return key in self._pending or key in self._dropped_keys
 
     def _raise_priority(self, checkpoint: Checkpoint) -> None:
         if checkpoint.reused:
@@ -362,7 +373,7 @@ class CheckpointQueue:
         parent = self._pending.get(checkpoint.parent_key)
         if parent is not None:
             parent.children[checkpoint] = None
-        elif checkpoint.parent_key in self._dropped_hashes:
+        elif checkpoint.parent_key in self._dropped_keys:
             return self.settle(checkpoint, Outcome.PARENT_DROPPED)
         self._move(checkpoint, Stage.AWAITING_LOOKUP)
 
@@ -373,13 +384,14 @@ class CheckpointQueue:
         backlogs = sum((waiting.lengths for waiting in captured), Counter[str]())
         owner = _longest_backlog(backlogs, newcomer=checkpoint.range.owner)
         # Only the end of a prefix is dropped, since any other chunk would take its descendants with it.
+        # If the tenant has no such chunk waiting, the checkpoint that has just been captured is dropped.
         prefix_ends = (other for other in self._drop_order(owner) if not other.children)
         return self.settle(next(prefix_ends, checkpoint), Outcome.QUEUE_FULL)
 
     def _drop_order(self, owner: str) -> Iterator[Checkpoint]:
         """Yield a tenant's checkpoints that are captured but not uploaded, the least valuable first."""
         lists = (self._waiting[Stage.AWAITING_UPLOAD], self._waiting[Stage.AWAITING_LOOKUP])
-        for waiting in lists:  # The longer a chunk has gone without a reuse, the less likely one becomes.
+        for waiting in lists:  # Oldest first: the longer a chunk has gone without a reuse, the less likely one becomes.
             yield from waiting.with_priority(owner, Priority.NORMAL)
         for waiting in lists:  # Among reused chunks, drop the one that would be served last.
             yield from reversed(waiting.with_priority(owner, Priority.REUSED))
@@ -411,7 +423,7 @@ class CheckpointQueue:
             return self.settle(checkpoint, Outcome.ALREADY_DURABLE)
 
         if not stored_groups:  # If the chunk was durable before, the catalog has evicted it.
-            self._durable_hashes.pop(checkpoint.key, None)
+            self._durable_keys.pop(checkpoint.key, None)
         self._move(checkpoint, Stage.AWAITING_UPLOAD)
         return []
 
@@ -499,22 +511,23 @@ class CheckpointQueue:
             settlements += (Settlement(token_range, outcome, checkpoint.is_window) for token_range in checkpoint.ranges)
 
             if outcome.durable:
-                self._durable_hashes[checkpoint.key] = None
-            elif outcome is not Outcome.LOCAL_ONLY and checkpoint.key not in self._durable_hashes:
-                # Only now does S3 lack a chunk. Dropping a repeated range of a durable chunk harms no descendant.
-                self._dropped_hashes[checkpoint.key] = None
+                self._durable_keys[checkpoint.key] = None
+            elif outcome is not Outcome.LOCAL_ONLY and checkpoint.key not in self._durable_keys:
+                # Two cases are excluded, and leave the descendants alone. LOCAL_ONLY is intended and is not a drop.
+                # A chunk that was durable before it was enqueued again is still in S3.
+                self._dropped_keys[checkpoint.key] = None
                 to_settle += ((child, Outcome.PARENT_DROPPED) for child in checkpoint.children)
             checkpoint.children = {}
         return settlements
 
     def forget_all_durable(self) -> None:
         """Forget which chunks are durable, after some have been deleted from S3."""
-        self._durable_hashes.clear()
+        self._durable_keys.clear()
 
     def forget_durable(self, chunk_hash: str) -> None:
         """Forget that one chunk and its window are durable."""
         for is_window in (False, True):
-            self._durable_hashes.pop(checkpoint_key(chunk_hash, is_window), None)
+            self._durable_keys.pop(checkpoint_key(chunk_hash, is_window), None)
 
     def _take(self, stage: Stage, *, reused_only: bool = False) -> Checkpoint | None:
         """Remove and return the next checkpoint that waits in a stage. `reused_only` applies only in a drain."""

@@ -1,7 +1,7 @@
 """Remembers the recently used chunks of a worker that uploads only during a drain. This module does no I/O.
 
-With the setting `upload=drain`, computed chunks stay in RAM and on the SSD, and their ranges are collected here. When
-the drain begins, `take_prefixes` chooses what to upload.
+With the setting `upload=drain`, computed chunks stay in RAM and on the SSD. Their ranges, which are the engine's
+descriptions of chunks to save, are collected here. When the drain begins, `take_prefixes` chooses what to upload.
 
 Some models have sparse layer groups, which are saved only with the chunks whose `with_window` is set. A long
 conversation has many such windows, but its next turn can use only two: the last one, or else the one at the end of the
@@ -34,7 +34,7 @@ class RecentChunks(OrderedDict[str, CheckpointRange]):
         self._window_chunks = window_chunks
 
     def add(self, token_range: CheckpointRange) -> None:
-        """Make a chunk the most recently used one. An earlier range of it is kept if that one has a window."""
+        """Make a chunk the most recently used one. The new range replaces a known range, unless that has a window."""
         known = self.pop(token_range.hash, token_range)
         self[token_range.hash] = known if known.with_window else token_range
         if len(self) > self._max_chunks:
@@ -57,12 +57,11 @@ class RecentChunks(OrderedDict[str, CheckpointRange]):
             if newest.tail and newest.parent in taken:
                 continue  # A later turn has continued from the same parent, and so has superseded this tail.
 
-            last_to_first = [newest]
-            while parent := self.pop(last_to_first[-1].parent, None):
-                last_to_first.append(parent)
+            last_to_first = self._pop_ancestors(newest)
             taken |= {chunk.hash: chunk for chunk in reversed(last_to_first)}
 
-            # A window spans several chunks, and may reach back into a prefix that was taken earlier.
+            # A window consists of the chunk at its end and the chunks before it, `window_chunks` in all. Those may
+            # belong to a prefix that was taken earlier, so the parents are looked up in `taken`.
             hashes = self._useful_window_ends(last_to_first, prompt_ends)
             for _ in range(self._window_chunks):
                 needed_windows.update(hashes)
@@ -72,6 +71,13 @@ class RecentChunks(OrderedDict[str, CheckpointRange]):
             chunk if chunk.hash in needed_windows else replace(chunk, with_window=False) for chunk in taken.values()
         ]
 
+    def _pop_ancestors(self, last: CheckpointRange) -> list[CheckpointRange]:
+        """Remove the ancestors of a chunk, and return the chunk followed by its parent, its grandparent and so on."""
+        last_to_first = [last]
+        while parent := self.pop(last_to_first[-1].parent, None):
+            last_to_first.append(parent)
+        return last_to_first
+
     def _useful_window_ends(self, last_to_first: list[CheckpointRange], prompt_ends: Container[str]) -> list[str]:
         """Return the hashes of the chunks that end a prefix's last window and the window of its last prompt."""
         hashes = [chunk.hash for chunk in last_to_first if chunk.with_window]
@@ -80,6 +86,7 @@ class RecentChunks(OrderedDict[str, CheckpointRange]):
             if chunk_hash in prompt_ends:
                 return [*last_window, chunk_hash]
 
-        # No prompt is known to end here, so take the window before the last one.
+        # No prompt is known to end here, so take the window before the last one, if there is any. With windows of two
+        # chunks and the `hashes` of chunks [6, 5, 3, 2], the last window is chunks 6 and 5, and the previous ends at 3.
         previous_window = hashes[self._window_chunks : self._window_chunks + 1]
         return last_window + previous_window

@@ -17,8 +17,16 @@ enqueued again only when there is new evidence that saving it is worthwhile. The
 Every case ends in `CheckpointRetrier._enqueue_again`, and the chunk then takes the same way as a new one. Failed calls
 to S3 or the catalog are a different matter: the checkpointer repeats those while the chunk stays in its queue.
 
-A chunk and its sparse layer groups (its "window") are saved by separate checkpoints, and so are retried separately.
-`queue.checkpoint_key` identifies either kind. A `CheckpointRange` is the engine's description of a chunk to save.
+Terms from the queue and the engine:
+
+    range       A `CheckpointRange`: the engine's description of a chunk to save.
+    window      A chunk's sparse layer groups. They have a checkpoint of their own, and so are retried separately. A
+                range with `with_window` set enqueues both checkpoints.
+    key         Identifies a checkpoint: the chunk's hash, or `checkpoint_key(hash, is_window=True)` for its window.
+    settlement  The end of a checkpoint, with an `Outcome`: durable, LOCAL_ONLY (kept out of S3 on purpose) or dropped.
+    reused      Seen in the prompt of a later request. The queue saves such chunks first, and never times them out.
+
+The queue remembers only the keys of dropped checkpoints. This module keeps their ranges, but for fewer of them.
 """
 
 from __future__ import annotations
@@ -145,7 +153,12 @@ class CheckpointRetrier:
         self._deferred.add(token_range)
 
     def note_use(self, prompt: PromptChunks, *, is_reuse: bool) -> None:
-        """Note that a request uses some chunks. Each may be backfilled again, and deferred ones count as recent."""
+        """Note that a request uses some chunks. Each may be backfilled again, and deferred ones count as recent.
+
+        Args:
+            prompt: The request's chunks.
+            is_reuse: Whether the request is new, rather than a resumed one. Deferred chunks then get priority.
+        """
         if self._backfilled:
             for chunk_hash in prompt.hashes:
                 self._backfilled.pop(chunk_hash, None)
@@ -166,7 +179,7 @@ class CheckpointRetrier:
 
     def retry_reused(self, prompt: PromptChunks) -> None:
         """REUSE: give priority to the unsaved chunks of a new request's prompt, and enqueue the dropped ones."""
-        if self._queue.all_durable:
+        if self._queue.all_durable:  # A shortcut: nothing is pending or dropped.
             return
         dropped_keys = self._queue.mark_reused(prompt.hashes)
         if not dropped_keys:
@@ -183,7 +196,7 @@ class CheckpointRetrier:
     def retry_restored(self, restore: RestorePlan, load: ChunkLoad) -> None:
         """RESTORE: mark a chunk that was loaded from a cache as reused, and enqueue it unless it is being saved."""
         chunk = load.entry.chunk
-        with_window = any(part.group in self._layout.sparse_groups for part in load.ranges)
+        with_window = any(loaded.group in self._layout.sparse_groups for loaded in load.ranges)
         keys = [chunk.hash]
         if with_window:
             keys.append(checkpoint_key(chunk.hash, is_window=True))
@@ -198,7 +211,7 @@ class CheckpointRetrier:
         """BACKFILL: if the result of one queue operation leaves a gap in a prefix, enqueue that prefix again."""
         # No chunk depends on sparse layer groups, so dropping those leaves no gap.
         chunks = [settlement for settlement in settlements if not settlement.is_window]
-        # The first settlement is the cause. Any others are its duplicates and descendants.
+        # The first settlement gives the cause. Any others are further ranges of the same chunk, and its descendants.
         if not chunks or chunks[0].outcome not in _BACKFILL_OUTCOMES:
             return
 
@@ -211,20 +224,22 @@ class CheckpointRetrier:
         if failed.hash in self._backfilled:
             return
 
-        # A tail ends a request, so it is the last chance for a prefix whose earlier backfill has failed too.
+        # The engine returns new ranges for the prefix that ends with `failed`, except for the chunks in `skip`.
+        # Normally, chunks that have been backfilled before are skipped. After a tail, the request computes no more
+        # chunks whose failure could start a backfill, so this last one covers the whole prefix.
         skip = () if failed.tail else self._backfilled
         ranges = self._engine.backfill(failed, skip)
         self._backfilled.update((token_range.hash, None) for token_range in ranges)
         for token_range in ranges:
             self._enqueue_again(token_range, RetryCause.BACKFILL)
-            if not token_range.with_window:
+            if not token_range.with_window:  # The chunk may have had a window, which was dropped with it.
                 self._retry_dropped(checkpoint_key(token_range.hash, is_window=True), RetryCause.BACKFILL)
 
     def retry_at_drain_start(self, prompt_ends: Container[str]) -> None:
         """DRAIN, while requests are still running: enqueue the dropped chunks that were reused, and all deferred ones.
 
         Args:
-            prompt_ends: As for `RecentChunks.take_prefixes`.
+            prompt_ends: The hash of the last full chunk of each recent prompt, where a window is worth saving.
         """
         reused_keys = filter(self._queue.was_reused, self._retryable)
         for key in sorted(reused_keys, key=lambda key: self._retryable[key].start):  # Parents first.
@@ -266,7 +281,7 @@ def _cached_range(fingerprint: str, owner_id: str, chunk: Chunk, tokens: TokenId
     """Make a range for a chunk that is to be saved from RAM or the SSD, and not from the device."""
     return CheckpointRange(
         sequence_id=NO_SEQUENCE,
-        assignment=AssignmentId("", 0),
+        assignment=AssignmentId("", 0),  # A placeholder, since no attempt is computing the chunk.
         fingerprint=fingerprint,
         owner=owner_id,
         parent=chunk.parent,

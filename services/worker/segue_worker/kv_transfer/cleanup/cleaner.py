@@ -1,8 +1,10 @@
 """Carries out purges on this worker, and confirms them to the catalog.
 
-The catalog's cleanup rules list the retention limits and each tenant's latest purge, which has a serial number. The
-worker reads them when the catalog announces a new version (`note_version`), and once an hour to renew its confirmation.
-Every endpoint map and keepalive carries the current version, so a lost announcement is soon repeated.
+The catalog's cleanup rules list each tenant's latest purge, identified by a random serial number. They also give the
+retention limits, which say how long chunks may be kept. `Eraser` applies those in two loops, which `run` starts.
+
+The worker reads the rules when the catalog announces a new version (`note_version`), and once an hour to renew its
+confirmation. Every endpoint map and keepalive carries the current version, so a lost announcement is soon repeated.
 
 A purge has three steps (`CacheCleaner._purge`), for which `Eraser` does the deleting:
 
@@ -11,8 +13,9 @@ A purge has three steps (`CacheCleaner._purge`), for which `Eraser` does the del
 2. Wait for the tenant's running requests and transfers, which can bring chunks back, and hide those too.
 3. Delete the files, and record the purge on the SSD. Only then is the purge confirmed.
 
-A request from before the purge can still reach this worker afterwards, as a later attempt, and then starts the purge
-again. Such a request is recognized by its age, so no clocks are compared. Later requests are cached as usual.
+A request from before the purge can still reach this worker afterwards, as a later attempt. It would cache old data
+again, so it restarts the purge (`note_request`). The worker recognizes it by comparing the request's age with the
+purge's age, so the machines' clocks need not agree. Requests from after the purge are cached as usual.
 """
 
 from __future__ import annotations
@@ -49,6 +52,8 @@ _NEXT_ATTEMPT_S = 2.0
 """A purge stays unconfirmed this long after a request's attempt has ended, in case the next attempt is on its way."""
 _HIDE_TIMEOUT_S = 10.0
 _CATCH_UP_STEP_S = 15.0
+_NO_VERSION = ""
+"""As the version that the worker knows, this makes the catalog send the complete rules."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,7 +62,8 @@ class _Purge:
 
     Attributes:
         serial: The number that identifies it.
-        ordered_by: The latest time at which it can have been ordered, in seconds on the monotonic clock.
+        ordered_by: The latest time at which it can have been ordered, in seconds on the monotonic clock. The catalog
+            gives only a minimum for its age.
     """
 
     serial: int
@@ -86,8 +92,9 @@ class CacheCleaner:
         worker_id: The id under which the worker registers.
         catalog: The source of the rules.
         eraser: The worker's storage, or None if it has none.
-        purge_device: The engine's `purge`.
-        tenant_salts: Returns the salt of each assignment that the worker has not released yet.
+        purge_device: Makes the engine forget an owner's cached prefixes. It returns the owner's assignments that have
+            pages reserved. Those run to their end, but leave nothing cached.
+        tenant_salts: Returns the assignments that the worker has not released yet, each with its tenant's salt.
     """
 
     def __init__(
@@ -110,7 +117,7 @@ class CacheCleaner:
         self._handled: dict[str, int] = {}  # The serial of the last purge that was started, or found applied.
         self._running: dict[str, _Progress] = {}
 
-        self._version = ""  # That of the rules that were last read.
+        self._version = _NO_VERSION  # The version of the rules that were last read.
         self._confirmed: cleanup_pb2.ConfirmPurgesRequest | None = None  # The last report that the catalog accepted.
         self._reading = asyncio.Lock()  # Held while the rules are being read.
         self._refresh_at = 0.0  # The monotonic time at which the rules are read even if their version is the same.
@@ -123,12 +130,14 @@ class CacheCleaner:
             CatalogError: If the catalog is unavailable. The call may be repeated.
         """
         try:
-            self._note_purges(await self._catalog.cleanup_rules(""))
+            self._note_purges(await self._catalog.cleanup_rules(_NO_VERSION))
         except CatalogRefusedError:
-            return  # Either the catalog has no purges, or it will refuse the registration too, with the reason.
+            # Either this catalog does not support purges, or it rejects this worker. In that case the registration,
+            # which follows, fails too and reports the reason.
+            return
 
         serials = {owner: purge.serial for owner, purge in self._purges.items()}
-        # A remote engine's server outlives its worker, and can still hold blocks from before any of these purges.
+        # A remote engine's server outlives its worker, and can still hold KV cache from before any of these purges.
         for owner in serials:
             self._purge_device(owner)
         if self._eraser is None or not self._eraser.has_ssd:
@@ -199,7 +208,7 @@ class CacheCleaner:
 
     async def _read_rules(self) -> None:
         async with self._reading:  # An older answer must not replace a newer one.
-            known_version = self._version if time.monotonic() < self._refresh_at else ""
+            known_version = self._version if time.monotonic() < self._refresh_at else _NO_VERSION
             rules = await self._catalog.cleanup_rules(known_version)
             if not rules.HasField("retentions"):
                 return  # The rules have not changed, so the catalog has sent only their version.
@@ -236,7 +245,7 @@ class CacheCleaner:
         older = self._running.get(owner)
         if older:
             older.task.cancel()
-            older.hidden.set()  # `refresh` goes on to wait for the new purge.
+            older.hidden.set()  # This only wakes `refresh`, which then waits for the new purge instead.
 
         self._handled[owner] = serial
         running = _Progress()
@@ -251,7 +260,7 @@ class CacheCleaner:
         with_pages = set(self._purge_device(owner))
         async with asyncio.TaskGroup() as tasks:
             if eraser is not None:
-                # An upload to a store that hangs can take long to end, and must not delay the first step.
+                # An upload to a store that hangs can take long to end, so `hidden` is set without waiting for it.
                 tasks.create_task(eraser.stop_transfers(owner))
                 await eraser.hide({owner})
             running.hidden.set()
@@ -260,7 +269,8 @@ class CacheCleaner:
         running_before = assignments | with_pages
         while not running_before.isdisjoint(self._tenant_salts()):  # noqa: ASYNC110 - too rare for an event
             await asyncio.sleep(_RELEASE_POLL_S)
-        if assignments - with_pages:  # These got pages only after step 1, so the engine has kept their KV cache.
+        # An assignment that reserved its pages only after step 1 looked new to the engine, which has cached its prefix.
+        if assignments - with_pages:
             self._purge_device(owner)
         if assignments:
             await asyncio.sleep(_NEXT_ATTEMPT_S)
@@ -279,6 +289,7 @@ class CacheCleaner:
 
 
 def _owner_of(salt: str) -> str:
+    """Return the owner id for a tenant's salt. An invalid salt gives an empty id, which matches no purge."""
     try:
         return tenancy.owner(salt)
     except IdentityError:  # The engine will refuse the request.
@@ -286,6 +297,7 @@ def _owner_of(salt: str) -> str:
 
 
 async def _erase_ssd(eraser: Eraser, serials: Mapping[str, int]) -> None:
+    """Repeat `Eraser.erase_ssd` until it succeeds, and log only the first failure."""
     retry = RetryDelay()
     failed = False
     while True:

@@ -1,8 +1,19 @@
 """Deletes chunks from a worker's checkpoint queue, RAM and SSD, for purges and for retention.
 
-`CacheCleaner` calls the steps of a purge, and runs the two loops `expire_chunks` and `delete_files`. A hung disk must
-not keep deleted data in use, so deleting has two stages. An object is first hidden: it leaves RAM and the SSD's index,
-which needs no system call. Its file is deleted later, on a separate thread.
+A hung disk must not keep deleted data in use, so an object is deleted in two stages. It is first hidden: it leaves RAM
+and the SSD's index, which needs no system call. Its file is deleted later, on a separate thread.
+
+**Purges.** `CacheCleaner` calls these methods in this order:
+
+1. `hide`, with `stop_transfers` running beside it, so that no request gets a cache hit any more.
+2. `stop_transfers` and `hide` again, once the tenant's running requests have ended. They may have added chunks.
+3. `erase_ssd`, which deletes the files and records the purge's serial on the SSD.
+
+A serial is the random number that identifies one purge. After a restart, the recorded serials (`load_applied_purges`)
+show which purges the SSD has missed.
+
+**Retention** limits how long a tenant's chunk may be kept after it was stored, and after its last use. `CacheCleaner`
+passes the limits to `apply_rules` and runs two loops: `expire_chunks` hides chunks, and `delete_files` deletes them.
 """
 
 from __future__ import annotations
@@ -70,8 +81,9 @@ class Eraser:
         return self._applied
 
     def apply_rules(self, retentions: maintenance_pb2.RetentionList) -> None:
-        """Take the retention limits from a new version of the catalog's cleanup rules."""
-        # The catalog also issues a new version after a collection or a repair, which may have removed any chunk.
+        """Take the retention limits from a new version of the catalog's cleanup rules, and apply them soon."""
+        # The catalog also issues a new version after a garbage collection or a repair, which may have removed any
+        # chunk from S3. The checkpointer remembers which chunks are in S3 to avoid saving them twice, so reset that.
         self._checkpointer.forget_all_durable()
         self._retentions = retentions
         self._sweep_due.set()
@@ -98,6 +110,7 @@ class Eraser:
             await self._files_due.wait()
             self._files_due.clear()
             await self._on_disk(ssd.delete_hidden)
+            # The SSD tier keeps files that failed verification for inspection.
             # The owner of a corrupt file is uncertain, so the shortest possible retention, one hour, applies.
             with suppress(OSError):
                 await self._on_disk(partial(ssd_erasure.erase_corrupt_files, self._ssd_path, time.time() - _HOUR_S))
@@ -105,7 +118,7 @@ class Eraser:
     async def stop_transfers(self, owner: str) -> None:
         """Drop a tenant's checkpoints, and wait for its captures, uploads and downloads, which can undo a removal."""
         await self._checkpointer.drop_owner(owner)
-        await self._reads.wait_for_owners({owner}, remote=True)
+        await self._reads.wait_for_remote_reads({owner})
 
     async def hide(self, owners: Container[str]) -> None:
         """Remove some owners' objects from RAM and from the SSD's index. This works even if the disk hangs."""
@@ -126,17 +139,19 @@ class Eraser:
         if ssd is None or root is None:
             return
 
+        owners = serials.keys()
+
         # A read from the SSD can bring an object back into RAM, and a write can bring back its file.
-        await self._reads.wait_for_owners(serials, remote=False)
-        writes = {key for key in self._cache.keys_being_written() if key.owner in serials}
+        await self._reads.wait_for_ssd_reads(owners)
+        writes = {key for key in self._cache.keys_being_written() if key.owner in owners}
         while not writes.isdisjoint(self._cache.keys_being_written()):
             writes &= self._cache.keys_being_written()  # If a key is written again, that is for a later request.
             await asyncio.sleep(_POLL_S)
 
         # Delete the files that the index knows, and then any others.
-        await self.hide(serials)
+        await self.hide(owners)
         await self._on_disk(ssd.delete_hidden)
-        await self._on_disk(partial(ssd_erasure.erase_owners, root, serials))
+        await self._on_disk(partial(ssd_erasure.erase_owners, root, owners))
 
         self._applied = {**self._applied, **serials}
         try:
@@ -145,7 +160,7 @@ class Eraser:
             log.warning("cannot record a purge on the SSD, so the next start will repeat it", error=str(error))
 
     def _find_expired(self, retentions: maintenance_pb2.RetentionList, now: float) -> set[str]:
-        """Return the hashes of the chunks that this worker has held, or not used, for longer than their limits."""
+        """Return the hashes of the chunks that are too old, or have been idle for too long, at the Unix time `now`."""
         overrides = {limits.owner: limits for limits in retentions.owners}
         default = retentions.default_retention
         entries = self._cache.ram.entries()

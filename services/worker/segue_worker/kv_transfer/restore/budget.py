@@ -1,27 +1,30 @@
 """Limits how long a KV cache restore may take before the worker prefills instead. This module does no I/O.
 
-The restorer makes one `RestoreBudget` for each plan, and consults it whenever it waits for a chunk. A plan restores the
-token positions [`plan.start`, `plan.boundary`) of a prompt. There are two limits, and both include a slack of 300 ms by
-default, so that noise does not end a restore.
+The restorer makes one `RestoreBudget` for each `RestorePlan`, and consults it whenever it waits for a chunk. Such a
+plan lists the chunks that cover the token positions [`plan.start`, `plan.boundary`) of a prompt. The budget consists of
+two time limits. Both include a slack, at least 300 ms by default, so that noise does not end a restore.
 
 **1. Is the rest still worth restoring?** (`max_remaining_ms` and `is_exhausted`.) The rest of the restore, including
 its wait for other restores, may be predicted to take as long as
 
-    slack + wait for the device + prefill factor × time to prefill the rest
+    slack + wait until a prefill could start (`plan.queue_ms`) + `plan.prefill_factor` × time to prefill the rest
 
-The factor is above 1 if a prefill would slow other requests; see `segue.protocol.restore_costs`. The prediction follows
-the tiers' measured speeds, so a source that is slower than assumed is given up within about two seconds.
+The factor is above 1 if a prefill would slow other requests. The prediction follows the tiers' measured speeds, so a
+source that is slower than assumed is given up within about two seconds.
 
 **2. Has the source stalled?** (`limit_ms`.) A stalled read yields no measurement, so the first limit would miss it.
 The restore's time so far, without its wait for other restores, may be the slack plus the largest of these:
 
 - Its predicted duration. A source that has never been measured is predicted to take no time.
-- The time to prefill the chunks that it has loaded, as far as prefill could resume after them.
-- The time at which its latest bytes arrived, but no more than prefilling those bytes would count for. This keeps a
-  healthy restore alive when the prediction is too low, as on a fresh worker. Loaded chunks alone would not: they are
-  fetched concurrently and so complete together, and a model with sliding windows can resume only near the end.
+- The prefill time that it has saved: that of the loaded chunks, up to the last one after which prefill could resume.
+- The time at which its latest bytes arrived. This is capped at the arrived fraction of the plan's bytes × the prefill
+  factor × the time to prefill the whole plan, so that a trickle cannot keep a restore alive.
 
-For example, a restore is predicted to take 100 ms, and prefill would take 2,048 ms:
+The third term protects a healthy restore whose prediction is too low, as on a fresh worker. The second alone would
+not, because it can stay at 0 for long: chunks are fetched concurrently and so complete together, and a model with
+sliding windows can resume only near the end.
+
+For example, a restore is predicted to take 100 ms, prefill would take 2,048 ms, and the factor is 1:
 
     progress                                    abandoned after
     none                                        300 + 100 ms
@@ -54,8 +57,8 @@ def predict_prefill_ms(costs: Sequence[PrefillCost], start: int, end: int) -> fl
 def _prompt_ms(costs: Sequence[PrefillCost], tokens: int) -> float:
     """Interpolate the time to prefill a whole prompt.
 
-    The table has the mean rate of whole prompts. The end of a long prompt costs far more than that mean, so the time of
-    a range must be computed as the difference of two prompts.
+    Each entry of `costs` gives the mean time per token of a whole prompt, by ascending length. The end of a long
+    prompt costs far more than that mean, so `predict_prefill_ms` takes the difference of two whole prompts.
     """
     lower_tokens = 0
     lower_ms = 0.0
@@ -74,6 +77,9 @@ def resumable_positions(plan: RestorePlan, layout: Layout) -> frozenset[int]:
 
     With full attention, that is every chunk end. Sliding-window layers are loaded only for the window before the plan's
     end, so an earlier position usually lacks its own window. Recurrent state is loaded only for the plan's end.
+
+    For example, a plan for [0, 1024) loads a window of 256 tokens only for [768, 1024). Resuming at 768 would need
+    that layer group's [512, 768), so 1024 is the only resumable position.
     """
     first_loaded: dict[str, int] = {}  # The first position that the plan loads, by layer group.
     for chunk in plan.chunks:
@@ -81,11 +87,14 @@ def resumable_positions(plan: RestorePlan, layout: Layout) -> frozenset[int]:
             first_loaded.setdefault(group_range.group, group_range.start)
 
     def has_all_windows(position: int) -> bool:
-        return all(
-            first_loaded.get(group.name, plan.boundary) <= max(plan.start, position - group.window)
-            for group in layout.groups
-            if group.window
-        )
+        for group in layout.groups:
+            if not group.window:
+                continue
+            needed_from = max(plan.start, position - group.window)  # Earlier tokens are not this plan's to load.
+            loaded_from = first_loaded.get(group.name, plan.boundary)  # The default means that nothing is loaded.
+            if loaded_from > needed_from:
+                return False
+        return True
 
     return frozenset(filter(has_all_windows, (chunk.entry.chunk.end for chunk in plan.chunks)))
 
@@ -106,8 +115,8 @@ class RestoreBudget:
         self._predicted_ms = predicted_ms
         self._plan = plan
         self._prefill = tuple(prefill)
-        self._late_since_ms: float | None = None
-        self._full_prefill_ms = predict_prefill_ms(prefill, plan.start, plan.boundary)
+        self._late_since_ms: float | None = None  # None while the restore is predicted to be in time.
+        self._full_prefill_ms = predict_prefill_ms(prefill, plan.start, plan.boundary)  # 0 if not measured yet.
         self._slack_ms = max(settings.slack_ms, _SLACK_FRACTION * self._full_prefill_ms)
 
     def max_remaining_ms(self, position: int, elapsed_ms: float) -> float:

@@ -33,7 +33,7 @@ class RestoreCosts:
 
     def observe_ram_restore(self, size: int, chunks: int, elapsed_ms: float) -> None:
         """Record a complete restore of `size` bytes that came only from RAM, and that ran without other restores."""
-        meter = self._read_meters.get(Tier.RAM)
+        meter = self._read_meters.get(Tier.RAM)  # None if the RAM tier is turned off.
         if meter is not None:
             copy_ms = self._load_meter.estimate().predict_ms(size)
             meter.observe(size, max(_MIN_RESTORE_MS, elapsed_ms - copy_ms), reads=chunks)
@@ -44,6 +44,6 @@ class RestoreCosts:
         costs = [TierCost(Tier.GPU, load.latency_ms, load.bytes_per_ms)]
         for tier, meter in sorted(self._read_meters.items()):
             read = meter.estimate()
-            if read.samples:
+            if read.samples:  # Without samples, the estimate is only a built-in default.
                 costs.append(TierCost(tier, read.latency_ms, read.bytes_per_ms))
         return costs

@@ -1,12 +1,19 @@
 """Brings KV cache objects into RAM for all restores, within limits on memory.
 
-The restorer calls `ObjectFetcher.acquire` for each chunk, and `release` once it has copied the chunk to the device. An
-object that is in RAM already is borrowed at once. Any other needs a fetch, which concurrent restores of the same prefix
-share, and whose bytes count against a limit until its last user releases it.
+The restorer calls `ObjectFetcher.acquire` for each chunk, and `release` once it has copied the chunk to the device.
+Each object of the chunk is in one of three cases:
 
-The SSD, peers and S3 each have their own limit and their own `RestoreQueue`. With a single limit, slow reads from S3
-would soon hold all of it, and restores from the SSD would advance at their pace. A restore that reads from several of
-them uses the limit and the queue of the farthest, in the order above.
+- It is in RAM already. It is borrowed at once, which protects it from eviction until its release.
+- Another restore is fetching it, or still holds its fetch. This restore joins that fetch.
+- It needs a new fetch, which is a `HedgedRead` from the best of its sources. The fetch's bytes count against a memory
+  limit until its last user releases it.
+
+The SSD, peers and S3 each have their own memory limit (a `ByteGate`, which is a semaphore of bytes). With one limit,
+slow reads from S3 would soon hold all of it, and restores from the SSD would advance at their pace. Each also has a
+`RestoreQueue`, in which the restore with the least remaining time is first, and only the first may start fetches. A
+restore that reads from several of the three uses the limit and the queue of the farthest: SSD < peers < S3.
+
+`FetchEstimate` predicts a restore's remaining time for that queue.
 
 Restores cannot deadlock on a limit. Each reserves all objects of a chunk at once, in prompt order, so the memory it
 holds always belongs to chunks that it can load and release without reserving more.
@@ -82,13 +89,16 @@ class FetchEstimate:
         )
         return max(ssd_ms, remote_ms)  # Tiers are read in parallel, so the slowest one decides.
 
-    def skip_chunk(self) -> None:
-        """Leave out the next chunk, whose fetches have started."""
+    def note_chunk_started(self) -> None:
+        """Remove the next chunk from the prediction, because its fetches have started."""
         self._sizes.subtract(self._chunks.popleft())
 
 
 def _sizes_by_sources(tiers: TierSet, requests: Sequence[ObjectRequest]) -> Counter[frozenset[TierKind]]:
-    """Sum the sizes of the objects that are not in RAM, by the set of tiers from which each will be read."""
+    """Sum the sizes of the objects that are not in RAM, by the set of tiers from which each will be read.
+
+    There are four such sets: {SSD}, {PEER}, {OBJECT} and {PEER, OBJECT}. An object without any source is left out.
+    """
     sizes: Counter[frozenset[TierKind]] = Counter()
     for request in requests:
         if tiers.local.in_ram(request.id):
@@ -147,7 +157,7 @@ class ObjectFetcher:
         self._gates = {kind: ByteGate(shared_reads.settings.fetch_bytes) for kind in _NEAREST_FIRST}
         self.queues = {kind: RestoreQueue() for kind in _NEAREST_FIRST}
         self._joinable: dict[ObjectId, SharedFetch] = {}  # The fetches that are in use and have not failed.
-        self._running: set[SharedFetch] = set()
+        self._running: set[SharedFetch] = set()  # The fetches whose reads have not ended, even if they are cancelled.
 
     def reserved_bytes(self, farthest: TierKind) -> int:
         """Return the size of the fetches that count against one kind's limit. Most of them are still being read."""
@@ -202,7 +212,7 @@ class ObjectFetcher:
             return
         self._stop_sharing(fetch)
         if fetch in self._running:
-            fetch.future.cancel()
+            fetch.future.cancel()  # `_on_done` frees the fetch once its task has ended.
         else:
             self._free(fetch)
 
@@ -215,7 +225,8 @@ class ObjectFetcher:
         """Acquire all the objects if none of them needs a new read. Otherwise acquire nothing and return None."""
         if not all(request.id in self._joinable or self._tiers.local.in_ram(request.id) for request in requests):
             return None
-        fetches = list(filter(None, map(self._join, requests)))
+        joined = [self._join(request) for request in requests]
+        fetches = [fetch for fetch in joined if fetch is not None]
         if len(fetches) == len(requests):
             return fetches
         for fetch in fetches:  # Another thread has just evicted an object.
@@ -238,7 +249,7 @@ class ObjectFetcher:
         read = HedgedRead(self._shared_reads, request, self._tiers.candidates(request))
         # An error in this task reaches the restores that await it, which fall back to prefill.
         task = asyncio.create_task(read.run(), name=f"fetch {request.metadata.hash[:12]}")
-        fetch = SharedFetch(request.id, task, read, gate, reserved_bytes=request.size, users=1)
+        fetch = SharedFetch(request.id, future=task, read=read, gate=gate, reserved_bytes=request.size, users=1)
         self._joinable[request.id] = fetch
         self._running.add(fetch)
         task.add_done_callback(partial(self._on_done, fetch))
@@ -268,6 +279,7 @@ class ObjectFetcher:
 
 
 def _result_or_none(task: asyncio.Future[FetchResult]) -> FetchResult | None:
+    """Return a finished task's object or storage failure, or None if the task was cancelled or has raised."""
     if task.cancelled() or task.exception() is not None:
         return None
     return task.result()

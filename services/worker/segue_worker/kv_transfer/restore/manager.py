@@ -1,9 +1,10 @@
 """Runs the restore of each admitted request in a task, and reports the result to the worker's state machine.
 
-The router's offer lists the stored chunks of the prompt, and the endpoint calls `RestoreManager.start` once it has
+The router's offer lists the stored chunks of the prompt, and the worker calls `RestoreManager.start` once it has
 reserved pages for them. A failed restore costs time but never fails the request, because the engine computes whatever
 is missing.
 
+A plan (`RestorePlan`, not the router's plan) lists the objects to load so that prefill can start after a given chunk.
 A restore can take several plans, because sliding-window layers are loaded only for the end of the prefix. If a plan
 stops early, the shorter prefix still lacks its own window. With a window of two chunks, and chunk 4 unavailable:
 
@@ -39,12 +40,28 @@ from segue_worker.kv_transfer.base import LoadedChunk, RestoreEnd, RestoreOutcom
 log = get_logger(__name__)
 
 RestoreResult = RestoreDone | RestoreFailed | Quiesced
-"""The event for the worker's state machine. A restore that was stopped ends with `Quiesced`."""
+"""The event for the worker's state machine.
+
+- `RestoreDone`: the whole prefix that the offer lists is on the device.
+- `RestoreFailed`: only a shorter prefix is usable, and the engine prefills the rest.
+- `Quiesced`: the restore was stopped and no longer writes to its pages, so they can be released.
+"""
 
 
 @dataclass(slots=True)
 class _Restore:
-    """The state of one request's restore, across all its plans. Times are in seconds on the monotonic clock."""
+    """The state of one request's restore, across all its plans. Times are in seconds on the monotonic clock.
+
+    Attributes:
+        offer: The router's offer. Its `chain` lists the prompt's stored chunks.
+        reservation: The request's pages. Its `cached_tokens` are on the device already, and its `chunks_to_restore`
+            are the offered chunks that follow them.
+        stop: Ends the restore after its current chunk.
+        started: When the restore began.
+        last_progress: When it last loaded an object, or else when it began.
+        tier_by_chunk_end: The tier from which each chunk first came, by the token position at its end.
+        bytes_by_tier: The bytes loaded by all plans.
+    """
 
     offer: Offer
     reservation: Reservation
@@ -55,8 +72,11 @@ class _Restore:
     bytes_by_tier: Counter[Tier] = field(default_factory=Counter)
 
     def record(self, chunk: LoadedChunk) -> None:
+        """Note that a plan has loaded a chunk."""
         if chunk.tier is Tier.UNSPECIFIED:
-            return  # No object of this chunk was needed, so its tokens count for the next chunk's tier.
+            # The plan needed no object of this chunk, as when it lies before a sliding window. If no other plan has
+            # loaded it either, `usage` counts its tokens for the tier of the next chunk.
+            return
         self.last_progress = time.monotonic()
         self.tier_by_chunk_end.setdefault(chunk.end, chunk.tier)
         self.bytes_by_tier[chunk.tier] += chunk.bytes
@@ -78,7 +98,7 @@ class RestoreManager:
     Args:
         engine: Selects the objects that a plan must load, and makes the loaded prefix usable.
         restorer: Fetches and loads one plan.
-        sparse_groups: The model's `Layout.sparse_groups`.
+        sparse_groups: The names of the sparse layer groups, each with the number of chunks that its window spans.
         requests: Returns the number of requests on the worker, including the one that is being restored.
     """
 
@@ -126,6 +146,7 @@ class RestoreManager:
             with telemetry.span("restore", parent=parent) as span:
                 if restore.reservation.chunks_to_restore:
                     outcome = await self._load_longest_prefix(restore)
+                    # This gives the boundary if every layer group is complete there, and `resident` otherwise.
                     cached = self._engine.finish_load(assignment, outcome.boundary)
                 span.set_attribute("segue.outcome", outcome.end.value)
                 for part in restore.usage(cached):
@@ -149,7 +170,7 @@ class RestoreManager:
             if outcome.end in (RestoreEnd.DONE, RestoreEnd.STOPPED):
                 return outcome
 
-            # Always dropping the last chunk guarantees that the loop ends.
+            # Plan again for the chunks that were loaded. The last chunk is left out in any case, so the loop ends.
             loaded = tuple(entry for entry in chunks[:-1] if entry.chunk.end <= outcome.boundary)
             chunks = self._up_to_last_stored_window(loaded)
             if not chunks:
@@ -186,5 +207,5 @@ class RestoreManager:
 
 
 def _listed_groups(entry: ChunkEntry) -> set[str]:
-    """Return the layer groups of which the offer lists a copy."""
+    """Return the layer groups of which the offer lists a copy: in S3 (a receipt) or on a worker (a replica)."""
     return {receipt.group for receipt in entry.chunk.receipts} | {replica.group for replica in entry.replicas}

@@ -10,7 +10,9 @@ all of them finish late. For example, at 2 GB/s:
 The order is by least remaining time, and the prefetches of handovers come last. Each second in the queue counts as half
 a second less of remaining time, so new short restores cannot starve a long one.
 
-`fetcher` owns one queue for each of the SSD, peers and S3, and `restorer` adds each running plan to one of them.
+The queue also predicts whether a restore will finish soon enough to beat prefill (`RestoreQueue.is_in_time`).
+
+`fetcher` owns one queue for each of the SSD, peers and S3, and `restorer` adds each running restore to one of them.
 """
 
 from __future__ import annotations
@@ -32,8 +34,8 @@ class RemainingReads(Protocol):
         """Predict the duration of these fetches if no other restore used their sources."""
         ...
 
-    def skip_chunk(self) -> None:
-        """Leave out the next chunk, whose fetches have started."""
+    def note_chunk_started(self) -> None:
+        """Remove the next chunk from the prediction, because its fetches have started."""
         ...
 
 
@@ -51,8 +53,9 @@ class QueuedRestore:
         max_remaining_ms: The restore gives up if it would need longer than this, including its wait in the queue.
             The restorer keeps this up to date.
         is_waiting: Whether it is waiting to become the first in the queue.
-        waited_s: The total time for which it has waited so.
-        waited_until_s: The end of its latest wait.
+        waited_s: The total time for which it has waited to become the first.
+        waited_until_s: The time up to which `waited_s` has been counted. Between waits, that is the end of the latest
+            wait, or minus infinity if there has been none.
     """
 
     def __init__(self, reads: RemainingReads, chunk_hashes: Sequence[str], now_s: float, *, prefetch: bool) -> None:
@@ -68,13 +71,17 @@ class QueuedRestore:
 
     @property
     def rank(self) -> tuple[bool, float]:
-        """The sort key, of which the lowest goes first. All restores age equally, so their starts stand in for ages."""
+        """The sort key, of which the lowest goes first.
+
+        The time to compare is `remaining - _AGING_FACTOR * (now - start)`. All restores share `now`, so it is left out.
+        A restore with 8 s left that started at 0 s thus ties with one that has 3 s left and started at 10 s.
+        """
         return self._prefetch, self.remaining_ms + _AGING_FACTOR * self._started_s * 1e3
 
-    def skip_chunk(self) -> None:
+    def note_chunk_started(self) -> None:
         """Record that the fetches of the next chunk have started."""
         self._unfetched.pop(next(iter(self._unfetched)))
-        self.reads.skip_chunk()
+        self.reads.note_chunk_started()
         self.remaining_ms = self.reads.predict_ms()
 
     def shares_next_fetch_with(self, other: QueuedRestore) -> bool:
@@ -126,7 +133,10 @@ class RestoreQueue:
             restore.is_waiting = False
 
     def is_in_time(self, restore: QueuedRestore) -> bool:
-        """Return whether a restore, after its wait in the queue, is predicted to meet its `max_remaining_ms`."""
+        """Return whether a restore, after its wait in the queue, is predicted to meet its `max_remaining_ms`.
+
+        As a side effect, this refreshes the predictions of all restores, and reorders the queue.
+        """
         if not restore.remaining_ms or restore not in self._restores:
             return True  # It has no fetches left to start.
 
@@ -140,6 +150,7 @@ class RestoreQueue:
             # A restore that is about to give up causes no wait. If it were counted, all restores would give up
             # together when a source proves slow, and leave the source unused.
             will_finish = wait_ms + ahead.remaining_ms <= ahead.max_remaining_ms
+            # Nor does one that is fetching the same chunks, because this restore joins those fetches.
             if will_finish and not ahead.shares_next_fetch_with(restore):
                 wait_ms += ahead.remaining_ms
         return wait_ms + restore.remaining_ms <= restore.max_remaining_ms

@@ -1,13 +1,25 @@
 """Runs one restore plan: fetches stored KV cache chunks and loads them into the engine in prompt order.
 
-`manager` calls `ChunkRestorer.restore` on the event loop. Fetches run as far ahead as the memory limit allows, so they
-overlap with the copies to the device, and a few of those copies overlap each other:
+A `RestorePlan` lists one request's chunks, and for each the layer groups to load. `manager` passes it to
+`ChunkRestorer.restore` on the event loop. Fetches run as far ahead as the memory limit allows, so they overlap with the
+copies to the device, and a few of those copies overlap each other:
 
     SSD, peers, S3 ──── _ReadAhead ────▶ RAM ──── _Loader ────▶ device
                      chunks 5 to 12            chunks 1 to 4
 
 The main loop is in `ChunkRestorer._run`. The plan ends at the last loaded chunk if an object cannot be fetched, if the
 caller stops it, or if `_Deadline` finds that prefill has become the better choice.
+
+What the neighbouring modules contribute:
+
+    ObjectFetcher  Starts or joins the fetches of a chunk's objects (`acquire`), and keeps those objects in RAM until
+                   `release`. Each fetch ends in a `FetchedObject` or a `FetchFailure`.
+    FetchEstimate  Predicts the time of the fetches that a plan has not started. Its `farthest` is the last of SSD,
+                   peers and S3 that the plan reads from, and selects the plan's queue and memory limit.
+    RestoreQueue   Lets only one plan start fetches, the one with the least remaining time. A `QueuedRestore` is a
+                   plan's entry in it. `is_in_time` predicts whether the plan, with its wait, will still beat prefill.
+    RestoreBudget  Computes two time limits: whether the rest is worth restoring, and whether the source has stalled.
+    Arrived        A number of bytes received (`size`), and the time at which the latest came (`at`).
 """
 
 from __future__ import annotations
@@ -70,7 +82,8 @@ class ChunkRestorer:
         tiers: The worker's tiers.
         reads: The threads and limits for reading from the tiers.
         costs: The current costs of restoring and of prefilling.
-        on_restored: Called for each chunk that has been loaded.
+        on_restored: Called for each loaded chunk of any plan, so that a chunk that S3 lacks can be saved. The caller of
+            one plan follows its progress through `on_loaded` instead.
     """
 
     def __init__(
@@ -99,7 +112,10 @@ class ChunkRestorer:
     async def restore(
         self, plan: RestorePlan, on_loaded: Callable[[LoadedChunk], None], stop: asyncio.Event
     ) -> RestoreOutcome:
-        """Run a plan and return how far it got. `base.Restorer` states the guarantees."""
+        """Run a plan, calling `on_loaded` for each chunk in order, and return how far it got.
+
+        Storage failures are returned, never raised. Once the call has ended, it no longer writes to the engine.
+        """
         self._active += 1
         self._plans_started += 1
         self._idle.clear()
@@ -136,7 +152,7 @@ class ChunkRestorer:
         estimate = FetchEstimate(self._tiers, requests)
         queued = QueuedRestore(estimate, [chunk.entry.chunk.hash for chunk in chunks], started, prefetch=plan.prefetch)
         queue = self._fetcher.queues[estimate.farthest]
-        deadline = self._make_deadline(plan, requests, estimate, queued, started)
+        deadline = self._make_deadline(plan, requests, estimate, queued, started)  # Sets the limit in `queued`.
         queue.add(queued)
         if not queue.is_in_time(queued):
             queue.discard(queued)
@@ -166,7 +182,8 @@ class ChunkRestorer:
             return RestoreOutcome(RestoreEnd.GONE, position, f"invalid catalog entry: {invalid_entry}")
 
         # Only an undisturbed restore from RAM alone measures the cost of that tier.
-        ran_alone = started_alone and plan_number == self._plans_started
+        none_started_since = plan_number == self._plans_started
+        ran_alone = started_alone and none_started_since
         tiers_read = {tier for tier, size in bytes_by_tier.items() if size}
         if ran_alone and tiers_read == {Tier.RAM}:
             elapsed_ms = (time.monotonic() - started) * 1e3
@@ -185,6 +202,7 @@ class ChunkRestorer:
         predicted_ms = 0.0
         if estimate.is_measured:
             # Even the first restore in the queue shares the link with the fetches that others have started.
+            # If those are as large as this plan, it takes twice as long as it would alone.
             shared_bytes = total_bytes + self._fetcher.reserved_bytes(estimate.farthest)
             predicted_ms = queued.remaining_ms * shared_bytes / max(1, total_bytes)
         return _Deadline(
@@ -218,6 +236,7 @@ class ChunkRestorer:
 
 
 def _slowest_tier(objects: Sequence[FetchedObject]) -> Tier:
+    """Return the slowest tier that any of the objects came from, or UNSPECIFIED if the chunk needed no object."""
     return max((Tier[fetched.kind.name] for fetched in objects), default=Tier.UNSPECIFIED)
 
 
@@ -232,6 +251,7 @@ def _plan_objects(plan: RestorePlan, layout: Layout) -> _PlannedObjects:
 
 
 def _object_request(plan: RestorePlan, load: ChunkLoad, layout: Layout, group: str) -> ObjectRequest:
+    """Describe one object and its remote copies. The offer has a receipt for S3's copy, and a replica for a peer's."""
     chunk = load.entry.chunk
     return ObjectRequest(
         ObjectMetadata(plan.fingerprint, chunk.parent, chunk.hash, plan.owner, group, chunk.start, chunk.end),
@@ -272,7 +292,7 @@ class _Deadline:
         self._queued = queued
         self._total_bytes = total_bytes
         self._started = started
-        self._spent_s = plan.spent_ms / 1e3
+        self._spent_s = plan.spent_ms / 1e3  # The time that the request's earlier plans have used without progress.
         self._resume_at = plan.start  # Where prefill would resume if the plan ended now.
         self._max_wait_ms = budget.max_remaining_ms(plan.start, elapsed_ms=0.0)
         queued.max_remaining_ms = self._max_wait_ms
@@ -288,15 +308,17 @@ class _Deadline:
         queued = self._queued
         queued.count_wait(now)
 
-        # The first limit: is the rest still worth restoring? Predictions can stay too low, so the wait is capped too.
+        # The first limit: is the rest still worth restoring? The queue's predictions can stay too low, so the actual
+        # wait in the queue is limited as well, to the time that the whole plan was allowed at its start.
         elapsed_ms = (now - self._started) * 1e3
         queued.max_remaining_ms = self._budget.max_remaining_ms(self._resume_at, elapsed_ms)
         is_exhausted = self._budget.is_exhausted(elapsed_ms, in_time=self._queue.is_in_time(queued))
         if is_exhausted or queued.waited_s * 1e3 > self._max_wait_ms:
             return 0.0
 
-        # The second limit: has the source stalled? The time that earlier plans have wasted counts. A wait in the queue
-        # does not, and its end is treated like the arrival of bytes.
+        # The second limit: has the source stalled? Its clock includes the time that earlier plans have wasted, and
+        # excludes the wait in the queue. A plan that started at 10 s, after 1 s was wasted, and has since waited for
+        # 3 s is thus timed from 12 s. The end of a wait counts as progress, since no bytes could arrive during it.
         stall_clock_start = self._started - self._spent_s + queued.waited_s
         last_progress = max(arrived.at, queued.waited_until_s)
         limit_ms = self._budget.limit_ms(
@@ -365,6 +387,9 @@ class _Loader:
 class _ReadAhead:
     """Fetches a plan's chunks ahead of their use. Leaving the context releases everything that it still holds.
 
+    A background task acquires the chunks in order. The consumer calls `wait_for_chunk` for the oldest of them, the
+    current chunk, and then `take_chunk` to become responsible for its release.
+
     Args:
         fetcher: The worker's shared fetcher.
         requests: The objects of each chunk, in prompt order.
@@ -389,7 +414,8 @@ class _ReadAhead:
         self._stops = stops
         # The chunks that are acquired and not yet taken. The first is the current chunk.
         self._held: deque[list[_Acquired]] = deque()
-        self._acquired = asyncio.Semaphore(0)  # Released once for each chunk that is acquired, or fails to be.
+        # Signals the consumer once for each chunk that has been added to `_held`, or whose acquisition has raised.
+        self._chunk_ready = asyncio.Semaphore(0)
         self._taken = Arrived()  # The bytes of the chunks that have been taken.
 
     async def __aenter__(self) -> Self:
@@ -427,7 +453,7 @@ class _ReadAhead:
                 left_s = deadline.remaining_s(self._progress())
                 if left_s <= 0:
                     break
-            result = collect.result() if collect.done() else None
+            result = collect.result() if collect.done() else None  # None means that the time has run out.
         finally:
             collect.cancel()
 
@@ -465,15 +491,15 @@ class _ReadAhead:
             try:
                 fetches = await self._fetcher.acquire(requests, self._farthest, self._queued)
                 self._held.append([_Acquired(*pair) for pair in zip(requests, fetches, strict=True)])
-                self._queued.skip_chunk()
+                self._queued.note_chunk_started()  # The plan's remaining time shrinks, which can change the order.
                 self._queue.reorder()
             finally:
-                self._acquired.release()
+                self._chunk_ready.release()
             await asyncio.sleep(0)  # A long prompt must not stall the event loop.
 
     async def _collect(self) -> list[FetchedObject] | FetchFailure:
         """Wait until the current chunk has been acquired, and then for each of its objects."""
-        await self._acquired.acquire()
+        await self._chunk_ready.acquire()
         if not self._held:
             await self._acquire_task  # It has failed, so this raises its error.
         objects: list[FetchedObject] = []

@@ -12,8 +12,8 @@ a peer is only a source. RAM is neither, because its objects are used where they
     remove     SSD: `LocalCache`, if the object was purged    The thread that wrote it
                or expired during its `put`
     close      `TierSet.aclose`, at shutdown                  A thread of asyncio's default executor
-    kind,      `TierSet` and `hedged_read`, to rank the       The event loop and the read threads
-    meter      sources, and `read_into_ram`, to time a read
+    kind       `TierSet` and `hedged_read`, to rank sources   The event loop and the read threads
+    meter      The same, and `read_into_ram`, to time a read  The event loop and the read threads
 
 Every implementation guarantees the following, which tests/services/worker/kv_transfer/tiers/test_conformance.py checks:
 
@@ -114,8 +114,8 @@ class Arrived(NamedTuple):
 class Transfer(threading.Event):
     """A handle for following and cancelling a read from another thread.
 
-    The tier calls `advance` on the reading thread. The event loop reads `progress`, and calls `set` to cancel the read,
-    which then raises `AbortedError`.
+    The tier calls `advance` on the reading thread, and the event loop reads `progress`. The event's flag means
+    "cancelled": the event loop calls `set`, and the read, which checks `is_set`, then raises `AbortedError`.
 
     Attributes:
         progress: The bytes received so far. Bytes that a retry receives again count twice.

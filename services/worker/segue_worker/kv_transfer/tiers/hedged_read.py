@@ -8,12 +8,21 @@ result wins, and the other read is cancelled.
     peer  ├──────────────────────────────╳ cancelled, and avoided for a cooldown
     S3    ·· hedge delay ··├─────────────┤ delivers the object
 
-- Peers and S3 are separate links. Once reads are running on the better link, each further read goes to the link that is
-  predicted to finish it first. A long restore thus gets the sum of their bandwidths.
-- A remote source that has failed or lost to a hedge is skipped during its cooldown, so an outage delays one request and
-  not all. The SSD is not skipped, but tried last: it often has the only copy, and can lose a hedge by being busy.
-- Each read has its own time limit, which starts when a thread begins the read and grows with the object's size. A read
-  that is waiting for a thread times out only if the reads ahead of it have overrun their limits.
+**Order.** Peers and S3 are separate links. Once reads are running on the better link, each further read goes to the
+link that is predicted to finish it first. A long restore thus gets the sum of their bandwidths.
+
+**Cooldown.** A source that has failed or lost to a hedge is avoided for a few seconds, so an outage delays one request
+and not all. A remote source is then skipped. The SSD is only tried last, because it often has the only copy, and can
+lose a hedge just by being busy.
+
+**Time limit.** Each read has its own, which starts when a thread begins the read and grows with the object's size. A
+read that is waiting for a thread times out only if the reads ahead of it have overrun their limits.
+
+**Hedge limit.** The worker has `max_hedges` slots, and a hedge starts only if one is free. An object with n running
+reads holds n - 1 slots. A cancelled remote read holds one more until its thread ends, since it still loads the network.
+
+A successful read gives a `BorrowedObject`, which stays in RAM until its holder releases it. `SharedReads` also lets a
+purge wait for a tenant's running reads.
 """
 
 from __future__ import annotations
@@ -65,7 +74,7 @@ class FetchedObject:
 
 @dataclass(frozen=True, slots=True)
 class FetchFailure:
-    """Why an object could not be fetched."""
+    """Why an object could not be fetched: it is GONE or CORRUPT, its sources are UNAVAILABLE, or it was STOPPED."""
 
     reason: RestoreEnd
     detail: str = ""
@@ -99,7 +108,7 @@ class _SourceRead:
         predicted_ms: The read's predicted duration.
         queued: When the read was submitted to the threads.
         started: When a thread began it, or 0 until then.
-        transfer: Follows and cancels the read.
+        transfer: Follows the read's progress. Its `set` cancels the read.
     """
 
     candidate: ReadCandidate
@@ -112,8 +121,11 @@ class _SourceRead:
 
     @property
     def waiting_since(self) -> float:
-        """When the read began or, while it waits for a thread, when the last read ahead of it began."""
-        return self.started or max(self.queued, self.readers.last_start)
+        """The time from which the time limit and the hedge delay count."""
+        if self.started:
+            return self.started
+        # Waiting for a thread is no sign of trouble as long as the reads ahead keep starting.
+        return max(self.queued, self.readers.last_start)
 
     @property
     def deadline(self) -> float:
@@ -159,6 +171,7 @@ class SharedReads:
         ordered = list(candidates)
 
         # If the best remote link is in use, another may finish sooner. Only the remote sources swap places.
+        # For example, [peer, SSD, S3] becomes [S3, SSD, peer] if the peers' link is busy enough.
         remote = [candidate for candidate in ordered if is_remote(candidate.source.kind)]
         if remote and self._running_bytes[remote[0].source.kind]:
             soonest = iter(sorted(remote, key=lambda candidate: self.predict_ms(candidate.source, size)))
@@ -193,9 +206,9 @@ class SharedReads:
     def can_hedge(self) -> bool:
         return self._hedge_slots_in_use < self.settings.max_hedges
 
-    def take_hedge_slots(self, count: int) -> None:
-        """Count more reads against the hedge limit, or fewer if `count` is negative."""
-        self._hedge_slots_in_use += count
+    def adjust_hedge_slots(self, change: int) -> None:
+        """Take slots of the hedge limit, or return them if `change` is negative."""
+        self._hedge_slots_in_use += change
         self.counts.hedging = self._hedge_slots_in_use
 
     def in_cooldown(self, source: Source) -> bool:
@@ -210,13 +223,15 @@ class SharedReads:
     def end_cooldown(self, source: Source) -> None:
         self._cooldown_until.pop(_source_name(source), None)
 
-    async def wait_for_owners(self, owners: Container[str], *, remote: bool) -> None:
-        """Wait for the running reads of some tenants, for a purge. Even a cancelled read can still fill RAM.
+    async def wait_for_remote_reads(self, owners: Container[str]) -> None:
+        """Wait for some tenants' running reads from peers and S3. Even a cancelled read can still fill RAM."""
+        await self._wait_for_reads(owners, remote=True)
 
-        Args:
-            owners: The tenants' ids in object keys.
-            remote: Whether to wait for the reads from peers and S3, or else for those from the SSD.
-        """
+    async def wait_for_ssd_reads(self, owners: Container[str]) -> None:
+        """Wait for some tenants' running reads from the SSD. Even a cancelled read can still fill RAM."""
+        await self._wait_for_reads(owners, remote=False)
+
+    async def _wait_for_reads(self, owners: Container[str], *, remote: bool) -> None:
         reads = [
             future
             for future, (source, expected) in self._running.items()
@@ -259,7 +274,7 @@ class HedgedRead:
         """
         self._untried = deque(self._shared_reads.order(self._untried, self._request.size))
         try:
-            while self._reads or self._start_next():
+            while self._reads or self._start_next():  # Without a running read, start the next source, if any.
                 fetched = await self._wait_or_hedge()
                 if fetched is not None:
                     return fetched
@@ -289,7 +304,11 @@ class HedgedRead:
         return False
 
     async def _wait_or_hedge(self) -> FetchedObject | None:
-        """Start a hedge if one is due, or else wait for a read to end. Return the object once it has arrived."""
+        """Start a hedge if one is due, or else wait until a read ends, a hedge is due or a deadline passes.
+
+        Returns:
+            The object if a read has delivered it. Otherwise None, and the caller tries again.
+        """
         now = time.monotonic()
         wait_s = min(read.deadline for read in self._reads.values()) - now
         if self._untried:
@@ -328,6 +347,7 @@ class HedgedRead:
             self._record_failure(RestoreEnd.CORRUPT, source, str(error))
             return None
         except TierError as error:
+            # `absent` means that the source works, but does not have the object.
             self._record_failure(RestoreEnd.GONE if error.absent else RestoreEnd.UNAVAILABLE, source, str(error))
             if not error.absent and not isinstance(error, _NO_COOLDOWN_ERRORS):
                 self._shared_reads.start_cooldown(source)
@@ -360,17 +380,17 @@ class HedgedRead:
         read = self._reads.pop(future)
         read.transfer.set()
         slots = 1 if is_remote(read.candidate.source.kind) else 0
-        self._shared_reads.take_hedge_slots(slots)
+        self._shared_reads.adjust_hedge_slots(slots)
         future.add_done_callback(partial(self._on_abandoned_read_done, slots))
 
     def _on_abandoned_read_done(self, slots: int, future: asyncio.Future[BorrowedObject]) -> None:
         if not future.cancelled() and future.exception() is None:
             future.result().release()  # The read finished before it noticed the cancellation.
-        self._shared_reads.take_hedge_slots(-slots)
+        self._shared_reads.adjust_hedge_slots(-slots)
 
     def _hold_hedge_slots(self, count: int) -> None:
         """Set this read's share of the worker-wide hedge limit."""
-        self._shared_reads.take_hedge_slots(count - self._hedge_slots)
+        self._shared_reads.adjust_hedge_slots(count - self._hedge_slots)
         self._hedge_slots = count
 
 

@@ -25,8 +25,8 @@ class HedgeDelay:
 
     Args:
         min_ms: The shortest delay.
-        max_ms: The longest delay, unless `min_ms` or twice the predicted time is longer. Without the second
-            exception, every read of a large object would be hedged.
+        max_ms: The longest delay for an ordinary read. The delay is never below `min_ms`, nor below twice the
+            predicted time, even if those exceed `max_ms`. Otherwise every read of a large object would be hedged.
     """
 
     def __init__(self, min_ms: float = 100.0, max_ms: float = 1_000.0) -> None:

@@ -1,4 +1,8 @@
-"""The metrics that tiers share. A worker exports them with a `tier` label."""
+"""The Prometheus metrics that the storage tiers share. A worker exports them with a `tier` label.
+
+Each dataclass field is one metric. `counter(help)` and `gauge(help)` declare an integer that starts at 0, and
+`counter_by(label, values, help)` declares a dict with one such counter for each value of a label.
+"""
 
 from __future__ import annotations
 
@@ -8,22 +12,22 @@ from segue.counters import counter, counter_by, gauge
 
 _DIRECTIONS = ("read", "write")
 _ERROR_REASONS = (
-    "failed",
+    "failed",  # Any failure that has no other reason here.
     "timeout",
-    "retried",
-    "corrupt",
-    "missing",
-    "full",
-    "disk_full",
-    "stalled",
-    "busy",
-    "stale_epoch",
+    "retried",  # A request to S3 failed, and is repeated.
+    "corrupt",  # An object failed verification.
+    "missing",  # The tier lacks an object that it was expected to have.
+    "full",  # Eviction could not make space in RAM or on the SSD.
+    "disk_full",  # The file system refused a write for lack of space.
+    "stalled",  # The disk has stopped responding.
+    "busy",  # A peer is sending too many objects already.
+    "stale_epoch",  # A peer has restarted.
 )
 
 
 @dataclass
 class TierCounts:
-    """The traffic and the errors of one tier. docs/metrics.md explains each reason for an error."""
+    """The traffic and the errors of one tier."""
 
     transfers: dict[str, int] = counter_by("direction", _DIRECTIONS, "Objects read from a tier or added to it")
     transferred_bytes: dict[str, int] = counter_by("direction", _DIRECTIONS, "Bytes of the transferred objects")

@@ -1,6 +1,8 @@
 """The durable tier: KV cache chunks in an S3 bucket that all workers share.
 
-The checkpointer's threads write objects, and the threads of restores read them. `base` states the contract.
+The checkpointer's threads write objects, and the threads of restores read them. Every call blocks, is thread-safe, and
+raises a `TierError` if it fails or times out. Reads deliver unchecked bytes, and the caller reports bad ones to
+`reject`. Each call is one `_Operation`, which can consist of several HTTP requests.
 
 Objects are read as parallel ranges. Each is written with one PUT, since stores bill every request, unless it is so
 large that one connection would hold up a drain. Reads and writes use separate thread pools, so that checkpoints cannot
@@ -10,8 +12,13 @@ Writes are conditional on the key being absent. Some stores keep an empty object
 object of the wrong size is overwritten. That is safe because a key contains its content hash: concurrent writers send
 the same bytes.
 
-The catalog also treats an object of the wrong size as lost. A worker that finds a corrupt object therefore empties it,
-which needs no permission to delete. The next checkpoint of that chunk, on any worker, replaces the object.
+A corrupt object is repaired through the same rule, so that workers need no permission to delete:
+
+1. `reject` overwrites it with an empty object. The catalog treats an object of the wrong size as lost.
+2. The next checkpoint of that chunk, on any worker, finds the wrong size and replaces the object.
+
+The tier also remembers the keys that it has found missing or corrupt (`take_lost`), so that a restore that gets the
+chunk from another tier can have it saved again.
 """
 
 from __future__ import annotations
@@ -76,7 +83,7 @@ class _Operation:
     def __init__(self, name: str, timeout_s: float, transfer: Transfer | None = None) -> None:
         self.name = name
         self.deadline = time.monotonic() + timeout_s
-        self.transfer = transfer or Transfer()
+        self.transfer = transfer or Transfer()  # Counts the bytes received. The caller sets it to cancel the call.
         self.sibling_failed = threading.Event()  # Set when one of the parallel requests has failed for good.
 
     @property
@@ -107,10 +114,11 @@ class _Operation:
             for index in range(1, len(jobs)):
                 futures[index] = executor.submit(run, index)
 
-        # Every job must end, even after a failure, because the jobs share the caller's buffer. A job that has found no
-        # thread runs here, so that other calls' stalled requests cannot hold this call beyond its deadline.
+        # Every job must end, even after a failure, because the jobs share the caller's buffer. A job that is still
+        # queued is withdrawn and runs here, so that other calls' stalled requests cannot hold this call up.
         for index in range(len(jobs)):
-            if index not in futures or futures[index].cancel():
+            runs_here = index not in futures or futures[index].cancel()  # `cancel` fails once a job has started.
+            if runs_here:
                 run(index)
         for future in futures.values():
             if not future.cancelled():
@@ -183,7 +191,7 @@ class ObjectStoreTier:
         self._put(_PROBE_KEY, memoryview(bytes(1)), timeout_s)  # This also opens the connection.
         with self.meter.reading() as read:
             self._read(_PROBE_KEY, memoryview(bytearray(1)), _Operation(f"read of {_PROBE_KEY}", timeout_s))
-            read.bytes = 1
+            read.bytes = 1  # This marks the read as successful for the meter.
 
     def read_into(
         self, key: ObjectKey, buffer: memoryview, *, timeout_s: float, transfer: Transfer | None = None
@@ -218,7 +226,7 @@ class ObjectStoreTier:
     def reject(self, key: ObjectKey, error: ObjectError | SizeMismatchError) -> None:
         """Empty an object that is corrupt in the bucket, so that it counts as lost. This reads it a second time."""
         self.counts.errors["corrupt"] += 1
-        if not isinstance(error, SizeMismatchError):
+        if not isinstance(error, SizeMismatchError):  # An object of the wrong size counts as lost already.
             operation = _Operation(f"emptying of {key.text}", _EMPTYING_TIMEOUT_S)
             try:
                 # The damage may have happened in transit, or another worker may have replaced the object by now.
@@ -232,7 +240,7 @@ class ObjectStoreTier:
         self._note_lost(key)
 
     def take_lost(self, key: str) -> bool:
-        """Return whether a read has found an object missing or corrupt since the last call for its key."""
+        """Return whether a read has found an object missing or corrupt, and clear that mark."""
         with self._lost_lock:
             return self._lost.pop(key, False)
 
@@ -265,6 +273,7 @@ class ObjectStoreTier:
         return hasher.hexdigest()
 
     def _download(self, key: str, offset: int = 0, length: int = 0) -> Download:
+        """Start a GET of `length` bytes at `offset`, or with the defaults of the whole object."""
         download = self._client.download(key, offset, length)
         if download is None:
             raise MissingObjectError(f"{key} is not in bucket {self.bucket!r}", remedy="try another tier")
@@ -273,7 +282,7 @@ class ObjectStoreTier:
     def _read(self, key: str, buffer: memoryview, operation: _Operation) -> None:
         self._check_open()
         size = buffer.nbytes
-        # Equal ranges avoid spending a request on a small remainder.
+        # Equal ranges avoid spending a request on a small remainder: by default, 9 MiB are read as twice 4.5 MiB.
         num_ranges = min(max(1, round(size / self._range_bytes)), MAX_RANGES)
         bounds = [size * index // num_ranges for index in range(num_ranges + 1)]
 

@@ -1,7 +1,11 @@
 """Opens a worker's KV cache storage tiers, and decides in which order they are tried for an object.
 
 `storage` calls `open_tiers` at startup. Restores and uploads then describe each object that they need in an
-`ObjectRequest`, and get its possible sources from `TierSet.candidates`.
+`ObjectRequest`, and get its possible sources from `TierSet.candidates`. A candidate here is a source and the copy to
+ask it for, and is unrelated to the router's candidates.
+
+Sources are ranked by their predicted read time, which each tier's `CostMeter` learns from its reads. Routers get these
+estimates only once a meter has samples, so this module also probes S3 until it answers.
 
 To add a tier:
 
@@ -111,6 +115,7 @@ class TierSet:
         for worker in request.holders:
             peer = self.peers.find(worker)
             if peer is not None:
+                # The offer does not give the content id of a peer's copy, and any copy will do.
                 candidates.append(ReadCandidate(peer, request.expect(ANY_CONTENT)))
         if request.s3_content_id:
             candidates.append(ReadCandidate(self.store, request.expect(request.s3_content_id)))
@@ -180,10 +185,11 @@ async def open_tiers(
         part_threads=_REQUESTS_PER_OBJECT * settings.checkpoint.upload_concurrency,
     )
     try:
+        # An outage does not delay the start. `check` then returns False, and the worker runs without S3 for now.
         store_responds = await wait_for_dependency(
             "the object store",
             lambda: asyncio.to_thread(store.check),
-            (AccessRefusedError, MissingBucketError),  # A new store may get its users and its bucket later.
+            (AccessRefusedError, MissingBucketError),  # Retry these: a new store may get its users and bucket later.
             settings.startup_wait_s,
         )
         if store_responds:

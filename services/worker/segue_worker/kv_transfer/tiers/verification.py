@@ -33,10 +33,12 @@ def read_into_ram(
     key = expected.key
     transfer = transfer or Transfer()
     with (
-        ram.allocate(expected.size, timeout_s=timeout_s) as allocation,
+        ram.allocate(expected.size, timeout_s=timeout_s) as allocation,  # Freed on exit, unless it is committed.
+        # The tier's meter times the read. It follows the progress, so that even a cancelled read shows the speed.
         source.meter.reading(lambda: min(transfer.progress.size, expected.size)) as read,
     ):
         try:
+            # A peer may deliver any copy of the object, and the returned key has that copy's content id.
             key = source.read_into(key, allocation.data, timeout_s=timeout_s, transfer=transfer)
             view = open_object(
                 allocation.data,
@@ -49,7 +51,7 @@ def read_into_ram(
             _LOG.warning("corrupt object %s in the %s tier: %s", key.text, source.kind.value, error)
             source.reject(key, error)
             raise
-        read.bytes = view.data.nbytes
+        read.bytes = view.data.nbytes  # This marks the read as successful for the meter.
         return allocation.commit(key, view)
 
 

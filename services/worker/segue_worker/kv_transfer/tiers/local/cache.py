@@ -6,7 +6,10 @@ Neither tier is durable.
 
 A reader "borrows" an object in RAM, which protects it from eviction until the reader releases it.
 
-Routers learn the contents of both tiers from heartbeats, through `journal`.
+When the disk falls behind, writes are dropped. A chunk is useless without its parent, so the descendants of a dropped
+chunk are dropped too, until the disk has caught up. The SSD thus keeps the start of a prefix, and not scattered chunks.
+
+Purges and expiry call `remove`. Both tiers report every change to `journal`, from which heartbeats inform the routers.
 """
 
 from __future__ import annotations
@@ -75,7 +78,7 @@ class LocalCache:
         self._lock = threading.Lock()
         self._write_ended = threading.Condition(self._lock)
         self._writes: dict[ObjectKey, Future[None]] = {}  # The SSD writes that are queued or running.
-        # Each write keeps its object in RAM. Further writes are dropped once they would hold more than this.
+        # Each write keeps its object in RAM. This is how many more bytes writes may hold before new ones are dropped.
         self._free_write_bytes = max(settings.write_buffer_bytes, settings.ram_bytes // 2)
         # The hashes of the chunks whose writes have been dropped since the disk last caught up.
         self._gaps: LRUCache[str, None] = LRUCache(_MAX_REMEMBERED_GAPS)
@@ -89,7 +92,7 @@ class LocalCache:
         reload_meter = s3_meter if self.ssd is None else self.ssd.meter
         self.ram = RamTier(
             memory,
-            cap=settings.ram_bytes or settings.write_buffer_bytes,
+            cap=settings.ram_bytes or settings.write_buffer_bytes,  # Without a RAM tier, only writes wait here.
             reload_ms=partial(_predict_ms, reload_meter),
             on_changed=self._on_ram_changed,
         )
@@ -147,8 +150,8 @@ class LocalCache:
 
         Args:
             object_id: The object.
-            is_use: Whether a request needs the object, which counts as a cache hit. It is false for a copy to another
-                tier. With `ram_bytes` 0, only such copies find objects.
+            is_use: True if a request needs the object, which counts as a cache hit. False if it is only copied to the
+                SSD or S3. With `ram_bytes` 0, RAM is only a buffer for such copies, and a request finds nothing.
         """
         if is_use and not self._caches_in_ram:
             return None
@@ -168,12 +171,12 @@ class LocalCache:
             if key in self._writes:
                 return
             if not self._writes:
-                self._gaps.clear()  # The disk has caught up, and another tier may have the parents.
+                self._gaps.clear()  # The disk has caught up. Write descendants again: another tier may fill the gaps.
 
-            # A chunk is useless without its parent, so a disk that falls behind keeps short prefixes and not pieces.
             follows_gap = view.metadata.parent in self._gaps
             disk_is_behind = self.ssd.stalled or cached.size > self._free_write_bytes
-            is_full_attention = not view.group.window  # Later chunks do not depend on any other group.
+            # Later chunks need this chunk's full-attention layers, but not its windows, so only the former leave a gap.
+            is_full_attention = not view.group.window
             if disk_is_behind or follows_gap:
                 self.counts.ssd_writes_dropped += 1
                 if is_full_attention:
@@ -211,6 +214,7 @@ class LocalCache:
             self._write_ended.notify_all()
 
     def _drop_queued_writes(self) -> None:
+        """Cancel the writes that no thread has begun. Each cancellation calls `_end_write`, which takes the lock."""
         with self._lock:
             writes = list(self._writes.values())
         for write in writes:
@@ -226,9 +230,10 @@ class LocalCache:
             return set(self._writes)
 
     def remove(self, matches: Callable[[ObjectKey], bool]) -> None:
-        """Take objects out of both tiers without waiting for the disk, whose files stay until `ssd.delete_hidden`.
+        """Take objects out of both tiers without waiting for the disk.
 
-        A write that is under way deletes its file when it ends.
+        Their files can no longer be read, but stay until the caller runs `ssd.delete_hidden`. A write that is under
+        way deletes its own file when it ends.
         """
         for key in filter(matches, self.ram.objects()):
             self.ram.remove(key)

@@ -2,8 +2,11 @@
 
 Each of the two tiers owns one `CacheIndex`, and uses it under its own lock. `eviction` decides which object goes first.
 
-Readers borrow objects. A borrowed object is never evicted. If it is removed, lookups stop finding it, but its
-bytes count against the capacity until the last reader releases it.
+Readers borrow objects, and a borrowed object is never evicted. Deleting an entry takes two calls, because it may still
+have readers:
+
+1. `remove`, `evict` or `pop_victim` takes it out of the index, so that lookups no longer find it.
+2. `free` stops counting its bytes. The tier calls it at once if there are no readers, or else after the last `release`.
 """
 
 from __future__ import annotations
@@ -54,7 +57,8 @@ class CacheIndex:
         self.cap = cap
         self._order = order
         self._entries: dict[ObjectKey, Entry] = {}
-        self._keys_by_chunk: dict[str, tuple[ObjectKey, ...]] = {}  # By hash, which takes the least memory.
+        # By chunk hash alone, which takes less memory than a compound key. `find` filters by the other fields.
+        self._keys_by_chunk: dict[str, tuple[ObjectKey, ...]] = {}
         self._readers = 0
         self._evictions = 0
         self.used = 0
@@ -96,14 +100,22 @@ class CacheIndex:
         return entry
 
     def touch(self, chunk_hashes: Iterable[str]) -> None:
-        """Set the last use of some chunks' objects to now. That postpones their expiry, but not their eviction."""
+        """Set `used_at` of some chunks' objects to now, because a request has used the chunks without reading them.
+
+        That postpones their expiry under a limit on idle time. Their place in the eviction order stays the same.
+        """
         now = time.time()
         for chunk_hash in chunk_hashes:
             for key in self._keys_by_chunk.get(chunk_hash, ()):
                 self._entries[key].used_at = now
 
     def borrow(self, entry: Entry, *, is_use: bool = True) -> None:
-        """Protect an entry from eviction until `release`. Entries with more uses stay longer."""
+        """Protect an entry from eviction until `release`.
+
+        Args:
+            entry: The object to read.
+            is_use: Whether the read counts as a use, which makes the entry stay longer. A copy to another tier is not.
+        """
         self._readers += 1
         entry.readers += 1
         if is_use:

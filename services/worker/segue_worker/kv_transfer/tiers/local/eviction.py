@@ -4,8 +4,8 @@ A tier's `CacheIndex` keeps an `EvictionOrder` up to date, and asks it for a vic
 has two steps.
 
 **Within each tenant,** GreedyDual-Size-Frequency (Cherkasova, 1998) finds the least valuable object. An object's value
-is `clock + uses * reload cost / size`, computed at its last use. An eviction advances the tenant's clock to the
-victim's value, so objects that stay unused fall behind newer ones.
+is `clock + uses * reload cost / size`, computed when it is added and whenever its last reader finishes. The clock is
+not a time: each eviction raises it to the victim's value, so objects that stay unused fall behind newer ones.
 
 **Among the tenants,** the one that is furthest above its share loses that object. Shares are equal, but a tenant's
 share halves with every half-life for which its least valuable object has been unused:
@@ -92,7 +92,7 @@ class _Tenant:
         evictable: Those that no reader has borrowed, the least valuable first.
         size: The bytes of all objects.
         clock: The value of the last victim, on which the values of later uses build.
-        chunk_size: The size of the latest object that is not of a sparse layer group.
+        chunk_size: The size in bytes of the latest object that is not of a sparse layer group, or 0 before the first.
     """
 
     objects: dict[ObjectKey, _Usage] = field(default_factory=dict)
@@ -124,12 +124,15 @@ class EvictionOrder:
             self._tenants[key.owner] = tenant
         tenant.objects[key] = _Usage(size, used_at)
         tenant.size += size
-        if not window_chunks(key.group):
+        if not _is_sparse(key):
             tenant.chunk_size = size
-        self.unprotect(key, used_at)
+        self.unprotect(key, used_at)  # This computes its first value.
 
     def protect(self, key: ObjectKey, *, is_use: bool = True) -> None:
-        """Exempt an object from eviction while it is read. It still counts against its tenant's share."""
+        """Exempt an object from eviction while it is read. It still counts against its tenant's share.
+
+        With `is_use`, the read also counts among the object's uses. A copy to another tier does not.
+        """
         tenant = self._tenants[key.owner]
         usage = tenant.objects[key]
         if is_use:
@@ -138,7 +141,7 @@ class EvictionOrder:
         self._rank_tenant(key.owner)
 
     def unprotect(self, key: ObjectKey, now: float) -> None:
-        """Make an object evictable, after its last reader has finished."""
+        """Compute an object's value and make it evictable. Call this when its last reader has finished."""
         tenant = self._tenants[key.owner]
         usage = tenant.objects[key]
         usage.used_at = now
@@ -146,7 +149,7 @@ class EvictionOrder:
         # The object of a sparse layer group can be far larger than a chunk's other objects. At its real size, it would
         # be evicted long before the chunks that are useless without it.
         size = usage.size
-        if window_chunks(key.group) and tenant.chunk_size:
+        if _is_sparse(key) and tenant.chunk_size:
             size = min(size, tenant.chunk_size)
 
         value = tenant.clock + usage.uses * self._reload_ms(size) / max(1, size)
@@ -163,7 +166,11 @@ class EvictionOrder:
             del self._tenants[key.owner]
 
     def choose_victim(self) -> ObjectKey | None:
-        """Return the object that the caller must evict and `remove`, or None if all are protected."""
+        """Choose the object that the caller must evict and `remove`, and advance its tenant's clock.
+
+        Returns:
+            The object, or None if all are protected.
+        """
         owner = self._owners_by_excess.first()
         if owner is None:
             return None
@@ -184,6 +191,11 @@ class EvictionOrder:
         if least_valuable is None:
             self._owners_by_excess.discard(owner)
             return
-        # The logarithm of the excess, without the term for the present time that all tenants have in common.
+        # log2(excess) = log2(size) + (now - used_at) / half-life. All tenants share `now`, so it is left out.
         log_excess = math.log2(max(1, tenant.size)) - tenant.objects[least_valuable].used_at / self._half_life_s
         self._owners_by_excess.set(owner, -log_excess)  # The largest excess must come first.
+
+
+def _is_sparse(key: ObjectKey) -> bool:
+    """Return whether an object holds a window or a recurrent state on vLLM, which its layer group's name shows."""
+    return window_chunks(key.group) > 0

@@ -32,7 +32,7 @@ class Extents:
 
     def __init__(self, size: int) -> None:
         self._lengths: dict[int, int] = {}  # By offset, of all holes and extents. Together they cover the memory.
-        self._starts: dict[int, int] = {}  # The offset of each of those, by its end.
+        self._starts: dict[int, int] = {}  # The offset at which each hole or extent starts, by the offset of its end.
         self._holes: list[tuple[int, int]] = []  # Length and offset, in ascending order.
         self._taken: set[int] = set()  # The offsets of the extents.
         if size >= ALIGNMENT:
@@ -41,7 +41,7 @@ class Extents:
     def take(self, size: int) -> int | None:
         """Return the offset of a new extent of at least `size` bytes, or None if no hole is large enough."""
         size = aligned(size)
-        index = bisect_left(self._holes, (size, 0))
+        index = bisect_left(self._holes, (size, 0))  # The smallest hole that is large enough.
         if index == len(self._holes):
             return None
         _, offset = self._holes[index]
@@ -68,9 +68,11 @@ class Extents:
     def victims_for(self, size: int, is_evictable: Callable[[int], bool]) -> list[int]:
         """Return the extents to free for a hole of `size` bytes, or an empty list if that is impossible.
 
-        The largest holes are tried first, because they need the fewest evictions.
+        Call this after `take` has failed. Each hole is widened forwards and then backwards, until it is large enough
+        or meets extents that cannot be evicted. The largest holes go first, because they need the fewest evictions.
         """
-        for length, hole in reversed(self._holes):
+        for hole_length, hole in reversed(self._holes):
+            length = hole_length  # Grows by each neighbour that would become part of the hole.
             victims = []
             for neighbours in (self._after(hole), self._before(hole)):
                 for offset in neighbours:

@@ -1,8 +1,8 @@
 """Tracks which KV cache objects the RAM and SSD tiers hold, so that heartbeats can report them in bounded pieces.
 
-The tiers call `record` from any thread. For each heartbeat, the endpoint calls `report` with that router's cursor. A
-new router gets a snapshot of all objects, newest first and one page per report. Every report also carries the changes
-since the previous report. With 5,000 objects:
+The tiers call `record` from any thread. For each heartbeat, the worker calls `report` with that router's cursor, which
+says what the router has received. A new router gets a snapshot, the list of all objects. That list is paginated: each
+report has one page of it, newest objects first. Every report also has the changes since the last. With 5,000 objects:
 
     report 1   reset, the newest 2,048 objects
     report 2   the next 2,048 objects, and the changes since report 1
@@ -10,6 +10,9 @@ since the previous report. With 5,000 objects:
     report 4   only the changes since report 3
 
 A report always gives an object's present state, so it does no harm if an object changes or appears twice on the way.
+
+An entry stands for one chunk at one location, which is a tier and a layer group. To save memory, it is a single
+integer. With 4 locations, the chunk whose short hash (its first 56 bits) is 10 has the entry 10 * 4 + 3 at location 3.
 """
 
 from __future__ import annotations
@@ -54,10 +57,10 @@ class TierJournal:
             location: number for number, location in enumerate(self._locations)
         }
         self._lock = threading.Lock()
-        # To save memory, an entry is one integer: a chunk's short hash * the number of locations + a location's number.
-        self._content_ids: dict[int, tuple[str, ...]] = {}  # The copies that are present, by entry and oldest first.
-        self._changed: deque[int] = deque(maxlen=max_changes)  # The entry that each version changed, newest first.
-        self._version = 0
+        # The content ids of the copies that are present, by entry. The oldest entry comes first.
+        self._content_ids: dict[int, tuple[str, ...]] = {}
+        self._changed: deque[int] = deque(maxlen=max_changes)  # The entries of the latest changes, newest first.
+        self._version = 0  # The number of changes so far.
 
     def record(self, kind: TierKind, key: ObjectKey, present: bool) -> None:
         """Record that an object has entered or left a tier. The calls for one tier must be in the order of events."""
@@ -82,19 +85,28 @@ class TierJournal:
                 self._changed.appendleft(entry)
 
     def report(self, cursor: JournalCursor | None, *, next_page: bool = True) -> JournalReport:
-        """Return the next report for the router that has `cursor`. See `TierContents.report`."""
+        """Return the next report for one router, with the cursor to pass next time.
+
+        Args:
+            cursor: From the router's previous report, or None for a new router. `version` is the last change that it
+                knows, and `snapshot[:unsent]` are the entries of its snapshot that it has yet to get.
+            next_page: Whether to include the next page of the snapshot. A new snapshot's first page always is.
+        """
         with self._lock:
+            # Start a snapshot for a new router, or for one that lacks changes that are no longer remembered.
             reset = False
             if cursor is None or self._version - cursor.version > len(self._changed):
                 reset = True
                 cursor = JournalCursor(self._version, snapshot=tuple(self._content_ids), unsent=len(self._content_ids))
 
-            # Send the oldest changes that the router lacks, and postpone the newest if there are too many.
+            # Send the oldest changes that the router lacks, and postpone the newest if there are too many. A router
+            # that is 5,000 changes behind gets `_changed[904:5000]`, and the newest 904 wait for the next report.
             behind = self._version - cursor.version
             postponed = max(0, behind - 2 * self._page_size)
             entries = set(islice(self._changed, postponed, behind))
 
-            # Pages come from the end of the snapshot, where the newest objects are.
+            # Pages come from the end of the snapshot, where the newest objects are. Of 5,000 entries, the first
+            # page is `snapshot[2952:5000]`, which leaves `unsent` at 2,952.
             unsent = cursor.unsent
             if next_page or reset:
                 unsent = max(0, cursor.unsent - self._page_size)

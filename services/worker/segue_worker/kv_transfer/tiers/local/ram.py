@@ -10,7 +10,13 @@ commits it. Readers then borrow the object where it lies, and trust it: bytes ar
 The memory is larger than the tier's capacity. The surplus lets transfers go on while everything else is borrowed, and
 leaves holes for objects of unusual size. Objects beyond the capacity are evicted as soon as they are released.
 
-`Extents` finds a place for each object, and `CacheIndex` counts the bytes and chooses the victims of eviction.
+Each object lies in one extent, a contiguous range of the memory that `Extents` hands out. The free ranges are holes.
+An allocation can evict objects for two reasons:
+
+1. The tier would exceed its capacity. `CacheIndex` counts the bytes, and `EvictionOrder` picks the least valuable.
+2. No hole is large enough. `Extents` then picks the objects next to a hole, whatever their value.
+
+An object that is removed while it has readers disappears from lookups at once, and its extent is freed after the last.
 """
 
 from __future__ import annotations
@@ -53,7 +59,7 @@ class RamTier:
 
     Args:
         memory: Page-aligned, writable bytes, which the tier alone divides.
-        cap: Bytes to keep of the objects that are not borrowed.
+        cap: The capacity in bytes. Borrowed objects and allocations count towards it, and only they can exceed it.
         reload_ms: Predicts the time to fetch an evicted object of a given size again. It sets the eviction order.
         on_changed: Called with a key and True when an object is added, or False when it leaves, under the tier's lock.
     """
@@ -111,12 +117,15 @@ class RamTier:
             return self._index.find(fingerprint, owner, chunk_hash, group)
 
     def touch(self, chunk_hashes: Sequence[str]) -> None:
-        """Note that chunks were used without being read from this tier."""
+        """Postpone the expiry of chunks that a request has used without reading them from this tier."""
         with self._lock:
             self._index.touch(chunk_hashes)
 
     def borrow(self, key: ObjectKey, *, is_use: bool = True) -> BorrowedObject | None:
-        """Return an object, or None if it is not stored. A copy to another tier does not count as a use."""
+        """Return an object that the caller must release, or None if it is not stored.
+
+        A use counts as a cache hit, and makes the object stay longer. Pass `is_use=False` for a copy to another tier.
+        """
         with self._lock:
             stored = self._by_key.get(key)
             if stored is None:
@@ -170,23 +179,24 @@ class RamTier:
         if offset is not None:
             return offset
 
-        # No hole is large enough. Widening one evicts its neighbours however valuable they are, so spare the small
-        # tenants if that is possible.
-        victims = self._extents.victims_for(size, partial(self._is_evictable, self._order.large_tenants()))
+        # No hole is large enough. Widening one evicts its neighbours however valuable they are, so first try to evict
+        # only from the tenants that hold at least an equal share of the tier.
+        victims = self._extents.victims_for(size, partial(self._is_evictable, owners=self._order.large_tenants()))
         if not victims:
-            victims = self._extents.victims_for(size, partial(self._is_evictable, None))
+            victims = self._extents.victims_for(size, self._is_evictable)
         for victim in victims:
             self._evict(self._by_offset[victim])
         return self._extents.take(size)
 
-    def _is_evictable(self, owners: set[str] | None, offset: int) -> bool:
-        """Return whether an extent holds an object without readers that belongs to `owners`, or with None to anyone."""
+    def _is_evictable(self, offset: int, owners: set[str] | None = None) -> bool:
+        """Return whether an extent holds an object without readers. If `owners` is given, it must be one of theirs."""
         stored = self._by_offset.get(offset)
         if stored is None or stored.entry.readers:  # An allocation has no object yet.
             return False
         return owners is None or stored.entry.key.owner in owners
 
     def _evict_down_to(self, limit: int) -> None:
+        """Evict until at most `limit` bytes are used, not counting oversized objects, or until all are borrowed."""
         while self.used - sum(self._oversized.values()) > limit:
             victim = self._index.pop_victim()
             if victim is None:

@@ -6,6 +6,9 @@ thread alone copies them into the buffer, so nothing writes to it once the read 
 
 Each request carries the peer's epoch, a number that changes on restart, so a new process at the same address refuses
 it. The response must consist of contiguous pieces of at most 1 MiB that add up to the expected size.
+
+The RPC has two other uses. `PeerClient.probe` asks for an object that does not exist, to measure the round trip.
+`PeerClient.request_verification` asks a peer to check an object that has arrived corrupt.
 """
 
 from __future__ import annotations
@@ -90,6 +93,7 @@ class PeerClient:
         await self._request_nothing(peer, timeout_s)  # The first call also pays for the handshake.
         started = time.monotonic()  # uvloop's clock counts whole milliseconds, and the meter ignores a time of 0.
         await self._request_nothing(peer, timeout_s)
+        # A read of a single byte gives the meter a sample of latency alone.
         self.meter.observe(1, (time.monotonic() - started) * 1e3)
 
     async def _request_nothing(self, peer: Peer, timeout_s: float) -> None:
@@ -102,12 +106,15 @@ class PeerClient:
     ) -> Generator[bytes, None, None]:
         """Yield an object's serialized pieces. This blocks, so it must not run on the event loop.
 
+        A task on the event loop receives the pieces, and hands them to this thread through a queue. Setting `transfer`,
+        which is an event, cancels the read.
+
         Raises:
             TierError: If the call fails, times out or is cancelled.
         """
         operation = f"read of {key.text} from {peer.address}"
         deadline = time.monotonic() + timeout_s
-        # The event loop passes each piece to this thread, and at the end the call's future with its result.
+        # The queue gets the bytes of each piece. Its last item is the finished future of `receive`.
         arrived: SimpleQueue[bytes | Future[None]] = SimpleQueue()
         free_slots = asyncio.Semaphore(_MAX_UNCOPIED_PIECES)  # This bounds that queue.
 
@@ -156,7 +163,7 @@ class PeerClient:
         # Removing and adding the connection makes it the most recently used.
         connection = self._connections.pop(peer.address, None) or _Connection(self._open_channel(peer.address))
         self._connections[peer.address] = connection
-        call = connection.fetch_chunk(_request(peer, key, verify), timeout=timeout_s)
+        call = connection.fetch_chunk(_request(peer, key, verify=verify), timeout=timeout_s)
         connection.active_calls += 1
         try:
             yield call
@@ -226,7 +233,11 @@ class Peer:
     def read_into(
         self, key: ObjectKey, buffer: memoryview, *, timeout_s: float, transfer: Transfer | None = None
     ) -> ObjectKey:
-        """Download an object, or with `ANY_CONTENT` any copy of it."""
+        """Download an object into `buffer`, and return its key.
+
+        If `key` has the content id `ANY_CONTENT`, the peer sends whichever copy it has, and the returned key has the
+        content id of that copy.
+        """
         target = np.frombuffer(buffer, np.uint8)
         offset = 0
         transfer = transfer or Transfer()
@@ -279,13 +290,13 @@ class Peer:
         self._client.request_verification(self, key)
 
 
-def _request(peer: Peer, key: ObjectKey, verify: bool) -> pb.FetchChunkRequest:
+def _request(peer: Peer, key: ObjectKey, *, verify: bool) -> pb.FetchChunkRequest:
     return pb.FetchChunkRequest(
         epoch=peer.epoch,
         fingerprint=key.fingerprint,
         owner=key.owner,
         hash=key.hash,
         group=key.group,
-        content_id="" if key.content_id == ANY_CONTENT else key.content_id,
+        content_id="" if key.content_id == ANY_CONTENT else key.content_id,  # Empty asks for any copy.
         verify=verify,
     )

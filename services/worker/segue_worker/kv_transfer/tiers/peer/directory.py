@@ -6,6 +6,9 @@ worker's id into the address and epoch of its current process.
 An outdated entry is harmless, because a restarted worker refuses requests that name its old epoch. The last map
 therefore stays in use during a catalog outage. A worker that leaves the map may only have lost its lease, so it stays
 known here for as long as routers may still use it (`MAX_UNLISTED_S`).
+
+The directory also takes the first measurement of the peer tier. Routers learn a tier's cost from heartbeats, which
+include only the tiers that have been measured. Once other workers appear, a few are therefore probed until one answers.
 """
 
 from __future__ import annotations
@@ -42,14 +45,18 @@ class PeerDirectory:
         self._own_id = own_id
         self._clock = clock
         self._peers: dict[str, Peer] = {}
-        self._forget_at: dict[str, float] = {}  # For the peers that are not in the latest list.
+        self._forget_at: dict[str, float] = {}  # When each peer that is missing from the latest map expires.
         self._peer_found = asyncio.Event()
 
     def find(self, worker: str) -> Peer | None:
         """Return a worker by its id, or None if it is unknown or is this worker."""
-        if self._clock() >= self._forget_at.get(worker, math.inf):
+        if self._has_expired(worker):
             return None
         return self._peers.get(worker)
+
+    def _has_expired(self, worker: str) -> bool:
+        """Return whether a worker has been missing from the endpoint map for `MAX_UNLISTED_S`."""
+        return self._clock() >= self._forget_at.get(worker, math.inf)
 
     async def run(self, catalog: CatalogClient) -> None:
         """Follow the catalog's list of workers, and measure the latency to one of them, until cancelled."""
@@ -58,26 +65,30 @@ class PeerDirectory:
             await catalog.watch_endpoints(self._on_endpoint_map)
 
     def _on_endpoint_map(self, endpoint_map: registration_pb2.EndpointMap) -> None:
-        peers: dict[str, Peer] = {}
+        listed: dict[str, Peer] = {}
         for endpoint in endpoint_map.endpoints:
             if endpoint.worker == self._own_id:
                 continue
             peer = self._peers.get(endpoint.worker)
             if peer is None or (peer.address, peer.epoch) != (endpoint.address, endpoint.epoch):
                 peer = self.client.peer(endpoint.address, endpoint.epoch)
-            peers[endpoint.worker] = peer
+            listed[endpoint.worker] = peer
 
         # Keep the workers that have left the map, each until the time that was set when it first went missing.
-        vanished = {worker: peer for worker, peer in self._peers.items() if worker not in peers and self.find(worker)}
-        self._forget_at = {worker: self._forget_at.get(worker, self._clock() + MAX_UNLISTED_S) for worker in vanished}
-        self._peers = peers | vanished
+        unlisted = {
+            worker: peer
+            for worker, peer in self._peers.items()
+            if worker not in listed and not self._has_expired(worker)
+        }
+        self._forget_at = {worker: self._forget_at.get(worker, self._clock() + MAX_UNLISTED_S) for worker in unlisted}
+        self._peers = listed | unlisted
 
-        if peers:
+        if listed:
             self._peer_found.set()
         self.on_map(endpoint_map)
 
     async def _measure(self) -> None:
-        """Probe peers until one answers, because heartbeats advertise only measured tiers."""
+        """Probe random peers until the meter that all peers share has a sample, from a probe or from a real read."""
         await self._peer_found.wait()
         while not self.client.meter.estimate().samples:
             peers = list(self._peers.values())

@@ -1,8 +1,8 @@
 """Encodes and decodes the messages in which workers send KV cache objects to each other, with few copies.
 
 An object travels as a stream of `FetchChunkResponse`s, each with a piece of up to 1 MiB in its `data` field. protobuf's
-own code would copy that data three times to serialize it and twice to parse it. This module copies it once and not at
-all. Fields may come in any order on the wire, so it puts `data` first, where it is easy to find:
+own code would copy that data three times to serialize it and twice to parse it. This module copies it once to serialize
+it, and never to parse it. Fields may come in any order on the wire, so `data` goes first, where it is easy to find:
 
     | tag of `data` (1 byte) | length (a varint) | the piece | the other fields, serialized by protobuf |
 
@@ -19,6 +19,7 @@ _LENGTH_DELIMITED = 2
 _DATA_TAG = bytes([pb.FetchChunkResponse.DATA_FIELD_NUMBER << 3 | _LENGTH_DELIMITED])
 _MAX_VARINT_BYTES = 5
 # A varint holds seven bits of a number in each byte, lowest first. The eighth bit says that another byte follows.
+# For example, 300 = 44 + 2 * 128 becomes the two bytes (0x80 | 44) and 2.
 _VALUE_BITS = 7
 _VALUE_MASK = 0x7F
 _MORE_FOLLOWS = 0x80

@@ -1,8 +1,8 @@
 """Streams KV cache objects from this worker's RAM and SSD to other workers, for the `FetchChunk` RPC.
 
-An object is protected from eviction for the whole stream. An object in RAM is sent from the event loop, because copying
-a piece takes no longer than handing it to a thread. Files are read on threads, for which a cancelled stream does not
-wait, so a hung disk holds up nothing else.
+An object is sent in pieces of up to 1 MiB, and is protected from eviction for the whole stream. An object in RAM is
+sent from the event loop, because copying a piece takes no longer than handing it to a thread. Files are read on
+threads. A cancelled stream does not wait for its thread, so a hung disk holds up nothing else.
 
 This side does not verify what it sends. A receiver that gets corrupt bytes calls again with `verify` set, and this side
 then checks its file and drops it if necessary.
@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Generator, Sequence
 from contextlib import aclosing, asynccontextmanager, suppress
+from functools import partial
 from typing import NamedTuple
 
 from segue.continuation.keys import ObjectKey
@@ -72,16 +73,18 @@ class PeerServer:
     async def stream(self, request: pb.FetchChunkRequest) -> AsyncGenerator[bytes, None]:
         """Yield an object as serialized responses. An empty content id matches any copy.
 
+        If the request has `verify` set, yield nothing, and only check the object's files.
+
         Raises:
             KeyError: If the object is not cached here, or its file cannot be read.
             StreamLimitError: If too many objects are being sent.
         """
-        self._find(request)  # A request for a missing object need not wait.
+        self._find(request)  # Called only for its `KeyError`, so that a request for a missing object does not wait.
         async with self._slot():
             if request.verify:
                 await self._verify(request)
                 return
-            tier, key = self._find(request)[0]
+            tier, key = self._find(request)[0]  # The copies may have changed during the wait.
             pieces = _from_ram(tier, key) if isinstance(tier, RamTier) else self._from_ssd(tier, key)
             async with aclosing(pieces):
                 async for piece in pieces:
@@ -131,11 +134,13 @@ class PeerServer:
                     await asyncio.wrap_future(self._executor.submit(tier.verify, key))
 
     async def _from_ssd(self, ssd: SsdTier, key: ObjectKey) -> AsyncGenerator[_Piece, None]:
+        """Yield a file's pieces, reading one piece ahead on a thread."""
         pieces = _read_file(ssd, key)
-        next_read = self._executor.submit(next, pieces, None)
+        read_piece = partial(next, pieces, None)  # This blocks, and returns None after the last piece.
+        next_read = self._executor.submit(read_piece)
         try:
             while (piece := await asyncio.wrap_future(next_read)) is not None:
-                next_read = self._executor.submit(next, pieces, None)  # The disk works while this piece is sent.
+                next_read = self._executor.submit(read_piece)  # The disk works while this piece is sent.
                 yield piece
         except TierError as error:
             raise KeyError(str(error)) from error

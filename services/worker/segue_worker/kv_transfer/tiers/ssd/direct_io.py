@@ -1,9 +1,11 @@
 """Moves bytes between a file and the RAM tier without the page cache.
 
-The page cache would copy every byte once more, hold a second copy of what the RAM tier has, and count against the
-container's memory limit. `O_DIRECT` needs aligned memory, offsets and lengths, so the last bytes of a file go through
-the page cache anyway. If the file system or the memory does not allow `O_DIRECT`, all bytes go through the page cache,
-and are dropped from it afterwards.
+The kernel's page cache would copy every byte once more, hold a second copy of what the RAM tier has, and count against
+the container's memory limit. `O_DIRECT` bypasses it, but needs memory, offsets and lengths that are aligned to 4,096
+bytes. Of a file of 10,000 bytes, 8,192 are thus moved directly, and the last 1,808 go through the page cache.
+
+If the file system or the memory does not allow `O_DIRECT`, all bytes go through the page cache, and are dropped from it
+afterwards. The system calls run inside `StallWatch.call`, so that another thread notices if they hang.
 """
 
 from __future__ import annotations
@@ -70,7 +72,7 @@ class DirectFile:
             return None
         if blocks:
             try:
-                if not self._offset:
+                if self._offset == 0:  # The first transfer turns the flag on.
                     fcntl.fcntl(self._fd, fcntl.F_SETFL, portability.O_DIRECT)
                 return call(self._fd, [blocks], self._offset)
             except OSError as error:
@@ -89,7 +91,7 @@ class DirectFile:
     def close(self) -> None:
         with self._watch.call():
             try:
-                if self._cached_bytes > ALIGNMENT:
+                if self._cached_bytes > ALIGNMENT:  # The unaligned end of a file alone is not worth a sync.
                     self._drop_cached()
             finally:
                 os.close(self._fd)

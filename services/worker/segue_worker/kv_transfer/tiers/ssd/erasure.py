@@ -2,7 +2,11 @@
 
 `cleanup.eraser` calls these functions on its disk thread, to carry out purges. Each purge has a serial number, and the
 file `purges` records the last one applied for each owner, so that a restarted worker can tell which ones it has missed.
-`files` describes the directory's layout.
+These paths of the directory matter here:
+
+    v1/MODEL/OWNER/CHUNK/...  the objects (v1 is `KEY_VERSION`)
+    tmp/                      files that are being written
+    quarantine/               corrupt files, kept for inspection
 
 The caller must hold the directory's lock. All functions block, and may raise `OSError` unless they say otherwise.
 """

@@ -9,6 +9,9 @@
 
 A file is written in tmp/ and renamed into place, so a crash of the process leaves the complete file or none. Nothing is
 synced: a power loss may lose or damage recent files, which verification then rejects.
+
+The object key is v1/MODEL/OWNER/CHUNK/GROUP/FILE, from the model's fingerprint, the owner, the chunk's hash, the layer
+group's name and the content id. System calls run inside `StallWatch.call`, so that another thread notices if they hang.
 """
 
 from __future__ import annotations
@@ -63,7 +66,7 @@ class DirectoryFiles:
         self._watch = watch
         self._tmp = root / "tmp"
         self._corrupt = root / "quarantine"
-        self._lock_fd = -1
+        self._lock_fd = -1  # No lock is held.
         try:
             with watch.call():
                 self._create_and_lock()
@@ -115,7 +118,7 @@ class DirectoryFiles:
                 f"chunk directory {self.root} is used by another process",
                 remedy="give each worker its own directory",
             ) from None
-        self.close()  # This releases the lock on a file that has been deleted.
+        self.close()  # If the directory was deleted from outside, this releases the lock on the old file.
         self._lock_fd = lock
 
     def close(self) -> None:
@@ -150,7 +153,7 @@ class DirectoryFiles:
         return self.root / key.text
 
     def scan(self) -> list[ScannedFile]:
-        """Return all objects, whose paths are v1/MODEL/OWNER/CHUNK/GROUP/FILE. Any other file there is set aside."""
+        """Return the files of all objects. Any other file under v1/ is moved to quarantine/."""
         files: list[ScannedFile] = []
         batches: deque[Future[list[ScannedFile]]] = deque()
         # After a reboot each object costs several reads from the disk, which threads overlap.
@@ -178,7 +181,7 @@ class DirectoryFiles:
         for file in self._list(folder):
             try:
                 content_id = file.name.removesuffix(SUFFIX) if file.name.endswith(SUFFIX) else ""
-                key = ObjectKey(fingerprint, owner, chunk_hash, group, content_id)  # This validates the names.
+                key = ObjectKey(fingerprint, owner, chunk_hash, group, content_id)  # An empty or bad name raises.
                 with self._watch.call():
                     stat = file.stat()
             except (IdentityError, OSError):
@@ -189,7 +192,7 @@ class DirectoryFiles:
         return files
 
     def _folders(self, parent: str) -> list[str]:
-        """List a folder that should contain only folders, in the order of their inodes on the disk."""
+        """Return a folder's subfolders in inode order, which is the fastest to read. Anything else is set aside."""
         folders = []
         for entry in sorted(self._list(parent), key=os.DirEntry.inode):
             with self._watch.call():  # Some file systems do not list the types of entries.
@@ -247,7 +250,7 @@ class DirectoryFiles:
             self._prune(path.parent)
 
     def set_aside(self, path: Path, reason: str) -> None:
-        """Move a file to the folder of corrupt files and delete the oldest there. If the move fails, delete it."""
+        """Move a file to quarantine/, which keeps only the newest few. If the move fails, delete the file."""
         with self._watch.call():
             try:
                 path.rename(self._corrupt / f"{reason}-{path.name}")

@@ -30,7 +30,10 @@ class StallWatch:
         self._closed = threading.Event()
 
     def wait_for(self, work: Future[Any], stall_s: float) -> bool:
-        """Wait for startup work, before `start` is called. Return False if one of its calls hangs for `stall_s`."""
+        """Wait for startup work, and return False if one of its calls hangs for `stall_s`.
+
+        Use this only before `start`. There is no watching thread yet, so the caller's thread counts the ticks.
+        """
         while not wait([work], stall_s / _TICKS).done:
             if self._advance():
                 return False

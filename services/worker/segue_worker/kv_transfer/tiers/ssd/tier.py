@@ -9,9 +9,19 @@ as busy while one thread changes its file:
 
     absent ──put──▶ busy ──written──▶ in the index ──evict, remove or hide──▶ busy ──deleted──▶ absent
 
-If a system call hangs for a few seconds, the tier is stalled: it appears empty and refuses new work until the call
-returns. The directory may also be emptied or deleted while in use. The next write or failed read then recreates it and
-forgets the lost files. Disk errors are raised as `TierError`, so that callers carry on with other tiers.
+A thread that takes an entry out of the index to delete its file "claims" it, which makes the key busy. `_free_key` ends
+the busy state. `hide`, for purges and expiry, only claims entries, and leaves their files to a later `delete_hidden`.
+
+The index (`CacheIndex`) counts bytes and readers. An entry that leaves it is marked `removed`, but its bytes count
+until `free`. The index's `remove` and `release` return True when the entry is removed and has no reader left, and the
+tier then calls `free`.
+
+The tier survives three kinds of disk trouble, and raises a `TierError` so that callers carry on with other tiers:
+
+- A system call hangs for a few seconds. The tier is then stalled: it appears empty and refuses new work until the call
+  returns.
+- The directory is emptied or deleted while in use. The next write or failed read recreates it and forgets lost files.
+- The file system is full. The tier evicts some files, and refuses writes for a few seconds.
 """
 
 from __future__ import annotations
@@ -61,7 +71,7 @@ _UNLOCK_TIMEOUT_S = 2.0
 FULL_COOLDOWN_S = 10.0
 STALL_S = 5.0
 START_STALL_S = 15.0
-"""Listing the folder of a tenant that fills the disk is one watched call, which may take seconds after a reboot."""
+"""Longer than `STALL_S`, because listing a large tenant's folder is one call that may take seconds after a reboot."""
 
 
 class SsdTier:
@@ -158,19 +168,19 @@ class SsdTier:
             return () if self.stalled else self._index.find(fingerprint, owner, chunk_hash, group)
 
     def touch(self, chunk_hashes: Sequence[str]) -> None:
-        """Note that chunks were used without being read from this tier."""
+        """Postpone the expiry of chunks that a request has used without reading them from this tier."""
         with self._lock:
             self._index.touch(chunk_hashes)
 
     def _index_existing_files(self, files: list[ScannedFile]) -> None:
         """Index the files, least recently used first. This empties the list as it goes, to save memory."""
-        files.sort(key=lambda file: file.used_at, reverse=True)
+        files.sort(key=lambda file: file.used_at, reverse=True)  # `pop` takes from the end.
         now = time.time()
         while files:
             file = files.pop()
             idle_s = max(0.0, now - file.used_at)
             age_s = max(0.0, now - file.written_at)
-            self._index.add(file.key, file.size, idle_s, age_s)
+            self._index.add(file.key, file.size, idle_s=idle_s, age_s=age_s)
             self._on_changed(file.key, True)
 
     def probe(self) -> None:
@@ -178,8 +188,10 @@ class SsdTier:
         buffer = aligned_buffer(ALIGNMENT)
         path = self._files.write_temporary([buffer])
         try:
-            with self.meter.reading() as read, closing(self._files.open(path)[0]) as file:
-                read.bytes = file.read(buffer)
+            with self.meter.reading() as read:
+                file, _ = self._files.open(path)
+                with closing(file):
+                    read.bytes = file.read(buffer)
         finally:
             self._files.discard(path)
 
@@ -193,7 +205,7 @@ class SsdTier:
         transfer = transfer or Transfer()
         with self.open(key) as (file, size):
             done = 0
-            while size == buffer.nbytes and done < size:
+            while size == buffer.nbytes and done < size:  # A wrong size ends the loop, and is raised below.
                 if transfer.is_set():
                     raise AbortedError(f"read of {key.text} was cancelled")
                 if time.monotonic() > deadline:
@@ -311,7 +323,7 @@ class SsdTier:
             spare_bytes = self._files.free_bytes() - self._keep_free
             with self._lock:
                 fits_tier = self.used + size <= self.cap
-                fits_disk = self._index.reserved + size <= spare_bytes
+                fits_disk = self._index.reserved + size <= spare_bytes  # Running writes will take their space too.
                 if fits_tier and fits_disk:
                     self._index.reserve(size)
                     return True
@@ -347,6 +359,7 @@ class SsdTier:
         )
 
     def _handle_write_error(self, key: ObjectKey, size: int, error: OSError) -> DirectoryError | TierFullError:
+        """Count a failed write, and return the error to raise. After a full disk, also suspend writes and evict."""
         if error.errno not in _FULL_ERRORS:
             self._note_io_error(error)
             return DirectoryError(f"{key.text} cannot be written ({error.strerror})", remedy="check the disk")
@@ -424,6 +437,7 @@ class SsdTier:
         self._on_changed(entry.key, False)
 
     def _delete(self, key: ObjectKey) -> None:
+        """Delete the file of a claimed key, and free the key even if that fails."""
         try:
             self._files.unlink(key)
         except OSError as error:
@@ -464,7 +478,7 @@ class SsdTier:
         try:
             for entry in self.entries():
                 if not self._files.exists(entry.key) and self._try_claim(entry):
-                    self._free_key(entry.key)
+                    self._free_key(entry.key)  # The claim has taken it out of the index, and no file is left to delete.
                     lost += 1
             self.counts.errors["missing"] += lost
             if not self._files.intact() and not self._closed:
@@ -538,5 +552,5 @@ def _open_directory(root: Path, watch: StallWatch) -> tuple[DirectoryFiles, list
         opening = thread.submit(open_and_scan)
         if watch.wait_for(opening, START_STALL_S):
             return opening.result()
-        thread.submit(lambda: opening.result()[0].close())
+        thread.submit(lambda: opening.result()[0].close())  # Unlock the directory if the scan ever ends.
     raise TierTimeoutError(f"chunk directory {root} does not respond", remedy="check the disk")
