@@ -5,7 +5,7 @@
 - `worker.NAME.{busy_ms,served}`, and their imbalance as `busy.max_over_mean` and `served.max_over_mean`
 - `worker.NAME.prefilled`: tokens that it computed in prefill, including those of stopped attempts and prefetches
 - `ttft.{mean_ms,max_ms,max_slowdown}`: the slowdown is relative to the request's TTFT on an idle, cold cluster
-- `wait.{mean_ms,max_ms,max_slowdown}`: the same for the time until the request's last acceptance by a worker
+- `wait.{mean_ms,max_ms,max_slowdown}`: likewise, for the time until the request's last acceptance by a worker
 - `computed.PREFIX`: prefills that computed part of a shared prefix
 - `restored.TIER`: tokens restored from a tier
 - `fleet.killed`: worker crashes caused by requests
@@ -46,7 +46,8 @@ def collect_metrics(world: World, failure: Failure | None) -> Metrics:
         metrics[f"request.{name}.tokens"] = len(call.delivered)
         metrics[f"request.{name}.submissions"] = env.submissions[name]
         if call.ttft_ms is not None:
-            metrics[f"request.{name}.ttft_ms"] = ttfts_ms[name] = call.ttft_ms
+            ttfts_ms[name] = call.ttft_ms
+            metrics[f"request.{name}.ttft_ms"] = call.ttft_ms
             metrics[f"request.{name}.max_gap_ms"] = call.max_gap_ms
             waits_ms[name] = env.accepted_at_ms[name] - call.spec.at_ms
         if call.served is not None:
@@ -112,4 +113,5 @@ def _idle_ttft_ms(settings: Settings, request: RequestSpec) -> float:
         worker.reserve_ms + request.prompt_tokens * worker.prefill_ms + first_delta_tokens * worker.decode_ms
         for worker in settings.workers
     )
-    return compute_ms + 4 * settings.latency_ms + 2 * settings.catalog_ms
+    network_ms = 4 * settings.latency_ms  # From the ingress through a router to the worker, and back.
+    return compute_ms + network_ms + 2 * settings.catalog_ms  # The lookup is one round trip.

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from tests.simulator.checks.invariants import Invariant, ViolationError
 from tests.simulator.checks.storage import DurabilityChecker
-from tests.simulator.core.event_log import format_log
+from tests.simulator.core.event_log import LogEntry, format_log
 from tests.simulator.core.schedule import Fault, Schedule
 from tests.simulator.faults.inject import inject
 from tests.simulator.nodes.cluster import Cluster
@@ -71,7 +71,7 @@ class World:
                 raise Invariant.TERMINATION.violated(f"the cluster is still busy after {_MAX_STEPS} steps")
 
     def _inject(self, fault: Fault) -> None:
-        self.env.log.append((self.env.queue.now, "fault", fault, []))
+        self.env.log.append(LogEntry(self.env.queue.now, "fault", fault))
         if inject(self.cluster, fault):
             self.env.coverage.add("fault", fault.kind.value)
 

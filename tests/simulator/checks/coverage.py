@@ -37,14 +37,14 @@ HANDOVER_PATHS = {
 """The paths of a handover that have no transition of their own, by the name of their counter."""
 CRASH_PATHS = {
     "named": "A crash report named a prompt.",
-    "named-twice": "A crash report named a suspect.",
+    "named-twice": "A crash report named a prompt that was already a suspect.",
     "prefetch-named": "A crash report named the prompt of a prefetch on that worker.",
-    "suspect-waited": "A suspect waited at its router for a worker that can be spared.",
+    "suspect-waited": "A suspect waited at its router until it could run without risking the only survivor.",
     "suspect-offered": "A suspect was offered to a worker.",
-    "five-losses": "A request lost its fifth worker without enough progress.",
+    "five-losses": "A request lost its fifth worker, with too few tokens between the losses.",
     "refused": "A request ended because its prompt is quarantined.",
 }
-"""The same for the quarantine. Each router counts for itself."""
+"""The paths of the crash quarantine, likewise. A path that several routers take is counted once for each."""
 
 
 class Coverage:
@@ -59,6 +59,7 @@ class Coverage:
         self._other: Counter[str] = Counter()
 
     def add(self, category: str, name: str) -> None:
+        """Increment the counter `category/name`."""
         self._other[f"{category}/{name}"] += 1
 
     def counts(self) -> dict[str, int]:

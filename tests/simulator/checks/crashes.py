@@ -1,9 +1,15 @@
-"""Checks that a router treats prompts as crash reports and lost workers demand, and otherwise leaves them alone.
+"""Checks a router's crash quarantine against an independent model (docs/operate.md, "The crash quarantine").
 
-- A prompt is a suspect exactly from its first name until a first token, for at most ten minutes.
-- A prompt that is named twice is not offered for ten minutes. Neither is one whose request has lost five workers.
+A crash report lists, or "names", the prompts that were in their first step when a worker's engine crashed. A worker
+that is killed sends no report, so a router also counts the workers that each request loses. The rules are:
+
+- A prompt is a suspect from the first report that names it until its next first token, for at most ten minutes.
+- A prompt that two reports name is refused for ten minutes. So is the prompt of a request that has lost five workers.
 - No other prompt is refused.
-- A name stops the prompt's plans, prefetches and attempts without a token, but no stream on another worker.
+- A report stops the named prompt's plans, its prefetches and its attempts that have no token yet. It does not stop a
+  stream on another worker.
+
+`nodes.router.RouterNode` passes every event, with the machine's effects, to `CrashChecker.check`.
 """
 
 from __future__ import annotations
@@ -11,6 +17,7 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from segue.protocol.messages import ErrorDelivery, Process, StatusCode, TokensDelivery
 from segue_router.controller import events
@@ -24,30 +31,44 @@ from tests.simulator.checks.coverage import Coverage
 from tests.simulator.checks.invariants import Invariant
 from tests.simulator.checks.router import RouterChecker
 
+# These repeat the router's constants instead of importing them, so that a wrong value there is detected.
 _TEN_MINUTES_MS = 600_000.0
 _MAX_LOSSES = 5
-_RESET_TOKENS = 256
+_RESET_TOKENS = 256  # This many tokens after a loss, a request's earlier losses no longer count.
 
 _violated = Invariant.CRASH_LIMIT.violated
 
 
 @dataclass(slots=True)
 class _Prompt:
+    """The quarantine of one prompt. `_Losses` explains why refusing it can be allowed without being required."""
+
     suspect_until_ms: float = -math.inf
     must_refuse_until_ms: float = -math.inf
     may_refuse_until_ms: float = -math.inf
 
 
+class _Loss(NamedTuple):
+    process: Process
+    delivered: int  # The tokens that the request had by then.
+
+
 @dataclass(slots=True)
 class _Losses:
-    """The workers that one submission has lost, each with the tokens delivered by then.
+    """The worker processes that one submission has lost.
 
-    A router also counts an attempt that broke off just before its worker was lost. The model therefore has two bounds.
+    A router also counts an attempt that broke off just before its worker was lost. The model does not repeat that
+    timing, and instead keeps an upper and a lower bound on the router's count.
+
+    Attributes:
+        offered: Every process to which the submission has been offered.
+        possible: The losses of any of these processes. Five allow the router to refuse the prompt.
+        certain: The losses of a process that was running the request. Five require the router to refuse the prompt.
     """
 
     offered: set[Process] = field(default_factory=set)
-    possible: list[tuple[Process, int]] = field(default_factory=list)  # It had been offered to them at some time.
-    certain: list[tuple[Process, int]] = field(default_factory=list)  # It was running on them.
+    possible: list[_Loss] = field(default_factory=list)
+    certain: list[_Loss] = field(default_factory=list)
 
 
 class CrashChecker:
@@ -56,7 +77,7 @@ class CrashChecker:
     def __init__(self, router: RouterChecker, coverage: Coverage) -> None:
         self._router = router
         self._coverage = coverage
-        self._prompts: defaultdict[int, _Prompt] = defaultdict(_Prompt)  # By key.
+        self._prompts: defaultdict[int, _Prompt] = defaultdict(_Prompt)  # By `prompt_key`.
         self._keys: dict[str, int] = {}  # By request id.
         self._losses: dict[str, _Losses] = {}  # By request id, for the latest submission.
         self._now_ms = 0.0
@@ -72,10 +93,11 @@ class CrashChecker:
                 self._coverage.add("crash", "suspect-waited")
             case WorkerUnavailable():
                 for key in event.named_prompts:
-                    self._record_name(self._prompts[key])
+                    self._record_report(self._prompts[key])
                 if event.loss is not Loss.RETIRED and not event.draining:
                     self._record_loss((event.worker, event.epoch))
                 self._check_named_requests(event, effects)
+
         for effect in effects:
             match effect:
                 case PlanRequested():
@@ -87,16 +109,17 @@ class CrashChecker:
                 case Deliver(delivery=ErrorDelivery(code=StatusCode.FAILED_PRECONDITION) as delivery):
                     self._coverage.add("crash", "refused")
                     if now_ms >= self._prompt(delivery.request_id).may_refuse_until_ms:
-                        raise _violated(f"{delivery} follows neither two names nor five losses")
+                        raise _violated(f"{delivery} follows neither two reports nor five losses")
 
     def _key(self, request_id: str) -> int:
-        """Return the key of a request's prompt. A prefetch has that of its stream."""
+        """Return the key of a request's prompt. A prefetch has its stream's key."""
         return self._keys[stream_id(request_id) or request_id]
 
     def _prompt(self, request_id: str) -> _Prompt:
         return self._prompts[self._key(request_id)]
 
-    def _record_name(self, prompt: _Prompt) -> None:
+    def _record_report(self, prompt: _Prompt) -> None:
+        """Record that a crash report has named the prompt."""
         until_ms = self._now_ms + _TEN_MINUTES_MS
         if self._now_ms < prompt.suspect_until_ms:
             self._coverage.add("crash", "named-twice")
@@ -107,24 +130,26 @@ class CrashChecker:
         prompt.suspect_until_ms = until_ms
 
     def _record_loss(self, process: Process) -> None:
+        """Count a lost worker process against every request that was offered to it."""
         until_ms = self._now_ms + _TEN_MINUTES_MS
         for request_id, request in self._router.requests.items():
             if stream_id(request_id) or process not in self._losses[request_id].offered:
                 continue
             losses = self._losses[request_id]
-            losses.possible.append((process, request.delivered))
+            losses.possible.append(_Loss(process, request.delivered))
             if _count_without_progress(losses.possible) >= _MAX_LOSSES:
                 self._prompt(request_id).may_refuse_until_ms = until_ms
+
             attempt = self._router.active.get(request_id)
             is_running = attempt is not None and attempt.accepted and (attempt.worker, attempt.epoch) == process
             if is_running and not request.has_all_tokens:
-                losses.certain.append((process, request.delivered))
+                losses.certain.append(_Loss(process, request.delivered))
                 if _count_without_progress(losses.certain) >= _MAX_LOSSES:
                     self._coverage.add("crash", "five-losses")
                     self._prompt(request_id).must_refuse_until_ms = until_ms
 
     def _check_named_requests(self, event: WorkerUnavailable, effects: list[RouterEffect]) -> None:
-        """Check what becomes of the requests with a named prompt that were not on the crashed worker."""
+        """Check that a crash report stops a named prompt's work on other workers too, unless it is streaming."""
         planned = {effect.request_id for effect in effects if isinstance(effect, PlanRequested)}
         answered = {effect.delivery.request_id for effect in effects if isinstance(effect, Deliver)}
         for request_id, request in self._router.requests.items():
@@ -163,13 +188,13 @@ class CrashChecker:
             self._losses[request_id].offered.add((effect.worker, offer.epoch))
 
 
-def _count_without_progress(losses: list[tuple[Process, int]]) -> int:
-    """Count the processes among the latest losses that have fewer than `_RESET_TOKENS` between each and the next."""
+def _count_without_progress(losses: list[_Loss]) -> int:
+    """Count the distinct processes lost since the request last gained `_RESET_TOKENS` between two losses."""
     processes = set()
-    next_index = losses[-1][1]
-    for process, index in reversed(losses):
-        if next_index - index >= _RESET_TOKENS:
+    delivered_at_next_loss = losses[-1].delivered
+    for loss in reversed(losses):
+        if delivered_at_next_loss - loss.delivered >= _RESET_TOKENS:
             break
-        processes.add(process)
-        next_index = index
+        processes.add(loss.process)
+        delivered_at_next_loss = loss.delivered
     return len(processes)

@@ -1,6 +1,11 @@
 """Checks when a router begins and ends prefetches, and when it switches a stream to its successor.
 
-Like `RouterChecker`, it knows only events and effects. A prefetch lasts as long as its deadline timer.
+In a handover, the router first sends a prefetch: a request of its own for one token, which brings the stream's KV cache
+onto the successor. It then cancels the stream's attempt and offers the stream to that worker, which is the switch.
+
+Like `RouterChecker`, this checker sees only events and effects. A prefetch has no submission and no final delivery, so
+setting and cancelling its deadline timer mark its start and end. `stream_id(request_id)` is empty unless the request is
+a prefetch.
 """
 
 from __future__ import annotations
@@ -51,6 +56,8 @@ class _Source:
 
 @dataclass(slots=True)
 class _Prefetch:
+    """A prefetch that has not ended, for the stream in `source`."""
+
     source: _Source
     process: Process | None = None  # Of its latest offer.
     is_stopping: bool = False  # Whether that offer has been cancelled.
@@ -64,7 +71,7 @@ class HandoverChecker:
         self._router = router
         self._leaving = LeavingWorkers()
         self._prefetches: dict[str, _Prefetch] = {}  # By request id.
-        self._sources: dict[AssignmentId, _Source] = {}
+        self._sources: dict[AssignmentId, _Source] = {}  # Every attempt for which a prefetch has begun.
 
     def __len__(self) -> int:
         """Return the number of prefetches that have not ended."""
@@ -76,13 +83,15 @@ class HandoverChecker:
             self._leaving = event
         if isinstance(event, LeavingWorkers) or request_id_of(event) in self._prefetches:
             self._check_streams_are_unharmed(event, effects)
+
         for effect in effects:
             match effect:
                 case SetTimer(timer) if timer.kind is TimerKind.DEADLINE and stream_id(timer.request_id):
                     if timer.request_id not in self._prefetches:
                         self._begin_prefetch(timer.request_id)
                 case CancelTimer(timer) if timer.kind is TimerKind.DEADLINE:
-                    if self._prefetches.pop(timer.request_id, None) and isinstance(event, LeavingWorkers):
+                    ended = self._prefetches.pop(timer.request_id, None)
+                    if ended and isinstance(event, LeavingWorkers):
                         self._coverage.add("handover", "false-alarm")
                 case SendOffer() if effect.offer.assignment.request_id in self._prefetches:
                     self._check_offer(effect)
@@ -97,13 +106,14 @@ class HandoverChecker:
                     for source in self._sources.values():
                         if source.stream.submission_id == effect.submission_id:
                             source.is_answer_complete = isinstance(effect.delivery, CompletedDelivery)
+
         self._check_limits()
         for request_id, prefetch in self._prefetches.items():
             if not self._is_needed(request_id, prefetch):
                 raise _violated(f"{request_id} is no longer needed after {event}")
 
     def _check_streams_are_unharmed(self, event: events.RouterEvent, effects: list[RouterEffect]) -> None:
-        """Check that neither a suspicion nor the fate of a prefetch ends a stream's attempt, except by a switch."""
+        """Check that an event about leaving workers or about a prefetch ends no stream's attempt, except to switch."""
         for effect in effects:
             is_stream_ended = isinstance(effect, CloseRoute) and not stream_id(effect.assignment.request_id)
             if is_stream_ended and not (isinstance(event, events.Planned) and _is_switch(effect)):
@@ -128,6 +138,7 @@ class HandoverChecker:
         prefetch.is_stopping = False
         if prefetch.process in self._leaving:
             raise _violated(f"{request.request_id} was offered to {effect.worker}, which is leaving")
+
         spec = prefetch.source.stream.spec
         generated = len(request.tokens) - spec.prompt_tokens
         expected = workload.build_request(spec, workload.output_tokens(spec, 0, generated), request.deadline_ms)
@@ -161,7 +172,7 @@ class HandoverChecker:
 
     def _check_limits(self) -> None:
         sources = [prefetch.source for prefetch in self._prefetches.values()]
-        _check_counts(Counter(source.stream.submission_id for source in sources), 1, "submission")
+        _check_counts(Counter(source.stream.submission_id for source in sources), limit=1, owner="submission")
         _check_counts(Counter(source.process for source in sources), MAX_HANDOVERS_PER_WORKER, "leaving worker")
 
     def _is_active_prefetch(self, assignment: AssignmentId) -> bool:
@@ -169,13 +180,16 @@ class HandoverChecker:
         return assignment.request_id in self._prefetches and attempt is not None and attempt.assignment == assignment
 
     def _is_needed(self, request_id: str, prefetch: _Prefetch) -> bool:
+        """Return whether the prefetch still has a reason to exist."""
         source = prefetch.source
         stream = source.stream
         if self._router.requests.get(stream.spec.name) is not stream:
-            # Only an accepted prefetch may finish for a long conversation's next turn.
-            own_attempt = self._router.active.get(request_id)
+            # The stream has ended. An accepted prefetch may still finish, for the next turn of a long conversation.
             is_long = stream.spec.prompt_tokens + stream.delivered >= LONG_CONVERSATION_TOKENS
-            return source.is_answer_complete and is_long and own_attempt is not None and own_attempt.accepted
+            expects_next_turn = source.is_answer_complete and is_long
+            own_attempt = self._router.active.get(request_id)
+            return expects_next_turn and own_attempt is not None and own_attempt.accepted
+
         attempt = self._router.active.get(stream.spec.name)
         if attempt is None:  # The stream was interrupted, and may wait until the prefetch has released its pages.
             return prefetch.is_stopping and not stream.planning

@@ -1,4 +1,7 @@
-"""Checks which heartbeats a router's discovery registry accepts."""
+"""Checks that a router's discovery registry accepts exactly the heartbeats that are newer than all earlier ones.
+
+`nodes.router.RouterNode` reports each tunnel that it opens, and each heartbeat with the registry's effects.
+"""
 
 from __future__ import annotations
 

@@ -9,13 +9,13 @@ class Invariant(StrEnum):
     """The name under which a violation is reported."""
 
     TERMINATION = "termination"
-    """Every request gets its next token or its one final delivery in time. Until then, something is pending for it."""
+    """Every request gets its next token or its one final delivery in time, and is never left without a pending step."""
 
     EXACT_TOKENS = "exact-tokens"
     """The client receives the expected tokens once each and in order, and the reported usage matches them."""
 
     NON_PREEMPTIBLE = "non-preemptible"
-    """Once a non-preemptible request has a token, a worker never pauses it to let a waiting request run."""
+    """Once a non-preemptible request has a token, a worker never preempts it to let a waiting request run."""
 
     FENCING = "fencing"
     """Events about the active attempt take effect, other events do not, and abandoned attempts are cancelled."""
@@ -30,13 +30,14 @@ class Invariant(StrEnum):
     """Output never exceeds its reservation, which grows in time and only within the worker's limits."""
 
     FAIRNESS = "fairness"
-    """No lane is idle, or held beyond a tenant's share, while a request waits. Every pause has a reason, a tenant's
-    oldest answer is the last to lose its room, and an answer that has had its turn does not grow into saved room.
+    """No lane is idle, or held beyond a tenant's share, while a request waits. Every preemption has a reason. A
+    tenant's oldest answer is the last to lose its KV cache. An answer that has generated its quantum does not grow into
+    a starvation reservation.
     """
 
     HANDOVER = "handover"
-    """A prefetch exists only while it is needed and within the limits on their number. Nothing is delivered or paused
-    for it. A stream switches only to a worker that a prefetch has prepared, and a false alarm fails nothing.
+    """A prefetch exists only while it is needed and within the limits on their number. It causes no delivery and no
+    preemption. A stream switches only to a worker that has completed its prefetch, and stays if its worker recovers.
     """
 
     STARVATION = "starvation"
@@ -49,8 +50,8 @@ class Invariant(StrEnum):
     """A router accepts a heartbeat exactly if it is the newest from the newest process, on that worker's tunnel."""
 
     CRASH_LIMIT = "crash-limit"
-    """A crash report names the prompts in their first step. Only those become suspects, which a worker tries one at a
-    time. A prompt is refused exactly after two names or five losses, so it crashes a bounded number of workers.
+    """A crash report names the prompts in their first step. Only these prompts become suspects, and a worker runs
+    one suspect at a time. A prompt is refused exactly after two reports or five lost workers, which bounds its crashes.
     """
 
     NO_EXCEPTION = "no-exception"

@@ -1,4 +1,8 @@
-"""A model of device memory that detects use after free and wrong sharing of KV cache pages."""
+"""A model of device memory that detects use after free and wrong sharing of KV cache pages.
+
+`nodes.kv_cache.KVCache` reports every access. In place of keys and values, a page holds the ids of its tokens. An
+operation has "quiesced" once the engine no longer touches its pages.
+"""
 
 from __future__ import annotations
 
@@ -16,8 +20,8 @@ class PageChecker:
 
     def __init__(self, page_tokens: int) -> None:
         self._page_tokens = page_tokens
-        self._contents: dict[int, tuple[int, ...]] = {}
-        self._in_use: dict[Hashable, tuple[int, ...]] = {}
+        self._contents: dict[int, tuple[int, ...]] = {}  # Token ids, by page.
+        self._in_use: dict[Hashable, tuple[int, ...]] = {}  # Pages, by operation.
 
     def use(self, operation: Hashable, pages: Sequence[int]) -> None:
         """Record that an operation (an assignment or a checkpoint) now uses exactly these pages."""
@@ -63,8 +67,9 @@ class PageChecker:
             raise Invariant.PAGE_SAFETY.violated(f"{operation} was released before it quiesced")
 
     def check_counts(self, pages: Pages) -> None:
-        """Check that the pool's counts leave room for the assignments' pages. A checkpoint's may be evictable."""
-        in_use = len({page for user, used in self._in_use.items() if isinstance(user, AssignmentId) for page in used})
+        """Check that the pool's counts include the assignments' pages. A checkpoint's pages may be evictable."""
+        tables = [table for operation, table in self._in_use.items() if isinstance(operation, AssignmentId)]
+        in_use = len({page for table in tables for page in table})
         if in_use > pages.total - pages.free - pages.evictable:
             raise Invariant.PAGE_SAFETY.violated(f"{in_use} pages are in use, but the pool reports {pages}")
 

@@ -1,4 +1,8 @@
-"""Check a page pool's invariants by recounting its private state from scratch. This visits every page."""
+"""Check a page pool's invariants by recounting its private state from scratch. This visits every page.
+
+The pool (`segue_worker.paging`) keeps running totals, reference counts and an index of cached prefixes. This module
+derives each of them again from the sequences, reservations and captures. The simulator and the worker's tests call it.
+"""
 
 from __future__ import annotations
 
@@ -57,6 +61,7 @@ def _find_problems(accounting: PageAccounting) -> Iterator[str]:
 
 def _check_prefix_cache(cache: PrefixCache, sequences: Collection[CachedSequence]) -> Iterator[str]:
     """Describe each difference between the index and the sequences."""
+    # Rebuild the index, which lists the positions at which a request can continue a cached sequence.
     expected_pages: dict[str, dict[int, CachedSequence]] = {}
     expected_turn_ends: dict[str, dict[tuple[int, int], CachedSequence]] = {}
     for sequence in sequences:
@@ -71,12 +76,15 @@ def _check_prefix_cache(cache: PrefixCache, sequences: Collection[CachedSequence
             expected_turn_ends.setdefault(cache._last_chunk_hash(sequence, end), {})[sequence.id, end] = sequence
             if not cache._can_start_at(sequence, end):
                 yield f"sequence {sequence.id} has a turn end at {end} but cannot be continued there"
+
+    # The cache maps a hash to spans of pages, and a span to its sequences. Flatten that before comparing.
     pages = {
         prefix_hash: {number: sequence for span in spans for number, sequence in cache._spans.get(span, {}).items()}
         for prefix_hash, spans in cache._pages.items()
     }
     if pages != expected_pages or cache._turn_ends != expected_turn_ends:
         yield "the prefix cache and the sequences list different positions"
+
     spans_with_pages = {span for spans in cache._pages.values() for span in spans}
     if cache._spans.keys() != spans_with_pages or not all(cache._spans.values()):
         yield "the prefix cache has a span without pages or sequences"

@@ -1,7 +1,11 @@
 """Checks the router machine against an independent model that is built only from its events and effects.
 
 The model knows which requests are live and which attempt of each is active. It can therefore tell whether an event must
-take effect or be ignored, and whether a live request still has something pending that will move it forward.
+take effect or be ignored, and whether a live request still has a plan, offer or timer that will move it forward.
+
+`nodes.router.RouterNode` passes every event, with the machine's effects, to `RouterChecker.check`. An attempt's first
+tokens arrive as a delta, which is an event. Its later token runs bypass the machine, and go to `check_run`.
+`stream_id(request_id)` is empty unless the request is a prefetch.
 """
 
 from __future__ import annotations
@@ -65,11 +69,11 @@ class TrackedRequest:
     spec: RequestSpec
     submission_id: int
     delivered: int  # Includes tokens that other routers delivered.
-    delivered_at_timer: int = 0  # The same when its deadline timer was last set.
+    delivered_at_timer: int = 0  # The value of `delivered` when its deadline timer was last set.
     streaming: bool = False  # Whether this router has delivered tokens.
-    last_attempt: int = 0
-    plan_id: int = 0
-    planning: bool = False
+    last_attempt: int = 0  # The number of its latest offer.
+    plan_id: int = 0  # Of its latest `PlanRequested`.
+    planning: bool = False  # Whether that plan has yet to arrive.
 
     @property
     def has_all_tokens(self) -> bool:
@@ -89,10 +93,10 @@ class RouterChecker:
         self.active: dict[str, ActiveAttempt] = {}
         self._machine = machine
         self._specs = specs
-        self._always_fits = always_fits
+        self._always_fits = always_fits  # See `Settings.always_fits`.
         self._by_submission_id: dict[int, TrackedRequest] = {}
-        self._timers: set[TimerId] = set()
-        self._had_interruption: set[Process] = set()
+        self._timers: set[TimerId] = set()  # Set and not cancelled.
+        self._had_interruption: set[Process] = set()  # The workers on which an attempt failed or lost its route.
 
     def phase_for(self, event: events.RouterEvent) -> Phase:
         """Return the current phase of the request that `event` is about."""
@@ -107,32 +111,32 @@ class RouterChecker:
             if self.phase_for(event) is not phase_before:
                 raise Invariant.FENCING.violated(f"stale {event} changed its request's phase")
             return
-        ends = isinstance(event, events.RequestCancelled)
+
+        ends_request = isinstance(event, events.RequestCancelled)
+        extends_deadline = False
         if isinstance(event, events.DeadlineReached):
+            # The deadline applies to the next token, so the machine sets the timer again while tokens are flowing.
+            extends_deadline = any(isinstance(effect, SetTimer) and effect.timer.event() == event for effect in effects)
+            ends_request = not extends_deadline
             request = self.requests[event.request_id]
-            ends = not any(isinstance(effect, SetTimer) and effect.timer.event() == event for effect in effects)
-            if ends and request.delivered > request.delivered_at_timer:
+            if ends_request and request.delivered > request.delivered_at_timer:
                 raise Invariant.TERMINATION.violated(f"{event} ended a request whose tokens were flowing")
-        if expected is _Expected.APPLY and (ends or not isinstance(event, events.DeadlineReached)):
+        if expected is _Expected.APPLY and not extends_deadline:
             self._check_attempts_end(event, effects)
+
         self._record_event(event)
-        affected = {request_id_of(event)}
         for effect in effects:
             self._record_effect(effect)
-            if isinstance(effect, PlanRequested):
-                affected.add(effect.request_id)
-            elif isinstance(effect, SetTimer):
-                affected.add(effect.timer.request_id)
-            elif isinstance(effect, CloseRoute):
-                affected.add(effect.assignment.request_id)
-                if effect.outcome is Outcome.HANDED_OVER and isinstance(event, events.Planned):
-                    self.requests[effect.assignment.request_id].plan_id = event.plan_id
-            elif isinstance(effect, SendOffer):
-                affected.add(effect.offer.assignment.request_id)
-        if ends and request_id_of(event) in self.requests:
+            is_switch = isinstance(effect, CloseRoute) and effect.outcome is Outcome.HANDED_OVER
+            if is_switch and isinstance(event, events.Planned):  # The stream takes over its prefetch's plan.
+                self.requests[_affected_request_id(effect)].plan_id = event.plan_id
+
+        if ends_request and request_id_of(event) in self.requests:
             raise Invariant.TERMINATION.violated(f"{event} did not end its request")
-        for request_id in sorted(affected):
-            if request_id in self.requests and (reason := self._stall_reason(request_id)):
+        affected = {request_id_of(event), *map(_affected_request_id, effects)}
+        for request_id in sorted(affected & self.requests.keys()):
+            reason = self._stall_reason(request_id)
+            if reason:
                 raise Invariant.TERMINATION.violated(f"{request_id} is {self._machine.phase(request_id)} but {reason}")
 
     def check_run(self, submission_id: int, assignment: AssignmentId, run: TokenRun, relayed: bool) -> None:
@@ -148,12 +152,14 @@ class RouterChecker:
             request.delivered += len(run.tokens)
 
     def _expected_reaction(self, event: events.RouterEvent) -> _Expected:
+        """Decide from the model whether `event` is current, or is late, repeated or from the wrong sender."""
         request_id = request_id_of(event)
         request = self.requests.get(request_id)
         attempt = self.active.get(request_id)
         assignment = attempt.assignment if attempt else None
         sender = (attempt.assignment, attempt.worker, attempt.epoch) if attempt else None
         unanswered = attempt is not None and not attempt.accepted
+
         match event:
             case events.Submitted():
                 return _Expected.REJECT_ONLY if request else _Expected.APPLY
@@ -164,12 +170,8 @@ class RouterChecker:
                     return _Expected.CANCEL_ONLY
                 applies = unanswered and sender == (reply.assignment, worker, reply.epoch)
             case events.DeltaReceived(worker, delta):
-                applies = (
-                    request is not None
-                    and sender == (delta.assignment, worker, delta.epoch)
-                    and not self.active[request_id].bound
-                    and _continues(request, delta)
-                )
+                awaits_delta = sender == (delta.assignment, worker, delta.epoch) and not self.active[request_id].bound
+                applies = awaits_delta and request is not None and _continues(request, delta)
             case events.ResultReceived(worker, result):
                 applies = sender == (result.assignment, worker, result.epoch)
             case events.RouteDropped():
@@ -207,6 +209,7 @@ class RouterChecker:
                 needs_cancel = False
             case _:
                 return
+
         cancelled = [effect.cancel.assignment for effect in effects if isinstance(effect, SendCancel)]
         for attempt in ending:
             if LoadReleased(attempt.assignment) not in effects:
@@ -294,7 +297,8 @@ class RouterChecker:
         check_delivery(request.spec, delivery, request.delivered, self._always_fits)
         if isinstance(delivery, TokensDelivery):
             request.delivered += len(delivery.tokens)
-            request.streaming = self.active[delivery.request_id].bound = True
+            request.streaming = True
+            self.active[delivery.request_id].bound = True
         else:
             del self._by_submission_id[effect.submission_id]
             if self.requests.get(delivery.request_id) is request:
@@ -317,17 +321,18 @@ class RouterChecker:
             return f"has {'an' if attempt else 'no'} active attempt"
         if phase is Phase.OFFERED and TimerId(TimerKind.OFFER, request_id, request.last_attempt) not in self._timers:
             return "has no offer timer"
+
         reason = self._machine.wait_reason(request_id)
         if (phase is Phase.WAITING) != (reason is not None):
             return f"is {'' if reason else 'not '}queued"
         # Every heartbeat wakes requests that wait for capacity. The other reasons each need an event of their own.
         if reason in (WaitReason.NO_WORKER, WaitReason.SUSPECT, WaitReason.PREFETCH):
             return "" if TimerId(TimerKind.WAIT, request_id, request.plan_id) in self._timers else "has no wait timer"
-        if reason is WaitReason.OFFER_SLOT and not (
-            any(not other.accepted for other in self.active.values())
-            or any(other.planning for other in self.requests.values())
-        ):
-            return "no offer or plan can free a slot for it"
+        if reason is WaitReason.OFFER_SLOT:
+            has_unanswered_offer = any(not other.accepted for other in self.active.values())
+            has_pending_plan = any(other.planning for other in self.requests.values())
+            if not (has_unanswered_offer or has_pending_plan):
+                return "no offer or plan can free a slot for it"
         return ""
 
     def _attempts_on(self, process: Process) -> list[ActiveAttempt]:
@@ -335,6 +340,7 @@ class RouterChecker:
 
 
 def _continues(request: TrackedRequest, new: Delta | TokenRun) -> bool:
+    """Return whether `new` is well-formed, starts at the request's next token and stays within its limit."""
     return (
         new.index == request.delivered
         and 0 < len(new.tokens) <= request.spec.max_new_tokens - request.delivered
@@ -355,6 +361,20 @@ def _reaction_matches(expected: _Expected, event: events.RouterEvent, effects: l
         case _Expected.APPLY, events.ReplyReceived(reply=reply), _ if reply.accepted:
             return OfferAccepted(reply.assignment) in effects
     return expected is _Expected.APPLY and bool(effects)
+
+
+def _affected_request_id(effect: RouterEffect) -> str:
+    """Return the id of the request that `effect` moves to another step, or an empty string."""
+    match effect:
+        case PlanRequested():
+            return effect.request_id
+        case SetTimer():
+            return effect.timer.request_id
+        case CloseRoute():
+            return effect.assignment.request_id
+        case SendOffer():
+            return effect.offer.assignment.request_id
+    return ""
 
 
 def request_id_of(event: events.RouterEvent) -> str:

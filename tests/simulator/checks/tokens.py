@@ -24,10 +24,10 @@ _ADMISSION_ERRORS = (
 )
 
 
-def check_delivery(spec: RequestSpec, delivery: Delivery | TokenRun, delivered: int, longest: int) -> None:
+def check_delivery(spec: RequestSpec, delivery: Delivery | TokenRun, delivered: int, always_fits: int) -> None:
     """Raise `ViolationError` unless `delivery` may follow the first `delivered` output tokens.
 
-    An answer may end early once its sequence has `longest` tokens, because it may then have outgrown every worker.
+    An answer may end early once its sequence has `always_fits` tokens, because it may then have outgrown its workers.
     """
     violated = Invariant.EXACT_TOKENS.violated
     match delivery:
@@ -42,8 +42,9 @@ def check_delivery(spec: RequestSpec, delivery: Delivery | TokenRun, delivered: 
             if isinstance(delivery, TokenRun):
                 return
         case CompletedDelivery():
-            expected = (workload.output_length(spec), workload.finish_reason(spec))
-            if delivered < expected[0] and spec.prompt_tokens + delivered >= longest:
+            full_length = workload.output_length(spec)
+            expected = (full_length, workload.finish_reason(spec))
+            if delivered < full_length and spec.prompt_tokens + delivered >= always_fits:
                 expected = (delivered, FinishReason.LENGTH)
             if (delivered, delivery.finish_reason) != expected:
                 raise violated(f"{spec.name} completed with {delivery.finish_reason.name} after {delivered} tokens")

@@ -67,13 +67,13 @@ class _TrackedAssignment:
     suspect: bool
     starved: bool = False  # Its offer was for a starved request.
     reserved: int = 0  # Output tokens, counting the last `Grow` unless it was refused.
-    reserved_before: int = 0
+    reserved_before: int = 0  # The value of `reserved` before the last `Grow`.
     growth_refused: bool = False  # Its last `Grow` was refused.
     generated: int = 0
-    reserving: bool = False
+    reserving: bool = False  # A `Reserve` has not been answered yet.
     accepted: bool = False
     restoring: bool = False
-    submitted: bool = False
+    submitted: bool = False  # A `StartRun` has given it a lane.
     started: bool = False  # The engine has reported that its prefill has begun.
     closed: bool = False  # Ended or cancelled, but not yet released.
 
@@ -100,7 +100,7 @@ class _TrackedAssignment:
 
 
 class WorkerChecker:
-    """Checks every event that one worker handles. `assignments` has those that hold or are reserving pages."""
+    """Checks every event that one worker handles. `assignments` has the admitted offers until their release."""
 
     def __init__(self, spec: WorkerSpec) -> None:
         self.assignments: dict[AssignmentId, _TrackedAssignment] = {}
@@ -268,6 +268,8 @@ class WorkerChecker:
             raise Invariant.CRASH_LIMIT.violated(f"{self._spec.name} runs the suspects {running_suspects} at once")
         # A suspect that is being stopped holds back the others until it has been released.
         is_stopping = any(state.suspect and not state.generated for state in self.assignments.values() if state.closed)
+
+        # A request may wait only while all lanes are taken, and no other tenant has two more of them than its own.
         for state in live:
             if state.suspect and (running_suspects or is_stopping):
                 continue
@@ -311,7 +313,7 @@ class WorkerChecker:
             is_current = reservation.request_id in self._may_reserve_until_ms
             is_unmet = is_current and available_tokens < self._starved_input_tokens[reservation.request_id]
             is_own = reservation.tenant == state.request.tenant_tag
-            if is_unmet and is_own and reservation.holds_back(state.request, 1):
+            if is_unmet and is_own and reservation.holds_back(state.request, tokens=1):
                 raise Invariant.FAIRNESS.violated(f"{event.assignment} grew into {reservation}")
 
     def _check_preemption(self, event: events.WorkerEvent, victim: _TrackedAssignment) -> None:
@@ -442,11 +444,8 @@ class WorkerChecker:
             case Grow():
                 state = self._open_assignment(effect.assignment, effect)
                 max_output = min(state.request.max_new_tokens, self._spec.longest_sequence - state.input_tokens)
-                if (
-                    not state.reserved
-                    < effect.output_tokens
-                    <= min(max_output, state.generated + self._spec.growth_tokens)
-                ):
+                max_reserved = min(max_output, state.generated + self._spec.growth_tokens)
+                if not state.reserved < effect.output_tokens <= max_reserved:
                     raise Invariant.RESERVATION.violated(f"{effect} follows {state}")
                 state.reserved_before = state.reserved
                 state.reserved = effect.output_tokens

@@ -25,6 +25,7 @@ from tests.simulator.fuzz.shrink import shrink
 
 _SEEDS_PER_BATCH = 25
 _MAX_SAVED_FAILURES = 5
+_MAX_LISTED_FAILURES = 20
 _stderr = Console(stderr=True)
 
 
@@ -69,13 +70,14 @@ def fuzz(
             results += batch
             failed += sum(result.failure is not None for result in batch)
             bar.update(task, advance=len(batch), note=f"{failed} failed" if failed else "")
+
     summary = summarize(results)
-    saved = (
-        {seed: _shrink_and_save(seed, save) for seed in list(summary.failures)[:_MAX_SAVED_FAILURES]}
-        if save is not None
-        else {}
-    )
+    saved: dict[int, str] = {}
+    if save is not None:
+        for seed in list(summary.failures)[:_MAX_SAVED_FAILURES]:
+            saved[seed] = _shrink_and_save(seed, save)
     seconds = time.monotonic() - started_at
+
     if plot is not None:
         plots.draw_fuzz(results, plot)
     if as_json:
@@ -118,7 +120,7 @@ def _to_json(summary: Summary, start: int, seconds: float, saved: dict[int, str]
         coverage.setdefault(category, {})[counter] = count
     failures = [
         {"seed": seed, "file": saved.get(seed), **asdict(failure)}
-        for seed, failure in list(summary.failures.items())[:20]
+        for seed, failure in list(summary.failures.items())[:_MAX_LISTED_FAILURES]
     ]
     return {
         "seeds": summary.seeds,
@@ -142,7 +144,7 @@ def _print_summary(summary: Summary, seconds: float, saved: dict[int, str]) -> N
     console.print(table)
     for name in summary.missing:
         console.print(f"never reached: {name}", markup=False)
-    for seed, failure in list(summary.failures.items())[:20]:
+    for seed, failure in list(summary.failures.items())[:_MAX_LISTED_FAILURES]:
         where = f" → {saved[seed]}" if seed in saved else ""
         console.print(f"seed {seed}: {failure.invariant}: {failure.detail}{where}", style="red", markup=False)
     console.print(

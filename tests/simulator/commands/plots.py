@@ -17,7 +17,7 @@ _FAULT = "tab:red"
 
 
 def draw_run(world: World, path: Path) -> None:
-    """Plot one run: its TTFT distribution, and a timeline of each worker's batch slots with the faults marked."""
+    """Plot one run: its TTFT distribution, and a timeline of each worker's lanes with the faults marked."""
     figure, axes = _figure([1.5] + [0.5 + 0.25 * node.spec.lanes for node in world.cluster.workers.values()])
     _draw_distribution(axes[0], world.cluster.ingress.ttfts_ms())
     axes[0].set_title(f"{world.schedule.name}: orange prefill, blue decode, red a fault", fontsize=9)
@@ -47,7 +47,7 @@ def draw_run(world: World, path: Path) -> None:
         axis.set_ylabel(name, fontsize=8)
         axis.set_yticks([])
         axis.set_xlim(*window)
-    axes[-1].set_xlabel("time, ms (one row per batch slot)")
+    axes[-1].set_xlabel("time, ms (one row per lane)")
     _save(figure, path)
 
 

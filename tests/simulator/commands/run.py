@@ -17,6 +17,7 @@ from tests.simulator.core.schedule import Schedule, ScheduleError
 from tests.simulator.metrics import Metrics, collect_metrics, metric_value, unmet_expectations
 from tests.simulator.world import Failure, World
 
+_MAX_LISTED_REQUESTS = 40
 _stderr = Console(stderr=True)
 
 
@@ -44,10 +45,12 @@ def run(
     except ScheduleError as error:
         _stderr.print(str(error), style="red", markup=False, highlight=False)
         raise typer.Exit(2) from None
+
     world = World(schedule)
     failure = world.run()
     metrics = collect_metrics(world, failure)
     unmet = unmet_expectations(schedule.expect, metrics)
+
     if log is not None:
         log.write_text("".join(line + "\n" for line in world.log_lines()))
     if plot is not None:
@@ -74,17 +77,19 @@ def _print_report(schedule: Schedule, failure: Failure | None, unmet: list[str],
     console.print(schedule.name, style="bold", markup=False)
     if schedule.note:
         console.print(schedule.note, markup=False)
+
     table = Table("request", "outcome", box=None, header_style="bold")
     for name in ("tokens", "TTFT ms", "attempts", "tier"):
         table.add_column(name, justify="right")
     table.add_column("workers")
-    for request in schedule.requests[:40]:
+    for request in schedule.requests[:_MAX_LISTED_REQUESTS]:
         columns = ("outcome", "tokens", "ttft_ms", "attempts", "tier", "workers")
         row = [metrics.get(f"request.{request.name}.{column}", "-") for column in columns]
         table.add_row(request.name, *(value if isinstance(value, str) else f"{value:g}" for value in row))
     console.print(table)
-    if len(schedule.requests) > 40:
-        console.print(f"… and {len(schedule.requests) - 40} more requests")
+    if len(schedule.requests) > _MAX_LISTED_REQUESTS:
+        console.print(f"… and {len(schedule.requests) - _MAX_LISTED_REQUESTS} more requests")
+
     for expected in schedule.expect:
         bounds = [expected.equals] if expected.equals else []
         bounds += [f">= {expected.at_least:g}"] if expected.at_least is not None else []
@@ -93,6 +98,7 @@ def _print_report(schedule: Schedule, failure: Failure | None, unmet: list[str],
         console.print(f"  {expected.metric} = {'-' if value is None else value} ({' and '.join(bounds)})", markup=False)
     for line in unmet:
         console.print(f"UNMET: {line}", style="red", markup=False)
+
     if failure is None:
         console.print(f"{metrics['run.events']:g} events, no invariant violated", style="green")
         return

@@ -5,10 +5,18 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import MISSING, fields, is_dataclass
 from enum import Enum
-
-LogEntry = tuple[float, str, object, Sequence[object]]  # (time in ms, node name, event, effects)
+from typing import NamedTuple
 
 _MAX_TOKENS_SHOWN = 6
+
+
+class LogEntry(NamedTuple):
+    """An event that a node handled, with the effects that its state machine returned."""
+
+    at_ms: float
+    node: str
+    event: object
+    effects: Sequence[object] = ()
 
 
 def format_log(entries: Iterable[LogEntry]) -> Iterator[str]:

@@ -2,7 +2,7 @@
 
 Tunnel messages pass through the production codec. Nothing here is random: all misbehaviour comes from scheduled faults.
 
-An *incarnation* is one run of a simulated process, from its start to its crash.
+A node's `incarnation` counts its starts, so that work meant for a process that has since crashed can be dropped.
 """
 
 from __future__ import annotations
@@ -41,9 +41,12 @@ class Link:
         if now < self.jitter_until:
             arrival += self.jitter_pattern[self._sent % len(self.jitter_pattern)]
         else:
-            arrival = self._last_arrival = max(arrival, self._last_arrival)
+            arrival = max(arrival, self._last_arrival)
+            self._last_arrival = arrival
         self.queue.at(arrival, action, *arguments)
-        if not once and now < self.duplicate_until and self._sent % self.duplicate_every == 0:
+
+        is_duplicated = now < self.duplicate_until and self._sent % self.duplicate_every == 0
+        if is_duplicated and not once:
             self.queue.at(arrival + 2 * self.latency_ms, action, *arguments)
 
 
@@ -99,7 +102,7 @@ class Network:
         tunnel.broken = True
         tunnel.router.tunnel_closed(tunnel, orderly)
         self._queue.after(worker_notices_ms, tunnel.worker.tunnel_closed, tunnel)
-        self._dial(tunnel.router, tunnel.worker, 4 * self._settings.dial_ms)
+        self._dial(tunnel.router, tunnel.worker, 4 * self._settings.dial_ms)  # Includes the pool's backoff.
 
     def hang_up(self, tunnel: Tunnel, sender: Endpoint, orderly: bool) -> None:
         """Close the tunnel of a process that exited. The other end notices after the link's delay."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass, fields
 from enum import Enum
 
+from segue.continuation.chunking import CHUNK_TOKENS
 from segue.protocol.messages import GROWTH_TOKENS, QUANTUM_TOKENS
 
 OBJECT_STORE = "object"
@@ -37,7 +38,7 @@ class FaultKind(Enum):
     STRAY_PLAN = "stray-plan"  # Its last plan is delivered again.
     STRAY_CANCEL = "stray-cancel"  # A cancel and a deadline arrive for another submission of a live request id.
     BAD_ROUTER_MESSAGE = "bad-router-message"  # It receives message `n` of `faults.bad_messages`.
-    WAKE = "wake"  # It is notified of `n` free slots that may not exist, and of a change of coverage.
+    WAKE = "wake"  # It gets a false notice of capacity for `n` requests, and of a change of coverage.
 
     # On the worker `target`.
     ENGINE_CRASH = "engine-crash"  # Like CRASH, but it sends a report first. Router `peer`, if any, misses that.
@@ -70,12 +71,13 @@ class RequestSpec:
         prefix: Names a token sequence that requests can share. The prompt is its first `prefix_tokens` tokens,
             followed by `unique_tokens` tokens that no other request has.
         output_tokens: The number of tokens generated before stopping, or -1 for `max_new_tokens`.
+        deadline_ms: The longest wait for its first token, and for each later token.
         router: Index of the router that ingress tries first.
         crashes_worker: Whether a worker crashes when it finishes the prefill (a "query of death").
         crashes_every: If not 0, a worker crashes when it has generated this many tokens for the request.
         crashes_at: If not 0, a worker crashes instead of generating the output token with this index.
         kills_container: Whether those crashes kill the whole worker, which then sends no crash report.
-        non_preemptible: Whether claims and turns must spare the request after its first token.
+        non_preemptible: Whether a worker must not preempt the request for another request, once it has a token.
     """
 
     name: str
@@ -124,6 +126,9 @@ class WorkerSpec:
         max_requests: Maximum number of assignments, running or queued.
         reports_lane: Whether the engine emits the optional `LaneGranted` event.
         start_ms: When the worker first starts, as an autoscaler would start it.
+        reserve_ms: The time until the outcome of a page reservation is reported.
+
+    The fields that `WorkerConfig` also has are passed on to it.
     """
 
     name: str
@@ -155,11 +160,12 @@ class WorkerSpec:
 
 @dataclass(frozen=True, slots=True)
 class Settings:
-    """The shape of the cluster, its latencies, and controller config under their usual names.
+    """The shape of the cluster, its latencies, and the routers' config under the names that the router uses.
 
     Attributes:
         tunnels: Tunnels from each router to each worker.
         tokens_per_delta: Tokens that the engine reports at a time, or 0 for the whole output at once.
+        checkpoints: Whether workers store their chunks in the tiers below the device.
         restart_ms: The downtime of a worker that a request has crashed.
         settle_ms: Time to keep running after the last request and fault, before checking for leaks.
         start_within_ms: If not 0, every request that fits a worker must get a token this soon after its arrival.
@@ -190,7 +196,7 @@ class Settings:
 
     @property
     def unresponsive_ms(self) -> float:
-        """The silence after which a worker is unresponsive, in the same proportions as on a real router."""
+        """The time without a message after which a worker is unresponsive, in a real router's proportions."""
         return max(1.25 * self.heartbeat_ms, self.expiry_ms / 4)
 
     @property
@@ -236,17 +242,21 @@ def validate(schedule: Schedule) -> Schedule:
     workers = [spec.name for spec in settings.workers]
     routers = [f"r{index}" for index in range(settings.routers)]
     requests = [request.name for request in schedule.requests]
+
     if not workers or not routers:
         raise ScheduleError("settings", "at least one worker and one router are needed")
     names = [*workers, *routers, *requests, "ingress", "catalog", OBJECT_STORE]
     duplicates = sorted({name for name in names if names.count(name) > 1})
     if duplicates:
         raise ScheduleError("names", f"{', '.join(duplicates)} used twice; every node and request needs its own name")
+
     _validate_ranges(settings, "settings")
     for spec in settings.workers:
         _validate_ranges(spec, f"worker {spec.name}")
-        if 256 % spec.page_tokens:
-            raise ScheduleError(f"worker {spec.name}", f"page_tokens is {spec.page_tokens}; it must divide 256")
+        if CHUNK_TOKENS % spec.page_tokens:
+            detail = f"page_tokens is {spec.page_tokens}; it must divide {CHUNK_TOKENS}"
+            raise ScheduleError(f"worker {spec.name}", detail)
+
     for request in schedule.requests:
         where = f"request {request.name}"
         _validate_ranges(request, where)
@@ -256,6 +266,7 @@ def validate(schedule: Schedule) -> Schedule:
             raise ScheduleError(where, f"output_tokens {request.output_tokens} must not exceed max_new_tokens")
         if request.router >= settings.routers:
             raise ScheduleError(where, f"router is {request.router}; it must be less than {settings.routers}")
+
     names_by_role = {
         "router": routers,
         "router or none": [*routers, ""],

@@ -21,10 +21,10 @@ class Catalog:
     def __init__(self) -> None:
         self.chunks: dict[str, Chunk] = {}  # By hash.
         self.unavailable_until = 0.0
-        self.revision = 0
+        self.revision = 0  # Counts the changes of `chunks`.
 
     def publish(self, chunk: Chunk) -> None:
-        """List a chunk."""
+        """Record that a chunk is in the object store."""
         self.chunks[chunk.hash] = chunk
         self.revision += 1
 
@@ -35,15 +35,15 @@ class Catalog:
 
     def look_up(self, chain: Chain) -> tuple[tuple[ChunkEntry, ...], ChunkEntry | None]:
         """Return the chain's leading stored chunks and, if all are stored, the longest stored tail after them."""
-        nodes: list[ChunkEntry] = []
+        entries: list[ChunkEntry] = []
         for link in chain.chunks:
             if link.hash not in self.chunks:
-                return tuple(nodes), None
-            nodes.append(self._node(link.hash))
-        tails = (self._node(link.hash) for link in reversed(chain.tails()) if link.hash in self.chunks)
-        return tuple(nodes), next(tails, None)
+                return tuple(entries), None
+            entries.append(self._entry(link.hash))
+        tails = (self._entry(link.hash) for link in reversed(chain.tails()) if link.hash in self.chunks)
+        return tuple(entries), next(tails, None)
 
-    def _node(self, chunk_hash: str) -> ChunkEntry:
+    def _entry(self, chunk_hash: str) -> ChunkEntry:
         chunk = self.chunks[chunk_hash]
         size = (chunk.end - chunk.start) * BYTES_PER_TOKEN
         return ChunkEntry(replace(chunk, receipts=(Receipt(GROUP, "bucket", chunk_hash, size, "content"),)))

@@ -29,12 +29,12 @@ PREFETCH_TOKEN = 998  # No answer contains it, so a client that receives it noti
 
 def model(max_context: int) -> Model:
     """Return the catalog record of the model, which has a single full-attention layer."""
-    groups = (LayerGroup(GROUP, (0,), 0, 1, 4, "float32"),)
+    groups = (LayerGroup(GROUP, layers=(0,), window=0, kv_heads=1, head_dim=4, dtype="float32"),)
     return Model(FINGERPRINT, groups, CHUNK_TOKENS, max_context=max_context)
 
 
 def prefetch_spec(stream: RequestSpec, request_id: str) -> RequestSpec:
-    """Describe one of a stream's prefetches, as far as its output goes."""
+    """Return the spec of one of a stream's prefetches. Only its name and its output length are meaningful."""
     return replace(stream, name=request_id, max_new_tokens=1, output_tokens=-1)
 
 
@@ -47,7 +47,7 @@ def finish_reason(spec: RequestSpec) -> FinishReason:
 
 
 def output_tokens(spec: RequestSpec, start: int, end: int) -> tuple[int, ...]:
-    """Return the request's output tokens at positions `[start, end)`."""
+    """Return the request's output tokens at positions `[start, end)`. They are arbitrary ids below 3,000."""
     stop_index = output_length(spec) - 1 if finish_reason(spec) is FinishReason.STOP else None
     seed = crc32(spec.name.encode())
     return tuple(STOP_TOKEN if index == stop_index else 2_000 + (seed + index * 7) % 997 for index in range(start, end))
@@ -55,6 +55,7 @@ def output_tokens(spec: RequestSpec, start: int, end: int) -> tuple[int, ...]:
 
 @lru_cache(maxsize=4_096)
 def _token_sequence(name: str, count: int) -> tuple[int, ...]:
+    """Return prompt tokens that depend only on `name`. Their ids start at 3,000, above all output tokens."""
     seed = crc32(name.encode()) % 49_999
     return tuple(3_000 + (seed * 17 + index * 31) % 47_000 for index in range(count))
 

@@ -1,7 +1,10 @@
 """Injects messages and events that a correct peer would not produce, to exercise the guards of the state machines.
 
-The machines must ignore or decline nearly all of them, and the checkers verify that they do. `selector` chooses the
-message. Each function returns False if the node is not in a state to which the chosen message applies.
+The machines must ignore or decline nearly all of them, and the checkers verify that they do. Each function returns
+False if the node is not in a state to which the chosen message applies.
+
+`selector` is the fault's `n`, and makes every choice: its remainder picks from one list, and its quotient is left for
+the next list.
 """
 
 from __future__ import annotations
@@ -43,7 +46,7 @@ UNUSED_ID = 1_000_000
 
 def send_to_router(router: RouterNode, selector: int) -> bool:
     """Inject one bad message into a router."""
-    # Each injector is weighted by the number of different messages it has.
+    # Each injector is repeated in rough proportion to the number of different messages that it has.
     injectors: list[Callable[[RouterNode, int], bool]] = [
         *[_bad_attempt_message] * 14,
         *[_bad_plan] * 4,
@@ -79,6 +82,7 @@ def _bad_attempt_message(router: RouterNode, selector: int) -> bool:
     delta = Delta(assignment, epoch, request.delivered, next_token)
     budget = request.spec.max_new_tokens - request.delivered
     run = TokenRun(delta.index, next_token)
+
     bad_runs = [
         replace(run, tokens=()),
         replace(run, logprobs=(TokenLogprobs(0.0),) * 2),
@@ -87,11 +91,12 @@ def _bad_attempt_message(router: RouterNode, selector: int) -> bool:
     ]
     if request.delivered:
         bad_runs.append(TokenRun(run.index - 1, (0, *next_token)))
+
     choices: list[RouterEvent | TokenRun] = [
         DeltaReceived("unknown", delta),
         DeltaReceived(worker, replace(delta, epoch=epoch + 1)),
-        ReplyReceived("unknown", OfferReply(assignment, epoch, False, DeclineReason.QUEUE_FULL)),
-        ReplyReceived(worker, OfferReply(assignment, epoch + 1, True)),
+        ReplyReceived("unknown", OfferReply(assignment, epoch, accepted=False, reason=DeclineReason.QUEUE_FULL)),
+        ReplyReceived(worker, OfferReply(assignment, epoch + 1, accepted=True)),
         ResultReceived(worker, Result(assignment, epoch + 1, ResultStatus.COMPLETED, FinishReason.LENGTH)),
     ]
     if attempt.bound:
@@ -100,12 +105,15 @@ def _bad_attempt_message(router: RouterNode, selector: int) -> bool:
         bad_deltas = (Delta(assignment, epoch, bad.index, bad.tokens, bad.logprobs) for bad in bad_runs)
         choices += [run, *(DeltaReceived(worker, bad) for bad in bad_deltas)]
     if attempt.accepted:
-        choices.append(ReplyReceived(worker, OfferReply(assignment, epoch, False, DeclineReason.DUPLICATE)))
-        choices.append(ReplyReceived(worker, OfferReply(assignment, epoch, True)))
+        choices.append(
+            ReplyReceived(worker, OfferReply(assignment, epoch, accepted=False, reason=DeclineReason.DUPLICATE))
+        )
+        choices.append(ReplyReceived(worker, OfferReply(assignment, epoch, accepted=True)))
     else:
-        # These must take effect: they look like a failure or a pause that overtook the acceptance.
+        # These must take effect: they look like a failure or a preemption that overtook the acceptance.
         choices.append(ResultReceived(worker, Result(assignment, epoch, ResultStatus.FAILED, error="device error")))
         choices.append(ResultReceived(worker, Result(assignment, epoch, ResultStatus.PREEMPTED)))
+
     choice = choices[selector % len(choices)]
     if isinstance(choice, TokenRun):
         router.inject_run(assignment, choice)
@@ -143,7 +151,7 @@ def _redundant_tunnel_events(router: RouterNode, selector: int) -> bool:
     effects = [
         *registry.tunnel_opened(tunnel.id, worker, now, router.env.epochs[worker]),
         *registry.tunnel_closed(UNUSED_ID, now),
-        *registry.heartbeat_received(UNUSED_ID, Heartbeat(worker, UNUSED_ID, 1), now),
+        *registry.heartbeat_received(UNUSED_ID, Heartbeat(worker, epoch=UNUSED_ID, sequence=1), now),
     ]
     record = registry.record(worker)
     if effects or (record is not None and record.tunnels.count(tunnel.id) > 1):
@@ -179,15 +187,17 @@ def _bad_bytes(node: SimulatedProcess, selector: int) -> bool:
 def _bad_router_message(worker: WorkerNode, selector: int) -> bool:
     """Send an offer that cannot run, a cancel that matches nothing, or a message meant for a router."""
     epoch = worker.machine.epoch
-    request = GenerationRequest("injected", workload.MODEL_NAME, TokenIds((1, 2, 3)), 1, 4, deadline_ms=1_000)
+    request = GenerationRequest(
+        "injected", workload.MODEL_NAME, TokenIds((1, 2, 3)), output_start=1, max_new_tokens=4, deadline_ms=1_000
+    )
     candidate = Candidate(worker.name, epoch, workload.FINGERPRINT, Tier.NONE)
-    offer = Offer(AssignmentId("injected", 1), epoch, request, workload.FINGERPRINT, candidate)
+    offer = Offer(AssignmentId("injected", attempt=1), epoch, request, workload.FINGERPRINT, candidate)
     choices: list[TunnelValue] = [
         replace(offer, request=replace(request, deadline_ms=0)),
         replace(offer, request=replace(request, tokens=TokenIds((7,) * (worker.spec.context + 1)))),
         replace(offer, fingerprint="0" * 64),
-        Cancel(AssignmentId("unknown", 1), epoch),
-        Heartbeat("unknown", 1, 1),
+        Cancel(AssignmentId("unknown", attempt=1), epoch),
+        Heartbeat("unknown", epoch=1, sequence=1),
         *(Cancel(assignment, epoch + 1) for assignment in worker.machine.assignments()),
     ]
     worker.handle_message(next(iter(worker.tunnels.values())), choices[selector % len(choices)])
@@ -195,7 +205,7 @@ def _bad_router_message(worker: WorkerNode, selector: int) -> bool:
 
 
 def _interrupt_claim(worker: WorkerNode, selector: int) -> bool:
-    """Break the tunnel of the next offer that claims room. A claim is too short for a fault at a random time."""
+    """Break the tunnel of the next offer that waits for preempted requests' pages. A random time would miss that."""
     worker.interrupt_next_claim = True
     return True
 

@@ -6,6 +6,7 @@ from segue_router.controller.events import CapacityFreed, CoverageChanged, Deadl
 from tests.simulator.core.schedule import OBJECT_STORE, Fault, FaultKind
 from tests.simulator.faults import bad_messages
 from tests.simulator.nodes.cluster import Cluster
+from tests.simulator.nodes.environment import Slowdown
 from tests.simulator.nodes.planner import PlanDefect
 from tests.simulator.nodes.router import RouterNode
 from tests.simulator.nodes.worker import WorkerNode
@@ -31,7 +32,7 @@ def inject(cluster: Cluster, fault: Fault) -> bool:
         case FaultKind.DELAY_HEARTBEATS:
             link.delay_heartbeats_until = until_ms
         case FaultKind.SLOW:
-            env.slowdowns[fault.target, fault.peer] = (until_ms, max(1, fault.n))
+            env.slowdowns[fault.target, fault.peer] = Slowdown(until_ms, factor=max(1, fault.n))
         case FaultKind.FAULTY:
             env.faulty_until_ms[fault.target] = until_ms
         case FaultKind.CATALOG_OUTAGE:

@@ -1,6 +1,7 @@
 """Generates a random schedule from a seed: a small cluster, requests that share prefixes, and faults of every kind.
 
 Capacities and timeouts are deliberately tight, so that a dozen requests are enough to reach the overload paths.
+A value that is repeated in a list of choices is more likely. Adding or reordering a draw changes what each seed means.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from tests.simulator.nodes.planner import PlanDefect
 _ARRIVAL_WINDOW_MS = 1_500.0
 
 # Relative frequencies of the disruptive faults.
-_WEIGHTS: dict[FaultKind, int] = {
+_FREQUENCIES: dict[FaultKind, int] = {
     FaultKind.PARTITION: 5,
     FaultKind.JITTER: 7,
     FaultKind.DUPLICATE: 5,
@@ -52,22 +53,23 @@ _STRAY_KINDS = (
     FaultKind.BAD_ROUTER_MESSAGE,
     FaultKind.BAD_WORKER_MESSAGE,
 )
-_KINDS = [kind for kind, weight in _WEIGHTS.items() for _ in range(weight)]
+_KINDS = [kind for kind, frequency in _FREQUENCIES.items() for _ in range(frequency)]
 
 
 def generate(seed: int) -> Schedule:
     """Return the schedule for `seed`. One in five has a burst of requests with the same new prefix.
 
-    In a quarter of the others, long answers grow their reservations in small steps, and take short turns.
+    In a quarter of the others, long answers grow their reservations in small steps, and may have a short quantum.
     In a quarter of all schedules, workers drain or freeze under streams that last long enough to be handed over.
     In a quarter of all schedules, engines crash under several copies of one prompt.
     """
     rng = random.Random(seed)
     burst = rng.random() < 0.2
-    settings = _settings(rng, burst)
+    settings = _settings(rng, large_cache=burst)
     requests = _requests(rng, settings)
     if burst:
         requests = _add_prefix_burst(rng, requests)
+
     unsorted = [_fault(rng, settings, requests) for _ in range(rng.randint(4, 10))]
     # Stray events do not disrupt the cluster, so a schedule can have many of them.
     unsorted += [
@@ -77,6 +79,7 @@ def generate(seed: int) -> Schedule:
         # Prefill takes longer than predicted, so requests that wait for it run into their deadlines.
         unsorted += [Fault(0.0, FaultKind.SLOW, worker.name, "prefill", 1_000.0, n=4) for worker in settings.workers]
     faults = tuple(sorted(unsorted, key=lambda fault: fault.at_ms))
+
     if not burst and rng.random() < 0.25:
         settings, requests = _add_long_answers(rng, settings, requests)
     schedule = Schedule(f"seed-{seed}", settings, requests, faults, seed=seed)
@@ -139,33 +142,39 @@ def _settings(rng: random.Random, large_cache: bool) -> Settings:
 
 
 def _requests(rng: random.Random, settings: Settings) -> tuple[RequestSpec, ...]:
-    requests = []
-    for index in range(rng.randint(7, 13)):
-        max_new_tokens = rng.randint(1, 9)
-        long = rng.random() < 0.06
-        requests.append(
-            RequestSpec(
-                name=f"a{index}",
-                at_ms=round(rng.uniform(0, _ARRIVAL_WINDOW_MS), 1),
-                prefix=rng.choice(("p", "q")),
-                prefix_tokens=rng.choice((0, 16, 48, 64, 100)) if not long else rng.choice((256, 272)),
-                unique_tokens=rng.randint(1, rng.choice((6, 30))),  # Short suffixes leave restorable checkpoints.
-                max_new_tokens=max_new_tokens,
-                output_tokens=rng.choice(
-                    (-1, -1, -1, -1, -1, -1, 0, rng.randint(0, max_new_tokens), rng.randint(0, max_new_tokens))
-                ),
-                deadline_ms=round(rng.choice((60.0, 150.0, 400.0, 2_000.0, 4_000.0, 4_000.0)) * rng.uniform(0.8, 1.2)),
-                tenant=rng.choice(("t", "u")),
-                priority=-rng.randint(0, 1),
-                model="m" if rng.random() > 0.01 else "unknown-model",
-                router=rng.randrange(settings.routers),
-                crashes_worker=(poison := rng.random()) < 0.03,
-                crashes_every=int(0.03 <= poison < 0.04),
-                crashes_at=2 * int(0.04 <= poison < 0.05),
-                non_preemptible=poison > 0.9,
-            )
-        )
-    return tuple(requests)
+    return tuple(_request(rng, f"a{index}", settings) for index in range(rng.randint(7, 13)))
+
+
+def _request(rng: random.Random, name: str, settings: Settings) -> RequestSpec:
+    max_new_tokens = rng.randint(1, 9)
+    has_whole_chunk = rng.random() < 0.06
+    # Most answers run to their limit (-1). The others are empty, or stop early.
+    request = RequestSpec(
+        name=name,
+        at_ms=round(rng.uniform(0, _ARRIVAL_WINDOW_MS), 1),
+        prefix=rng.choice(("p", "q")),
+        prefix_tokens=rng.choice((256, 272) if has_whole_chunk else (0, 16, 48, 64, 100)),
+        unique_tokens=rng.randint(1, rng.choice((6, 30))),  # Short suffixes leave restorable checkpoints.
+        max_new_tokens=max_new_tokens,
+        output_tokens=rng.choice((*[-1] * 6, 0, rng.randint(0, max_new_tokens), rng.randint(0, max_new_tokens))),
+        deadline_ms=round(rng.choice((60.0, 150.0, 400.0, 2_000.0, 4_000.0, 4_000.0)) * rng.uniform(0.8, 1.2)),
+        tenant=rng.choice(("t", "u")),
+        priority=-rng.randint(0, 1),
+        model="m" if rng.random() > 0.01 else "unknown-model",
+        router=rng.randrange(settings.routers),
+    )
+
+    # A request has at most one of these rare traits.
+    draw = rng.random()
+    if draw < 0.03:
+        return replace(request, crashes_worker=True)
+    if draw < 0.04:
+        return replace(request, crashes_every=1)
+    if draw < 0.05:
+        return replace(request, crashes_at=2)
+    if draw > 0.9:
+        return replace(request, non_preemptible=True)
+    return request
 
 
 def _add_prefix_burst(rng: random.Random, requests: tuple[RequestSpec, ...]) -> tuple[RequestSpec, ...]:
@@ -189,7 +198,7 @@ def _add_prefix_burst(rng: random.Random, requests: tuple[RequestSpec, ...]) -> 
 def _add_long_answers(
     rng: random.Random, settings: Settings, requests: tuple[RequestSpec, ...]
 ) -> tuple[Settings, tuple[RequestSpec, ...]]:
-    """Lengthen most answers and shrink the KV caches, so that answers compete for room and some outgrow a worker."""
+    """Lengthen most answers and shrink the KV caches, so that answers compete for pages and some outgrow a worker."""
     growth_tokens = rng.choice((4, 8, 16))
     quantum_tokens = rng.choice((8, 24, 1_024))
     workers = tuple(
@@ -208,14 +217,14 @@ def _add_long_answers(
         if request.crashes_every or rng.random() < 0.2:
             return request
         limit = rng.choice((40, 70, 1_000))
-        length = rng.randint(20, 140) if limit > 140 else -1
+        length = rng.randint(20, 140) if limit > 140 else -1  # Only the two low limits are reached.
         return replace(request, prefix_tokens=request.prefix_tokens % 32, max_new_tokens=limit, output_tokens=length)
 
     return replace(settings, workers=workers, tokens_per_delta=rng.choice((2, 3, 0))), tuple(map(lengthen, requests))
 
 
 def _add_handovers(rng: random.Random, schedule: Schedule) -> Schedule:
-    """Lengthen the answers, and let workers leave under them. Sometimes the prompts become one long conversation."""
+    """Lengthen the answers, and drain or freeze workers meanwhile. Sometimes all prompts share one long prefix."""
     is_conversation = rng.random() < 0.2
     has_capacity = is_conversation or rng.random() < 0.6
 
@@ -250,6 +259,7 @@ def _add_handovers(rng: random.Random, schedule: Schedule) -> Schedule:
         expiry_ms=rng.choice((900.0, 1_500.0)),
     )
     requests = tuple(map(lengthen, schedule.requests))
+
     faults = list(schedule.faults)
     for _ in range(rng.randint(1, len(settings.workers) - 1)):
         at_ms = round(rng.uniform(250, 800), 1)
@@ -277,6 +287,7 @@ def _add_crashes(rng: random.Random, schedule: Schedule) -> Schedule:
             replace(innocent, crashes_at=2),
         )
     )
+
     kept = len(schedule.requests) - rng.randint(2, 5)
     copies = tuple(
         replace(
@@ -290,6 +301,7 @@ def _add_crashes(rng: random.Random, schedule: Schedule) -> Schedule:
     )
     requests = schedule.requests[:kept] + copies
     faults = list(schedule.faults)
+
     crashes = [(_busy_time(rng, requests), rng.choice(settings.workers).name) for _ in range(rng.randint(1, 4))]
     for drain in (fault for fault in schedule.faults if fault.kind is FaultKind.DRAIN):
         # A slow prefill keeps the prefetches of the draining worker's streams in flight until the crash.
@@ -304,6 +316,7 @@ def _add_crashes(rng: random.Random, schedule: Schedule) -> Schedule:
 
 
 def _fault(rng: random.Random, settings: Settings, requests: tuple[RequestSpec, ...]) -> Fault:
+    """Return a disruptive fault of a random kind. `FaultKind` explains the fields that each kind uses."""
     kind = rng.choice(_KINDS)
     at_ms = round(rng.uniform(0, _ARRIVAL_WINDOW_MS + 500), 1)
     router = f"r{rng.randrange(settings.routers)}"
@@ -311,6 +324,7 @@ def _fault(rng: random.Random, settings: Settings, requests: tuple[RequestSpec, 
     request = rng.choice(requests)
     pair = (router, worker) if rng.random() < 0.5 else (worker, router)
     selector = rng.randrange(1_000)
+
     match kind:
         case FaultKind.PARTITION:
             return Fault(at_ms, kind, *pair, duration_ms=round(rng.uniform(20, 1_500)))
@@ -349,10 +363,10 @@ def _fault(rng: random.Random, settings: Settings, requests: tuple[RequestSpec, 
             return Fault(round(request.at_ms + rng.uniform(0, 150), 1), kind, request.name, router)
         case FaultKind.RESUBMIT:
             return Fault(round(request.at_ms + rng.uniform(1, 100), 1), kind, request.name)
-        case FaultKind.DEVICE_ERROR | FaultKind.PRESSURE | FaultKind.CHANGE_EPOCH:
-            return Fault(
-                at_ms if kind is FaultKind.CHANGE_EPOCH else _busy_time(rng, requests), kind, worker, n=selector
-            )
+        case FaultKind.DEVICE_ERROR | FaultKind.PRESSURE:
+            return Fault(_busy_time(rng, requests), kind, worker, n=selector)
+        case FaultKind.CHANGE_EPOCH:  # It needs an idle worker.
+            return Fault(at_ms, kind, worker, n=selector)
         case FaultKind.BAD_PLAN:
             return Fault(at_ms, kind, router, n=rng.randrange(len(PlanDefect)))
         case FaultKind.WAKE:

@@ -5,6 +5,7 @@ The algorithm is delta debugging (Zeller and Hildebrandt, "Simplifying and Isola
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import TypeVar
@@ -20,11 +21,12 @@ def ddmin(items: Sequence[T], fails: Callable[[Sequence[T]], bool]) -> list[T]:
     kept = list(items)
     parts = 2
     while len(kept) >= 2:
-        size = -(-len(kept) // parts)
+        # Try to drop each part. If every part is needed, split the items into twice as many parts.
+        size = math.ceil(len(kept) / parts)
         for start in range(0, len(kept), size):
-            rest = kept[:start] + kept[start + size :]
-            if fails(rest):
-                kept = rest
+            remaining = kept[:start] + kept[start + size :]
+            if fails(remaining):
+                kept = remaining
                 parts = max(2, parts - 1)
                 break
         else:

@@ -1,7 +1,9 @@
 """A simulated inference engine: restore, prefill and decode take the times given in the `WorkerSpec`.
 
-Each lane (batch slot) runs one job, and lanes do not slow each other down. Prefill commits its pages one chunk at a
-time. A queued job whose prefix an earlier job is computing waits for that prefix and then shares it.
+`nodes.worker.WorkerNode` calls it for the worker machine's effects, and it feeds its progress back as events.
+
+Each lane runs one job, and lanes do not slow each other down. Prefill commits its pages one chunk at a time.
+A queued job whose prefix an earlier job is computing waits for that prefix and then shares it.
 """
 
 from __future__ import annotations
@@ -21,10 +23,12 @@ from tests.simulator.core import workload
 from tests.simulator.core.event_queue import Action
 from tests.simulator.core.schedule import RequestSpec, WorkerSpec
 from tests.simulator.nodes.environment import Environment, LaneSpan
-from tests.simulator.nodes.heartbeats import TIER_LATENCY_MS
+from tests.simulator.nodes.heartbeats import TIER_LATENCY_MS, Prefix
 from tests.simulator.nodes.kv_cache import KVCache
 
 _PREFILL_STEP_TOKENS = 16  # A prefill can be stopped only between steps.
+_RESTORE_START_MS = 0.5
+_DEQUEUE_MS = 1.0  # The time to stop a job that has no lane yet.
 
 
 class EngineHost(Protocol):
@@ -44,31 +48,33 @@ class EngineHost(Protocol):
 
 
 class _Stage(Enum):
-    RESERVED = auto()  # Also after the restore.
+    RESERVED = auto()  # It has pages and is not queued yet. A job returns here after its restore.
     RESTORE = auto()
     QUEUED = auto()
     PREFILL = auto()
     DECODE = auto()
-    ENDING = auto()
+    ENDING = auto()  # Its end has been reported, but its pages are still in use.
 
 
 @dataclass(slots=True, eq=False)
 class _Job:
+    """One assignment in the engine, from its reservation until its pages are no longer in use."""
+
     assignment: AssignmentId
     request: GenerationRequest
-    spec: RequestSpec  # For a prefetch, that of its stream.
+    spec: RequestSpec  # A prefetch has its stream's spec.
     tokens: tuple[int, ...]  # The input and the tokens sampled so far.
     reserved: int  # The output tokens that its reservation covers.
     stage: _Stage = _Stage.RESERVED
     cached: int = 0  # Length of the prefix that needs no prefill.
     computed: int = 0  # Tokens that have KV cache, once prefill has begun.
-    restore_target: int = 0
+    restore_target: int = 0  # The prefix length that a complete restore reaches.
     restored: tuple[TierTokens, ...] = ()
     step_id: int = 0  # Scheduling a new step cancels the pending one.
     start_ms: float | None = None  # Set when the job gets a lane.
     decode_start_ms: float | None = None
     stopping: bool = False
-    awaits_growth: bool = False
+    awaits_growth: bool = False  # It has used up its reservation, and decodes again after `grow`.
 
     @property
     def input_length(self) -> int:
@@ -120,14 +126,15 @@ class Engine:
                 work_ms += max(0.0, job.start_ms + self._work_ms(job, job.cached) - self._env.queue.now)
         return work_ms / self._spec.lanes
 
-    def inflight_prefixes(self) -> dict[str, tuple[int, float]]:
-        """Return (length, ms until computed) by hash for each chunk that a running prefill has yet to reach."""
-        prefixes: dict[str, tuple[int, float]] = {}
+    def inflight_prefixes(self) -> dict[str, Prefix]:
+        """Return the prefixes, by hash, that end at a chunk that a running prefill has yet to reach."""
+        prefixes: dict[str, Prefix] = {}
         for job in self._jobs_in(_Stage.PREFILL):
             assert job.start_ms is not None
             for chunk in workload.hash_chain(job.tokens[:-1]).chunks[job.computed // CHUNK_TOKENS :]:
                 ready_at_ms = job.start_ms + (chunk.end - job.cached) * self._ms_per_token("prefill")
-                prefixes.setdefault(chunk.hash, (chunk.end, max(0.0, ready_at_ms - self._env.queue.now)))
+                remaining_ms = max(0.0, ready_at_ms - self._env.queue.now)
+                prefixes.setdefault(chunk.hash, Prefix(chunk.end, remaining_ms))
         return prefixes
 
     def admit(self, offer: Offer, output_tokens: int, cached_tokens: int) -> None:
@@ -148,7 +155,7 @@ class Engine:
         job.stage = _Stage.RESTORE
         job.restore_target = offer.chain[-1].chunk.end
         self._cache.mark_in_use(job.assignment)
-        self._schedule_step(job, 0.5, self._begin_restore, self._cache.begin_restore(job.assignment))
+        self._schedule_step(job, _RESTORE_START_MS, self._begin_restore, self._cache.begin_restore(job.assignment))
 
     def run(self, assignment: AssignmentId, cached_tokens: int) -> None:
         """Queue a job for prefill and decode."""
@@ -171,7 +178,7 @@ class Engine:
         job = self._jobs[assignment]
         job.stopping = True
         if job.stage is _Stage.QUEUED:
-            delay_ms = 1.0
+            delay_ms = _DEQUEUE_MS
         elif job.stage is _Stage.DECODE:
             delay_ms = self._ms_per_token("decode")
         else:
@@ -241,7 +248,8 @@ class Engine:
         self._free_lanes -= 1
         job.stage = _Stage.PREFILL
         job.start_ms = self._env.queue.now
-        job.cached = job.computed = self._cache.begin_prefill(job.assignment)
+        job.cached = self._cache.begin_prefill(job.assignment)
+        job.computed = job.cached
         if job.cached < job.spec.prefix_tokens:
             self._env.prefills[self._spec.name, job.spec.prefix] += 1
         if self._spec.reports_lane:
@@ -275,18 +283,20 @@ class Engine:
         if remaining <= 0:
             self._schedule_step(job, 0.0, self._end, events.Finished(job.assignment, job.finish_reason))
             return
-        room = job.input_length + job.reserved - len(job.tokens)
-        count = min(remaining, room, self._env.settings.tokens_per_delta or remaining)
+        unused_reservation = job.input_length + job.reserved - len(job.tokens)
+        count = min(remaining, unused_reservation, self._env.settings.tokens_per_delta or remaining)
         job.awaits_growth = not count
         if count:
             self._schedule_step(job, count * self._ms_per_token("decode"), self._on_decoded, count)
 
     def _on_decoded(self, job: _Job, count: int) -> None:
-        every = job.spec.crashes_every
-        at = job.spec.crashes_at
-        if 0 < every <= len(job.tokens) - job.input_length or 0 < at < job.output_index + count:
+        generated_here = len(job.tokens) - job.input_length
+        reaches_crash_interval = 0 < job.spec.crashes_every <= generated_here
+        reaches_crash_position = 0 < job.spec.crashes_at < job.output_index + count
+        if reaches_crash_interval or reaches_crash_position:
             self._crash(job)
             return
+
         sampled = job.next_tokens(count)
         job.tokens += sampled
         self._compute(job, len(job.tokens) - 1, sampled)  # The last sampled token has no KV cache yet.
@@ -315,6 +325,7 @@ class Engine:
         self._host.feed(event)
 
     def _quiesce(self, job: _Job) -> None:
+        """Finish the last step of a stopped or ended job, and report that its pages are no longer in use."""
         if job.stage is _Stage.RESTORE:
             self._cache.end_restore(job.assignment, job.cached)
         elif job.stage is _Stage.PREFILL and job.start_ms is not None:
@@ -324,6 +335,7 @@ class Engine:
             end = min(job.input_length - 1, job.cached + steps * _PREFILL_STEP_TOKENS)
             if end > job.computed:
                 self._compute(job, end)
+
         self._host.feed(_late_event(job))
         del self._jobs[job.assignment]
         self._free_lane(job)
@@ -345,6 +357,7 @@ class Engine:
         return [job for job in self._jobs.values() if job.stage in stages and not job.stopping]
 
     def _awaited_tokens(self, job: _Job) -> int:
+        """Return the length of the job's prefix that an earlier job is about to compute, or 0."""
         running = {other.assignment for other in self._jobs_in(_Stage.RESTORE, _Stage.QUEUED, _Stage.PREFILL)}
         return self._cache.awaited_tokens(job.assignment, running)
 
@@ -355,8 +368,10 @@ class Engine:
     def _ms_per_token(self, operation: str) -> float:
         """Return the current cost of one of `schedule.OPERATIONS`, including any injected slowdown."""
         cost_ms: float = getattr(self._spec, f"{operation}_ms")
-        until_ms, factor = self._env.slowdowns.get((self._spec.name, operation), (0.0, 1))
-        return cost_ms * factor if self._env.queue.now < until_ms else cost_ms
+        slowdown = self._env.slowdowns.get((self._spec.name, operation))
+        if slowdown is not None and self._env.queue.now < slowdown.until_ms:
+            return cost_ms * slowdown.factor
+        return cost_ms
 
     def _schedule_step(self, job: _Job, delay_ms: float, action: Action, *arguments: object) -> None:
         job.step_id += 1
@@ -386,4 +401,5 @@ def _late_event(job: _Job) -> events.WorkerEvent:
         _Stage.ENDING: [sampled, prefilled, finished, failed],
     }
     choices = by_stage[job.stage]
+    # The sum only varies the choice between jobs, without a random number generator.
     return choices[(job.step_id + job.input_length + key.attempt) % len(choices)]

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from segue.protocol.catalog_facts import Endpoint
 from segue.protocol.messages import CRASH_RESET_TOKENS
@@ -23,12 +24,19 @@ _MAX_CRASHES_PER_SUBMISSION = 6
 
 @dataclass(frozen=True, slots=True)
 class LaneSpan:
-    """The time that a request occupied a batch slot: in prefill until `decode_start_ms`, and then in decode."""
+    """The time that a request occupied a lane: in prefill until `decode_start_ms`, and then in decode."""
 
     request_id: str
     start_ms: float
     decode_start_ms: float
     end_ms: float
+
+
+class Slowdown(NamedTuple):
+    """A fault that makes one operation of a worker take `factor` times as long."""
+
+    until_ms: float
+    factor: int
 
 
 class Environment:
@@ -41,7 +49,7 @@ class Environment:
         self.network = Network(self.queue, schedule.settings)
         self.storage = Storage()
         self.epochs: dict[str, int] = {}  # By worker. Stands in for the catalog's endpoint map.
-        self.slowdowns: dict[tuple[str, str], tuple[float, int]] = {}  # (worker, operation) -> (end time, factor)
+        self.slowdowns: dict[tuple[str, str], Slowdown] = {}  # By (worker, operation).
         self.faulty_until_ms: dict[str, float] = {}  # By worker.
 
         self.log: list[LogEntry] = []
@@ -66,7 +74,7 @@ class Environment:
 
     def record(self, role: str, node: str, event: object, effects: Sequence[object]) -> None:
         """Log and count an event that a machine handled. `role` is "router" or "worker"."""
-        self.log.append((self.queue.now, node, event, effects))
+        self.log.append(LogEntry(self.queue.now, node, event, effects))
         self.coverage.add(f"{role} event", type(event).__name__)
         for effect in effects:
             self.coverage.add(f"{role} effect", type(effect).__name__)
@@ -75,6 +83,6 @@ class Environment:
         """Count a crash that a request caused. Raises `ViolationError` if it has caused too many."""
         self.worker_crashes[request_id] += 1
         if self.requests[request_id].crashes_every >= CRASH_RESET_TOKENS:
-            return  # Only the length of its answer limits such a request.
+            return  # Its progress resets the router's count, so only the length of its answer limits its crashes.
         if self.worker_crashes[request_id] > _MAX_CRASHES_PER_SUBMISSION * self.submissions[request_id]:
             raise Invariant.CRASH_LIMIT.violated(f"{request_id} crashed {self.worker_crashes[request_id]} workers")

@@ -1,7 +1,7 @@
 """The simulated ingress and its clients.
 
 Like the real ingress, it resubmits a request through another router when it loses the first one. The new submission has
-the same request id, the tokens delivered so far and the time that is left for the next one.
+the same request id, the tokens delivered so far and the time that is left for the next token.
 """
 
 from __future__ import annotations
@@ -48,11 +48,11 @@ class Call:
     """A request as its client sees it."""
 
     spec: RequestSpec
-    stream: _Stream | None = None
+    stream: _Stream | None = None  # Its current submission, if it has one.
     progress_ms: float = 0.0  # When it got its last token.
     max_gap_ms: float = 0.0  # The longest wait between two tokens.
     delivered: list[int] = field(default_factory=list)
-    fingerprint: str = ""
+    fingerprint: str = ""  # Of the variant that generated `delivered`.
     cancelled: bool = False
     ttft_ms: float | None = None
     outcome: str = ""  # "completed", "cancelled", "no-router" or a status code name. Empty until the call ends.
@@ -121,6 +121,8 @@ class Ingress:
             return
         if self._remaining_ms(call) < 1:
             return  # `_time_out` ends the call.
+
+        # Each resubmission starts its search at the next router.
         first = (call.spec.router + self._env.submissions[call.spec.name]) % len(self._routers)
         for router in self._routers[first:] + self._routers[:first]:
             if router.alive:
@@ -152,6 +154,7 @@ class Ingress:
             if call.delivered:
                 call.max_gap_ms = max(call.max_gap_ms, self._env.queue.now - call.progress_ms)
             call.progress_ms = self._env.queue.now
+
         match delivery:
             case TokenRun():
                 call.delivered.extend(delivery.tokens)
@@ -176,6 +179,7 @@ class Ingress:
             raise Invariant.STARVATION.violated(f"{call.spec.name} is {state} after {settings.start_within_ms} ms")
 
     def _time_out(self, call: Call) -> None:
+        """Check that the call has ended by its deadline, or check again later if its tokens have moved the deadline."""
         # A router sees that a stream has stalled at its second check after the last token.
         late_ms = min(call.spec.deadline_ms, PROGRESS_CHECK_MS) if call.delivered and call.stream else 0.0
         due_ms = call.deadline_at_ms + late_ms + _DEADLINE_GRACE_MS

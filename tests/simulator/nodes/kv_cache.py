@@ -1,7 +1,12 @@
-"""A simulated worker's KV cache: the production page pool over a checked model of device memory."""
+"""A simulated worker's KV cache: the production page pool over a checked model of device memory.
+
+The simulated engine and worker call it where the real ones call `segue_worker.paging.pool.PagePool`. Methods raise
+`ViolationError` if a page is misused or the pool's counts are wrong.
+"""
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Collection, Sequence
 
 from segue.protocol.catalog_facts import ChunkEntry
@@ -29,10 +34,10 @@ class KVCache:
     def __init__(self, spec: WorkerSpec, queue: EventQueue) -> None:
         self._queue = queue
         self._page_tokens = spec.page_tokens
-        self._pool = PagePool([GroupSpec(GROUP, 0, spec.pages)], PageSizes(spec.page_tokens))
+        self._pool = PagePool([GroupSpec(GROUP, window=0, pages=spec.pages)], PageSizes(spec.page_tokens))
         self._checker = PageChecker(spec.page_tokens)
-        self._restorable: dict[AssignmentId, tuple[ChunkEntry, ...]] = {}
-        self._captured_pages = 0
+        self._restorable: dict[AssignmentId, tuple[ChunkEntry, ...]] = {}  # The chunks to restore, by reservation.
+        self._captured_pages = 0  # The pages that captures are copying.
 
     def pages(self) -> Pages:
         return self._pool.pages()[GROUP]
@@ -46,15 +51,16 @@ class KVCache:
     def reserve(self, offer: Offer, output_tokens: int) -> int:
         """Reserve pages for an offer and return the length of its cached prefix. Raises `ReservationError`."""
         request = offer.request
+        # The plan relies on this much of the prefix being on the device. Without it, the reservation fails.
         required = 0
         if offer.candidate.tier in (Tier.GPU, Tier.INFLIGHT):
-            required = min(offer.candidate.cached_tokens, request.processed)
+            required = min(offer.candidate.cached_tokens, request.max_cached_tokens)
         elif offer.chain:
             required = offer.chain[0].chunk.start
         allocation = AllocationRequest(_NAMESPACE, request.tokens, output_tokens, required, offer.chain)
         reserved = self._pool.reserve(offer.assignment, allocation, self._now_s())
         self._restorable[offer.assignment] = reserved.chunks_to_restore
-        cached_pages = -(-reserved.cached_tokens // self._page_tokens)
+        cached_pages = math.ceil(reserved.cached_tokens / self._page_tokens)
         self._checker.allocated(self._table(offer.assignment)[cached_pages:])
         self._check_accounting()
         return reserved.cached_tokens
@@ -81,7 +87,7 @@ class KVCache:
         A capture's pages can be evicted, but are free only when it ends, so that many fewer are reserved.
         """
         pages = self.pages()
-        assignment = AssignmentId("pressure", 1)
+        assignment = AssignmentId("pressure", attempt=1)
         if pages.evictable <= self._captured_pages:
             return False
         tokens = (pages.free + pages.evictable - self._captured_pages) * self._page_tokens
@@ -102,8 +108,8 @@ class KVCache:
 
     def begin_restore(self, assignment: AssignmentId) -> list[ChunkPages]:
         """Return the offered chunks that extend the cached prefix, each with its destination pages."""
-        nodes = self._restorable[assignment]
-        return list(self._pool.plan_restore(assignment, nodes)) if nodes else []
+        entries = self._restorable[assignment]
+        return list(self._pool.plan_restore(assignment, entries)) if entries else []
 
     def load(self, assignment: AssignmentId, chunk: ChunkPages) -> None:
         """Write one restored chunk to its pages."""

@@ -1,6 +1,8 @@
 """The planner of a simulated router: production routing over the simulated catalog.
 
-Like the real planner, it falls back to cached chunk facts when a lookup times out.
+`segue_router.routing.steps.plan_steps` is a generator that yields questions for the catalog (`HasMore`, `LookUp`), and
+finally the plan. This module answers each question after the catalog's latency. Like the real planner, it falls back to
+cached chunk facts when a lookup times out.
 """
 
 from __future__ import annotations
@@ -42,7 +44,8 @@ class Planner:
     """Answers the `PlanRequested` effects of one router process. Each entry of `defects` corrupts one plan."""
 
     def __init__(self, router: SimulatedProcess, fleet: Fleet, deliver: Callable[[PlanRequested, Plan], None]) -> None:
-        self.env = env = router.env
+        env = router.env
+        self.env = env
         self.fleet = fleet
         self._router = router
         self._deliver = deliver
@@ -51,13 +54,13 @@ class Planner:
         self.facts = FactCache(_FACT_CONFIG)
         self.defects: list[PlanDefect] = []
         self._model = workload.model(max(spec.advertised_context or spec.context for spec in env.settings.workers))
-        self._model_resolved = False
+        self._model_resolved = False  # Whether the catalog has ever answered this router process.
 
     def plan(self, effect: PlanRequested) -> None:
         """Start planning. The result is delivered later, after the catalog's answers."""
         request = effect.request
         queue = self.env.queue
-        variant = Variant(self._model, workload.hash_chain(request.tokens[: request.processed]))
+        variant = Variant(self._model, workload.hash_chain(request.tokens[: request.max_cached_tokens]))
         variants = [variant] if request.model == workload.MODEL_NAME else []
         steps = plan_steps(
             request,
@@ -72,19 +75,29 @@ class Planner:
         self._router.call_later(_PLAN_MS, self._advance, effect, steps)
 
     def _advance(self, effect: PlanRequested, steps: Iterator[HasMore | LookUp | Plan]) -> None:
-        catalog_ms = 2 * self.env.settings.catalog_ms
+        """Take the next step: deliver the plan, or schedule the answer to a question."""
         is_available = self.env.storage.catalog.unavailable_until <= self.env.queue.now
         self._model_resolved = self._model_resolved or is_available
         if not self._model_resolved:
             # A real router refuses, and its ingress tries again. Waiting for a heartbeat stands in for that.
             self._deliver(effect, Plan(obstacle=Obstacle(ObstacleKind.NO_CAPACITY, "no catalog has answered yet")))
-        elif isinstance(step := next(steps), Plan):
+            return
+
+        step = next(steps)
+        if isinstance(step, Plan):
             self.coverage.set_endpoints(self.env.endpoints())
             plan = self.coverage.apply(step, effect.request, effect.fingerprint, [workload.FINGERPRINT], effect.avoid)
             self._deliver(effect, self._apply_defect(plan))
+            return
+
+        if not effect.query_catalog:
+            delay_ms = 0.0
+        elif is_available:
+            delay_ms = 2 * self.env.settings.catalog_ms  # One round trip.
         else:
-            delay_ms = 0.0 if not effect.query_catalog else catalog_ms if is_available else _LOOKUP_TIMEOUT_MS
-            self._router.call_later(delay_ms, self._answer, effect, steps, step, effect.query_catalog and is_available)
+            delay_ms = _LOOKUP_TIMEOUT_MS
+        is_fresh = effect.query_catalog and is_available
+        self._router.call_later(delay_ms, self._answer, effect, steps, step, is_fresh)
 
     def _answer(
         self, effect: PlanRequested, steps: Iterator[HasMore | LookUp | Plan], step: HasMore | LookUp, is_fresh: bool

@@ -1,4 +1,8 @@
-"""A simulated router. It interprets the production router machine, discovery registry and routing state."""
+"""A simulated router. It interprets the production router machine, discovery registry and routing state.
+
+It takes the place of `segue_router.interpreter`, in simulated time. `nodes.planner` answers its plan requests, and the
+checkers in `checks` see every event with its effects.
+"""
 
 from __future__ import annotations
 
@@ -51,12 +55,14 @@ from tests.simulator.checks.heartbeats import HeartbeatChecker
 from tests.simulator.checks.invariants import Invariant
 from tests.simulator.checks.router import RouterChecker
 from tests.simulator.core import workload
+from tests.simulator.core.event_log import LogEntry
 from tests.simulator.core.network import Tunnel
 from tests.simulator.nodes.planner import Planner
 from tests.simulator.nodes.process import SimulatedProcess
 
-_TICKS = 50  # Per expiry time, as in a real router (`segue.silence.STEPS`).
-_QUIET_TICKS = 10  # Per expiry time. More would slow every run.
+# How often per `Settings.expiry_ms` the registry looks for workers that have stopped sending.
+_TICKS = 50  # As in a real router (`segue.silence.STEPS`).
+_QUIET_TICKS = 10  # While every worker responds. More would slow every run.
 
 
 class RouterNode(SimulatedProcess):
@@ -85,11 +91,13 @@ class RouterNode(SimulatedProcess):
                 prefix_copies=settings.prefix_copies, coalesce_min_prefill_ms=settings.coalesce_min_prefill_ms
             )
         )
+
         self.planner = Planner(self, self.fleet, self._deliver_plan)
         self.checker = RouterChecker(self.machine, self.env.requests, settings.always_fits)
         self._crash_checker = CrashChecker(self.checker, coverage)
         self._handover_checker = HandoverChecker(self.checker, coverage)
         self._heartbeat_checker = HeartbeatChecker()
+
         self._inbox = Inbox(self._handle)
         self._covered = False  # Whether the only model has a ready worker.
         self._leaving = LeavingWorkers()
@@ -132,7 +140,8 @@ class RouterNode(SimulatedProcess):
 
     def receive(self, tunnel: Tunnel, data: bytes, route: AssignmentId | None = None) -> None:
         self._tunnels_with_frames.add(tunnel.id)
-        if route is None or (run := read_run(data)) is None:
+        run = None if route is None else read_run(data)
+        if route is None or run is None:
             super().receive(tunnel, data)
         elif tunnel.id in self.tunnels:
             self._relay(self._outputs[tunnel.id, route], route, from_proto(TokenRun, run))
@@ -145,7 +154,8 @@ class RouterNode(SimulatedProcess):
 
     def _relay(self, output: Output, assignment: AssignmentId, run: TokenRun) -> None:
         relayed = output.relay(assignment.attempt, run)
-        self.env.log.append((self.env.queue.now, self.name, (assignment, run, "relayed" if relayed else "fenced"), ()))
+        outcome = "relayed" if relayed else "fenced"
+        self.env.log.append(LogEntry(self.env.queue.now, self.name, (assignment, run, outcome)))
         self.checker.check_run(output.submission_id, assignment, run, relayed)
         if relayed:
             self.env.network.link(self.name, "ingress").send(self._submitters[output.submission_id], run)

@@ -48,12 +48,13 @@ from segue_worker.paging.ranges import CheckpointRange
 from tests.simulator.checks.invariants import Invariant
 from tests.simulator.checks.worker import WorkerChecker, is_preemption
 from tests.simulator.core import workload
+from tests.simulator.core.event_log import LogEntry
 from tests.simulator.core.event_queue import Action
 from tests.simulator.core.network import Tunnel
 from tests.simulator.core.schedule import OBJECT_STORE, WorkerSpec
 from tests.simulator.nodes.engine import Engine
 from tests.simulator.nodes.environment import Environment
-from tests.simulator.nodes.heartbeats import HeartbeatStream, Prefixes
+from tests.simulator.nodes.heartbeats import HeartbeatStream, Prefix, Prefixes
 from tests.simulator.nodes.kv_cache import KVCache
 from tests.simulator.nodes.process import SimulatedProcess
 
@@ -84,7 +85,9 @@ class WorkerNode(SimulatedProcess):
             max_lane_wait_ms=spec.max_lane_wait_ms,
             max_prefetches=spec.max_prefetches,
         )
-        self.machine = WorkerMachine(0, {workload.FINGERPRINT: spec.context}, config, env.coverage.fence)
+        self.machine = WorkerMachine(
+            epoch=0, contexts={workload.FINGERPRINT: spec.context}, config=config, fence=env.coverage.fence
+        )
         self.machine.reached = env.coverage.worker_transitions
         self.machine.declines = env.coverage.declines
         self.interrupt_next_claim = False  # Fault injection sets it, to break the tunnel of the next CLAIMING offer.
@@ -121,7 +124,7 @@ class WorkerNode(SimulatedProcess):
         """Report a crash of the engine on every tunnel, except those of `uninformed_router`, and exit."""
         prompts = {offer.prompt_key for offer in self.machine.offers_in_first_step()}
         report = CrashReport(self.machine.epoch, tuple(sorted(prompts)))
-        self.env.log.append((self.env.queue.now, self.name, report, ()))
+        self.env.log.append(LogEntry(self.env.queue.now, self.name, report))
         self._checker.check_report(report)
         for tunnel in self.tunnels.values():
             if tunnel.router.name != uninformed_router:
@@ -208,7 +211,7 @@ class WorkerNode(SimulatedProcess):
                     stream.rewind(message.sequence)
                     self._send_heartbeats([stream])
             case SnapshotRequest():
-                stream.rewind(0)
+                stream.rewind(sequence=0)
                 self._send_heartbeats([stream])
             case _:
                 self.env.coverage.add("wire", "unexpected-type")
@@ -243,7 +246,7 @@ class WorkerNode(SimulatedProcess):
             tunnel = self.tunnels.get(state.tunnel)
             if self.machine.phase(key) is Phase.CLAIMING and tunnel is not None and not tunnel.broken:
                 self.interrupt_next_claim = False
-                self.env.network.disconnect(tunnel, 0.0)
+                self.env.network.disconnect(tunnel, worker_notices_ms=0.0)
                 return
 
     def _apply(self, effect: WorkerEffect) -> None:
@@ -334,7 +337,7 @@ class WorkerNode(SimulatedProcess):
 
     def _send_heartbeats(self, streams: Iterable[HeartbeatStream]) -> None:
         on_device = self.cache.prefixes()
-        prefixes: Prefixes = {(prefix_hash, Tier.GPU): (end, 0.0) for prefix_hash, end in on_device.items()}
+        prefixes: Prefixes = {(prefix_hash, Tier.GPU): Prefix(end) for prefix_hash, end in on_device.items()}
         held = {Tier.RAM: frozenset(self._ram), Tier.SSD: frozenset(self.env.storage.durable[self.name])}
         for prefix_hash, progress in self.engine.inflight_prefixes().items():
             if prefix_hash not in on_device:

@@ -39,7 +39,7 @@ def test_unmet_expectation_fails_the_run() -> None:
         "name": "x",
         "settings": {"workers": [{"name": "w0"}]},
         "requests": [{"name": "a"}],
-        "expect": [{"metric": "request.a.tokens", "at_least": 9}],
+        "expect": [{"metric": "request.a.tokens", "at_least": 9}],  # A request generates 8 tokens by default.
     }
     Path("x.json").write_text(json.dumps(schedule))
     result = runner.invoke(app, "run x.json")
@@ -81,8 +81,8 @@ def test_fuzz_reports_coverage() -> None:
 @pytest.mark.slow
 def test_parallel_fuzzing_matches_serial_fuzzing(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(fuzz, "_SEEDS_PER_BATCH", 3)
-    serial = [result for batch in fuzz.run_batches(range(6), 1) for result in batch]
-    parallel = [result for batch in fuzz.run_batches(range(6), 2) for result in batch]
+    serial = [result for batch in fuzz.run_batches(range(6), jobs=1) for result in batch]
+    parallel = [result for batch in fuzz.run_batches(range(6), jobs=2) for result in batch]
     assert sorted(parallel, key=lambda result: result.seed) == serial
 
 
@@ -104,7 +104,7 @@ def test_plot_option_writes_a_png(command: str) -> None:
 
 
 def test_timeline_rows_fit_the_lanes_and_do_not_overlap() -> None:
-    world = World(generate(12))
+    world = World(generate(seed=12))
     assert world.run() is None
     assert sum(map(len, world.env.spans.values())) >= 5
     for name, spans in world.env.spans.items():
@@ -124,5 +124,5 @@ def test_timeline_marks_router_faults_and_omits_the_idle_end(monkeypatch: pytest
     world.run()
     plots.draw_run(world, Path("plot.png"))
     last_ms = max(span.end_ms for spans in world.env.spans.values() for span in spans)
-    assert [[line.get_xdata()[0] for line in axis.lines] for axis in axes[1:]] == [[800.0], [800.0]]
+    assert [[line.get_xdata()[0] for line in axis.lines] for axis in axes[1:]] == [[800.0], [800.0]]  # The crash.
     assert last_ms <= axes[-1].get_xlim()[1] < 1.1 * last_ms

@@ -36,7 +36,9 @@ REQUEST = RequestSpec("", deadline_ms=TEN_MINUTES_MS)
 SAME_PROMPT = replace(REQUEST, prefix="same", prefix_tokens=30, unique_tokens=0)
 CRASHES_PREFILL = replace(SAME_PROMPT, crashes_worker=True)
 LONG_PREFILL = replace(REQUEST, name="prefill", at_ms=2_000.0, unique_tokens=1_000)  # It takes 500 ms.
-WORKER = WorkerSpec("", 32, pages=64, page_tokens=256, context=4_096, max_requests=64, prefill_ms=0.5, decode_ms=20.0)
+WORKER = WorkerSpec(
+    "", lanes=32, pages=64, page_tokens=256, context=4_096, max_requests=64, prefill_ms=0.5, decode_ms=20.0
+)
 
 
 @pytest.fixture
@@ -62,7 +64,7 @@ def streams(count: int, tokens: int) -> list[RequestSpec]:
 
 
 def resends(request: RequestSpec, rng: random.Random, duration_ms: float = TEN_MINUTES_MS) -> list[RequestSpec]:
-    """Return copies that are sent 2 to 20 s apart, through each router in turn."""
+    """Return copies that are sent 2 to 20 s apart, alternating between the two routers."""
     copies: list[RequestSpec] = []
     at_ms = request.at_ms
     while at_ms < request.at_ms + duration_ms:
@@ -107,18 +109,20 @@ def engine_crash(at_ms: float, worker: str, uninformed_router: str = "") -> Faul
 # --- A prompt that crashes prefill ---
 
 
-def test_resending_it_for_ten_minutes_kills_one_of_two_workers_twice_and_harms_no_stream(
+def test_resending_the_prompt_for_ten_minutes_kills_one_of_two_workers_twice_and_harms_no_stream(
     rngs: list[random.Random],
 ) -> None:
     for rng in rngs:
         # Each of 24 clients runs one answer of 160 s after another.
         answers = [
-            replace(stream, name=f"{stream.name}-{turn}", at_ms=rng.uniform(300, 20_000) + 160_000 * turn)
-            for stream in streams(24, tokens=256)
-            for turn in range(4)
+            replace(stream, name=f"{stream.name}-{number}", at_ms=rng.uniform(300, 20_000) + 160_000 * number)
+            for stream in streams(count=24, tokens=256)
+            for number in range(4)
         ]
         poison = resends(replace(CRASHES_PREFILL, at_ms=rng.uniform(15_000, 30_000)), rng)
-        world = run(replace(cluster(2, replace(WORKER, decode_ms=625.0)), tokens_per_delta=8), answers + poison)
+        world = run(
+            replace(cluster(workers=2, spec=replace(WORKER, decode_ms=625.0)), tokens_per_delta=8), answers + poison
+        )
 
         first, second = crashed_workers(world)
         assert first == second  # So the other worker has served throughout.
@@ -132,9 +136,10 @@ def test_resending_it_for_ten_minutes_kills_one_of_two_workers_twice_and_harms_n
 @pytest.mark.parametrize("workers", [2, 6])
 def test_a_flood_of_copies_after_the_first_crash_kills_one_more_worker(workers: int) -> None:
     first = replace(CRASHES_PREFILL, name="poison", at_ms=2_000.0, prefix_tokens=1_000)
-    at_ms = 2_600.0 + (RESTART_MS if workers == 2 else 0.0)  # A worker can then be spared, and has not crashed yet.
+    # A suspect does not run on the only survivor, so with two workers the flood comes after the restart.
+    at_ms = 2_600.0 + (RESTART_MS if workers == 2 else 0.0)
     flood = [replace(first, name=f"poison{n}", at_ms=at_ms, router=n % 2) for n in range(200)]
-    world = run(cluster(workers), [first, *flood, *streams(4, tokens=300)])
+    world = run(cluster(workers), [first, *flood, *streams(count=4, tokens=300)])
     assert len(crashed_workers(world)) == 2
     assert REFUSED in outcomes(world, "poison")
     assert outcomes(world, "stream") == {"completed"}
@@ -146,10 +151,11 @@ def test_a_flood_of_copies_after_the_first_crash_kills_one_more_worker(workers: 
 def test_with_three_workers_the_second_crash_names_none_of_the_first_ones_streams(rngs: list[random.Random]) -> None:
     for rng in rngs:
         long_streams = [
-            replace(stream, unique_tokens=2_000, at_ms=rng.uniform(300, 5_000)) for stream in streams(12, tokens=1_500)
+            replace(stream, unique_tokens=2_000, at_ms=rng.uniform(300, 5_000))
+            for stream in streams(count=12, tokens=1_500)
         ]
         poison = replace(CRASHES_PREFILL, name="poison", at_ms=12_000.0, prefix_tokens=1_000)
-        world = run(cluster(3, replace(WORKER, pages=256, prefill_ms=0.1)), [*long_streams, poison])
+        world = run(cluster(workers=3, spec=replace(WORKER, pages=256, prefill_ms=0.1)), [*long_streams, poison])
         assert len(crashed_workers(world)) == 2
         assert outcomes(world, "stream") == {"completed"}
         assert max(call.max_gap_ms for call in calls(world, "stream")) < SHORT_STALL_MS
@@ -157,20 +163,23 @@ def test_with_three_workers_the_second_crash_names_none_of_the_first_ones_stream
 
 def test_a_broken_tunnel_does_not_make_the_only_survivor_look_restarted() -> None:
     breaks = [Fault(10_000.0, FaultKind.LOSE_TUNNEL, "r0", worker) for worker in ("w0", "w1")]
-    world = run(cluster(2), [replace(CRASHES_PREFILL, name="poison", at_ms=2_000.0)], breaks)
+    world = run(cluster(workers=2), [replace(CRASHES_PREFILL, name="poison", at_ms=2_000.0)], breaks)
+    # The crashed worker has no tunnel to break.
     assert count(world, "fault/lose-tunnel") == 1
     first, second = crashed_workers(world)
     assert first == second
 
 
-def test_a_restarted_router_has_forgotten_it_and_lets_it_kill_two_more_workers() -> None:
+def test_a_restarted_router_has_forgotten_the_prompt_and_lets_it_kill_two_more_workers() -> None:
     poison = resends(replace(CRASHES_PREFILL, at_ms=2_000.0), random.Random(0), duration_ms=200_000.0)
-    world = run(cluster(2), poison, [Fault(60_000.0, FaultKind.CRASH, "r0", duration_ms=1_000.0)])
+    world = run(
+        cluster(workers=2), poison, [Fault(at_ms=60_000.0, kind=FaultKind.CRASH, target="r0", duration_ms=1_000.0)]
+    )
     assert len(crashed_workers(world)) == 4
     assert outcomes(world) == {REFUSED}
 
 
-# --- Crashes through nobody's fault ---
+# --- Crashes that no prompt causes ---
 
 
 def crash_in_the_long_prefill(settings: Settings, requests: list[RequestSpec], rng: random.Random) -> Fault:
@@ -182,7 +191,7 @@ def crash_in_the_long_prefill(settings: Settings, requests: list[RequestSpec], r
 @pytest.mark.parametrize("workers", [1, 2])
 def test_a_request_in_prefill_at_a_crash_completes(workers: int, rngs: list[random.Random]) -> None:
     settings = cluster(workers)
-    requests = [LONG_PREFILL, *streams(6, tokens=200)]
+    requests = [LONG_PREFILL, *streams(count=6, tokens=200)]
     for rng in rngs:
         crash = crash_in_the_long_prefill(settings, requests, rng)
         world = run(settings, requests, [crash])
@@ -198,7 +207,7 @@ def test_a_request_in_prefill_at_a_crash_completes(workers: int, rngs: list[rand
 @pytest.mark.parametrize("workers", [1, 2])
 def test_a_second_crash_while_the_streams_resume_fails_none_of_them(workers: int, rngs: list[random.Random]) -> None:
     settings = cluster(workers)
-    requests = [LONG_PREFILL, *streams(6, tokens=200)]
+    requests = [LONG_PREFILL, *streams(count=6, tokens=200)]
     for rng in rngs:
         first = crash_in_the_long_prefill(settings, requests, rng)
         resumed_ms, resume = offers(run(settings, requests, [first]), "stream")[-1]
@@ -212,8 +221,8 @@ def test_a_second_crash_while_the_streams_resume_fails_none_of_them(workers: int
 
 
 def test_a_router_that_misses_the_report_resumes_the_request_at_once() -> None:
-    crash = crash_in_the_long_prefill(cluster(2), [LONG_PREFILL], random.Random(0))
-    world = run(cluster(2), [LONG_PREFILL], [replace(crash, peer="r0")])
+    crash = crash_in_the_long_prefill(cluster(workers=2), [LONG_PREFILL], random.Random(0))
+    world = run(cluster(workers=2), [LONG_PREFILL], [replace(crash, peer="r0")])
     assert count(world, "crash/named") == 1
     assert outcomes(world) == {"completed"}
     assert offers(world)[-1][0] < crash.at_ms + 100
@@ -222,10 +231,10 @@ def test_a_router_that_misses_the_report_resumes_the_request_at_once() -> None:
 def test_suspects_wait_for_a_full_newest_worker_without_delaying_new_requests() -> None:
     spare = replace(WORKER, name="spare", start_ms=1_500.0)
     newest = replace(WORKER, name="newest", lanes=2, max_requests=2, start_ms=1_600.0)
-    settings = replace(cluster(1), workers=(replace(WORKER, name="w0"), spare, newest), heartbeat_ms=500.0)
+    settings = replace(cluster(workers=1), workers=(replace(WORKER, name="w0"), spare, newest), heartbeat_ms=500.0)
     named = [replace(LONG_PREFILL, name=f"named{n}", at_ms=1_400.0, max_new_tokens=50) for n in range(4)]
     new = [replace(REQUEST, name=f"new{n}", at_ms=2_000.0 + 500 * n) for n in range(5)]
-    world = run(settings, named + new, [engine_crash(1_800.0, "w0")])
+    world = run(settings, named + new, [engine_crash(at_ms=1_800.0, worker="w0")])
     assert outcomes(world) == {"completed"}
     assert {call.served.worker for call in calls(world, "named") if call.served} == {"newest"}
     assert count(world, "router transition/planning, plan-blocked")
@@ -234,7 +243,7 @@ def test_suspects_wait_for_a_full_newest_worker_without_delaying_new_requests() 
 
 def test_a_named_prefetch_is_not_repeated_and_its_stream_runs_on() -> None:
     later = [replace(WORKER, name=f"w{index}", start_ms=1_000.0) for index in (1, 2)]
-    settings = replace(cluster(1), workers=(replace(WORKER, name="w0"), *later))
+    settings = replace(cluster(workers=1), workers=(replace(WORKER, name="w0"), *later))
     stream = replace(LONG_PREFILL, at_ms=300.0, max_new_tokens=500)
     drain = Fault(2_000.0, FaultKind.DRAIN, "w0", duration_ms=RESTART_MS)
     prefetch_ms, prefetch = offers(run(settings, [stream], [drain]))[1]
@@ -242,6 +251,7 @@ def test_a_named_prefetch_is_not_repeated_and_its_stream_runs_on() -> None:
 
     world = run(settings, [stream], [drain, engine_crash(prefetch_ms + 100, prefetch.worker)])
     assert count(world, "crash/prefetch-named") == 1
+    # One offer is for the stream, and one for its only prefetch.
     assert len(offers(world)) == 2
     (call,) = calls(world, "")
     assert call.outcome == "completed"
@@ -250,8 +260,8 @@ def test_a_named_prefetch_is_not_repeated_and_its_stream_runs_on() -> None:
 
 def test_killing_four_of_six_workers_fails_no_request_and_leaves_no_lane_idle(rngs: list[random.Random]) -> None:
     lanes = 8
-    settings = replace(cluster(6, replace(WORKER, lanes=lanes, pages=48)), heartbeat_ms=1_000.0)
-    requests = streams(24, tokens=600)
+    settings = replace(cluster(workers=6, spec=replace(WORKER, lanes=lanes, pages=48)), heartbeat_ms=1_000.0)
+    requests = streams(count=24, tokens=600)
     undisturbed = run(settings, requests)
     for rng in rngs:
         kills: list[Fault] = []
@@ -263,8 +273,9 @@ def test_killing_four_of_six_workers_fails_no_request_and_leaves_no_lane_idle(rn
             kills.append(Fault(at_ms, FaultKind.CRASH, latest.worker, duration_ms=10_000.0))
             world = run(settings, requests, kills)
         assert outcomes(world) == {"completed"}
-        assert len({each.worker for _, each in offers(world, "stream0")}) == 5
+        assert len({each.worker for _, each in offers(world, "stream0")}) == 1 + len(kills)
         assert not count(world, "crash/named")
+        # A second after the last kill, both surviving workers use all their lanes.
         spans = [span for spans in world.env.spans.values() for span in spans]
         assert sum(span.start_ms < at_ms + 1_000 < span.end_ms for span in spans) == 2 * lanes
 
@@ -274,7 +285,7 @@ def test_killing_four_of_six_workers_fails_no_request_and_leaves_no_lane_idle(rn
 
 @dataclass(frozen=True)
 class Damage:
-    """The workers that a prompt kills if it is sent once, and the most that were measured if it is resent."""
+    """How many workers a prompt kills if it is sent once, and the highest count measured if it is resent."""
 
     behavior: dict[str, Any]
     once: int
@@ -307,6 +318,7 @@ def test_one_prompt_kills_a_bounded_number_of_workers(name: str, workers: int, r
 @pytest.mark.parametrize("workers", [2, 6])
 def test_only_its_length_limits_an_answer_that_crashes_a_worker_every_300_tokens(workers: int) -> None:
     world = run(cluster(workers), [replace(REQUEST, name="poison", max_new_tokens=2_400, crashes_every=300)])
+    # Eight attempts generate 300 tokens each, and all but the last crash their worker.
     assert (outcomes(world), world.env.worker_crashes.total()) == ({"completed"}, 7)
 
 
@@ -321,10 +333,10 @@ def all_waiting(_shares: TenantShares, tenant: Any, **_: bool) -> list[Any]:
     ("owner", "attribute", "defect", "detail"),
     [
         (Quarantine, "record_crash", lambda *_: None, "as no suspect"),
-        (Quarantine, "record_crash", Quarantine.refuse, "neither two names nor five losses"),
+        (Quarantine, "record_crash", Quarantine.refuse, "neither two reports nor five losses"),
         (Quarantine, "refuse", lambda *_: None, "must be refused"),
         (Quarantine, "clear_suspect", lambda *_: None, "as a suspect"),
-        (quarantine, "MAX_LOST_WORKERS", 2, "neither two names nor five losses"),
+        (quarantine, "MAX_LOST_WORKERS", 2, "neither two reports nor five losses"),
         (RouterMachine, "_stop_same_prompt", lambda *_: None, "runs on after"),
         (TenantShares, "_waiting", all_waiting, "at once"),
         (WorkerMachine, "offers_in_first_step", lambda _: [], "instead of naming"),
@@ -349,7 +361,7 @@ def test_the_checkers_detect_a_broken_quarantine(
     innocent = replace(SAME_PROMPT, at_ms=500.0, prefix_tokens=1_000)
     innocents = [replace(innocent, name=f"innocent{n}", prefix=f"prompt{n}") for n in range(4)]
     repeats = [replace(each, name=f"{each.name}-again", at_ms=3 * RESTART_MS) for each in innocents]
-    schedule = Schedule("broken", cluster(2), (poison, copy, *innocents, *repeats))
+    schedule = Schedule("broken", cluster(workers=2), (poison, copy, *innocents, *repeats))
     assert World(schedule).run() is None
     monkeypatch.setattr(owner, attribute, defect)
     failure = World(schedule).run()

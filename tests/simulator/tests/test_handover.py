@@ -14,6 +14,7 @@ from unittest.mock import patch
 
 import pytest
 
+from segue.continuation.chunking import CHUNK_TOKENS
 from segue_router.controller import handovers
 from segue_router.controller.effects import Deliver
 from segue_router.controller.events import DeltaReceived
@@ -131,10 +132,10 @@ def step_times_ms(world: World) -> list[float]:
 
 
 @pytest.mark.parametrize(("departure", "path"), [("drain", "left-draining"), ("silence", "left-unresponsive")])
-def test_both_streams_switch_to_a_warm_successor(departure: str, path: str) -> None:
+def test_both_streams_switch_to_the_successor_after_their_prefetch(departure: str, path: str) -> None:
     world = undisturbed(departure)
     assert world.env.coverage.counts()[f"handover/{path}"] == len(STREAMS)
-    assert world.env.restored_tokens.total() >= 256
+    assert world.env.restored_tokens.total() >= CHUNK_TOKENS
     for call in world.cluster.ingress.calls.values():
         assert call.served is not None
         assert (call.served.workers, call.served.attempts) == (("old", "successor"), 2)
@@ -206,7 +207,7 @@ def state_of_a_request(
     event: OfferReceived,
     original: Callable[[WorkerMachine, OfferReceived], AssignmentState] = WorkerMachine._new_state,
 ) -> AssignmentState:
-    """Make a worker take every prefetch for a request."""
+    """Make a worker treat every prefetch as an ordinary request."""
     offer = replace(event.offer, request=replace(event.offer.request, prefetch=False))
     return replace(original(machine, event), offer=offer)
 

@@ -30,7 +30,9 @@ def test_only_a_change_of_coverage_wakes_requests_without_a_worker() -> None:
     with patch.object(RouterNode, "feed", autospec=True, side_effect=RouterNode.feed) as feed:
         assert World(Schedule("x", Settings((WorkerSpec("w0"),)), requests, (crash,))).run() is None
     fed = [type(call.args[1]) for call in feed.call_args_list]
-    assert (fed.count(CoverageChanged), fed[: fed.index(CoverageChanged)].count(Planned)) == (1, 3)
+    assert fed.count(CoverageChanged) == 1
+    before_the_restart = fed[: fed.index(CoverageChanged)]
+    assert before_the_restart.count(Planned) == len(requests)
 
 
 def test_only_known_counters_default_to_zero() -> None:

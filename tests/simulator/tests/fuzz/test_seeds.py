@@ -36,6 +36,7 @@ def test_random_schedules_violate_no_invariant(soak: bool) -> None:
     assert result.returncode == 0, result.stdout + result.stderr
     summary = json.loads(result.stdout)
     assert (summary["seeds"], summary["failures"]) == (seeds, [])
+    # The schedules must not be trivial.
     assert summary["events_median"] >= 300 and summary["faults_median"] >= 3
     if soak:
         assert summary["missing"] == []

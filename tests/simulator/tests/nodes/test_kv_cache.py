@@ -16,12 +16,13 @@ from tests.simulator.nodes.kv_cache import KVCache
 @pytest.mark.parametrize("other_pages", [0, 3])
 def test_pressure_during_a_capture_leaves_the_captured_pages_alone(other_pages: int) -> None:
     spec = WorkerSpec("w0")
-    assignment = AssignmentId("a", 1)
+    assignment = AssignmentId("a", attempt=1)
     cache = KVCache(spec, EventQueue())
     captured_pages = CHUNK_TOKENS // spec.page_tokens
     tokens = tuple(range(CHUNK_TOKENS + other_pages * spec.page_tokens))
-    request = GenerationRequest("a", MODEL_NAME, TokenIds(tokens), len(tokens), 1)
-    cache.reserve(Offer(assignment, 1, request, FINGERPRINT, Candidate("w0", 1, FINGERPRINT, Tier.NONE)), 1)
+    request = GenerationRequest("a", MODEL_NAME, TokenIds(tokens), len(tokens), max_new_tokens=1)
+    candidate = Candidate("w0", epoch=1, fingerprint=FINGERPRINT, tier=Tier.NONE)
+    cache.reserve(Offer(assignment, candidate.epoch, request, FINGERPRINT, candidate), output_tokens=1)
     (chunk,) = cache.compute(assignment, tokens, cache.begin_prefill(assignment))
     cache.quiesce(assignment)
     cache.release(assignment)
