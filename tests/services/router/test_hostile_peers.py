@@ -29,7 +29,7 @@ from segue.protocol.messages import (
 from segue.service.channel import open_channel
 from segue.service.transport import Transport
 from segue_router.server import SERVICE, Router
-from tests.services.router.support.fake_worker import Job
+from tests.services.router.support.fake_worker import MANUAL, Job
 from tests.services.router.support.harness import Ingress, ingress_to, request, running
 from tests.support.hostile_peer import (
     Attack,
@@ -57,15 +57,17 @@ async def test_invalid_input_is_counted_and_changes_nothing(soak: bool, monkeypa
     rng = random.Random(55)
     pool = {"writers_per_endpoint": 1, "reinit_interval_s": 0}
     async with (
-        running(None, timeout_s=7_200, epoch=EPOCH, pool=pool) as harness,
+        running(MANUAL, timeout_s=7_200, epoch=EPOCH, pool=pool) as harness,
         ingress_to(harness.target) as attacker,
         open_channel(harness.target, Transport()) as channel,
     ):
-        stream = await harness.ingress.submit(request(39, MAX_TOKENS, request_id=VICTIM, deadline_ms=7_200_000))
+        stream = await harness.ingress.submit(
+            request(prompt=39, max_tokens=MAX_TOKENS, request_id=VICTIM, deadline_ms=7_200_000)
+        )
         job = await harness.worker.next()
         job.accept()
-        job.delta(2)
-        await stream.until(2)
+        job.delta(count=2)
+        await stream.until(tokens=2)
 
         for _ in range(1_000 if soak else 5):
             attacks = frame_attacks(channel, SERVICE, rng) + worker_attacks(job, rng) + ingress_attacks(attacker, rng)
@@ -82,11 +84,11 @@ def worker_attacks(job: Job, rng: random.Random) -> list[Attack]:
     encode = worker.codec.encode
     wrong_epoch = rng.choice([0, EPOCH - 1, EPOCH + 1, 1 << 60])
     other_attempt = AssignmentId(VICTIM, rng.randrange(2, 1_000))
-    other_request = AssignmentId(f"other-{rng.randrange(1 << 30)}", 1)
-    delta = Delta(current, EPOCH, 2, (102,))
-    run = TokenRun(2, (102,))
+    other_request = AssignmentId(f"other-{rng.randrange(1 << 30)}", attempt=1)
+    delta = Delta(current, EPOCH, index=2, tokens=(102,))
+    run = TokenRun(index=2, tokens=(102,))
     result = Result(current, EPOCH, ResultStatus.COMPLETED, FinishReason.LENGTH)
-    reply = OfferReply(current, wrong_epoch, True)
+    reply = OfferReply(current, wrong_epoch, accepted=True)
     if rng.random() < 0.5:
         reply = replace(reply, accepted=False, reason=DeclineReason.QUEUE_FULL)
 

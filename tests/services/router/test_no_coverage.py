@@ -76,7 +76,7 @@ async def test_a_hold_is_logged_once_for_each_model_and_outage(
             assert lines() == [("WARNING", "m"), ("WARNING", "other")]
 
             await harness.catalog.put(late.endpoint)
-            await asyncio.gather(first.completed(4), second.completed(4))
+            await asyncio.gather(first.completed(tokens=4), second.completed(tokens=4))
             harness.router.hold_log.check()
             assert lines()[2:] == [("INFO", "m")]
 
@@ -105,7 +105,7 @@ async def test_the_offer_has_the_chunks_that_were_stored_during_the_hold(monkeyp
         harness.catalog.publish(PROMPT[:-1])  # As the last worker does in its drain.
         late.heartbeat = replace(late.heartbeat, tiers=TIER_COSTS)
         await harness.catalog.put(late.endpoint)
-        await stream.completed(4)
+        await stream.completed(tokens=4)
         candidate = late.jobs[0].offer.candidate
         assert (candidate.tier, candidate.cached_tokens) == (Tier.OBJECT, 592)
 
@@ -115,7 +115,7 @@ async def test_held_requests_are_not_shed_when_a_worker_appears() -> None:
     async with running(pool=POOL, max_queue_wait_s=0) as harness, scripted_worker("late", Job.run) as late:
         streams = [await hold(harness) for _ in range(40)]
         await harness.catalog.put(late.endpoint)
-        await asyncio.gather(*(stream.completed(4) for stream in streams))
+        await asyncio.gather(*(stream.completed(tokens=4) for stream in streams))
 
 
 async def test_a_held_prompt_is_not_hashed_again_for_other_models_workers() -> None:
@@ -123,7 +123,7 @@ async def test_a_held_prompt_is_not_hashed_again_for_other_models_workers() -> N
         held = await hold(harness, "other")
         with patch.object(planner, "make_variant", wraps=planner.make_variant) as make_variant:
             await harness.catalog.put(late.endpoint)
-            await (await harness.ingress.submit()).completed(4)
+            await (await harness.ingress.submit()).completed(tokens=4)
         assert {call.args[1].model for call in make_variant.call_args_list} == {"m"}
         held.cancel()
 
@@ -142,11 +142,11 @@ async def test_more_requests_than_concurrent_lookups_all_find_their_chunks(monke
     monkeypatch.setattr(chunk_lookup, "_MAX_IN_FLIGHT", 8)
     monkeypatch.setattr(chunk_lookup, "_RPC_TIMEOUT_S", 0.0)  # The longer budget applies.
     async with running(pool=POOL) as harness, scripted_worker("late", Job.run) as late:
-        streams = await hold_conversations(harness, 24)
+        streams = await hold_conversations(harness, count=24)
         with patch.object(steps, "plan_request", wraps=steps.plan_request) as plan_request:
             await harness.catalog.put(late.endpoint)
-            await asyncio.gather(*(stream.completed(4) for stream in streams))
-        assert {len(call.args[1][0].entries) for call in plan_request.call_args_list} == {2}
+            await asyncio.gather(*(stream.completed(tokens=4) for stream in streams))
+        assert {len(call.args[1][0].entries) for call in plan_request.call_args_list} == {2}  # The prompt's chunks.
 
 
 async def test_held_requests_do_not_each_wait_for_a_hung_catalog(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -154,12 +154,12 @@ async def test_held_requests_do_not_each_wait_for_a_hung_catalog(monkeypatch: py
     monkeypatch.setattr(chunk_lookup, "_HANG_MS", 0.0)
     monkeypatch.setattr(chunk_lookup, "_MAX_IN_FLIGHT", 0)  # No lookup starts before the worker does.
     async with running(pool=POOL, lookup_budget_ms=0) as harness, scripted_worker("late", Job.run) as late:
-        streams = await hold_conversations(harness, 40)
+        streams = await hold_conversations(harness, count=40)
         monkeypatch.setattr(chunk_lookup, "_MAX_IN_FLIGHT", 256)
         harness.catalog.lookup_gate.clear()
         await harness.catalog.put(late.endpoint)
-        await asyncio.gather(*(stream.completed(4) for stream in streams))
-        assert 0 < harness.metric("lookups_total", result="late") <= 16
+        await asyncio.gather(*(stream.completed(tokens=4) for stream in streams))
+        assert 0 < harness.metric("lookups_total", result="late") <= 16  # Far fewer than the 40 requests.
 
 
 async def test_a_worker_with_new_weights_that_arrives_during_the_lookup_gets_the_request() -> None:
@@ -174,14 +174,16 @@ async def test_a_worker_with_new_weights_that_arrives_during_the_lookup_gets_the
         await until(lambda: harness.metric("workers") == 1, "the heartbeat")
         await until(lambda: harness.router.models.model(new[0].fingerprint) is not None, "the new weights")
         harness.catalog.lookup_gate.set()
-        await stream.completed(4)
+        await stream.completed(tokens=4)
 
 
 async def test_a_requests_timer_plans_no_other_request() -> None:
     async with running(pool=POOL, config={"coverage_check_ms": 1.0}) as harness:
         other = await hold(harness, "other")
         with patch.object(planner, "no_worker", wraps=planner.no_worker) as no_worker:
-            resumed = await harness.ingress.submit(request(40, output_start=39), delivered=1, fingerprint=FINGERPRINT)
+            resumed = await harness.ingress.submit(
+                request(prompt=40, output_start=39), delivered=1, fingerprint=FINGERPRINT
+            )
             await until(lambda: no_worker.call_count >= 4, "the periodic checks")
         assert {call.args[0].model for call in no_worker.call_args_list} == {"m"}
         other.cancel()

@@ -99,7 +99,7 @@ async def test_process_exports_telemetry_and_finishes_streams_on_sigterm() -> No
                 stream = await ingress.submit(submitted)
                 job = await worker.next()
                 job.run()
-                await stream.completed(3)
+                await stream.completed(tokens=3)
                 spans = {span.name: span for span in await receiver.wait_for_trace(["route", "plan", "attempt"])}
                 route = spans["route"]
                 attempt = spans["attempt"]
@@ -127,12 +127,12 @@ async def test_process_exports_telemetry_and_finishes_streams_on_sigterm() -> No
                 stream = await ingress.submit(request(prompt=8, max_tokens=4))
                 job = await worker.next()
                 job.accept()
-                job.delta(1)
-                await stream.until(1)
+                job.delta(count=1)
+                await stream.until(tokens=1)
                 router.process.send_signal(signal.SIGTERM)
                 await router.wait_for_log("stopping")
                 job.finish()
-                await stream.completed(4)
+                await stream.completed(tokens=4)
                 assert ingress.run is not None
                 assert (await asyncio.wait_for(ingress.run, 60)).reason.label == "shutdown"
             assert await router.wait_for_exit() == 0, router.log

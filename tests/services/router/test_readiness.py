@@ -8,7 +8,7 @@ from unittest.mock import AsyncMock, patch
 
 import pytest
 
-from tests.services.router.support.fake_worker import ScriptedWorker
+from tests.services.router.support.fake_worker import MANUAL, ScriptedWorker
 from tests.services.router.support.harness import Harness, running
 from tests.support.polling import until
 
@@ -32,7 +32,7 @@ async def starting(workers: int, max_start_s: float = 600) -> AsyncIterator[Harn
         stack.enter_context(patch("segue_router.server._POOL_START_TIMEOUT_S", 0))
         stack.enter_context(patch("segue_router.readiness._MAX_START_S", max_start_s))
         stack.enter_context(patch("segue_router.tunnel_pool.pool.CONNECT_TIMEOUT_S", 600))
-        harness = await stack.enter_async_context(running(*[None] * workers))
+        harness = await stack.enter_async_context(running(*[MANUAL] * workers))
         await until(lambda: all(worker._elected for worker in harness.workers), "elections")
         yield harness
 
@@ -45,7 +45,7 @@ def unmute(*workers: ScriptedWorker) -> None:
 
 @pytest.mark.parametrize("event", ["a heartbeat", "a dead worker", "a silent worker"])
 async def test_a_new_router_waits_for_nine_in_ten_reachable_workers(event: str) -> None:
-    async with starting(10) as harness:
+    async with starting(workers=10) as harness:
         unmute(*harness.workers[:8])
         await until(lambda: readyz(harness).startswith("not ready: only 8 of 10 reachable workers"), "8 known")
         if event == "a heartbeat":
@@ -59,6 +59,6 @@ async def test_a_new_router_waits_for_nine_in_ten_reachable_workers(event: str) 
 
 
 async def test_workers_cannot_keep_a_new_router_unready_beyond_its_deadline() -> None:
-    async with starting(1, max_start_s=0.1) as harness:
+    async with starting(workers=1, max_start_s=0.1) as harness:
         await until(lambda: readyz(harness) == "ready", "ready")
         assert harness.metric("workers") == 0

@@ -16,11 +16,11 @@ from segue.service import version
 from segue.tunnel.grpc_carrier import dial
 from segue_router.routing import coverage
 from tests.services.router.support.fake_catalog import FINGERPRINT, model
-from tests.services.router.support.fake_worker import TIMEOUT_S, Job, ScriptedWorker, scripted_worker
+from tests.services.router.support.fake_worker import MANUAL, TIMEOUT_S, Job, ScriptedWorker, scripted_worker
 from tests.services.router.support.harness import Harness, Stream, request, running
 from tests.support.polling import until
 
-NEW_WEIGHTS = "cd" * 32
+NEW_VARIANT = "cd" * 32  # The fingerprint of a variant with other weights.
 FUTURE_FIELD = b"\xf8\x07\x01"  # Field 127 with the value 1.
 NEVER = {"no_coverage_wait_s": 100 * TIMEOUT_S}
 
@@ -42,7 +42,7 @@ async def begin(harness: Harness, stream: Stream) -> Job:
     job = await harness.worker.next()
     job.accept()
     job.delta()
-    await stream.until(1)
+    await stream.until(tokens=1)
     return job
 
 
@@ -91,7 +91,7 @@ async def test_the_only_worker_that_knows_a_field_is_found_among_many() -> None:
             job.run()
 
     async with running(*[script] * 5, config={"max_attempts": 2}) as harness:
-        assert (await (await harness.ingress.submit()).completed(4)).served.attempts == 5
+        assert (await (await harness.ingress.submit()).completed(tokens=4)).served.attempts == 5
         declined.update(worker.name for worker in harness.workers)
         await assert_unavailable(await harness.ingress.submit(), "declined UNKNOWN_FIELD", refused=False)
 
@@ -105,7 +105,7 @@ async def test_a_request_is_held_without_a_worker_only_if_no_other_router_is_lef
         held = await harness.ingress.submit()
         await until(lambda: harness.router.machine.uncovered == 1, "held")
         await harness.catalog.put(late.endpoint)
-        await held.completed(4)
+        await held.completed(tokens=4)
 
 
 async def test_a_name_that_was_unknown_before_a_catalog_outage_is_refused() -> None:
@@ -117,7 +117,7 @@ async def test_a_name_that_was_unknown_before_a_catalog_outage_is_refused() -> N
 
 
 async def test_a_stream_is_handed_back_when_the_router_loses_its_last_worker() -> None:
-    async with running(None, pool=NEVER) as harness:
+    async with running(MANUAL, pool=NEVER) as harness:
         stream = await submit_with_alternative(harness)
         await begin(harness, stream)
         await harness.worker.kill()
@@ -126,7 +126,7 @@ async def test_a_stream_is_handed_back_when_the_router_loses_its_last_worker() -
 
 @pytest.mark.parametrize("cause", ["drained", "withheld", "lost"])
 async def test_queued_requests_time_out_once_their_only_worker_is_unusable(cause: str) -> None:
-    async with running(None, pool={"no_coverage_wait_s": 0.1}) as harness:
+    async with running(MANUAL, pool={"no_coverage_wait_s": 0.1}) as harness:
         worker = harness.worker
         router = harness.router
         if cause == "withheld":
@@ -135,7 +135,7 @@ async def test_queued_requests_time_out_once_their_only_worker_is_unusable(cause
         worker.load = Load(active=4, pages=Pages(total=1_000))
         worker.send_heartbeat()
         await until(lambda: not router.monitor.fleet.view("w0").load.pages.free, "full")
-        queued = [await harness.ingress.submit(request(100)) for _ in range(20)]
+        queued = [await harness.ingress.submit(request(prompt=100)) for _ in range(20)]
         await until(lambda: router.machine.waiting == len(queued), "queued")
         if cause == "drained":
             worker.send_heartbeat(draining=True)
@@ -147,7 +147,7 @@ async def test_queued_requests_time_out_once_their_only_worker_is_unusable(cause
             await assert_unavailable(stream, "no worker can be reached", refused=False)
         if cause == "withheld":
             job.finish()
-            await busy.completed(4)
+            await busy.completed(tokens=4)
 
 
 # --- Replaced weights ---
@@ -157,13 +157,13 @@ async def test_queued_requests_time_out_once_their_only_worker_is_unusable(cause
 async def stream_beside(epoch: int | None, **pool: Any) -> AsyncIterator[tuple[Harness, Stream, Job]]:
     """Begin a stream on a worker with epoch 5. Then add one with other weights and the given epoch, if any."""
     async with (
-        running(None, epoch=5, pool=NEVER | pool, config={"coverage_check_ms": 20.0}) as harness,
+        running(MANUAL, epoch=5, pool=NEVER | pool, config={"coverage_check_ms": 20.0}) as harness,
         AsyncExitStack() as stack,
     ):
         stream = await harness.ingress.submit()
         job = await begin(harness, stream)
         if epoch is not None:
-            other = await stack.enter_async_context(scripted_worker("other", Job.run, models=(NEW_WEIGHTS,)))
+            other = await stack.enter_async_context(scripted_worker("other", Job.run, models=(NEW_VARIANT,)))
             other.epoch = epoch
             await serve_new_weights(harness, other)
             await harness.wait_for_heartbeats(harness.worker, other)
@@ -171,10 +171,10 @@ async def stream_beside(epoch: int | None, **pool: Any) -> AsyncIterator[tuple[H
 
 
 async def serve_new_weights(harness: Harness, worker: ScriptedWorker) -> None:
-    harness.catalog.names["m"].append(model(NEW_WEIGHTS))
-    worker.heartbeat = replace(worker.heartbeat, models=(NEW_WEIGHTS,))
+    harness.catalog.names["m"].append(model(NEW_VARIANT))
+    worker.heartbeat = replace(worker.heartbeat, models=(NEW_VARIANT,))
     endpoint = worker.endpoint
-    endpoint.models[:] = [NEW_WEIGHTS]
+    endpoint.models[:] = [NEW_VARIANT]
     await harness.catalog.put(endpoint)
 
 
@@ -239,4 +239,4 @@ async def test_a_stream_waits_for_a_worker_that_restarts(other_epoch: int | None
         resumed = await harness.worker.next()
         assert resumed.offer.fingerprint == FINGERPRINT
         resumed.run()
-        await stream.completed(4)
+        await stream.completed(tokens=4)

@@ -6,7 +6,7 @@ import pytest
 
 from segue.service.settings import SettingsError, load
 from segue_router.settings import RouterSettings
-from tests.services.router.support.fake_worker import scripted_worker
+from tests.services.router.support.fake_worker import MANUAL, scripted_worker
 from tests.services.router.support.harness import request, running
 from tests.support.polling import until
 
@@ -17,12 +17,13 @@ def test_invalid_tenant_weights_are_rejected(weights: str) -> None:
         load(RouterSettings, ["--catalog", "catalog:1"], {"SEGUE_ROUTER_TENANT_WEIGHTS": weights})
 
 
+# Of the first eight requests, gold gets half, or three quarters with a tenant weight of 3.
 @pytest.mark.parametrize(("weights", "share"), [((), 4), (("gold=3",), 6)])
-async def test_queued_tenants_are_served_by_weight(weights: tuple[str, ...], share: int) -> None:
+async def test_queued_tenants_are_served_by_tenant_weight(weights: tuple[str, ...], share: int) -> None:
     async with running(tenant_weights=weights) as harness:
         streams = [await harness.ingress.submit(request(tenant=tenant)) for tenant in ("trial", "gold") * 8]
         await until(lambda: harness.router.machine.waiting == len(streams), "waiting")
-        async with scripted_worker("late", None) as late:
+        async with scripted_worker("late", MANUAL) as late:
             await harness.catalog.put(late.endpoint)
             served = []
             for _ in streams:
@@ -30,7 +31,7 @@ async def test_queued_tenants_are_served_by_weight(weights: tuple[str, ...], sha
                 served.append(job.offer.request.tenant)
                 job.run()
             for stream in streams:
-                await stream.completed(4)
+                await stream.completed(tokens=4)
             await harness.wait_idle()
     assert served[:8].count("gold") == share
 

@@ -12,7 +12,7 @@ import pytest
 from segue.protocol.messages import DeclineReason, Load, Pages, ResultStatus, Tier, TokensDelivery
 from segue_router.routing import coverage
 from tests.services.router.support.fake_catalog import FINGERPRINT, model
-from tests.services.router.support.fake_worker import Job, ScriptedWorker, scripted_worker, token
+from tests.services.router.support.fake_worker import MANUAL, Job, ScriptedWorker, scripted_worker, token
 from tests.services.router.support.harness import Harness, Stream, request, running
 from tests.services.router.test_rollouts import NEVER, assert_unavailable
 from tests.support.polling import until
@@ -20,8 +20,8 @@ from tests.support.polling import until
 OLD = FINGERPRINT
 NEW = "cd" * 32
 FORGOTTEN = "ef" * 32
-WEIGHTS = "11" * 32
-OTHER_WEIGHTS = "22" * 32
+WEIGHTS_HASH = "11" * 32
+OTHER_WEIGHTS_HASH = "22" * 32
 TOKENIZER = "33" * 32
 
 
@@ -62,10 +62,10 @@ class Upgrade:
         assert (job.offer.fingerprint, job.offer.candidate.tier, job.offer.chain) == (NEW, Tier.NONE, ())
         assert job.offer.request.tokens[-1] == token(0)
         job.accept()
-        job.delta(1)
+        job.delta(count=1)
         delivery = await self.stream.next()
         assert isinstance(delivery, TokensDelivery)
-        assert (delivery.fingerprint, delivery.weights_hash) == (NEW, WEIGHTS)
+        assert (delivery.fingerprint, delivery.weights_hash) == (NEW, WEIGHTS_HASH)
         return job
 
 
@@ -81,13 +81,13 @@ def short_wait(monkeypatch: pytest.MonkeyPatch) -> None:
 @asynccontextmanager
 async def upgrading(tokenizer: str = TOKENIZER, **new_model: Any) -> AsyncIterator[Upgrade]:
     async with (
-        running(None, None, pool=NEVER, config={"coverage_check_ms": 20.0}) as harness,
-        scripted_worker("new", None, models=(NEW,), tokenizer=tokenizer) as new,
+        running(MANUAL, MANUAL, pool=NEVER, config={"coverage_check_ms": 20.0}) as harness,
+        scripted_worker("new", MANUAL, models=(NEW,), tokenizer=tokenizer) as new,
     ):
         first, second = harness.workers
         harness.catalog.names["m"] = [
-            model(OLD, weights_hash=WEIGHTS),
-            model(NEW, **{"weights_hash": WEIGHTS, **new_model}),
+            model(OLD, weights_hash=WEIGHTS_HASH),
+            model(NEW, **{"weights_hash": WEIGHTS_HASH, **new_model}),
         ]
         for worker in harness.workers:
             worker.heartbeat = replace(worker.heartbeat, tokenizer=TOKENIZER)
@@ -107,8 +107,8 @@ async def upgrading(tokenizer: str = TOKENIZER, **new_model: Any) -> AsyncIterat
         stream.fingerprints = (OLD, NEW)
         job = await first.next()
         job.accept()
-        job.delta(1)
-        await stream.until(1)
+        job.delta(count=1)
+        await stream.until(tokens=1)
         upgrade = Upgrade(harness, first, second, new, stream, job)
         await upgrade.report(second, BUSY)
         yield upgrade
@@ -118,7 +118,7 @@ async def test_a_stream_prefers_its_own_variant_to_a_shorter_queue() -> None:
     async with upgrading() as upgrade:
         await upgrade.stop(upgrade.first)
         (await upgrade.second.next()).run()
-        await upgrade.stream.completed(4)
+        await upgrade.stream.completed(tokens=4)
         assert not upgrade.new.jobs
 
 
@@ -137,7 +137,7 @@ async def test_a_stream_moves_to_the_same_weights_if_its_variant_has_no_capacity
             await until(lambda: upgrade.harness.router.machine.waiting == 1, "the stream waits for a heartbeat")
             upgrade.new.send_heartbeat()
         (await upgrade.continues_on_new()).finish()
-        completed = await upgrade.stream.completed(4)
+        completed = await upgrade.stream.completed(tokens=4)
         assert completed.served.workers == ("w0", "new")
         assert (completed.usage.prompt_tokens, completed.usage.computed_tokens) == (8, 8)
 
@@ -152,7 +152,7 @@ async def test_a_stream_that_has_moved_prefers_its_new_variant() -> None:
         await upgrade.report(upgrade.new, BUSY)
         job.result(ResultStatus.PREEMPTED)
         (await upgrade.new.next()).run()
-        await upgrade.stream.completed(4)
+        await upgrade.stream.completed(tokens=4)
         assert not upgrade.second.jobs
 
 
@@ -167,12 +167,12 @@ async def test_a_stream_waits_for_a_listed_worker_with_the_same_weights() -> Non
         await until(lambda: machine._last_plan_id > plans + 5, "held for several times REPLACED_WAIT_S")
         await upgrade.new.start()
         (await upgrade.continues_on_new()).finish()
-        await upgrade.stream.completed(4)
+        await upgrade.stream.completed(tokens=4)
 
 
 @pytest.mark.parametrize(
     "difference",
-    [{"weights_hash": OTHER_WEIGHTS}, {"tokenizer": "44" * 32}, {"max_context": 9}],
+    [{"weights_hash": OTHER_WEIGHTS_HASH}, {"tokenizer": "44" * 32}, {"max_context": 9}],
     ids=["weights", "tokenizer", "context"],
 )
 async def test_a_stream_ends_if_the_new_variant_cannot_continue_it(difference: dict[str, Any]) -> None:
@@ -182,16 +182,16 @@ async def test_a_stream_ends_if_the_new_variant_cannot_continue_it(difference: d
         assert not upgrade.new.jobs
 
 
-@pytest.mark.parametrize("weights_hash", [WEIGHTS, OTHER_WEIGHTS, ""], ids=["same", "other", "unknown"])
-async def test_a_router_that_never_knew_the_old_variant_goes_by_the_submitted_weights(weights_hash: str) -> None:
+@pytest.mark.parametrize("weights_hash", [WEIGHTS_HASH, OTHER_WEIGHTS_HASH, ""], ids=["same", "other", "unknown"])
+async def test_a_router_that_never_knew_the_old_variant_goes_by_the_submitted_weights_hash(weights_hash: str) -> None:
     async with running(Job.run, pool=NEVER) as harness:
-        harness.catalog.names["m"] = [model(weights_hash=WEIGHTS)]
+        harness.catalog.names["m"] = [model(weights_hash=WEIGHTS_HASH)]
         await harness.router.models.resolve("m")
-        await until(lambda: harness.router.models.weights_hash(FINGERPRINT) == WEIGHTS, "the weights are known")
+        await until(lambda: harness.router.models.weights_hash(FINGERPRINT) == WEIGHTS_HASH, "the weights are known")
         resumed = request(prompt=8, max_tokens=3, tokens=(*range(1, 9), token(0)), weights_hash=weights_hash)
         stream = await harness.ingress.submit(resumed, delivered=1, fingerprint=FORGOTTEN)
-        if weights_hash == WEIGHTS:
-            await stream.completed(3)
+        if weights_hash == WEIGHTS_HASH:
+            await stream.completed(tokens=3)
         else:
             await assert_unavailable(stream, "have been replaced", refused=False)
             assert not harness.worker.jobs

@@ -11,7 +11,7 @@ from segue.contracts.v1 import router_pb2
 from segue.protocol.messages import CancelledDelivery, CancelRequest, ErrorDelivery, Served, StatusCode, UnknownMessage
 from segue.tunnel import Closed, CloseReason, RouteClosedError
 from tests.services.router.support.fake_catalog import FINGERPRINT
-from tests.services.router.support.fake_worker import TIMEOUT_S, TIMINGS, Job
+from tests.services.router.support.fake_worker import MANUAL, TIMEOUT_S, TIMINGS, Job
 from tests.services.router.support.harness import Stream, ingress_to, request, running, slow_ingress, status
 from tests.support.polling import until
 
@@ -25,12 +25,12 @@ async def closed(stream: Stream) -> Closed:
 
 
 async def test_a_cancel_reaches_the_worker_and_is_answered_once() -> None:
-    async with running(None) as harness:
+    async with running(MANUAL) as harness:
         stream = await harness.ingress.submit()
         job = await harness.worker.next()
         job.accept()
-        job.delta(2)
-        await stream.until(2)
+        job.delta(count=2)
+        await stream.until(tokens=2)
         stream.cancel()
         end = await stream.end()
         assert isinstance(end, CancelledDelivery)
@@ -45,7 +45,7 @@ async def test_a_cancel_reaches_the_worker_and_is_answered_once() -> None:
 
 
 async def test_closing_a_route_or_tunnel_cancels_its_requests() -> None:
-    async with running(None) as harness:
+    async with running(MANUAL) as harness:
         stream = await harness.ingress.submit()
         job = await harness.worker.next()
         stream.route.close(CloseReason.CANCELLED)
@@ -72,7 +72,7 @@ async def test_a_cancel_while_waiting_for_a_plan_or_for_capacity() -> None:
 
 
 async def test_slow_reader_loses_only_its_own_route() -> None:
-    async with running(None) as harness, ingress_to(harness.target, slow_ingress()) as slow:
+    async with running(MANUAL) as harness, ingress_to(harness.target, slow_ingress()) as slow:
         stuck = await slow.submit(request(prompt=8, max_tokens=500))
         job = await harness.worker.next()
         job.accept()
@@ -87,7 +87,7 @@ async def test_slow_reader_loses_only_its_own_route() -> None:
         assert stuck.route.closed is not None and stuck.route.closed.reason is CloseReason.RESOURCE_EXHAUSTED
         job.route.close(CloseReason.DONE)
         healthy.result()
-        await other.completed(40)
+        await other.completed(tokens=40)
         await harness.wait_idle()
         assert slow.tunnel.closed is None
         assert harness.metric("routes_closed_total", peer="ingress", reason="resource_exhausted") == 1
@@ -97,7 +97,7 @@ async def test_resubmission_continues_after_the_delivered_tokens() -> None:
     async with running(Job.run) as harness:
         submitted = request(prompt=8, max_tokens=3, tokens=(*range(1, 9), 100, 101), output_start=8)
         stream = await harness.ingress.submit(submitted, delivered=2)
-        await stream.completed(3)
+        await stream.completed(tokens=3)
         assert harness.worker.jobs[0].offer.request.output_start == 8
         assert harness.metric("resumes_total") == 0
 
@@ -109,7 +109,7 @@ async def test_resubmission_requires_its_model_variant(monkeypatch: pytest.Monke
         other = await harness.ingress.submit(submitted, delivered=2, fingerprint="cd" * 32)
         await until(lambda: harness.router.machine.waiting == 1, "waiting for a variant that is not here")
         again = request(prompt=8, max_tokens=3, tokens=submitted.tokens, output_start=8)
-        await (await harness.ingress.submit(again, delivered=2, fingerprint=FINGERPRINT)).completed(3)
+        await (await harness.ingress.submit(again, delivered=2, fingerprint=FINGERPRINT)).completed(tokens=3)
         assert [job.offer.assignment.request_id for job in harness.worker.jobs] == [again.request_id]
         other.cancel()
         end = await other.end()
@@ -118,13 +118,13 @@ async def test_resubmission_requires_its_model_variant(monkeypatch: pytest.Monke
 
 async def test_same_id_on_another_tunnel_replaces_the_request() -> None:
     """The ingress may notice a broken connection before the router does."""
-    async with running(None) as harness, ingress_to(harness.target) as again:
+    async with running(MANUAL) as harness, ingress_to(harness.target) as again:
         submitted = request(prompt=8, max_tokens=4)
         old = await harness.ingress.submit(submitted)
         first = await harness.worker.next()
         first.accept()
-        first.delta(1)
-        await old.until(1)
+        first.delta(count=1)
+        await old.until(tokens=1)
         resumed = request(
             prompt=8, max_tokens=3, request_id=submitted.request_id, tokens=(*range(1, 9), 100), output_start=8
         )
@@ -133,11 +133,11 @@ async def test_same_id_on_another_tunnel_replaces_the_request() -> None:
         await asyncio.wait_for(first.cancelled.wait(), TIMEOUT_S)
         first.route.close(CloseReason.DONE)
         (await harness.worker.next()).run()
-        await new.completed(3)
+        await new.completed(tokens=3)
 
 
 async def test_other_duplicate_ids_are_rejected() -> None:
-    async with running(None) as harness, ingress_to(harness.target) as other:
+    async with running(MANUAL) as harness, ingress_to(harness.target) as other:
         submitted = request()
         stream = await harness.ingress.submit(submitted)
         job = await harness.worker.next()
@@ -146,7 +146,7 @@ async def test_other_duplicate_ids_are_rejected() -> None:
             end = await copy.end()
             assert isinstance(end, ErrorDelivery) and end.code is StatusCode.ALREADY_EXISTS
         job.run()
-        await stream.completed(4)
+        await stream.completed(tokens=4)
 
 
 async def test_route_must_start_with_a_submission() -> None:
@@ -159,7 +159,7 @@ async def test_route_must_start_with_a_submission() -> None:
             assert (await closed(Stream("", route, codec))).reason is CloseReason.PROTOCOL
         stream = await harness.ingress.submit()
         stream.route.try_send(codec.encode(future))
-        await stream.completed(4)
+        await stream.completed(tokens=4)
         for reason, times in (("malformed", 1), ("unknown-type", 2)):
             assert harness.metric("ignored_messages_total", peer="ingress", reason=reason) == times
         assert harness.metric("ignored_messages_total", peer="ingress", reason="out-of-place") >= 2
@@ -167,7 +167,7 @@ async def test_route_must_start_with_a_submission() -> None:
 
 
 async def test_drain_finishes_running_requests_and_refuses_new_ones() -> None:
-    async with running(None) as harness, ingress_to(harness.target) as idle:
+    async with running(MANUAL) as harness, ingress_to(harness.target) as idle:
         stream = await harness.ingress.submit()
         job = await harness.worker.next()
         job.accept()
@@ -182,7 +182,7 @@ async def test_drain_finishes_running_requests_and_refuses_new_ones() -> None:
         assert status(caught) is grpc.StatusCode.UNAVAILABLE
         assert not draining.done()
         job.finish()
-        await stream.completed(4)
+        await stream.completed(tokens=4)
         await asyncio.wait_for(draining, TIMEOUT_S)
         assert harness.ingress.run is not None
         assert (await asyncio.wait_for(harness.ingress.run, TIMEOUT_S)).reason is CloseReason.SHUTDOWN
@@ -193,12 +193,12 @@ async def test_drain_finishes_running_requests_and_refuses_new_ones() -> None:
 
 @pytest.mark.parametrize("grace_s", [0.0, 1.1], ids=["no time to close the tunnels", "time to close the tunnels"])
 async def test_drain_closes_tunnels_after_the_grace_period(grace_s: float) -> None:
-    async with running(None) as harness:
+    async with running(MANUAL) as harness:
         stream = await harness.ingress.submit()
         job = await harness.worker.next()
         job.accept()
-        job.delta(1)
-        await stream.until(1)
+        job.delta(count=1)
+        await stream.until(tokens=1)
         await asyncio.wait_for(harness.router.drain(grace_s), TIMEOUT_S)
         assert harness.metric("requests_total", outcome="cancelled") == 1
         # A cancelled delivery would end the client's stream, which the ingress must resume instead.

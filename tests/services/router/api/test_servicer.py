@@ -16,7 +16,7 @@ from segue.contracts.v1 import common_pb2, router_pb2
 from segue.protocol.messages import Resident, Tier, TierCost
 from segue.service.errors import read_error
 from tests.services.router.support.fake_catalog import CONTEXT, FINGERPRINT, model
-from tests.services.router.support.fake_worker import TIMEOUT_S, Job
+from tests.services.router.support.fake_worker import MANUAL, TIMEOUT_S, Job
 from tests.services.router.support.harness import Harness, request, running, status
 from tests.support.polling import until
 
@@ -31,7 +31,7 @@ async def read(call: AsyncIterator[router_pb2.Delivery]) -> list[router_pb2.Deli
 
 
 async def test_generate_needs_a_model_and_tokens_only() -> None:
-    async with running(None) as harness:
+    async with running(MANUAL) as harness:
         call = harness.stub.Generate(generate_request(), timeout=TIMEOUT_S)
         job = await harness.worker.next()
         assert job.offer.request.output_start == 8 and job.offer.request.tenant_salt == "00" * 32
@@ -49,7 +49,7 @@ async def test_generate_needs_a_model_and_tokens_only() -> None:
 
 
 async def test_generate_delivers_token_runs_with_their_usage() -> None:
-    async with running(None) as harness:
+    async with running(MANUAL) as harness:
         call = harness.stub.Generate(generate_request(max_tokens=6), timeout=TIMEOUT_S)
         job = await harness.worker.next()
         job.accept()
@@ -92,7 +92,7 @@ async def test_a_terminal_error_is_delivered_and_ends_the_call_with_its_status()
 
 
 async def test_cancelling_the_call_cancels_the_request() -> None:
-    async with running(None) as harness:
+    async with running(MANUAL) as harness:
         call = harness.stub.Generate(generate_request(), timeout=10 * TIMEOUT_S)
         job = await harness.worker.next()
         job.accept()
@@ -102,7 +102,7 @@ async def test_cancelling_the_call_cancels_the_request() -> None:
 
 
 async def test_cancel_works_for_tunnel_and_generate_requests() -> None:
-    async with running(None) as harness:
+    async with running(MANUAL) as harness:
         with pytest.raises(grpc.aio.AioRpcError) as caught:
             await harness.stub.Cancel(router_pb2.CancelRequest(request_id="unknown"), timeout=TIMEOUT_S)
         assert status(caught) is grpc.StatusCode.NOT_FOUND
@@ -127,12 +127,12 @@ async def explain(harness: Harness, tokens: list[int], **overrides: Any) -> rout
 
 
 async def test_explain_reports_scores_chain_and_pruned_candidates() -> None:
-    async with running(None, None) as harness:
+    async with running(MANUAL, MANUAL) as harness:
         tokens = list(range(600))
         harness.catalog.publish(tokens[:-1])
         chain = plan(root(FINGERPRINT, "00" * 32, NATIVE_CHUNKING), tokens[:-1])
         with_prefix, busy = harness.workers
-        with_prefix.resident = (Resident(chain.chunks[0].hash, 256, Tier.GPU, FINGERPRINT),)
+        with_prefix.resident = (Resident(chain.chunks[0].hash, end=256, tier=Tier.GPU, fingerprint=FINGERPRINT),)
         with_prefix.heartbeat = replace(
             with_prefix.heartbeat,
             tiers=(
@@ -191,7 +191,7 @@ async def test_explain_reports_scores_chain_and_pruned_candidates() -> None:
         # The offer carries the nodes to restore: from the first not resident to the boundary.
         assert [node.chunk.hash for node in job.offer.chain] == [node.hash for node in chain.nodes[1:]]
         job.run()
-        await stream.completed(16)
+        await stream.completed(tokens=16)
 
 
 async def test_explain_reports_infeasible_and_invalid_requests() -> None:
@@ -217,8 +217,8 @@ async def test_explain_reports_infeasible_and_invalid_requests() -> None:
 
 
 async def test_list_workers() -> None:
-    async with running(None, None) as harness:
-        harness.worker.resident = (Resident("ef" * 32, 256, Tier.GPU, FINGERPRINT),)
+    async with running(MANUAL, MANUAL) as harness:
+        harness.worker.resident = (Resident("ef" * 32, end=256, tier=Tier.GPU, fingerprint=FINGERPRINT),)
         harness.worker.send_heartbeat()
         await until(lambda: harness.router.monitor.fleet.prefix_index.count("w0") == 1, "residency")
         await until(lambda: harness.metric("pool_writers", contour="active") == 4, "all tunnels")

@@ -15,7 +15,7 @@ from segue.protocol.messages import DeclineReason, ErrorDelivery, OfferReply, Re
 from segue_router import planner
 from segue_router.catalog import chunk_lookup, model_resolver
 from tests.services.router.support.fake_catalog import FINGERPRINT, model
-from tests.services.router.support.fake_worker import Job
+from tests.services.router.support.fake_worker import MANUAL, Job
 from tests.services.router.support.harness import Harness, request, running
 from tests.support.polling import until
 
@@ -40,12 +40,12 @@ async def run_request(harness: Harness, tokens: Sequence[int] = PROMPT) -> Job:
     stream = await harness.ingress.submit(request(prompt=len(tokens), max_tokens=2, tokens=tuple(tokens)))
     job = await harness.worker.next()
     job.run()
-    await stream.completed(2)
+    await stream.completed(tokens=2)
     return job
 
 
 async def test_offer_lists_the_stored_chunks_to_restore() -> None:
-    async with running(None) as harness:
+    async with running(MANUAL) as harness:
         await report_tier_costs(harness)
         nodes = harness.catalog.publish(PROMPT[:-1])
         job = await run_request(harness)
@@ -64,9 +64,9 @@ async def test_offer_lists_the_stored_chunks_to_restore() -> None:
 
 
 async def test_resident_prefix_skips_the_lookup() -> None:
-    async with running(None) as harness:
+    async with running(MANUAL) as harness:
         chain = plan(root(FINGERPRINT, "00" * 32, NATIVE_CHUNKING), PROMPT[:-1])
-        harness.worker.resident = (Resident(chain.chunks[-1].hash, 512, Tier.GPU, FINGERPRINT),)
+        harness.worker.resident = (Resident(chain.chunks[-1].hash, end=512, tier=Tier.GPU, fingerprint=FINGERPRINT),)
         harness.worker.send_heartbeat()
         await until(lambda: harness.router.monitor.fleet.prefix_index.count("w0") == 1, "residency")
         assert (await run_request(harness)).offer.candidate.tier is Tier.GPU
@@ -82,7 +82,7 @@ async def hold_on_device(harness: Harness, tokens: Sequence[int]) -> None:
 
 
 async def test_an_agents_step_makes_no_lookup() -> None:
-    async with running(None) as harness:
+    async with running(MANUAL) as harness:
         history = tuple(range(2_900))
         answer = (7,) * 300
         await hold_on_device(harness, history + answer)
@@ -93,7 +93,7 @@ async def test_an_agents_step_makes_no_lookup() -> None:
 
 
 async def test_a_long_addition_asks_about_one_chunk() -> None:
-    async with running(None) as harness:
+    async with running(MANUAL) as harness:
         prompt = tuple(range(3_000))
         harness.catalog.publish(prompt[:1_600])
         await hold_on_device(harness, prompt[:1_600])
@@ -106,9 +106,9 @@ async def test_a_long_addition_asks_about_one_chunk() -> None:
 
 
 async def test_evicted_prefix_triggers_a_lookup() -> None:
-    async with running(None) as harness:
+    async with running(MANUAL) as harness:
         nodes = harness.catalog.publish(PROMPT[:512])
-        harness.worker.resident = (Resident(nodes[1].chunk.hash, 512, Tier.GPU, FINGERPRINT),)
+        harness.worker.resident = (Resident(nodes[1].chunk.hash, end=512, tier=Tier.GPU, fingerprint=FINGERPRINT),)
         await report_tier_costs(harness)
         stream = await harness.ingress.submit(request(prompt=600, max_tokens=2, tokens=PROMPT))
         job = await harness.worker.next()
@@ -118,11 +118,11 @@ async def test_evicted_prefix_triggers_a_lookup() -> None:
         job = await harness.worker.next()
         assert job.offer.candidate.tier is Tier.OBJECT and len(harness.catalog.lookups) == 1
         job.run()
-        assert (await stream.completed(2)).served.attempts == 2, "the missing prefix is not tried again"
+        assert (await stream.completed(tokens=2)).served.attempts == 2, "the missing prefix is not tried again"
 
 
 async def test_evicted_conversation_is_not_retried_page_by_page() -> None:
-    async with running(None) as harness:
+    async with running(MANUAL) as harness:
         harness.catalog.publish(PROMPT[:512])
         pages = [
             plan(root(FINGERPRINT, "00" * 32, NATIVE_CHUNKING), PROMPT[:end]).nodes[-1] for end in range(16, 600, 16)
@@ -134,45 +134,49 @@ async def test_evicted_conversation_is_not_retried_page_by_page() -> None:
         job = await harness.worker.next()
         assert job.offer.candidate.tier is Tier.OBJECT and job.offer.chain[0].chunk.start == 0
         job.run()
-        await stream.completed(2)
+        await stream.completed(tokens=2)
         # The first pages may still be cached, for example as a system prompt, so other requests can use them.
         assert (await run_request(harness, PROMPT[:100])).offer.candidate.tier is Tier.GPU
 
 
 async def test_decline_from_another_epoch_keeps_the_prefix_indexed() -> None:
-    async with running(None) as harness:
+    async with running(MANUAL) as harness:
         chain = plan(root(FINGERPRINT, "00" * 32, NATIVE_CHUNKING), PROMPT[:-1])
-        harness.worker.resident = (Resident(chain.chunks[-1].hash, 512, Tier.GPU, FINGERPRINT),)
+        harness.worker.resident = (Resident(chain.chunks[-1].hash, end=512, tier=Tier.GPU, fingerprint=FINGERPRINT),)
         harness.worker.send_heartbeat()
         index = harness.router.monitor.fleet.prefix_index
         await until(lambda: index.count("w0") == 1, "residency")
         stream = await harness.ingress.submit(request(prompt=600, max_tokens=2, tokens=PROMPT))
         job = await harness.worker.next()
         assert job.offer.candidate.tier is Tier.GPU
-        for epoch in (2, 1):
-            job.send(OfferReply(job.offer.assignment, epoch, False, DeclineReason.PREFIX_GONE, "scripted"))
+        for epoch in (2, 1):  # The worker has epoch 1.
+            job.send(
+                OfferReply(
+                    job.offer.assignment, epoch, accepted=False, reason=DeclineReason.PREFIX_GONE, detail="scripted"
+                )
+            )
             if epoch == 2:
                 await until(lambda: harness.fenced("wrong-epoch") == 1, "reply from the wrong epoch ignored")
                 assert index.count("w0") == 1
         await until(lambda: index.count("w0") == 0, "prefix removed")
         (await harness.worker.next()).run()
-        await stream.completed(2)
+        await stream.completed(tokens=2)
 
 
 async def test_only_the_uncached_suffix_is_fetched() -> None:
-    async with running(None) as harness:
+    async with running(MANUAL) as harness:
         await report_tier_costs(harness)
         nodes = harness.catalog.publish(PROMPT[:512])
         await run_request(harness)
         await run_request(harness, (*PROMPT, *range(300)))
         first, second = harness.catalog.lookups
-        assert (first.after, first.start, len(first.tokens)) == ("", 0, 599)
+        assert (first.after, first.start, len(first.tokens)) == ("", 0, 599)  # The last token is always computed.
         assert (second.after, second.start, len(second.tokens)) == (nodes[1].chunk.hash, 512, 899 - 512)
 
 
 @pytest.mark.parametrize(("durable", "starts", "cached"), [(0, [0], 0), (599, [0, 512, 512, 512], 592)])
 async def test_requests_with_a_common_prefix_share_a_lookup(durable: int, starts: list[int], cached: int) -> None:
-    async with running(None, lookup_budget_ms=10_000) as harness:
+    async with running(MANUAL, lookup_budget_ms=10_000) as harness:
         await report_tier_costs(harness)
         prompts = [(*PROMPT[:512], *[suffix] * 88) for suffix in range(4)]
         for prompt in prompts:
@@ -187,7 +191,7 @@ async def test_requests_with_a_common_prefix_share_a_lookup(durable: int, starts
         for job in jobs:
             job.run()
         for stream in streams:
-            await stream.completed(2)
+            await stream.completed(tokens=2)
 
 
 @pytest.mark.parametrize(
@@ -200,7 +204,7 @@ async def test_a_request_with_much_to_lose_outwaits_the_lookup_budget(
 ) -> None:
     monkeypatch.setattr(planner, "_LOOKUP_S_PER_TOKEN", 0)
     monkeypatch.setattr(planner, allowance, 60)
-    async with running(None, lookup_budget_ms=0) as harness:
+    async with running(MANUAL, lookup_budget_ms=0) as harness:
         await report_tier_costs(harness)
         harness.catalog.publish(PROMPT[:-1])
         harness.catalog.lookup_gate.clear()
@@ -212,11 +216,11 @@ async def test_a_request_with_much_to_lose_outwaits_the_lookup_budget(
         job = await harness.worker.next()
         assert (job.offer.candidate.tier, job.offer.candidate.cached_tokens) == (Tier.OBJECT, 592)
         job.run()
-        await stream.completed(2)
+        await stream.completed(tokens=2)
 
 
 async def test_late_response_fills_the_cache() -> None:
-    async with running(None, lookup_budget_ms=20) as harness:
+    async with running(MANUAL, lookup_budget_ms=20) as harness:
         await report_tier_costs(harness)
         harness.catalog.publish(PROMPT[:-1])
         harness.catalog.lookup_gate.clear()
@@ -231,7 +235,7 @@ async def test_late_response_fills_the_cache() -> None:
 
 @pytest.mark.slow
 async def test_catalog_outage_falls_back_to_prefill() -> None:
-    async with running(None) as harness:
+    async with running(MANUAL) as harness:
         await report_tier_costs(harness)
         await run_request(harness, (1, 2, 3))  # This caches the model name.
         harness.catalog.publish(PROMPT[:-1])
@@ -245,7 +249,7 @@ async def test_a_quick_failure_is_retried_unless_retries_have_just_failed(monkey
     monkeypatch.setattr(chunk_lookup, "_RPC_TIMEOUT_S", 60)
     down = grpc.StatusCode.UNAVAILABLE
     refused = grpc.StatusCode.NOT_FOUND
-    async with running(None) as harness:
+    async with running(MANUAL) as harness:
         await report_tier_costs(harness)
         catalog = harness.catalog
         for number, (errors, lookups, tier) in enumerate(
@@ -268,7 +272,7 @@ async def test_a_quick_failure_is_retried_unless_retries_have_just_failed(monkey
 
 
 async def test_stale_entries_are_refetched_and_deleted_ones_evicted() -> None:
-    async with running(None) as harness:
+    async with running(MANUAL) as harness:
         await report_tier_costs(harness)
         harness.catalog.publish(PROMPT[:512])
         await run_request(harness, PROMPT[:513])
@@ -285,9 +289,9 @@ async def test_stale_entries_are_refetched_and_deleted_ones_evicted() -> None:
 
 async def test_a_declined_stale_prefix_falls_back_to_a_lower_tier_of_the_same_worker() -> None:
 
-    async with running(None) as harness:
+    async with running(MANUAL) as harness:
         nodes = harness.catalog.publish(PROMPT[:512])
-        harness.worker.resident = (Resident(nodes[1].chunk.hash, 512, Tier.GPU, FINGERPRINT),)
+        harness.worker.resident = (Resident(nodes[1].chunk.hash, end=512, tier=Tier.GPU, fingerprint=FINGERPRINT),)
         await report_tier_costs(harness)
         stream = await harness.ingress.submit(request(prompt=600, max_tokens=2, tokens=PROMPT))
         job = await harness.worker.next()
@@ -296,7 +300,7 @@ async def test_a_declined_stale_prefix_falls_back_to_a_lower_tier_of_the_same_wo
         job = await harness.worker.next()
         assert job.offer.candidate.tier is Tier.OBJECT and len(job.offer.chain) == 2
         job.run()
-        end = await stream.completed(2)
+        end = await stream.completed(tokens=2)
         assert (end.served.worker, end.served.attempts, end.served.tier) == ("w0", 2, Tier.OBJECT)
         assert end.usage.cached_tokens == 512
 
@@ -313,7 +317,7 @@ async def test_a_model_that_was_never_requested_is_served_during_an_outage(monke
         fetches = harness.catalog.resolves
         await until(lambda: harness.catalog.resolves > fetches + 1, "idle name refreshed")
         await harness.catalog.stop()
-        await (await harness.ingress.submit(request(model="idle"))).completed(4)
+        await (await harness.ingress.submit(request(model="idle"))).completed(tokens=4)
 
 
 async def test_model_names_are_refreshed_in_the_background() -> None:
@@ -323,7 +327,7 @@ async def test_model_names_are_refreshed_in_the_background() -> None:
         harness.catalog.names["later"] = harness.catalog.names["m"]
         fetches = harness.catalog.resolves
         await until(lambda: harness.catalog.resolves > fetches + 1, "model names refreshed")
-        await (await harness.ingress.submit(request(model="later"))).completed(4)
+        await (await harness.ingress.submit(request(model="later"))).completed(tokens=4)
         del harness.catalog.names["later"]
         fetches = harness.catalog.resolves
         await until(lambda: harness.catalog.resolves > fetches + 2, "model names refreshed")

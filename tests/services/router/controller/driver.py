@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from typing import TypeVar
 
 from segue.protocol.messages import (
@@ -96,7 +97,9 @@ class Driver:
     def reply(self) -> None:
         """Accept the latest offer."""
         offer = self.offer
-        self.feed(events.ReplyReceived(offer.candidate.worker, OfferReply(offer.assignment, offer.epoch, True)))
+        self.feed(
+            events.ReplyReceived(offer.candidate.worker, OfferReply(offer.assignment, offer.epoch, accepted=True))
+        )
 
     def decline(self, reason: DeclineReason) -> None:
         """Decline the latest offer."""
@@ -105,17 +108,24 @@ class Driver:
         self.feed(events.ReplyReceived(offer.candidate.worker, reply))
 
     def delta(
-        self, *tokens: int, index: int | None = None, usage: Usage | None = None, timings: Timings | None = None
+        self,
+        *,
+        tokens: Sequence[int],
+        index: int | None = None,
+        usage: Usage | None = None,
+        timings: Timings | None = None,
     ) -> None:
-        """Send the latest attempt's delta, or a token run if it has had one."""
+        """Send these token ids as the latest attempt's delta, or as a token run if it has had its delta."""
         offer = self.offer
         output = self.last(effects.SendOffer).output
         if output.bound_attempt == offer.assignment.attempt:
-            output.relay(offer.assignment.attempt, TokenRun(output.next_index if index is None else index, tokens))
+            output.relay(
+                offer.assignment.attempt, TokenRun(output.next_index if index is None else index, tuple(tokens))
+            )
             return
         start = len(offer.request.tokens) - offer.request.output_start if index is None else index
         reported = usage or usage_of(prompt=offer.request.output_start, generated=len(tokens))
-        value = Delta(offer.assignment, offer.epoch, start, tokens, (), reported, timings or Timings())
+        value = Delta(offer.assignment, offer.epoch, start, tuple(tokens), (), reported, timings or Timings())
         self.feed(events.DeltaReceived(offer.candidate.worker, value))
 
     def result(self, generated: int, reason: FinishReason = FinishReason.LENGTH, **kwargs: object) -> None:

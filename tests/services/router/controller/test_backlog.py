@@ -45,7 +45,7 @@ def test_requests_in_the_queues_of_workers_count_until_their_first_token() -> No
         driver.plan(candidate_on("w"), demand=QUARTER_SECOND)
         driver.reply()
     assert driver.machine.waiting == 0 and not arrive(driver)
-    driver.delta(7)
+    driver.delta(tokens=[7])
     assert arrive(driver)
 
 
@@ -95,7 +95,7 @@ def test_later_choices_begun_streams_and_models_without_a_worker_are_not_shed() 
 def test_a_request_that_has_waited_is_not_shed_later() -> None:
     driver = Driver(CONFIG)
     assert all(arrive(driver, demand=None) for _ in range(100))
-    driver.feed(events.CapacityFreed(100))
+    driver.feed(events.CapacityFreed(slots=100))
     for planned in driver.all(effects.PlanRequested)[100:]:
         driver.plan(candidate_on("w"), request_id=planned.request_id, demand=QUARTER_SECOND)
     assert len(driver.machine) == 100
@@ -118,17 +118,17 @@ def filled(count: int, weights: dict[str, float] | None = None, **fields: Any) -
     ],
 )
 def test_the_wait_shrinks_with_workers_and_free_lanes(capacity: dict[str, float], wait_ms: float) -> None:
-    assert filled(100).wait(request("new"), 100, replace(QUARTER_SECOND, **capacity)).ms == pytest.approx(wait_ms)
+    assert filled(count=100).wait(request("new"), 100, replace(QUARTER_SECOND, **capacity)).ms == pytest.approx(wait_ms)
 
 
 def test_answers_that_stop_early_shorten_the_prediction() -> None:
-    backlog = filled(100)
+    backlog = filled(count=100)
     backlog.record_output(request("ended", budget=1_000), generated_tokens=100)
     assert backlog.wait(request("new"), 100, QUARTER_SECOND).ms == pytest.approx(100 * (50 + 200 / 10))
 
 
 def test_a_larger_tenant_weight_has_fewer_requests_ahead() -> None:
-    backlog = filled(100, {"gold": 4.0}, tenant="other")
+    backlog = filled(count=100, weights={"gold": 4.0}, tenant="other")
     for number in range(20):
         backlog.put(request(f"gold{number}", tenant="gold"), 100 + number, QUARTER_SECOND)
     # Ahead are its own tenant's 20, a quarter as many of the other tenant's, and one more.

@@ -50,22 +50,23 @@ def drain(queue: FairQueue) -> list[str]:
 
 
 def test_tenant_requests_are_ordered_by_priority_then_arrival() -> None:
-    queue = FairQueue(10)
-    for key, arrival, priority in (("c", 3, 0), ("a", 1, 0), ("b", 2, -5)):
-        queue.add(waiter(key, arrival=arrival, priority=priority))
+    queue = FairQueue(max_size=10)
+    queue.add(waiter("c", arrival=3))
+    queue.add(waiter("a", arrival=1))
+    queue.add(waiter("b", arrival=2, priority=-5))
     assert drain(queue) == ["b", "a", "c"]
 
 
 def test_background_work_does_not_keep_out_the_others() -> None:
-    queue = FairQueue(2)
+    queue = FairQueue(max_size=2)
     priorities = [2, 2, 1, 0, -1, -2]
     added = [queue.add(waiter(str(number), priority=priority)) for number, priority in enumerate(priorities)]
     # Two background requests fill the queue for the third, but two interactive ones still fit.
     assert added == [True, True, False, True, True, False]
 
 
-def test_tenants_share_tokens_by_weight() -> None:
-    queue = FairQueue(10_000, {"gold": 2.0})
+def test_tenants_share_tokens_by_tenant_weight() -> None:
+    queue = FairQueue(max_size=10_000, tenant_weights={"gold": 2.0})
     for number in range(600):
         queue.add(waiter(f"gold{number}", "gold", number, cost=10))
         queue.add(waiter(f"many{number}", "many", number, cost=10))
@@ -80,17 +81,18 @@ def test_tenants_share_tokens_by_weight() -> None:
 
 
 def test_flooding_tenant_does_not_delay_another() -> None:
-    queue = FairQueue(1_000)
+    queue = FairQueue(max_size=1_000)
     for number in range(500):
         queue.add(waiter(f"f{number}", "flood", number))
     for _ in range(100):
         take(queue)
     queue.add(waiter("late", "quiet", arrival=10_000))
+    # Round robin may serve one more request of the flooding tenant first.
     assert "late" in {take(queue).request_id for _ in range(2)}  # type: ignore[union-attr]
 
 
 def test_idle_tenant_earns_no_credit() -> None:
-    queue = FairQueue(1_000)
+    queue = FairQueue(max_size=1_000)
     queue.add(waiter("x", "idle"))
     drain(queue)
     for number in range(200):
@@ -104,7 +106,7 @@ def test_idle_tenant_earns_no_credit() -> None:
 
 
 def test_an_idle_tenant_keeps_its_debt_until_thousands_of_others_have_been_served() -> None:
-    queue = FairQueue(9)
+    queue = FairQueue(max_size=9)
     for tenant in ("early", *map(str, range(5_000)), "late"):
         queue.add(waiter("first", tenant, cost=100))
         drain(queue)
@@ -115,7 +117,7 @@ def test_an_idle_tenant_keeps_its_debt_until_thousands_of_others_have_been_serve
 
 @given(st.lists(st.tuples(st.sampled_from("xyz"), st.integers(1, 50), st.integers(0, 9), st.booleans()), max_size=30))
 def test_checkouts_that_are_put_back_do_not_change_the_order(steps: list[tuple[str, int, int, bool]]) -> None:
-    reference, retried = (FairQueue(99, {"x": 3.0}) for _ in range(2))
+    reference, retried = (FairQueue(max_size=99, tenant_weights={"x": 3.0}) for _ in range(2))
     for number, (tenant, cost, tries, served) in enumerate(steps):
         for queue in (reference, retried):
             queue.add(waiter(str(number), tenant, number, cost=cost))
@@ -128,14 +130,14 @@ def test_checkouts_that_are_put_back_do_not_change_the_order(steps: list[tuple[s
 
 
 def test_a_tenant_that_fills_the_queue_is_refused_and_others_are_not() -> None:
-    queue = FairQueue(3)
+    queue = FairQueue(max_size=3)
     assert [queue.add(waiter(key, "heavy")) for key in "abcd"] == [True, True, True, False]
     assert [queue.add(waiter(key, "light")) for key in "ef"] == [True, False]
     assert queue.add(waiter("stream", "heavy", interrupted=True))
 
 
 def test_the_size_is_bounded_however_many_tenants_there_are() -> None:
-    queue = FairQueue(64)
+    queue = FairQueue(max_size=64)
     for tenant in range(200):
         for number in range(70):
             queue.add(waiter(f"{tenant}-{number}", str(tenant), number))
@@ -143,7 +145,7 @@ def test_the_size_is_bounded_however_many_tenants_there_are() -> None:
 
 
 def test_interrupted_streams_and_priority_overtake_only_their_own_tenant() -> None:
-    queue = FairQueue(10)
+    queue = FairQueue(max_size=10)
     queue.add(waiter("new", "x", arrival=0, priority=-9))
     queue.add(waiter("other", "y", arrival=1))
     queue.add(waiter("stream1", "x", arrival=2, interrupted=True))
@@ -153,7 +155,7 @@ def test_interrupted_streams_and_priority_overtake_only_their_own_tenant() -> No
 
 @pytest.mark.parametrize("other", [{"tenant": "z"}, {"model": "n"}])
 def test_blocked_requests_do_not_use_up_the_tries_of_another_tenant_or_model(other: dict[str, Any]) -> None:
-    queue = FairQueue(100)
+    queue = FairQueue(max_size=100)
     queue.add(waiter("expensive", cost=1e6, **other))
     drain(queue)
     for number in range(20):

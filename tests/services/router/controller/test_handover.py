@@ -59,11 +59,11 @@ class Streams(Driver):
         self.sent: dict[str, effects.SendOffer] = {}  # Each stream's first offer.
 
     def begin(self, name: str = "r", prompt: int = 3, **fields: Any) -> Streams:
-        request = GenerationRequest(name, "m", tuple(range(prompt)), prompt, 1_000, **fields)
+        request = GenerationRequest(name, "m", tuple(range(prompt)), prompt, max_new_tokens=1_000, **fields)
         self.submit(request, submission_id=len(self.sent) + 1)
         self.plan(candidate_on("old"), request_id=name)
         self.sent[name] = self.last(effects.SendOffer)
-        self.delta(7)
+        self.delta(tokens=[7])
         return self
 
     def advance(self, tokens: int = 1) -> bool:
@@ -83,8 +83,8 @@ class Streams(Driver):
         return self.offer
 
     def complete_prefetch(self) -> None:
-        self.delta(99)
-        self.result(1)
+        self.delta(tokens=[99])
+        self.result(generated=1)
 
     def prefetch(self, *, behind: int = 0) -> None:
         self.accept_prefetch()
@@ -110,7 +110,7 @@ def test_a_stream_runs_on_until_its_successor_has_caught_up() -> None:
     driver = leaving(sampling=sampling)
     first = driver.accept_prefetch().request
     assert (first.tokens, first.max_new_tokens, first.sampling) == ((0, 1, 2, 7), 1, Sampling())
-    assert driver.advance(100)
+    assert driver.advance(tokens=100)
     driver.complete_prefetch()
 
     second = driver.accept_prefetch().request
@@ -121,14 +121,14 @@ def test_a_stream_runs_on_until_its_successor_has_caught_up() -> None:
 
     driver.plan(READY)
     switched = driver.offer
-    assert (switched.assignment, switched.candidate) == (AssignmentId("r", 2), READY)
+    assert (switched.assignment, switched.candidate) == (AssignmentId("r", attempt=2), READY)
     assert (len(switched.request.tokens), switched.request.output_start) == (104 + CAUGHT_UP_TOKENS, 3)
     assert switched.request.sampling == sampling
-    assert driver.cancelled() == [AssignmentId("r", 1)]
+    assert driver.cancelled() == [AssignmentId("r", attempt=1)]
     assert not driver.advance()
 
-    driver.delta(8)
-    driver.result(1)
+    driver.delta(tokens=[8])
+    driver.result(generated=1)
     final = driver.terminal
     assert isinstance(final, CompletedDelivery)
     assert (final.usage.prompt_tokens, final.usage.generated_tokens) == (3, 1 + 100 + CAUGHT_UP_TOKENS + 1)
@@ -145,7 +145,7 @@ def test_a_successor_that_comes_no_closer_takes_over_all_the_same() -> None:
     for _ in range(CATCH_UP_PREFETCHES):
         driver.prefetch(behind=CAUGHT_UP_TOKENS + 1)
     driver.plan(READY)
-    assert driver.offer.assignment == AssignmentId("r", 2)
+    assert driver.offer.assignment == AssignmentId("r", attempt=2)
 
 
 def test_a_stream_does_not_switch_into_a_queue() -> None:
@@ -189,7 +189,7 @@ def test_a_prefetch_that_crashes_its_workers_is_given_up() -> None:
     for number in range(MAX_BROKEN_PREFETCHES):
         driver.plan(candidate_on(f"new{number}"), candidate_on("spared"))
         driver.reply()
-        assert driver.advance(300)
+        assert driver.advance(tokens=300)
         driver.lose()
         driver.now += 10 * RETRY_MS
         driver.feed(DRAINING)
@@ -201,7 +201,7 @@ def test_a_prefetch_that_a_crash_report_names_is_not_repeated_and_its_stream_run
     driver = leaving()
     prefetch = driver.accept_prefetch()
     assert prefetch.prompt_key == driver.sent["r"].offer.prompt_key
-    driver.feed(WorkerUnavailable("new", 1, Loss.ENGINE, named_prompts=(prefetch.prompt_key,)))
+    driver.feed(WorkerUnavailable("new", epoch=1, loss=Loss.ENGINE, named_prompts=(prefetch.prompt_key,)))
     driver.now += 10 * RETRY_MS
     driver.feed(DRAINING)
     assert driver.prefetched() == ["r"] and driver.machine.handovers == 0 and driver.advance()
@@ -219,8 +219,8 @@ def test_a_stream_returns_if_its_successor_fails_at_the_last_moment(fault: str) 
     else:
         driver.reply()
         driver.lose(Loss.RETIRED)
-    assert (driver.offer.assignment, driver.offer.candidate.process) == (AssignmentId("r", 3), OLD)
-    driver.delta(8)
+    assert (driver.offer.assignment, driver.offer.candidate.process) == (AssignmentId("r", attempt=3), OLD)
+    driver.delta(tokens=[8])
     assert driver.machine.handovers == 0
 
 
@@ -249,9 +249,11 @@ def test_prefetches_that_fit_nowhere_make_way_for_a_shorter_stream() -> None:
     driver.feed(DRAINING)
     for plan in driver.all(effects.PlanRequested)[MAX_HANDOVERS_PER_WORKER:]:
         driver.plan(obstacle=ObstacleKind.NO_CAPACITY, request_id=plan.request_id)
-    driver.submit(GenerationRequest("short", "m", (1,), 1, 10, interrupted=True), submission_id=9)
+    driver.submit(
+        GenerationRequest("short", "m", (1,), output_start=1, max_new_tokens=10, interrupted=True), submission_id=9
+    )
     driver.plan(candidate_on("old"))
-    driver.delta(7)
+    driver.delta(tokens=[7])
     assert "short" not in driver.prefetched()
     driver.now += MAX_WAIT_MS
     driver.feed(DRAINING)
@@ -266,9 +268,12 @@ def test_many_workers_that_become_unresponsive_together_begin_their_handovers_a_
     driver = Driver()
     processes = tuple((f"w{number}", 1) for number in range(3 * MAX_HANDOVERS_PER_EVENT))
     for submission_id, (worker, _) in enumerate(processes):
-        driver.submit(GenerationRequest(f"on {worker}", "m", (submission_id,), 1, 1_000), submission_id)
+        driver.submit(
+            GenerationRequest(f"on {worker}", "m", (submission_id,), output_start=1, max_new_tokens=1_000),
+            submission_id,
+        )
         driver.plan(candidate_on(worker))
-        driver.delta(7)
+        driver.delta(tokens=[7])
     for reports in (1, 2, 3):
         driver.feed(LeavingWorkers(unresponsive=processes, staying_workers=100))
         assert driver.machine.handovers == reports * MAX_HANDOVERS_PER_EVENT
@@ -276,7 +281,9 @@ def test_many_workers_that_become_unresponsive_together_begin_their_handovers_a_
 
 def test_a_prefetch_does_not_overtake_another_tenants_waiting_request() -> None:
     driver = Streams().begin(tenant="b")
-    driver.submit(GenerationRequest("waiting", "m", (1,), 1, 1, tenant="a"), submission_id=9)
+    driver.submit(
+        GenerationRequest("waiting", "m", (1,), output_start=1, max_new_tokens=1, tenant="a"), submission_id=9
+    )
     driver.plan(obstacle=ObstacleKind.NO_CAPACITY)
     driver.feed(DRAINING)
     driver.plan(candidate_on("new"))
@@ -298,12 +305,15 @@ def test_few_streams_move_at_a_time_with_tenants_in_round_robin_and_short_ones_f
 @pytest.mark.parametrize("non_preemptible", [False, True])
 def test_a_request_moves_only_from_its_first_token(non_preemptible: bool) -> None:
     driver = Streams()
-    driver.submit(GenerationRequest("r", "m", (1,), 1, 10, non_preemptible=non_preemptible), submission_id=9)
+    driver.submit(
+        GenerationRequest("r", "m", (1,), output_start=1, max_new_tokens=10, non_preemptible=non_preemptible),
+        submission_id=9,
+    )
     driver.plan(candidate_on("old"))
     driver.reply()
     driver.feed(DRAINING)
     assert not driver.prefetched()
-    driver.delta(7)
+    driver.delta(tokens=[7])
     assert driver.prefetched() == ["r"]
 
 
@@ -358,8 +368,8 @@ def test_a_stalled_stream_switches_even_into_a_queue_but_only_once() -> None:
     driver = leaving(UNRESPONSIVE)
     driver.prefetch()
     driver.plan(BUSY)
-    assert driver.offer.assignment == AssignmentId("r", 2)
-    driver.delta(8)
+    assert driver.offer.assignment == AssignmentId("r", attempt=2)
+    driver.delta(tokens=[8])
     driver.now += RETRY_MS
     driver.feed(LeavingWorkers(unresponsive=(("new", 1),), staying_workers=1))
     assert driver.machine.handovers == 0
@@ -376,6 +386,6 @@ def test_a_false_alarm_ends_the_prefetch() -> None:
 
 def test_a_submission_cannot_pose_as_a_prefetch() -> None:
     driver = Driver()
-    driver.submit(GenerationRequest("r", "m", (1,), 1, 1, prefetch=True))
+    driver.submit(GenerationRequest("r", "m", (1,), output_start=1, max_new_tokens=1, prefetch=True))
     final = driver.terminal
     assert isinstance(final, ErrorDelivery) and final.code is StatusCode.INVALID_ARGUMENT

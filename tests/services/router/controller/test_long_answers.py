@@ -31,7 +31,7 @@ def test_a_later_slice_queues_behind_waiting_requests_but_is_never_refused() -> 
     driver = Driver(RouterConfig(max_queue_size=1))
     driver.submit(request("queued"))
     driver.plan(obstacle=ObstacleKind.NO_CAPACITY)
-    driver.feed(events.Submitted(LATER, 2))
+    driver.feed(events.Submitted(LATER, submission_id=2))
     driver.plan(candidate_on("w"), request_id="r")
     assert driver.machine.phase("r") is Phase.WAITING
     driver.plan(candidate_on("w"), request_id="queued")
@@ -49,7 +49,7 @@ def test_a_queue_for_another_model_does_not_delay_a_later_slice() -> None:
     driver = Driver()
     driver.submit(replace(request("queued"), model="other"))
     driver.plan(obstacle=ObstacleKind.NO_WORKER)
-    driver.feed(events.Submitted(LATER, 2))
+    driver.feed(events.Submitted(LATER, submission_id=2))
     driver.plan(candidate_on("w"), request_id="r")
     assert driver.machine.phase("r") is Phase.OFFERED
 
@@ -64,14 +64,14 @@ def test_a_preempted_answer_continues_however_often_it_is_preempted() -> None:
         assert offer.request.tokens[5:] == tuple(range(10, step))
         driver.reply()
         if step >= 10:
-            driver.delta(step)
+            driver.delta(tokens=[step])
         driver.feed(events.ResultReceived("w", Result(offer.assignment, offer.epoch, ResultStatus.PREEMPTED)))
         assert driver.machine.phase("r") is Phase.PLANNING and not driver.last(effects.PlanRequested).avoid
 
 
 def test_a_later_slice_that_fits_no_worker_ends_with_length() -> None:
     driver = Driver()
-    driver.feed(events.Submitted(LATER, 1))
+    driver.feed(events.Submitted(LATER, submission_id=1))
     driver.plan(obstacle=ObstacleKind.TOO_LONG)
     assert driver.terminal.finish_reason is FinishReason.LENGTH
 
@@ -80,7 +80,7 @@ def streaming(**fields: int) -> Driver:
     driver = Driver()
     driver.submit(request("r", budget=100_000, **fields))
     driver.plan(candidate_on("w"))
-    driver.delta(7)
+    driver.delta(tokens=[7])
     return driver
 
 
@@ -103,7 +103,7 @@ def test_an_answer_that_lost_the_only_large_worker_waits_for_it() -> None:
 
 
 def await_deadline_timer(driver: Driver) -> None:
-    timer = next(one for one in reversed(driver.all(effects.SetTimer)) if one.timer.kind is effects.TimerKind.DEADLINE)
+    timer = [each for each in driver.all(effects.SetTimer) if each.timer.kind is effects.TimerKind.DEADLINE][-1]
     driver.now += timer.after_ms
     driver.feed(timer.timer.event())
 
@@ -117,10 +117,10 @@ def relay(driver: Driver, count: int) -> None:
 def test_the_deadline_bounds_the_wait_for_the_next_token(preempted: bool) -> None:
     driver = streaming(deadline_ms=25_000)
     for _ in range(10):
-        relay(driver, 1)
+        relay(driver, count=1)
         await_deadline_timer(driver)
     if preempted:
-        relay(driver, 1)
+        relay(driver, count=1)
         preempt(driver)
         assert driver.last(effects.PlanRequested).request.deadline_ms == 25_000
     last_token_ms = driver.now
@@ -131,6 +131,7 @@ def test_the_deadline_bounds_the_wait_for_the_next_token(preempted: bool) -> Non
 
 def test_a_whole_quantum_counts_in_favour_of_its_worker_once() -> None:
     driver = streaming()
+    # The stream already has one token, so the second run completes its quantum.
     for count, judgements in [(QUANTUM_TOKENS - 2, 0), (1, 1), (QUANTUM_TOKENS, 1)]:
         relay(driver, count)
         await_deadline_timer(driver)
@@ -146,10 +147,10 @@ def test_an_answer_that_was_preempted_after_a_token_lets_a_waiting_request_becom
     driver.submit(request("urgent", priority=-1), submission_id=3)
     driver.plan(obstacle=ObstacleKind.NO_CAPACITY, request_id="urgent")
     driver.feed(events.RequestCancelled("urgent"))
-    assert driver.last(effects.SetTimer).timer == effects.TimerId(effects.TimerKind.STARVED, "waiting", 2)
+    assert driver.last(effects.SetTimer).timer == effects.TimerId(effects.TimerKind.STARVED, "waiting", number=2)
 
 
 def test_an_attempt_number_that_would_overflow_is_invalid() -> None:
     driver = Driver()
-    driver.feed(events.Submitted(replace(LATER, last_attempt=2**32 - 1), 1))
+    driver.feed(events.Submitted(replace(LATER, last_attempt=2**32 - 1), submission_id=1))
     assert driver.terminal.code is StatusCode.INVALID_ARGUMENT

@@ -45,8 +45,8 @@ def test_successful_request_emits_effects_in_order() -> None:
     driver.submit(request("r", prompt=4, budget=3))
     driver.plan(candidate_on("a"))
     driver.reply()
-    driver.delta(7, 8)
-    driver.delta(9, index=2)
+    driver.delta(tokens=[7, 8])
+    driver.delta(tokens=[9], index=2)
     driver.result(generated=3, timings=TIMINGS)
     kinds = [type(effect).__name__ for effect in driver.log]
     assert kinds == [
@@ -108,13 +108,15 @@ def test_requests_that_full_workers_decline_reach_the_queue_although_the_offer_w
     for position, effect in enumerate(driver.log):  # The log grows meanwhile, so effects are answered in order.
         assert position < 200 * requests, "the requests are offered without end"
         if isinstance(effect, effects.PlanRequested):
-            # Each request prefers another of the three workers, and ranks those last that have declined it.
+            # Each request prefers another of the three workers, and ranks the workers that have declined it last.
             first = int(effect.request_id.removeprefix("r")) % 3
             rotated = ["a", "b", "c"][first:] + ["a", "b", "c"][:first]
             workers = sorted(rotated, key=effect.avoid.__contains__)
             driver.plan(*map(candidate_on, workers), request_id=effect.request_id)
         elif isinstance(effect, effects.SendOffer):
-            reply = OfferReply(effect.offer.assignment, effect.offer.epoch, False, DeclineReason.QUEUE_FULL)
+            reply = OfferReply(
+                effect.offer.assignment, effect.offer.epoch, accepted=False, reason=DeclineReason.QUEUE_FULL
+            )
             driver.feed(events.ReplyReceived(effect.worker, reply))
     assert driver.machine.waiting == requests
 
@@ -136,7 +138,9 @@ def test_failed_fast_path_plan_is_followed_by_a_full_plan_before_queueing(reason
     driver.submit(request("r"))
     assert not driver.last(effects.PlanRequested).skip_fast_path
     driver.feed(
-        events.Planned("r", 1, Plan((RankedCandidate(candidate_on("a", Tier.GPU, cached=4)),), is_fast_path=True))
+        events.Planned(
+            "r", plan_id=1, plan=Plan((RankedCandidate(candidate_on("a", Tier.GPU, cached=4)),), is_fast_path=True)
+        )
     )
     driver.decline(reason)
     plan_request = driver.last(effects.PlanRequested)
@@ -182,7 +186,7 @@ def test_resume_appends_delivered_tokens_and_reduces_the_budget() -> None:
     driver.plan(candidate_on("a", Tier.SSD, cached=2), candidate_on("b"))
     driver.reply()
     from_ssd = (TierTokens(Tier.SSD, tokens=2, bytes=99),)
-    driver.delta(50, 51, 52, usage=usage_of(prompt=4, cached=2, restored=from_ssd, generated=3))
+    driver.delta(tokens=[50, 51, 52], usage=usage_of(prompt=4, cached=2, restored=from_ssd, generated=3))
     driver.now = 400.0
     driver.lose()
     plan_request = driver.last(effects.PlanRequested)
@@ -192,7 +196,7 @@ def test_resume_appends_delivered_tokens_and_reduces_the_budget() -> None:
     assert plan_request.fingerprint == "f"
     driver.plan(candidate_on("b", Tier.GPU, cached=6))
     driver.reply()
-    driver.delta(53, usage=usage_of(prompt=4, cached=6, computed=1, generated=1))
+    driver.delta(tokens=[53], usage=usage_of(prompt=4, cached=6, computed=1, generated=1))
     delivery = driver.last(effects.Deliver).delivery
     assert isinstance(delivery, TokensDelivery) and delivery.index == 3
     # Cache usage comes from the first attempt that delivered; generated tokens count across attempts.
@@ -210,12 +214,12 @@ def test_each_attempt_is_reported_once_and_the_summary_describes_the_first() -> 
     driver.submit(request("r", prompt=4, budget=3))
     driver.plan(candidate_on("a"))
     driver.now = 11.0
-    driver.delta(50, usage=cold, timings=Timings(prefill_ms=9))
-    driver.delta(51, index=1)
+    driver.delta(tokens=[50], usage=cold, timings=Timings(prefill_ms=9))
+    driver.delta(tokens=[51], index=1)
     driver.lose()
     driver.plan(replace(candidate_on("b", Tier.OBJECT, cached=4), ttft_ms=80.0))
     driver.now += 75.0
-    driver.delta(52, usage=restored, timings=Timings(restore_ms=70))
+    driver.delta(tokens=[52], usage=restored, timings=Timings(restore_ms=70))
     driver.result(generated=1)
 
     on_a = AttemptReport(
@@ -273,7 +277,7 @@ def test_reported_tier_is_the_tier_actually_used(
     driver.submit(request("r", prompt=4, budget=1))
     driver.plan(candidate_on("a", planned, cached=3))
     restored = tuple(TierTokens(tier, tokens=1) for tier in sources)
-    driver.delta(50, usage=usage_of(prompt=4, cached=cached, restored=restored, generated=1))
+    driver.delta(tokens=[50], usage=usage_of(prompt=4, cached=cached, restored=restored, generated=1))
     delivery = driver.last(effects.Deliver).delivery
     assert isinstance(delivery, TokensDelivery) and delivery.started[0].tier is reported
     driver.result(generated=1)
@@ -286,7 +290,7 @@ def test_request_completes_when_only_its_result_is_lost() -> None:
         driver.submit(request("r", prompt=3, budget=2, stop_token_ids=stop))
         driver.plan(candidate_on("a"))
         driver.reply()
-        driver.delta(*tokens)
+        driver.delta(tokens=tokens)
         driver.lose()
         final = driver.terminal
         assert isinstance(final, CompletedDelivery) and final.finish_reason is reason
@@ -300,14 +304,14 @@ def test_runs_are_relayed_only_between_the_delta_and_the_end_of_their_attempt() 
     driver.reply()
     output = driver.last(effects.SendOffer).output
     assert not output.relay(attempt=1, run=TokenRun(index=0, tokens=(4,)))
-    driver.delta(5)
+    driver.delta(tokens=[5])
     assert output.relay(attempt=1, run=TokenRun(index=1, tokens=(6, 7)))
     driver.lose()
     assert not output.relay(attempt=1, run=TokenRun(index=3, tokens=(4,)))
     assert driver.last(effects.RecordDecision).decision.attempts[0].usage == usage_of(prompt=3, generated=3)
     driver.plan(candidate_on("b"))
     assert (driver.offer.request.tokens, driver.offer.request.max_new_tokens) == ((1, 2, 3, 5, 6, 7), 6)
-    driver.delta(8)
+    driver.delta(tokens=[8])
     assert not output.relay(attempt=1, run=TokenRun(index=4, tokens=(4,)))
     assert output.relay(attempt=2, run=TokenRun(index=4, tokens=(9,)))
     assert (output.tokens.tolist(), output.tokens.itemsize) == ([5, 6, 7, 8, 9], 4)
@@ -319,8 +323,8 @@ def test_result_with_missing_tokens_triggers_a_resume() -> None:
     driver.submit(request("r", prompt=3, budget=4))
     driver.plan(candidate_on("a"))
     driver.reply()
-    driver.delta(5)
-    driver.delta(7, index=2)  # a gap: not delivered
+    driver.delta(tokens=[5])
+    driver.delta(tokens=[7], index=2)  # a gap: not delivered
     driver.result(generated=4)
     assert driver.last(effects.PlanRequested).request.tokens == (1, 2, 3, 5)
     assert driver.machine.fence.counts["TokenRun", RouterFence.DELTA_GAP] == 1
@@ -333,7 +337,7 @@ def test_result_without_tokens_completes_the_request(answered: bool) -> None:
     driver.plan(candidate_on("a"))
     if answered:
         driver.reply()
-    driver.result(0, FinishReason.STOP)
+    driver.result(generated=0, reason=FinishReason.STOP)
     assert isinstance(driver.terminal, CompletedDelivery)
 
 
@@ -346,7 +350,7 @@ def test_attempt_limit_resets_after_progress() -> None:
         driver.feed(events.RouteDropped(driver.offer.assignment, "a", epoch=1, reason="gone"))
     driver.plan(candidate_on("a"))
     driver.reply()
-    driver.delta(9)
+    driver.delta(tokens=[9])
     driver.feed(events.RouteDropped(driver.offer.assignment, "a", epoch=1, reason="gone"))
     for _ in range(almost_the_limit):
         assert driver.machine.phase("r") is Phase.PLANNING
@@ -422,11 +426,8 @@ def test_unused_slot_passes_to_the_next_queued_request() -> None:
     driver.plan(obstacle=ObstacleKind.NO_CAPACITY)
     driver.plan(obstacle=ObstacleKind.NO_CAPACITY)
     driver.plan(obstacle=ObstacleKind.NO_CAPACITY)
-    assert [planned.request_id for planned in driver.all(effects.PlanRequested)] == [
-        "high",
-        "low",
-        "other",
-    ]  # Once per round.
+    # Each request is planned once per round.
+    assert [planned.request_id for planned in driver.all(effects.PlanRequested)] == ["high", "low", "other"]
     assert driver.machine.waiting == 3
     driver.feed(events.CapacityFreed(slots=1))
     driver.plan(candidate_on("a"))
@@ -487,7 +488,7 @@ def test_a_started_stream_waits_for_a_worker_that_suits_it(kind: ObstacleKind) -
     driver = Driver()
     driver.submit(request("r"))
     driver.plan(candidate_on("a"))
-    driver.delta(1)
+    driver.delta(tokens=[1])
     driver.lose()
     driver.plan(obstacle=kind)
     assert driver.machine.wait_reason("r") is WaitReason.NO_WORKER
@@ -500,7 +501,7 @@ def test_interrupted_stream_goes_first_in_the_queue() -> None:
     driver.submit(request("stream"))
     driver.plan(candidate_on("a"))
     driver.reply()
-    driver.delta(1)
+    driver.delta(tokens=[1])
     enqueue(driver, "first", priority=-9)
     driver.lose()
     driver.plan(obstacle=ObstacleKind.NO_CAPACITY, request_id="stream")
@@ -516,7 +517,7 @@ def test_interrupted_stream_goes_first_in_the_queue() -> None:
 def test_cancel_in_each_phase_ends_once_and_notifies_the_worker(phase: Phase, generated: int, cancels: int) -> None:
     driver = Driver()
     driver.submit(request("r"))
-    steps = iter([lambda: driver.plan(candidate_on("a")), driver.reply, lambda: driver.delta(3)])
+    steps = iter([lambda: driver.plan(candidate_on("a")), driver.reply, lambda: driver.delta(tokens=[3])])
     while driver.machine.phase("r") is not phase:
         next(steps)()
 
@@ -533,8 +534,8 @@ def test_cancelled_delivery_reports_how_the_request_was_served() -> None:
     driver.submit(request("r"))
     driver.plan(candidate_on("a", Tier.SSD, epoch=7))
     usage = usage_of(prompt=4, cached=2, restored=(TierTokens(Tier.SSD, tokens=2),), generated=1)
-    driver.delta(3, usage=usage, timings=TIMINGS)
-    driver.delta(4, index=1)
+    driver.delta(tokens=[3], usage=usage, timings=TIMINGS)
+    driver.delta(tokens=[4], index=1)
     driver.feed(events.RequestCancelled("r", submission_id=1))
     final = driver.terminal
     assert isinstance(final, CancelledDelivery) and final.usage.generated_tokens == 2
@@ -548,7 +549,7 @@ def test_final_delivery_names_the_last_attempt() -> None:
     driver.submit(request("r"))
     driver.plan(candidate_on("a", Tier.RAM), candidate_on("b"))
     usage = usage_of(prompt=4, cached=2, restored=(TierTokens(Tier.RAM, tokens=2),), generated=1)
-    driver.delta(3, usage=usage, timings=Timings(ttft_ms=5.0))
+    driver.delta(tokens=[3], usage=usage, timings=Timings(ttft_ms=5.0))
     driver.lose()
     driver.plan(candidate_on("b", epoch=4))
     for _ in range(2):  # The first is the check of the stream's progress.
@@ -570,7 +571,7 @@ def test_token_deliveries_carry_the_fingerprint() -> None:
     driver = Driver()
     driver.submit(request("r"))
     driver.plan(candidate_on("a", fingerprint="f7"))
-    driver.delta(3)
+    driver.delta(tokens=[3])
     deliveries = [
         effect.delivery for effect in driver.all(effects.Deliver) if isinstance(effect.delivery, TokensDelivery)
     ]
@@ -584,7 +585,7 @@ def test_resubmission_continues_after_the_delivered_tokens() -> None:
     assert driver.last(effects.PlanRequested).fingerprint == "f2"
     driver.plan(candidate_on("a", fingerprint="f2"))
     driver.reply()
-    driver.delta(72)
+    driver.delta(tokens=[72])
     delivery = driver.last(effects.Deliver).delivery
     assert isinstance(delivery, TokensDelivery) and delivery.index == 2
     assert (delivery.usage.prompt_tokens, delivery.usage.generated_tokens) == (3, 3)
@@ -653,7 +654,7 @@ def test_tenant_salt_is_not_in_any_repr() -> None:
     driver.lose()
     shown = [repr(effect) for effect in driver.log]
     assert not any("5a17" in text for text in shown)
-    assert AssignmentId("r", 1) < AssignmentId("r", 2)
+    assert AssignmentId("r", attempt=1) < AssignmentId("r", attempt=2)
 
 
 def test_offer_and_record_carry_the_prediction_and_the_measurement_corrects_it() -> None:
@@ -664,7 +665,7 @@ def test_offer_and_record_carry_the_prediction_and_the_measurement_corrects_it()
     driver.feed(events.Planned(plan_request.request_id, plan_request.plan_id, Plan((RankedCandidate(predicted),))))
     assert driver.offer.candidate == predicted
     driver.reply()
-    driver.delta(1, 2, 3, 4, index=0)
+    driver.delta(tokens=[1, 2, 3, 4], index=0)
     driver.result(generated=4)
     assert driver.last(AttemptMeasured).candidate == replace(predicted, compute_tokens=5)  # The whole prompt.
     assert driver.last(effects.RecordDecision).decision.ranked[0].candidate == predicted

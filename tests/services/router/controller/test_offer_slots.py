@@ -35,7 +35,9 @@ def answer_offer(
     driver: Driver, name: str, accepted: bool = True, reason: DeclineReason = DeclineReason.UNSPECIFIED
 ) -> None:
     sent = next(effect for effect in reversed(driver.all(effects.SendOffer)) if effect.offer.request.request_id == name)
-    driver.feed(events.ReplyReceived(sent.worker, OfferReply(sent.offer.assignment, 1, accepted, reason)))
+    driver.feed(
+        events.ReplyReceived(sent.worker, OfferReply(sent.offer.assignment, epoch=1, accepted=accepted, reason=reason))
+    )
 
 
 def test_requests_beyond_the_offer_limit_are_held_and_replanned() -> None:
@@ -63,17 +65,17 @@ def test_every_end_of_an_offer_frees_its_slot(cause: str) -> None:
     assert driver.machine.wait_reason("r2") is WaitReason.OFFER_SLOT
     match cause:
         case "declined":
-            answer_offer(driver, "r1", False, DeclineReason.QUEUE_LONGER)
+            answer_offer(driver, "r1", accepted=False, reason=DeclineReason.QUEUE_LONGER)
         case "timed out":
             driver.feed(events.OfferTimedOut(offer.assignment))
         case "dropped":
-            driver.feed(events.RouteDropped(offer.assignment, "a", 1, "gone"))
+            driver.feed(events.RouteDropped(offer.assignment, "a", epoch=1, reason="gone"))
         case "lost":
             driver.lose()
         case "cancelled":
             driver.feed(events.RequestCancelled("r1"))
         case _:
-            driver.delta(7)
+            driver.delta(tokens=[7])
     assert driver.machine.phase("r2") is Phase.PLANNING
 
 
@@ -101,16 +103,16 @@ def test_offer_timeouts_are_limited_only_by_the_deadline() -> None:
         for _ in ("a", "b"):
             driver.feed(events.OfferTimedOut(driver.offer.assignment))
         assert driver.machine.phase("r") is Phase.WAITING
-        driver.feed(events.CapacityFreed(1))
+        driver.feed(events.CapacityFreed(slots=1))
         assert driver.last(effects.PlanRequested).avoid == ("a", "b")
     submission_id = driver.machine._requests["r"].submission_id
     driver.feed(events.DeadlineReached("r", submission_id))
     final = driver.terminal
     assert isinstance(final, ErrorDelivery) and final.code is StatusCode.DEADLINE_EXCEEDED
-    assert len({cancel.cancel.assignment for cancel in driver.all(effects.SendCancel)}) == 40
+    assert len({cancel.cancel.assignment for cancel in driver.all(effects.SendCancel)}) == 20 * 2
     # Every late acceptance is answered with a cancel.
     for number in range(1, 41):
-        reply = OfferReply(AssignmentId("r", number), 1, True)
+        reply = OfferReply(AssignmentId("r", number), epoch=1, accepted=True)
         assert [type(effect) for effect in driver.feed(events.ReplyReceived("a", reply))] == [effects.SendCancel]
 
 
@@ -122,7 +124,7 @@ def test_offer_timeout_backs_off_so_that_a_slow_worker_can_answer() -> None:
         deliver_plan(driver, "r", "a")
         timeouts_ms.append(driver.last(effects.SetTimer).after_ms)
         driver.feed(events.OfferTimedOut(driver.offer.assignment))
-        driver.feed(events.CapacityFreed(1))
+        driver.feed(events.CapacityFreed(slots=1))
     assert [timeout / driver.machine.config.offer_timeout_ms for timeout in timeouts_ms] == [1, 2, 4, 8, 8, 8]
 
 

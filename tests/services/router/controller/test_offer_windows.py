@@ -92,7 +92,7 @@ def test_busy_tenant_does_not_starve_another() -> None:
     windows.sent(A)
     for number in range(20):
         queue.add(waiter(f"many{number}", number, "greedy"))
-    queue.add(waiter("one", 20, "modest"))
+    queue.add(waiter("one", arrival=20, tenant="modest"))
     order = []
     windows.answered(A)
     while (key := wake_next(windows, queue)) is not None:
@@ -105,8 +105,8 @@ def test_new_request_does_not_overtake_and_overflow_is_refused() -> None:
     queue = FairQueue(max_size=2)
     windows = OfferWindows(max_inflight=1, queue=queue)
     windows.sent(A)
-    assert queue.add(waiter("x", 1)) and queue.add(waiter("y", 2))
-    assert not queue.add(waiter("z", 3))
+    assert queue.add(waiter("x", arrival=1)) and queue.add(waiter("y", arrival=2))
+    assert not queue.add(waiter("z", arrival=3))
     windows.answered(A)
     assert wake_next(windows, queue) == "x" and windows.can_offer("x", A) and not windows.can_offer("w", A)
     windows.release_slot("x")

@@ -39,12 +39,12 @@ def run(driver: Driver, worker: str, tokens: int = 0, request_id: str = "r") -> 
     assert (driver.offer.assignment.request_id, driver.worker_of(driver.offer)) == (request_id, worker)
     driver.reply()
     if tokens:
-        driver.delta(*[7] * tokens)
+        driver.delta(tokens=[7] * tokens)
 
 
 def report_crash(driver: Driver, worker: str) -> None:
     """Have a worker name the prompt, whichever router had sent it there."""
-    driver.feed(WorkerUnavailable(worker, 1, Loss.ENGINE, named_prompts=(prompt_key(POISON),)))
+    driver.feed(WorkerUnavailable(worker, epoch=1, loss=Loss.ENGINE, named_prompts=(prompt_key(POISON),)))
 
 
 def status_of(driver: Driver, value: GenerationRequest = POISON) -> str:
@@ -144,7 +144,7 @@ def test_a_copy_of_a_named_prompt_is_stopped_before_its_first_token(phase: Phase
         driver.reply()
     assert driver.machine.phase("r") is phase
     report_crash(driver, "a")
-    assert len(driver.all(effects.SendCancel)) == (phase is not Phase.PLANNING)
+    assert len(driver.all(effects.SendCancel)) == (0 if phase is Phase.PLANNING else 1)
     assert driver.last(effects.PlanRequested).suspect is not None
 
 
@@ -211,10 +211,10 @@ def test_interruptions_that_are_not_separate_crashes_do_not_count(cause: str) ->
         worker = "w" if cause == "same process" else f"w{number}"
         run(driver, worker, tokens=1)
         if cause == "dropped route":
-            driver.feed(events.RouteDropped(driver.offer.assignment, worker, 1))
+            driver.feed(events.RouteDropped(driver.offer.assignment, worker, epoch=1))
         else:
             loss = Loss.RETIRED if cause == "retired" else Loss.PROCESS
-            driver.feed(WorkerUnavailable(worker, 1, loss, draining=cause == "draining"))
+            driver.feed(WorkerUnavailable(worker, epoch=1, loss=loss, draining=cause == "draining"))
     assert status_of(driver) == "ordinary"
 
 

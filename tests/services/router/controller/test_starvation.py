@@ -25,7 +25,7 @@ def timed(driver: Driver) -> set[str]:
     return {timer.request_id for timer in timers if timer.kind is effects.TimerKind.STARVED}
 
 
-def test_each_tenant_has_one_clock_which_follows_priority_and_then_age() -> None:
+def test_each_tenant_has_one_starvation_timer_which_follows_priority_and_then_age() -> None:
     driver = Driver()
     for name, tenant in [("a1", "a"), ("a2", "a"), ("a3", "a"), ("b1", "b")]:
         block(driver, name, tenant)
@@ -33,10 +33,10 @@ def test_each_tenant_has_one_clock_which_follows_priority_and_then_age() -> None
     driver.feed(events.RequestCancelled("a1"))
     assert timed(driver) == {"a2", "b1"}
     block(driver, "urgent", "a", priority=-1)
-    assert timed(driver) == {"urgent", "b1"} and driver.feed(events.RequestStarved("a2", 1)) == []
+    assert timed(driver) == {"urgent", "b1"} and driver.feed(events.RequestStarved("a2", submission_id=1)) == []
 
 
-def test_a_request_without_a_worker_gives_up_the_clock() -> None:
+def test_a_request_without_a_worker_gives_up_the_starvation_timer() -> None:
     driver = Driver()
     block(driver, "first")
     block(driver, "second")
@@ -49,7 +49,7 @@ def test_only_the_chosen_worker_is_asked_for_a_reservation_and_only_once_per_tim
     driver = Driver()
     block(driver, "r")
     driver.now = 2_000.0
-    driver.feed(events.RequestStarved("r", 1))
+    driver.feed(events.RequestStarved("r", submission_id=1))
     asked = driver.last(effects.PlanRequested)
     ranked = tuple(RankedCandidate(candidate_on(worker)) for worker in "ab")
     driver.feed(events.Planned("r", asked.plan_id, Plan(ranked, reserve_on="b")))
@@ -72,7 +72,7 @@ def test_preempted_background_work_queues_behind_its_tenants_other_requests() ->
     driver.submit(request("r", priority=1))
     driver.plan(candidate_on("a"))
     driver.reply()
-    driver.delta(7)
+    driver.delta(tokens=[7])
     block(driver, "interactive", request("r").tenant)
     driver.feed(events.ResultReceived("a", Result(driver.offer.assignment, driver.offer.epoch, ResultStatus.PREEMPTED)))
     driver.plan(candidate_on("a"))

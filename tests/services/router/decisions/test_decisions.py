@@ -24,7 +24,7 @@ from segue_router.decisions.writer import DecisionWriter
 from segue_router.routing.plan import TieBreak
 from tests.services.router.routing.support import random_case
 from tests.services.router.support.fake_catalog import FakeCatalog, fake_catalog
-from tests.services.router.support.fake_worker import Job, ScriptedWorker
+from tests.services.router.support.fake_worker import MANUAL, Job, ScriptedWorker
 from tests.services.router.support.harness import request, running
 from tests.support.polling import until
 
@@ -39,7 +39,8 @@ def write_without_delay(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def decision(name: str, ranked: int = 2) -> Decision:
     options = tuple(
-        RankedCandidate(Candidate(f"w{i}", 1, "ab" * 32, Tier.NONE, ttft_ms=10.0 + i)) for i in range(ranked)
+        RankedCandidate(Candidate(f"w{i}", epoch=1, fingerprint="ab" * 32, tier=Tier.NONE, ttft_ms=10.0 + i))
+        for i in range(ranked)
     )
     attempt = AttemptRecord(
         attempt=1,
@@ -86,7 +87,7 @@ async def test_a_decision_is_stored_completely_and_without_tenant_data() -> None
     async with running(decline, Job.run) as harness:
         generation = request(prompt=300, max_tokens=4, tenant="acme", tenant_salt=SALT)
         stream = await harness.ingress.submit(generation)
-        await stream.completed(4)
+        await stream.completed(tokens=4)
         await until(lambda: harness.metric("decisions_total", result="appended") >= 1, "appended")
         (record,) = harness.catalog.decisions
         assert (record.request_id, record.model, record.prompt_tokens) == (generation.request_id, "m", 300)
@@ -109,16 +110,16 @@ async def test_a_decision_is_stored_completely_and_without_tenant_data() -> None
 
 async def test_a_worker_that_failed_a_request_is_recorded_as_avoided() -> None:
     # With several tunnels, the first to break would end the attempt as a dropped route instead of a lost worker.
-    async with running(None, None, pool={"writers_per_endpoint": 1}) as harness:
+    async with running(MANUAL, MANUAL, pool={"writers_per_endpoint": 1}) as harness:
         stream = await harness.ingress.submit(request(prompt=8, max_tokens=4))
         first = await _next_offer(harness.workers)
         first.accept()
-        first.delta(2)
-        await stream.until(2)
+        first.delta(count=2)
+        await stream.until(tokens=2)
         await first.worker.kill()
         second = await _next_offer([worker for worker in harness.workers if worker is not first.worker])
         second.run()
-        await stream.completed(4)
+        await stream.completed(tokens=4)
         await until(lambda: len(harness.catalog.decisions) == 2, "both plans")
         lost, resumed = harness.catalog.decisions
         assert (lost.attempts[-1].outcome, list(lost.avoid)) == (decisions_pb2.ATTEMPT_OUTCOME_WORKER_LOST, [])
@@ -200,10 +201,10 @@ async def test_flush_times_out_and_counts_the_lost_decisions() -> None:
 async def test_draining_writes_the_queued_decisions(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(MAX_DELAY, 3_600)
     async with running(Job.run) as harness:
-        await (await harness.ingress.submit()).completed(4)
+        await (await harness.ingress.submit()).completed(tokens=4)
         await harness.wait_idle()
         assert harness.catalog.appends == 0 and len(harness.decisions) == 1
-        await harness.router.drain(60)
+        await harness.router.drain(grace_s=60)
         assert len(harness.catalog.decisions) == 1 and harness.metric("decisions_total", result="dropped") == 0
 
 
@@ -247,4 +248,7 @@ def test_any_plan_converts_to_a_complete_record(seed: int) -> None:
     }
     assert not record.attempts[0].HasField("measured_ttft_ms") and len(record.attempts[0].detail) == 500
     assert (list(record.avoid), record.facts_revision, record.resumed_at) == (["w1"], 12, 1)
-    assert not record.spread and to_record(replace(declined, tiebreak=TieBreak(window_ms=50.0)), "r", 1_000).spread
+    assert (
+        not record.spread
+        and to_record(replace(declined, tiebreak=TieBreak(window_ms=50.0)), "r", decided_ms=1_000).spread
+    )

@@ -43,7 +43,7 @@ SALT = "cd" * 32
 def make_request(length: int, name: str = "r", first_token: int = 0) -> GenerationRequest:
     """Build a request of consecutive token ids, so that requests with the same first token share a prefix."""
     tokens = tuple(range(first_token, first_token + length))
-    return GenerationRequest(name, "m", tokens, length, 16, tenant_salt=SALT, deadline_ms=1_000)
+    return GenerationRequest(name, "m", tokens, length, max_new_tokens=16, tenant_salt=SALT, deadline_ms=1_000)
 
 
 def heartbeat(worker: str, **changes: Any) -> Heartbeat:
@@ -144,7 +144,7 @@ def offer(fleet: Fleet, request: GenerationRequest, now_ms: float = 0.0, **optio
     """Plan a request and account for its best candidate as offered and accepted."""
     plan = plan_for(fleet, request, now_ms, **options)
     best = best_of(plan)
-    assignment = AssignmentId(request.request_id, 1)
+    assignment = AssignmentId(request.request_id, attempt=1)
     fleet.account(LoadAssumed(assignment, best, plan.prompt), now_ms)
     fleet.account(OfferAccepted(assignment), now_ms)
     return best
@@ -159,7 +159,9 @@ class Case:
     heartbeats: list[Heartbeat]
 
     def plan(self, config: RoutingConfig = ROUTING_CONFIG, avoid: Collection[str] = ()) -> Plan:
-        return plan_request(self.request, [self.variant], observe(Fleet(config), *self.heartbeats), 0.0, avoid)
+        return plan_request(
+            self.request, [self.variant], observe(Fleet(config), *self.heartbeats), now_ms=0.0, avoid=avoid
+        )
 
 
 def random_case(seed: int, workers: int = 0, max_tokens: int = 1_600) -> Case:
@@ -183,7 +185,9 @@ def _random_heartbeat(worker: str, request: GenerationRequest, rng: random.Rando
     resident: list[Resident] = []
     held: list[HeldObjects] = []
     if has_cache:
-        resident += cached_chunks(request, Tier.GPU, count=rng.choice([0, rng.randint(0, request.processed // 256)]))
+        resident += cached_chunks(
+            request, Tier.GPU, count=rng.choice([0, rng.randint(0, request.max_cached_tokens // 256)])
+        )
         nodes = make_variant(MODEL, request).chain.nodes
         for tier, group in product((Tier.RAM, Tier.SSD), MODEL.groups):
             held.append(held_objects(tier, group, *(node for node in nodes if rng.random() < 0.3)))

@@ -71,20 +71,26 @@ def test_a_burst_on_busy_workers_also_gets_two_copies() -> None:
 def test_planning_alone_starts_no_burst() -> None:
     fleet = idle_fleet()
     assert plan_for(fleet, member(0)).prompt.burst is not None
-    assert fleet.active_burst(CHUNKS, 0) is None
+    assert fleet.active_burst(CHUNKS, now_ms=0) is None
 
 
 def test_different_prefixes_get_different_workers() -> None:
-    fleet = idle_fleet(40)
-    assert len({best_of(plan_for(fleet, make_request(2_048, first_token=index))).worker for index in range(40)}) > 20
+    fleet = idle_fleet(workers=40)
+    assert (
+        len({best_of(plan_for(fleet, make_request(length=2_048, first_token=index))).worker for index in range(40)})
+        > 20
+    )
 
 
 def test_late_requests_follow_the_prefix_at_first_and_are_then_spread() -> None:
     fleet = idle_fleet()
-    chosen = [finish_first_prefill(fleet), *(offer(fleet, member(index), 2_200).worker for index in range(1, 40))]
+    chosen = [
+        finish_first_prefill(fleet),
+        *(offer(fleet, member(index), now_ms=2_200).worker for index in range(1, 40)),
+    ]
     assert len(set(chosen[:REQUESTS_BEFORE_SPREADING])) == 1
     assert all(4 <= chosen.count(f"w{index}") <= 8 for index in range(8))
-    assert plan_for(fleet, member(40), 2_200).tiebreak.window_ms == pytest.approx(2_048 / 2, rel=0.05)
+    assert plan_for(fleet, member(40), now_ms=2_200).tiebreak.window_ms == pytest.approx(2_048 / 2, rel=0.05)
     assert plan_for(fleet, member(40), ROUTING_CONFIG.burst_window_ms).tiebreak == DEFAULT_TIEBREAK
 
 
@@ -93,10 +99,10 @@ def test_spread_decisions_are_balanced_and_reproducible(workers: int, max_share:
     fleet = idle_fleet(workers)
     served = Counter([finish_first_prefill(fleet)])
     for index in range(1, 80):
-        plan = plan_for(fleet, member(index), 2_200)
+        plan = plan_for(fleet, member(index), now_ms=2_200)
         recorded = [option.candidate for option in plan.ranked]
         assert rank(f"r{index}", recorded[::-1], (), plan.tiebreak) == recorded
-        served[offer(fleet, member(index), 2_200).worker] += 1
+        served[offer(fleet, member(index), now_ms=2_200).worker] += 1
     assert max(served.values()) <= max_share
 
 
@@ -112,13 +118,13 @@ def test_without_peer_transfer_a_second_worker_prefills_and_shares_the_burst(wor
 @pytest.mark.parametrize(("ms_per_token", "is_used"), [(1.3, True), (1.7, False)])
 def test_a_much_slower_worker_does_not_get_a_copy(ms_per_token: float, is_used: bool) -> None:
     slow = heartbeat("slow", tiers=LOCAL_TIERS, prefill=(PrefillCost(up_to_tokens=8_192, ms_per_token=ms_per_token),))
-    fleet = observe(idle_fleet(1, LOCAL_TIERS), slow)
+    fleet = observe(idle_fleet(workers=1, tiers=LOCAL_TIERS), slow)
     assert offer(fleet, member(0)).worker == "w0"
     assert ("slow" in {offer(fleet, member(index), 800 + 20 * index).worker for index in range(1, 40)}) is is_used
 
 
 def test_a_worker_with_part_of_the_prefix_prefills_the_rest_only_once() -> None:
-    fleet = idle_fleet(1, LOCAL_TIERS)
+    fleet = idle_fleet(workers=1, tiers=LOCAL_TIERS)
     offer(fleet, member(0))
     observe(fleet, heartbeat("w1", tiers=LOCAL_TIERS, resident=cached_chunks(member(0), Tier.RAM, count=1)))
     chosen = [offer(fleet, member(index), 800 + index) for index in range(1, 40)]
@@ -134,15 +140,15 @@ def test_a_conversation_that_continues_during_a_burst_stays_on_its_worker() -> N
     for worker, chunks in zip(first_workers, (8, 9), strict=True):
         resident = cached_chunks(conversation, Tier.GPU, count=chunks)
         observe(fleet, heartbeat(worker, tiers=LOCAL_TIERS, resident=resident), now_ms=3_000)
-    best = best_of(plan_for(fleet, conversation, 3_000))
+    best = best_of(plan_for(fleet, conversation, now_ms=3_000))
     assert (best.worker, best.tier, best.cached_tokens) == (first_workers[1], Tier.GPU, 2_304)
 
 
 def test_a_retried_request_counts_only_for_its_last_worker() -> None:
-    fleet = idle_fleet(2)
+    fleet = idle_fleet(workers=2)
     plan = plan_for(fleet, member(0))
     for attempt, option in enumerate(plan.ranked, 1):
         fleet.account(LoadAssumed(AssignmentId("r0", attempt), option.candidate, plan.prompt), now_ms=0)
         fleet.account(LoadReleased(AssignmentId("r0", attempt)), now_ms=0)
-        burst = fleet.active_burst(CHUNKS, 0)
+        burst = fleet.active_burst(CHUNKS, now_ms=0)
         assert burst is not None and +burst.counts == {option.candidate.worker: 1}

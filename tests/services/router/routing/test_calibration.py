@@ -20,7 +20,7 @@ HIT = Candidate("w", epoch=1, fingerprint="f", tier=Tier.GPU, compute_tokens=40,
 
 
 def complete(fleet: Fleet, candidate: Candidate, timings: Timings) -> None:
-    assignment = AssignmentId("measured", 1)
+    assignment = AssignmentId("measured", attempt=1)
     fleet.account(LoadAssumed(assignment, candidate), now_ms=0)
     fleet.account(AttemptMeasured(assignment, candidate, timings), now_ms=0)
     fleet.account(LoadReleased(assignment), now_ms=0)
@@ -46,6 +46,7 @@ def test_reports_are_averaged_until_their_buckets_change() -> None:
     assert costs.prefill_ms_per_token(1) == 5.0
 
 
+# The worker reports 1 ms per token, and the correction stays between 0.6 and 1.6.
 @pytest.mark.parametrize(
     ("true_rate", "queue_ms", "learned"), [(1.3, 0, 1.3), (50, 0, 1.6), (0.1, 0, 0.6), (1.3, 6_000, 1.0)]
 )
@@ -54,14 +55,14 @@ def test_a_persistent_error_is_learned_within_bounds_and_not_in_overload(
 ) -> None:
     fleet = fleet_of(heartbeat("w", load=Load(queue_ms)))
     for _ in range(100):
-        best = best_of(plan_for(fleet, make_request(500)))
+        best = best_of(plan_for(fleet, make_request(length=500)))
         complete(fleet, best, Timings(prefill_ms=500 * true_rate))
     assert best.prefill_ms_per_token == pytest.approx(learned, rel=0.01)
 
 
 def test_a_worker_may_report_zero_costs() -> None:
     fleet = fleet_of(heartbeat("w", prefill=(PrefillCost(up_to_tokens=8_192, ms_per_token=0.0),)))
-    complete(fleet, best_of(plan_for(fleet, make_request(500))), Timings(prefill_ms=600))
+    complete(fleet, best_of(plan_for(fleet, make_request(length=500))), Timings(prefill_ms=600))
     assert fleet.views()["w"].costs.prefill_correction == 1.0
 
 
@@ -83,7 +84,9 @@ def test_equal_workers_share_new_prompts_despite_wrong_reports_and_a_slow_one_ge
                 worker, epoch=1, fingerprint="f", tier=Tier.NONE, compute_tokens=tokens, prefill_ms_per_token=reported
             )
             complete(fleet, candidate, Timings(prefill_ms=tokens * actual * rng.uniform(0.85, 1.25)))
-    wins = Counter(best_of(plan_for(fleet, make_request(7_000, first_token=index))).worker for index in range(80))
+    wins = Counter(
+        best_of(plan_for(fleet, make_request(length=7_000, first_token=index))).worker for index in range(80)
+    )
     assert "slow" not in wins
     assert len(wins) > 28 and max(wins.values()) <= 8  # A uniform random choice reaches about 34 workers.
 
@@ -91,7 +94,7 @@ def test_equal_workers_share_new_prompts_despite_wrong_reports_and_a_slow_one_ge
 def test_overhead_makes_predictions_converge_despite_outliers() -> None:
     fleet = fleet_of(heartbeat("w"))
     for index in range(60):
-        best = best_of(plan_for(fleet, make_request(10)))
+        best = best_of(plan_for(fleet, make_request(length=10)))
         complete(fleet, best, Timings(queue_ms=2, prefill_ms=10, first_token_ms=27 if index % 10 else 500))
     assert best.ttft_ms == pytest.approx(2 + 10 + 27)
 
@@ -104,10 +107,8 @@ def test_overhead_needs_three_samples_and_is_kept_per_model() -> None:
 
 def test_overhead_is_bounded_and_ignores_a_mispredicted_queue() -> None:
     assert train(OverheadEstimator(), HIT, Timings(prefill_ms=4, first_token_ms=9_000)) == calibration.MAX_OVERHEAD_MS
-    assert (
-        train(OverheadEstimator(), replace(HIT, queue_ms=50), Timings(queue_ms=900, prefill_ms=4, first_token_ms=11))
-        == 6
-    )
+    long_queue = Timings(queue_ms=900, prefill_ms=4, first_token_ms=11)
+    assert train(OverheadEstimator(), replace(HIT, queue_ms=50), long_queue) == 11 - 5
 
 
 def test_a_negative_overhead_leaves_part_of_the_first_step() -> None:
@@ -117,7 +118,7 @@ def test_a_negative_overhead_leaves_part_of_the_first_step() -> None:
         replace(HIT, fingerprint=MODEL.fingerprint, compute_tokens=900),
         Timings(prefill_ms=1, first_token_ms=5),
     )
-    assert best_of(plan_for(fleet, make_request(10))).first_token_ms == 2.0  # A tenth of the step of 20 ms.
+    assert best_of(plan_for(fleet, make_request(length=10))).first_token_ms == 2.0  # A tenth of the step of 20 ms.
 
 
 def test_a_restore_never_has_less_overhead_than_a_gpu_hit() -> None:
@@ -136,9 +137,7 @@ def test_a_restore_never_has_less_overhead_than_a_gpu_hit() -> None:
 def test_the_overhead_of_an_unused_tier_expires() -> None:
     estimator = OverheadEstimator()
     restore = replace(HIT, tier=Tier.SSD, load_ms=2.0)
-    assert (
-        train(estimator, restore, Timings(restore_ms=82, prefill_ms=4, first_token_ms=5)) == 80
-    )  # The restore was predicted to take 2 ms.
+    assert train(estimator, restore, Timings(restore_ms=82, prefill_ms=4, first_token_ms=5)) == 82 - restore.load_ms
     # The samples expire after 256 newer ones of the same model. Those of another model do not count.
     train(estimator, replace(HIT, fingerprint="other"), Timings(prefill_ms=4, first_token_ms=9), samples=300)
     train(estimator, HIT, Timings(prefill_ms=4, first_token_ms=9), samples=200)

@@ -21,7 +21,7 @@ from tests.services.router.routing.support import (
     plan_for,
 )
 
-HEAVY, LIGHT = (replace(make_request(100), tenant=tenant) for tenant in ("heavy", "light"))
+HEAVY, LIGHT = (replace(make_request(length=100), tenant=tenant) for tenant in ("heavy", "light"))
 FULL = Load(pages=Pages(total=1_000, reserved=1_000), dominant_tenant=HEAVY.tenant_tag)
 
 
@@ -34,7 +34,7 @@ def test_a_request_needs_its_prefill_and_its_part_of_a_batch() -> None:
 
 
 def test_a_blocked_request_needs_only_its_uncached_tokens_and_the_kv_cache_limits_its_batch() -> None:
-    request = replace(make_request(7_700), tenant="heavy")
+    request = replace(make_request(length=7_700), tenant="heavy")
     fleet = fleet_of(heartbeat("a", load=FULL, resident=cached_chunks(request, Tier.RAM)))
     plan = plan_for(fleet, request)
     assert plan.obstacle is not None and plan.demand is not None
@@ -78,10 +78,10 @@ def test_a_worker_that_is_full_of_background_work_is_offered_its_tenants_other_r
 @pytest.mark.parametrize("accepted", [False, True])
 def test_an_offer_to_a_full_worker_is_repeated_after_a_backoff_or_once_it_was_accepted(accepted: bool) -> None:
     fleet = fleet_of(heartbeat("full", load=FULL))
-    assignment = AssignmentId("r", 1)
+    assignment = AssignmentId("r", attempt=1)
     plan = plan_for(fleet, LIGHT)
     fleet.account(LoadAssumed(assignment, best_of(plan), plan.prompt), now_ms=0.0)
     if accepted:
         fleet.account(OfferAccepted(assignment), now_ms=1.0)
-    assert bool(plan_for(fleet, LIGHT, 999.0).ranked) == accepted
-    assert plan_for(fleet, LIGHT, 1_000.0).ranked
+    assert bool(plan_for(fleet, LIGHT, now_ms=999.0).ranked) == accepted
+    assert plan_for(fleet, LIGHT, now_ms=1_000.0).ranked

@@ -33,12 +33,12 @@ def type_names(effects: list[object]) -> list[str]:
 def test_the_first_election_is_the_only_request_for_a_snapshot() -> None:
     registry = WorkerRegistry()
     assert registry.tunnel_opened(tunnel=1, worker="w", now_ms=0) == [Elect(tunnel=1, term=1, sequence=0)]
-    first = heartbeat(1, snapshot=True, held_reset=True)
+    first = heartbeat(sequence=1, snapshot=True, held_reset=True)
     assert registry.heartbeat_received(tunnel=1, heartbeat=first, now_ms=2) == [
         HeartbeatAccepted(first, reset=True, apply_resident=True)
     ]
-    assert registry.heartbeat_received(tunnel=1, heartbeat=heartbeat(2), now_ms=3) == [
-        HeartbeatAccepted(heartbeat(2), reset=False, apply_resident=True)
+    assert registry.heartbeat_received(tunnel=1, heartbeat=heartbeat(sequence=2), now_ms=3) == [
+        HeartbeatAccepted(heartbeat(sequence=2), reset=False, apply_resident=True)
     ]
 
 
@@ -46,15 +46,15 @@ def test_a_crash_report_counts_once_and_removes_the_process_for_good() -> None:
     registry = WorkerRegistry()
     for tunnel in (1, 2):
         registry.tunnel_opened(tunnel, "w", now_ms=0, epoch=2)
-    registry.heartbeat_received(tunnel=1, heartbeat=heartbeat(1, epoch=2, snapshot=True), now_ms=1)
-    assert registry.crash_reported(1, CrashReport(epoch=1, prompts=(7,))) == []
+    registry.heartbeat_received(tunnel=1, heartbeat=heartbeat(sequence=1, epoch=2, snapshot=True), now_ms=1)
+    assert registry.crash_reported(tunnel=1, report=CrashReport(epoch=1, prompts=(7,))) == []
     report = CrashReport(epoch=2, prompts=(7,))
-    unavailable = WorkerUnavailable("w", 2, Loss.ENGINE, named_prompts=(7,))
-    assert registry.crash_reported(2, report) == [WorkerRemoved("w", epoch=2), unavailable]
-    assert registry.heartbeat_received(tunnel=1, heartbeat=heartbeat(2, epoch=2), now_ms=2) == []
-    assert registry.crash_reported(1, report) == []
+    unavailable = WorkerUnavailable("w", epoch=2, loss=Loss.ENGINE, named_prompts=(7,))
+    assert registry.crash_reported(tunnel=2, report=report) == [WorkerRemoved("w", epoch=2), unavailable]
+    assert registry.heartbeat_received(tunnel=1, heartbeat=heartbeat(sequence=2, epoch=2), now_ms=2) == []
+    assert registry.crash_reported(tunnel=1, report=report) == []
     assert "HeartbeatAccepted" in type_names(
-        registry.heartbeat_received(tunnel=1, heartbeat=heartbeat(1, epoch=3, snapshot=True), now_ms=3)
+        registry.heartbeat_received(tunnel=1, heartbeat=heartbeat(sequence=1, epoch=3, snapshot=True), now_ms=3)
     )
 
 
@@ -62,53 +62,58 @@ def test_heartbeats_that_are_lost_in_an_election_and_repeated_leave_no_gap() -> 
     registry = WorkerRegistry()
     for tunnel in (1, 2, 3):
         registry.tunnel_opened(tunnel, "w", now_ms=0, epoch=1)
-    registry.heartbeat_received(tunnel=1, heartbeat=heartbeat(1, snapshot=True, held_reset=True), now_ms=1)
+    registry.heartbeat_received(tunnel=1, heartbeat=heartbeat(sequence=1, snapshot=True, held_reset=True), now_ms=1)
     assert registry.tunnel_closed(tunnel=1, now_ms=2, orderly=True) == [
-        RoutesEnded(1),
+        RoutesEnded(tunnel=1),
         Elect(tunnel=2, term=2, sequence=1),
     ]
     assert registry.tunnel_closed(tunnel=2, now_ms=2, orderly=True) == [
-        RoutesEnded(2),
+        RoutesEnded(tunnel=2),
         Elect(tunnel=3, term=3, sequence=1),
     ]
-    repeated = heartbeat(4, repeats=2)
+    repeated = heartbeat(sequence=4, repeats=2)
     assert registry.heartbeat_received(tunnel=3, heartbeat=repeated, now_ms=3) == [
         HeartbeatAccepted(repeated, reset=False, apply_resident=True)
     ]
-    assert registry.heartbeat_received(tunnel=3, heartbeat=heartbeat(7, repeats=1), now_ms=4)[0] == AskSnapshot(3)
+    after_a_gap = heartbeat(sequence=7, repeats=1)  # It repeats heartbeat 6, but not 5.
+    assert registry.heartbeat_received(tunnel=3, heartbeat=after_a_gap, now_ms=4)[0] == AskSnapshot(tunnel=3)
 
 
-def test_the_loss_of_a_draining_worker_says_so() -> None:
+def test_the_loss_of_a_draining_worker_is_marked_as_draining() -> None:
     registry = WorkerRegistry()
     registry.tunnel_opened(tunnel=1, worker="w", now_ms=0)
-    registry.heartbeat_received(tunnel=1, heartbeat=heartbeat(1, draining=True), now_ms=1)
-    assert registry.tunnel_closed(tunnel=1, now_ms=2)[-1] == WorkerUnavailable("w", 1, Loss.PROCESS, draining=True)
+    registry.heartbeat_received(tunnel=1, heartbeat=heartbeat(sequence=1, draining=True), now_ms=1)
+    effects = registry.tunnel_closed(tunnel=1, now_ms=2)
+    assert effects[-1] == WorkerUnavailable("w", epoch=1, loss=Loss.PROCESS, draining=True)
 
 
 def test_sequence_gap_discards_prefixes_until_a_snapshot() -> None:
     registry = WorkerRegistry()
     registry.tunnel_opened(tunnel=1, worker="w", now_ms=0)
-    registry.heartbeat_received(tunnel=1, heartbeat=heartbeat(1, snapshot=True), now_ms=1)
-    effects = registry.heartbeat_received(tunnel=1, heartbeat=heartbeat(3), now_ms=2)
-    assert effects == [AskSnapshot(1), HeartbeatAccepted(heartbeat(3), reset=True, apply_resident=False)]
-    assert registry.heartbeat_received(tunnel=1, heartbeat=heartbeat(4), now_ms=3) == [
-        HeartbeatAccepted(heartbeat(4), reset=False, apply_resident=False)
+    registry.heartbeat_received(tunnel=1, heartbeat=heartbeat(sequence=1, snapshot=True), now_ms=1)
+    effects = registry.heartbeat_received(tunnel=1, heartbeat=heartbeat(sequence=3), now_ms=2)
+    assert effects == [
+        AskSnapshot(tunnel=1),
+        HeartbeatAccepted(heartbeat(sequence=3), reset=True, apply_resident=False),
     ]
-    assert registry.heartbeat_received(tunnel=1, heartbeat=heartbeat(5, snapshot=True), now_ms=4) == [
-        HeartbeatAccepted(heartbeat(5, snapshot=True), reset=True, apply_resident=True)
+    assert registry.heartbeat_received(tunnel=1, heartbeat=heartbeat(sequence=4), now_ms=3) == [
+        HeartbeatAccepted(heartbeat(sequence=4), reset=False, apply_resident=False)
+    ]
+    assert registry.heartbeat_received(tunnel=1, heartbeat=heartbeat(sequence=5, snapshot=True), now_ms=4) == [
+        HeartbeatAccepted(heartbeat(sequence=5, snapshot=True), reset=True, apply_resident=True)
     ]
 
 
 def test_stale_and_invalid_heartbeats_are_counted_and_ignored() -> None:
     registry = WorkerRegistry()
     registry.tunnel_opened(tunnel=1, worker="w", now_ms=0)
-    registry.heartbeat_received(tunnel=1, heartbeat=heartbeat(5, epoch=3, snapshot=True), now_ms=1)
+    registry.heartbeat_received(tunnel=1, heartbeat=heartbeat(sequence=5, epoch=3, snapshot=True), now_ms=1)
     for tunnel, value, reason in (
-        (9, heartbeat(6, 3), Rejection.UNKNOWN_TUNNEL),
-        (1, heartbeat(6, 3, "other"), Rejection.OTHER_WORKER),
-        (1, heartbeat(6, 2), Rejection.OLD_EPOCH),
-        (1, heartbeat(5, 3), Rejection.OLD_SEQUENCE),
-        (1, heartbeat(4, 3), Rejection.OLD_SEQUENCE),
+        (9, heartbeat(sequence=6, epoch=3), Rejection.UNKNOWN_TUNNEL),
+        (1, heartbeat(sequence=6, epoch=3, worker="other"), Rejection.OTHER_WORKER),
+        (1, heartbeat(sequence=6, epoch=2), Rejection.OLD_EPOCH),
+        (1, heartbeat(sequence=5, epoch=3), Rejection.OLD_SEQUENCE),
+        (1, heartbeat(sequence=4, epoch=3), Rejection.OLD_SEQUENCE),
     ):
         before = registry.rejected[reason]
         assert registry.heartbeat_received(tunnel, value, now_ms=2) == []
@@ -121,13 +126,13 @@ def test_losing_one_of_two_tunnels_ends_its_routes_and_elects_the_other() -> Non
     registry = WorkerRegistry()
     registry.tunnel_opened(tunnel=1, worker="w", now_ms=0, epoch=1)
     assert registry.tunnel_opened(tunnel=2, worker="w", now_ms=0, epoch=1) == []
-    registry.heartbeat_received(tunnel=1, heartbeat=heartbeat(1, snapshot=True), now_ms=1)
-    assert registry.tunnel_closed(tunnel=1, now_ms=2) == [RoutesEnded(1), Elect(tunnel=2, term=2, sequence=1)]
+    registry.heartbeat_received(tunnel=1, heartbeat=heartbeat(sequence=1, snapshot=True), now_ms=1)
+    assert registry.tunnel_closed(tunnel=1, now_ms=2) == [RoutesEnded(tunnel=1), Elect(tunnel=2, term=2, sequence=1)]
     record = registry.record("w")
     assert record is not None and record.elected == 2
     assert registry.tunnel_closed(tunnel=2, now_ms=3) == [
         WorkerRemoved("w", epoch=1),
-        WorkerUnavailable("w", 1, Loss.PROCESS),
+        WorkerUnavailable("w", epoch=1, loss=Loss.PROCESS),
     ]
     assert registry.record("w") is None
 
@@ -135,18 +140,19 @@ def test_losing_one_of_two_tunnels_ends_its_routes_and_elects_the_other() -> Non
 def test_graceful_close_retires_the_worker() -> None:
     registry = WorkerRegistry()
     registry.tunnel_opened(tunnel=1, worker="w", now_ms=0, epoch=1)
-    assert registry.tunnel_closed(tunnel=1, now_ms=1, orderly=True)[-1] == WorkerUnavailable("w", 1, Loss.RETIRED)
+    effects = registry.tunnel_closed(tunnel=1, now_ms=1, orderly=True)
+    assert effects[-1] == WorkerUnavailable("w", epoch=1, loss=Loss.RETIRED)
 
 
 def test_old_tunnel_cannot_affect_a_new_process() -> None:
     registry = WorkerRegistry()
     registry.tunnel_opened(tunnel=1, worker="w", now_ms=0, epoch=1)
-    registry.heartbeat_received(tunnel=1, heartbeat=heartbeat(1, snapshot=True), now_ms=1)
+    registry.heartbeat_received(tunnel=1, heartbeat=heartbeat(sequence=1, snapshot=True), now_ms=1)
     effects = registry.tunnel_opened(tunnel=2, worker="w", now_ms=2, epoch=2)
-    assert effects[:2] == [WorkerRemoved("w", epoch=1), WorkerUnavailable("w", 1, Loss.PROCESS)]
-    registry.heartbeat_received(tunnel=2, heartbeat=heartbeat(1, epoch=2, snapshot=True), now_ms=3)
-    assert registry.heartbeat_received(tunnel=1, heartbeat=heartbeat(2, epoch=1), now_ms=4) == []
-    assert registry.tunnel_closed(tunnel=1, now_ms=5) == [RoutesEnded(1)]
+    assert effects[:2] == [WorkerRemoved("w", epoch=1), WorkerUnavailable("w", epoch=1, loss=Loss.PROCESS)]
+    registry.heartbeat_received(tunnel=2, heartbeat=heartbeat(sequence=1, epoch=2, snapshot=True), now_ms=3)
+    assert registry.heartbeat_received(tunnel=1, heartbeat=heartbeat(sequence=2, epoch=1), now_ms=4) == []
+    assert registry.tunnel_closed(tunnel=1, now_ms=5) == [RoutesEnded(tunnel=1)]
     record = registry.record("w")
     assert record is not None and record.epoch == 2 and record.tunnels == [2]
 
@@ -154,25 +160,24 @@ def test_old_tunnel_cannot_affect_a_new_process() -> None:
 def test_first_heartbeat_corrects_an_outdated_epoch() -> None:
     registry = WorkerRegistry()
     registry.tunnel_opened(tunnel=1, worker="w", now_ms=0, epoch=1)
-    effects = registry.heartbeat_received(tunnel=1, heartbeat=heartbeat(1, epoch=2, snapshot=True), now_ms=1)
-    assert WorkerUnavailable("w", 1, Loss.PROCESS) in effects
+    effects = registry.heartbeat_received(tunnel=1, heartbeat=heartbeat(sequence=1, epoch=2, snapshot=True), now_ms=1)
+    assert WorkerUnavailable("w", epoch=1, loss=Loss.PROCESS) in effects
     record = registry.record("w")
     assert record is not None and record.epoch == 2 and record.tunnels == [1] and record.elected == 1
-    assert registry.tunnel_closed(tunnel=1, now_ms=2)[-1] == WorkerUnavailable("w", 2, Loss.PROCESS)
+    assert registry.tunnel_closed(tunnel=1, now_ms=2)[-1] == WorkerUnavailable("w", epoch=2, loss=Loss.PROCESS)
 
 
 def test_tunnel_opened_under_an_old_epoch_can_be_rebound() -> None:
     registry = WorkerRegistry()
     registry.tunnel_opened(tunnel=1, worker="w", now_ms=0, epoch=1)
     registry.tunnel_opened(tunnel=2, worker="w", now_ms=0, epoch=1)
-    registry.heartbeat_received(
-        tunnel=1, heartbeat=heartbeat(1, 2, snapshot=True), now_ms=1
-    )  # The endpoint map was out of date.
-    assert registry.rebind_tunnel(2, 2) == [] and registry.rebind_tunnel(2, 2) == []
+    # The endpoint map was out of date.
+    registry.heartbeat_received(tunnel=1, heartbeat=heartbeat(sequence=1, epoch=2, snapshot=True), now_ms=1)
+    assert registry.rebind_tunnel(tunnel=2, epoch=2) == [] and registry.rebind_tunnel(tunnel=2, epoch=2) == []
     record = registry.record("w")
     assert record is not None and (record.epoch, record.tunnels, record.elected) == (2, [1, 2], 1)
     # The process now has two tunnels, so it survives the loss of the first.
-    assert registry.tunnel_closed(tunnel=1, now_ms=2) == [RoutesEnded(1), Elect(tunnel=2, term=2, sequence=1)]
+    assert registry.tunnel_closed(tunnel=1, now_ms=2) == [RoutesEnded(tunnel=1), Elect(tunnel=2, term=2, sequence=1)]
     for tunnel, epoch in ((9, 2), (2, 1), (2, 3)):
         assert registry.rebind_tunnel(tunnel, epoch) == []
     assert registry.record("w") is record and record.tunnels == [2]
@@ -181,11 +186,14 @@ def test_tunnel_opened_under_an_old_epoch_can_be_rebound() -> None:
 def test_heartbeat_timeout_is_reported_once_and_the_worker_can_recover() -> None:
     registry = WorkerRegistry()
     registry.tunnel_opened(tunnel=1, worker="w", now_ms=0, epoch=1)
-    registry.heartbeat_received(tunnel=1, heartbeat=heartbeat(1, snapshot=True), now_ms=1_000)
-    assert registry.tick(now_ms=5_999) == []
-    assert registry.tick(now_ms=6_000) == [WorkerRemoved("w", epoch=1), WorkerUnavailable("w", 1, Loss.SILENCE)]
+    registry.heartbeat_received(tunnel=1, heartbeat=heartbeat(sequence=1, snapshot=True), now_ms=1_000)
+    assert registry.tick(now_ms=5_999) == []  # A worker expires after 5 s without a frame.
+    assert registry.tick(now_ms=6_000) == [
+        WorkerRemoved("w", epoch=1),
+        WorkerUnavailable("w", epoch=1, loss=Loss.SILENCE),
+    ]
     assert registry.tick(now_ms=7_000) == []
-    assert type_names(registry.heartbeat_received(tunnel=1, heartbeat=heartbeat(2), now_ms=8_000)) == [
+    assert type_names(registry.heartbeat_received(tunnel=1, heartbeat=heartbeat(sequence=2), now_ms=8_000)) == [
         "AskSnapshot",
         "HeartbeatAccepted",
     ]
@@ -195,28 +203,27 @@ def test_an_election_replaces_a_request_that_may_have_been_lost() -> None:
     registry = WorkerRegistry()
     for tunnel in (1, 2, 3):
         registry.tunnel_opened(tunnel, "w", now_ms=0, epoch=1)
-    registry.heartbeat_received(tunnel=1, heartbeat=heartbeat(1, snapshot=True, held_reset=True), now_ms=1)
-    assert registry.heartbeat_received(tunnel=1, heartbeat=heartbeat(3, snapshot=True), now_ms=2)[0] == AskSnapshot(
-        1
-    )  # For RAM and SSD.
-    assert type_names(registry.heartbeat_received(tunnel=1, heartbeat=heartbeat(4), now_ms=3)) == ["HeartbeatAccepted"]
+    registry.heartbeat_received(tunnel=1, heartbeat=heartbeat(sequence=1, snapshot=True, held_reset=True), now_ms=1)
+    # After the gap, this snapshot restores only the device's prefixes. RAM and SSD must still be listed.
+    effects = registry.heartbeat_received(tunnel=1, heartbeat=heartbeat(sequence=3, snapshot=True), now_ms=2)
+    assert effects[0] == AskSnapshot(tunnel=1)
+    assert type_names(registry.heartbeat_received(tunnel=1, heartbeat=heartbeat(sequence=4), now_ms=3)) == [
+        "HeartbeatAccepted"
+    ]
     assert registry.tunnel_closed(tunnel=1, now_ms=4)[-1] == Elect(tunnel=2, term=2, sequence=0)
-    assert (
-        len(registry.heartbeat_received(tunnel=2, heartbeat=heartbeat(6, snapshot=True, held_reset=True), now_ms=5))
-        == 1
-    )
+    listing = heartbeat(sequence=6, snapshot=True, held_reset=True)
+    assert len(registry.heartbeat_received(tunnel=2, heartbeat=listing, now_ms=5)) == 1
     assert registry.tunnel_closed(tunnel=2, now_ms=6)[-1] == Elect(tunnel=3, term=3, sequence=6)
 
     registry.tick(now_ms=10_000)
-    assert registry.heartbeat_received(tunnel=3, heartbeat=heartbeat(7, snapshot=True), now_ms=10_001)[
-        0
-    ] == AskSnapshot(3)
+    effects = registry.heartbeat_received(tunnel=3, heartbeat=heartbeat(sequence=7, snapshot=True), now_ms=10_001)
+    assert effects[0] == AskSnapshot(tunnel=3)
 
 
 def test_worker_that_never_sends_a_heartbeat_expires() -> None:
     registry = WorkerRegistry()
     registry.tunnel_opened(tunnel=1, worker="w", now_ms=0, epoch=1)
-    assert registry.tick(now_ms=5_000)[-1] == WorkerUnavailable("w", 1, Loss.SILENCE)
+    assert registry.tick(now_ms=5_000)[-1] == WorkerUnavailable("w", epoch=1, loss=Loss.SILENCE)
 
 
 class RegistryMachine(RuleBasedStateMachine):
@@ -295,4 +302,7 @@ def test_any_frame_from_the_current_process_postpones_its_expiry() -> None:
     for old_or_unknown_tunnel in (3, 4):
         registry.frame_received(old_or_unknown_tunnel, now_ms=8_000)
     assert registry.tick(now_ms=8_999) == []
-    assert registry.tick(now_ms=9_000) == [WorkerRemoved("w", epoch=2), WorkerUnavailable("w", 2, Loss.SILENCE)]
+    assert registry.tick(now_ms=9_000) == [
+        WorkerRemoved("w", epoch=2),
+        WorkerUnavailable("w", epoch=2, loss=Loss.SILENCE),
+    ]

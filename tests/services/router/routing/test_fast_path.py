@@ -27,7 +27,7 @@ from tests.services.router.routing.support import (
     plan_for,
 )
 
-REQUEST = make_request(6_000)
+REQUEST = make_request(length=6_000)
 VARIANT = make_variant(MODEL, REQUEST)
 # Fetching the prompt from a peer takes about 600 ms.
 PEERS = (
@@ -41,15 +41,15 @@ def fleet_with(tokens: int, **changes: Any) -> Fleet:
     """Return a fleet in which one worker has a prefix in its pages and its RAM, and another has the first chunk."""
     resident = device_pages(REQUEST, tokens) + cached_chunks(REQUEST, Tier.RAM, count=tokens // 256)
     holder = heartbeat("holder", resident=resident, tiers=PEERS, **changes)
-    return fleet_of(holder, heartbeat("other", resident=device_pages(REQUEST, 256), tiers=PEERS))
+    return fleet_of(holder, heartbeat("other", resident=device_pages(REQUEST, tokens=256), tiers=PEERS))
 
 
 def prefix_in(fleet: Fleet, avoid: Sequence[str] = ()) -> int:
-    return device_prefix(REQUEST, VARIANT, fleet, 0.0, avoid)
+    return device_prefix(REQUEST, VARIANT, fleet, now_ms=0.0, avoid=avoid)
 
 
 def fast_plan(fleet: Fleet) -> Plan | None:
-    return plan_on_device(REQUEST, [VARIANT], [prefix_in(fleet)], fleet, 0.0)
+    return plan_on_device(REQUEST, [VARIANT], [prefix_in(fleet)], fleet, now_ms=0.0)
 
 
 @pytest.mark.parametrize(("tokens", "found"), [(2_816, 0), (3_072, 3_072), (5_200, 5_200), (5_984, 5_984)])
@@ -60,18 +60,18 @@ def test_a_device_prefix_may_end_inside_a_chunk_and_must_cover_half_of_the_promp
 @pytest.mark.parametrize("length", [2, 17, 40, 300])
 def test_a_short_uncached_prompt_has_no_device_prefix(length: int) -> None:
     request = make_request(length)
-    assert not device_prefix(request, make_variant(MODEL, request), fleet_of(heartbeat("w")), 0.0)
+    assert not device_prefix(request, make_variant(MODEL, request), fleet_of(heartbeat("w")), now_ms=0.0)
 
 
 def test_only_the_pages_of_a_usable_worker_count() -> None:
-    assert not prefix_in(fleet_with(5_200, draining=True))
-    assert not prefix_in(fleet_with(5_200), avoid=["holder"])
+    assert not prefix_in(fleet_with(tokens=5_200, draining=True))
+    assert not prefix_in(fleet_with(tokens=5_200), avoid=["holder"])
     assert not prefix_in(fleet_of(heartbeat("w", resident=cached_chunks(REQUEST, Tier.RAM))))
 
 
 @pytest.mark.parametrize(("queue_ms", "worker"), [(0.0, "holder"), (400.0, "holder"), (3_000.0, "other")])
 def test_a_busy_holder_keeps_the_fast_path_until_a_move_could_win(queue_ms: float, worker: str) -> None:
-    fleet = fleet_with(5_888, load=Load(queue_ms))
+    fleet = fleet_with(tokens=5_888, load=Load(queue_ms))
     assert best_of(plan_for(fleet, REQUEST)).worker == worker
     assert bool(prefix_in(fleet)) is (worker == "holder")
 
@@ -82,15 +82,15 @@ def test_a_short_rest_counts_as_new(tokens: int, is_new: bool) -> None:
 
 
 def test_a_rest_that_was_offered_to_another_worker_is_not_new() -> None:
-    fleet = fleet_with(5_200)
-    plan = plan_for(fleet, make_request(5_700, "earlier"), avoid=["holder"])
-    fleet.account(LoadAssumed(AssignmentId("earlier", 1), best_of(plan), plan.prompt), now_ms=0.0)
+    fleet = fleet_with(tokens=5_200)
+    plan = plan_for(fleet, make_request(length=5_700, name="earlier"), avoid=["holder"])
+    fleet.account(LoadAssumed(AssignmentId("earlier", attempt=1), best_of(plan), plan.prompt), now_ms=0.0)
     observe(fleet, heartbeat("other", epoch=2))
-    assert not rest_is_new(REQUEST, VARIANT, fleet, 5_200)
+    assert not rest_is_new(REQUEST, VARIANT, fleet, device_tokens=5_200)
 
 
 def test_the_plan_offers_only_the_holder_and_reads_no_older_chunk_from_the_tiers() -> None:
-    fleet = fleet_with(5_200)
+    fleet = fleet_with(tokens=5_200)
     with patch.object(fleet.tier_index, "find", wraps=fleet.tier_index.find) as find:
         plan = fast_plan(fleet)
     assert {call.args[0] for call in find.call_args_list}.isdisjoint(chunk.hash for chunk in VARIANT.chain.chunks[:20])
@@ -99,8 +99,8 @@ def test_the_plan_offers_only_the_holder_and_reads_no_older_chunk_from_the_tiers
 
 
 def test_there_is_no_plan_if_another_candidate_wins() -> None:
-    assert fast_plan(fleet_with(5_200, prefill=(PrefillCost(up_to_tokens=8_192, ms_per_token=50.0),))) is None
+    assert fast_plan(fleet_with(tokens=5_200, prefill=(PrefillCost(up_to_tokens=8_192, ms_per_token=50.0),))) is None
     longer_in_ram = heartbeat(
-        "holder", resident=device_pages(REQUEST, 4_608) + cached_chunks(REQUEST, Tier.RAM), tiers=PEERS
+        "holder", resident=device_pages(REQUEST, tokens=4_608) + cached_chunks(REQUEST, Tier.RAM), tiers=PEERS
     )
     assert fast_plan(fleet_of(longer_in_ram)) is None

@@ -30,14 +30,14 @@ from tests.services.router.routing.support import fleet_of, heartbeat, make_requ
 def test_a_rejection_determines_the_obstacle(
     changes: dict[str, Any], kind: ObstacleKind, pruned: dict[str, int]
 ) -> None:
-    plan = plan_for(fleet_of(heartbeat("w", **changes)), make_request(100))
+    plan = plan_for(fleet_of(heartbeat("w", **changes)), make_request(length=100))
     assert plan.obstacle is not None and plan.obstacle.kind is kind
     assert pruned_counts(plan) == pruned
 
 
 def test_impossible_requests_fail_even_without_workers() -> None:
-    unknown = plan_request(make_request(9), [], Fleet(), 0.0)
-    too_long = plan_for(Fleet(), make_request(9_000))
+    unknown = plan_request(make_request(length=9), [], Fleet(), now_ms=0.0)
+    too_long = plan_for(Fleet(), make_request(length=9_000))
     assert unknown.obstacle is not None and unknown.obstacle.kind is ObstacleKind.UNKNOWN_MODEL
     assert too_long.obstacle is not None and too_long.obstacle.kind is ObstacleKind.TOO_LONG
 
@@ -45,7 +45,7 @@ def test_impossible_requests_fail_even_without_workers() -> None:
 def test_a_new_filter_only_needs_to_be_listed(monkeypatch: pytest.MonkeyPatch) -> None:
     canary = filters.Filter("canary", lambda view, _context: view.worker != "canary")
     monkeypatch.setattr(filters, "FILTERS", (*filters.FILTERS, canary))
-    plan = plan_for(fleet_of(heartbeat("w"), heartbeat("canary")), make_request(100))
+    plan = plan_for(fleet_of(heartbeat("w"), heartbeat("canary")), make_request(length=100))
     assert [option.candidate.worker for option in plan.ranked] == ["w"]
     assert pruned_counts(plan) == {"canary": 1}
 
@@ -69,7 +69,7 @@ def test_a_new_filter_that_rejects_every_worker_makes_a_request_wait_unless_it_i
     background = filters.Filter("background", has_lane_for_background_work, **options)
     monkeypatch.setattr(filters, "FILTERS", (background,))
     fleet = fleet_of(heartbeat("busy", load=Load(active=4)))
-    request = replace(make_request(100), priority=1)
+    request = replace(make_request(length=100), priority=1)
     plan = plan_for(fleet, request)
     assert (plan.obstacle and plan.obstacle.kind) is obstacle
 

@@ -20,8 +20,8 @@ from tests.services.router.routing.support import (
     plan_for,
 )
 
-FIRST = AssignmentId("a", 1)
-SECOND = AssignmentId("b", 1)
+FIRST = AssignmentId("a", attempt=1)
+SECOND = AssignmentId("b", attempt=1)
 # This candidate adds 25 ms of work.
 CANDIDATE = Candidate(
     "w",
@@ -40,7 +40,7 @@ def test_the_queue_drains_between_heartbeats() -> None:
     view = fleet.views()["w"]
     assert [view.queue_ms(now_ms) for now_ms in (1_000, 1_060, 1_500)] == [100, 40, 0]
     fleet.account(LoadAssumed(FIRST, CANDIDATE), now_ms=2_000)
-    assert view.queue_ms(2_000) == 25
+    assert view.queue_ms(now_ms=2_000) == 25
 
 
 def test_load_is_assumed_until_a_heartbeat_must_include_it() -> None:
@@ -48,16 +48,16 @@ def test_load_is_assumed_until_a_heartbeat_must_include_it() -> None:
     view = fleet.views()["w"]
     for assignment in (FIRST, SECOND):
         fleet.account(LoadAssumed(assignment, CANDIDATE), now_ms=0)
-    assert (view.queue_ms(0), view.free_pages) == (10 + 50, 50 - 18)
+    assert (view.queue_ms(now_ms=0), view.free_pages) == (10 + 50, 50 - 18)
     fleet.account(OfferAccepted(FIRST), now_ms=50)
     # A heartbeat is taken to include an assignment from 10 ms (`settle_ms`) after its acceptance.
     observe(fleet, heartbeat("w", load=Load(queue_ms=40.0)), now_ms=59)
-    assert view.queue_ms(59) == 40 + 50
+    assert view.queue_ms(now_ms=59) == 40 + 50
     observe(fleet, heartbeat("w", load=Load(queue_ms=40.0)), now_ms=60)
-    assert view.queue_ms(60) == 40 + 25
+    assert view.queue_ms(now_ms=60) == 40 + 25
     for assignment in (FIRST, SECOND):
         fleet.account(LoadReleased(assignment), now_ms=60)
-    assert view.queue_ms(60) == 40
+    assert view.queue_ms(now_ms=60) == 40
 
 
 def test_a_reply_includes_earlier_work_and_its_own_pages() -> None:
@@ -69,11 +69,11 @@ def test_a_reply_includes_earlier_work_and_its_own_pages() -> None:
         "w", OfferReply(FIRST, epoch=1, accepted=True, load=Load(pages=Pages(total=100, free=91))), now_ms=1
     )
     fleet.account(OfferAccepted(FIRST), now_ms=1)
-    assert (view.queue_ms(1), view.free_pages) == (50, 82)
+    assert (view.queue_ms(now_ms=1), view.free_pages) == (2 * 25, 91 - 9)
     fleet.observe_reply("w", OfferReply(SECOND, epoch=1, accepted=True, load=Load(queue_ms=25.0)), now_ms=2)
-    assert view.queue_ms(2) == 50
+    assert view.queue_ms(now_ms=2) == 50
     fleet.observe_reply("w", OfferReply(SECOND, epoch=9, accepted=True, load=Load(queue_ms=999.0)), now_ms=2)
-    assert view.queue_ms(2) == 50
+    assert view.queue_ms(now_ms=2) == 50
 
 
 def test_the_batch_counts_own_assignments_at_once_and_others_from_heartbeats() -> None:
@@ -92,17 +92,17 @@ def test_the_batch_counts_own_assignments_at_once_and_others_from_heartbeats() -
 @pytest.mark.parametrize("ending", ["release", "heartbeat", "restart"])
 def test_an_offered_prompt_is_assumed_to_be_in_flight(ending: str) -> None:
     fleet = fleet_of(heartbeat("w"))
-    follower = make_request(1_100, "b")
-    offer(fleet, make_request(1_100, "a"))
+    follower = make_request(length=1_100, name="b")
+    offer(fleet, make_request(length=1_100, name="a"))
     fleet.observe_reply("w", OfferReply(SECOND, epoch=1, accepted=False, load=Load(queue_ms=900.0)), now_ms=200)
-    best = best_of(plan_for(fleet, follower, 200))
+    best = best_of(plan_for(fleet, follower, now_ms=200))
     # At 1 ms per token, the first request's prefill reaches token 1,024 in another 824 ms.
     assert (best.tier, best.cached_tokens, best.load_ms, best.queue_ms) == (Tier.INFLIGHT, 1_024, 824, 900)
     if ending == "release":
         fleet.account(LoadReleased(FIRST), now_ms=200)
     else:
         observe(fleet, heartbeat("w", epoch=2 if ending == "restart" else 1), now_ms=200)
-    assert best_of(plan_for(fleet, follower, 200)).tier is Tier.NONE
+    assert best_of(plan_for(fleet, follower, now_ms=200)).tier is Tier.NONE
 
 
 @pytest.mark.parametrize("tier", [Tier.GPU, Tier.INFLIGHT])
@@ -124,7 +124,7 @@ def test_a_restarted_worker_starts_from_scratch() -> None:
     fleet.account(LoadAssumed(SECOND, CANDIDATE), now_ms=0)
     fleet.forget(WorkerRemoved("w", epoch=1))
     view = fleet.views()["w"]
-    assert (view.queue_ms(0), view.batch_size, view.costs.prefill_correction) == (0, 0, 1)
+    assert (view.queue_ms(now_ms=0), view.batch_size, view.costs.prefill_correction) == (0, 0, 1)
     observe(fleet, heartbeat("w", epoch=2, resident=(Resident("ab", end=256, tier=Tier.SSD, fingerprint="f"),)))
     assert fleet.tier_index.find("ab")
     fleet.forget(WorkerRemoved("w", epoch=2))

@@ -27,8 +27,8 @@ from tests.services.router.routing.support import best_of, fleet_of, heartbeat, 
 
 GROUP = LayerGroup("full-kv8-d128-bfloat16", tuple(range(32)), window=0, kv_heads=8, head_dim=128, dtype="bfloat16")
 MODEL = replace(support.MODEL, groups=(GROUP,), max_context=131_072)
-REQUEST = make_request(65_025)
-HISTORY_BYTES = 65_024 * 131_072
+REQUEST = make_request(length=65_025)
+HISTORY_BYTES = 65_024 * 131_072  # The tokens in whole chunks, and the KV cache's bytes per token.
 MEASURED = (PrefillCost(up_to_tokens=65_536, ms_per_token=0.083),)
 
 
@@ -64,8 +64,8 @@ def route(fleet: Fleet, request: GenerationRequest = REQUEST, *, in_s3: bool = T
             Chunk(node.hash, node.parent, node.start, node.end, receipts=receipts) for node in variant.chain.chunks
         )
         variant = replace(variant, entries=tuple(map(ChunkEntry, chunks)))
-    plan = plan_request(request, [variant], fleet, 0.0)
-    fleet.account(LoadAssumed(AssignmentId(request.request_id, 1), best_of(plan), plan.prompt), now_ms=0.0)
+    plan = plan_request(request, [variant], fleet, now_ms=0.0)
+    fleet.account(LoadAssumed(AssignmentId(request.request_id, attempt=1), best_of(plan), plan.prompt), now_ms=0.0)
     return best_of(plan)
 
 
@@ -103,7 +103,9 @@ def test_a_peer_and_the_object_store_add_their_bandwidths() -> None:
 
 
 def test_the_successors_of_a_draining_worker_share_its_link() -> None:
-    requests = [replace(make_request(65_025, f"r{index}", index), prefetch=True) for index in range(3)]
+    requests = [
+        replace(make_request(length=65_025, name=f"r{index}", first_token=index), prefetch=True) for index in range(3)
+    ]
     fleet = fleet_of(draining_holder(*requests), *(worker(f"w{index}", s3=2.0) for index in range(3)))
     chosen = [
         route(fleet, replace(request, preferred_worker=f"w{at}"), in_s3=False) for at, request in enumerate(requests)
@@ -113,7 +115,7 @@ def test_the_successors_of_a_draining_worker_share_its_link() -> None:
 
 def test_restores_are_spread_over_the_survivors_links() -> None:
     fleet = fleet_of(worker("w0", s3=2.0), worker("w1", s3=1.8))
-    requests = [make_request(65_025, f"r{index}", index) for index in range(3)]
+    requests = [make_request(length=65_025, name=f"r{index}", first_token=index) for index in range(3)]
     assert [route(fleet, request).worker for request in requests[:2]] == ["w0", "w1"]
-    fleet.account(LoadReleased(AssignmentId("r1", 1)), now_ms=0.0)
+    fleet.account(LoadReleased(AssignmentId("r1", attempt=1)), now_ms=0.0)
     assert route(fleet, requests[2]).load_ms == pytest.approx(HISTORY_BYTES / 1.8e6, rel=0.02)

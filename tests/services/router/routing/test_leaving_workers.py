@@ -23,8 +23,8 @@ HOLDER = heartbeat("old", draining=True, resident=device_pages(NEXT_TURN, HISTOR
 
 def test_a_draining_worker_serves_a_conversation_until_another_worker_has_most_of_it() -> None:
     assert best_of(plan_for(fleet_of(HOLDER, heartbeat("new")), NEXT_TURN)).worker == "old"
-    warmed = heartbeat("new", resident=device_pages(NEXT_TURN, HISTORY_TOKENS - 1_024))
-    plan = plan_for(fleet_of(HOLDER, warmed), NEXT_TURN)
+    prefetched = heartbeat("new", resident=device_pages(NEXT_TURN, HISTORY_TOKENS - 1_024))
+    plan = plan_for(fleet_of(HOLDER, prefetched), NEXT_TURN)
     assert {option.candidate.worker for option in plan.ranked} == {"new"}
 
 
@@ -57,7 +57,7 @@ def test_the_only_worker_gets_requests_although_it_is_unresponsive() -> None:
     assert best_of(plan_for(fleet, NEXT_TURN)).worker == "old"
 
 
-def test_a_prefetch_goes_to_no_worker_that_would_have_to_pause_an_answer() -> None:
+def test_a_prefetch_goes_to_no_worker_that_would_have_to_preempt_an_answer() -> None:
     fleet = fleet_of(heartbeat("full", load=Load(pages=Pages(total=1_000), dominant_tenant="other")))
     assert best_of(plan_for(fleet, NEXT_TURN)).worker == "full"
     obstacle = plan_for(fleet, replace(NEXT_TURN, prefetch=True)).obstacle

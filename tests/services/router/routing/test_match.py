@@ -24,7 +24,7 @@ from tests.services.router.routing.support import (
 FULL = LayerGroup("full-raw-p400-b4000", (), window=0, page_tokens=400, page_bytes=4_000)
 STATE = LayerGroup("state-raw-p400-b30000", (), window=1, page_tokens=400, page_bytes=30_000)
 HYBRID = Model(MODEL.fingerprint, (FULL, STATE), chunk_tokens=400)
-REQUEST = make_request(1_700)
+REQUEST = make_request(length=1_700)
 UNSTORED = make_variant(HYBRID, REQUEST)
 
 
@@ -47,13 +47,13 @@ def resident(end: int, tier: Tier) -> Resident:
 
 
 def test_a_restore_ends_at_the_last_state_and_reads_only_that_one() -> None:
-    best = plan_request(REQUEST, [stored(400, 1_200)], fleet_with(), 0.0).ranked[0]
+    best = plan_request(REQUEST, [stored(400, 1_200)], fleet_with(), now_ms=0.0).ranked[0]
     assert (best.candidate.cached_tokens, best.candidate.cached_bytes) == (1_200, 3 * 4_000 + 30_000)
     assert best.shared_tokens == 1_600
 
 
 def test_chunks_without_a_state_are_shared_but_not_reused() -> None:
-    (only,) = plan_request(REQUEST, [stored()], fleet_with(), 0.0).ranked
+    (only,) = plan_request(REQUEST, [stored()], fleet_with(), now_ms=0.0).ranked
     assert (only.candidate.tier, only.shared_tokens) == (Tier.NONE, 1_600)
 
 
@@ -61,7 +61,7 @@ def test_a_restore_ends_only_where_every_chunk_of_its_window_is_stored() -> None
     window = LayerGroup("w800-raw-p400-b30000", (), window=800, page_tokens=400, page_bytes=30_000)
     model = Model(MODEL.fingerprint, (FULL, window), chunk_tokens=400)
     variant = replace(stored(400, 800, 1_600, sparse=window), model=model)
-    best = plan_request(REQUEST, [variant], fleet_with(), 0.0).ranked[0]
+    best = plan_request(REQUEST, [variant], fleet_with(), now_ms=0.0).ranked[0]
     assert (best.candidate.cached_tokens, best.candidate.cached_bytes) == (800, 2 * 4_000 + 2 * 30_000)
     assert (best.shared_tokens, match_prefix(REQUEST, variant, fleet_with()).stored_tokens) == (1_600, 800)
     assert model.restorable(variant.entries) == 2
@@ -75,17 +75,17 @@ def test_ram_counts_up_to_its_last_state() -> None:
 
 
 def test_a_running_prefill_is_shared_but_not_awaited() -> None:
-    routed = plan_request(REQUEST, [UNSTORED], fleet_with(resident(1_200, Tier.INFLIGHT)), 0.0)
+    routed = plan_request(REQUEST, [UNSTORED], fleet_with(resident(end=1_200, tier=Tier.INFLIGHT)), now_ms=0.0)
     assert [(option.candidate.tier, option.shared_tokens) for option in routed.ranked] == [(Tier.NONE, 1_200)]
 
 
 def test_the_fast_path_keeps_the_shared_prefix() -> None:
-    fast = plan_on_device(REQUEST, [UNSTORED], [1_600], fleet_with(resident(1_600, Tier.GPU)), 0.0)
+    fast = plan_on_device(REQUEST, [UNSTORED], [1_600], fleet_with(resident(end=1_600, tier=Tier.GPU)), now_ms=0.0)
     assert fast is not None and fast.ranked[0].shared_tokens == 1_600
 
 
 def test_a_model_without_state_has_no_shared_prefix() -> None:
-    best = plan_request(REQUEST, [stored_variant(REQUEST)], fleet_with(), 0.0).ranked[0]
+    best = plan_request(REQUEST, [stored_variant(REQUEST)], fleet_with(), now_ms=0.0).ranked[0]
     assert (best.candidate.tier, best.shared_tokens) == (Tier.OBJECT, 0)
 
 
@@ -98,4 +98,4 @@ def test_a_tail_is_matched_where_another_model_would_end_a_chunk() -> None:
     variant = make_variant(model, REQUEST)
     nodes = plan(variant.chain.base, REQUEST.tokens[:768], model.chunking).nodes
     fleet = fleet_with(*(Resident(node.hash, node.end, Tier.GPU, model.fingerprint) for node in nodes))
-    assert best_of(plan_request(REQUEST, [variant], fleet, 0.0)).cached_tokens == 768
+    assert best_of(plan_request(REQUEST, [variant], fleet, now_ms=0.0)).cached_tokens == 768

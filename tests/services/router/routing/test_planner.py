@@ -25,7 +25,7 @@ from tests.services.router.routing.support import (
 )
 from tests.support.hash_seeds import outputs_with_hash_seeds
 
-REQUEST = make_request(700)
+REQUEST = make_request(length=700)
 
 
 def prefix_of(tokens: int, tier: Tier = Tier.GPU) -> Resident:
@@ -38,22 +38,23 @@ def plans_digest() -> str:
 
 
 def test_a_match_extends_into_the_next_chunk_page_by_page() -> None:
-    holder = heartbeat("w0", resident=(prefix_of(32), prefix_of(256), prefix_of(336)))
+    holder = heartbeat("w0", resident=(prefix_of(tokens=32), prefix_of(tokens=256), prefix_of(tokens=336)))
     best = best_of(plan_for(fleet_of(holder, heartbeat("w1")), REQUEST))
+    # The prompt and 16 output tokens need 45 pages of 16 tokens, of which 336 tokens fill 21.
     assert (best.worker, best.cached_tokens, best.needed_pages) == ("w0", 336, 45 - 21)
 
 
 def test_one_cached_page_attracts_a_request_in_a_large_fast_fleet() -> None:
     fast = (PrefillCost(up_to_tokens=8_192, ms_per_token=0.005),)
     fleet = fleet_of(*(heartbeat(f"w{index}", prefill=fast) for index in range(100)))
-    observe(fleet, heartbeat("holder", prefill=fast, resident=(prefix_of(16),)))
-    assert {best_of(plan_for(fleet, make_request(700, name))).worker for name in "abcde"} == {"holder"}
+    observe(fleet, heartbeat("holder", prefill=fast, resident=(prefix_of(tokens=16),)))
+    assert {best_of(plan_for(fleet, make_request(length=700, name=name))).worker for name in "abcde"} == {"holder"}
 
 
 def test_all_variants_of_a_model_compete() -> None:
     other = replace(MODEL, fingerprint="ef" * 32)
     fleet = fleet_of(heartbeat("busy", load=Load(queue_ms=500.0)), heartbeat("idle", models=(other.fingerprint,)))
-    plan = plan_request(REQUEST, [make_variant(model, REQUEST) for model in (MODEL, other)], fleet, 0.0)
+    plan = plan_request(REQUEST, [make_variant(model, REQUEST) for model in (MODEL, other)], fleet, now_ms=0.0)
     assert [option.candidate.fingerprint for option in plan.ranked] == [other.fingerprint, MODEL.fingerprint]
 
 

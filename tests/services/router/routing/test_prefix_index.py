@@ -46,6 +46,6 @@ def test_a_prefix_can_be_evicted_and_return_within_one_heartbeat() -> None:
     index.apply(
         heartbeat("w", resident=(Resident("p", end=256, tier=Tier.GPU, fingerprint="f"),), gone=(Gone("p", Tier.GPU),)),
         0,
-        False,
+        reset=False,
     )
     assert "w" in index.in_gpu("p")

@@ -21,7 +21,7 @@ from tests.services.router.routing.support import (
     stored_variant,
 )
 
-REQUEST = make_request(1_100)
+REQUEST = make_request(length=1_100)
 UNSTORED = make_variant(MODEL, REQUEST)
 CHUNKS = UNSTORED.chain.chunks
 TIERS = (
@@ -91,7 +91,7 @@ def test_a_draining_peer_serves_its_ssd_and_its_longest_tail_without_the_catalog
 
 
 def test_chunks_on_a_worker_lead_past_a_tail_in_the_catalog() -> None:
-    shorter = stored_variant(make_request(600), tail=True)
+    shorter = stored_variant(make_request(length=600), tail=True)
     variant = replace(UNSTORED, entries=shorter.entries, tail=shorter.tail)
     worker = heartbeat("w", tiers=TIERS, resident=cached_chunks(REQUEST, Tier.RAM)[2:])
     assert best_of(Case(REQUEST, variant, [worker]).plan()).cached_tokens == 1_024

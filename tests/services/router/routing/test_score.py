@@ -49,8 +49,13 @@ class BruteForce:
         self.worker = worker
         self.length = len(case.request.tokens)
         self.costs = {cost.tier: cost for cost in worker.tiers}
-        step_ms, self.first_ms = [(0, 10), (10, 30), (30, 30), (30, 30)][worker.load.active]
-        self.rate = worker.prefill[self.length > 512].ms_per_token + step_ms * ((self.length - 1) // 512) / self.length
+
+        # A decode step takes 10 ms for one request and 30 ms for more. The new request joins the running ones.
+        step_ms = {0: 0, 1: 10}.get(worker.load.active, 30)
+        self.first_ms = 30 if worker.load.active else 10
+        # The prompt is prefilled 512 tokens at a time, with a decode step between these segments.
+        prefill = worker.prefill[1 if self.length > 512 else 0]
+        self.rate = prefill.ms_per_token + step_ms * ((self.length - 1) // 512) / self.length
         self.queue_ms = max(worker.load.queue_ms, step_ms / 2)
         variant = case.variant
         unlisted = [
@@ -148,8 +153,9 @@ class BruteForce:
 
 
 def test_loading_overlaps_with_queueing() -> None:
-    assert predict_ttft_ms(30, 50, 5, 10, 2, 7) == 50 + 5 + 20 + 7
-    assert predict_ttft_ms(80, 50, 5, 10, 2, 7) == 80 + 5 + 20 + 7
+    costs = {"restore_ms": 5, "compute_tokens": 10, "prefill_ms_per_token": 2, "first_token_ms": 7}
+    assert predict_ttft_ms(queue_ms=30, load_ms=50, **costs) == 50 + 5 + 10 * 2 + 7
+    assert predict_ttft_ms(queue_ms=80, load_ms=50, **costs) == 80 + 5 + 10 * 2 + 7
 
 
 @pytest.mark.slow
@@ -175,9 +181,10 @@ def test_each_workers_best_candidate_matches_a_brute_force_search(monkeypatch: p
 
 
 def test_a_running_prefill_counts_from_its_arrival_time() -> None:
-    request = make_request(600)
+    request = make_request(length=600)
     worker = heartbeat("w", resident=cached_chunks(request, Tier.INFLIGHT, arrival_ms=90.0))
-    best = best_of(plan_for(fleet_of(worker, now_ms=1_000.0), request, 1_030.0))
+    best = best_of(plan_for(fleet_of(worker, now_ms=1_000.0), request, now_ms=1_030.0))
+    # 30 of the 90 ms have passed. Then come the 88 tokens after two chunks, and one decode step.
     assert (best.tier, best.load_ms, best.ttft_ms) == (Tier.INFLIGHT, 60, 60 + 88 + 20)
 
 
@@ -185,7 +192,8 @@ def test_a_running_prefill_counts_from_its_arrival_time() -> None:
 def test_a_decoding_batch_delays_and_slows_a_prefill(batch_tokens: int, extra_steps: int) -> None:
     decode = (DecodeCost(lanes=1, step_ms=10.0), DecodeCost(lanes=8, step_ms=24.0))
     worker = heartbeat("w", max_num_batched_tokens=batch_tokens, load=Load(active=1), decode=decode)
-    best = best_of(plan_for(fleet_of(worker), make_request(8_000)))
+    best = best_of(plan_for(fleet_of(worker), make_request(length=8_000)))
+    # The request waits for half a step of the running one, and its first token needs a step of the larger batch.
     assert (best.queue_ms, best.first_token_ms) == (5.0, 24.0)
     assert best.prefill_ms_per_token * 8_000 == pytest.approx(8_000 + extra_steps * 10)
 
@@ -203,7 +211,7 @@ def test_a_decoding_batch_delays_and_slows_a_prefill(batch_tokens: int, extra_st
 def test_recomputing_a_prefix_must_pay_for_up_to_four_delayed_requests(
     queue_ms: float, running: int, worker: str
 ) -> None:
-    request = make_request(1_100)  # The holder saves 1,024 ms of prefill.
+    request = make_request(length=1_100)  # The holder saves 1,024 ms of prefill.
     holder = heartbeat("holder", resident=cached_chunks(request, Tier.GPU), load=Load(queue_ms))
     fleet = fleet_of(holder, heartbeat("other", load=Load(active=running)))
     assert best_of(plan_for(fleet, request)).worker == worker
@@ -211,14 +219,14 @@ def test_recomputing_a_prefix_must_pay_for_up_to_four_delayed_requests(
 
 @pytest.mark.parametrize("rate", [1e9, math.inf, math.nan])
 def test_one_workers_absurd_prefill_rate_leaves_plans_that_can_be_recorded(rate: float) -> None:
-    request = make_request(1_100)
+    request = make_request(length=1_100)
     broken = heartbeat("broken", prefill=(PrefillCost(up_to_tokens=8_192, ms_per_token=rate),), load=Load(active=1))
     plan = plan_for(fleet_of(heartbeat("holder", resident=cached_chunks(request, Tier.GPU)), broken), request)
     assert {to_proto(option.candidate).worker for option in plan.ranked} == {"holder", "broken"}
 
 
 def test_a_prefill_that_no_usable_worker_avoids_has_no_penalty() -> None:
-    request = make_request(1_100)
+    request = make_request(length=1_100)
     fleet = fleet_of(heartbeat("w0", load=Load(active=7)), heartbeat("w1", load=Load(queue_ms=100.0)))
     assert not any(option.candidate.penalty_ms for option in plan_for(fleet, request).ranked)
     observe(fleet, heartbeat("failed", resident=cached_chunks(request, Tier.GPU)))
@@ -240,7 +248,7 @@ def test_the_shortlist_loses_little_against_scoring_every_worker() -> None:
 
 @pytest.mark.parametrize("tier", [Tier.GPU, Tier.INFLIGHT, Tier.RAM])
 def test_the_shortlist_includes_the_only_worker_with_the_prefix(tier: Tier) -> None:
-    request = make_request(600)
+    request = make_request(length=600)
     fleet = fleet_of(*(heartbeat(f"w{index}") for index in range(399)))
     plan = plan_for(observe(fleet, heartbeat("holder", resident=cached_chunks(request, tier))), request)
     assert best_of(plan).worker == "holder"
@@ -253,7 +261,7 @@ def test_the_shortlist_breaks_ties_as_the_full_ranking_does() -> None:
     workers = [heartbeat(f"w{index}") for index in range(200)]
     short = fleet_of(*workers)
     full = observe(Fleet(SCORE_ALL), *workers)
-    requests = [make_request(200, f"r{index}") for index in range(60)]
+    requests = [make_request(length=200, name=f"r{index}") for index in range(60)]
     chosen = [best_of(plan_for(short, request)).worker for request in requests]
     assert chosen == [best_of(plan_for(full, request)).worker for request in requests]
     assert len(set(chosen)) > 40

@@ -15,7 +15,7 @@ from segue_router.routing.steps import plan_steps
 from segue_router.routing.suspects import WAIT_AFTER_CRASH_MS, WAIT_AFTER_START_MS, Suspect
 from tests.services.router.routing.support import MODEL, device_pages, fleet_of, heartbeat, make_request, observe
 
-REQUEST = make_request(1_000)
+REQUEST = make_request(length=1_000)
 CRASHED_AT_MS = 100.0
 RESTARTED_AT_MS = CRASHED_AT_MS + WAIT_AFTER_CRASH_MS
 NOW_MS = RESTARTED_AT_MS + WAIT_AFTER_START_MS
@@ -37,26 +37,26 @@ def outcome(plan: Plan) -> set[str] | ObstacleKind:
     return plan.obstacle.kind if plan.obstacle else {option.candidate.worker for option in plan.ranked}
 
 
-def test_only_the_newest_worker_is_offered_it_although_another_has_its_prefix() -> None:
-    fleet = fleet_of(heartbeat("old", resident=device_pages(REQUEST, 999)), heartbeat("new", epoch=2))
+def test_only_the_newest_worker_is_offered_a_suspect_although_another_has_its_prefix() -> None:
+    fleet = fleet_of(heartbeat("old", resident=device_pages(REQUEST, tokens=999)), heartbeat("new", epoch=2))
     assert outcome(plan_suspect(fleet)) == {"new"}
 
 
 @pytest.mark.parametrize("unsuitable", [{"draining": True}, {"max_context": 100}, {"models": ("other",)}])
-def test_a_worker_that_cannot_run_it_is_neither_chosen_nor_a_spare(unsuitable: dict[str, object]) -> None:
+def test_a_worker_that_cannot_run_the_suspect_is_neither_chosen_nor_a_spare(unsuitable: dict[str, object]) -> None:
     fleet = fleet_of(heartbeat("old"), heartbeat("newest", epoch=3, **unsuitable))
     assert outcome(plan_suspect(fleet)) is ObstacleKind.SUSPECT
     assert outcome(plan_suspect(observe(fleet, heartbeat("new", epoch=2)))) == {"new"}
 
 
-def test_it_waits_for_capacity_on_the_newest_worker() -> None:
+def test_a_suspect_waits_for_capacity_on_the_newest_worker() -> None:
     fleet = fleet_of(heartbeat("old"), heartbeat("new", epoch=2, load=FULL))
     assert outcome(plan_suspect(fleet)) is ObstacleKind.NO_CAPACITY
     starved = plan_suspect(fleet, reserve_if_declined=True)
     assert (outcome(starved), starved.reserve_on) == ({"new"}, "new")
 
 
-def test_it_spares_the_only_survivor_until_another_worker_starts_or_its_wait_ends() -> None:
+def test_a_suspect_spares_the_only_survivor_until_another_worker_starts_or_its_wait_ends() -> None:
     fleet = fleet_of(heartbeat("old"))
     assert outcome(plan_suspect(fleet)) is ObstacleKind.SUSPECT
     assert outcome(plan_suspect(fleet, may_wait=False)) == {"old"}
@@ -73,14 +73,14 @@ def test_a_survivor_that_reconnects_does_not_pass_for_a_restarted_worker() -> No
     assert outcome(plan_suspect(fleet)) is ObstacleKind.SUSPECT
 
 
-def test_it_waits_until_the_other_routers_have_connected_to_a_restarted_worker() -> None:
+def test_a_suspect_waits_until_the_other_routers_have_connected_to_a_restarted_worker() -> None:
     fleet = observe(
         fleet_of(heartbeat("old")), heartbeat("restarted", epoch=2), now_ms=NOW_MS - WAIT_AFTER_START_MS + 1
     )
     assert outcome(plan_suspect(fleet)) is ObstacleKind.SUSPECT
 
 
-def test_with_one_worker_it_runs_as_soon_as_that_is_back() -> None:
+def test_with_one_worker_a_suspect_runs_as_soon_as_the_worker_is_back() -> None:
     fleet = Fleet()
     assert outcome(plan_suspect(fleet)) is ObstacleKind.SUSPECT
     assert outcome(plan_suspect(fleet, may_wait=False)) is ObstacleKind.NO_WORKER

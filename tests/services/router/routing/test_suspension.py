@@ -17,7 +17,7 @@ from segue_router.routing.planner import with_starvation_reservation
 from segue_router.routing.suspension import FIRST_BACKOFF_MS, MIN_FAILURES, PROBE_FALLBACK_MS, SHARED_MS
 from tests.services.router.routing.support import MODEL, heartbeat, make_request, observe, plan_for
 
-REQUEST = replace(make_request(20), deadline_ms=600_000)
+REQUEST = replace(make_request(length=20), deadline_ms=600_000)
 
 
 class Site:
@@ -43,7 +43,7 @@ class Site:
         self.fleet.account(LoadReleased(assignment), self.now)
 
     def fail(self, worker: str, times: int = MIN_FAILURES, tenant: str = "a", elsewhere: bool = True) -> None:
-        """Fail requests on the worker, and retry each on w0."""
+        """Fail requests on the worker, and retry each on w0. With `elsewhere`, they complete there."""
         for _ in range(times):
             request_id = f"r{next(self._numbers)}"
             self.attempt(worker, request_id, completed=False, tenant=tenant)
@@ -54,28 +54,28 @@ class Site:
 
 
 def test_only_failures_in_a_row_that_succeed_elsewhere_suspend_a_worker() -> None:
-    site = Site(2)
-    site.fail("w1", 10, elsewhere=False)
+    site = Site(workers=2)
+    site.fail("w1", times=10, elsewhere=False)
     site.fail("w1", MIN_FAILURES - 1)
     site.attempt("w1", "late", completed=False)
     site.attempt("w1", "good", completed=True)
     site.attempt("w0", "late", completed=True)
     site.fail("w1", MIN_FAILURES - 1)
     assert not site.changes
-    site.fail("w1", 1)
+    site.fail("w1", times=1)
     assert site.changes == [("w1", True)]
     assert site.ranked() == site.ranked(replace(REQUEST, preferred_worker="w1")) == {"w0"}
 
 
 @pytest.mark.parametrize(("tenant", "later_ms"), [("b", 0.0), ("a", SHARED_MS)])
 def test_one_tenant_cannot_suspend_a_worker_that_serves_another(tenant: str, later_ms: float) -> None:
-    site = Site(2)
+    site = Site(workers=2)
     for served in ("b", "a", "a"):
         site.attempt("w1", "good", completed=True, tenant=served)
-    site.fail("w1", 10)
+    site.fail("w1", times=10)
     assert not site.suspended
     site.now += later_ms
-    site.fail("w1", 1, tenant)
+    site.fail("w1", times=1, tenant=tenant)
     assert site.suspended == ["w1"]
 
 
@@ -90,7 +90,7 @@ def test_at_most_a_third_of_a_models_workers_are_suspended(workers: int, limit: 
 
 @pytest.mark.parametrize("how", ["removed", "draining", "withheld"])
 def test_the_limit_follows_the_workers_that_leave_and_join(how: str) -> None:
-    site = Site(6)
+    site = Site(workers=6)
     site.fail("w1")
     site.fail("w2")
     for worker, expected in (("w0", ["w1"]), ("w3", ["w1"]), ("w4", ["w1"]), ("w5", ["w1"]), ("w2", [])):
@@ -109,24 +109,24 @@ def test_the_limit_follows_the_workers_that_leave_and_join(how: str) -> None:
 
 
 def test_a_suspended_worker_gets_a_request_that_no_other_could_hold() -> None:
-    site = Site(2)
+    site = Site(workers=2)
     site.fail("w1")
     observe(site.fleet, heartbeat("w0", max_context=10))
     assert site.ranked() == {"w1"}
 
 
 def test_a_suspended_worker_makes_no_starvation_reservation() -> None:
-    site = Site(2)
+    site = Site(workers=2)
     site.fail("w1")
     observe(site.fleet, heartbeat("w0", load=Load(queue_full=True)))
     plan = with_starvation_reservation(
-        plan_for(site.fleet, REQUEST), REQUEST, [make_variant(MODEL, REQUEST)], site.fleet, 0.0
+        plan_for(site.fleet, REQUEST), REQUEST, [make_variant(MODEL, REQUEST)], site.fleet, now_ms=0.0
     )
     assert plan.reserve_on == "w0"
 
 
 def test_probes_back_off_until_one_completes() -> None:
-    site = Site(2)
+    site = Site(workers=2)
     site.fail("w1")
     # The backoff doubles up to 60 s, which is 12 times the first. A probe that fails everywhere does not double it.
     for factor, elsewhere in ((1, True), (2, False), (2, True), (4, True), (8, True), (12, True)):
@@ -134,14 +134,14 @@ def test_probes_back_off_until_one_completes() -> None:
         assert site.ranked() == {"w0"}
         site.now += 1
         assert site.ranked() == {"w0", "w1"}
-        site.fail("w1", 1, elsewhere=elsewhere)
+        site.fail("w1", times=1, elsewhere=elsewhere)
     site.attempt("w1", "probe", completed=True)
     assert site.changes == [("w1", True), ("w1", False)]
 
 
 def test_a_request_that_might_not_survive_a_failure_probes_only_if_no_other_comes() -> None:
     risky = replace(REQUEST, deadline_ms=5_000)
-    site = Site(2)
+    site = Site(workers=2)
     site.fail("w1")
     site.now += FIRST_BACKOFF_MS
     assert site.ranked(risky) == {"w0"}
@@ -150,7 +150,7 @@ def test_a_request_that_might_not_survive_a_failure_probes_only_if_no_other_come
 
 
 def test_a_request_waits_for_a_full_worker_rather_than_return_to_one_that_failed_it() -> None:
-    site = Site(2)
+    site = Site(workers=2)
     site.attempt("w1", REQUEST.request_id, completed=False)
     observe(site.fleet, heartbeat("w0", load=Load(queue_full=True)))
     obstacle = plan_for(site.fleet, REQUEST).obstacle
@@ -161,7 +161,7 @@ def test_a_request_waits_for_a_full_worker_rather_than_return_to_one_that_failed
 
 @pytest.mark.parametrize(("deadline_ms", "extra_wait_ms"), [(60_000, 0), (20_000, 30_000)])
 def test_the_engines_timeout_decides_when_a_short_deadline_may_probe(deadline_ms: int, extra_wait_ms: int) -> None:
-    site = Site(2)
+    site = Site(workers=2)
     observe(site.fleet, heartbeat("w1", engine_timeout_ms=30_000))
     site.fail("w1")
     request = replace(REQUEST, deadline_ms=deadline_ms)

@@ -93,14 +93,22 @@ class Job:
         )
 
     def accept(self) -> None:
-        self.send(OfferReply(self.offer.assignment, self.worker.epoch, True, load=self.worker.load))
+        self.send(OfferReply(self.offer.assignment, self.worker.epoch, accepted=True, load=self.worker.load))
 
     def decline(self, reason: DeclineReason) -> None:
-        reply = OfferReply(self.offer.assignment, self.worker.epoch, False, reason, "scripted", self.worker.load)
+        reply = OfferReply(
+            self.offer.assignment,
+            self.worker.epoch,
+            accepted=False,
+            reason=reason,
+            detail="scripted",
+            load=self.worker.load,
+        )
         self.send(reply)
         self.route.close(CloseReason.DONE)
 
     def delta(self, count: int = 1) -> None:
+        """Send the next `count` tokens: as a delta if they are the first, and otherwise as a token run."""
         index = self.index + self.generated
         self.generated += count
         tokens = tuple(token(index + i) for i in range(count))
@@ -129,10 +137,12 @@ class Job:
 
 
 Script = Callable[[Job], None]
+MANUAL = None
+"""In place of a script: the worker does nothing, and the test responds to each offer itself."""
 
 
 class ScriptedWorker:
-    """Call `script` for each offer. Without a script, the test takes offers from `next()` and responds itself.
+    """Call `script` for each offer. With `MANUAL`, the test takes offers from `next()` and responds itself.
 
     Heartbeats are sent only when the router or the test requests one.
     """
@@ -151,13 +161,13 @@ class ScriptedWorker:
         self.resident: tuple[Resident, ...] = ()
         self.heartbeat = Heartbeat(
             name,
-            0,
-            0,
+            epoch=0,
+            sequence=0,
             lanes=4,
             page_tokens=16,
             max_context=8_192,
             models=(FINGERPRINT,),
-            prefill=(PrefillCost(100_000, 0.1),),
+            prefill=(PrefillCost(up_to_tokens=100_000, ms_per_token=0.1),),
             bytes_per_token=32,
         )
         self.heartbeat = replace(self.heartbeat, **heartbeat)

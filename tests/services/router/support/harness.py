@@ -86,6 +86,7 @@ class Stream:
         return delivery
 
     async def until(self, tokens: int) -> None:
+        """Read until this many tokens have arrived in all."""
         while len(self.tokens) < tokens:
             assert isinstance(await self.next(), TokensDelivery)
 
@@ -125,6 +126,7 @@ class Ingress:
     async def submit(
         self, submitted: GenerationRequest | None = None, delivered: int = 0, fingerprint: str = ""
     ) -> Stream:
+        """Open a route with a submission. The default request has 8 prompt tokens and asks for 4 more."""
         submitted = submitted or request()
         route = await self.tunnel.open(self.codec.encode(Submission(submitted, delivered, fingerprint)))
         return Stream(submitted.request_id, route, self.codec, resumed_at=delivered)
@@ -208,7 +210,9 @@ class Harness:
         monitor = self.router.monitor
         record = monitor.registry.record(worker.name)
         assert record is not None
-        record.last_heartbeat_ms = record.last_frame_ms = monitor.listening_ms() - 2 * monitor.registry.config.expiry_ms
+        long_ago_ms = monitor.listening_ms() - 2 * monitor.registry.config.expiry_ms
+        record.last_heartbeat_ms = long_ago_ms
+        record.last_frame_ms = long_ago_ms
         monitor._apply(monitor.registry.tick(monitor.listening_ms()))
 
     async def pool(self) -> pool_pb2.PoolStatus:
@@ -266,7 +270,7 @@ async def running(
 ) -> AsyncIterator[Harness]:
     """Start a router with one worker (w0, w1, ...) per script.
 
-    `overrides` are router settings, and `config` are `RouterConfig` that have no setting.
+    `overrides` are router settings, and `config` has the fields of `RouterConfig` that have no setting.
     """
     async with AsyncExitStack() as stack:
         await stack.enter_async_context(asyncio.timeout(timeout_s))

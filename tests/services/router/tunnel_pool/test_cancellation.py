@@ -89,7 +89,7 @@ def remove_last_worker(harness: Harness) -> None:
 async def test_cancelled_commit_changes_nothing(trigger: Callable[[Harness], None], close_covered: bool) -> None:
     # The end of the removed worker's grace period would drain its writers, which looks like a partial commit.
     policy = TEST_POLICY.updated(close_covered=close_covered, endpoint_grace_s=3_600)
-    async with running_pool(2, policy, registry=yielding_registry()) as harness:
+    async with running_pool(worker_count=2, policy=policy, registry=yielding_registry()) as harness:
         use_yielding_guard(harness)
         await harness.wait_connected()
         pool = harness.pool
@@ -128,7 +128,7 @@ async def test_cancelled_commit_changes_nothing(trigger: Callable[[Harness], Non
 
 @pytest.mark.slow
 async def test_cancelled_replacement_restores_the_victim(monkeypatch: pytest.MonkeyPatch) -> None:
-    async with running_pool(1, registry=yielding_registry()) as harness:
+    async with running_pool(worker_count=1, registry=yielding_registry()) as harness:
         use_yielding_guard(harness)
         pool = harness.pool
         core = harness.pool._core
@@ -174,7 +174,7 @@ async def test_cancelled_replacement_restores_the_victim(monkeypatch: pytest.Mon
         pool._run_writer = run_writer  # type: ignore[method-assign]
         # Connect all writers first, so that only replacements use the guard from here on.
         pool.set_policy(pool.policy.updated(shadow_writers=1))
-        await harness.wait_connected(3)
+        await harness.wait_connected(per_worker=3)
         monkeypatch.setattr("segue_router.tunnel_pool.core.replacement.SHADOW_ROTATION_S", 0.02)
         async with asyncio.timeout(2 * TIMEOUT_S):
             await done.wait()
@@ -190,7 +190,7 @@ async def test_cancelled_replacement_restores_the_victim(monkeypatch: pytest.Mon
 async def test_cancelled_bind_leaks_nothing(waits: bool) -> None:
     """With `waits`, the pool has no tunnel, so the bind is cancelled while it is held."""
     points = 0
-    async with running_pool(1, registry=yielding_registry(), observed=not waits) as harness:
+    async with running_pool(worker_count=1, registry=yielding_registry(), observed=not waits) as harness:
         if not waits:
             await harness.wait_connected()
         bound = 0
@@ -225,7 +225,7 @@ async def _finished(task: asyncio.Task[Any]) -> None:
 
 
 async def test_bind_waits_for_the_publication_guard() -> None:
-    async with running_pool(1) as harness:
+    async with running_pool(worker_count=1) as harness:
         await harness.wait_connected()
         async with harness.pool._guard:
             waiting = asyncio.create_task(harness.pool.bind(WorkerTarget("w0"), b"x"))
@@ -238,7 +238,7 @@ async def test_bind_waits_for_the_publication_guard() -> None:
 
 
 async def test_dial_cancelled_before_its_task_starts_is_retried() -> None:
-    async with running_pool(1, observed=False) as harness:
+    async with running_pool(worker_count=1, observed=False) as harness:
         harness.observe_all()
         harness.pool.drain("w0")
         harness.pool.drain("w0", drained=False)

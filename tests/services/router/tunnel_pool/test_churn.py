@@ -18,7 +18,7 @@ TOKENS = 40
 @pytest.mark.slow
 async def test_routes_end_once_and_lose_no_tokens_under_churn(soak: bool) -> None:
     route_count = 10_000 if soak else 1_000
-    async with running_pool(4) as harness:
+    async with running_pool(worker_count=4) as harness:
         await harness.wait_connected()
         ends: Counter[str] = Counter()
         slots = asyncio.Semaphore(100)
@@ -60,16 +60,16 @@ async def _inject_faults(harness: Harness, ends: Counter[str], route_count: int)
     rng = random.Random(3)
     policies = [TEST_POLICY.updated(close_covered=True), TEST_POLICY.updated(writers_per_endpoint=3), TEST_POLICY]
     for step in range(20):
-        kind = step % 4
-        if kind == 0:
+        kind = ("restart", "swap", "unlist", "relist")[step % 4]
+        if kind == "restart":
             worker = rng.choice(harness.workers)
             await worker.kill()
             await asyncio.sleep(0.02)
             await worker.start()
             harness.observe_all()
-        elif kind == 1:
+        elif kind == "swap":
             harness.pool.swap()
-        elif kind == 2:
+        elif kind == "unlist":
             left_out = rng.randrange(len(harness.workers))
             harness.observe(*(worker.endpoint() for index, worker in enumerate(harness.workers) if index != left_out))
         else:
@@ -79,6 +79,6 @@ async def _inject_faults(harness: Harness, ends: Counter[str], route_count: int)
         # Requests for a worker that was left out wait until the next step lists it again.
         await until(
             lambda step=step, kind=kind: (
-                ends.total() >= (step + 1) * route_count // 20 or (kind == 2 and harness.pool.status().held > 0)
+                ends.total() >= (step + 1) * route_count // 20 or (kind == "unlist" and harness.pool.status().held > 0)
             )
         )

@@ -22,7 +22,7 @@ async def echo(harness: Harness, target: WorkerTarget, payload: bytes = b"hello"
 
 
 async def test_binds_to_the_requested_worker() -> None:
-    async with running_pool(3) as harness:
+    async with running_pool(worker_count=3) as harness:
         await harness.wait_connected()
         by_tunnel = {writer.tunnel.tunnel_id: writer.endpoint.worker for writer in published(harness.pool)}
         for worker in harness.workers:
@@ -34,11 +34,11 @@ async def test_binds_to_the_requested_worker() -> None:
         for route in routes:
             route.try_send(b"bye")
         await harness.assert_no_leaks()
-        assert [len(closes) for closes in harness.events.closes.values()] == [1] * 27
+        assert [len(closes) for closes in harness.events.closes.values()] == [1] * (3 + 24)
 
 
 async def test_worker_crash_closes_its_routes_once_and_is_redialed() -> None:
-    async with running_pool(2) as harness:
+    async with running_pool(worker_count=2) as harness:
         await harness.wait_connected()
         victim = harness.workers[0]
         lost = [await echo(harness, WorkerTarget("w0")) for _ in range(8)]
@@ -61,7 +61,7 @@ async def test_worker_crash_closes_its_routes_once_and_is_redialed() -> None:
 
 
 async def test_graceful_worker_exit_skips_the_grace_period() -> None:
-    async with running_pool(2, endpoint_grace_s=60) as harness:
+    async with running_pool(worker_count=2, endpoint_grace_s=60) as harness:
         await harness.wait_connected()
         await harness.workers[0].leave()
         await until(lambda: len(harness.events.lost) >= 2)
@@ -71,7 +71,7 @@ async def test_graceful_worker_exit_skips_the_grace_period() -> None:
 
 
 async def test_held_bind_succeeds_when_a_worker_connects() -> None:
-    async with running_pool(1, observed=False) as harness:
+    async with running_pool(worker_count=1, observed=False) as harness:
         assert harness.pool.readiness.state is ReadinessState.NO_MAP
         waiting = asyncio.create_task(echo(harness, WorkerTarget("w0")))
         await until(lambda: harness.pool.status().held == 1)
@@ -83,24 +83,24 @@ async def test_held_bind_succeeds_when_a_worker_connects() -> None:
 
 
 async def test_routes_reach_only_the_requested_epoch() -> None:
-    async with running_pool(1) as harness:
+    async with running_pool(worker_count=1) as harness:
         await harness.wait_connected()
         for writer in published(harness.pool):
             harness.pool.identify(writer.tunnel, 1)
-        (await echo(harness, WorkerTarget("w0", 1))).close()
-        assert not harness.pool.can_bind(WorkerTarget("w0", 2))
+        (await echo(harness, WorkerTarget("w0", epoch=1))).close()
+        assert not harness.pool.can_bind(WorkerTarget("w0", epoch=2))
         old = {writer.writer for writer in published(harness.pool)}
         harness.workers[0].epoch = 2  # The map lists a new process, while the tunnels lead to the old one.
         harness.observe_all()
         await until(lambda: not old & {writer.writer for writer in published(harness.pool)})
         await harness.wait_connected()
         assert all(loss.superseded and not loss.orderly for writer, loss in harness.events.lost if writer.writer in old)
-        (await echo(harness, WorkerTarget("w0", 2))).close()
+        (await echo(harness, WorkerTarget("w0", epoch=2))).close()
         await harness.assert_no_leaks()
 
 
 async def test_held_bind_fails_at_shutdown() -> None:
-    async with running_pool(1, observed=False) as harness:
+    async with running_pool(worker_count=1, observed=False) as harness:
         waiting = asyncio.create_task(harness.pool.bind(WorkerTarget("w0"), b"x"))
         await until(lambda: harness.pool.status().held == 1)
         assert await harness.pool.shutdown(1.0)
@@ -109,7 +109,7 @@ async def test_held_bind_fails_at_shutdown() -> None:
 
 
 async def test_cancelled_bind_leaks_nothing() -> None:
-    async with running_pool(1, observed=False) as harness:
+    async with running_pool(worker_count=1, observed=False) as harness:
         waiting = asyncio.create_task(harness.pool.bind(WorkerTarget("w0"), b"x"))
         await until(lambda: harness.pool.status().held == 1)
         waiting.cancel()
@@ -126,7 +126,7 @@ async def test_cancelled_bind_leaks_nothing() -> None:
 
 
 async def test_swap_lets_open_routes_finish() -> None:
-    async with running_pool(2) as harness:
+    async with running_pool(worker_count=2) as harness:
         await harness.wait_connected()
         old = {writer.writer for writer in published(harness.pool)}
         route = await echo(harness, WorkerTarget("w0"))
@@ -143,7 +143,7 @@ async def test_swap_lets_open_routes_finish() -> None:
 
 
 async def test_close_covered_ends_routes_as_retired() -> None:
-    async with running_pool(1, close_covered=True) as harness:
+    async with running_pool(worker_count=1, close_covered=True) as harness:
         await harness.wait_connected()
         route = await echo(harness, WorkerTarget("w0"))
         harness.pool.swap()
@@ -155,7 +155,7 @@ async def test_close_covered_ends_routes_as_retired() -> None:
 
 
 async def test_drain_and_resume_a_worker() -> None:
-    async with running_pool(2) as harness:
+    async with running_pool(worker_count=2) as harness:
         await harness.wait_connected()
         route = await echo(harness, WorkerTarget("w0"))
         harness.pool.drain("w0")
@@ -169,7 +169,7 @@ async def test_drain_and_resume_a_worker() -> None:
 
 
 async def test_both_families_are_covered_and_refilled() -> None:
-    async with running_pool(1, hosts=("127.0.0.1", "[::1]")) as harness:
+    async with running_pool(worker_count=1, hosts=("127.0.0.1", "[::1]")) as harness:
         await until(lambda: harness.active_by_family() == {"ipv4": 2, "ipv6": 2})
         ipv6_worker = harness.workers[1]
         await ipv6_worker.kill()
@@ -184,7 +184,7 @@ async def test_both_families_are_covered_and_refilled() -> None:
 
 async def test_stalled_consumer_is_dropped_alone() -> None:
     limits = ChannelLimits(max_items=16, max_bytes=4096, high_items=12, high_bytes=3072, congested_s=0.1)
-    async with running_pool(1, config=replace(TOLERANT, route=limits)) as harness:
+    async with running_pool(worker_count=1, config=replace(TOLERANT, route=limits)) as harness:
         await harness.wait_connected()
         stopped = await harness.pool.bind(WorkerTarget("w0"), b"stream 100000", harness.events.on_closed)
         others = [await echo(harness, WorkerTarget("w0")) for _ in range(4)]
@@ -201,7 +201,7 @@ async def test_stalled_consumer_is_dropped_alone() -> None:
 
 
 async def test_max_connections_can_change_at_run_time() -> None:
-    async with running_pool(1, max_connections=1) as harness:
+    async with running_pool(worker_count=1, max_connections=1) as harness:
         await harness.wait_connected()
         route = await echo(harness, WorkerTarget("w0"))
         with pytest.raises(TooManyRoutesError):
@@ -214,7 +214,7 @@ async def test_max_connections_can_change_at_run_time() -> None:
 
 
 async def test_shutdown_refuses_new_routes_and_waits_for_open_ones() -> None:
-    async with running_pool(2) as harness:
+    async with running_pool(worker_count=2) as harness:
         await harness.wait_connected()
         route = await echo(harness, WorkerTarget("w0"))
         shutdown = asyncio.create_task(harness.pool.shutdown(TIMEOUT_S))
@@ -226,5 +226,6 @@ async def test_shutdown_refuses_new_routes_and_waits_for_open_ones() -> None:
         route.close()
         assert await shutdown
         assert not published(harness.pool)
+        # A tunnel that the pool gave up before the shutdown, or while it was being dialed, ends as RETIRED.
         assert {loss.closed.reason for _, loss in harness.events.lost} <= {CloseReason.SHUTDOWN, CloseReason.RETIRED}
         await harness.assert_no_leaks()

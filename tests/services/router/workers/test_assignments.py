@@ -33,7 +33,7 @@ from segue_router.controller.output import Output
 from segue_router.decisions import recorder
 from segue_router.routing import suspects
 from tests.services.router.support.fake_catalog import FINGERPRINT, model
-from tests.services.router.support.fake_worker import TIMEOUT_S, Job, ScriptedWorker, scripted_worker
+from tests.services.router.support.fake_worker import MANUAL, TIMEOUT_S, Job, ScriptedWorker, scripted_worker
 from tests.services.router.support.harness import Harness, request, running
 from tests.support.polling import until
 
@@ -55,8 +55,8 @@ async def prefer(harness: Harness, preferred: ScriptedWorker) -> None:
 
 async def test_successful_request_is_delivered_and_measured() -> None:
     async with running(Job.run) as harness:
-        stream = await harness.ingress.submit(request(8, 4))
-        end = await stream.completed(4)
+        stream = await harness.ingress.submit(request(prompt=8, max_tokens=4))
+        end = await stream.completed(tokens=4)
         assert (end.finish_reason, end.served.worker, end.served.epoch) == (FinishReason.LENGTH, "w0", 1)
         assert (end.served.workers, end.served.attempts, end.served.tier) == (("w0",), 1, Tier.NONE)
         assert end.served.timings.ttft_ms == 3.0 and end.served.predicted_ttft_ms > 0
@@ -81,7 +81,7 @@ async def test_successful_request_is_delivered_and_measured() -> None:
 @pytest.mark.slow
 async def test_concurrent_streams_stay_separate() -> None:
     async with running(Job.run, Job.run) as harness:
-        streams = [await harness.ingress.submit(request(6, 1 + i % 7)) for i in range(200)]
+        streams = [await harness.ingress.submit(request(prompt=6, max_tokens=1 + i % 7)) for i in range(200)]
         async with asyncio.TaskGroup() as group:
             for i, stream in enumerate(streams):
                 group.create_task(stream.completed(1 + i % 7))
@@ -91,7 +91,7 @@ async def test_concurrent_streams_stay_separate() -> None:
 async def test_a_decline_goes_to_the_next_candidate() -> None:
     async with running(lambda job: job.decline(DeclineReason.QUEUE_LONGER), Job.run) as harness:
         await prefer(harness, harness.workers[0])
-        end = await (await harness.ingress.submit()).completed(4)
+        end = await (await harness.ingress.submit()).completed(tokens=4)
         assert (end.served.worker, end.served.attempts) == ("w1", 2)
         await harness.wait_idle()
         assert harness.metric("declines_total", reason="queue_longer") == 1
@@ -99,7 +99,7 @@ async def test_a_decline_goes_to_the_next_candidate() -> None:
 
 
 async def test_late_acceptance_after_a_timeout_is_ignored_and_cancelled() -> None:
-    async with running(None, None) as harness:
+    async with running(MANUAL, MANUAL) as harness:
         await prefer(harness, harness.workers[0])
         stream = await harness.ingress.submit()
         late = await harness.workers[0].next()
@@ -110,12 +110,12 @@ async def test_late_acceptance_after_a_timeout_is_ignored_and_cancelled() -> Non
         job.accept()
         late.cancelled.clear()
         late.accept()
-        late.delta(2)
+        late.delta(count=2)
         # The acceptance is answered by another cancel; neither it nor the delta changed anything.
         await asyncio.wait_for(late.cancelled.wait(), TIMEOUT_S)
         await until(lambda: harness.fenced("stale-attempt") == 2, "fenced acceptance and delta")
         job.finish()
-        end = await stream.completed(4)
+        end = await stream.completed(tokens=4)
         assert (end.served.worker, end.served.workers, end.served.attempts) == ("w1", ("w1",), 2)
         # The result closes the late attempt's route without waiting for the linger timer.
         late.result(ResultStatus.CANCELLED)
@@ -124,13 +124,13 @@ async def test_late_acceptance_after_a_timeout_is_ignored_and_cancelled() -> Non
 
 
 async def test_worker_crash_before_the_first_token_is_retried() -> None:
-    async with running(None, None) as harness:
+    async with running(MANUAL, MANUAL) as harness:
         await prefer(harness, harness.workers[0])
         stream = await harness.ingress.submit()
         (await harness.workers[0].next()).accept()
         await harness.workers[0].kill()
         (await harness.workers[1].next()).run()
-        end = await stream.completed(4)
+        end = await stream.completed(tokens=4)
         assert (end.served.worker, end.served.workers, end.served.attempts) == ("w1", ("w1",), 2)
         assert end.usage.computed_tokens == 8
         assert harness.metric("worker_losses_total", loss="process") == 1
@@ -138,20 +138,20 @@ async def test_worker_crash_before_the_first_token_is_retried() -> None:
 
 
 async def test_worker_crash_in_mid_stream_is_resumed() -> None:
-    async with running(None, None) as harness:
+    async with running(MANUAL, MANUAL) as harness:
         await prefer(harness, harness.workers[0])
-        stream = await harness.ingress.submit(request(8, 6))
+        stream = await harness.ingress.submit(request(prompt=8, max_tokens=6))
         first = await harness.workers[0].next()
         first.accept()
-        first.delta(2)
-        await stream.until(2)
+        first.delta(count=2)
+        await stream.until(tokens=2)
         await harness.workers[0].kill()
         second = await harness.workers[1].next()
         submitted = second.offer.request
         assert submitted.tokens == (*range(1, 9), 100, 101)
         assert (submitted.output_start, submitted.max_new_tokens) == (8, 4)
         second.run()
-        end = await stream.completed(6)
+        end = await stream.completed(tokens=6)
         assert end.served.workers == ("w0", "w1")
         assert (end.usage.prompt_tokens, end.usage.computed_tokens) == (8, 8)
         assert harness.metric("resumes_total") == 1
@@ -190,17 +190,18 @@ async def test_two_crash_reports_fail_the_request_and_log_its_owner(
 
 
 async def test_a_crash_is_logged_with_its_owner_even_if_the_request_is_never_refused() -> None:
-    async with running(None, None) as harness:
+    async with running(MANUAL, MANUAL) as harness:
         await prefer(harness, harness.workers[0])
         with patch.object(recorder, "log") as logged:
-            stream = await harness.ingress.submit(crashing := request())
+            crashing = request()
+            stream = await harness.ingress.submit(crashing)
             (await harness.workers[0].next()).accept()
             await harness.workers[0].kill()
             (await harness.workers[1].next()).run()
-            await stream.completed(4)
-            stream = await harness.ingress.submit(request(9))
+            await stream.completed(tokens=4)
+            stream = await harness.ingress.submit(request(prompt=9))
             (await harness.workers[1].next()).run()
-            await stream.completed(4)
+            await stream.completed(tokens=4)
         owners = {
             call.kwargs["request_id"]: call.kwargs["owner"]
             for call in logged.info.call_args_list
@@ -229,13 +230,13 @@ async def test_a_worker_whose_requests_succeed_elsewhere_is_listed_as_suspended(
         await prefer(harness, harness.workers[0])
         streams = [await harness.ingress.submit(request(8 + number)) for number in range(3)]
         for stream in streams:
-            assert (await stream.completed(4)).served.attempts == 2
+            assert (await stream.completed(tokens=4)).served.attempts == 2
         listed = await harness.stub.ListWorkers(router_pb2.ListWorkersRequest(), timeout=TIMEOUT_S)
         assert [status.suspended for status in listed.workers] == [True, False]
 
 
 async def test_resume_keeps_the_model_variant() -> None:
-    async with running(None, None, None) as harness:
+    async with running(MANUAL, MANUAL, MANUAL) as harness:
         first, other_variant, same_variant = harness.workers
         other_variant.heartbeat = replace(other_variant.heartbeat, models=("cd" * 32,))
         await prefer(harness, first)
@@ -243,20 +244,20 @@ async def test_resume_keeps_the_model_variant() -> None:
         stream = await harness.ingress.submit()
         job = await first.next()
         job.accept()
-        job.delta(1)
-        await stream.until(1)
+        job.delta(count=1)
+        await stream.until(tokens=1)
         await prefer(harness, other_variant)
         harness.catalog.names["m"] = [model("cd" * 32)]
         fetches = harness.catalog.resolves
         await until(lambda: harness.catalog.resolves > fetches + 1, "model names refreshed")
         await first.kill()
         (await same_variant.next()).run()
-        await stream.completed(4)
+        await stream.completed(tokens=4)
         assert other_variant.jobs == []
 
 
 async def test_load_is_balanced_between_heartbeats() -> None:
-    async with running(None, None, config={"max_inflight_offers": 40, "max_queue_wait_ms": math.inf}) as harness:
+    async with running(MANUAL, MANUAL, config={"max_inflight_offers": 40, "max_queue_wait_ms": math.inf}) as harness:
         # Assumed load drains in real time, so each prompt must take far longer than this test.
         slow_prefill = (PrefillCost(up_to_tokens=100_000, ms_per_token=1_000.0),)
         for worker in harness.workers:
@@ -264,18 +265,21 @@ async def test_load_is_balanced_between_heartbeats() -> None:
             worker.send_heartbeat()
         views = harness.router.monitor.fleet.views
         await until(lambda: all(view.heartbeat.prefill == slow_prefill for view in views().values()), "reported")
-        streams = [await harness.ingress.submit(request(600, 2, tokens=(token,) * 600)) for token in range(40)]
+        streams = [
+            await harness.ingress.submit(request(prompt=600, max_tokens=2, tokens=(token,) * 600))
+            for token in range(40)
+        ]
         await until(lambda: sum(len(worker.jobs) for worker in harness.workers) == 40, "all offered")
         assert [len(worker.jobs) for worker in harness.workers] == [20, 20]
         for job in (job for worker in harness.workers for job in worker.jobs):
             job.run()
         for stream in streams:
-            await stream.completed(2)
+            await stream.completed(tokens=2)
 
 
 async def test_unanswered_offers_per_worker_are_limited() -> None:
-    async with running(None, config={"max_inflight_offers": 3}) as harness:
-        streams = [await harness.ingress.submit(request(40, 2)) for _ in range(20)]
+    async with running(MANUAL, config={"max_inflight_offers": 3}) as harness:
+        streams = [await harness.ingress.submit(request(prompt=40, max_tokens=2)) for _ in range(20)]
         machine = harness.router.machine
         answered = 0
         while answered < 20:
@@ -285,11 +289,11 @@ async def test_unanswered_offers_per_worker_are_limited() -> None:
             harness.worker.jobs[answered].run()
             answered += 1
         for stream in streams:
-            assert (await stream.completed(2)).served.attempts == 1
+            assert (await stream.completed(tokens=2)).served.attempts == 1
 
 
 async def test_offer_reply_updates_the_worker_load() -> None:
-    async with running(None, None) as harness:
+    async with running(MANUAL, MANUAL) as harness:
         await prefer(harness, harness.workers[0])
         first = await harness.ingress.submit()
         job = await harness.workers[0].next()
@@ -298,17 +302,17 @@ async def test_offer_reply_updates_the_worker_load() -> None:
         await until(lambda: harness.router.machine.phase(first.request_id).value == "accepted", "accepted")
         second = await harness.ingress.submit()
         (await harness.workers[1].next()).run()
-        assert (await second.completed(4)).served.attempts == 1
+        assert (await second.completed(tokens=4)).served.attempts == 1
         job.finish()
-        await first.completed(4)
+        await first.completed(tokens=4)
 
 
 async def test_a_run_reaches_the_ingress_as_the_same_bytes_and_without_an_event() -> None:
-    async with running(None) as harness:
+    async with running(MANUAL) as harness:
         stream = await harness.ingress.submit()
         job = await harness.worker.next()
-        job.delta(1)
-        await stream.until(1)
+        job.delta(count=1)
+        await stream.until(tokens=1)
         run = TunnelMessage(run={"index": 1, "tokens": [101]})
         run.run.MergeFromString(b"\xf8\x07\x01")  # A field from a newer release.
         with patch.object(harness.router.machine, "handle", side_effect=AssertionError):
@@ -323,43 +327,45 @@ async def test_offer_closed_before_sending_is_never_sent() -> None:
     async with running(Job.run) as harness:
         assignments = harness.router.assignments
         offer = Offer(
-            AssignmentId("early", 1),
-            1,
-            request(request_id="early"),
-            FINGERPRINT,
-            Candidate("w0", epoch=1, fingerprint="", tier=Tier.NONE),
+            AssignmentId("early", attempt=1),
+            epoch=1,
+            request=request(request_id="early"),
+            fingerprint=FINGERPRINT,
+            candidate=Candidate("w0", epoch=1, fingerprint="", tier=Tier.NONE),
         )
-        assignments.offer(SendOffer("w0", offer, Output(Fence(), 0, 0, 4)), [].append)
+        assignments.offer(
+            SendOffer("w0", offer, Output(Fence(), submission_id=0, start=0, max_new_tokens=4)), [].append
+        )
         assignments.close(CloseRoute("w0", offer.assignment, Outcome.CANCELLED, ""))
-        await (await harness.ingress.submit()).completed(4)
+        await (await harness.ingress.submit()).completed(tokens=4)
         assert len(harness.worker.jobs) == 1 and not assignments._active
 
 
 async def test_graceful_shutdown_does_not_count_as_a_crash() -> None:
-    async with running(None, None) as harness:
+    async with running(MANUAL, MANUAL) as harness:
         await prefer(harness, harness.workers[0])
         stream = await harness.ingress.submit()
         job = await harness.workers[0].next()
         job.accept()
-        job.delta(3)
-        await stream.until(3)
+        job.delta(count=3)
+        await stream.until(tokens=3)
         await until(lambda: len(harness.workers[0].tunnels) == 2, "both tunnels")
         harness.workers[0].shut_down()
         (await harness.workers[1].next()).run()
-        end = await stream.completed(4)
+        end = await stream.completed(tokens=4)
         assert end.served.workers == ("w0", "w1")
         assert harness.metric("worker_losses_total", loss="retired") == 1
         assert harness.metric("worker_losses_total", loss="process") == 0
 
 
 async def test_result_just_before_a_tunnel_closes_is_delivered() -> None:
-    async with running(None, None) as harness:
+    async with running(MANUAL, MANUAL) as harness:
         await prefer(harness, harness.workers[0])
-        stream = await harness.ingress.submit(request(8, 3))
+        stream = await harness.ingress.submit(request(prompt=8, max_tokens=3))
         job = await harness.workers[0].next()
         job.run()
         harness.workers[0].tunnels[0].close(CloseReason.SHUTDOWN)  # The result and the close arrive together.
-        end = await stream.completed(3)
+        end = await stream.completed(tokens=3)
         assert end.served.attempts == 1
         assert harness.workers[1].jobs == []
 
@@ -367,26 +373,26 @@ async def test_result_just_before_a_tunnel_closes_is_delivered() -> None:
 async def test_failed_result_resumes_on_another_worker() -> None:
     def fail(job: Job) -> None:
         job.accept()
-        job.delta(1)
+        job.delta(count=1)
         job.result(ResultStatus.FAILED, "device lost")
 
     async with running(fail, Job.run) as harness:
         await prefer(harness, harness.workers[0])
-        end = await (await harness.ingress.submit()).completed(4)
+        end = await (await harness.ingress.submit()).completed(tokens=4)
         assert end.served.workers == ("w0", "w1")
         assert harness.metric("resumes_total") == 1
 
 
 async def test_dropped_route_resumes_on_the_same_worker() -> None:
-    async with running(None, None) as harness:
+    async with running(MANUAL, MANUAL) as harness:
         await prefer(harness, harness.workers[0])
         stream = await harness.ingress.submit()
         job = await harness.workers[0].next()
         job.accept()
-        job.delta(1)
+        job.delta(count=1)
         job.route.close(CloseReason.RESOURCE_EXHAUSTED)
         (await harness.workers[0].next()).run()
-        end = await stream.completed(4)
+        end = await stream.completed(tokens=4)
         assert (end.served.workers, end.served.attempts) == (("w0",), 2)
         assert harness.metric("worker_losses_total", loss="process") == 0
 
@@ -397,12 +403,11 @@ async def test_malformed_messages_are_counted_and_cost_one_attempt() -> None:
 
     async with running(garbage, Job.run) as harness:
         await prefer(harness, harness.workers[0])
-        end = await (await harness.ingress.submit()).completed(4)
+        end = await (await harness.ingress.submit()).completed(tokens=4)
         assert end.served.worker == "w1"
         harness.worker.tunnels[0].try_control(b"\xff\xff\xff")
-        harness.worker.tunnels[0].try_control(
-            harness.worker.codec.encode(harness.worker.heartbeat)
-        )  # Its epoch 0 is outdated.
+        outdated = harness.worker.heartbeat  # The template has epoch 0.
+        harness.worker.tunnels[0].try_control(harness.worker.codec.encode(outdated))
         await until(
             lambda: (
                 harness.metric("ignored_messages_total", peer="worker", reason="malformed") == 2
@@ -422,7 +427,7 @@ async def test_without_a_worker_a_request_waits_for_one() -> None:
         assert listed.waiting == 1
         async with scripted_worker("late", Job.run) as late:
             await harness.catalog.put(late.endpoint)
-            end = await stream.completed(4)
+            end = await stream.completed(tokens=4)
             assert end.served.worker == "late"
             await harness.wait_idle()
 
@@ -435,13 +440,13 @@ async def test_waiting_ends_with_the_deadline() -> None:
 
 
 async def test_full_worker_is_retried_after_its_next_heartbeat() -> None:
-    async with running(None) as harness:
+    async with running(MANUAL) as harness:
         stream = await harness.ingress.submit()
         (await harness.worker.next()).decline(DeclineReason.INSUFFICIENT_PAGES)
         await until(lambda: harness.router.machine.waiting == 1, "waiting")
         harness.worker.send_heartbeat()
         (await harness.worker.next()).run()
-        await stream.completed(4)
+        await stream.completed(tokens=4)
         assert harness.metric("declines_total", reason="insufficient_pages") == 1
 
 
@@ -449,9 +454,9 @@ async def test_invalid_request_fails_immediately_with_the_reason() -> None:
     async with running(Job.run) as harness:
         for invalid, code, word in (
             (request(model="unknown"), StatusCode.NOT_FOUND, "unknown"),
-            (request(8_192, 1), StatusCode.OUT_OF_RANGE, "8192"),
+            (request(prompt=8_192, max_tokens=1), StatusCode.OUT_OF_RANGE, "8192"),
             (request(tenant_salt="zz"), StatusCode.INVALID_ARGUMENT, "tenant_salt"),
-            (request(8, 0), StatusCode.INVALID_ARGUMENT, "max_new_tokens"),
+            (request(prompt=8, max_tokens=0), StatusCode.INVALID_ARGUMENT, "max_new_tokens"),
         ):
             end = await (await harness.ingress.submit(invalid)).end()
             assert isinstance(end, ErrorDelivery)

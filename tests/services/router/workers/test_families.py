@@ -99,11 +99,11 @@ async def test_losing_one_family_resumes_only_its_requests_and_is_reported(lost:
         streams = []
         # Tunnels are chosen at random, so start requests until each family has some.
         while min((on_family := routes(harness))[family] for family in LOOPBACK) < 2:
-            stream = await harness.ingress.submit(request(8, 6))
+            stream = await harness.ingress.submit(request(prompt=8, max_tokens=6))
             job = await worker.next()
             job.accept()
-            job.delta(1)
-            await stream.until(1)
+            job.delta(count=1)
+            await stream.until(tokens=1)
             streams.append((stream, job))
         await worker.close(lost)
         resumed = [await worker.next() for _ in range(on_family[lost])]
@@ -119,8 +119,9 @@ async def test_losing_one_family_resumes_only_its_requests_and_is_reported(lost:
             if stream.request_id not in resumed_ids:
                 job.finish()
         for stream, _ in streams:
-            end = await stream.completed(6)
-            assert (end.served.attempts, end.served.workers) == (1 + (stream.request_id in resumed_ids), ("w0",))
+            end = await stream.completed(tokens=6)
+            attempts = 2 if stream.request_id in resumed_ids else 1
+            assert (end.served.attempts, end.served.workers) == (attempts, ("w0",))
         for loss in ("process", "silence", "retired"):
             assert harness.metric("worker_losses_total", loss=loss) == 0
         worker.send_heartbeat()
@@ -133,7 +134,7 @@ async def test_losing_one_family_resumes_only_its_requests_and_is_reported(lost:
         await until(lambda: min(active(harness)[family] for family in LOOPBACK) >= 2, "two tunnels per family")
         again = await harness.ingress.submit()
         (await worker.next()).run()
-        await again.completed(4)
+        await again.completed(tokens=4)
 
 
 async def test_draining_one_address_leaves_the_other_in_use() -> None:
@@ -145,7 +146,7 @@ async def test_draining_one_address_leaves_the_other_in_use() -> None:
         await until(lambda: set(active(harness)) == {"ipv4"}, "no more tunnels over ipv6")
         stream = await harness.ingress.submit()
         (await worker.next()).run()
-        await stream.completed(4)
+        await stream.completed(tokens=4)
         both = router_pb2.DrainEndpointRequest(worker="w0")
         assert (await harness.stub.DrainEndpoint(both, timeout=TIMEOUT_S)).endpoints == 2
         waiting = await harness.ingress.submit()
@@ -153,7 +154,7 @@ async def test_draining_one_address_leaves_the_other_in_use() -> None:
         both.resume = True
         await harness.stub.DrainEndpoint(both, timeout=TIMEOUT_S)
         (await worker.next()).run()
-        await waiting.completed(4)
+        await waiting.completed(tokens=4)
         await until(lambda: min(active(harness)[family] for family in LOOPBACK) >= 2, "two tunnels per family")
 
 

@@ -7,19 +7,19 @@ import asyncio
 from segue.contracts.v1 import registration_pb2
 from segue.protocol.messages import ResultStatus
 from segue_router.routing.discovery import Rejection
-from tests.services.router.support.fake_worker import TIMEOUT_S, scripted_worker
+from tests.services.router.support.fake_worker import MANUAL, TIMEOUT_S, scripted_worker
 from tests.services.router.support.harness import request, running
 from tests.services.worker.harness import running as running_worker
 from tests.support.polling import until
 
 
 async def test_heartbeat_timeout_resumes_requests_when_the_worker_recovers() -> None:
-    async with running(None) as harness:
-        stream = await harness.ingress.submit(request(8, 2))
+    async with running(MANUAL) as harness:
+        stream = await harness.ingress.submit(request(prompt=8, max_tokens=2))
         job = await harness.worker.next()
         job.accept()
         job.delta()
-        await stream.until(1)
+        await stream.until(tokens=1)
         harness.expire_heartbeat(harness.worker)
         await asyncio.wait_for(job.cancelled.wait(), TIMEOUT_S)
         assert harness.metric("worker_losses_total", loss="silence") == 1
@@ -27,24 +27,25 @@ async def test_heartbeat_timeout_resumes_requests_when_the_worker_recovers() -> 
         resumed = await harness.worker.next()
         job.result(ResultStatus.CANCELLED)
         resumed.run()
-        end = await stream.completed(2)
+        end = await stream.completed(tokens=2)
         assert end.served.attempts == 2
 
 
 async def test_a_stream_leaves_a_worker_that_has_missed_a_heartbeat() -> None:
-    async with running(None, None) as harness:
+    async with running(MANUAL, MANUAL) as harness:
         old, new = harness.workers
-        stream = await harness.ingress.submit(request(8, 3, preferred_worker=old.name))
+        stream = await harness.ingress.submit(request(prompt=8, max_tokens=3, preferred_worker=old.name))
         job = await old.next()
         job.accept()
         job.delta()
-        await stream.until(1)
+        await stream.until(tokens=1)
         old.mute = True
         monitor = harness.router.monitor
         record = monitor.registry.record(old.name)
         assert record is not None
         silent_since_ms = monitor.listening_ms() - monitor.registry.config.unresponsive_ms
-        record.last_heartbeat_ms = record.last_frame_ms = silent_since_ms
+        record.last_heartbeat_ms = silent_since_ms
+        record.last_frame_ms = silent_since_ms
         for entry in monitor._tunnels.values():
             entry.frames = entry.tunnel.frames_received
         monitor._report_leaving_workers()
@@ -53,7 +54,7 @@ async def test_a_stream_leaves_a_worker_that_has_missed_a_heartbeat() -> None:
         assert prefetch.offer.request.prefetch and not job.cancelled.is_set()
         prefetch.run()
         (await new.next()).run()
-        assert (await stream.completed(3)).served.workers == (old.name, new.name)
+        assert (await stream.completed(tokens=3)).served.workers == (old.name, new.name)
         job.result(ResultStatus.CANCELLED)
         assert not monitor.losses
         assert harness.metric("attempts_total", outcome="handed-over") == 1
@@ -62,8 +63,8 @@ async def test_a_stream_leaves_a_worker_that_has_missed_a_heartbeat() -> None:
 
 
 async def test_a_worker_that_sends_tokens_but_no_heartbeats_is_alive() -> None:
-    async with running(None, heartbeat_expiry_s=30) as harness:
-        stream = await harness.ingress.submit(request(8, 2))
+    async with running(MANUAL, heartbeat_expiry_s=30) as harness:
+        stream = await harness.ingress.submit(request(prompt=8, max_tokens=2))
         job = await harness.worker.next()
         job.accept()
         monitor = harness.router.monitor
@@ -76,11 +77,11 @@ async def test_a_worker_that_sends_tokens_but_no_heartbeats_is_alive() -> None:
         record.last_heartbeat_ms -= 2 * monitor.registry.config.expiry_ms
         assert monitor.registry.tick(monitor.listening_ms()) == []
         job.finish()
-        assert (await stream.completed(2)).served.attempts == 1
+        assert (await stream.completed(tokens=2)).served.attempts == 1
 
 
 async def test_crash_and_slow_restart_is_reported_once() -> None:
-    async with running(None) as harness:
+    async with running(MANUAL) as harness:
         worker = harness.worker
         monitor = harness.router.monitor
         await worker.kill()
@@ -98,23 +99,23 @@ async def test_crash_and_slow_restart_is_reported_once() -> None:
 
 
 async def test_connection_resets_of_a_surviving_worker_are_not_crashes() -> None:
-    async with running(None) as harness:
-        stream = await harness.ingress.submit(request(8, 6))
+    async with running(MANUAL) as harness:
+        stream = await harness.ingress.submit(request(prompt=8, max_tokens=6))
         for resets in (1, 2, 3):
             job = await harness.worker.next()
             job.accept()
-            job.delta(1)
+            job.delta(count=1)
             await stream.until(resets)
             await harness.worker.kill()
             await harness.wait_for_heartbeats()
             assert harness.router.monitor.losses == {"process": resets}
             await harness.worker.start()  # The epoch stays the same.
         (await harness.worker.next()).run()
-        await stream.completed(6)
+        await stream.completed(tokens=6)
 
 
 async def test_each_outage_of_one_process_is_reported() -> None:
-    async with running(None) as harness:
+    async with running(MANUAL) as harness:
         for outages in (1, 2):
             harness.expire_heartbeat(harness.worker)
             assert harness.router.monitor.losses == {"silence": outages}

@@ -12,7 +12,7 @@ from segue.service.access import Role
 from segue.tunnel import CloseReason
 from tests.services.router.support.direct_worker import direct_only_worker
 from tests.services.router.support.fake_catalog import FINGERPRINT
-from tests.services.router.support.fake_worker import Job, scripted_worker
+from tests.services.router.support.fake_worker import MANUAL, Job, scripted_worker
 from tests.services.router.support.harness import Harness, request, running
 from tests.support.certificates import Pki
 from tests.support.polling import until
@@ -45,17 +45,17 @@ async def wait_for_failed_dials(harness: Harness, count: int = 3) -> None:
 
 @pytest.mark.usefixtures("spread_routes")
 async def test_tunnels_connect_and_reconnect_over_mutual_tls(authority: Pki) -> None:
-    async with running(None, None, identity=authority, **SETTINGS) as harness:
+    async with running(MANUAL, MANUAL, identity=authority, **SETTINGS) as harness:
         await until(lambda: harness.metric("pool_writers", contour="active") == 4, "two tunnels to each")
         for worker in harness.workers:
             assert len(worker.tunnels) == 2
-        streams = await harness.offer_to_each_worker(4, max_tokens=3)
+        streams = await harness.offer_to_each_worker(per_worker=4, max_tokens=3)
         for worker in harness.workers:
             assert {job.route.tunnel_id for job in worker.jobs} == {tunnel.tunnel_id for tunnel in worker.tunnels}
             for job in worker.jobs:
                 job.run()
         for stream in streams:
-            await stream.completed(3)
+            await stream.completed(tokens=3)
         harness.worker.tunnels[0].close(CloseReason.PEER_LOST)
         await until(lambda: len(harness.worker.tunnels) == 3, "redialed")
         await until(lambda: harness.metric("pool_writers", contour="active") == 4, "two tunnels to each")
@@ -70,7 +70,7 @@ async def test_worker_with_another_roles_certificate_gets_no_tunnel(authority: P
         await harness.catalog.put(impostor.endpoint)
         await wait_for_failed_dials(harness)
         for _ in range(4):
-            await (await harness.ingress.submit()).completed(4)
+            await (await harness.ingress.submit()).completed(tokens=4)
         assert not impostor.tunnels and not impostor.jobs
         assert harness.router.monitor.registry.record("w1") is None
         assert (await tunnels(harness))["w1"] == 0
@@ -82,20 +82,20 @@ async def test_worker_with_another_roles_certificate_gets_no_tunnel(authority: P
 
 async def test_address_reused_by_another_service_gets_no_tunnel(authority: Pki) -> None:
     """The endpoint map is outdated: a router now listens at the address of w0."""
-    async with running(None, identity=authority, **SETTINGS) as harness:
+    async with running(MANUAL, identity=authority, **SETTINGS) as harness:
         await until(lambda: harness.metric("pool_writers", contour="active") == 2, "two tunnels")
         before = len(harness.worker.tunnels)
         await harness.worker.kill()
         harness.worker.transport = authority(Role.ROUTER)
         await harness.worker.start()
         stream = await harness.ingress.submit()
-        await wait_for_failed_dials(harness, 6)
+        await wait_for_failed_dials(harness, count=6)
         assert len(harness.worker.tunnels) == before and not harness.worker.jobs
         await harness.worker.kill()
         harness.worker.transport = authority(Role.WORKER)
         await harness.worker.restart()
         (await harness.worker.next()).run()
-        await stream.completed(4)
+        await stream.completed(tokens=4)
         await until(lambda: harness.metric("pool_writers", contour="active") == 2, "two tunnels")
 
 
@@ -111,9 +111,9 @@ async def test_direct_call_verifies_the_role(authority: Pki, role: Role, served:
             registration_pb2.Endpoint(worker="w9", epoch=1, address=address, family="ipv4", models=[FINGERPRINT])
         )
         await until(lambda: bool(harness.router.endpoints.endpoints), "listed")
-        stream = await harness.ingress.submit(request(8, 5))
+        stream = await harness.ingress.submit(request(prompt=8, max_tokens=5))
         if served:
-            assert (await stream.completed(5)).served.workers == ("w9",)
+            assert (await stream.completed(tokens=5)).served.workers == ("w9",)
             return
         end = await stream.end()
         assert isinstance(end, ErrorDelivery) and end.code is StatusCode.UNAVAILABLE

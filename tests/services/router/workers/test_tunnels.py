@@ -23,7 +23,7 @@ from segue_router.settings import RouterSettings
 from segue_router.tunnel_pool.core.policy import PoolPolicy
 from tests.services.router.support.direct_worker import direct_only_worker
 from tests.services.router.support.fake_catalog import FINGERPRINT
-from tests.services.router.support.fake_worker import TIMEOUT_S, Job, ScriptedWorker, scripted_worker
+from tests.services.router.support.fake_worker import MANUAL, TIMEOUT_S, Job, ScriptedWorker, scripted_worker
 from tests.services.router.support.harness import Harness, Stream, request, running, status
 from tests.support.fault_proxy import FaultProxy
 from tests.support.polling import until
@@ -47,11 +47,11 @@ async def start_streams(
     """Start `count` requests on the worker and wait for the first token of each."""
     streams = []
     for _ in range(count):
-        stream = await harness.ingress.submit(request(8, tokens))
+        stream = await harness.ingress.submit(request(prompt=8, max_tokens=tokens))
         job = await worker.next()
         job.accept()
-        job.delta(1)
-        await stream.until(1)
+        job.delta(count=1)
+        await stream.until(tokens=1)
         streams.append((stream, job))
     return streams
 
@@ -62,10 +62,10 @@ def tunnel_of(worker: ScriptedWorker, job: Job) -> Any:
 
 @pytest.mark.usefixtures("spread_routes")
 async def test_losing_one_tunnel_resumes_only_its_requests() -> None:
-    async with running(None, **SETTINGS) as harness:
+    async with running(MANUAL, **SETTINGS) as harness:
         await wait_connected(harness)
         worker = harness.worker
-        streams = await start_streams(harness, worker, 4)
+        streams = await start_streams(harness, worker, count=4)
         broken = tunnel_of(worker, streams[0][1])
         affected = [(stream, job) for stream, job in streams if tunnel_of(worker, job) is broken]
         unaffected = [pair for pair in streams if pair not in affected]
@@ -78,10 +78,10 @@ async def test_losing_one_tunnel_resumes_only_its_requests() -> None:
                 job.accept()
             job.finish()
         for stream, _ in affected:
-            end = await stream.completed(6)
+            end = await stream.completed(tokens=6)
             assert (end.served.attempts, end.served.workers) == (2, ("w0",))
         for stream, _ in unaffected:
-            assert (await stream.completed(6)).served.attempts == 1
+            assert (await stream.completed(tokens=6)).served.attempts == 1
         for loss in ("process", "silence", "retired"):
             assert harness.metric("worker_losses_total", loss=loss) == 0
         await wait_connected(harness)
@@ -89,17 +89,17 @@ async def test_losing_one_tunnel_resumes_only_its_requests() -> None:
 
 async def test_worker_crash_counts_once_although_its_tunnels_break_separately() -> None:
     """The request is resumed once, on another worker, instead of on the dying worker's second tunnel."""
-    async with running(None, None, **SETTINGS) as harness:
+    async with running(MANUAL, MANUAL, **SETTINGS) as harness:
         await wait_connected(harness)
         harness.router.assignments.settle_s = TIMEOUT_S
-        stream = await harness.ingress.submit(request(8, 6))
+        stream = await harness.ingress.submit(request(prompt=8, max_tokens=6))
         await until(lambda: sum(len(worker.jobs) for worker in harness.workers) == 1, "an offer")
         dying = next(worker for worker in harness.workers if worker.jobs)
         other = next(worker for worker in harness.workers if worker is not dying)
         job = await dying.next()
         job.accept()
-        job.delta(1)
-        await stream.until(1)
+        job.delta(count=1)
+        await stream.until(tokens=1)
 
         def broken() -> float:
             return harness.metric("tunnels_closed_total", peer="worker", reason="peer_lost")
@@ -112,7 +112,7 @@ async def test_worker_crash_counts_once_although_its_tunnels_break_separately() 
         resumed = await other.next()
         assert resumed.index == 1
         resumed.run()
-        assert (await stream.completed(6)).served.attempts == 2
+        assert (await stream.completed(tokens=6)).served.attempts == 2
         assert harness.metric("worker_losses_total", loss="process") == 1
         assert [decision.attempts[-1].outcome for decision in harness.decisions] == [
             Outcome.WORKER_LOST,
@@ -121,7 +121,7 @@ async def test_worker_crash_counts_once_although_its_tunnels_break_separately() 
 
 
 async def test_heartbeats_continue_without_duplicates_after_reelection() -> None:
-    async with running(None) as harness:
+    async with running(MANUAL) as harness:
         await wait_connected(harness)
         worker = harness.worker
         for _ in range(3):
@@ -151,22 +151,22 @@ async def test_heartbeats_continue_without_duplicates_after_reelection() -> None
 )
 async def test_result_waits_for_the_heartbeat_it_overtook(event: str) -> None:
     """The heartbeat lists the newly cached prefix, which the router needs to route the client's next turn."""
-    async with running(None, **SETTINGS) as harness:
+    async with running(MANUAL, **SETTINGS) as harness:
         await wait_connected(harness)
         worker = harness.worker
         order = harness.router.monitor.order
         order.timeout_s = TIMEOUT_S
-        job = (await start_streams(harness, worker, 1))[0]  # The job ends after its first token.
+        ((stream, job),) = await start_streams(harness, worker, count=1)  # The job ends after its first token.
         if event == "nothing":
             order.timeout_s = 0.01
-        job[1].result(heartbeat=worker._sequence + 1)
+        job.result(heartbeat=worker._sequence + 1)
         if event != "nothing":
             await until(lambda: sum(map(len, order._waiters.values())) == 1, "the result is held back")
             assert harness.metric("requests_total", outcome="completed") == 0
         if event == "the heartbeat":
             worker.send_heartbeat()
         elif event == "the loss of its tunnel":
-            tunnel_of(worker, job[1]).close(CloseReason.PEER_LOST)
+            tunnel_of(worker, job).close(CloseReason.PEER_LOST)
             await until(lambda: sum(not tunnel.closed for tunnel in worker.tunnels) == 2, "redialed")
             worker.send_heartbeat()
         elif event == "another election":
@@ -174,13 +174,13 @@ async def test_result_waits_for_the_heartbeat_it_overtook(event: str) -> None:
             worker._elected[1].close(CloseReason.PEER_LOST)
         elif event == "the loss of the process":
             await worker.kill()
-        assert (await job[0].completed(1)).served.attempts == 1
+        assert (await stream.completed(tokens=1)).served.attempts == 1
         assert not any(order._waiters.values())
 
 
 async def test_tunnels_learn_a_new_epoch_before_the_map_does() -> None:
     """The epoch from a heartbeat also applies to the tunnel that carries no heartbeats."""
-    async with running(None) as harness:
+    async with running(MANUAL) as harness:
         await wait_connected(harness)
         await harness.worker.restart()
         await harness.wait_for_heartbeats(harness.worker)
@@ -195,33 +195,35 @@ async def test_tunnels_learn_a_new_epoch_before_the_map_does() -> None:
 
 
 async def test_drain_and_resume_an_endpoint_under_load() -> None:
-    async with running(None, None, **SETTINGS) as harness:
+    async with running(MANUAL, MANUAL, **SETTINGS) as harness:
         await wait_connected(harness)
         first, second = harness.workers
-        streams = await harness.offer_to_each_worker(4, max_tokens=4)
+        streams = await harness.offer_to_each_worker(per_worker=4, max_tokens=4)
         for job in (*first.jobs, *second.jobs):
             job.accept()
-            job.delta(1)
+            job.delta(count=1)
         for stream in streams:
-            await stream.until(1)
+            await stream.until(tokens=1)
         draining_jobs = list(first.jobs)
         response = await harness.stub.DrainEndpoint(router_pb2.DrainEndpointRequest(worker="w0"), timeout=TIMEOUT_S)
         assert (response.endpoints, response.routes) == (1, len(draining_jobs))
         # Even requests that prefer the drained worker go to the other.
-        late = [await harness.ingress.submit(request(8, 1, preferred_worker="w0")) for _ in range(6)]
-        await until(lambda: len(second.jobs) + len(draining_jobs) == 14, "all offered to the other")
+        late = [await harness.ingress.submit(request(prompt=8, max_tokens=1, preferred_worker="w0")) for _ in range(6)]
+        await until(
+            lambda: len(second.jobs) + len(draining_jobs) == len(streams) + len(late), "all offered to the other"
+        )
         assert first.jobs == draining_jobs
         reported = {view.worker: view for view in (await harness.pool()).endpoints}
         assert reported["w0"].drained and not reported["w1"].drained
         for job in second.jobs[-6:]:
             job.run()
         for stream in late:
-            await stream.completed(1)
+            await stream.completed(tokens=1)
         assert not any(tunnel.closed for tunnel in first.tunnels if tunnel.routes)
         for job in (*draining_jobs, *second.jobs[:-6]):
             job.finish()
         for stream in streams:
-            assert (await stream.completed(4)).served.attempts == 1
+            assert (await stream.completed(tokens=4)).served.attempts == 1
         await until(lambda: all(tunnel.closed for tunnel in first.tunnels), "its tunnels close once empty")
         assert harness.metric("worker_losses_total", loss="process") == 0
         await harness.stub.DrainEndpoint(router_pb2.DrainEndpointRequest(worker="w0", resume=True), timeout=TIMEOUT_S)
@@ -235,14 +237,14 @@ async def test_drain_and_resume_an_endpoint_under_load() -> None:
 
         await until(heartbeat_received, "a heartbeat after the resume")
         await make_busy(harness, second)
-        again = await harness.ingress.submit(request(8, 1))
+        again = await harness.ingress.submit(request(prompt=8, max_tokens=1))
         await until(lambda: len(first.jobs) == len(draining_jobs) + 1, "offered there again")
         first.jobs[-1].run()
-        await again.completed(1)
+        await again.completed(tokens=1)
 
 
 async def test_draining_an_unknown_endpoint_is_an_error() -> None:
-    async with running(None) as harness:
+    async with running(MANUAL) as harness:
         for message in (
             router_pb2.DrainEndpointRequest(worker="unknown"),
             router_pb2.DrainEndpointRequest(worker="w0", address="192.0.2.1:1"),
@@ -279,40 +281,40 @@ async def test_replaced_tunnels_close_their_connections_without_a_garbage_collec
 
 @pytest.mark.usefixtures("spread_routes")
 async def test_a_swap_lets_routes_drain() -> None:
-    async with running(None, **SETTINGS) as harness:
+    async with running(MANUAL, **SETTINGS) as harness:
         await wait_connected(harness)
         old = list(harness.worker.tunnels)
-        streams = await start_streams(harness, harness.worker, 4)
+        streams = await start_streams(harness, harness.worker, count=4)
         await swap_tunnels(harness)
         assert not any(tunnel.closed for tunnel in old) and harness.metric("pool_writers", contour="draining") == 2
-        newer = await start_streams(harness, harness.worker, 2)
+        newer = await start_streams(harness, harness.worker, count=2)
         assert not {tunnel_of(harness.worker, job).tunnel_id for _, job in newer} & {tunnel.tunnel_id for tunnel in old}
         for stream, job in (*streams, *newer):
             job.finish()
-            assert (await stream.completed(6)).served.attempts == 1
+            assert (await stream.completed(tokens=6)).served.attempts == 1
         await until(lambda: all(tunnel.closed for tunnel in old), "closed once empty")
         assert {tunnel.closed.reason for tunnel in old if tunnel.closed} == {CloseReason.RETIRED}
 
 
 async def test_swap_with_close_covered_resumes_requests() -> None:
-    async with running(None, **SETTINGS) as harness:
+    async with running(MANUAL, **SETTINGS) as harness:
         await wait_connected(harness)
         await set_policy(harness, close_covered="true")
-        streams = await start_streams(harness, harness.worker, 4)
+        streams = await start_streams(harness, harness.worker, count=4)
         await swap_tunnels(harness)
         resumed = [await harness.worker.next() for _ in streams]
         for job in resumed:
             assert job.index == 1
             job.run()
         for stream, old in streams:
-            assert (await stream.completed(6)).served.attempts == 2
+            assert (await stream.completed(tokens=6)).served.attempts == 2
             await asyncio.wait_for(old.ended.wait(), TIMEOUT_S)
         assert harness.metric("worker_losses_total", loss="process") == 0
         assert (await harness.pool()).policy["close_covered"] == "true"
 
 
 async def test_metrics_report_a_generation_that_cannot_be_committed() -> None:
-    async with running(None) as harness, scripted_worker("late") as late:
+    async with running(MANUAL) as harness, scripted_worker("late") as late:
         await late.kill()
         await set_policy(harness, stale_mode="never")
         await harness.catalog.put(
@@ -327,14 +329,14 @@ async def test_metrics_report_a_generation_that_cannot_be_committed() -> None:
 
 
 async def test_set_pool_policy_is_live_and_atomic() -> None:
-    async with running(None, **SETTINGS) as harness:
+    async with running(MANUAL, **SETTINGS) as harness:
         await wait_connected(harness)
-        ((stream, job),) = await start_streams(harness, harness.worker, 1)
+        ((stream, job),) = await start_streams(harness, harness.worker, count=1)
         response = await set_policy(harness, writers_per_endpoint="4", stale_mode="never")
         assert response.policy["writers_per_endpoint"] == "4" and response.policy["stale_mode"] == "never"
         await until(lambda: harness.metric("pool_writers", contour="active") == 4, "four tunnels")
         job.finish()
-        assert (await stream.completed(6)).served.attempts == 1
+        assert (await stream.completed(tokens=6)).served.attempts == 1
         for config, expected in (
             ({"writers_per_endpiont": "2"}, "writers_per_endpoint"),
             ({"stale_mode": "sometimes"}, "ttl"),
@@ -352,10 +354,10 @@ async def test_set_pool_policy_is_live_and_atomic() -> None:
 
 
 async def test_get_pool_reports_tunnels_endpoints_and_policy() -> None:
-    async with running(None, None, **SETTINGS) as harness:
+    async with running(MANUAL, MANUAL, **SETTINGS) as harness:
         await wait_connected(harness)
         await make_busy(harness, harness.workers[1])
-        ((stream, job),) = await start_streams(harness, harness.workers[0], 1)
+        ((stream, job),) = await start_streams(harness, harness.workers[0], count=1)
         reported = await harness.pool()
         assert (reported.readiness, reported.generation, reported.routes, reported.held) == ("ready", 1, 1, 0)
         assert reported.cells == {f"{FINGERPRINT}@": 4}
@@ -367,7 +369,7 @@ async def test_get_pool_reports_tunnels_endpoints_and_policy() -> None:
         assert set(reported.policy) == set(PoolPolicy.model_fields)
         assert reported.map.hash == reported.map.committed_hash and not reported.HasField("pending")
         job.finish()
-        await stream.completed(6)
+        await stream.completed(tokens=6)
 
 
 async def make_busy(harness: Harness, worker: ScriptedWorker) -> None:
@@ -390,7 +392,7 @@ def readyz(harness: Harness) -> str:
 
 
 async def test_a_router_stays_ready_when_its_last_worker_is_killed() -> None:
-    async with running(None) as harness:
+    async with running(MANUAL) as harness:
         await until(lambda: readyz(harness) == "ready", "ready")
         await harness.worker.kill()
         await harness.wait_for_heartbeats()
@@ -444,12 +446,12 @@ async def test_held_request_runs_when_a_worker_appears() -> None:
         cancelled.cancel()
         await cancelled.end()
         await harness.catalog.put(late.endpoint)
-        await stream.completed(4)
+        await stream.completed(tokens=4)
 
 
 async def test_offer_without_a_tunnel_is_dropped_at_once_in_mode_fail() -> None:
-    async with running(None, pool={"no_coverage": "fail"}) as harness:
-        ((first, job),) = await start_streams(harness, harness.worker, 1)  # Its route keeps the worker connected.
+    async with running(MANUAL, pool={"no_coverage": "fail"}) as harness:
+        ((first, job),) = await start_streams(harness, harness.worker, count=1)  # Its route keeps the worker connected.
         pool = harness.router.workers.pool
         with patch.object(harness.router.monitor.fleet, "withhold"):  # Routing has not noticed the drain yet.
             pool.drain("w0")
@@ -459,12 +461,12 @@ async def test_offer_without_a_tunnel_is_dropped_at_once_in_mode_fail() -> None:
         second.cancel()
         await second.end()
         job.finish()
-        await first.completed(6)
+        await first.completed(tokens=6)
 
 
 async def test_offer_waits_for_a_tunnel_until_it_times_out() -> None:
-    async with running(None) as harness:
-        ((first, job),) = await start_streams(harness, harness.worker, 1)  # Its route keeps the worker connected.
+    async with running(MANUAL) as harness:
+        ((first, job),) = await start_streams(harness, harness.worker, count=1)  # Its route keeps the worker connected.
         pool = harness.router.workers.pool
         with patch.object(harness.router.monitor.fleet, "withhold"):  # Routing has not noticed the drain yet.
             pool.drain("w0")
@@ -477,7 +479,7 @@ async def test_offer_waits_for_a_tunnel_until_it_times_out() -> None:
         second.cancel()
         await second.end()
         job.finish()
-        await first.completed(6)
+        await first.completed(tokens=6)
 
 
 async def test_direct_call_bypasses_the_pool_and_can_be_resumed() -> None:
@@ -490,16 +492,16 @@ async def test_direct_call_bypasses_the_pool_and_can_be_resumed() -> None:
         )
         await harness.catalog.put(endpoint)
         await until(lambda: bool(harness.router.endpoints.endpoints), "listed")
-        stream = await harness.ingress.submit(request(8, 5))
-        end = await stream.completed(5)
+        stream = await harness.ingress.submit(request(prompt=8, max_tokens=5))
+        end = await stream.completed(tokens=5)
         assert (end.served.workers, end.served.attempts) == (("w9",), 2)
-        assert [len(message.request.tokens) for message in worker.requests] == [8, 10]
+        assert [len(message.request.tokens) for message in worker.requests] == [8, 8 + 2]  # It breaks after two tokens.
         assert harness.metric("direct_calls_total") == 2
 
 
 async def test_direct_mode_uses_a_tunnel_if_there_is_one() -> None:
     async with running(Job.run, pool={"no_coverage": "direct"}) as harness:
-        await (await harness.ingress.submit()).completed(4)
+        await (await harness.ingress.submit()).completed(tokens=4)
         assert len(harness.worker.jobs) == 1
 
 
@@ -517,12 +519,12 @@ async def test_direct_call_skips_a_drained_worker() -> None:
 
         await until(listed, "the pool tracks the worker")
         await harness.stub.DrainEndpoint(message, timeout=TIMEOUT_S)
-        stream = await harness.ingress.submit(request(8, 5))
+        stream = await harness.ingress.submit(request(prompt=8, max_tokens=5))
         await until(lambda: harness.router.machine.uncovered == 1, "held")
         assert not worker.requests
         message.resume = True
         await harness.stub.DrainEndpoint(message, timeout=TIMEOUT_S)
-        await stream.completed(5)
+        await stream.completed(tokens=5)
 
 
 async def test_held_requests_react_to_policy_and_map_changes() -> None:
@@ -530,18 +532,18 @@ async def test_held_requests_react_to_policy_and_map_changes() -> None:
         direct_only_worker() as (_, address),
         running(pool={"no_coverage_wait_s": 10 * TIMEOUT_S}, offer_timeout_ms=20_000) as harness,
     ):
-        held = [await harness.ingress.submit(request(8, 5)) for _ in range(2)]
+        held = [await harness.ingress.submit(request(prompt=8, max_tokens=5)) for _ in range(2)]
         await until(lambda: harness.router.machine.uncovered == 2, "held")
         await set_policy(harness, no_coverage="fail")
         for stream in held:
             assert isinstance(await stream.end(), ErrorDelivery)
         await set_policy(harness, no_coverage="direct")
-        stream = await harness.ingress.submit(request(8, 5))
+        stream = await harness.ingress.submit(request(prompt=8, max_tokens=5))
         await until(lambda: harness.router.machine.uncovered == 1, "held because the map is empty")
         await harness.catalog.put(
             registration_pb2.Endpoint(worker="w9", epoch=1, address=address, family="ipv4", models=[FINGERPRINT])
         )
-        await stream.completed(5)
+        await stream.completed(tokens=5)
 
 
 # --- settings ---

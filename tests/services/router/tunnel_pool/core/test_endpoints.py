@@ -13,20 +13,20 @@ def test_changed_map_is_accepted_once_stable() -> None:
     debouncer = MapDebouncer()
     first = DesiredMap.of([endpoint(0)], revision=1)
     second = DesiredMap.of([endpoint(0), endpoint(1)], revision=2)
-    debouncer.read(first, 0.0)
-    assert debouncer.settle(0.0) is first  # The first map is accepted immediately.
-    debouncer.read(second, 10.0)
-    assert debouncer.settle(10.0) is None
-    debouncer.read(second, 10.1)
-    assert debouncer.settle(10.1) is None  # There are two equal reads, but the window is still open.
-    assert debouncer.settle(10.2) is second
+    debouncer.read(first, now=0.0)
+    assert debouncer.settle(now=0.0) is first  # The first map is accepted immediately.
+    debouncer.read(second, now=10.0)
+    assert debouncer.settle(now=10.0) is None
+    debouncer.read(second, now=10.1)
+    assert debouncer.settle(now=10.1) is None  # There are two equal reads, but the window is still open.
+    assert debouncer.settle(now=10.2) is second
 
 
 @given(st.lists(st.integers(0, 2), min_size=1, max_size=30), st.floats(0.01, 1.0))
 def test_last_map_is_accepted_when_the_source_goes_silent(reads: list[int], gap: float) -> None:
     debouncer = MapDebouncer()
-    debouncer.read(DesiredMap.of([endpoint(9)], revision=0), 0.0)
-    debouncer.settle(0.0)
+    debouncer.read(DesiredMap.of([endpoint(9)], revision=0), now=0.0)
+    debouncer.settle(now=0.0)
     now = 100.0
     for revision, kind in enumerate(reads):
         now += gap
@@ -45,8 +45,8 @@ def test_last_map_is_accepted_when_the_source_goes_silent(reads: list[int], gap:
 
 def test_unstable_map_is_accepted_after_a_timeout() -> None:
     debouncer = MapDebouncer()
-    debouncer.read(DesiredMap.of([endpoint(9)], revision=0), 0.0)
-    debouncer.settle(0.0)
+    debouncer.read(DesiredMap.of([endpoint(9)], revision=0), now=0.0)
+    debouncer.settle(now=0.0)
     accepted_at = None
     for step in range(200):
         now = 1.0 + step * 0.1

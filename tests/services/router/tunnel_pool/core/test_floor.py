@@ -51,23 +51,23 @@ def test_floor_shrinks_after_a_delay_and_recovers_immediately() -> None:
 
     # A floor drops after 90 s without traffic, but no sooner than 180 s after it last rose.
     floors.update(cells, (), now=179.0)
-    assert count(179.0) == 2  # The cell has no traffic but is in its grace period.
+    assert count(now=179.0) == 2  # The cell has no traffic but is in its grace period.
     floors.update(cells, (), now=180.0)
-    assert count(180.0) == 1
-    assert floors.record_demand(cells, 200.0)
-    assert count(200.0) == 2
+    assert count(now=180.0) == 1
+    assert floors.record_demand(cells, now=200.0)
+    assert count(now=200.0) == 2
     floors.update(cells, (), now=379.0)
-    assert count(379.0) == 2
+    assert count(now=379.0) == 2
     floors.update(cells, {"A"}, now=385.0)
     floors.update(cells, (), now=474.0)
-    assert count(474.0) == 2
+    assert count(now=474.0) == 2
     floors.update(cells, (), now=475.0)
-    assert count(475.0) == 1
+    assert count(now=475.0) == 1
 
 
 @given(ENDPOINTS, st.data())
 def test_compensation_is_bounded_and_in_the_same_cell(endpoints: list[Endpoint], data: st.DataObject) -> None:
-    base = {entry.key: FloorTarget(2, FloorReason.STATIC) for entry in endpoints}
+    base = {entry.key: FloorTarget(count=2, reason=FloorReason.STATIC) for entry in endpoints}
     unreachable = data.draw(st.sets(st.sampled_from([entry.key for entry in endpoints])))
     result = compensate_for_unreachable(base, endpoints, dict.fromkeys(unreachable, 2))
     by_key = {entry.key: entry for entry in endpoints}

@@ -84,7 +84,7 @@ class PoolMachine(RuleBasedStateMachine):
         self.keys: list[GenerationKey] = []
         self.shutting_down = False
         self.publish_map(listed)
-        self.sim.run(0.5)
+        self.sim.run(seconds=0.5)
 
     # --- the map ---
 
@@ -101,7 +101,7 @@ class PoolMachine(RuleBasedStateMachine):
     @rule(indexes=st.sets(INDEXES, min_size=3))
     def map_settles(self, indexes: set[int]) -> None:
         self.publish_map(indexes)
-        self.sim.run(1)
+        self.sim.run(seconds=1)
 
     @rule()
     def map_is_empty(self) -> None:
@@ -120,7 +120,10 @@ class PoolMachine(RuleBasedStateMachine):
 
     @rule(index=INDEXES, up=st.booleans())
     def endpoint_changes(self, index: int, up: bool) -> None:
-        self.sim.fail(ENDPOINTS[index].key, up)
+        if up:
+            self.sim.recover(ENDPOINTS[index].key)
+        else:
+            self.sim.fail(ENDPOINTS[index].key)
 
     @rule(
         data=st.data(), end=st.sampled_from([EndReason.LOST, EndReason.LOST, EndReason.IDLE, EndReason.WORKER_SHUTDOWN])
@@ -154,7 +157,7 @@ class PoolMachine(RuleBasedStateMachine):
 
     @rule(seconds=st.sampled_from([0.01, 0.05, 0.5, 2.0, 7.0, 25.0]))
     def time_passes(self, seconds: float) -> None:
-        self.sim.run(seconds)
+        self.sim.run(seconds=seconds)
 
     # --- operators ---
 
@@ -168,7 +171,7 @@ class PoolMachine(RuleBasedStateMachine):
         self.sim.up[ENDPOINTS[index].key] = False
         self.sim.feed(SetPolicy(self.sim.core.policy.updated(min_fresh_ratio=ratio, stale_mode=mode)))
         self.sim.feed(SwapGeneration())
-        self.sim.run(1)
+        self.sim.run(seconds=1)
 
     @rule(worker=WORKERS, drained=st.booleans())
     def drain(self, worker: str, drained: bool) -> None:
@@ -247,7 +250,8 @@ class PoolMachine(RuleBasedStateMachine):
         sessions[0].stopped = True
         for number in range(45):
             self.sim.deliver((session, bytes([number])) for session in sessions)
-            for session in sessions[1 if number % 12 == 11 else 2 :]:
+            is_lagging_consumer_due = number % 12 == 11
+            for session in sessions[1:] if is_lagging_consumer_due else sessions[2:]:
                 self.sim.consume(session)
         assert sessions[0].route.closed is not None
         # Catch up before time advances; otherwise the lagging consumer would count as stalled.
@@ -287,7 +291,7 @@ class PoolMachine(RuleBasedStateMachine):
                 sim.finish(session)
             sim.assert_no_leaks()
             if self.shutting_down:
-                sim.run(60)
+                sim.run(seconds=60)
                 assert not sim.records
                 assert any(effects.released for effects in sim.recent_effects)
             else:
@@ -305,7 +309,7 @@ class PoolMachine(RuleBasedStateMachine):
             sim.feed(DrainWorker(f"w{worker}", drained=False))
         sim.feed(SetPolicy(EAGER_POLICY.updated(floor_mode=FloorMode.STATIC, reinit_interval_s=0, shadow_writers=0)))
         self.publish_map(set(range(len(ENDPOINTS))))
-        sim.run(60)
+        sim.run(seconds=60)
         sim.feed(Tick())
         assert sim.core.readiness.ready
         assert sim.core.generations.pending is None

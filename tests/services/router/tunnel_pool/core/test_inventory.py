@@ -72,20 +72,20 @@ def test_sweep_closes_empty_overdue_and_excess_writers() -> None:
     young = record(2, contour=Contour.DRAINING, since=100.0, bound=1)
     warned = record(3, contour=Contour.DRAINING, since=0.0, bound=1)
     late = record(4, contour=Contour.DRAINING, since=-200.0, bound=1)
-    sweep = sweep_draining([empty, young, warned, late], policy, 100.0)
+    sweep = sweep_draining([empty, young, warned, late], policy, now=100.0)
     assert dict(sweep.close) == {empty: Transition.EMPTIED, late: Transition.DEADLINE}
     assert sweep.warn == (warned,)
     crowd = [record(index, contour=Contour.DRAINING, since=float(index), bound=1) for index in range(5)]
     assert [
         item.writer
-        for item, transition in sweep_draining(crowd, policy, 6.0).close
+        for item, transition in sweep_draining(crowd, policy, now=6.0).close
         if transition is Transition.THRESHOLD
     ] == [0, 1, 2]
 
 
 def test_a_swap_in_a_large_cell_closes_no_busy_writer() -> None:
     draining = [record(index, endpoint(index // 2, "A"), contour=Contour.DRAINING, bound=1) for index in range(400)]
-    assert not sweep_draining(draining, POLICY, 1.0).close
+    assert not sweep_draining(draining, POLICY, now=1.0).close
 
 
 @pytest.mark.parametrize(
@@ -109,4 +109,4 @@ def test_fallback_ends_only_when_its_cell_can_spare_it(
     keys = {endpoint(0).key} if listed else set()
     policy = POLICY.updated(survivability_min=minimum)
     assert fallback_can_end(stale, active, serving, keys, {CellFamily("A", "ipv4")}, policy, now) is expected
-    assert fallback_can_end(stale, active, serving, keys, set(), policy, 500.0)  # Its cell is no longer required.
+    assert fallback_can_end(stale, active, serving, keys, set(), policy, now=500.0)  # Its cell is no longer required.

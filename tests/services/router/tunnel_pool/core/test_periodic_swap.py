@@ -23,7 +23,7 @@ DEADLINE_S = POLICY.force_close_after_s
 def sim() -> Iterator[Simulation]:
     with closing(Simulation(POLICY, tick_s=10)) as sim:
         sim.publish_map(endpoint(0), endpoint(1))
-        sim.run(1)
+        sim.run(seconds=1)
         yield sim
 
 
@@ -37,12 +37,12 @@ def bind(sim: Simulation, worker: str = "w0") -> Session:
 def test_a_periodic_swap_waits_for_routes(sim: Simulation, close_covered: bool) -> None:
     sim.feed(SetPolicy(POLICY.updated(close_covered=close_covered)))
     session = bind(sim)
-    sim.run(3 * SWAP_S)
-    assert sim.core.generations.active == 4
+    sim.run(seconds=3 * SWAP_S)
+    assert sim.core.generations.active == 1 + 3
     assert sim.contours() == {Contour.ACTIVE: 4, Contour.DRAINING: 1}
     assert not session.closes
     sim.finish(session)
-    sim.run(20)
+    sim.run(seconds=20)
     assert sim.contours() == {Contour.ACTIVE: 4}
 
 
@@ -60,11 +60,11 @@ def test_every_other_retirement_keeps_the_deadline(
 ) -> None:
     session = bind(sim)
     if after_periodic_swap:
-        sim.run(SWAP_S + DEADLINE_S)
+        sim.run(seconds=SWAP_S + DEADLINE_S)
     retire(sim)
-    sim.run(DEADLINE_S - 1)
+    sim.run(seconds=DEADLINE_S - 1)
     assert not session.closes
-    sim.run(POLICY.endpoint_grace_s + 30)
+    sim.run(seconds=POLICY.endpoint_grace_s + 30)
     assert session.closes and sim.core.inventory.removals[Transition.DEADLINE] == 1
 
 
@@ -74,7 +74,7 @@ def test_the_threshold_bounds_the_old_tunnels_that_swaps_wait_for(sim: Simulatio
     sessions = []
     for _ in range(4):
         sessions.append(bind(sim))
-        sim.run(SWAP_S)
+        sim.run(seconds=SWAP_S)
     assert [bool(session.closes) for session in sessions] == [True, True, False, False]
     assert sim.core.inventory.removals[Transition.THRESHOLD] == 2
 
@@ -86,9 +86,9 @@ def test_a_start_and_a_swap_take_a_number_of_reconciliations_that_does_not_grow_
         patch.object(PoolCore, "_reconcile", autospec=True, side_effect=PoolCore._reconcile) as reconcile,
     ):
         sim.publish_map(*map(endpoint, range(workers)))
-        sim.run(1.1 * sim.latency_s * (2 * workers / DIALS_PER_CELL + 1))  # No dial waits for a reconciliation.
+        sim.run(seconds=1.1 * sim.latency_s * (2 * workers / DIALS_PER_CELL + 1))  # No dial waits for a reconciliation.
         assert sim.contours() == {Contour.ACTIVE: 2 * workers}
-        sim.run(14)
+        sim.run(seconds=14)
         assert sim.core.generations.active == 2 and sim.contours() == {Contour.ACTIVE: 2 * workers}
         assert sim.connects == 4 * workers and not sim.notices
         assert reconcile.call_count < 60  # This includes one tick per second.
@@ -97,7 +97,7 @@ def test_a_start_and_a_swap_take_a_number_of_reconciliations_that_does_not_grow_
 def test_every_worker_keeps_a_tunnel_through_a_swap_whatever_the_cap() -> None:
     with closing(Simulation(POLICY.updated(reinit_interval_s=10, writers_max=4))) as sim:
         sim.publish_map(*map(endpoint, range(60)))
-        sim.run(14)
+        sim.run(seconds=14)
         assert sim.core.generations.active == 2 and not sim.notices
         assert len(sim.active()) == len({record.key for record in sim.active()}) == 60
 
@@ -108,6 +108,6 @@ def test_hung_workers_do_not_keep_the_others_from_being_dialed() -> None:
         listed = [endpoint(index) for index in range(10, 40)]
         sim.up = {hung.key: False for hung in listed[:20]}
         sim.publish_map(*listed)
-        sim.run(20)
+        sim.run(seconds=20)
         assert {record.key.worker for record in sim.active()} == {healthy.worker for healthy in listed[20:]}
         assert sim.core.expected_workers() == {healthy.worker for healthy in listed[20:]}

@@ -32,4 +32,4 @@ def test_force_close_deadline_and_cap_are_derived() -> None:
     assert POLICY.updated(force_close_s=20).force_close_after_s == 90  # The drain TTL is the lower bound.
     assert POLICY.updated(drain_ttl_s=500).force_close_after_s == 500
     assert POLICY.updated(writers_max=10).cap(cpus=4) == 10
-    assert POLICY.cap(cpus=4) == 256
+    assert POLICY.cap(cpus=4) == 4 * 64

@@ -28,13 +28,13 @@ def sim() -> Iterator[Simulation]:
 
 def connect(sim: Simulation, *endpoints: Endpoint) -> None:
     sim.publish_map(*endpoints)
-    sim.run(1)
+    sim.run(seconds=1)
     assert sim.active(WORKER.key)
 
 
 def run_with_heartbeats(sim: Simulation, seconds: int) -> None:
     for _ in range(seconds):
-        sim.run(1)
+        sim.run(seconds=1)
         sim.feed(HeartbeatReceived(WORKER.worker))
 
 
@@ -51,7 +51,7 @@ def test_heartbeats_keep_a_worker_for_two_minutes_and_no_longer(sim: Simulation,
     assert sim.notices[NoticeKind.ENDPOINT_VANISHED] == 1
     assert sim.bind(TARGET) is not None
     assert sim.core.has_endpoint(WORKER.worker)
-    run_with_heartbeats(sim, 1)
+    run_with_heartbeats(sim, seconds=1)
     assert sim.bind(TARGET) is None
     assert not sim.core.has_endpoint(WORKER.worker)
     assert not stream.closes, "the stream needs its tunnel until it has been handed over"
@@ -61,13 +61,13 @@ def test_a_fallback_does_not_outlast_the_two_minutes(sim: Simulation) -> None:
     connect(sim, WORKER, OTHER)
     sim.up[WORKER.key] = False
     sim.feed(SwapGeneration())
-    sim.run(5)
+    sim.run(seconds=5)
     assert {record.key for record in sim.records if record.fallback} == {WORKER.key}
     sim.fail(OTHER.key)
     sim.publish_map(OTHER)
     run_with_heartbeats(sim, MAX_UNLISTED_S - 1)
     assert sim.bind(TARGET) is not None
-    run_with_heartbeats(sim, 1)
+    run_with_heartbeats(sim, seconds=1)
     assert sim.bind(TARGET) is None
 
 
@@ -75,10 +75,10 @@ def test_a_map_that_keeps_changing_does_not_lengthen_the_two_minutes(sim: Simula
     connect(sim, WORKER, OTHER)
     for step in range(80):
         sim.publish_map(OTHER, endpoint(2 + step % 2))
-        sim.run(0.125)
-    run_with_heartbeats(sim, MAX_UNLISTED_S - 11)
+        sim.run(seconds=0.125)
+    run_with_heartbeats(sim, MAX_UNLISTED_S - 10 - 1)  # The 80 steps took 10 s.
     assert sim.bind(TARGET) is not None
-    run_with_heartbeats(sim, 1)
+    run_with_heartbeats(sim, seconds=1)
     assert sim.bind(TARGET) is None
 
 
@@ -87,9 +87,9 @@ def test_a_silent_worker_is_given_up_after_the_grace_period(sim: Simulation, hea
     connect(sim, WORKER, OTHER)
     sim.publish_map(OTHER)
     run_with_heartbeats(sim, heartbeats_s)
-    sim.run(POLICY.endpoint_grace_s - 1)
+    sim.run(seconds=POLICY.endpoint_grace_s - 1)
     assert sim.active(WORKER.key)
-    sim.run(1)
+    sim.run(seconds=1)
     assert not sim.active(WORKER.key)
 
 
@@ -117,16 +117,16 @@ def test_a_newer_epoch_fences_the_old_process(sim: Simulation, address: str, rea
     stream = sim.bind(TARGET)
     assert stream is not None
     sim.publish_map(OTHER)
-    run_with_heartbeats(sim, 5)
+    run_with_heartbeats(sim, seconds=5)
     restarted = replace(WORKER, address=address, epoch=WORKER.epoch + 1)
     sim.up[restarted.key] = reachable
     sim.publish_map(restarted, OTHER)
-    run_with_heartbeats(sim, 1)
+    run_with_heartbeats(sim, seconds=1)
     assert stream.closes
     assert old_writers == set(sim.closed_writers)
 
     sim.publish_map(WORKER, OTHER)  # A catalog that lags behind.
-    run_with_heartbeats(sim, 5)
+    run_with_heartbeats(sim, seconds=5)
     epochs = {record.epoch for record in sim.records if record.key.worker == WORKER.worker}
     assert epochs == ({restarted.epoch} if reachable else set())
 
@@ -134,7 +134,7 @@ def test_a_newer_epoch_fences_the_old_process(sim: Simulation, address: str, rea
 def test_a_restart_at_the_same_address_keeps_the_tunnels_to_the_new_process(sim: Simulation) -> None:
     connect(sim, WORKER, OTHER)
     sim.publish_map(OTHER)
-    sim.run(1)
+    sim.run(seconds=1)
     restarted = replace(WORKER, epoch=WORKER.epoch + 1)
     for record in sim.active(WORKER.key):
         sim.feed(Identified(record.writer, restarted.epoch))

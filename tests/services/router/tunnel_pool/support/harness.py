@@ -77,7 +77,8 @@ class EchoWorker:
     async def start(self) -> None:
         """Start listening with a new epoch, on the same port as before."""
         self.epoch += 1
-        self._registry = registry = Registry()
+        registry = Registry()
+        self._registry = registry
         await registry.__aenter__()
 
         async def attach(carrier: Carrier, context: Context) -> None:
@@ -201,7 +202,7 @@ class Harness:
 
 @asynccontextmanager
 async def running_pool(
-    count: int = 2,
+    worker_count: int = 2,
     policy: PoolPolicy = TEST_POLICY,
     *,
     hosts: tuple[str, ...] = ("127.0.0.1",),
@@ -210,8 +211,8 @@ async def running_pool(
     config: TunnelConfig = TOLERANT,
     **changes: object,
 ) -> AsyncIterator[Harness]:
-    """Start `count` workers and a pool. `changes` override the policy, and `observed` publishes the endpoint map."""
-    workers = [EchoWorker(f"w{index}", host) for index in range(count) for host in hosts]
+    """Start workers and a pool. `changes` override the policy, and `observed` publishes the endpoint map."""
+    workers = [EchoWorker(f"w{index}", host) for index in range(worker_count) for host in hosts]
     registry = registry or Registry()
     events = HookRecorder()
     async with asyncio.timeout(3 * TIMEOUT_S):

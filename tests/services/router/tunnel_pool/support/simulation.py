@@ -126,7 +126,7 @@ class Simulation:
         """Schedule an action."""
         heapq.heappush(self._timers, (self.now + seconds, next(self._serial), action))
 
-    def run(self, seconds: float) -> None:
+    def run(self, *, seconds: float) -> None:
         """Advance time, running scheduled actions and the core's ticks in order."""
         end = self.now + seconds
         while True:
@@ -224,12 +224,15 @@ class Simulation:
         self.feed(WriterEnded(writer, end))
         self.settle()
 
-    def fail(self, key: EndpointKey, up: bool = False) -> None:
-        """Take an endpoint down and break its tunnels, or bring it back `up`."""
-        self.up[key] = up
-        if not up:
-            for writer in [writer for writer, tunnel in self.tunnels.items() if tunnel.endpoint.key == key]:
-                self.end(writer)
+    def fail(self, key: EndpointKey) -> None:
+        """Take an endpoint down and break its tunnels."""
+        self.up[key] = False
+        for writer in [writer for writer, tunnel in self.tunnels.items() if tunnel.endpoint.key == key]:
+            self.end(writer)
+
+    def recover(self, key: EndpointKey) -> None:
+        """Let dials to an endpoint succeed again."""
+        self.up[key] = True
 
     # --- routes ---
 
@@ -241,7 +244,7 @@ class Simulation:
         writer = writers[0].writer
         tunnel = self.tunnels[writer]
         permit = self.registry.reserve_permit()
-        route = Route(self.registry.next_conn_id(), tunnel, LIMITS, merge, 4096, permit)  # type: ignore[arg-type]
+        route = Route(self.registry.next_conn_id(), tunnel, LIMITS, merge, max_payload=4096, permit=permit)  # type: ignore[arg-type]
         self.registry.bind(tunnel.entry, route)
         session = Session(route, tunnel)
         route.on_closed = lambda _route, closed: self._closed(session, closed)
