@@ -47,7 +47,7 @@ async def test_worst_case_bodies_leave_the_process_small_and_serving(folder: Pat
             await generates([50])(call)
         else:
             streams.append(call)
-            call.tokens([50], 0)
+            call.tokens([50], index=0)
             await call.cancelled.wait()
 
     live = {"model": "m", "prompt": [50], "stream": True, "max_tokens": 100}
@@ -121,7 +121,7 @@ async def test_pieces_give_the_ids_of_the_whole_text(family: str, monkeypatch: p
 
 
 async def test_tokenizing_stops_at_the_context(folder: Path) -> None:
-    meter = PromptMeter(4_096, "prompt", Reservation(Budget(1 << 30)))
+    meter = PromptMeter(max_context=4_096, param="prompt", memory=Reservation(Budget(capacity=1 << 30)))
     with pytest.raises(ApiError, match="context length is 4096"):
         await load_model(folder).encode("a " * 1_000_000, meter)
     assert meter.tokens < 20_000
@@ -135,7 +135,7 @@ async def test_a_long_prompt_is_tokenized_in_few_steps(folder: Path) -> None:
     run_step = tokenizer.run_step
     tokenizer.run_step = lambda step, *rest: steps.append(step) or run_step(step, *rest)
     is_exact = await tokenizer.encode(text) == tokenizer.backend.encode(text, add_special_tokens=False).ids
-    assert is_exact and len(steps) == 5
+    assert is_exact and len(steps) == 5  # A step encodes about 131,072 of the 600,000 characters.
 
 
 async def test_a_refused_body_is_freed_without_the_garbage_collector(folder: Path) -> None:
@@ -181,7 +181,7 @@ async def test_stalled_uploads_hold_bounded_memory_and_small_requests_pass(folde
     [
         pytest.param(b"a: b\r\n" * 200 + b"\r\n", id="headers"),
         pytest.param(b"a: " + b"b" * 33_000 + b"\r\n\r\n", id="long header"),
-        pytest.param(b"transfer-encoding: chunked\r\n\r\n" + b"1\r\n \r\n" * 16_385, id="chunks"),
+        pytest.param(b"transfer-encoding: chunked\r\n\r\n" + b"1\r\n \r\n" * (2**14 + 1), id="chunks"),
     ],
 )
 async def test_http_framing_is_bounded(folder: Path, rest: bytes) -> None:
@@ -206,14 +206,15 @@ async def test_silent_connections_are_dropped(folder: Path, monkeypatch: pytest.
 
 
 def test_a_full_token_cache_takes_only_what_it_needs_from_the_least_recently_used_tenants() -> None:
-    cache = token_cache.TokenCache(8 << 20, 256)
-    piece = tokenizer_module.Piece(TokenIds.from_bytes(bytes(1 << 20)), 1)
+    cache = token_cache.TokenCache(bytes_per_scope=8 << 20, max_scopes=256)
+    piece = tokenizer_module.Piece(TokenIds.from_bytes(bytes(1 << 20)), length=1)
     scopes = [token_cache.CacheScope(str(tenant), "m") for tenant in range(4)]
     for scope in scopes:
         for key in range(6):
             cache.put(scope, bytes([key]), piece)
             assert cache.size_bytes <= 16 << 20
     kept = [list(b"".join(cache.table(scope).entries)) for scope in scopes]
+    # Each tenant adds 6 MiB, and all together may have 16. The keys are listed for each tenant, from the oldest.
     assert kept == [[], [3, 4, 5], [*range(6)], [*range(6)]]
 
 

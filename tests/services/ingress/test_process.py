@@ -88,7 +88,7 @@ async def test_process_exports_telemetry_and_finishes_streams_on_sigterm(folder:
         call = await router.next()
         ingress.process.send_signal(signal.SIGTERM)
         await ingress.wait_for_log("SIGTERM")
-        call.tokens(TOKENS[1:], 1)
+        call.tokens(TOKENS[1:], index=1)
         call.complete(FinishReason.FINISH_REASON_LENGTH, len(TOKENS))
         events = parse_events((await running).text)
         assert streamed_text(events) == TEXT
@@ -169,6 +169,7 @@ async def test_connections_leave_descriptors_for_requests_and_probes(folder: Pat
         while 429 not in statuses:
             stream = http.stream("POST", f"http://{api}/v1/chat/completions", json=body)
             statuses.append((await connections.enter_async_context(stream)).status_code)
+        # The process keeps 128 of the 256 descriptors for itself, and requests may use three quarters of the others.
         assert statuses == [200] * 96 + [429]
         for address in (api, metrics):
             assert (await http.get(f"http://{address}/readyz")).status_code == 200

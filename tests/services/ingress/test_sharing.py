@@ -42,7 +42,7 @@ async def test_slow_schemas_leave_slots_to_others(folder: Path, limits: dict[str
     async with two_tenants(folder, generates([80]), limits, max_requests=32) as tenants:
         for _ in range(40):
             await tenants.connect(raw_post(TEXT, SCHEMA, "alice"))
-        await until(lambda: tenants.responses(429) >= 40 - held, "the surplus refused")
+        await until(lambda: tenants.responses(status=429) >= 40 - held, "the surplus refused")
         assert tenants.harness.metric("requests_in_flight") == held
         assert (await tenants.post("bob", prompt=[50] * 3_000)).status_code == 200
 
@@ -54,8 +54,8 @@ async def test_stalled_uploads_leave_memory_to_others(folder: Path, limits: dict
         upload = raw_post(TEXT, "a" * (size - 2), "alice", missing_bytes=1)
         for sent in count(1):
             await tenants.connect(upload)
-            await until(lambda sent=sent: tenants.responses(429) or memory.reserved == sent * size, "uploaded")
-            if tenants.responses(429):
+            await until(lambda sent=sent: tenants.responses(status=429) or memory.reserved == sent * size, "uploaded")
+            if tenants.responses(status=429):
                 break
         # Without a limit, her uploads stop at about three quarters of the memory.
         assert memory.held_by("alice") == (size if limits else 12 << 20)
@@ -68,10 +68,10 @@ async def test_running_requests_leave_memory_to_others(folder: Path) -> None:
         calls = tenants.harness.router.calls
         for sent in count(1):
             await tenants.connect(raw_post(TEXT, {"model": "m", "prompt": [50] * 4_000}, "alice"))
-            await until(lambda sent=sent: tenants.responses(429) or len(calls) == sent, "submitted")
-            if tenants.responses(429):
+            await until(lambda sent=sent: tenants.responses(status=429) or len(calls) == sent, "submitted")
+            if tenants.responses(status=429):
                 break
-        assert 13 << 20 < tenants.harness.ingress.api.memory.reserved <= 14 << 20
+        assert 13 << 20 < tenants.harness.ingress.api.memory.reserved <= 14 << 20  # Seven eighths of the memory.
         assert (await tenants.post("bob", TOKENIZE, prompt="a " * 10_000)).status_code == 200
 
 
@@ -95,7 +95,7 @@ async def test_rate_limits_precede_the_upload_and_the_compiler(folder: Path) -> 
         assert (await tenants.post("alice", **SCHEMA | {"prompt": [50] * 11})).status_code == 429
         assert (await tenants.post("alice")).status_code == 200
         await tenants.connect(raw_post(TEXT, {}, "alice", missing_bytes=1))
-        await until(lambda: tenants.responses(429) == 2, "refused without its body")
+        await until(lambda: tenants.responses(status=429) == 2, "refused without its body")
         assert (await tenants.post("alice", TOKENIZE, prompt="a")).status_code == 200
 
 
@@ -110,7 +110,7 @@ async def test_the_only_tenant_gets_every_slot_and_then_a_readable_refusal(folde
 
 @pytest.mark.parametrize("shared", [False, True])
 def test_sharing_does_not_shrink_the_largest_request(shared: bool) -> None:
-    memory = Reservation(Budget(192 << 20, lambda: shared))
+    memory = Reservation(Budget(capacity=192 << 20, is_shared=lambda: shared))
     memory.add(144 << 20, uploading=True)  # Three quarters of the budget.
     with pytest.raises(ApiError) as error:
         memory.add(1)
@@ -118,7 +118,7 @@ def test_sharing_does_not_shrink_the_largest_request(shared: bool) -> None:
 
 
 def test_busy_tenants_approach_equal_shares_and_leave_capacity_for_another() -> None:
-    budget = Budget(1_024, lambda: True)
+    budget = Budget(capacity=1_024, is_shared=lambda: True)
     for _ in range(1_000):
         for tenant in "abcd":
             budget.add(tenant, -min(1, budget.held_by(tenant)))
@@ -143,7 +143,7 @@ async def test_a_backlog_on_the_prompt_thread_does_not_delay_another_tenant(fold
         with patch("segue_ingress.http.endpoint.measure_json", lambda raw: order.append(raw[1:2]) or measure_json(raw)):
             busy.set()
             await blocker
-            await until(lambda: tenants.responses(400) == 21, "all steps done")
+            await until(lambda: tenants.responses(status=400) == 21, "all steps done")
         assert order.index(b"b") <= PIPELINED_STEPS
 
 
@@ -161,12 +161,12 @@ async def test_a_flood_of_small_requests_does_not_delay_another_tenant(folder: P
         keys = ["alice"] * 50 + ["bob"]
         order = []
         clients = [await tenants.connect(raw_post(TOKENIZE, {"prompt": "a"}, key)) for key in keys]
-        await until(lambda: tenants.responses(200, TOKENIZE) == len(keys), "all connections accepted")
+        await until(lambda: tenants.responses(status=200, endpoint=TOKENIZE) == len(keys), "all connections accepted")
         take = api.request_slots.try_take
         with patch.object(api.request_slots, "try_take", lambda tenant: order.append(tenant) or take(tenant)):
             for key, client in zip(keys, clients, strict=True):  # All arrive in one iteration of the loop.
                 client.send(raw_post(TOKENIZE, {"prompt": "a"}, key))
-            await until(lambda: tenants.responses(200, TOKENIZE) == 2 * len(keys), "all answered")
+            await until(lambda: tenants.responses(status=200, endpoint=TOKENIZE) == 2 * len(keys), "all answered")
         assert order.index("bob") <= 2 * 8  # A request takes its slot before and after the upload.
 
 
@@ -206,7 +206,7 @@ async def test_a_cancelled_waiter_loses_no_permit(loop_iterations: int) -> None:
 
 async def test_a_request_waits_for_capacity_in_the_send_queue(folder: Path) -> None:
     real_open = Tunnel.open
-    refusals = [ChannelFullError(1, 1)]
+    refusals = [ChannelFullError(items=1, size=1)]
 
     async def open_route(*arguments: Any) -> Any:
         if refusals:

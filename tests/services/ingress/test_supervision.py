@@ -34,7 +34,9 @@ def crash(*_: object) -> NoReturn:
     ],
 )
 @pytest.mark.slow
-async def test_a_crash_turns_unready_and_exits(folder: Path, monkeypatch: pytest.MonkeyPatch, step: str) -> None:
+async def test_a_crash_makes_the_ingress_unready_and_ends_it(
+    folder: Path, monkeypatch: pytest.MonkeyPatch, step: str
+) -> None:
     monkeypatch.setattr(lifecycle, "_freeze_heap", lambda: None)
     monkeypatch.setattr("segue_ingress.upstream.model_directory._REFRESH_INTERVAL_S", 0.05)
     monkeypatch.setattr("segue_ingress.upstream.router_tunnels._DNS_REFRESH_S", 0.05)

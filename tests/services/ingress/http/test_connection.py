@@ -57,7 +57,7 @@ async def read_until(client: socket.socket, marker: bytes, times: int = 1) -> No
 async def test_unread_connections_are_evicted_at_the_limit(
     folder: Path, monkeypatch: pytest.MonkeyPatch, attack: str
 ) -> None:
-    monkeypatch.setattr(http_server, "_SPARE_CONNECTIONS", -12)  # Connections run out before slots do.
+    monkeypatch.setattr(http_server, "_SPARE_CONNECTIONS", -12)  # 16 - 12 connections run out before the slots do.
     async with two_tenants(folder, SCRIPT, max_requests=16) as tenants:
         clients = [await connect_blocked(tenants, UNREAD[attack]) for _ in range(4)]
         assert (await tenants.post("bob")).status_code == 200
@@ -97,7 +97,7 @@ async def test_few_unread_connections_are_kept_and_their_buffers_are_small(
         stream = await connect_blocked(tenants, raw_post(TEXT, LONG_STREAM, "bob"))
         for _ in range(8):
             await connect_blocked(tenants, UNREAD["pipelined"])
-        assert len(connections(tenants)) == 1 + 3
+        assert len(connections(tenants)) == 1 + 3  # Bob's stream, and the limit on the others.
         for transport in (other.transport for other in connections(tenants)):
             queue = fcntl.ioctl(transport.get_extra_info("socket").fileno(), termios.TIOCOUTQ, bytes(4))
             assert int.from_bytes(queue, sys.byteorder) + transport.get_write_buffer_size() < 128 << 10
@@ -109,7 +109,7 @@ async def test_pipelined_requests_are_answered_from_a_bounded_backlog(folder: Pa
         client = await tenants.connect()
         request = raw_post(TOKENIZE, {"prompt": "a", "x": "a" * 20_000}, "alice")
         sending = asyncio.create_task(asyncio.get_running_loop().sock_sendall(client, request * 100))
-        reading = asyncio.create_task(read_until(client, b"200 OK", 100))
+        reading = asyncio.create_task(read_until(client, b"200 OK", times=100))
         backlog = 0
         while not reading.done():
             other = server_side(tenants, client)

@@ -130,10 +130,10 @@ async def test_stalled_reader_times_out(folder: Path, monkeypatch: pytest.Monkey
 
 
 async def test_running_streams_finish_at_shutdown(folder: Path) -> None:
-    async with running(folder, generates(TOKENS, pause_s=0.02)) as harness:
+    async with running(folder, generates(TOKENS, gap_s=0.02)) as harness:
         waiting = asyncio.create_task(harness.chat(stream=True, max_tokens=len(TOKENS)))
         await harness.router.next()
-        await harness.ingress.drain(60.0)
+        await harness.ingress.drain(grace_s=60.0)
         events = parse_events((await waiting).text)
         assert streamed_text(events) == TEXT
         assert events[-1] == "[DONE]"
@@ -145,11 +145,11 @@ async def test_running_streams_finish_at_shutdown(folder: Path) -> None:
 async def test_requests_fail_at_the_end_of_the_grace_period(folder: Path) -> None:
     async with running(folder, stalls_after([])) as harness:
         starting = asyncio.create_task(harness.start_stream())
-        (await harness.router.next()).tokens(TOKENS[:3], 0)
+        (await harness.router.next()).tokens(TOKENS[:3], index=0)
         stream = await starting
         unstreamed = asyncio.create_task(harness.chat())
         await harness.router.next()
-        await harness.ingress.drain(1.5)
+        await harness.ingress.drain(grace_s=1.5)
         events = parse_events((await stream.aread()).decode())
         assert streamed_text(events) == TEXT[:3]
         assert events[-1]["error"]["code"] == "service_unavailable"
@@ -159,7 +159,7 @@ async def test_requests_fail_at_the_end_of_the_grace_period(folder: Path) -> Non
 
 @pytest.mark.slow
 async def test_concurrent_disconnects_leak_nothing(folder: Path) -> None:
-    async with running(folder, generates(TOKENS, pause_s=0.002), generates(TOKENS, pause_s=0.002)) as harness:
+    async with running(folder, generates(TOKENS, gap_s=0.002), generates(TOKENS, gap_s=0.002)) as harness:
 
         async def client(index: int) -> None:
             task = asyncio.create_task(harness.chat(stream=bool(index % 2), max_tokens=len(TOKENS)))

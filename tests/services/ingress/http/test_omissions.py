@@ -250,7 +250,10 @@ async def test_no_entry_of_a_history_is_refused(
 ) -> None:
     prompt, header = await served(harness, api, USER, entry, USER)
     assert shown in byte_level().decode(prompt)
-    assert header and header.endswith(named) if named else header is None
+    if named:
+        assert header and header.endswith(named)
+    else:
+        assert header is None
 
 
 def test_nested_thinking_is_kept_as_reasoning() -> None:

@@ -14,6 +14,7 @@ from segue_ingress.errors import ApiError
 from segue_ingress.http.request_body import read_body
 
 
+# The upload takes 120 s. It is allowed 60 s, and one more for every 256 KiB that have arrived.
 @pytest.mark.parametrize(("kib_per_s", "is_too_slow"), [(300, False), (10, True)])
 def test_an_upload_may_take_minutes_if_it_is_fast_enough(kib_per_s: int, is_too_slow: bool) -> None:
     now_s = 0
@@ -31,5 +32,5 @@ def test_an_upload_may_take_minutes_if_it_is_fast_enough(kib_per_s: int, is_too_
     request = Request({"type": "http", "headers": []}, receive)
     outcome = pytest.raises(ApiError, match="arrived at less than") if is_too_slow else nullcontext()
     with asyncio.Runner(loop_factory=Loop) as runner, outcome:
-        runner.run(read_body(request, 80 << 20, Mock()))
+        runner.run(read_body(request, max_bytes=80 << 20, memory=Mock()))
     assert (now_s < 120) == is_too_slow

@@ -9,7 +9,7 @@ import shutil
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 from unittest.mock import patch
 
 import grpc
@@ -40,8 +40,14 @@ async def line_of(lines: LogLines, response: httpx2.Response) -> Any:
     return await lines.find(request_id=response.headers["x-request-id"])
 
 
-def tokens_of(line: Any) -> tuple[int, int, int]:
-    return line["prompt_tokens"], line["cached_tokens"], line["output_tokens"]
+class Tokens(NamedTuple):
+    prompt: int
+    cached: int
+    output: int
+
+
+def tokens_of(line: Any) -> Tokens:
+    return Tokens(line["prompt_tokens"], line["cached_tokens"], line["output_tokens"])
 
 
 async def test_every_api_logs_its_usage(folder: Path, lines: LogLines) -> None:
@@ -61,7 +67,8 @@ async def test_every_api_logs_its_usage(folder: Path, lines: LogLines) -> None:
             assert (line["model"], line["status"], line["error_code"], line["workers"]) == ("m", 200, None, "w2")
             assert 0 <= line["ttft_ms"] <= line["total_ms"]
             if path == "/v1/completions":
-                assert tokens_of(line) == (12, 6, 12)
+                # The fake router reports half of each prompt as cached. Two prompts have two choices of 3 tokens each.
+                assert tokens_of(line) == Tokens(prompt=8 + 4, cached=4 + 2, output=2 * 2 * 3)
                 assert answer["usage"]["total_tokens"] == 24
             else:
                 assert tokens_of(line) == (answer["segue"]["prompt_tokens"], answer["segue"]["cached_tokens"], 3)
@@ -88,7 +95,7 @@ async def test_refusals_are_logged_without_the_text_of_the_client(folder: Path, 
             line = await line_of(lines, response)
             assert response.status_code == status
             assert (line["status"], line["error_code"], line["tenant_id"]) == (status, code, tenant)
-            assert tokens_of(line) == (0, 0, 0)
+            assert tokens_of(line) == Tokens(prompt=0, cached=0, output=0)
     assert SECRET not in lines.stream.getvalue().lower()
 
 
@@ -112,7 +119,12 @@ async def test_a_stream_that_ends_early_logs_its_tokens_so_far(folder: Path, lin
 async def test_a_request_that_no_worker_answered_has_no_usage(folder: Path, lines: LogLines) -> None:
     async with running(folder, router_wait_s=0.01) as harness:
         line = await line_of(lines, await harness.chat())
-    assert (line["status"], line["model"], line["ttft_ms"], tokens_of(line)) == (503, "m", None, (0, 0, 0))
+    assert (line["status"], line["model"], line["ttft_ms"], tokens_of(line)) == (
+        503,
+        "m",
+        None,
+        Tokens(prompt=0, cached=0, output=0),
+    )
 
 
 async def test_probes_and_scrapes_are_not_logged(folder: Path, lines: LogLines) -> None:
@@ -134,7 +146,7 @@ async def test_calls_without_a_key_cannot_flood_the_log(
             assert [line["tenant_id"] for line in lines.of("request")] == [None, None, "alice"]
 
             harness.ingress.api.request_log._end_window()
-            await lines.find("requests without a valid key were not logged", count=4)
+            await lines.find("requests without a valid key were not logged", count=6 - 2)
             assert (await line_of(lines, await tenants.post("revoked")))["status"] == 401
 
         caplog.clear()

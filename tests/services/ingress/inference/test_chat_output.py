@@ -88,6 +88,7 @@ async def test_surplus_call_ends_generation(tmp_path: Path, fields: dict[str, ob
 @pytest.mark.slow
 async def test_tool_choices_and_truncation(tmp_path: Path) -> None:
     async with answering(tmp_path, HERMES, HERMES_CALL) as harness:
+        # 33 tokens end the call just after the name of its first argument.
         (cut,) = (await harness.chat(tools=TOOLS, tool_choice=TOOLS[0], max_tokens=33)).json()["choices"]
         assert (cut["finish_reason"], cut["message"]["content"] or "") == ("length", "")
         assert [call["function"] for call in cut["message"]["tool_calls"]] == [{"name": "f", "arguments": '{"a"'}]

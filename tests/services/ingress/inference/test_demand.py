@@ -103,24 +103,24 @@ async def test_a_held_request_counts_until_its_client_leaves(folder: Path, api: 
 
 
 @pytest.mark.parametrize(
-    ("code", "attempts", "status", "shed"),
+    ("code", "attempts", "status", "is_shed"),
     [
-        (grpc.StatusCode.RESOURCE_EXHAUSTED, 1, 429, 1),
-        (grpc.StatusCode.UNAVAILABLE, 0, 503, 1),
-        (grpc.StatusCode.UNAVAILABLE, 6, 503, 0),
-        (grpc.StatusCode.FAILED_PRECONDITION, 0, 503, 0),
-        (grpc.StatusCode.INVALID_ARGUMENT, 0, 400, 0),
+        (grpc.StatusCode.RESOURCE_EXHAUSTED, 1, 429, True),
+        (grpc.StatusCode.UNAVAILABLE, 0, 503, True),  # No worker could be offered the request.
+        (grpc.StatusCode.UNAVAILABLE, 6, 503, False),  # There were workers, but they failed.
+        (grpc.StatusCode.FAILED_PRECONDITION, 0, 503, False),
+        (grpc.StatusCode.INVALID_ARGUMENT, 0, 400, False),
     ],
 )
 async def test_only_a_lack_of_workers_counts_as_shed(
-    folder: Path, code: grpc.StatusCode, attempts: int, status: int, shed: int
+    folder: Path, code: grpc.StatusCode, attempts: int, status: int, is_shed: bool
 ) -> None:
     async def fails(call: RouterCall) -> None:
         call.send(error=ErrorDelivery(code=code.value[0], served={"attempts": attempts}))
 
     async with running(folder, fails) as harness:
         assert (await harness.chat(stream=True)).status_code == status
-        assert demand(harness) == Demand(admitted=1 - shed, shed=shed)
+        assert demand(harness) == (Demand(shed=1) if is_shed else Demand(admitted=1))
 
 
 @pytest.mark.parametrize("limit", [{"max_requests": 6}, {"request_memory_bytes": 1 << 20}], ids=str)
@@ -159,7 +159,7 @@ def test_tenants_and_models_share_the_capacity_for_held_requests(
         with suppress(ApiError):
             while held < max_requests:
                 models.check_capacity(tenant, model)
-                stack.enter_context(models.in_flight(tenant, model, 1_000))
+                stack.enter_context(models.in_flight(tenant, model, memory_bytes=1_000))
                 held += 1
         return held
 

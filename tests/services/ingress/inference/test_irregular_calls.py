@@ -111,7 +111,9 @@ async def test_a_cut_call_is_reported_as_such(api: Api, stream: bool, end: str) 
 @pytest.mark.parametrize(("end", "members"), list(zip(CUTS, range(4), strict=True)))
 async def test_the_input_of_a_cut_message_has_only_whole_values(api: Api, end: str, members: int) -> None:
     api.reply_with(WRITE)
-    message = await create_message(api.harness, False, tools=MESSAGES_TOOLS, max_tokens=tokens_through(WRITE, end))
+    message = await create_message(
+        api.harness, stream=False, tools=MESSAGES_TOOLS, max_tokens=tokens_through(WRITE, end)
+    )
     whole = [("path", "a.py"), ("mode", 644), ("lines", ["one", "two"])]
     assert message["content"][-1]["input"] == dict(whole[:members])
 
@@ -124,7 +126,7 @@ async def test_a_call_in_which_the_model_stops_is_not_blamed_on_the_context(api:
 
 async def test_malformed_arguments_reach_the_client_and_can_be_sent_back(api: Api) -> None:
     api.reply_with(MALFORMED)
-    assert (await create_message(api.harness, False, tools=MESSAGES_TOOLS))["content"][-1]["input"] == {}
+    assert (await create_message(api.harness, stream=False, tools=MESSAGES_TOOLS))["content"][-1]["input"] == {}
     for stream in (False, True):
         (call,) = (await chat_choice(api, stream))["message"]["tool_calls"]
         with pytest.raises(json.JSONDecodeError):
@@ -134,7 +136,7 @@ async def test_malformed_arguments_reach_the_client_and_can_be_sent_back(api: Ap
 
 async def test_a_custom_input_with_an_unescaped_quote_is_not_shortened(api: Api) -> None:
     api.reply_with('<tool_call>\n{"name": "patch", "arguments": {"input": "rm "a b" now"}}\n</tool_call>')
-    assert "now" in (await create_response(api, True))["output"][0]["input"]
+    assert "now" in (await create_response(api, stream=True))["output"][0]["input"]
 
 
 async def test_a_custom_tools_input_streams(api: Api) -> None:

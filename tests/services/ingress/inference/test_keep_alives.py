@@ -109,7 +109,8 @@ class Stream:
         """Read `count` keep-alives, and return all events that were read."""
         start = len(self.events)
         while count:
-            count -= self._api.is_keep_alive(await self.next())
+            if self._api.is_keep_alive(await self.next()):
+                count -= 1
         return self.events[start:]
 
     async def rest(self) -> list[Any]:
@@ -168,7 +169,7 @@ async def test_a_stream_moves_while_its_tokens_are_hidden(harness: Harness, name
         stream.generate("<think>")
         for _ in range(10):
             stream.generate("secret")
-            await stream.keep_alives(1)
+            await stream.keep_alives(count=1)
         stream.generate("</think>Yes.")
         events = await stream.finish()
     assert APIS[name].text(events) == "Yes." and "secret" not in json.dumps(events)
@@ -203,12 +204,12 @@ async def test_messages_report_the_cache_at_their_start_and_send_more_than_pings
         ]:
             stream.generate(text)
             await stream.skip_to(kind)
-            await stream.keep_alives(1)
+            await stream.keep_alives(count=1)
             assert set((await stream.next())["delta"].values()) == {kind, ""}
         stream.generate('me"}}\n</tool_call>')
         events = await stream.finish()
     start = next(event["message"] for event in events if event["type"] == "message_start")
-    assert start["usage"]["cache_read_input_tokens"] == stream.call.usage(0).cached_tokens > 0
+    assert start["usage"]["cache_read_input_tokens"] == stream.call.usage(generated=0).cached_tokens > 0
     assert accumulate(events)["content"][-1]["input"] == {"city": "Rome"}
 
 
@@ -227,8 +228,8 @@ async def test_continuous_usage_is_in_keep_alives_too(harness: Harness) -> None:
 
 async def test_a_finished_choice_gets_no_keep_alive(harness: Harness) -> None:
     async with opened(harness, APIS["completion"], n=2) as stream:
-        stream.call.tokens([END], 0)
-        stream.call.complete(FinishReason.FINISH_REASON_STOP, 1)
+        stream.call.tokens([END], index=0)
+        stream.call.complete(FinishReason.FINISH_REASON_STOP, generated=1)
         await stream.skip_to('"finish_reason": "')
         assert [event["choices"][0]["index"] for event in await stream.keep_alives()] == [1, 1, 1]
         stream.call = await harness.router.next()
@@ -264,7 +265,8 @@ async def test_a_later_refusal_is_an_event_that_agents_retry(harness: Harness, a
     if api is APIS["messages"]:
         assert error["type"] == "overloaded_error"
     elif api is APIS["responses"]:
-        assert accumulate_response(events).error.code in ("rate_limit_exceeded", "server_error")
+        expected = "rate_limit_exceeded" if code is grpc.StatusCode.RESOURCE_EXHAUSTED else "server_error"
+        assert accumulate_response(events).error.code == expected
 
 
 async def test_a_bug_in_a_responses_stream_is_reported_in_its_format(harness: Harness) -> None:

@@ -112,7 +112,8 @@ async def test_a_budget_ends_a_thought_inside_a_code_fence(model: Model, strict:
     start, end, opening = SPELLINGS[request.node.callspec.params["model"]]
     thought = "```\n" + "x" * 16
     answer = "Run:\n```\nls\n```"
-    spent = len(model.encode(thought)) + bool(start)
+    start_tokens = 1 if start else 0
+    spent = start_tokens + len(model.encode(thought))
     model.writes(start + thought + ENDLESS, start + thought + end + opening + answer)
     tools = [{"function": TOOL["function"] | {"strict": strict}}]
     assert await model.parts(spent, tools=tools) == (thought, answer)
@@ -131,19 +132,21 @@ async def test_each_spelling_is_closed(model: Model, budget: int, fields: Json, 
     start, end, opening = SPELLINGS[request.node.callspec.params["model"]]
     model.writes(start + ENDLESS, *(f"{start}{'x' * length}{end}{opening}{{}}" for length in range(budget + 1)))
     reasoning, content = await model.parts(budget, max_tokens=200, **fields)
+    # The marker that opens a thought counts against the budget, with up to two tokens.
     assert budget - 2 <= len(reasoning) <= budget and content == "{}"
 
 
 @family("qwen3")
 @pytest.mark.parametrize("stream", [False, True])
 async def test_each_api_gets_an_answer_after_a_slice_that_ends_at_the_budget(model: Model, stream: bool) -> None:
-    model.writes(*cut_after(9))
+    model.writes(*cut_after(tokens=9))
     harness = model.harness
     message = await create_message(harness, stream, thinking={"type": "enabled", "budget_tokens": 10})
     assert [block.get("thinking", block.get("text")) for block in message["content"]] == ["x" * 9, "ok"]
-    assert (message["stop_reason"], message["usage"]["output_tokens"]) == ("end_turn", 14)
+    # The budget of 10 is followed by the closing marker, "o", "k" and the stop token.
+    assert (message["stop_reason"], message["usage"]["output_tokens"]) == ("end_turn", 10 + 4)
     first, second = (call.submit for call in harness.router.calls)
-    assert (first.request.max_new_tokens, second.delivered, second.request.max_new_tokens) == (10, 11, 489)
+    assert (first.request.max_new_tokens, second.delivered, second.request.max_new_tokens) == (10, 11, 500 - 11)
     assert second.request.request_id == first.request.request_id and second.request.preferred_worker
 
     api = Api(harness)
@@ -162,18 +165,27 @@ async def test_each_api_gets_an_answer_after_a_slice_that_ends_at_the_budget(mod
 @family("qwen3")
 async def test_a_budget_that_is_not_reached_changes_nothing(model: Model) -> None:
     model.writes(f"<think>xx</think>{'y' * 30}")
-    assert await model.parts(10) == ("xx", "y" * 30)
-    assert await model.parts(10, reasoning_effort="none") == await model.parts(-1, reasoning_effort="none")
+    assert await model.parts(budget=10) == ("xx", "y" * 30)
+    assert await model.parts(budget=10, reasoning_effort="none") == await model.parts(
+        budget=-1, reasoning_effort="none"
+    )
     assert len(model.harness.router.calls) == 4  # Only the first request, which may think, was sliced.
 
 
 @family("qwen3")
-@pytest.mark.parametrize(("budget", "limit", "spent"), [(1_024, 1_200, 1_024), (79, 80, 69), (31_999, 32_000, 69)])
+@pytest.mark.parametrize(
+    ("budget", "limit", "spent"),
+    [
+        (1_024, 1_200, 1_024),  # The budget leaves more than an eighth.
+        (79, 80, 69),  # Of 80 tokens, 10 are for the answer and one for the closing marker.
+        (31_999, 32_000, 69),  # The prompt is padded so that the context has only 80 tokens left.
+    ],
+)
 async def test_an_eighth_of_the_output_is_kept_for_the_answer(
     model: Model, budget: int, limit: int, spent: int
 ) -> None:
     model.writes(*cut_after(spent - 1))
-    await model.choice(-1, max_tokens=1)
+    await model.choice(budget=-1, max_tokens=1)
     padding = CONTEXT - 80 - len(model.harness.router.calls[0].prompt) if limit > CONTEXT else 0
     assert await model.parts(budget, text="hi" + "?" * padding, max_tokens=limit) == ("x" * (spent - 1), "ok")
 
@@ -181,19 +193,19 @@ async def test_an_eighth_of_the_output_is_kept_for_the_answer(
 @family("qwen3")
 @pytest.mark.parametrize("top", [0, 2])
 async def test_the_closing_token_is_reported_as_certain(model: Model, top: int) -> None:
-    model.writes(*cut_after(2))
-    entries = (await model.choice(3, logprobs=True, top_logprobs=top))["logprobs"]["content"]
+    model.writes(*cut_after(tokens=2))
+    entries = (await model.choice(budget=3, logprobs=True, top_logprobs=top))["logprobs"]["content"]
     assert [entry["token"] for entry in entries] == ["<think>", "x", "x", "</think>", "o", "k", "<|im_end|>"]
     assert entries[3]["logprob"] == 0 and len(entries[3]["top_logprobs"]) == min(top, 1)
 
 
 @family("qwen3")
 async def test_a_forced_call_follows_and_the_next_turn_repeats_its_ids(model: Model) -> None:
-    model.writes(*cut_after(4, '<tool_call>\n{"name": "f", "arguments": {}}\n</tool_call>'))
-    choice = await model.choice(5, tools=[TOOL], tool_choice="required")
+    model.writes(*cut_after(tokens=4, answer='<tool_call>\n{"name": "f", "arguments": {}}\n</tool_call>'))
+    choice = await model.choice(budget=5, tools=[TOOL], tool_choice="required")
     earlier = model.harness.router.calls[0].prompt + choice["token_ids"]
     result = {"role": "tool", "tool_call_id": choice["message"]["tool_calls"][0]["id"], "content": "1"}
-    await model.choice(5, tools=[TOOL], messages=[{"role": "user", "content": "hi"}, choice["message"], result])
+    await model.choice(budget=5, tools=[TOOL], messages=[{"role": "user", "content": "hi"}, choice["message"], result])
     assert model.harness.router.calls[-1].prompt[: len(earlier)] == earlier
 
 
@@ -218,8 +230,9 @@ async def test_a_spelt_marker_is_finished_by_the_model(spelt: Model, budget: int
 
 
 async def test_endless_beginnings_of_a_marker_do_not_escape(spelt: Model) -> None:
+    # Each "<" could begin the closing marker, but the thought may overrun its budget by at most 32 tokens.
     spelt.writes("<think>" + "<" * 99, f"<think>{'<' * 36}</think>{{}}")
-    assert await spelt.parts(5, response_format=JSON_OBJECT) == ("<" * 36, "{}")
+    assert await spelt.parts(budget=5, response_format=JSON_OBJECT) == ("<" * 36, "{}")
 
 
 @family("gemma4")
@@ -228,7 +241,7 @@ async def test_thoughts_share_the_budget_and_text_does_not_count(model: Model) -
     model.writes(
         begun + ENDLESS, f"{begun}xxx<channel|>a{THOUGHT}{ENDLESS}", f"{begun}xxx<channel|>a{THOUGHT}<channel|>b"
     )
-    assert await model.parts(10) == ("x" * 6, "y" * 30 + "ab")
+    assert await model.parts(budget=10) == ("x" * 6, "y" * 30 + "ab")
     ids = [call.id for call in model.harness.router.calls]
     assert ids[-3:] == [ids[0], f"{ids[0]}-r1", f"{ids[0]}-r2"]  # Both later thoughts were interrupted.
 
@@ -236,7 +249,7 @@ async def test_thoughts_share_the_budget_and_text_does_not_count(model: Model) -
 @family("gemma4")
 async def test_a_model_that_only_reopens_its_reasoning_is_stopped(model: Model) -> None:
     model.writes(*(f"{THOUGHT}<channel|>" * closed + THOUGHT + "x" * 9 for closed in range(20)))
-    choice = await model.choice(0)
+    choice = await model.choice(budget=0)
     assert (choice["finish_reason"], len(model.harness.router.calls)) == ("length", 8)
     assert not choice["message"].get("reasoning")
 
@@ -245,15 +258,15 @@ async def test_a_model_that_only_reopens_its_reasoning_is_stopped(model: Model) 
 async def test_a_reopened_analysis_is_followed_by_the_final_channel(model: Model) -> None:
     reopened = f"{ANALYSIS}xxxx{NEXT_MESSAGE}{ANALYSIS}"
     model.writes(ANALYSIS + ENDLESS, reopened + ENDLESS, f"{reopened}{NEXT_MESSAGE}{FINAL}ok")
-    assert await model.parts(5) == ("xxxx", "ok")
+    assert await model.parts(budget=5) == ("xxxx", "ok")
 
 
 @family("qwen3")
 @pytest.mark.parametrize("lost_at", [4, 10, 11])
 async def test_the_budget_survives_the_loss_of_a_router(model: Model, lost_at: int) -> None:
-    model.writes(*cut_after(9))
+    model.writes(*cut_after(tokens=9))
     router = model.harness.router
-    output = model.encode(cut_after(9)[1])
+    output = model.encode(cut_after(tokens=9)[1])
     healthy = router.script
 
     async def crashes(call: RouterCall) -> None:
@@ -266,7 +279,7 @@ async def test_the_budget_survives_the_loss_of_a_router(model: Model, lost_at: i
         call.route.close(CloseReason.SHUTDOWN)
 
     router.script = crashes
-    assert await model.parts(10) == ("x" * 9, "ok") and router.script is healthy
+    assert await model.parts(budget=10) == ("x" * 9, "ok") and router.script is healthy
 
 
 @pytest.mark.slow
@@ -279,7 +292,7 @@ async def test_a_background_response_is_taken_over_with_its_budget(
         first.stall_after = lambda text: type(first).stall_after(first, f"<think>{text}")
         stream, _ = await first.start_stalled(stored, thinking_token_budget=5)
         second = await cluster.add_ingress()
-        second.harness.router.script = spelt.script(*cut_after(4))
+        second.harness.router.script = spelt.script(*cut_after(tokens=4))
         await drain(first, stream)
         response = await second.result(stream.id)
         assert [item["content"][0]["text"] for item in response["output"]] == ["xxxx", "ok"]

@@ -21,17 +21,17 @@ async def test_a_run_is_not_buffered_and_takes_one_write(folder: Path) -> None:
     async with running(folder, stalls_after([])) as harness:
         starting = asyncio.create_task(harness.start_stream())
         call = await harness.router.next()
-        call.tokens(spelt_out("a"), 0)
+        call.tokens(spelt_out("a"), index=0)
         stream = await starting
         with (
             patch.object(Route, "_wake", autospec=True, side_effect=Route._wake) as wake,
             patch.object(Connection, "write_body", autospec=True, side_effect=Connection.write_body) as write,
         ):
-            call.tokens(spelt_out("bcd"), 1)
-            call.tokens(spelt_out("ef"), 4)
+            call.tokens(spelt_out("bcd"), index=1)
+            call.tokens(spelt_out("ef"), index=4)
             await until(lambda: write.call_count >= 2, "runs written")
         assert not wake.called and [args[1].count(b"data: ") for args, _ in write.call_args_list] == [3, 2]
-        call.complete(FinishReason.FINISH_REASON_LENGTH, 6)
+        call.complete(FinishReason.FINISH_REASON_LENGTH, generated=6)
         assert streamed_text(parse_events((await stream.aread()).decode())) == "abcdef"
 
 

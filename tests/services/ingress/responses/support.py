@@ -82,7 +82,8 @@ def parse_stream(text: str) -> list[Any]:
     events = []
     for number, block in enumerate(blocks):
         name, data = block.removeprefix("event: ").split("\ndata: ")
-        events.append(event := json.loads(data))
+        event = json.loads(data)
+        events.append(event)
         assert _validate_event(event, number).type == name
     return events
 

@@ -78,6 +78,7 @@ async def test_truncation_drops_old_turns_and_later_turns_keep_the_new_prefix(ap
         items += [{"role": "user", "content": letter * 1_500}, {"role": "assistant", "content": "ok"}]
     assert (await api.error(400, input=items[:-1]))["code"] == "context_length_exceeded"
     response = await api.create(input=items[:-1], truncation="auto")
+    # The turns with "a" and "b" are dropped.
     assert [turn[:6] for turn in api.turns] == ["system", "user:c", "assist", "user:d", "assist"]
     assert (await api.create(previous_response_id=response["id"]))["segue"]["spliced_tokens"] > 3_000
     await api.error(400, input="a" * 5_000, truncation="auto")
@@ -108,6 +109,7 @@ async def test_truncation_keeps_its_cut_while_a_conversation_grows(api: Api, sto
     cuts = [new for old, new in pairwise(prompts) if new[: len(old)] != old]
     step = len(prompts[2]) - len(prompts[1])
     capacity = CONTEXT - len(prompts[0])
+    # Once the context is full, each cut must make space for at least a quarter of it.
     assert 1 <= len(cuts) <= 1 + (60 * step - capacity) / (capacity / 4) < 13
     assert min(map(len, cuts)) >= CONTEXT / 2
 

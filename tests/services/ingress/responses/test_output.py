@@ -159,7 +159,7 @@ async def test_the_response_to_an_abbreviated_request_has_every_required_key(api
 
 async def test_a_failure_in_mid_stream_is_reported_and_not_stored(api: Api) -> None:
     async def fails(call: RouterCall) -> None:
-        call.tokens(spelt_out("he"), 0)
+        call.tokens(spelt_out("he"), index=0)
         call.fail(grpc.StatusCode.INTERNAL, "broken")
 
     api.harness.router.script = fails

@@ -23,7 +23,7 @@ async def test_a_request_that_leaves_store_unset_is_answered_but_not_stored(
     api: Api, monkeypatch: pytest.MonkeyPatch, fields: Any
 ) -> None:
     await api.create()
-    set_usage(api, monkeypatch, 1.0)
+    set_usage(api, monkeypatch, ratio=1.0)
     counted = api.harness.metric("response_store_over_quota_total")
     whole = await api.create(**fields)
     streamed = [event["response"] for event in await api.stream(**fields) if "response" in event]
@@ -37,13 +37,14 @@ async def test_a_request_that_leaves_store_unset_is_answered_but_not_stored(
 
 async def test_requests_that_rely_on_the_store_are_refused(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
     parent = await api.create()
-    set_usage(api, monkeypatch, 1.0)
+    set_usage(api, monkeypatch, ratio=1.0)
     for fields in ({"store": True}, {"background": True}, {"previous_response_id": parent["id"]}):
         for stream in (False, True):
             assert (await api.error(429, stream=stream, **fields))["code"] == "insufficient_quota"
     assert "not_stored" not in (await api.create(previous_response_id=parent["id"], store=False))["segue"]
 
 
+# The warning begins between 70 and 80 % of the quota.
 @pytest.mark.parametrize(("ratio", "warnings"), [(0.7, 0), (0.8, 1), (1.0, 1)])
 async def test_a_filling_quota_is_counted_and_its_owner_is_logged_once(
     api: Api, monkeypatch: pytest.MonkeyPatch, ratio: float, warnings: int

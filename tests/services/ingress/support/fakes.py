@@ -30,7 +30,7 @@ from segue.tunnel.grpc_carrier import Carrier, Context, serve_tunnel, with_attac
 
 SERVICE = "segue.v1.Router"
 VARIANT = "ab" * 32
-WEIGHTS = "cd" * 32
+WEIGHTS_HASH = "cd" * 32
 
 
 @dataclass
@@ -65,7 +65,7 @@ class RouterCall:
         )
 
     def tokens(self, tokens: Sequence[int], index: int) -> None:
-        """Send the attempt's first tokens as a delivery, and later ones as a run."""
+        """Send token ids that start at position `index` of the output: first as a delivery, and later as a run."""
         if index == self.submit.delivered:
             self.deliver(tokens, index)
             return
@@ -76,7 +76,9 @@ class RouterCall:
 
     def deliver(self, tokens: Sequence[int], index: int) -> None:
         usage = self.usage(index + len(tokens))
-        delivery = TokensDelivery(index=index, tokens=tokens, usage=usage, fingerprint=VARIANT, weights_hash=WEIGHTS)
+        delivery = TokensDelivery(
+            index=index, tokens=tokens, usage=usage, fingerprint=VARIANT, weights_hash=WEIGHTS_HASH
+        )
         self._add_logprobs(delivery)
         if index == self.submit.delivered:
             report = AttemptReport(
@@ -127,8 +129,11 @@ class RouterCall:
 Script = Callable[[RouterCall], Awaitable[None]]
 
 
-def generates(output: Sequence[int], *, batch: int = 1, pause_s: float = 0.0) -> Script:
-    """Return a script that delivers `output` from the resume point up to the token limit or a stop token."""
+def generates(output: Sequence[int], *, batch: int = 1, gap_s: float = 0.0) -> Script:
+    """Return a script that delivers `output` from the resume point up to the token limit or a stop token.
+
+    It sends `batch` tokens in each message, `gap_s` seconds apart.
+    """
 
     async def script(call: RouterCall) -> None:
         request = call.submit.request
@@ -143,7 +148,7 @@ def generates(output: Sequence[int], *, batch: int = 1, pause_s: float = 0.0) ->
         while index < len(tokens):
             call.tokens(tokens[index : index + batch], index)
             index += batch
-            await asyncio.sleep(pause_s)
+            await asyncio.sleep(gap_s)
         call.complete(reason, len(tokens))
 
     return script

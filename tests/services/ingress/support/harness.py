@@ -172,7 +172,7 @@ async def running(
                 yield Harness(ingress, service, routers, catalog, client)
             finally:
                 await client.aclose()
-                await ingress.drain(2.0)
+                await ingress.drain(grace_s=2.0)
                 await service._cancel_background()
                 for _, close in reversed(service._closers):
                     await close()

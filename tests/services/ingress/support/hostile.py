@@ -32,7 +32,10 @@ ENCODERS: dict[str, Callable[[object], bytes]] = {
 
 @dataclass(frozen=True)
 class Attack:
-    """A body in which `unit` is repeated in place of the `@` in `fields`, and the error code it must get."""
+    """A body in which `unit` is repeated in place of the `@` in `fields`, and the error code it must get.
+
+    The body is padded to 8 MiB. Without `repeats`, the units fill it.
+    """
 
     path: str
     fields: str
@@ -58,7 +61,7 @@ ATTACKS = {
     "keys": Attack(CHAT, '@"a":1', '"a":1,', TOO_LARGE),
     "messages": Attack(CHAT, f'"messages":[@{MESSAGE}]', MESSAGE + ",", TOO_LARGE),
     "nesting": Attack(TEXT, '"prompt":@', "[", "invalid_json", MAX_NODES - 9),
-    "huge number": Attack(TEXT, '"prompt":"a","max_tokens":@', "9", "invalid_json", 4_300),
+    "huge number": Attack(TEXT, '"prompt":"a","max_tokens":@', "9", "invalid_json", repeats=4_300),
     "huge key": Attack(TEXT, '"prompt":[999],"😀@":1', "k", "invalid_value"),
     "invalid stop ids": Attack(TEXT, '"prompt":"a","stop_token_ids":[@1]', "-1,", "invalid_value", MAX_VALUES - 9),
     "schema in a string": Attack(TEXT, '"prompt":"a","guided_json":"[@1]"', "{},", "invalid_value"),

@@ -50,6 +50,7 @@ def tokenize(plan: OutputPlan, text: str) -> list[str]:
     """Cut a text into plain pieces and the plan's marker tokens. Whatever stands between « and » is plain."""
     markers = "|".join([*map(re.escape, plan.marker_ids), "(?!)"])
     parts = re.split(f"«([^»]*)»|({markers})", text)
+    # The split yields text, the first group and the second group in rotation, so every third part is a marker.
     return [Token(part) if index % 3 == 2 else part for index, part in enumerate(parts) if part]
 
 

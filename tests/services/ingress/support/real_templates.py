@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cache
 from importlib.metadata import distribution
+from itertools import cycle
 from pathlib import Path
 from typing import Any
 
@@ -75,8 +76,8 @@ class Family:
     def encode(self, output: str, plain: Sequence[str] = ()) -> list[int]:
         """Return the ids of an output and of `eos`. The parts in `plain` are spelt without control tokens."""
         parts = re.split(f"({'|'.join(map(re.escape, plain)) or '(?!)'})", output + self.eos)
-        tokenizers = self.tokenizer(), byte_level()
-        return [i for n, part in enumerate(parts) for i in tokenizers[n % 2].encode(part, add_special_tokens=False).ids]
+        tokenizers = cycle([self.tokenizer(), byte_level()])  # The split puts the plain parts at the odd positions.
+        return [token for part in parts for token in next(tokenizers).encode(part, add_special_tokens=False).ids]
 
     def model(self, *, special_markers: bool = True, base: Tokenizer | None = None, **fields: Any) -> LocalTokenizer:
         """Load the model in this process. `fields` are further fields of `ModelFiles`."""

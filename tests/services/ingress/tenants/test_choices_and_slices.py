@@ -115,7 +115,7 @@ async def test_a_throttled_stream_is_completed(folder: Path, received: list[int]
 async def test_short_answers_return_the_rest_of_their_grants(folder: Path) -> None:
     async with two_tenants(folder, generates([80, 81]), {"tokens_per_minute": 2_000}) as tenants:
         answer = await tenants.post("alice", n=32, max_tokens=4_000, stop_token_ids=[81])
-        assert answer.headers["x-ratelimit-remaining-tokens"] == str(2_000 - 1 - 32 * 2)
+        assert answer.headers["x-ratelimit-remaining-tokens"] == str(2_000 - 1 - 32 * 2)  # The prompt, and 32 answers.
 
 
 async def test_the_wait_for_allowance_has_a_deadline(folder: Path) -> None:
@@ -142,7 +142,7 @@ async def test_choices_beyond_the_concurrency_limit_wait(folder: Path, slots: in
         await until(lambda: tenants.alice.running == requests, "all requests authenticated")
         for client in clients:
             await loop.sock_sendall(client, b"}")
-        for finished in range(6 * requests):
+        for finished in range(2 * 3 * requests):  # Each request has two prompts with three choices.
             call = await router.next()
             if not finished:
                 await until(lambda: tenants.alice.running == slots, "all slots taken")

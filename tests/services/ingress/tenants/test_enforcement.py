@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import grpc
 import httpx2
@@ -44,15 +44,20 @@ async def complete(harness: Harness, prompt: object, **fields: Any) -> httpx2.Re
     return await harness.http.post("/v1/completions", json={"model": "m", "prompt": prompt, **fields})
 
 
-async def charged(harness: Harness) -> tuple[int, int]:
+class Charge(NamedTuple):
+    requests: int
+    tokens: int
+
+
+async def charged(harness: Harness) -> Charge:
     """Return alice's used requests and tokens, from the headers of a refusal. She must have no running request."""
     await harness.wait_idle()
     tenants = harness.ingress.api.tenants
     assert tenants.quota(tenants.authenticate("Bearer a1")).running == 0
-    response = await complete(harness, [50] * 1_001)
+    response = await complete(harness, [50] * 1_001)  # One token more than her limit.
     assert response.status_code == 429
-    remaining = [int(response.headers[f"x-ratelimit-remaining-{unit}"]) for unit in ("requests", "tokens")]
-    return 4 - remaining[0], 1_000 - remaining[1]
+    remaining = {unit: int(response.headers[f"x-ratelimit-remaining-{unit}"]) for unit in ("requests", "tokens")}
+    return Charge(requests=4 - remaining["requests"], tokens=1_000 - remaining["tokens"])
 
 
 async def test_every_route_needs_a_key_except_the_public_ones(harness: Harness) -> None:
@@ -77,10 +82,12 @@ async def test_all_apis_and_keys_of_a_tenant_share_its_limits(harness: Harness, 
     admitted = await call_each_api("a1")
     assert [response.headers["x-ratelimit-remaining-requests"] for response in admitted] == ["3", "2", "1", "0"]
     for response in await call_each_api("a2"):
-        assert (response.status_code, response.headers["retry-after"]) == (429, "15")
+        assert (response.status_code, response.headers["retry-after"]) == (429, "15")  # A quarter of a minute.
         assert response.json()["error"]["type"] == "rate_limit_error"
     assert harness.metric("rate_limited_total", limit="requests") == 4
-    assert await charged(harness) == (4, sum(len(call.prompt) + len(OUTPUT) for call in harness.router.calls))
+    assert await charged(harness) == Charge(
+        requests=4, tokens=sum(len(call.prompt) + len(OUTPUT) for call in harness.router.calls)
+    )
     assert [response.status_code for response in await call_each_api("b")] == [200] * 4
 
 
@@ -88,13 +95,13 @@ async def test_a_batch_with_several_choices_is_charged_its_usage(harness: Harnes
     response = await complete(harness, [[50] * 10, [51] * 20], n=3)
     assert response.json()["usage"]["total_tokens"] == 10 + 20 + 6 * len(OUTPUT) == 60
     assert response.headers["x-ratelimit-remaining-tokens"] == "940"
-    assert await charged(harness) == (1, 60)
+    assert await charged(harness) == Charge(requests=1, tokens=60)
 
 
 async def test_tokens_after_a_stop_string_are_free(harness: Harness) -> None:
     text = (await complete(harness, [50])).json()["choices"][0]["text"]
     assert (await complete(harness, [50], stop=text[1])).json()["usage"]["total_tokens"] == 3
-    assert await charged(harness) == (2, 6 + 3)
+    assert await charged(harness) == Charge(requests=2, tokens=(1 + 5) + (1 + 2))  # Each prompt and its output.
 
 
 async def test_a_stream_holds_its_slot_until_it_disconnects(harness: Harness) -> None:
@@ -103,7 +110,7 @@ async def test_a_stream_holds_its_slot_until_it_disconnects(harness: Harness) ->
     refused = await harness.chat()
     assert (refused.status_code, refused.headers["retry-after"]) == (429, "1") and "concurrent" in refused.text
     await stream.aclose()
-    assert await charged(harness) == (1, len(harness.router.calls[0].prompt) + 1)
+    assert await charged(harness) == Charge(requests=1, tokens=len(harness.router.calls[0].prompt) + 1)
 
 
 async def test_a_disconnect_during_prefill_is_not_refunded(harness: Harness) -> None:
@@ -111,12 +118,14 @@ async def test_a_disconnect_during_prefill_is_not_refunded(harness: Harness) -> 
     request = asyncio.create_task(complete(harness, [50] * 10))
     await harness.router.next()
     request.cancel()
-    assert await charged(harness) == (1, 10)
+    assert await charged(harness) == Charge(requests=1, tokens=10)
 
 
-@pytest.mark.parametrize(("delivered", "expected"), [(0, (0, 0)), (2, (1, 12))])
+@pytest.mark.parametrize(
+    ("delivered", "expected"), [(0, Charge(requests=0, tokens=0)), (2, Charge(requests=1, tokens=10 + 2))]
+)
 async def test_a_failure_is_free_only_before_the_first_token(
-    harness: Harness, delivered: int, expected: tuple[int, int]
+    harness: Harness, delivered: int, expected: Charge
 ) -> None:
     async def fail(call: RouterCall) -> None:
         await stalls_after(OUTPUT[:delivered])(call)

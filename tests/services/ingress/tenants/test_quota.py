@@ -29,7 +29,7 @@ class Client:
                 self.quota.request_slot(self.headers),
                 self.quota.admit(prompt_tokens, self.headers, background=background) as allowance,
             ):
-                allowance.charge(0, output_tokens)
+                allowance.charge(choice=0, tokens=output_tokens)
         except ApiError as error:
             assert (error.status, error.code) == (429, "rate_limit_exceeded")
             self.headers |= error.headers()
@@ -40,15 +40,15 @@ class Client:
 @pytest.mark.parametrize("limits", [{"requests_per_minute": 10}, {"tokens_per_minute": 100}], ids=str)
 def test_background_responses_leave_half_of_each_allowance(limits: dict[str, int]) -> None:
     client = Client(**limits)
-    assert sum(client.send(10, background=True) for _ in range(10)) == 5
-    assert sum(client.send(10) for _ in range(10)) == 5
+    assert sum(client.send(prompt_tokens=10, background=True) for _ in range(10)) == 5
+    assert sum(client.send(prompt_tokens=10) for _ in range(10)) == 5
 
 
 def test_a_background_prompt_of_more_than_half_the_limit_needs_the_whole_allowance() -> None:
     client = Client(tokens_per_minute=100)
-    assert client.send(1) and not client.send(90, background=True)
+    assert client.send(prompt_tokens=1) and not client.send(prompt_tokens=90, background=True)
     client.now += 1
-    assert client.send(90, background=True)
+    assert client.send(prompt_tokens=90, background=True)
 
 
 def test_an_unlimited_tenant_gets_no_headers() -> None:
@@ -81,7 +81,7 @@ def test_a_long_answer_becomes_debt_that_a_reload_keeps() -> None:
     client = Client(tokens_per_minute=60)
     assert client.send(prompt_tokens=10, output_tokens=170)
     client.quota.set_limits(Limits(tokens_per_minute=60, requests_per_minute=5))
-    assert not client.send(10)
+    assert not client.send(prompt_tokens=10)
     # The bucket refills one token a second. It is 120 in debt, so 10 tokens take 130 s and all 60 take three minutes.
     assert (client.headers["retry-after"], client.headers["x-ratelimit-reset-tokens"]) == ("130", "3m0s")
     assert client.headers["x-ratelimit-remaining-tokens"] == "0"
@@ -89,16 +89,16 @@ def test_a_long_answer_becomes_debt_that_a_reload_keeps() -> None:
 
 def test_a_prompt_that_can_never_fit_is_not_to_be_retried() -> None:
     client = Client(tokens_per_minute=60)
-    assert not client.send(61)
+    assert not client.send(prompt_tokens=61)
     assert "retry-after" not in client.headers and client.headers["x-should-retry"] == "false"
-    assert client.send(60)
+    assert client.send(prompt_tokens=60)
 
 
 def test_lowering_a_limit_blocks_for_at_most_a_minute() -> None:
     client = Client(tokens_per_minute=10**6)
-    assert client.send(500_000)
+    assert client.send(prompt_tokens=500_000)
     client.quota.set_limits(Limits(tokens_per_minute=60))
-    assert not client.send(60) and client.headers["retry-after"] == "60"
+    assert not client.send(prompt_tokens=60) and client.headers["retry-after"] == "60"
 
 
 def test_a_new_concurrency_limit_counts_the_running_requests() -> None:

@@ -126,7 +126,7 @@ async def test_revoking_the_last_key_closes_the_api_and_keeps_the_usage(path: Pa
     limits = b"\n[limits.alice]\nrequests_per_minute = 1"
     rewrite(path, b'old = "alice"' + limits)
     tenants = Tenants(SECRET, path, clock=lambda: 0.0)
-    with tenants.quota(tenants.authenticate("Bearer old")).admit(1, {}):
+    with tenants.quota(tenants.authenticate("Bearer old")).admit(prompt_tokens=1, headers={}):
         rewrite(path, b"[keys]")
         await tenants.reload()
     assert_refused(tenants, None, "Bearer old")
@@ -134,7 +134,10 @@ async def test_revoking_the_last_key_closes_the_api_and_keeps_the_usage(path: Pa
 
     rewrite(path, b'new = "alice"' + limits)
     await tenants.reload()
-    with pytest.raises(ApiError) as error, tenants.quota(tenants.authenticate("Bearer new")).admit(1, {}):
+    with (
+        pytest.raises(ApiError) as error,
+        tenants.quota(tenants.authenticate("Bearer new")).admit(prompt_tokens=1, headers={}),
+    ):
         pass
     assert error.value.status == 429
 

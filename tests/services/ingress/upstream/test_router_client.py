@@ -11,7 +11,7 @@ from segue.contracts.v1.common_pb2 import FinishReason
 from segue.contracts.v1.router_pb2 import CompletedDelivery, TokensDelivery
 from segue.protocol.messages import CRASH_RESET_TOKENS
 from segue.tunnel import CloseReason
-from tests.services.ingress.support.fakes import VARIANT, WEIGHTS, RouterCall, generates, stalls_after
+from tests.services.ingress.support.fakes import VARIANT, WEIGHTS_HASH, RouterCall, generates, stalls_after
 from tests.services.ingress.support.harness import parse_events, running, streamed_text
 from tests.services.ingress.support.models import END, byte_level
 from tests.support.polling import until
@@ -31,7 +31,7 @@ async def test_stream_resumes_on_another_router(folder: Path, count: int, gracef
         survivor, victim = sorted(harness.routers, key=lambda router: len(router.calls))
         survivor.script = generates(TOKENS)
         if count:
-            victim.calls[0].tokens(TOKENS[:count], 0)
+            victim.calls[0].tokens(TOKENS[:count], index=0)
             await stream
         if graceful:
             victim.shut_down()
@@ -52,7 +52,7 @@ async def test_stream_resumes_on_another_router(folder: Path, count: int, gracef
         assert resubmitted.max_new_tokens == len(TOKENS) - count
         assert resubmitted.deadline_ms <= sent.deadline_ms and resubmitted.age_ms >= sent.age_ms
         assert (sent.interrupted, resubmitted.interrupted) == (False, count > 0)
-        assert (sent.weights_hash, resubmitted.weights_hash) == ("", WEIGHTS if count else "")
+        assert (sent.weights_hash, resubmitted.weights_hash) == ("", WEIGHTS_HASH if count else "")
         for request in (sent, resubmitted):
             request.ClearField("weights_hash")
             request.ClearField("interrupted")
@@ -67,7 +67,7 @@ async def test_stream_resumes_on_another_router(folder: Path, count: int, gracef
 async def test_stream_resumes_on_the_restarted_router(folder: Path) -> None:
     async with running(folder, stalls_after([])) as harness:
         starting = asyncio.create_task(harness.start_stream(max_tokens=len(TOKENS)))
-        (await harness.router.next()).tokens(TOKENS[:7], 0)
+        (await harness.router.next()).tokens(TOKENS[:7], index=0)
         stream = await starting
         await harness.router.kill()
         await until(lambda: harness.ingress.tunnels.counters.up == 0, "router lost")
@@ -83,7 +83,7 @@ async def test_stream_resumes_on_the_restarted_router(folder: Path) -> None:
 @pytest.mark.parametrize(("tokens", "reason"), [(TOKENS, "length"), ([*TOKENS[:-1], END], "stop")])
 async def test_a_router_lost_after_the_last_token_changes_nothing(folder: Path, tokens: list[int], reason: str) -> None:
     async def script(call: RouterCall) -> None:
-        call.tokens(tokens, 0)
+        call.tokens(tokens, index=0)
         await asyncio.sleep(0.05)
         call.route.close(CloseReason.SHUTDOWN)
 
@@ -130,7 +130,7 @@ async def test_failover_avoids_the_failed_router(folder: Path) -> None:
 
     async def script(call: RouterCall) -> None:
         if call.submit.delivered == 0:
-            call.tokens(TOKENS[:1], 0)
+            call.tokens(TOKENS[:1], index=0)
             await asyncio.sleep(0.02)
             harness.ingress.tunnels._round_robin += 1  # Plain round robin would now pick this router again.
             call.route.close(CloseReason.RETIRED)
@@ -161,7 +161,7 @@ async def test_resuming_stream_retries_a_full_router(folder: Path, monkeypatch: 
 
     async def script(call: RouterCall) -> None:
         if not call.submit.delivered:
-            call.tokens(TOKENS[:4], 0)
+            call.tokens(TOKENS[:4], index=0)
             call.route.close(CloseReason.DONE)
         elif len(refused) < 3:
             refused.append(call)
@@ -182,10 +182,10 @@ async def test_resuming_stream_retries_a_full_router(folder: Path, monkeypatch: 
 async def test_duplicates_are_dropped_and_a_gap_causes_resubmission(folder: Path) -> None:
     async def script(call: RouterCall) -> None:
         if call.submit.delivered == 0:
-            call.tokens(TOKENS[:4], 0)
-            call.deliver(TOKENS[2:6], 2)  # Two duplicates.
-            call.tokens(TOKENS[:3], 0)  # Three duplicates.
-            call.tokens(TOKENS[9:], 9)  # A gap forces a resubmission.
+            call.tokens(TOKENS[:4], index=0)
+            call.deliver(TOKENS[2:6], index=2)  # Two duplicates.
+            call.tokens(TOKENS[:3], index=0)  # Three duplicates.
+            call.tokens(TOKENS[9:], index=9)  # A gap forces a resubmission.
             await asyncio.sleep(60)
         await generates(TOKENS)(call)
 
@@ -199,23 +199,24 @@ async def test_duplicates_are_dropped_and_a_gap_causes_resubmission(folder: Path
 async def test_usage_comes_from_the_first_router(folder: Path) -> None:
     async def script(call: RouterCall) -> None:
         if call.submit.delivered == 0:
-            call.tokens(TOKENS[:3], 0)
+            call.tokens(TOKENS[:3], index=0)
             await asyncio.sleep(0.02)
             call.route.close(CloseReason.SHUTDOWN)
             return
-        resumed = call.usage(3)
+        resumed = call.usage(generated=3)
         resumed.cached_tokens = 1
         call.send(tokens=TokensDelivery(index=3, tokens=TOKENS[3:], usage=resumed))
         call.send(completed=CompletedDelivery(finish_reason=FinishReason.FINISH_REASON_LENGTH, usage=resumed))
 
     async with running(folder, script) as harness:
         usage = (await harness.chat(max_tokens=len(TOKENS))).json()["usage"]
+        # The first router reports half of the prompt as cached, and the second one a single token.
         assert usage["prompt_tokens_details"]["cached_tokens"] == usage["prompt_tokens"] // 4 * 2
 
 
 async def test_cached_tokens_never_exceed_the_prompt(folder: Path) -> None:
     async def script(call: RouterCall) -> None:
-        usage = call.usage(0)
+        usage = call.usage(generated=0)
         usage.cached_tokens = 10**6
         call.send(completed=CompletedDelivery(finish_reason=FinishReason.FINISH_REASON_STOP, usage=usage))
 
@@ -278,7 +279,7 @@ async def test_a_stream_outlasts_refusals_for_router_wait_s(
 ) -> None:
     async def script(call: RouterCall) -> None:
         if not call.submit.delivered:
-            call.tokens(TOKENS[:4], 0)
+            call.tokens(TOKENS[:4], index=0)
         await (refuses if len(harness.router.calls) <= refusals else generates(TOKENS))(call)
 
     monkeypatch.setattr("segue_ingress.upstream.router_client._REFUSED_RETRY_RANGE_S", (0.01, 0.01))

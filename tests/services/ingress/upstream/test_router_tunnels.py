@@ -31,7 +31,7 @@ class FakeDns:
         if self.broken:
             self.failures += 1
             raise socket.gaierror("no answer")
-        return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", address) for address in self.addresses]
+        return [(socket.AF_INET, socket.SOCK_STREAM, socket.IPPROTO_TCP, "", address) for address in self.addresses]
 
 
 def address_of(target: str) -> tuple[str, int]:
@@ -48,10 +48,10 @@ async def test_tunnels_follow_dns_and_share_the_load(monkeypatch: pytest.MonkeyP
         running = asyncio.create_task(tunnels.run())
         try:
             await until(lambda: tunnels.counters.up == 2, "both up")
-            picked = Counter([(await tunnels.pick(1)).peer for _ in range(10)])
+            picked = Counter([(await tunnels.pick(timeout_s=1)).peer for _ in range(10)])
             assert set(picked.values()) == {5}
-            first = await tunnels.pick(1)
-            assert first not in [await tunnels.pick(1, avoid=first) for _ in range(4)]
+            first = await tunnels.pick(timeout_s=1)
+            assert first not in [await tunnels.pick(timeout_s=1, avoid=first) for _ in range(4)]
 
             # Healthy tunnels survive both removal from DNS and a DNS outage.
             dns.addresses = [address_of(router_b.address)]
@@ -66,8 +66,8 @@ async def test_tunnels_follow_dns_and_share_the_load(monkeypatch: pytest.MonkeyP
             await router_b.kill()
             await until(lambda: not tunnels.any_up, "both lost")
             with pytest.raises(NoRouterError):
-                await tunnels.pick(0.05)
-            waiting = asyncio.create_task(tunnels.pick(60))
+                await tunnels.pick(timeout_s=0.05)
+            waiting = asyncio.create_task(tunnels.pick(timeout_s=60))
             await router_b.start(address_of(router_b.address)[1])
             await router_a.start(address_of(router_a.address)[1])
             assert (await waiting).peer == router_b.address

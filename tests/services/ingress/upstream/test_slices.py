@@ -76,7 +76,7 @@ async def test_an_answer_that_a_router_ends_early_has_reached_its_length(folder:
 
 def test_only_moves_and_failures_count_as_attempts() -> None:
     progress = Progress(GenerationRequest(max_new_tokens=20), TokenIds())
-    progress.limit_slice(2)
+    progress.limit_slice(tokens=2)
 
     def submit(worker: str, *, tokens: int) -> None:
         """Run one submission of a slice of two tokens. A router that delivers fewer is lost."""
@@ -85,7 +85,7 @@ def test_only_moves_and_failures_count_as_attempts() -> None:
         progress.add(TokensDelivery(index=sent.delivered, tokens=[7] * tokens, started=[report]))
         if progress.slice_finished:
             progress.next_slice()
-            progress.limit_slice(2)
+            progress.limit_slice(tokens=2)
         else:
             progress.router_lost()
 

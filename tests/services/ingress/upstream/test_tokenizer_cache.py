@@ -143,7 +143,7 @@ async def test_a_large_step_does_not_delay_a_small_one_and_killed_processes_are_
         assert (await harness.chat()).status_code == 200
         assert not large.done()
         os.kill(large_step_pid, signal.SIGCONT)
-        assert (await large).json()["count"] == 18_001
+        assert (await large).json()["count"] == 1 + 2 * 9_000  # <bos>, and each word with its space.
 
         processes = cache._loaded[bundle.digest].processes
         os.killpg(processes._process.pid, signal.SIGKILL)

@@ -76,7 +76,8 @@ class StoringCatalog(FakeCatalog):
 
     async def _delegate(self, name: str, request: Any, context: Any) -> Any:
         self.calls[name] += 1
-        self.calls["whole GetResponse"] += name == "GetResponse" and not request.head_only
+        if name == "GetResponse" and not request.head_only:
+            self.calls["whole GetResponse"] += 1
         if name in self._failing:
             await context.abort(grpc.StatusCode.UNAVAILABLE, "object store unavailable")
         reply = await getattr(self._real, name)(request, context)

@@ -22,15 +22,15 @@ async def test_a_response_passes_through_its_statuses_without_a_client(api: Back
     await stream.close()
     assert (await api.poll(stream.id))["status"] == "queued"
 
-    call.tokens(spelt_out("he"), 0)
+    call.tokens(spelt_out("he"), index=0)
     reader = await api.follow(stream.id)
     await reader.read("he")
     await reader.close()
     running = await api.poll(stream.id)
     assert (running["status"], running["output"]) == ("in_progress", [])
 
-    call.tokens([*spelt_out("y"), END], 2)
-    call.complete(FinishReason.FINISH_REASON_STOP, 4)
+    call.tokens([*spelt_out("y"), END], index=2)
+    call.complete(FinishReason.FINISH_REASON_STOP, generated=4)
     response = await api.result(stream.id)
     assert (response["status"], text_of(response), response["usage"]["output_tokens"]) == ("completed", "hey", 4)
     assert await api.cancel(stream.id) == response
@@ -115,8 +115,8 @@ async def test_a_response_can_be_continued_with_its_exact_ids_once_it_has_ended(
     stream, call = await api.start_stalled("hello there")
     assert (await api.error(400, previous_response_id=stream.id))["param"] == "previous_response_id"
     (question,) = (await api.http.get(f"/v1/responses/{stream.id}/input_items")).json()["data"]
-    call.tokens([END], 11)
-    call.complete(FinishReason.FINISH_REASON_STOP, 12)
+    call.tokens([END], index=len("hello there"))
+    call.complete(FinishReason.FINISH_REASON_STOP, generated=len("hello there") + 1)
     (answer,) = (await stream.read())[-1]["response"]["output"]
 
     turn = [*call.prompt, *spelt_out("hello there"), END]
@@ -142,7 +142,8 @@ async def test_a_conversation_that_outgrows_the_store_can_be_read_but_not_contin
     api: BackgroundApi, monkeypatch: pytest.MonkeyPatch, answer_length: int, is_kept: bool
 ) -> None:
     monkeypatch.setattr(records, "_MAX_RECORD_BYTES", 4_000)
-    api.reply_with(answer := "a" * answer_length)
+    answer = "a" * answer_length
+    api.reply_with(answer)
     response_id = await api.start(input="q" * 1_000)
     assert text_of((await api.events(response_id))[-1]["response"]) == answer
     response = await api.poll(response_id)

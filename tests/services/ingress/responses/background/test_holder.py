@@ -21,7 +21,7 @@ from tests.services.ingress.responses.background.support import (
     text_of,
 )
 from tests.services.ingress.responses.support import spelt_out
-from tests.services.ingress.support.fakes import VARIANT, WEIGHTS, stalls_after
+from tests.services.ingress.support.fakes import VARIANT, WEIGHTS_HASH, stalls_after
 from tests.services.ingress.support.harness import TIMEOUT_S
 from tests.services.ingress.support.models import END
 from tests.support.polling import until
@@ -42,8 +42,8 @@ async def test_tokens_that_were_not_stored_are_never_seen_and_may_change(cluster
     stream, call = await first.start_stalled("hel")
     second = await cluster.add_ingress("???p me")
     with catalog.failing("SyncBackground"):
-        call.tokens([*spelt_out("lo"), END], 3)
-        call.complete(FinishReason.FINISH_REASON_STOP, 6)
+        call.tokens([*spelt_out("lo"), END], index=3)
+        call.complete(FinishReason.FINISH_REASON_STOP, generated=6)
         await until(lambda: first.harness.metric("background_write_failures_total") > 0, "a failed write")
         await catalog.wait_for_calls("ReadBackground")
         assert (await first.poll(stream.id))["status"] == "in_progress"
@@ -82,9 +82,9 @@ async def test_a_takeover_submits_the_same_request_after_the_stored_tokens(clust
         assert getattr(after, name) == getattr(before, name), name
     assert after.tokens == [*before.tokens, *spelt_out('{"a')]
     assert not after.interrupted and after.priority > 0  # Either would put it before interactive requests.
-    assert (resumed.submit.delivered, resumed.submit.fingerprint, after.weights_hash) == (3, VARIANT, WEIGHTS)
+    assert (resumed.submit.delivered, resumed.submit.fingerprint, after.weights_hash) == (3, VARIANT, WEIGHTS_HASH)
     assert (text_of(response), response["segue"]["attempt_details"][0]["resumed_at"]) == ('{"a": 1}', 3)
-    assert response["usage"]["input_tokens_details"]["cached_tokens"] == call.usage(0).cached_tokens
+    assert response["usage"]["input_tokens_details"]["cached_tokens"] == call.usage(generated=0).cached_tokens
 
 
 @pytest.mark.slow
@@ -94,15 +94,16 @@ async def test_a_full_ingress_leaves_responses_for_later_and_still_polls_and_can
     left = await first.fill(LONG_INPUT)
     own = await second.fill(LONG_INPUT)
     await first.harness.ingress.drain(TIMEOUT_S)
-    await cluster.catalog.wait_for_calls("SyncBackground", 6)
+    await cluster.catalog.wait_for_calls("SyncBackground", count=6)
     assert len(left) > 3 and second.harness.metric("background_claims_total") == 1
     assert second.harness.ingress.api.memory.reserved < 48 << 20
     assert {(await second.poll(response_id))["status"] for response_id in left + own} == {"queued"}
 
-    cancelled, *_ = unclaimed = [one for one in left if one not in second.harness.ingress.api.holder._runs]
+    claimed = second.harness.ingress.api.holder._runs
+    cancelled, *unclaimed = [response_id for response_id in left if response_id not in claimed]
     assert (await second.cancel(cancelled))["status"] == "cancelled"
     third = await cluster.add_ingress("late", request_memory_bytes=64 << 20)
-    for response_id in unclaimed[1:]:
+    for response_id in unclaimed:
         assert text_of(await third.result(response_id)) == "late"
     assert {response["status"] for response in await asyncio.gather(*map(third.cancel, own))} == {"cancelled"}
     await asyncio.gather(*map(third.cancel, left))
@@ -132,8 +133,8 @@ async def test_a_response_counts_as_demand_once_and_only_at_its_holder(cluster: 
     await drain(first, stream)
     call = await second.harness.router.next()
     assert (demand(first.harness), demand(second.harness)) == (Demand(), Demand(in_flight=1))
-    call.tokens([END], 3)
-    call.complete(FinishReason.FINISH_REASON_STOP, 4)
+    call.tokens([END], index=3)
+    call.complete(FinishReason.FINISH_REASON_STOP, generated=4)
     await second.result(stream.id)
     assert demand(second.harness) == Demand(admitted=1)
 
@@ -143,7 +144,7 @@ async def test_a_response_whose_ending_is_stored_is_finished_without_a_router(cl
     catalog = cluster.catalog
     with catalog.failing("FinishBackground"):
         response_id = await first.start()
-        await catalog.wait_for_calls("FinishBackground", 1)
+        await catalog.wait_for_calls("FinishBackground", count=1)
         second = await cluster.add_ingress()
         await first.harness.ingress.drain(TIMEOUT_S)
     response = await second.result(response_id)
@@ -215,7 +216,7 @@ async def test_an_ingress_without_a_router_leaves_its_responses_to_another(
     await first.harness.router.kill()
     await until(lambda: not first.harness.ingress.tunnels.any_up, "the router is lost")
     clock.return_value = TIMEOUT_S  # This is the ingress's `router_wait_s`.
-    await catalog.wait_for_calls("RenewBackgroundLease", 6)
+    await catalog.wait_for_calls("RenewBackgroundLease", count=6)
     assert not catalog.calls["ReleaseBackgroundLease"]
     clock.return_value = LEASE_S - 1
     await stream.read()
@@ -258,7 +259,7 @@ async def test_a_response_whose_client_got_503_is_deleted(
             await catalog.wait_for_calls("RenewBackgroundLease")
         await catalog.wait_for_calls("SyncBackground")
         assert not api.harness.metric("background_claims_total")
-        await catalog.wait_for_calls("DeleteResponse", 2)
+        await catalog.wait_for_calls("DeleteResponse", count=2)
     await until(lambda: not api.harness.ingress.api.holder._accepting, "the deletion")
     await catalog.wait_for_calls("SyncBackground")
     assert not catalog.bucket.objects and not api.harness.router.calls
@@ -268,8 +269,8 @@ async def test_readers_wait_during_an_outage_and_new_calls_get_503(api: Backgrou
     catalog = api.harness.catalog
     stream, call = await api.start_stalled("hel")
     with catalog.failing("SyncBackground", "ReadBackground", "CancelBackground", "StartBackground"):
-        call.tokens([*spelt_out("lo"), END], 3)
-        call.complete(FinishReason.FINISH_REASON_STOP, 6)
+        call.tokens([*spelt_out("lo"), END], index=3)
+        call.complete(FinishReason.FINISH_REASON_STOP, generated=6)
         url = f"/v1/responses/{stream.id}"
         refused = await asyncio.gather(api.post(background=True), api.http.get(url), api.http.post(f"{url}/cancel"))
         assert [response.status_code for response in refused] == [503] * 3

@@ -8,7 +8,7 @@ import pytest
 from segue.tunnel import CloseReason
 from segue_ingress.responses.background import run
 from tests.services.ingress.responses.background.support import BackgroundApi, Cluster, text_of
-from tests.services.ingress.support.fakes import VARIANT, WEIGHTS, RouterCall
+from tests.services.ingress.support.fakes import VARIANT, WEIGHTS_HASH, RouterCall
 from tests.support.polling import until
 
 Code = grpc.StatusCode
@@ -23,7 +23,7 @@ async def test_a_temporary_error_is_retried_from_the_last_token(api: BackgroundA
     assert (response["status"], text_of(response)) == ("completed", "hello")
     _, second = api.harness.router.calls
     assert (second.submit.delivered, second.submit.fingerprint) == (3, VARIANT) and second.id != first.id
-    assert (first.submit.request.weights_hash, second.submit.request.weights_hash) == ("", WEIGHTS)
+    assert (first.submit.request.weights_hash, second.submit.request.weights_hash) == ("", WEIGHTS_HASH)
 
 
 @pytest.mark.parametrize(
@@ -67,6 +67,7 @@ async def test_lost_routers_still_count_after_a_new_lease(cluster: Cluster, monk
 
     async def crashes(call: RouterCall) -> None:
         number = len(api.harness.router.calls)
+        # The router is lost once before and once after the lease, and is then still starting each time.
         if number in (1, 4):
             call.route.close(CloseReason.SHUTDOWN)
         elif number in (2, 5):

@@ -63,7 +63,7 @@ async def test_events_match_the_foreground_and_are_the_same_for_every_reader(api
     text, fields = ANSWERS[answer]
     api.reply_with(text)
     foreground = await api.stream(**fields)
-    api.harness.router.script = generates([*spelt_out(text), END], batch=1 + len(text) // 8, pause_s=0.005)
+    api.harness.router.script = generates([*spelt_out(text), END], batch=1 + len(text) // 8, gap_s=0.005)
     live = await api.stream(background=True, **fields)
     assert [event["type"] for event in live[:3]] == ["response.created", "response.queued", "response.in_progress"]
     assert comparable(live) == comparable(foreground)
@@ -90,7 +90,7 @@ def events_of_stored_job(model: Path, text: str, batch: int) -> list[Any]:
 
 def test_a_stored_job_stays_readable_and_its_events_do_not_depend_on_batches(model: Path) -> None:
     text = f"<think>hé</think>Wait.{CALLS}"
-    events = events_of_stored_job(model, text, 1)
+    events = events_of_stored_job(model, text, batch=1)
     assert all(events_of_stored_job(model, text, batch) == events for batch in (2, 7, 1_000))
     reasoning, message, weather, patch, namespaced = events[-1]["response"]["output"]
     assert (reasoning["summary"][0]["text"], message["content"][0]["text"]) == ("hé", "Wait.")
