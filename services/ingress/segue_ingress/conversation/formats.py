@@ -45,8 +45,8 @@ class JsonArguments:
     """Arguments as a JSON object.
 
     Attributes:
-        raw_quote: If set, this delimits strings, which have no escapes. Keys then have no quotes, and nothing is
-            followed by a space.
+        raw_quote: Empty for standard JSON. Otherwise it delimits strings, which then have no escapes. Keys then have no
+            quotes, and there are no spaces, as in Gemma 4's `{city:<|"|>Paris<|"|>,days:3}`.
     """
 
     raw_quote: str = ""
@@ -109,20 +109,20 @@ class CallFormat:
         start_marker: Begins a block of calls in free text.
         end_marker: Ends that block, if the format has one.
         bare: Whether an answer may begin with a call's JSON, without the marker.
-        opening: The text before the first call.
-        head: The text before a call's arguments, with `%s` for the tool's name.
+        opening: The text before the first call, which normally includes `start_marker`.
+        head: The text before a call's arguments, with `%s` for the tool's name. The default is that of Hermes.
         name_prefix: Precedes the tool's name, as a namespace.
         numbered: Whether a colon and the call's number follow the tool's name.
         id_marker: May follow the tool's name, together with an id that is ignored. Grammars leave it out.
         arguments: The notation of the arguments.
         tail: The text after a call's arguments.
         separator: The text between calls, or None if an answer has only one.
-        closing: The text after the last call.
+        closing: The text after the last call, including any `end_marker`.
         turn_ends: The tokens that end the model's turn, whether or not its configuration lists them.
         reasoning: The family's markers for reasoning. Without them, the chat template is searched for some.
         reasoning_recurs: Whether reasoning may begin anywhere in an answer, even if the prompt has closed it.
         channels: Whether an answer is a series of messages whose headers give their kind, as in gpt-oss's Harmony.
-        content_opening: The text before content.
+        content_opening: The markup that begins an answer's content. Only Harmony has any.
     """
 
     start_marker: str
@@ -152,7 +152,7 @@ class CallFormat:
     def markers(self) -> list[str]:
         """The parts that a tokenizer may have as single, possibly special, tokens."""
         texts = [self.start_marker, self.end_marker, self.head, self.id_marker, self.tail, self.content_opening]
-        texts += vars(self.arguments).values()
+        texts += vars(self.arguments).values()  # Every field of either notation is a text of markup.
         return find_markers(*texts)
 
     def spell(self, calls: Sequence[tuple[str, dict[str, Any] | str]]) -> str:
@@ -183,7 +183,7 @@ def _one_call_per_block(start: str, end: str, *, inside: str = "", between: str 
 
 
 def _all_calls_in_one_block(start: str, end: str, *, inside: str = "", **fields: object) -> CallFormat:
-    """Describe a format that writes all calls between `start` and `end`, with the text `inside` around each call."""
+    """Describe a format that writes `start inside call inside call inside end`. All such models reason in `<think>`."""
     blocks = _one_call_per_block(start, end, inside=inside, separator=inside, reasoning=THINK)
     return replace(blocks, **fields)  # type: ignore[arg-type]
 

@@ -96,7 +96,10 @@ class TurnTokens:
 
 @dataclass(frozen=True)
 class Conversation:
-    """Everything that determines a chat prompt. The tool choice is left out, so changing it keeps the cached prefix."""
+    """Everything that determines a chat prompt.
+
+    The request's `tool_choice` is deliberately not a part of it, so that changing the choice keeps the cached prefix.
+    """
 
     messages: Sequence[Message]
     tools: Sequence[Tool] = ()

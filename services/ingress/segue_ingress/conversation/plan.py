@@ -21,8 +21,8 @@ class OutputPlan:
     """Optional reasoning, followed by content or tool calls. The defaults describe plain text.
 
     Attributes:
-        constraint: The form that content must have.
-        tools: The parameters of each tool that may be called, by name.
+        constraint: The form that content must have, such as a JSON schema, or None for free text.
+        tools: The schema of each tool that may be called, by name. If it is `strict`, the arguments must follow it.
         exclusive: Whether a call to any other tool is dropped, instead of being forwarded as the model's mistake.
         forced: Whether the answer must consist of tool calls.
         parallel: Whether it may have more than one call.
@@ -32,7 +32,8 @@ class OutputPlan:
         open_quotation: The opening of a Markdown code fence or span, if the answer continues a message within one.
         marker_ids: The ids of the markers, such as `<tool_call>`, that are single tokens. The same characters in
             ordinary tokens do not count as the marker.
-        textual_markers: The markers among them that llguidance cannot tell from those characters.
+        textual_markers: The keys of `marker_ids` that llguidance, the grammar engine, does not treat as special tokens.
+            A grammar cannot tell such a token from the same characters in ordinary tokens.
     """
 
     constraint: Constraint | None = None

@@ -9,9 +9,19 @@
 llguidance translates schemas only into the first. In the other two, strings have no escapes, so they and the objects
 and arrays around them are translated here. Every value that is still written as JSON is left to llguidance.
 
-Most methods return an expression in llguidance's dialect of Lark, or None if no value can match. In that dialect, `&`
-intersects two terminals, `~` negates one, and `TEXT` is any text. A `Branch` is the part of a schema that has one JSON
-type.
+Most methods return an expression in llguidance's dialect of Lark, or None if no value can match. A terminal is a
+regular expression that matches one lexeme. `&` intersects two terminals, `~` negates one, `TEXT` is any text, and `""`
+matches the empty text. The `LarkBuilder` gives names to rules and terminals, and has these helpers:
+
+    spell(text)           Exactly this text, with token ids for its markers.
+    text_without(end)     Free text that stops before `end`.
+    followed_by(x, end)   The terminal `x` and then the fixed text `end`.
+
+A `Branch` is the part of a schema that has one JSON `type`. All of its `schemas` apply at once, so `keyword(name)` is a
+list with the keyword's value in each of them. Its `values` are those of an `enum` or `const`, or None without these.
+
+`TaggedArguments` write a parameter as `head value tail`. The tail is the `closer`, such as `</parameter>`, with any
+line breaks around it. A format that has a `string_head` uses it in place of `head` before a string.
 """
 
 from __future__ import annotations
@@ -52,7 +62,14 @@ class _Members(NamedTuple):
 
 
 class _ValueKey(NamedTuple):
-    """Identifies a schema's rule. A `$ref` means something else in each tool, so only then is `tool_number` not 0."""
+    """Identifies the rule for a schema.
+
+    Attributes:
+        schema_text: The schema as JSON.
+        strict: Whether a keyword that cannot be enforced is an error.
+        tool_number: The current tool, counted from 1, if the schema has a `$ref`, whose target differs between tools.
+            Otherwise it is 0, so that all tools share the rule.
+    """
 
     schema_text: str
     strict: bool
@@ -115,7 +132,7 @@ class ArgumentGrammar:
         # Unless the tag says which values are strings, the parser infers the type from the text and the schema.
         infers_type = not tags.string_head
         if infers_type and any(not option.schemas for option in options):
-            options = []  # Any value is valid, so free text covers all types.
+            options = []  # A branch without schemas allows any value, so the free text in `texts` covers all types.
         elif infers_type:
             parsed_types = parameter_types(name or "", self._source.schema)
             texts = [self._unlike(text, parsed_types, tags.tail) for text in texts]
@@ -148,7 +165,8 @@ class ArgumentGrammar:
     def _unlike(self, text: str, types: frozenset[str], tail: str) -> str:
         """Restrict a terminal to the strings that the parser does not take for a value of another of `types`.
 
-        Text that only begins like such a value is left out as well, because the lexer could not go back to the value.
+        If numbers are allowed, for example, the text `3` is a number and so must not be generated as a string. Text
+        that only begins like such a value is left out as well, because the greedy lexer could not go back to the value.
         """
         others = [f"{_SCALARS[name]} ({quote(tail[0])} TEXT)?" for name in sorted(types & _SCALARS.keys())]
         others += [f"{_BRACKETS[name]} TEXT" for name in sorted(types & _BRACKETS.keys())]
@@ -160,7 +178,7 @@ class ArgumentGrammar:
         key = _ValueKey(text, self._source.strict, tool_number=self._tool_count if '"$ref"' in text else 0)
         if key not in self._values:
             name = f"v{len(self._values)}"
-            self._values[key] = name  # This comes first, because the schema may refer to itself.
+            self._values[key] = name  # The name is recorded before the rule is built, since a schema may be recursive.
             options = [self._branch(raw_quote, branch) for branch in branches(schema, self._root)]
             expression = self._either(options)
             if expression:
@@ -170,7 +188,7 @@ class ArgumentGrammar:
         return self._values[key]
 
     def _branch(self, raw_quote: str, branch: Branch) -> str | None:
-        """Do `_value` for a single type."""
+        """Return the expression for the values of one branch in JSON with raw strings, or None if none can match."""
 
         def quoted(text: str) -> str:
             return f"{self._lark.rule(self._lark.spell(raw_quote))} {self._lark.followed_by(text, raw_quote)}"
@@ -198,8 +216,8 @@ class ArgumentGrammar:
         minimum = max(branch.keyword("minItems"), default=0)
         maximum = min(branch.keyword("maxItems"), default=None)
 
-        # Collect the items of a tuple, and then one that stands for all further items. The array must end before an
-        # item that no value can match.
+        # The first `tuple_length` items have schemas of their own. Collect those, and then one that stands for all
+        # further items. The array must end before an item that no value can match.
         items: list[str] = []
         for index in range(branch.tuple_length + 1):
             is_allowed = maximum is None or index < maximum
@@ -211,9 +229,11 @@ class ArgumentGrammar:
         if maximum is not None and maximum < minimum:
             return None
 
-        # Nest them from the end, as in `a ("," b ("," b){0,3})?`, so that the array may end after any optional item.
+        # Nest them from the end, so that the array may end after any optional item. A tuple of one `a`, further items
+        # `b`, a minimum of 1 and a maximum of 5 give `a ("," b ("," b){0,3})?`.
         expression = ""
         if len(items) > branch.tuple_length and maximum != len(items):
+            # `item` is still the last one that was collected, which stands for all further items.
             repetitions = _repeat(minimum - len(items), None if maximum is None else maximum - len(items))
             expression = f'("," {item}){repetitions}'
         for index in reversed(range(len(items))):
@@ -265,7 +285,8 @@ class ArgumentGrammar:
     def _join(self, members: Sequence[_Members], separator: str) -> _Members:
         """Return the expression for at least one of `members`, in order, including all that are required.
 
-        They are joined in halves, because a chain of rules for hundreds of properties would overflow the stack.
+        They are joined in halves, because a chain of rules for hundreds of properties would overflow the stack. Two
+        optional halves `a` and `b` give `a ("," b)? | b`, and two required ones give `a "," b`.
         """
         if len(members) == 1:
             return members[0]
@@ -314,10 +335,13 @@ class ArgumentGrammar:
 def _string_regex(tags: TaggedArguments, *, holds_tags: bool) -> str:
     """Return llguidance's regular expression for a string whose closing tag is plain text.
 
-    A grammar cannot look ahead, so its rule is simpler than the parser's: the tail ends the string if "<" follows it,
-    unless it closes an element that the string has opened at a line's start or after another tag. There a branch of
-    the expression goes on, and the lexer is greedy. The parser follows the same rule, in
-    `parsing.value_end.ValueEndFinder.copy_under_grammar`.
+    A grammar cannot look ahead, so it needs a simple rule for where the string ends:
+
+    1. The tail, such as `</parameter>` and a line break, ends the string if "<" follows it.
+    2. The exception is a closing tag that closes an element which the string has opened at the start of a line or after
+       another tag. The expression can continue past such a tag, and the greedy lexer then does.
+
+    The parser follows the same rule, in `parsing.value_end.ValueEndFinder.copy_under_grammar`.
 
     The expression has no complement, with which llguidance would exceed its limits in the middle of a file.
 
@@ -334,7 +358,8 @@ def _string_regex(tags: TaggedArguments, *, holds_tags: bool) -> str:
 
     # Tags other than the closing tag, each with the text after it.
     other_tags = rf"(<([^<\/][^<]*|\/{_unless(f'{name}>')})?)*"
-    # A whole nested element, from its opening tag to its closing tag.
+    # A whole nested element, from its opening tag to its closing tag. `TAG_END` is a tag's attributes and its ">". A
+    # tag is only mentioned, and opens no element, if one of `AFTER_MENTION`, such as a quote, follows it.
     element = rf"([ \t]*<{name}{TAG_END}([^<{AFTER_MENTION}][^<]*)?{other_tags}{closer})"
     # The places where a closing tag does not end the string:
     inner_closers = [

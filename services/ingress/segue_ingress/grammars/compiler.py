@@ -2,7 +2,14 @@
 
 A request that has strict tools, a forced call or an output format calls `GrammarCompiler.compile` before it goes to a
 router. The result is an llguidance grammar, with which the worker constrains decoding. `compiler_process` is the code
-of the child process, which builds the grammar and tries it out.
+of the child process, which builds the grammar and tries it out. The base class starts that process, and its `ask` sends
+one request and returns the reply.
+
+The request's `OutputPlan` has the tools' schemas and the output format. Their part in the grammar depends on the plan:
+
+    fully_constrained   The request forces a call (`forced`) or sets an output format. All schemas are enforced, as
+                        far as possible even those of tools that are not `strict`.
+    otherwise           Only the strict tools are enforced. `with_only_strict_schemas` lets the others take anything.
 """
 
 from __future__ import annotations
@@ -81,13 +88,15 @@ class GrammarCompiler(ChildProcess):
                     self._cache[key] = await self._compile_in_child(plan, constraint_param)
                 return self._cache[key]
         except TimeoutError:
-            raise overloaded(f"The schema waited {_TIMEOUT_S:g} s to be compiled: retry later.", 1.0) from None
+            message = f"The schema waited {_TIMEOUT_S:g} s to be compiled: retry later."
+            raise overloaded(message, retry_after_s=1.0) from None
 
     async def _compile_in_child(self, plan: OutputPlan, constraint_param: str) -> str:
         result = await self._ask_for_grammar(plan)
 
-        # If no part is to blame, a limit was exceeded, perhaps by a schema that the client never asked to have
-        # enforced. The retry keeps the permit, or it would wait behind all of the tenant's other requests.
+        # If no part is to blame, a limit was exceeded. The cause may be a tool that is not strict, whose schema the
+        # client never asked to have enforced, so try again without such schemas. The caller still holds the permit, so
+        # the retry does not wait behind the tenant's other requests.
         if isinstance(result, _Refused) and not result.faulty_part and not plan.forced:
             lenient = plan.with_only_strict_schemas()
             if lenient != plan:
@@ -98,8 +107,8 @@ class GrammarCompiler(ChildProcess):
         faulty_part = result.faulty_part or compiler_process.describe_parts(plan)
         raise bad_request(
             f"{faulty_part} cannot be enforced: {result.reason.rstrip('.')}. Correct or simplify it.",
-            constraint_param if faulty_part.startswith(OUTPUT_FORMAT) else "tools",
-            "invalid_schema",
+            param=constraint_param if faulty_part.startswith(OUTPUT_FORMAT) else "tools",
+            code="invalid_schema",
         )
 
     async def _ask_for_grammar(self, plan: OutputPlan) -> _Compiled | _Refused:

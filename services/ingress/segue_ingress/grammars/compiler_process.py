@@ -5,7 +5,8 @@ ends only this process, and not the ingress or the worker that would enforce the
 starts this module, restarts it after a crash, and sends it one request at a time.
 
 A request is a pickled `OutputPlan`, which has the tools' schemas, the output format (its `constraint`) and the model's
-format for calls. It is handled in three steps:
+format for calls. If it is `forced`, the answer must be a call, and the output format does not apply. A request is
+handled in three steps:
 
 1. Repair. From each schema that is not `strict`, remove the keywords that llguidance cannot enforce. In a strict schema
    they are an error.
@@ -132,7 +133,7 @@ class _Repairer:
         def compiles(schema: Json) -> bool:
             return self.tools_compile({name: JsonSchema(schema)})
 
-        schema = relax(dict(parameters.schema), compiles, self._keyword_compiles)
+        schema = relax(dict(parameters.schema), compiles, compiles_alone=self._keyword_compiles)
         if not schema.keys() & {"properties", "$ref", "allOf", "anyOf", "oneOf"}:
             schema["additionalProperties"] = True  # The tool has lost its list of parameters, so it must take any.
         return JsonSchema(schema)
@@ -149,7 +150,7 @@ class _Repairer:
         def compiles(schema: Json) -> bool:
             return not self._error_of(OutputPlan(constraint=JsonSchema(schema)))
 
-        return JsonSchema(relax(dict(constraint.schema), compiles, self._keyword_compiles))
+        return JsonSchema(relax(dict(constraint.schema), compiles, compiles_alone=self._keyword_compiles))
 
     def _check_keyword(self, schema_text: str) -> bool:
         """Return whether a schema with one keyword compiles as a tool's only parameter."""
@@ -185,7 +186,9 @@ def _check_grammar(plan: OutputPlan) -> str:
 def _compile(plan: OutputPlan, tokenizer: LLTokenizer) -> bytes:
     """Build a plan's grammar, and try it out.
 
-    Each stage has its own CPU limit. With 128 tools, all three take half of one limit, which a busy host can double.
+    There are three stages: building the grammar, building a version for the trial, and the trial. Each call of
+    `limit_cpu` starts a new allowance. With 128 tools the stages together take half of one allowance, and a busy host
+    can double that, so a shared one would be too tight.
     """
     limit_cpu(MAX_CPU_S)
     grammar = build_grammar(plan).encode()
@@ -210,10 +213,12 @@ def _try_out(matcher: LLMatcher) -> None:
             raise ValueError(f"it dictates more than {_MAX_FORCED_BYTES} bytes of output in a row")
         matcher.consume_tokens(list(forced))
 
+        # llguidance's bias is 0 for a forbidden token, and positive for an allowed one.
         allowed = [byte for byte, bias in enumerate(matcher.compute_logit_bias()[:_BYTE_TOKENS]) if bias]
         error = matcher.get_error()
         if error:
-            # "NoExtension" is a dead end. After a random choice, that says nothing about the other choices.
+            # "NoExtension" is a dead end. It is an error only at the first step. Later it may be the result of one
+            # random choice, while other choices lead to an answer.
             if not error.startswith("NoExtension"):
                 raise ValueError(error)
             if step == 0:

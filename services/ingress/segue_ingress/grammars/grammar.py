@@ -8,6 +8,17 @@
 The functions here return expressions in llguidance's dialect of Lark, and add the rules that those need to a
 `LarkBuilder`. Only syntax that llguidance 1.7 understands is used, because vLLM pins that version. Each schema, and a
 client's own grammar, is a separate subgrammar, so that its `$ref`s and rule names cannot collide with others.
+
+    lark.rule(x), lark.terminal(x)   Name an expression. A terminal is a regular expression that matches one lexeme.
+    lark.spell(text)                 Exactly this text, with token ids for markers such as `<tool_call>`.
+    lark.text_without(end)           Free text that stops before `end`. `TEXT` is any text without special tokens.
+    lark.text_with_tokens(end)       Free text mixed with other special markers. It is empty or ends with such a marker.
+    lark.followed_by(x, end)         The terminal `x` and then the fixed text `end`.
+    x & y, ~x                        The intersection of two terminals, and the negation of one.
+
+A `CallFormat` writes calls as `opening head arguments tail {separator head arguments tail} closing`. If it is `bare`,
+an answer may begin with a call's JSON without the start marker. If it has `channels`, it is gpt-oss's Harmony, whose
+answer is a series of messages with headers.
 """
 
 from __future__ import annotations
@@ -49,7 +60,7 @@ def build_grammar(plan: OutputPlan) -> str:
     if markers is None:
         return lark.serialize(answer)
     reasoning = _reasoning_and_end(lark, plan, markers.end)
-    if plan.reasoning_open:
+    if plan.reasoning_open:  # The prompt has already written the start marker.
         return lark.serialize(f"{reasoning} {answer}")
     return lark.serialize(f"({lark.spell(markers.start)} {reasoning})? {answer}")
 
@@ -57,7 +68,8 @@ def build_grammar(plan: OutputPlan) -> str:
 def _reasoning_and_end(lark: LarkBuilder, plan: OutputPlan, end: str) -> str:
     """Return the expression for free reasoning, its end marker, and the line breaks after that."""
     is_harmony = plan.call_format.channels
-    # The model may plan calls while it reasons, so their control tokens are allowed, without any constraint.
+    # The model may plan calls while it reasons, so their control tokens are allowed, without any constraint. The
+    # reasoning is all text up to the last such token, and then the text from there to the end marker.
     text_and_tokens = "" if is_harmony else lark.text_with_tokens(end)
     last_text = lark.followed_by(lark.text_without(end), end)
     # An answer that begins with free text can supply the line breaks itself.
@@ -98,7 +110,11 @@ def _text_and_calls(lark: LarkBuilder, plan: OutputPlan) -> str:
         return free
 
     # Llama 3 may begin its answer with a call that has no marker. The lexer is greedy, so a first lexeme of free text
-    # would rule that call out. The three cases are therefore told apart by their first characters.
+    # would rule that call out. Three cases are therefore told apart by their first characters:
+    #
+    # 1. `{"name"` begins calls without a marker.
+    # 2. The marker, or any character but `{` and a line break, begins the free text and calls from above.
+    # 3. `{` without `"name"` after it begins text that has no calls, such as other JSON.
     first_character = lark.terminal(rf"/[^{{\n]/ & {text}")
     other_json = lark.terminal(f"{text} & ~({quote(BARE_CALL[1:])} TEXT)")
     bare_calls = _calls(lark, plan, several=True)
@@ -113,7 +129,7 @@ def _harmony_messages(lark: LarkBuilder, plan: OutputPlan) -> str:
     text = lark.text_without(call_format.reasoning.end)
     headers = " | ".join(map(lark.spell, (call_format.reasoning.start, _HARMONY_PREAMBLE)))
     last = f"{_calls(lark, plan, several=False)} | {lark.spell(call_format.content_opening)} {text}"
-    if not call_format.content_opening:  # The prompt has begun the final message.
+    if not call_format.content_opening:  # The plan lacks the final message's header if the prompt has written it.
         return text
     return f"(({headers}) {lark.followed_by(text, end)})* ({last})"
 

@@ -73,8 +73,8 @@ class LarkBuilder:
     def spell(self, text: str) -> str:
         """Return the expression for a fixed text, with token ids for its markers.
 
-        The text is cut into the same lexemes as JSON, or else a call that begins with `{"name"` would rule out all JSON
-        content that begins with `{"`.
+        The text is cut into the same lexemes as JSON. If `{"name"` were one lexeme, the greedy lexer would commit to it
+        after `{"`, and so rule out all JSON content that begins with another key.
         """
         if text not in self._spellings:
             parts = re.findall(rf'{self._markers}|"[^"]*"|[,:] |(?s:.)', text)
@@ -83,7 +83,11 @@ class LarkBuilder:
         return self._spellings[text]
 
     def followed_by(self, terminal: str, end: str) -> str:
-        """Return the expression for a terminal and a fixed text, which are one lexeme up to the text's first token."""
+        """Return the expression for a terminal and then the fixed text `end`.
+
+        The part of `end` before its first marker joins the terminal's lexeme. Otherwise the greedy lexer could let the
+        terminal swallow that part. If `end` is "ab</x>" and `</x>` is a marker, the lexeme is the terminal and "ab".
+        """
         joined = re.split(self._markers, end, maxsplit=1)[0]
         lexeme = self.terminal(f"({terminal}) {quote(joined)}" if joined else terminal)
         rest = self.spell(end[len(joined) :])
@@ -92,7 +96,8 @@ class LarkBuilder:
     def text_without(self, end: str) -> str:
         """Return a terminal for free text that stops before `end`, because it contains none of the markers in `end`.
 
-        A special token is never text, so its characters in ordinary tokens stay allowed.
+        A marker that is a special token need not be excluded, because `TEXT` never matches that token. The same
+        characters in ordinary tokens then stay allowed.
         """
         markers = [quote(marker) for marker in find_markers(end) or [end] if marker not in self._special_ids]
         return self.terminal(f"TEXT & ~(TEXT ({' | '.join(markers)}) TEXT)") if markers else "TEXT"
@@ -102,7 +107,10 @@ class LarkBuilder:
         return re.search(self._markers, text) is not None
 
     def text_with_tokens(self, end: str) -> str:
-        """Return the expression for free text mixed with special markers other than those in `end`. It ends in one."""
+        """Return the expression for free text mixed with special markers, other than the markers in `end`.
+
+        A match is empty or ends with such a marker, so the caller adds the text after the last one.
+        """
         tokens = [str(token) for marker, token in self._special_ids.items() if marker not in end]
         return f"({self.text_without(end)}? <[{','.join(tokens)}]>)*" if tokens else ""
 

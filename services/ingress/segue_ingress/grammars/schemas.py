@@ -1,6 +1,7 @@
 """Adapt clients' JSON schemas, such as those of pydantic and zod, to llguidance.
 
-This runs in the grammar compiler's child process, and has three parts:
+llguidance is the library with which workers enforce grammars. This module runs in the grammar compiler's child process,
+and has three parts:
 
 - `prepare_schema` and `prepare_parameters` rewrite common deviations that llguidance would refuse, and set its options.
 - `relax` removes the keywords that still do not compile, from a schema that is not strict.
@@ -10,7 +11,10 @@ This runs in the grammar compiler's child process, and has three parts:
     >>> [(branch.type, branch.values) for branch in branches(schema, root=schema)]
     [('number', None), ('string', ['low', 'high']), ('null', [None])]
 
-An object is called closed if it allows only the properties that it lists.
+`extract` turns such a branch back into a schema that stands alone.
+
+An object is called closed if it allows only the properties that it lists. If a client's schema is `strict`, a keyword
+that cannot be enforced is an error. Otherwise llguidance is told to be `lenient`, and ignores such a keyword.
 """
 
 from __future__ import annotations
@@ -142,7 +146,8 @@ def prepare_schema(source: JsonSchema) -> Json:
     for node in nodes:
         if not str(node.get("$ref", "#")).startswith("#"):
             raise ValueError(f"the $ref {node['$ref']!r} points outside the schema; move its target into $defs")
-        targets = alternatives({"$ref": node.get("$ref")}, schema)
+        # These are the schemas that the node's reference leads to, through further references and combinators.
+        targets = alternatives({"$ref": node.get("$ref")}, root=schema)
         is_circular = node is not schema and any(target is node for target in targets)
         if is_circular and not source.strict:
             del node["$ref"]  # It is defined by itself, so no value could ever match it.
@@ -171,8 +176,9 @@ def relax(schema: Json, compiles: Callable[[Json], bool], compiles_alone: Callab
 
     Args:
         schema: The client's schema, which may be invalid in any way.
-        compiles: Tries a version of the whole schema.
-        compiles_alone: Tries the JSON text of a schema with one keyword. This is faster, and finds all but conflicts.
+        compiles: Returns whether a version of the whole schema compiles.
+        compiles_alone: Does the same for the JSON text of a schema with one keyword. It is faster, but cannot find
+            keywords that fail only in combination.
     """
     schema = copy.deepcopy(schema)
     nodes = list(_subschemas(schema))
@@ -193,7 +199,8 @@ def relax(schema: Json, compiles: Callable[[Json], bool], compiles_alone: Callab
                 # A member that is no schema at all becomes one that allows any value.
                 value.update({name: True for name, member in value.items() if not isinstance(member, dict | bool)})
 
-    # Others may conflict. To find them by bisection, drop all keywords and put them back, the most important first.
+    # The remaining keywords may still conflict with each other. To find those by bisection, drop all keywords and put
+    # them back, the most important first.
     importance = {(id(node), keyword): _importance(keyword, value) for node in nodes for keyword, value in node.items()}
     dropped = set(importance)
 
@@ -212,7 +219,8 @@ def relax(schema: Json, compiles: Callable[[Json], bool], compiles_alone: Callab
 
 def branches(schema: object, root: Json) -> Iterator[Branch]:
     """Split a valid schema into alternatives of one type each. Its `$ref`s are resolved in the prepared `root`."""
-    for schemas in _conjunctions(schema, root, ()):
+    for schemas in _conjunctions(schema, root, path=()):
+        # One list of allowed values for each of the schemas that has a `const` or an `enum`.
         listed = [[part["const"]] if "const" in part else part["enum"] for part in schemas if _lists_values(part)]
         for name in _TYPES:
             if not all(_allows_type(part, name) for part in schemas):
@@ -232,7 +240,10 @@ def branches(schema: object, root: Json) -> Iterator[Branch]:
 
 
 def extract(branch: Branch, root: Json) -> Json:
-    """Return a schema for `branch` alone, with copies of the parts of `root` that it refers to."""
+    """Return a schema for `branch` alone, with copies of the parts of `root` that it refers to.
+
+    The copies are numbered from 1, so a first reference `#/$defs/City` becomes `#/$defs/1`.
+    """
     schema = copy.deepcopy({"allOf": [*branch.schemas, {"type": branch.type}]})
     numbers: dict[str, int] = {}  # By reference, the index of its target in `parts`, which is also its new name.
     parts: list[object] = [schema]  # The list grows while it is iterated.
@@ -403,7 +414,11 @@ def _simplify(node: Json, root: Json) -> None:
 
 
 def _translate_regex_part(match: re.Match[str]) -> str:
-    """Translate a part of a JavaScript or Python pattern for Rust. Only Java's and Rust's own classes have `&&`."""
+    """Translate a part of a JavaScript or Python pattern into the syntax of Rust, in which llguidance is written.
+
+    Rust takes a `[` within a character class for a nested class, so it is escaped. A class with `&&` is left alone,
+    because only Java and Rust have that operator, and its author therefore meant the nesting.
+    """
     part = _RUST_SYNTAX.get(match[0], match[0])
     if not part.startswith("[") or "&&" in part:
         return part
@@ -433,7 +448,13 @@ def _lists_all_properties(node: Json) -> bool:
 def _miscounts_properties(node: Json, may_close: bool) -> bool:
     """Return whether a lenient llguidance would demand invented properties for `minProperties`.
 
-    It counts optional properties only where a closed object lacks exactly one.
+    Suppose that an object has `minProperties: 2` and one required property, so that one more is lacking. llguidance
+    lets the declared optional properties make up for that only if the object is closed, exactly one is lacking, and
+    `maxProperties` is absent or equals the minimum.
+
+    Args:
+        node: A schema, which need not have the keyword.
+        may_close: Whether the whole schema is free of intersections, so that its objects have been closed.
     """
     minimum = node.get("minProperties")
     if not isinstance(minimum, int):

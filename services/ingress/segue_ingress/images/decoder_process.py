@@ -24,20 +24,23 @@ from segue_ingress.child_process import limit_cpu, serve
 _BASE_CPU_S = 1.0
 _CPU_S_PER_PIXEL = 3e-7  # Several times what the slowest format needs for noise.
 _MAX_MEMORY_BYTES = 12 * MAX_PIXELS + (128 << 20)  # A progressive CMYK JPEG takes 12 bytes for each pixel.
-_MAX_WEBP_PIXELS = 1 << 25  # Only WebP takes more, at 16 bytes for each.
+_MAX_WEBP_PIXELS = 1 << 25  # Only WebP takes more memory, 16 bytes for each pixel, so it gets a lower limit.
 _MAX_READS = 100_000
 _PNG_METADATA = (b"eXIf", b"tEXt", b"zTXt", b"iTXt")
 
 
 class _ReadLimitedFile(io.BytesIO):
-    """Ends the process after too many reads. Pillow walks through a file in Python, which would stall a worker."""
+    """Ends the process after too many reads.
+
+    Pillow parses a file's structure in Python, so a file with very many tiny records would stall a worker.
+    """
 
     reads = 0
 
     def read(self, size: int | None = -1, /) -> bytes:
         self.reads += 1
         if self.reads > _MAX_READS:
-            sys.exit()  # Pillow ignores some exceptions.
+            sys.exit()  # Pillow might catch an ordinary exception and carry on.
         return super().read(size)
 
 

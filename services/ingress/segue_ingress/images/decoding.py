@@ -44,7 +44,9 @@ class ImageDecoder(ChildProcess):
             ApiError: 503 if the process cannot start or is killed.
         """
         async with self._permit.hold(tenant_id):
-            reply = await self.ask((file, decode)) or "-it takes too much time or memory to decode"
+            reply = await self.ask((file, decode))
+        if not reply:  # A limit has ended the process.
+            raise BadImageError("it takes too much time or memory to decode")
 
         # The reply is "+WIDTH HEIGHT" or "-REASON".
         if reply.startswith("-"):

@@ -44,20 +44,23 @@ class Kept(NamedTuple):
 
     Attributes:
         at: The time of the call, by `time.monotonic`.
-        stored_within_s: The call's field of that name. A stored response that names the image may be written within
-            this time, so the catalog keeps the image for it. It is 0 if the request stores no response.
+        stored_within_s: The time within which the request that made the call may store a response that refers to the
+            image. The catalog keeps the image for that response. It is 0 if the request stores no response.
     """
 
     at: float
     stored_within_s: int
 
     def covers(self, stored_within_s: int) -> bool:
-        """Return whether a request with this `stored_within_s` needs no call."""
+        """Return whether this confirmation is so recent, and so long, that a new request needs no KeepImages call."""
         return time.monotonic() < self.at + KEEP_IMAGES_INTERVAL_S and stored_within_s <= self.stored_within_s
 
 
 class Lost:
-    """A worker could not read the image. The catalog may still list it, because it cannot verify an object."""
+    """The image must be uploaded again, because the catalog has reported it missing or a worker could not read it.
+
+    In the second case the catalog may still take the image for stored, because it cannot verify an object's content.
+    """
 
 
 @dataclass(frozen=True)
@@ -74,7 +77,7 @@ class ImageStore:
     """The cache and the catalog's client. It is used from the event loop only.
 
     Attributes:
-        uploads: Limits concurrent uploads. Hold a permit for as long as a file is in memory for its upload.
+        uploads: Limits concurrent uploads. A caller must hold a permit while it has a file in memory for `keep`.
     """
 
     def __init__(self, catalog: grpc.aio.Channel, response_store: ResponseStoreClient) -> None:
@@ -96,11 +99,12 @@ class ImageStore:
         return entry
 
     def remember(self, owner: str, key: bytes | str, entry: Entry) -> None:
-        """Set an entry. If memory is full, the tenants with the most entries lose their least recently used ones."""
+        """Set an entry. At `_MAX_ENTRIES` in total, the tenant with the most loses its least recently used one."""
         if owner not in self._tables:
             self._tables[owner] = TTLCache(_MAX_ENTRIES, _ENTRY_LIFETIME_S)
         self._tables[owner][key] = entry
 
+        # Assume that the entry is new. Entries also get replaced and expire, so count them before evicting one.
         self._free_entries -= 1
         if self._free_entries <= 0:
             self._free_entries = _MAX_ENTRIES - sum(map(len, self._tables.values()))

@@ -9,8 +9,19 @@ a tool whose `days` is an integer:
 Valid JSON of the right types passes through unchanged. The braces are left to the caller, which writes the closing one
 only if the arguments were complete and unambiguous. No client can then take a part of a file for the whole.
 
-The methods that read are generators, which suspend whenever the `Scanner` needs more text. Their `under_grammar` says
-that constrained decoding has produced the text, so that there is nothing to repair or to guess.
+Reading has three outcomes. It returns True if the arguments are complete, returns False if the text ends before they
+do, and raises `DoubtfulCallError` if they are ambiguous. `under_grammar` says that constrained decoding has produced
+the text, so that there is nothing to repair or to guess.
+
+The methods that read are generators, which suspend whenever the `Scanner` needs more text. Of the scanner, they use:
+
+    at, peek, look   Examine the next text. A `Pattern` is markup as a tuple of words, and an empty one never matches.
+    accept           Consumes a pattern if it comes next, and returns whether it did.
+    take, advance    Consume and return the match of a regular expression, or a number of characters.
+    unread           The next characters. If it is empty after a read, the text has ended.
+    cut_short        Whether a limit such as `max_tokens` ended the text, and not the model.
+    accept_cut       Returns whether such a limit ends the text here, and then consumes any truncated markup.
+    sentinels        Each control token is one character in the text. `decode` spells those out again.
 """
 
 from __future__ import annotations
@@ -80,8 +91,8 @@ class Arguments:
     def retract(self) -> None:
         """Make a doubtful call harmless, by repeating every key with the value null.
 
-        The JSON is left open, but some clients repair that, and then keep a key's last value. The value that was
-        written last must be complete.
+        The JSON is left open, but some clients repair open JSON. Of a repeated key they keep the last value, so
+        `{"path": "a.py", "path": null` gives them no path. Call this only directly after a complete value.
         """
         self.sink("".join(f", {_quote(key)}: null" for key in self.keys))
 
@@ -154,8 +165,9 @@ class JsonReader:
     def _copy(self, sink: Sink, opener: str, arguments: Arguments | None, *, under_grammar: bool) -> Reading[bool]:
         """Copy the text between `opener`, which is consumed, and its closing bracket. Return whether it was complete.
 
-        Each iteration handles one bracket, separator, key or scalar value. If the text is a call's `arguments`, their
-        own keys are checked for repetition, and their own values are converted to the schema's types.
+        Each iteration handles one bracket, separator, key or scalar value. `arguments` is given if the text is a call's
+        arguments, and None if it is a single value. Only in the first case are the outermost keys checked for
+        repetition, and the outermost values converted to the schema's types.
         """
         scanner = self._scanner
         outer_closer = _CLOSERS.get(opener, ")")
@@ -163,7 +175,9 @@ class JsonReader:
         at_key = opener != "["
         after_value = False
         types = ANY_TYPE  # The types that the schema allows for the next value.
-        held_comma = ""  # It waits for the next key to be checked, so that `Arguments.retract` can follow instead.
+        # A comma between parameters, with the whitespace after it, is not written until the next key has been checked.
+        # If that key is a repetition, the output then ends with a value, as `Arguments.retract` requires.
+        held_comma = ""
         while True:
             space: list[str] = []
             yield from scanner.copy(_WHITESPACE, space.append if held_comma else sink)
@@ -176,13 +190,14 @@ class JsonReader:
                 return False
             is_raw = yield from scanner.at(self._raw_quote)
             if not is_raw and (yield from scanner.at(*self._stops)):
-                sink("".join(reversed(closers[1:])))
+                sink("".join(reversed(closers[1:])))  # Close the inner brackets. The outermost is left to the caller.
                 return True
             is_outermost = len(closers) == 1
             if is_outermost and character in ("]", "}", outer_closer):
                 scanner.advance(1)
                 return True
 
+            # Two values in a row, without a separator, are suspicious in a format with raw strings.
             is_scalar = character not in "{[]},:="
             begins_value = is_scalar or character in "{["
             if self._raw_quote and after_value and begins_value:
@@ -247,11 +262,16 @@ class JsonReader:
             return
         word = text.rstrip()
         trailing_space = text[len(word) :]
-        literal = None if unquoted is _BARE_KEY else _scalar(word)
+        is_key = unquoted is _BARE_KEY
+        literal = None if is_key else _scalar(word)
         sink((literal or _quote(word)) + trailing_space)
 
     def _copy_raw_string(self, sink: Sink, *, under_grammar: bool) -> Reading[None]:
-        """Copy a string up to its raw quote, unless that quote belongs to an example of a call within the string."""
+        """Copy a string up to its raw quote, unless that quote belongs to an example of a call within the string.
+
+        `nesting.depth` counts the start markers within the string that no end marker has closed, so it is positive
+        inside an example. `nesting.step` updates it and copies one character.
+        """
         scanner = self._scanner
         start = self._block_start
         end = self._block_end
@@ -266,7 +286,9 @@ class JsonReader:
         sink('"')
         while (yield from scanner.copy_until([self._raw_quote, start, end], write)):
             if (yield from scanner.at(self._raw_quote)):
-                # Within an example, the quote belongs to the string if the real call's end marker is still to come.
+                # Within an example, look ahead for an end marker that closes no example, and so ends the real call.
+                # FOUND means that the string continues, and NOT_FOUND that it ends. If a limit leaves the search
+                # UNDECIDED, the string continues as a guess.
                 later_end = Search.NOT_FOUND
                 if nesting.depth and not under_grammar:
                     later_end = yield from nesting.find_unmatched_closer()
@@ -302,7 +324,9 @@ class JsonReader:
         if len(digits) != length or int(digits, 16) > sys.maxunicode:
             return "\\\\"
         scanner.advance(1 + length)
-        return f"\\u{digits}" if kind == "u" else json.dumps(chr(int(digits, 16)))[1:-1]
+        if kind == "u":
+            return f"\\u{digits}"
+        return json.dumps(chr(int(digits, 16)))[1:-1]  # JSON lacks Python's other escapes. The slice drops the quotes.
 
 
 class TaggedReader:
@@ -313,7 +337,9 @@ class TaggedReader:
         call_format: A format with `TaggedArguments`.
 
     Attributes:
-        finder: Has the patterns of the format's tags, and finds the end of each value.
+        finder: Finds the end of each value. Its `start` and `closer` are the markup around a parameter, such as
+            `<parameter=` and `</parameter>`. `closer_is_token` says that ordinary text cannot forge the closing tag,
+            and `padded` that a line break on each side of a value belongs to the markup.
     """
 
     def __init__(self, scanner: Scanner, call_format: CallFormat) -> None:
@@ -363,11 +389,13 @@ class TaggedReader:
     def _read_head_end(self, types: frozenset[str]) -> Reading[frozenset[str]]:
         """Consume the markup between a parameter's name and its value, and return the types that the value may have.
 
-        `types` are the schema's. DeepSeek's markup narrows them with `string="true"` or "false", unless none is left.
+        `types` are the schema's. DeepSeek's markup narrows them with `string="true"` or `string="false"`. If that
+        would leave no type, the schema wins.
         """
         scanner = self._scanner
         first_word = self._after_key[:1]
-        # Drop repetitions of a tag such as GLM's `</arg_key>`. Two quotes are no repetition, since quotes are optional.
+        # While a tag such as GLM's `</arg_key>` comes twice, drop one. A quote is excepted, because in a pattern it
+        # also matches the empty text, so that it would always seem to come twice.
         while self.finder.closer_is_token and (yield from scanner.at(first_word * 2)) and first_word != ('"',):
             yield from scanner.accept(first_word)
 
@@ -386,13 +414,26 @@ class TaggedReader:
     def _copy_member(
         self, arguments: Arguments, key: str, types: frozenset[str], *, under_grammar: bool, is_indented: bool
     ) -> Reading[bool]:
-        """Copy a value together with its key, and return whether it was complete."""
+        """Copy a value together with its key, and return whether it was complete.
+
+        There are three kinds of value:
+
+        - A wrapper is a JSON object that holds all arguments. Its members are copied, and its own key is dropped.
+        - Any other JSON object or array is copied by `JsonReader`, if the schema allows no string. Both are "nested".
+        - All else is raw text, which `_RawValue` converts.
+
+        Args:
+            arguments: Receives the key and the value.
+            key: The parameter's name.
+            types: The JSON types that the value may have.
+            under_grammar: Whether a grammar guarantees the form.
+            is_indented: Whether the model has indented the call's first parameter.
+        """
         scanner = self._scanner
         finder = self.finder
         sink = arguments.sink
         raw = _RawValue(sink, types)
 
-        # An object or array is written as JSON within the tags. A wrapper is an object that holds all arguments.
         is_wrapper = not under_grammar and arguments.is_wrapper(key) and (yield from scanner.at(("{",)))
         first_character = "" if "string" in types else (yield from scanner.skip_whitespace())
         is_nested = is_wrapper or first_character in _CLOSERS
@@ -403,9 +444,9 @@ class TaggedReader:
 
         value = Value(
             key,
-            write,
-            arguments.schema,
-            arguments.keys,
+            sink=write,
+            schema=arguments.schema,
+            given_keys=arguments.keys,
             may_be_string="string" in types and not is_nested,
             has_indented_opener=is_indented,
         )
@@ -429,12 +470,14 @@ class TaggedReader:
         else:
             is_certain = yield from finder.copy(value)
 
+        # `complete` says that the value's JSON may be closed, and `is_certain` that its end is not ambiguous.
         if not scanner.unread and scanner.cut_short:
             complete = False
         elif is_nested:
             is_certain = is_certain and value.is_blank  # Text after the JSON must not be lost silently.
         else:
-            # A value that has swallowed its markup is closed even at the turn's end, so that it can be retracted.
+            # Raw text is complete if markup follows it. An ambiguous value is closed even if the text has ended,
+            # because `Arguments.retract` can follow only a closed value.
             complete = bool(scanner.unread) or not is_certain
         if not is_nested:
             raw.end(complete=complete)
@@ -461,7 +504,8 @@ class _RawValue:
             self._sink(_escape(text))
             return
         self._held.append(text)
-        may_be_nested = self._held[0][0] in _CLOSERS and self._types & {"array", "object"}
+        first_character = self._held[0][0]
+        may_be_nested = first_character in _CLOSERS and self._types & {"array", "object"}
         if self._types == _STRING or not (may_be_nested or _SCALAR_START.fullmatch("".join(self._held))):
             self._begin_string()
 

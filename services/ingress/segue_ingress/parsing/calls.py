@@ -10,15 +10,33 @@ are the names of the parts, in Qwen3-Coder's format:
 
 In formats such as Hermes, a whole call is a JSON object instead: `{"name": "weather", "arguments": {...}}`.
 
-Two rules decide what the client gets:
+A call passes through these states:
 
-- Markup is held back only until a tool's name and the start of its arguments have been read. If those do not follow,
-  it is text. From then on it is a call, even if the tool is unknown or the arguments are wrong: an agent answers a bad
-  call with an error and carries on, but takes text for the final answer.
-- A call gets its closing brace only once the text after it shows that it really ended there. If its end is ambiguous,
-  the call is doubtful, and its JSON stays open so that no client runs it.
+    held back --name and start of arguments--> open --the text after it confirms its end--> complete
+        |                                        |--a limit truncates it------------------> incomplete
+        +--anything else--> text                 +--its end is ambiguous------------------> doubtful
 
-The methods that read are generators, which suspend whenever the `Scanner` needs more text.
+- If a limit truncates a call that is still held back, `_give_up` decides whether it is incomplete, dropped or text.
+- An open call is reported even if the tool is unknown or the arguments are wrong. An agent answers a bad call with an
+  error and carries on, whereas it takes text for the final answer.
+- Only a complete call gets the closing brace of its JSON, so no client can run the others. A doubtful call is also
+  retracted, which repeats each of its keys with the value null, in case a client repairs the JSON.
+
+Markup in a control token is reliable. Markup in ordinary tokens is forgeable: an argument's value may contain the same
+characters.
+
+Calls that constrained decoding has produced need no repair. The `OutputPlan` says where a grammar applies:
+
+    fully_constrained    A grammar dictates all text after the reasoning.
+    only needs_grammar   Some tool is `strict`. The text is free, but a grammar takes over after each start marker.
+
+The methods that read are generators, which suspend whenever the `Scanner` needs more text. Of the scanner, they use:
+
+    at, peek, look   Examine the next text. A `Pattern` is markup as a tuple of words, and an empty one never matches.
+    accept           Consumes a pattern if it comes next, and returns whether it did.
+    take, advance    Consume and return the match of a regular expression, or a number of characters.
+    cut_short        Whether a limit such as `max_tokens` ended the text, and not the model.
+    accept_cut       Returns whether such a limit ends the text here, and then consumes any truncated markup.
 """
 
 from __future__ import annotations
@@ -86,6 +104,7 @@ class CallReader:
         after_block: Whether the text so far ends with a complete block, apart from whitespace.
         is_enclosed: Whether the latest block had its start marker, and its end marker if the format has one.
         follows_grammar: Whether a grammar, if there is one, has begun the content at the same place as the parser.
+            `parser` clears it if the two may disagree on where the reasoning ends.
     """
 
     def __init__(
@@ -129,8 +148,9 @@ class CallReader:
         self._trusts_heads = True  # Whether `head_start` alone may still begin a block.
         self._under_grammar = False  # Whether constrained decoding has produced the current block.
         self._name: str | None = None  # The name of a call that has not been reported yet.
-        self._name_position: int | None = None  # Where that call begins, if a control token precedes it.
-        self._call: Arguments | None = None  # The latest reported call, until its JSON is closed or left open.
+        # Where the current call begins if a control token precedes it, and otherwise None. A repair rewinds to it.
+        self._name_position: int | None = None
+        self._call: Arguments | None = None  # The open call, if there is one.
         self._calls_end = 0  # The position after the latest call's markup.
 
     def read_blocks(self, *, bare: bool = False, allow_head_start: bool = True) -> Reading[int]:
@@ -153,6 +173,7 @@ class CallReader:
                 yield from self._read_consecutive_blocks(bare=bare, allow_head_start=allow_head_start)
             except _NotACallError:
                 yield from self._give_up(is_marked_as_call=not bare or self._name_position is not None)
+            # Return to the end of the calls, and let the text after them confirm the end of the last one.
             text_end = scanner.position
             scanner.rewind(self._calls_end)
             if self._call is not None and (yield from self._has_unmatched_closer()):
@@ -232,12 +253,13 @@ class CallReader:
             self.after_block = True
             self.is_enclosed = has_start and has_end
             is_constrained_bare_call = False
-            # A grammar may have ended a value early, so the plain text that follows may be the rest of that value.
+            # A grammar may have ended a value, and with it the block, earlier than the model meant. A head in ordinary
+            # tokens may then be a part of the rest of that value, so it must begin no call.
             self._trusts_heads = self.head_is_token or not self._has_grammar
             yield from scanner.skip_whitespace()
             self.after_block = False
 
-            yield from scanner.accept_cut()
+            yield from scanner.accept_cut()  # Drop any truncated markup.
             self._calls_end = scanner.position
 
     def _expect_name(self, *, after_token: bool) -> None:
@@ -263,7 +285,7 @@ class CallReader:
             self._end_call(complete=False)
         elif not is_marked_as_call:
             return
-        self._calls_end = scanner.position
+        self._calls_end = scanner.position  # The truncated markup does not become text.
 
     def _has_unmatched_closer(self) -> Reading[bool]:
         """Return whether the text after the calls closes markup that it has not opened.
@@ -276,8 +298,9 @@ class CallReader:
         if not (yield from scanner.peek()):
             return False
         if not scanner.may_look_ahead:
-            return True  # The text cannot be checked, so the call is not trusted.
+            return True  # The answer has used up its lookaheads. The text cannot be checked, so the call is doubtful.
 
+        # Search for the markup that would end a value in tags, or else a call in JSON.
         if self._tagged:
             if (yield from scanner.at(self._tail)):
                 return True
@@ -295,12 +318,13 @@ class CallReader:
                 taken for a call.
             has_head: Whether `head_start` has been consumed.
         """
+        # This only creates the generator. `_read_or_repair` runs it.
         first = self._read_call(has_marker) if has_head else self._read_first_calls(has_marker)
         yield from self._read_or_repair(first)
 
         while (yield from self._scanner.accept(self.head_start)):
-            # The previous call's last value may have forged this head. Only a format that puts parallel calls into
-            # one block must take that risk.
+            # This head may really be text within the previous call's last value, which makes that call doubtful. The
+            # exception is a format that puts parallel calls into one block, where such a head is the normal case.
             follows_value = self._call is not None and bool(self._call.keys)
             calls_share_block = (self._format.separator or "").isspace()
             if self._has_forgeable_tags and follows_value and not calls_share_block:
@@ -324,7 +348,10 @@ class CallReader:
         yield from self._read_call(has_marker)
 
     def _read_or_repair(self, read: Reading[None]) -> Reading[None]:
-        """Run `read`. If it finds no call after a control token, look for a declared tool's name in the bad head."""
+        """Run `read`. If it finds no call after a control token, look for a declared tool's name in the bad head.
+
+        For example, `<tool_call>function weather {"city": "Paris"}` becomes a call if the request declares `weather`.
+        """
         scanner = self._scanner
         try:
             yield from read
@@ -344,7 +371,8 @@ class CallReader:
                 self._start_call()
                 raise DoubtfulCallError from None
             else:
-                # It is no call. Return to where the first try failed, whether the search ended before or after that.
+                # It is no call, so go to where the first try failed. `take_until` moves forward if the search has ended
+                # before that place, and `rewind` moves back if it has passed it.
                 yield from scanner.take_until(failed_at)
                 scanner.rewind(failed_at)
                 raise
@@ -367,6 +395,7 @@ class CallReader:
         """Skip punctuation, words such as "arguments" and control tokens until the arguments begin, and read them."""
         scanner = self._scanner
         self._under_grammar = False
+        # In the scanner's text, a control token is one character. Longer entries are tags that only contain one.
         control_tokens = [(start,) for start in scanner.sentinels.markup_starts if len(start) == 1]
         while not (yield from self._read_arguments(may_omit_tail=False)):
             filler = _AFTER_NAME.match((yield from scanner.look(_HEAD_TEXT)))
@@ -475,7 +504,7 @@ class CallReader:
         while True:
             field = yield from self._read_quoted(_FIELD)
             yield from self._expect((":",))
-            if field in ("id", "index", "type"):
+            if field in ("id", "index", "type"):  # Models copy these from the API's form of a call.
                 yield from scanner.take(_IGNORED_VALUE)
             elif is_reported:
                 raise DoubtfulCallError  # This field may belong to the arguments, which then ended too early.
@@ -487,8 +516,8 @@ class CallReader:
             elif (yield from scanner.skip_whitespace()) == "{" and self._name is not None:
                 is_reported = yield from self._read_arguments(may_omit_tail=True)
                 self._calls_end = scanner.position
-                self._name_position = None
-            else:
+                self._name_position = None  # The call is reported, so a later error must not start a repair.
+            else:  # The arguments precede the name, or are not an object.
                 held_arguments = yield from self._hold_arguments()
 
             has_comma = yield from scanner.accept((",",))
@@ -551,6 +580,7 @@ class CallReader:
             raise _NotACallError
 
     def _set_name(self, name: str, *, must_be_declared: bool) -> None:
+        """Record the name of the next call, or raise `_NotACallError` if it is not acceptable as a tool's name."""
         if name not in self._plan.tools and (must_be_declared or not _PLAUSIBLE_NAME.fullmatch(name)):
             raise _NotACallError
         self._name = name
@@ -578,7 +608,7 @@ class CallReader:
         return self._call
 
     def _end_arguments(self, complete: bool) -> None:
-        """End a truncated call at once. A complete call stays open until the text after it has been checked."""
+        """End the call at once if its arguments are truncated. Otherwise it stays open until its end is confirmed."""
         if not complete and self._call is not None:
             self._end_call(complete=False)
 

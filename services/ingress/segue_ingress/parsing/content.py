@@ -7,13 +7,20 @@ A model that explains tool calling, or that plans a call in its reasoning, write
     outside a quotation             A call counts. A control token that begins no call is dropped.
     in a quotation that is closed   It is text.
     in a fence that never closes    Calls count only if the model ends its turn right after them.
-    in reasoning                    The same.
+    in a span that never closes     A call counts, because the backtick was a mistake.
+    in reasoning                    Calls count only if the model ends its turn right after them.
 
 In a quotation or in reasoning, calls are therefore first read in a dry run, which reports nothing. If they turn out to
 count, the scanner is rewound and they are read again.
 
-`calls.CallReader` reads the markup of calls itself. The methods that read are generators, which suspend whenever the
-`Scanner` needs more text.
+`calls.CallReader` reads the markup of calls itself. Calls begin at an opener. That is the start marker (`calls.start`),
+such as `<tool_call>`, or the beginning of a call's head (`calls.head_start`), such as `<function=`, since models
+sometimes leave the marker out. If the plan is `fully_constrained`, a grammar dictates the whole content, which is then
+either calls or text.
+
+The methods that read are generators, which suspend whenever the `Scanner` needs more text. Its `at`, `peek` and `look`
+only examine the text, while `advance`, `take_until` and `copy_until` consume it. Its `cut_short` says that a limit such
+as `max_tokens` ended the text, and not the model.
 """
 
 from __future__ import annotations
@@ -59,8 +66,9 @@ class ContentReader:
 
     Attributes:
         calls: Reads the calls that count.
-        quoted_until: The position up to which a quotation that began in the reasoning may reach.
-        may_be_interrupted: Whether the end of the text may have cut off the end of a call or of a quotation.
+        quoted_until: The position up to which a quotation that began in the reasoning may reach. `parser` sets it.
+        may_be_interrupted: Whether the text is reasoning that an end marker has closed, perhaps in the middle of a call
+            or of a quotation. `parser` sets it.
     """
 
     def __init__(
@@ -82,14 +90,14 @@ class ContentReader:
         # A call's head, such as `<function=f>`, normally counts even without the start marker. Once the model has
         # written that marker in ordinary tokens, it is quoting the format, so a head in ordinary tokens counts no more.
         self._allow_head_start = True
-        self._quoted_start: Pattern = ()
+        self._quoted_start: Pattern = ()  # The marker in ordinary tokens. An empty pattern never matches.
         start_marker = plan.call_format.start_marker
         head_is_plain_text = self.calls.head_start and not self.calls.head_is_token
         if head_is_plain_text and scanner.sentinels.has_token(start_marker):
             self._quoted_start = (start_marker,)
 
     def read(self, *stops: Pattern) -> Reading[None]:
-        """Read to the end of the text, or to one of `stops` outside calls. Under a full grammar, `stops` are text.
+        """Read to the end of the text, or to one of `stops` outside calls. A `fully_constrained` plan ignores `stops`.
 
         Raises:
             DoubtfulCallError: If a call's end is ambiguous.
@@ -97,7 +105,7 @@ class ContentReader:
         scanner = self._scanner
         plan = self._plan
 
-        # At the very start, Llama 3's calls need no marker.
+        # Look for calls at the very start, the only place where a `bare` format such as Llama 3's needs no marker.
         may_begin_with_call = self._may_call and not self._is_reasoning
         if may_begin_with_call and (plan.fully_constrained or not self._is_quoted()):
             yield from self._read_calls(bare=plan.call_format.bare)
@@ -118,12 +126,13 @@ class ContentReader:
             yield from scanner.copy_until(markup, pieces.append)
             space = "".join(pieces)
             self._quotation.feed(space)
-            scanner.mark()
+            scanner.mark()  # Nothing rewinds to before this place, so the scanner may forget that text.
 
             if (yield from scanner.at(*openers)):
                 yield from self._read_from_opener(space)
                 continue
 
+            # The markup is no opener. It is the quoted start marker, markup that stays text, a stop, or a stray token.
             self._sink(space)
             if (yield from scanner.at(self._quoted_start)):
                 self._allow_head_start = False
@@ -157,6 +166,7 @@ class ContentReader:
             return (yield from scanner.copy_until([scanner.pattern(plan.reasoning.end)], discard, limit=limit))
 
     def _is_quoted(self) -> bool:
+        """Return whether a quotation is open here, whether or not it will be closed."""
         return bool(self._quotation.opening()) or self._scanner.position < self.quoted_until
 
     def _emit_text(self, text: str) -> None:
@@ -179,9 +189,16 @@ class ContentReader:
         yield from self._read_calls(space, at_opener=True)
 
     def _read_calls(self, space: str = "", *, bare: bool = False, at_opener: bool = False) -> Reading[None]:
-        """Report the calls that come next. Markup after them that begins no call is passed on as text."""
+        """Report the calls that come next. Markup after them that begins no call is passed on as text.
+
+        Args:
+            space: The whitespace before them, which is passed on only if there is no call.
+            bare: Whether a call in JSON needs no start marker.
+            at_opener: Whether an opener comes next, so that at least one character must be consumed.
+        """
         scanner = self._scanner
         start = scanner.position
+        # This leaves the scanner after the last call. The text from there to `text_end` is known to begin no call.
         text_end = yield from self.calls.read_blocks(bare=bare, allow_head_start=self._allow_head_start)
 
         if scanner.position == start:  # There was no call.
@@ -190,7 +207,7 @@ class ContentReader:
                 text_end = max(text_end, start + 1)  # Otherwise the same opener would be found forever.
 
         text = yield from scanner.take_until(text_end)
-        if not self._plan.fully_constrained:
+        if not self._plan.fully_constrained:  # Drop the control tokens, which have begun nothing.
             text = scanner.sentinels.markup.sub("", text)
         self._emit_text(text)
 
@@ -203,7 +220,8 @@ class ContentReader:
         quotation = self._quotation
         start = scanner.position
 
-        # A dry run at each opener within the same fragment would take quadratic time.
+        # 1. Find the `end` of the calls, which stays at `start` unless they are whole or a limit has truncated them.
+        # Text that a dry run has already read gets no second one, or text with many openers would take quadratic time.
         are_whole = start >= self._dry_run_end and (yield from self._dry_run())
         end = scanner.position
         ends_text = not (yield from scanner.peek())
@@ -212,6 +230,7 @@ class ContentReader:
             end = start
             scanner.rewind(start)
 
+        # 2. Decide whether they count.
         if ends_text and are_whole:
             counts = not scanner.cut_short
         elif self._is_reasoning or quotation.in_fence or start < self.quoted_until:
@@ -223,6 +242,7 @@ class ContentReader:
         if counts:
             return True
 
+        # 3. They do not count, so pass them on as text. If they have no known end, pass on only their opener.
         self._sink(space)
         if end > start:
             self._sink((yield from scanner.take_until(end)))
@@ -253,7 +273,8 @@ class ContentReader:
 
         if not listener.complete:
             return False
-        # A quoted fragment usually lacks its start or its end marker, and an interrupted call lacks the latter.
+        # `is_enclosed` says that the calls had both their start and their end marker. A quoted fragment usually lacks
+        # one of the two, and an interrupted call lacks the end marker.
         if is_quoted:
             return reader.is_enclosed and not self.may_be_interrupted
         return reader.is_enclosed or not self.may_be_interrupted

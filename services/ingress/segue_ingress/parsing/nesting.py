@@ -9,6 +9,9 @@ of a call, the first closing tag is not its end:
 Where markup could either end the value or belong to it, `find_unmatched_closer` looks ahead for a closing tag that
 closes nothing. If there is one, the value continues up to it. `value_end`, `arguments` and `calls` use this.
 SECURITY.md, "Tool calls", says what it guarantees.
+
+The methods that read are generators, which suspend whenever the `Scanner` needs more text. Its `at`, `match` and `look`
+only examine the text, while `advance` and `copy_until` consume it. A `Pattern` is markup as a tuple of words.
 """
 
 from __future__ import annotations
@@ -37,7 +40,7 @@ class Search(Enum):
 
     FOUND = auto()  # The value continues up to that tag.
     NOT_FOUND = auto()  # The value ends here.
-    UNDECIDED = auto()  # The lookahead or the text reached its limit.
+    UNDECIDED = auto()  # The lookahead reached its limit, or a limit such as `max_tokens` cut the text short.
 
 
 class Nesting:
@@ -47,8 +50,9 @@ class Nesting:
         scanner: The text.
         opener: The opening tag. If it lacks its ">", attributes may follow.
         closer: The closing tag.
-        final_closers: The closing tag together with each kind of markup that follows it at the end of a value.
-        block: The start and end markers of a block of calls.
+        final_closers: The closing tag together with each kind of markup that follows it at the end of a value, such as
+            `</parameter><parameter=`.
+        block: The start and end markers of a block of calls, such as `<tool_call>`. By default, no blocks are counted.
 
     Attributes:
         tags: The patterns that `step` counts.
@@ -83,7 +87,9 @@ class Nesting:
         end = yield from scanner.match(self._opener)
         if end is None:
             return False
-        ends_in_tag_name = self._opener[-1][-1].isalpha()
+        # An opener such as `<parameter` needs the rest of its tag checked, unlike `<parameter=` or a control token.
+        last_word = self._opener[-1]
+        ends_in_tag_name = last_word[-1].isalpha()
         if not ends_in_tag_name:
             return True
 
@@ -112,7 +118,7 @@ class Nesting:
             within_block: Whether to give up at the end marker of the current block of calls.
         """
         scanner = self._scanner
-        ahead = copy.copy(self)
+        ahead = copy.copy(self)  # The lookahead counts on a copy, and the scanner is rewound after the `with` block.
         with scanner.lookahead() as limit:
             while (yield from scanner.copy_until(self.tags, discard, limit=limit)):
                 if not ahead.depth and (yield from scanner.at(*self._final_closers)):

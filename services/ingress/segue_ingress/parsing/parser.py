@@ -31,8 +31,21 @@ An answer has one of three structures:
     Gemma 4       reasoning and content, in any order and number
     gpt-oss       Harmony messages, each with a header that says whether reasoning, text or a call follows
 
-This module reads that structure. `content.ContentReader` finds the calls within content. The methods that read are
-generators, which suspend whenever the `Scanner` needs more text.
+`OutputParser` reads that structure, and `content.ContentReader` finds the calls within content. Both report to
+`_DeltaBuilder`, which leaves out the calls that the request does not allow. A quotation is a Markdown code fence or
+code span, in which a marker such as `</think>` is only text.
+
+The `OutputPlan` says what to expect:
+
+    reasoning           The markers around reasoning, or None if the answer has none.
+    reasoning_open      The prompt has already begun the reasoning.
+    open_quotation      The prompt ends inside a quotation, because the answer continues a message.
+    fully_constrained   A grammar dictates all text after the reasoning.
+    exclusive           A call to a tool that is not in `tools` is dropped.
+
+The methods that read are generators, which suspend whenever the `Scanner` needs more text. Its `peek` and `at` only
+examine the text, while `accept` consumes a pattern if it comes next. Its `cut_short` says that a limit such as
+`max_tokens` ended the text, and not the model.
 """
 
 from __future__ import annotations
@@ -85,11 +98,12 @@ class OutputParser:
         self._sentinels = Sentinels(plan.marker_ids)
         self._scanner = Scanner(self._sentinels)
         self._output = _DeltaBuilder(plan, self._sentinels, id_seed)
-        self._content = ContentReader(plan, self._scanner, self._output.text, self._output)
+        self._content = ContentReader(plan, self._scanner, sink=self._output.text, listener=self._output)
         # Tracks the code fences and spans within the reasoning. It is None outside reasoning.
         self._reasoning_quotation = Quotation() if plan.reasoning_open else None
         # The suspended parse of the whole answer, which `feed` resumes.
-        self._parse = self._read_harmony_messages() if plan.call_format.channels else self._read_answer()
+        is_harmony = plan.call_format.channels
+        self._parse = self._read_harmony_messages() if is_harmony else self._read_answer()
 
     def feed(self, text: str) -> list[Delta]:
         """Consume the text of plain tokens, and return the deltas that are now certain."""
@@ -140,13 +154,16 @@ class OutputParser:
 
         start = scanner.pattern(markers.start)
         end = scanner.pattern(markers.end)
-        # If the start marker has a control token, that token alone begins reasoning, anywhere in the answer.
-        # Gemma sometimes leaves out the word after it.
+        # If the start marker begins with a control token, that first word of the pattern alone begins reasoning. Gemma
+        # sometimes leaves out the "thought" of `<|channel>thought`.
         token_starts = [start[:1]] if self._sentinels.has_token(markers.start) else []
         starts = [start, *token_starts]
+        # Content ends where more reasoning may begin. Any marker does that if reasoning recurs, as in Gemma 4, and
+        # otherwise only the control token.
         content_stops = [*starts, end] if plan.call_format.reasoning_recurs else token_starts
 
-        # To a grammar, leading whitespace already begins the content, whereas the parser skips it.
+        # The reader of calls must know whether a grammar begins the content at the same place as the parser. The two
+        # differ after leading whitespace, which is already content to a grammar, whereas the parser skips it.
         self._content.calls.follows_grammar = plan.reasoning_open or not (yield from scanner.peek()).isspace()
 
         # The marker is accepted even if the prompt has opened the reasoning, because some models repeat it.
@@ -182,7 +199,9 @@ class OutputParser:
         """
         scanner = self._scanner
         inner_scanner = Scanner(self._sentinels)
-        reader = ContentReader(self._plan, inner_scanner, self._output.reasoning, self._output, is_reasoning=True)
+        reader = ContentReader(
+            self._plan, inner_scanner, sink=self._output.reasoning, listener=self._output, is_reasoning=True
+        )
         inner_parse = reader.read()
 
         def feed(text: str) -> None:
@@ -193,7 +212,8 @@ class OutputParser:
         # The model or a thinking budget may close the reasoning in the middle of a call.
         reader.may_be_interrupted = yield from scanner.accept(end)
 
-        # The reader ignores the final calls of a text that was cut short. The same is wanted if an answer follows.
+        # Calls at the end of the reasoning must not count if an answer follows them. The reader already ignores the
+        # final calls of a text that was cut short, so the reasoning is then closed as if it had been.
         with scanner.lookahead():
             has_answer = bool((yield from scanner.skip_whitespace()))
         inner_scanner.close(cut_short=has_answer or scanner.cut_short)
@@ -207,6 +227,8 @@ class OutputParser:
             quotation.ignored = True  # The grammar ends the reasoning at the first marker, so the parser must too.
         yield from quotation.copy_reasoning(self._scanner, ends, sink, trim=trim)
 
+        # `closed_at` is where a quotation around an end marker was found to close, or 0 if there was none. That place
+        # may lie in the content, whose calls up to there are then quoted too.
         self._content.quoted_until = quotation.closed_at
         if quotation.closed_at:  # The parser may have passed a quoted marker at which a grammar began the content.
             self._content.calls.follows_grammar = False
@@ -221,9 +243,11 @@ class OutputParser:
         if self._sentinels.has_token("<|channel|>"):
             ends.append(scanner.pattern("<|channel|>"))
         # Only a header can begin a call, so the reader of text gets no tools.
-        text_reader = ContentReader(replace(plan, tools={}, exclusive=False), scanner, output.text, output)
+        text_plan = replace(plan, tools={}, exclusive=False)
+        text_reader = ContentReader(text_plan, scanner, sink=output.text, listener=output)
 
-        if not plan.call_format.content_opening:  # The prompt has begun the final message.
+        # The plan has no header for content if the prompt has already written that header.
+        if not plan.call_format.content_opening:
             yield from text_reader.read()
         while (yield from scanner.peek()):
             header = yield from self._read_header()
@@ -240,7 +264,13 @@ class OutputParser:
             yield from scanner.accept(scanner.pattern("<|end|>"))
 
     def _read_header(self) -> Reading[str | None]:
-        """Return a message's header, which is empty if the model left it out, or None if the text ends inside it."""
+        """Consume a Harmony message's header.
+
+        Returns:
+            - The header, if it is complete or at least names a tool.
+            - An empty string if the message has no usable header, so that its body is text.
+            - None if the answer has ended inside the header, so that no body follows.
+        """
         scanner = self._scanner
         start = scanner.mark()
         yield from scanner.skip_whitespace()
@@ -265,7 +295,7 @@ class OutputParser:
 
         # Otherwise the answer has ended. That leaves a call if the tool's name is complete.
         recipient = _RECIPIENT.search(header)
-        if recipient and recipient[0].endswith("<"):
+        if recipient and recipient[0].endswith("<"):  # The next token has begun, so the name is not truncated.
             return header
         if not scanner.cut_short:
             self._output.text(text.rstrip())
@@ -280,8 +310,11 @@ class _FinishedCall(NamedTuple):
 class _DeltaBuilder:
     """Turns the parts of an answer into deltas, leaving out the calls that the client must not get.
 
-    It is a `calls.CallListener`. Under a grammar that forbids prose, a small model may repeat its calls instead of
-    ending its turn. A call is therefore held back for as long as it equals an earlier one.
+    It is a `calls.CallListener`, so it receives `start_call`, `arguments` and `end_call` for each call.
+
+    Under a grammar that forbids prose, a small model may repeat its calls instead of ending its turn. A call is then
+    held back for as long as it equals the beginning of an earlier one. It is sent as soon as it differs. If it is
+    completed without differing, `_SurplusCallError` ends the answer.
 
     Attributes:
         call_incomplete: Whether the last call's JSON was left open.
@@ -300,7 +333,7 @@ class _DeltaBuilder:
         self._name: str | None = None
         self._arguments: list[str] = []
         self._duplicate_of: list[str] = []  # The arguments of the earlier calls that it has equalled so far.
-        self._compared_length = 0
+        self._compared_length = 0  # The number of characters of its arguments that have been compared with those.
 
     def pop_deltas(self) -> list[Delta]:
         """Return the deltas since the last time."""

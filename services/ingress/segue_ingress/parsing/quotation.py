@@ -16,6 +16,14 @@ The output parser asks this at each marker such as `<tool_call>` or `</think>`, 
 The rules are CommonMark's (https://spec.commonmark.org/0.31.2/), which models bend in two ways. They open a fence at
 the end of a line of prose, and they nest fences of the same length, such as "```python" inside "```markdown". Fences
 are therefore tracked twice, with and without nesting.
+
+A stray backtick must not turn all later markers into text, so a marker counts as quoted only if its quotation is closed
+later. `is_closed_ahead` reads ahead to find out, and `copy_reasoning` uses that to find the real end of the reasoning.
+Both are generators, which suspend whenever the `Scanner` needs more text. Of the scanner, they use:
+
+    lookahead()      Rewinds after the `with` block, and gives the position at which a bounded search must stop.
+    may_look_ahead   False once the answer's lookaheads have read too much text in total.
+    cut_short        Whether a limit such as `max_tokens` ended the text, so that a closing delimiter may be lost.
 """
 
 from __future__ import annotations
@@ -117,13 +125,17 @@ class Quotation:
                 self._add_to_line(piece)
 
     def opening(self) -> str:
-        """Return a short text after which the same quotation is open, or an empty one if none is."""
+        """Return a short text after which the same quotation is open, or an empty one if none is.
+
+        This also updates the state as if a marker came next, so the backticks at the end of the text take effect.
+        """
         self._reach_marker()
         fence = next((fence for fence in self._fences if fence.depth), None)
         return f"{fence.prefix}{fence.delimiter}\n" if fence else "`" * self._span
 
     @property
     def in_fence(self) -> bool:
+        """Whether a fence is open under at least one of the two interpretations."""
         return self._fences[0].depth > 0 or self._fences[1].depth > 0
 
     def is_closed_ahead(self, scanner: Scanner) -> Reading[bool]:
@@ -132,7 +144,7 @@ class Quotation:
         If a limit prevents finding out, the result is True, because it is safer to take a marker for text.
         """
         self._reach_marker()
-        is_fenced = all(fence.depth for fence in self._fences)
+        is_fenced = all(fence.depth for fence in self._fences)  # Unlike `in_fence`, both interpretations must agree.
         if self.ignored or not (is_fenced or self._span):
             return False
         if scanner.position < self.closed_at or not scanner.may_look_ahead:
@@ -148,10 +160,13 @@ class Quotation:
         return is_closed
 
     def copy_reasoning(self, scanner: Scanner, ends: Sequence[Pattern], sink: Sink, *, trim: bool) -> Reading[None]:
-        """Copy reasoning up to one of `ends`, and with `trim` drop the whitespace before it.
+        """Copy reasoning up to the first of `ends` that is not quoted, and with `trim` drop the whitespace before it.
 
-        An end is quoted only if the model writes another one later. Otherwise a stray backtick in the reasoning and
-        one in the answer would make all of the answer reasoning.
+        An end marker is quoted if two conditions hold:
+
+        1. It stands in a quotation that is closed later.
+        2. Another end marker follows, or it stands in a fence and the text was cut short. Without this condition, one
+           stray backtick in the reasoning and one in the answer would turn the whole answer into reasoning.
         """
 
         def follow(text: str) -> None:
@@ -159,7 +174,7 @@ class Quotation:
             sink(text)
 
         while (yield from scanner.copy_until(ends, follow, trim=trim)):
-            space: list[str] = []
+            space: list[str] = []  # The whitespace before the end marker, which `trim` has left unconsumed.
             yield from scanner.copy_until(ends, space.append)
             self.feed("".join(space))
             if not (yield from self.is_closed_ahead(scanner)):
@@ -179,11 +194,14 @@ class Quotation:
             follow(scanner.advance(1))
 
     def _find_fence_end(self, scanner: Scanner) -> Reading[bool]:
-        """Return whether the fence is closed. A length limit would let padding turn a quoted marker into a real one."""
+        """Return whether the fence is closed later under either interpretation, or the text is cut short before that.
+
+        The search has no length limit, because enough padding would otherwise turn a quoted marker into a real one.
+        """
         ahead = copy.deepcopy(self)
         while all(fence.depth for fence in ahead._fences):
             line = yield from scanner.take(_LINE)
-            if not line:
+            if not line:  # The text has ended, and its last line may still close the fence.
                 ahead.feed("\n")
                 return scanner.cut_short or not all(fence.depth for fence in ahead._fences)
             ahead.feed(line)

@@ -15,8 +15,16 @@ token. The result therefore does not depend on how the text is split.
     'a <b ' '</th'
     'a <b ' '</think> c'
 
-In the text, each control token is one sentinel character (`sentinels`). Patterns look only a few characters ahead, and
-longer lookaheads share one budget, so the work grows linearly with the text.
+In the text, each control token is one sentinel character (`sentinels`). `MARKERS` are the sentinels that delimit calls
+and reasoning, and `SKIPPED` are those of all other special tokens.
+
+The text moves through three buffers, from right to left. `rewind` moves it back:
+
+    forgotten | _consumed | unread | _queue | not generated yet
+              ^ mark      ^ position
+
+Patterns look only a few characters ahead. Longer lookaheads share one budget of characters for the whole answer, so the
+work grows linearly with the text.
 """
 
 from __future__ import annotations
@@ -46,7 +54,8 @@ GAP = re.compile(rf"[\s{SKIPPED}]{{0,{_MAX_GAP}}}")
 """Matches the whitespace and skipped special tokens that may stand between the words of a pattern."""
 _QUOTE = re.compile("[\"']?")
 _WORD = re.compile(rf'<?[^\s<>"{MARKERS}]+>?|\S')
-# A text that ends this many characters into a pattern matches it, so that truncated markup does not reach the client.
+# If the whole text ends in the middle of a pattern, this many characters suffice for a match. `</tool_c` then counts as
+# `</tool_call>`, so that truncated markup does not reach the client, whereas `</t` stays text.
 _MIN_PARTIAL_MATCH = 6
 
 
@@ -84,7 +93,11 @@ class Scanner:
         self.cut_short = cut_short
 
     def pattern(self, *literals: str) -> Pattern:
-        """Return the pattern for fixed texts in a row. It tolerates other whitespace and quotes than theirs."""
+        """Return the pattern for fixed texts in a row. It tolerates other whitespace and quotes than theirs.
+
+        >>> Scanner(Sentinels(markers=[])).pattern('<invoke name="')
+        ('<invoke', 'name=', '"')
+        """
         return tuple(word for literal in literals for word in _WORD.findall(self.sentinels.encode(literal)))
 
     def advance(self, length: int) -> str:
@@ -129,7 +142,11 @@ class Scanner:
 
     @contextmanager
     def lookahead(self) -> Iterator[int]:
-        """Rewind to the present position after the block. It gives the position at which a bounded search must stop."""
+        """Let the `with` block consume text, then rewind and charge the characters that it read to the budget.
+
+        Yields:
+            The position at which a bounded search must stop. Once the budget has run out, that is the present position.
+        """
         start = self.position
         self.is_looking_ahead = True
         yield start + (_MAX_LOOKAHEAD if self.may_look_ahead else 0)
@@ -144,7 +161,10 @@ class Scanner:
         return self.unread[:1]
 
     def look(self, run: re.Pattern[str], start: int = 0) -> Reading[str]:
-        """Return the longest match of `run` at `start` of `unread`, without consuming it. It must be bounded."""
+        """Return the longest match of `run` at `start` of `unread`, without consuming it.
+
+        This waits for more text as long as the match could grow, so `run` must have a maximum length.
+        """
         while (match := run.match(self.unread, start)) and match.end() == len(self.unread):
             if not (yield from self._extend()):
                 break
@@ -160,7 +180,7 @@ class Scanner:
         return (yield from self.peek())
 
     def accept_cut(self) -> Reading[bool]:
-        """Return whether a limit has cut the text here, apart from a few characters that may be truncated markup.
+        """Return whether the text was `cut_short` here, or after a few characters that may be truncated markup.
 
         Whitespace is always consumed. The few characters are consumed only if the result is True.
         """
@@ -173,7 +193,7 @@ class Scanner:
         return False
 
     def match(self, words: Pattern, start: int = 0) -> Reading[int | None]:
-        """Return the index in `unread` after `words`, or None unless they begin exactly at `start`."""
+        """If `words` begin exactly at `start` of `unread`, return the index after them. Otherwise return None."""
         position = start
         for index, word in enumerate(words):
             if index:
@@ -240,7 +260,7 @@ class Scanner:
             end = found.start() if found else len(self.unread)
             text = held_space + self.advance(end if limit is None else min(end, limit - self.position))
 
-            # Trailing whitespace is held back until it is known whether a stop follows.
+            # With `trim`, hold back up to `_MAX_GAP` of trailing whitespace until it is known whether a stop follows.
             certain = max(len(text.rstrip()), len(text) - _MAX_GAP) if trim else len(text)
             if certain:
                 sink(text[:certain])
@@ -257,7 +277,7 @@ class Scanner:
         return "".join(pieces)
 
     def copy_rest(self, sink: Sink) -> Reading[None]:
-        """Pass all remaining text to `sink`."""
+        """Pass all remaining text to `sink`. This ends the parse, so it does not update `position`."""
         while (yield from self.peek()):
             text = self.unread
             self.unread = ""

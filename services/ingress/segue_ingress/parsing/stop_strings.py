@@ -45,7 +45,7 @@ class StopMatcher:
             if start >= 0:
                 matches.append((start + len(stop), start, stop))
         if matches and may_stop:
-            end, start, self.matched = min(matches)
+            end, start, self.matched = min(matches)  # The earliest end, and then the earliest start.
             self._buffered = ""
             return buffer[: end if self._include_stop else start]
 

@@ -14,8 +14,20 @@ are the text after Qwen3-Coder's `<parameter=path>`, with `|` for a line break a
     a.py|</path>|</function>|END                       doubtful: `</path>` is text, or a misspelt closing tag
     a.py|</parameter>|more|</function>|END             doubtful: the value may have ended before "more"
 
-SECURITY.md, "Tool calls", lists the outputs that no parser can tell apart. The methods that read are generators,
-which suspend whenever the `Scanner` needs more text.
+SECURITY.md, "Tool calls", lists the outputs that no parser can tell apart.
+
+These are the names of the markup. A block holds one or more calls:
+
+    <tool_call>   <function=f>   <parameter=   path>a.py   </parameter>   </function>   </tool_call>
+    block start   head           start                     closer         tail          block end
+
+A `Nesting` counts the parameters (`depth`) and the blocks (`blocks`) that a value has itself opened and not closed, as
+an example of a call does. Its `step` updates these counts and copies one character. Its `find_unmatched_closer` looks
+ahead for a closing tag that closes nothing, and so must be the value's own.
+
+The methods that read are generators, which suspend whenever the `Scanner` needs more text. Its `at`, `match` and `look`
+only examine the text, while `advance` and `copy_until` consume it. A `Pattern` is markup as a tuple of words, so
+`a + b` matches `a` and then `b`, with optional whitespace between them. An empty pattern never matches.
 """
 
 from __future__ import annotations
@@ -143,20 +155,25 @@ class ValueEndFinder:
         self._block = (block_start, block_end)
         # The start marker in ordinary tokens, which shows that a value contains an example of a call.
         self._quoted_start: Pattern = (call_format.start_marker,) if self.forgeable else ()
-        self._opener = pattern(sentinels.encode(tags.opener).rstrip(">"))
+        self._opener = pattern(sentinels.encode(tags.opener).rstrip(">"))  # `<parameter`, with any attributes to come
         # A grammar ends a value at its closing tag. If that is ordinary text, another tag must follow.
         self._grammar_end = (sentinels.encode(tags.tail) + ("" if self.closer_is_token else "<"),)
 
-        # Markup that makes the end doubtful if it stands in a value that has opened no parameter. A single closing
-        # tag in ordinary text does not, because it may be a fragment of XML.
+        # A stray is markup that makes the end doubtful if it stands in a value that has opened no parameter.
         if self.closer_is_token:
+            # This is GLM's `</arg_key>`, or the `</｜DSML｜` with which each of DeepSeek's closing tags begins.
             key_closer = pattern(after_key)[:1] if sentinels.has_token(after_key) else self.closer[:2]
             self._strays = [self.closer, self._opener, key_closer]
         else:
+            # In ordinary text it takes two closing tags in a row, because a single one may be a fragment of XML.
             self._strays = [self.closer * 2]
 
-        # The ends of a value that has its closing tag. If ordinary text can forge the call's tail, the marker or the
-        # next call must follow that tail.
+        # The usual ends of a value. If ordinary text can forge the call's tail, a marker or a head must follow it.
+        #
+        #   _call_ends       `</function></tool_call>`, and the other ways in which a call can end
+        #   _final_closers   `</parameter>`, followed by `<parameter=` or by the end of the call
+        #   _closed_ends     the same, with or without the line break that pads the value
+        #   _closers         `</parameter>` alone, with or without that line break
         self._call_ends = [end for end in (tail + block_end, tail + block_start, tail + next_head, block_end) if end]
         after_closer = self._call_ends if self.forgeable else [tail, block_end]
         self._final_closers = [self.closer + markup for markup in (self.start, *after_closer) if markup]
@@ -166,7 +183,8 @@ class ValueEndFinder:
             self._closers.append(_on_new_line(self.closer))
             self._closed_ends += map(_on_new_line, self._final_closers)
 
-        # The ends of a value whose closing tag the model has left out. The line break after that tag is still markup.
+        # The ends of a value whose closing tag the model has left out: the call's tail and another call, or the next
+        # parameter. If the format writes a line break after the closing tag, that line break is still markup.
         self._unclosed_ends = [tail + block_end + block_start, tail + pattern(call_format.separator or "") + next_head]
         self._next_parameter = self.start
         if tags.tail.endswith("\n"):
@@ -177,11 +195,15 @@ class ValueEndFinder:
     def nesting(self) -> Nesting:
         """Return a new count of this format's tags."""
         # In GLM's format, a parameter begins with the key's tag, and not with the value's.
-        opener = self._opener if self._opener[0] in self.start[0] else self.start
+        begins_with_opener = self._opener[0] in self.start[0]  # As `<parameter` is a part of `<parameter=`.
+        opener = self._opener if begins_with_opener else self.start
         return Nesting(self._scanner, opener, self.closer, self._final_closers, self._block)
 
     def copy(self, value: Value) -> Reading[bool]:
-        """Copy up to the value's end, and return whether that end is certain."""
+        """Copy up to the value's end, and return whether that end is certain.
+
+        The loop stops at each piece of markup, and decides whether the value ends there or includes it.
+        """
         scanner = self._scanner
         nesting = self.nesting()
         stops = [*self.ends, self._next_parameter, self._quoted_start, *nesting.tags, *self._strays]
@@ -189,20 +211,21 @@ class ValueEndFinder:
         has_stray = False
         while (yield from scanner.copy_until(stops, value.add)):
             # The usual end: a closing tag, and then another parameter or the end of the call.
-            is_nested = nesting.depth or nesting.blocks
+            is_nested = nesting.depth > 0 or nesting.blocks > 0
             is_markup = not is_nested and not self._at_indented_tag(value)
             if is_markup and (yield from self.accept_closing_tags(value)):
                 return not has_stray
 
             # At any other possible end, the value ends unless its own closing tag is still to come.
             later_closer = yield from self._search_at_end(nesting, value)
+            is_possible_end = later_closer is not None
             if later_closer is Search.NOT_FOUND:
                 break
             if later_closer is Search.UNDECIDED:
                 guessed = True
 
             # The markup belongs to the value. Record any doubt that it raises, and move past its first character.
-            if later_closer is None and is_markup and (yield from scanner.at(*self._strays)):
+            if not is_possible_end and is_markup and (yield from scanner.at(*self._strays)):
                 has_stray |= not (yield from nesting.at_opener())
             if not nesting.blocks and (yield from scanner.at(self.closer)):
                 value.may_have_ended = True
@@ -210,7 +233,8 @@ class ValueEndFinder:
                 value.may_have_ended = False  # A real call would begin with the marker's token.
             yield from nesting.step(value.add)
 
-        # A tag or block that is still open may be that of a later parameter or call, which the value has swallowed.
+        # The value has ended in an unusual way, or with the text. A tag or block that is still open within it may be
+        # that of a later parameter or call, which the value has swallowed.
         swallowed_parameter = nesting.depth and (guessed or self.closer_is_token)
         swallowed_call = nesting.blocks and (nesting.depth or value.may_have_ended)
         if has_stray or swallowed_parameter or swallowed_call:
@@ -228,7 +252,7 @@ class ValueEndFinder:
         This must follow the same rule as the grammar, in `argument_grammar._string_regex`.
         """
         scanner = self._scanner
-        nesting = Nesting(scanner, self._opener, self.closer, ())
+        nesting = Nesting(scanner, self._opener, self.closer, final_closers=())
         is_open = False  # Whether the value has opened an element with the same tag as its own.
         while (yield from scanner.copy_until([self._grammar_end, *nesting.tags], value.add)):
             if not is_open and (yield from scanner.at(self._grammar_end)):
@@ -245,7 +269,10 @@ class ValueEndFinder:
         return (yield from self._scanner.at(*self._closed_ends))
 
     def accept_closing_tags(self, value: Value) -> Reading[bool]:
-        """Consume a value's closing tag and any surplus ones, if a missing parameter or the call's end follows them."""
+        """Consume a value's closing tag and any surplus ones, and return whether it did.
+
+        They are consumed only if the call's end follows them, or a declared parameter that the call still lacks.
+        """
         scanner = self._scanner
         position = yield from self._closer_end()
         if position is None or value.keeps_closing_tags:
@@ -282,7 +309,14 @@ class ValueEndFinder:
         return value.is_missing((yield from self._key_after(self.start, position)))
 
     def _search_at_end(self, nesting: Nesting, value: Value) -> Reading[Search | None]:
-        """Return whether the value's own closing tag is still to come, or None if no value could end here."""
+        """Decide whether the value ends at the markup that comes next, by searching for a later closing tag of its own.
+
+        Returns:
+            - None if no value could end at this markup, so the value continues.
+            - `FOUND` if its closing tag is still to come, so the value continues.
+            - `NOT_FOUND` if the value ends here.
+            - `UNDECIDED` if both are possible. The value then continues as a guess.
+        """
         if (yield from self.at_closed_end()):
             return (yield from self._search_at_closer(nesting, value))
         if (yield from self._scanner.at(*self._unclosed_ends)):
@@ -299,7 +333,8 @@ class ValueEndFinder:
         is_unexpected = key is not None and not (value.is_missing(key) or value.any_key_may_follow)
 
         if nesting.depth:
-            # Searching at each element would keep an XML file from streaming.
+            # An unexpected parameter is probably the next element of an XML file. It gets no lookahead, because one at
+            # each element would keep the file from streaming.
             return Search.UNDECIDED if is_unexpected else (yield from nesting.find_unmatched_closer())
         if is_unexpected and value.may_be_string and not self.closer_is_token:
             # The value may be a fragment of XML that reaches from one element into the next.

@@ -27,7 +27,14 @@ from segue_ingress.templates.template_input import TemplateData, TemplateInput
 __all__ = ["ChatTemplate", "FormatReason", "TemplateRenderError"]
 
 FormatReason = Literal["detected", "override", "generic", "unknown"]
-"""Why a model has its call format. With `unknown`, the template asks for a format that no description matches."""
+"""Why a model has its format for tool calls.
+
+- "override": The operator has named it in the setting `tool_call_parser`.
+- "detected": The template writes calls in this format, or asks for it.
+- "generic": Segue's own prompt lists the tools and asks for the Hermes format. Either the operator has set
+  `tool_call_parser` to "generic", or the template neither lists tools nor has a known format.
+- "unknown": The template lists tools, but matches no known format. Answers are parsed as Hermes.
+"""
 
 # To leave the final message open, this is appended to it, and the rendered text is cut there.
 _CONTINUE_TAG = "SEGUE_CONTINUES_HERE"
@@ -59,10 +66,11 @@ class ChatTemplate:
         load = partial(JinjaTemplate, special_tokens=files.special_tokens, today=files.template_date)
         self._default = load(files.chat_template)
         self._tool_use = self._default if files.tool_template is None else load(files.tool_template)
-        for template in {self._default, self._tool_use}:
+        for template in {self._default, self._tool_use}:  # Some show a message's text only if it is a list of parts.
             template.needs_parts = Probe(template, with_tools=False).needs_parts()
 
-        # An image's marker is usable only if it has a control token. A client could forge any other.
+        # The marker is the text that the template writes for an image. It is usable only if it has a control token,
+        # since a client could forge any other. Without a usable one, the template receives no images as parts.
         marker = "" if isinstance(files.images, TextOnly) else files.images.marker
         self._image_marker = marker if control_tokens.pattern.search(marker) else ""
 
@@ -73,7 +81,8 @@ class ChatTemplate:
         detected = None if is_generic else tool_probe.detect_format()
         self.call_format, self.format_reason = _choose_format(files.tool_call_parser, detected, self._lists_tools)
 
-        # The template may write the calls in the history only if they look like those that the prompt asks for.
+        # Earlier calls in a conversation must look like the calls that the prompt asks for. If Segue's generic prompt
+        # asks for another format than the template's, `own_calls` is False, and `fallbacks` writes them as text.
         find_abilities = partial(
             Probe.abilities,
             call_format=CALL_FORMATS[detected] if detected else None,
@@ -101,7 +110,7 @@ class ChatTemplate:
             text = with_references(text, images)
         else:
             text = self._render_escaped(conversation, has_images=False)
-        return self._control_tokens.prune(text)
+        return self._control_tokens.prune(text)  # This removes the escapes that have turned out to be needless.
 
     def _render_escaped(self, conversation: Conversation, *, has_images: bool) -> str:
         call_format = CALL_FORMATS[self.call_format]
@@ -155,7 +164,10 @@ class ChatTemplate:
             return render(tools=fitted)
 
     def _fit_tool(self, tool: TemplateData) -> TemplateData:
-        """Return the most faithful version of a tool that renders. Each template fails on different valid schemas."""
+        """Return the most faithful version of a tool that renders, or the tool itself if none does.
+
+        The versions must be tried, because each template fails on different valid schemas.
+        """
         for version in (tool, *fallbacks.plainer_tools(tool)):
             try:
                 self._tool_use.render([{"role": "user", "content": "?"}], tools=[version], add_generation_prompt=True)
@@ -174,7 +186,11 @@ def _choose_format(override: str | None, detected: str | None, lists_tools: bool
 
 
 def _cut_at_tag(text: str) -> str:
-    """End the text after the final message. The space after the tag shows whether the template trims messages."""
+    """End the text after the final message.
+
+    The tag was appended with a space after it. If that space is gone, the template trims messages, and so the
+    whitespace before the tag is trimmed here too.
+    """
     before, tag, after = text.rpartition(_CONTINUE_TAG)
     if not tag:
         raise TemplateRenderError("the chat template leaves out the final message, so it cannot be continued")

@@ -76,7 +76,8 @@ class ControlTokens:
         self._plain_tags = [tag for tag in set(_TAG.findall(template_source)) if not self.pattern.search(tag)]
         self._mark_in_plain_tag = re.compile(MARK + trie_pattern(tag[1:] for tag in self._plain_tags))
 
-        # A mark can only interrupt a token before its second or third character, so `prune` drops others at once.
+        # A mark is needed only before the second or third character of a token: `<^a>` comes from `escape`, and `</^a>`
+        # from a template that puts a marked name into a closing tag. `prune` drops all other marks in one pass.
         after_mark = {MARK, *(character for text in self.ids for character in text[1:3])}
         self._needless_mark = re.compile(f"{MARK}(?!{trie_pattern(after_mark)})")
 
@@ -93,7 +94,7 @@ class ControlTokens:
         for opener in self._openers:
             if opener in text:
                 marked = marked.replace(opener, _mark(opener))
-        if marked is text:
+        if marked is text:  # Nothing was marked.
             return text
         if self._mark_in_plain_tag.search(marked):
             for tag in self._plain_tags:
@@ -138,6 +139,7 @@ class ControlTokens:
 
     def _encode_fragment(self, text: str) -> list[int]:
         """Encode part of a word, without the leading space that the whole pipeline may add."""
+        # Byte-level vocabularies spell a space as "Ġ", and the others as "▁".
         is_byte_level = self._tokenizer.decoder.decode(["Ġ"]) == " "
         if is_byte_level:
             byte_level = pre_tokenizers.ByteLevel(add_prefix_space=False, use_regex=False)

@@ -9,8 +9,15 @@ and no tools, for example:
     assistant: calls weather()            assistant: <tool_call>{"name": "weather", ...}</tool_call>
     tool: Sunny.                          user: <tool_response>Sunny.</tool_response>
 
-Messages are dictionaries as transformers passes them to templates, with the client's strings already escaped. A rewrite
-of a message depends only on its neighbours, so a growing conversation keeps its prefix, and thus its KV cache.
+The argument `can` is that record. Each of its flags says that the template renders one kind of input as it is.
+
+Messages are dictionaries as transformers passes them to templates, with the client's strings already escaped. A result
+is a message of the role `tool`, and an image is one placeholder character within the content. A rewrite of a message
+depends only on its neighbours, so a growing conversation keeps its prefix, and thus its KV cache.
+
+Templates also disagree on the variable that controls reasoning. Some read a boolean thinking switch, such as
+`enable_thinking`, and others a `reasoning_effort`, one of the `EFFORTS` from "none" to "max". `with_defaults` and
+`fit_variables` handle these. `describe_tools` and `plainer_tools` handle the definitions of tools.
 """
 
 from __future__ import annotations
@@ -74,7 +81,7 @@ def fit_messages(messages: Messages, can: Abilities, call_format: CallFormat, *,
         messages = _split_text_from_calls(messages, text_takes_reasoning=can.reasoning_without_calls)
     if not can.parallel_calls:
         messages = _interleave_calls(messages)
-    if not can.lone_results:
+    if not can.lone_results:  # A lone result follows no call. `can.results` is about results that do follow one.
         messages = _inline_results(messages, keep_paired=can.results)
     if not can.calls:
         messages = [_inline_calls(message, call_format) for message in messages]
@@ -82,7 +89,7 @@ def fit_messages(messages: Messages, can: Abilities, call_format: CallFormat, *,
     # System messages and images.
     if not can.system:
         messages = _inline_system(messages)
-    if not can.late_system:
+    if not can.late_system:  # Any system message other than the very first message is late.
         messages = _inline_late_system(messages)
     if has_images:
         messages = _move_images(messages, {"system", "tool"} - can.image_roles)
@@ -95,17 +102,20 @@ def fit_messages(messages: Messages, can: Abilities, call_format: CallFormat, *,
     if not can.user_after_result:
         messages = _merge_user_into_result(messages)
 
-    # This comes last, because the other rewrites expect the content to be a string.
+    # Moving the reasoning makes the content a list, so it comes last. The other rewrites expect a string.
     if not can.reasoning_field:
         messages = [reasoning_as_part(message) for message in messages]
     return messages
 
 
 def with_defaults(variables: Mapping[str, Any], defaults: Mapping[str, Any]) -> dict[str, Any]:
-    """Add the operator's variables, except for those that contradict the request on whether the model thinks."""
+    """Add the operator's variables, except for those that contradict the request on whether the model thinks.
+
+    If the request sets `enable_thinking: false`, for example, a default of `reasoning_effort: "high"` is left out.
+    """
     stated = (_thinks(name, variables.get(name)) for name in (*THINKING_SWITCHES, "reasoning_effort"))
     thinks = next((value for value in stated if value is not None), None)
-    if thinks is None:
+    if thinks is None:  # The request does not say.
         return {**defaults, **variables}
     kept = {name: value for name, value in defaults.items() if _thinks(name, value) in (None, thinks)}
     return {**kept, **variables}
@@ -121,9 +131,10 @@ def _thinks(name: str, value: object) -> bool | None:
 def fit_variables(variables: Mapping[str, Any], can: Abilities) -> dict[str, Any]:
     """Translate the thinking switch and the reasoning effort into the variables and values that a template knows."""
     fitted = dict(variables)
+    # This is True or False if one of the switches is set, and otherwise None.
     thinks = next((fitted[name] for name in THINKING_SWITCHES if isinstance(fitted.get(name), bool)), None)
 
-    # A template without a switch may take an effort instead.
+    # Pass it under the name of the template's own switch. A template without a switch may take an effort instead.
     if thinks is not None and can.thinking_switch:
         fitted.setdefault(can.thinking_switch, thinks)
     elif thinks is False and can.efforts:
@@ -133,7 +144,8 @@ def fit_variables(variables: Mapping[str, Any], can: Abilities) -> dict[str, Any
 
     effort = fitted.get("reasoning_effort")
     if effort in EFFORTS and effort not in can.efforts:
-        # Take the nearest effort that the template knows, other than "none". The higher effort wins a tie.
+        # Take the nearest effort that the template knows, other than "none", or keep this one if it knows no other.
+        # `min` returns the first of equals, so the list is in descending order to let the higher effort win a tie.
         known = [name for name in reversed(can.efforts) if name != "none"] or [effort]
         fitted["reasoning_effort"] = min(known, key=lambda name: abs(EFFORTS.index(name) - EFFORTS.index(effort)))
     return fitted
@@ -142,7 +154,8 @@ def fit_variables(variables: Mapping[str, Any], can: Abilities) -> dict[str, Any
 def plainer_tools(tool: TemplateData) -> list[TemplateData]:
     """Return substitutes for a tool on which a template fails, the most faithful one first.
 
-    The first has all optional parts. The second has only flat parameters, and the real schema in its description.
+    1. The same tool, with empty values for a missing description or list of parameters.
+    2. A tool whose parameters each have only one plain type. The real schema is appended to its description.
     """
     function = {"name": "", "description": ""} | tool["function"]
     schema = {"type": "object", "properties": {}} | function.get("parameters", {})
@@ -174,7 +187,8 @@ class _Turn(NamedTuple):
 def _pair_results(messages: Messages, *, numbered: bool) -> Messages:
     """Follow each message's calls with their results in the same order, since most templates show no ids.
 
-    With `numbered`, ids are replaced by Kimi's `functions.NAME:NUMBER`, which is all that its prompt shows of a name.
+    `numbered` is for Kimi, whose template writes a call's id and never its name. Each id is then replaced by
+    `functions.NAME:NUMBER`, with the calls numbered through the whole conversation.
     """
     paired: Messages = []
     remaining = deque(_match_results_by_id(_join_split_calls(messages)))
@@ -291,7 +305,7 @@ def _split_text_from_calls(messages: Messages, *, text_takes_reasoning: bool) ->
 def _interleave_calls(messages: Messages) -> Messages:
     """Give each call its own turn, followed by its result."""
     interleaved: Messages = []
-    later: deque[TemplateData] = deque()
+    later: deque[TemplateData] = deque()  # The turns of the calls that wait for the previous call's result.
     for message in messages:
         calls = message.get("tool_calls")
         if calls:
@@ -358,7 +372,10 @@ def _merge_repeated_roles(messages: Messages) -> Messages:
 
 
 def _merge_user_into_result(messages: Messages) -> Messages:
-    """Append user messages to a result before them. The model would learn to imitate an invented assistant turn."""
+    """Append user messages to a result before them.
+
+    The alternative is to invent an assistant turn between the two, but the model would learn to imitate that turn.
+    """
     runs: list[Messages] = []
     for message in messages:
         if message["role"] == "user" and runs and runs[-1][0]["role"] == "tool":

@@ -74,15 +74,16 @@ def render_parts(
     placeholders = []
     for message in messages:
         content = message["content"]
-        found = PLACEHOLDER.findall(content) if message["role"] in roles and isinstance(content, str) else None
+        found = PLACEHOLDER.findall(content) if message["role"] in roles and isinstance(content, str) else []
         if found:
-            texts = filter(None, PLACEHOLDER.split(content))
+            texts = filter(None, PLACEHOLDER.split(content))  # The pattern's group keeps each placeholder as an item.
             parts = [{"type": "image"} if text in found else {"type": "text", "text": text} for text in texts]
             message = message | {"content": parts}
             placeholders += found
         given.append(message)
 
     with suppress(TemplateRenderError):
+        # "a<image>b<image>c" is split into "a", "b" and "c", and joined again as "a①b②c".
         first, *after_markers = render(given).split(marker)
         if len(after_markers) == len(placeholders):
             return "".join(chain([first], *zip(placeholders, after_markers, strict=True)))

@@ -3,6 +3,9 @@
 The Jinja options, filters and globals match those of transformers, so a conversation becomes the text that the model
 was trained on. Templates are third-party code, so they run in a sandbox and receive only plain data. The sandbox
 limits neither time nor memory, so the ingress renders only in a child process (`tokenizing.tokenizer_process`).
+
+A client's strings arrive escaped: `MARK`, a lone surrogate, interrupts anything that could become a control token, and
+such a string is a `MarkedText` (`control_tokens`). The marks must survive rendering.
 """
 
 from __future__ import annotations
@@ -98,7 +101,7 @@ class JinjaTemplate:
         reserved = variables.keys() & {*server_variables, *_ENVIRONMENT.globals}
         if reserved:
             message = f"The template variable {min(reserved)!r} is set by the server: remove it."
-            raise bad_request(message, "chat_template_kwargs", "invalid_value")
+            raise bad_request(message, param="chat_template_kwargs", code="invalid_value")
 
         try:
             return _join_bounded(self._template.generate({"documents": None, **variables, **server_variables}))
@@ -155,11 +158,14 @@ def _tojson(
     if has_default_layout and not ensure_ascii and not sort_keys:
         return _ENCODER.encode(value)
     text = json.dumps(value, ensure_ascii=ensure_ascii, indent=indent, separators=separators, sort_keys=sort_keys)
-    return restore_marks(text) if ensure_ascii else text
+    return restore_marks(text) if ensure_ascii else text  # `ensure_ascii` has turned each mark into a JSON escape.
 
 
 class _Namespace(Namespace):
-    """Jinja's `namespace`, whose variables `_Sandbox` reads without a call of `__getattribute__` in Python."""
+    """A faster version of Jinja's `namespace`.
+
+    The original runs a `__getattribute__` in Python for every access. Here `_Sandbox` reads `_variables` directly.
+    """
 
     __getattribute__ = object.__getattribute__
 
@@ -188,6 +194,7 @@ class _Sandbox(ImmutableSandboxedEnvironment):
     def getattr(self, obj: Any, attribute: str) -> Any:
         kind = type(obj)
         if kind is dict and attribute not in _DICT_ATTRIBUTES:
+            # In Jinja, `message.role` also reads a dictionary's key.
             return obj[attribute] if attribute in obj else jinja2.Undefined(None, obj, attribute)
         if attribute in _SAFE_ATTRIBUTES.get(kind, ()):
             return getattr(obj, attribute)

@@ -3,7 +3,8 @@
 The tokenizer's child process calls `parse_model_files` once for each bundle that a worker has published.
 
 Only `tokenizer.json` is required. `tokenizer_config.json`, `chat_template.jinja`, `generation_config.json` and
-`config.json` are used if they exist.
+`config.json` are used if they exist. The worker may add two JSON files of its own: `OVERRIDES` has the operator's
+settings for chat, and `IMAGES` says whether and how the model takes images.
 """
 
 from __future__ import annotations
@@ -161,7 +162,11 @@ def _eos_ids(
 
 
 def _parse_images(content: bytes) -> ImageRule | TextOnly:
-    """Parse the workers' JSON, which is a rule, or a string with the reason for having none."""
+    """Parse the file `IMAGES`, which holds the fields of an `ImageRule`, or a string that says why there is none.
+
+    The rule has the `marker` that the template writes for an image, and `settings` from which `tokens` computes the
+    number of an image's tokens. A rule that is invalid or exceeds a limit makes the model text-only.
+    """
     try:
         given = json.loads(content)
         if isinstance(given, str):

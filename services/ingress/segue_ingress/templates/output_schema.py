@@ -1,9 +1,10 @@
 """Show the model the JSON schema of its answer (docs/api/prompts.md, "Output schemas").
 
 A grammar enforces the schema, but the model answers better if it has seen it, so `chat_template` adds it to the prompt.
-It is appended to a message near the end, so that all text before it, and its KV cache, is the same with any schema or
-none. It gets no system message of its own, because many templates treat a late one as a user's, and then drop earlier
-reasoning.
+
+The schema is appended to a message near the end. All earlier text, and thus its KV cache, is then the same with any
+schema or none. The schema gets no system message of its own, because many templates treat a late system message as a
+user's, and then drop the reasoning before it.
 """
 
 from __future__ import annotations
@@ -15,8 +16,8 @@ from dataclasses import replace
 
 from segue_ingress.conversation.messages import Conversation, Message
 
-# The schema stays on its message until this many characters follow, so that a request of a tool loop usually repeats
-# the whole previous prompt. About as much is computed again when the schema moves on or changes.
+# Moving the schema to a later message changes the prompt from its old place on, and that text must be prefilled again.
+# In a tool loop it therefore stays on its message until this many characters follow, which also bounds that prefill.
 _MAX_CHARACTERS_BEHIND = 4_096
 
 
@@ -40,13 +41,17 @@ def show_schema(conversation: Conversation) -> Sequence[Message]:
 
 
 def _find_place(messages: Sequence[Message]) -> int | None:
-    """Return the index of the last user message, or of a later result or system message if that is too far back."""
+    """Return the index of the message that gets the schema, or None if all messages are the assistant's.
+
+    The place moves to each user message. It also moves to a tool's result or a system message, if there is no place yet
+    or if too much text has followed the present one.
+    """
     place = None
-    behind = math.inf  # The characters that follow `place`.
+    behind = math.inf  # The characters that follow `place`. It is infinite until there is a place.
     for index, message in enumerate(messages):
         behind += len(message.content) + len(message.reasoning or "")
         behind += sum(len(call.name) + len(call.arguments) for call in message.tool_calls)
-        if message.parts:  # An image takes about as many tokens as the limit.
+        if message.parts:  # The message has an image, which takes about as many tokens as text of the limit's length.
             behind += _MAX_CHARACTERS_BEHIND
         must_move = behind > _MAX_CHARACTERS_BEHIND
         if message.role == "user" or (must_move and message.role != "assistant"):

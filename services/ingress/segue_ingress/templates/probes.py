@@ -24,7 +24,7 @@ _SCHEMA = {"type": "object", "properties": {"x": {"type": "string", "description
 _TOOL = {"type": "function", "function": {"name": "probe", "description": "probe-tool", "parameters": _SCHEMA}}
 _VALUE = "probe-value"  # The argument of every call, by which the call is found in the rendered text.
 _SHORT_ID = "123456789"  # Mistral's templates accept only ids of this length.
-_KIMI_ID = "functions.probe:0"
+_KIMI_ID = "functions.probe:0"  # Kimi's templates write a call's id in place of the tool's name.
 _GENERATION_PROMPT_TAIL = 8  # So many characters at the end of a prompt identify the start of an answer.
 
 
@@ -72,8 +72,8 @@ class Abilities:
         without_user: A conversation with no user message.
         empty_messages: Messages without text.
         image_roles: The roles in whose messages it writes one marker for each image.
-        thinking_switch: The one of `THINKING_SWITCHES` that the template reads, if any.
-        efforts: The values of `EFFORTS` that the template knows.
+        thinking_switch: The variable by which the template turns reasoning on and off, such as `enable_thinking`.
+        efforts: The values of `reasoning_effort` that the template knows, in ascending order.
     """
 
     calls: bool
@@ -124,7 +124,7 @@ class Probe:
         return not self._shows(USER) and question["content"] in self._render([text_as_part(question)])
 
     def detect_format(self) -> str | None:
-        """Return the key of `CALL_FORMATS` in which the template writes calls, or in which it asks for them."""
+        """Return the key of `CALL_FORMATS` in which the template writes calls or asks for them, if one matches."""
         texts = []
         for probe, content in product(self._call_styles(), ("", None)):  # DeepSeek V3 writes calls only beside None.
             question, call, result = probe._messages(USER, CALL, RESULT)
@@ -146,18 +146,21 @@ class Probe:
 
         Args:
             call_format: The template's format, if it is known.
-            own_calls: Whether the template may write calls and results itself.
-            image_marker: The text that it should write for an image, or an empty string.
+            own_calls: Whether the template may write calls and results itself. Otherwise it is treated as unable to.
+            image_marker: The text that the template should write for an image. If it is empty, images are not probed.
         """
-        # Find the way of passing calls with which the template writes them. The other probes then use it.
+        # Find the way of passing calls with which the template writes them. The other probes then use it. If there is
+        # none, they use this probe, which has an assistant's text in place of each call.
         styles = self._call_styles() if own_calls else ()
-        probe = next((style for style in styles if style._writes_calls(call_format)), self)
-        writes_calls = probe is not self
+        working_style = next((style for style in styles if style._writes_calls(call_format)), None)
+        writes_calls = working_style is not None
+        probe = working_style or self
         render = probe._render
         shows = probe._shows
         writes_results = own_calls and shows(USER, CALL, RESULT)
-        tool_loop = (CALL, RESULT) if writes_results else ()
+        tool_loop = (CALL, RESULT) if writes_results else ()  # Other probes include this only if it renders by itself.
 
+        # `call | answer` is a call together with text, and `call | reasoned` also has reasoning.
         question, answer, call, result = probe._messages(USER, ANSWER, CALL, RESULT)
         reasoned = answer | dict.fromkeys(REASONING_KEYS, "probe-reasoning")
 
@@ -169,6 +172,7 @@ class Probe:
             text_before_calls = _in_order(render([question, call | answer, result]), answer["content"], _VALUE)
             text_with_reasoning = bool(render([question, call | reasoned, result]))
 
+        # A template that takes arguments as text takes any text. One that takes an object may fail on other values.
         object_arguments = not isinstance(probe.arguments, str)
         non_objects = (f'{{"x": "{_VALUE}', [_VALUE]) if object_arguments else ()  # Truncated JSON, and a list.
         any_arguments = writes_calls and all(
@@ -221,12 +225,13 @@ class Probe:
 
     def _signature(self, call_format: CallFormat) -> str:
         """Return the text that a template of this format writes for the probe's call, up to the arguments' end."""
-        if call_format.channels:  # Templates put the recipient before the channel, and models put it after.
+        # In gpt-oss's Harmony, templates put the tool's name before the channel, unlike models and `CallFormat.spell`.
+        if call_format.channels:
             return f"to={call_format.name_prefix}probe{call_format.start_marker}"
         call = call_format.spell([("probe", {"x": _VALUE})]).removesuffix(call_format.tail + call_format.closing)
         if not call_format.bare:
             return call
-        # Without a marker, a call is recognized by standing at the start of the answer.
+        # A bare call has no start marker, so its signature includes the end of the prompt that begins an answer.
         return self._render(self._messages(USER))[-_GENERATION_PROMPT_TAIL:] + call
 
     def _writes_calls(self, call_format: CallFormat | None) -> bool:
@@ -264,7 +269,8 @@ class Probe:
     def _shows_images(self, role: str, marker: str) -> bool:
         """Return whether the template writes one marker for each image in the messages of a role.
 
-        Each message gets a different number of images. Its markers may come before or after its own text.
+        Each message gets a different number of images. Its markers may come before or after its own text, so `expected`
+        has the markers in place of that text, and the order of the texts is checked separately.
         """
         messages = self._messages(*_IMAGE_PROBES[role])
         texts = [message["content"] or _VALUE for message in messages]

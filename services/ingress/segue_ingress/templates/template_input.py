@@ -30,15 +30,16 @@ _MISTRAL_ID = re.compile(r"[A-Za-z0-9]{9}")
 class TemplateInput:
     """Convert the parts of one conversation.
 
-    Escapes, parsed arguments and indented JSON take much more memory than they did in the request. The methods count
-    them, and raise `ApiError` (400) at a number that is far beyond usual contexts.
+    Marks, parsed arguments and indented JSON take much more memory than they did in the request. The methods therefore
+    count one item for each mark, each JSON value and each level of a value's nesting. They raise `ApiError` (400) above
+    `_MAX_ITEMS`, which is far beyond usual contexts.
 
     Args:
         control_tokens: The tokens to escape.
         short_ids: Whether call ids must be nine letters or digits, as Mistral's templates demand.
         object_arguments: Whether to parse the arguments of calls. Otherwise they stay JSON text.
-        any_arguments: Whether parsed arguments may be something other than an object. Otherwise their text is put
-            into one.
+        any_arguments: Whether the template takes arguments that are not an object. Otherwise such arguments become
+            `{"arguments": TEXT}`.
     """
 
     def __init__(
@@ -49,7 +50,7 @@ class TemplateInput:
         self._object_arguments = object_arguments
         self._any_arguments = any_arguments
         self._items = 0
-        self._names: dict[str, str] = {}  # Keys, function names and call ids repeat.
+        self._names: dict[str, str] = {}  # The escaped form of each key, function name and call id, since they repeat.
 
     def message(self, message: Message) -> TemplateData:
         """Convert a message. Unset fields are left out, because templates test for their presence."""

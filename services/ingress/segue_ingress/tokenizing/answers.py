@@ -10,7 +10,10 @@ the next request. `chat_prompt` therefore uses this module twice:
 2. When a prompt repeats the earlier prompt's text and a reply with that digest, `match_reply` decides which part of the
    new text the ids may replace. That runs in the tokenizer's child process.
 
-In rendered text, `MARK` is a character that escapes a control token which a client wrote (`templates.control_tokens`).
+A reply is the assistant's message that was parsed from the generated ids, and a turn is the template's text for it.
+
+Control tokens, such as `<|im_end|>`, structure a prompt. If a client writes one, the rendered text has the character
+`MARK` inside it, so that it stays ordinary text and `control_tokens.pattern` does not match it.
 """
 
 from __future__ import annotations
@@ -41,7 +44,7 @@ def reply_digest(reply: Message, earlier: Sequence[Message], call_format: str) -
     Stored responses contain this digest, so it must not change between releases.
     """
     # Templates merge or drop messages, so a count would not identify the position. Each message gives the initial of
-    # its role instead, in upper case if the message is empty.
+    # its role instead, in upper case if the message is empty: "suA" is system, user and an empty assistant message.
     place = "".join([m.role[0] if m.content or m.tool_calls else m.role[0].upper() for m in earlier])
     has_ids = call_format.startswith("mistral")  # Only these prompts pair calls and results by the client's ids.
     calls = [(has_ids and call.id, call.name, canonical_arguments(call.arguments)) for call in reply.tool_calls]
@@ -71,14 +74,16 @@ def match_reply(
         count = _count_text_ids(tokenizer, generated, text[: end.start()])
         return None if count is None else ReplyMatch(tokens=count, characters=end.start())
 
-    # The template may format calls and reasoning differently from the model. The ids then replace all text up to a
-    # stop token, which must therefore come before the next message.
+    # The template may format calls and reasoning differently from the model, so the texts cannot be compared exactly.
+    # The ids instead replace all text up to a stop token. That is safe only if the template writes such a token before
+    # the next message (`roles_after_stop`), and does not give each call a turn of its own (`splits_calls`).
     expected_role = "tool" if reply.tool_calls else "user"
     if next_role != expected_role or next_role not in tokenizer.roles_after_stop:
         return None
     if tokenizer.template.splits_calls and len(reply.tool_calls) > 1:
         return None
 
+    # The turn ends at the first stop token, or at the second if the template writes one between the text and the calls.
     token_ids = tokenizer.control_tokens.ids
     stops = (token.start() for token in special_tokens if token_ids.get(token[0]) in tokenizer.chat_stop_ids)
     has_stop_after_text = tokenizer.stops_before_calls and reply.content.strip()
@@ -93,7 +98,10 @@ def match_reply(
 
 
 def _count_text_ids(tokenizer: LocalTokenizer, generated: Sequence[int], turn: str) -> int | None:
-    """Return how many leading ids decode to exactly `turn`. A stop string or the template may have cut the reply."""
+    """Return how many leading ids decode to exactly `turn`, or None if no number does or they have a control token.
+
+    Ids may be left over, because a stop string or the template may have cut the reply.
+    """
     if tokenizer.control_tokens.pattern.search(turn):
         return None
     text = turn.replace(MARK, "")
@@ -129,9 +137,11 @@ def _is_same_turn(tokenizer: LocalTokenizer, generated: Sequence[int], reply: Me
     if reply.content.strip() not in plain or (reply.reasoning or "").strip() not in plain:
         return False  # The template drops this part from the history, so the model must not see it again.
 
-    # A control token that the model wrote inside its text comes back from the client as plain text, and the ids must
-    # not turn it into a real token again. One in the arguments may stay, since the call encloses it and a long file
-    # would otherwise be computed again.
+    # If the model wrote a control token inside its text, the client sends it back as plain text, and the ids must not
+    # make it a real token again. The ids may therefore have such a token only as often as the template itself wrote it.
+    #
+    # The arguments of calls are not checked. A token there is enclosed by its call, and refusing the ids would mean
+    # prefilling the arguments again, which may be a long file.
     control = tokenizer.control_tokens
     in_text = set(control.pattern.findall(f"{reply.content} {reply.reasoning or ''}"))
     template_counts = Counter(control.pattern.findall(turn))

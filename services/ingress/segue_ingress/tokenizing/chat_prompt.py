@@ -10,8 +10,19 @@ therefore carried from one request to the next (`answers`):
     request 2   | system | user | assistant: Hi | user | assistant: |
                   cached   cached the stored ids  new    cached
 
-The stored ids are found in this ingress's token cache, or in `Conversation.previous_turn` if the request continues a
-stored response.
+A turn is a prompt together with the model's answer. Its ids pass through three stages:
+
+1. Open. The prompt is known, and the model is still generating (`OpenTurn`).
+2. Closed. `close_turn` has stored the ids as `TurnTokens`. The text that they stand for is not known yet, because the
+   template's rendering of an answer depends on the messages after it.
+3. Placed. The next prompt has repeated the turn, and `_place_turn` has found the segments that the ids replace.
+
+A closed turn comes from this ingress's token cache, or from `Conversation.previous_turn` if the request continues a
+stored response. In `Segments`, `bounds[i]` is the character at which segment `i` starts, and `prefixes[i]` is a digest
+of all text before that character. The cache's keys are made from those digests:
+
+    a closed turn   the prefix before its prompt's last segment + the `reply_digest` of the answer's message
+    a placed turn   the prefix at which the answer ends
 """
 
 from __future__ import annotations
@@ -57,7 +68,7 @@ class OpenTurn:
     Attributes:
         digest: Covers the tokenizer and the prompt's text.
         text_length: The number of characters in that text.
-        last_segment: As in `ChatPrompt`.
+        last_segment: The digest of all text before the prompt's last segment, and the index of that segment's first id.
     """
 
     digest: bytes
@@ -103,14 +114,17 @@ class _Rendered(NamedTuple):
 
 
 class _StoredTurn(NamedTuple):
-    """The ids of an earlier prompt and its answer, from the character `text_start` of that prompt on."""
+    """A closed turn, whose ids begin at the character `text_start` of its prompt.
+
+    A stored response has the ids of the whole prompt. The token cache has them only from the last segment on.
+    """
 
     tokens: TurnTokens
     text_start: int
 
 
 class _PlacedTurn(NamedTuple):
-    """The ids that replace the text before `Segments.bounds[end_bound]`."""
+    """The ids of a turn, which replace the `piece.length` characters that end at `Segments.bounds[end_bound]`."""
 
     end_bound: int
     piece: Piece
@@ -125,21 +139,30 @@ async def build_chat_prompt(
 ) -> ChatPrompt:
     """Render the conversation and tokenize the segments that are not cached.
 
+    Args:
+        tokenizer: The model's tokenizer, whose `run` calls a function in a child process.
+        cache: The token cache.
+        scope: The tenant's partition of the cache.
+        conversation: The messages and tools.
+        meter: Limits the prompt's tokens. Its `memory` is the share of the ingress's memory that the request holds.
+
     Raises:
         NoChatTemplateError: If the model has no chat template.
         TemplateRenderError: If the template rejects the conversation.
         ApiError: If the prompt exceeds the limits of `meter` or cannot be tokenized.
     """
+    # Reasoning is extracted in this process: on the event loop if the request holds little memory, or else on a thread.
     is_small_request = meter is None or meter.memory.is_small
     conversation = await offload(partial(extract_reasoning, conversation, tokenizer), inline=is_small_request)
-    small = _is_small(conversation)
+
+    small = _is_quick_to_render(conversation)
     # The stored ids are not needed for rendering, and would be slow to send to the child process.
     rendered = await tokenizer.run(_render, replace(conversation, previous_turn=None), small=small)
     segments = rendered.segments
     if meter is not None and _may_exceed_reservation(conversation, segments, small=small):
         meter.memory.add(sys.getsizeof(segments.text) + len(segments.prefixes) * _BYTES_PER_SEGMENT)
 
-    # Find the text that the model's own ids replace. Later requests find the cached result by the same prefix.
+    # Place the closed turns. A turn from the cache is put back as a placed one, so later requests need not do this.
     answers: dict[int, Piece] = {}
     cached_turn = _find_cached_turn(cache.table(scope), rendered)
     if cached_turn is not None:
@@ -160,7 +183,7 @@ async def build_chat_prompt(
         ids=joined.ids,
         spliced_tokens=joined.answer_end,
         digest=segments.prefixes[-1],
-        last_segment=(segments.prefixes[-2], joined.last_start),
+        last_segment=(segments.prefixes[-2], joined.last_start),  # The final prefix includes the last segment.
     )
 
 
@@ -211,7 +234,7 @@ def close_turn(
 
 
 def _may_exceed_reservation(conversation: Conversation, segments: Segments, *, small: bool) -> bool:
-    """Return whether the rendered text may take more memory than was reserved for the request's body."""
+    """Return whether the rendered text may take more memory than the ingress set aside for the request's body."""
     if _has_json(conversation):  # Templates may indent it.
         return True
     if MARK in segments.text or segments.images:  # One surrogate doubles the size of an ASCII string.
@@ -228,7 +251,7 @@ def _has_json(conversation: Conversation) -> bool:
     return any(message.tool_calls for message in conversation.messages)
 
 
-def _is_small(conversation: Conversation) -> bool:
+def _is_quick_to_render(conversation: Conversation) -> bool:
     if len(conversation.messages) + len(conversation.template_kwargs) > _SMALL_MESSAGES or _has_json(conversation):
         return False
     texts = (text for m in conversation.messages for text in (m.content, m.reasoning, m.name, m.tool_call_id))
@@ -242,7 +265,8 @@ def _render(tokenizer: LocalTokenizer, conversation: Conversation) -> _Rendered:
             "the model has no chat template: use /v1/completions, "
             "or give its workers a Jinja file with the setting `chat_template` (--chat-template)"
         )
-    text = tokenizer.template.render(conversation)  # This comes first because it limits the size of the arguments.
+    # Rendering refuses calls with huge arguments, so it must come before `reply_digest`, which parses them.
+    text = tokenizer.template.render(conversation)
     segments = Segments.split(text, tokenizer.split_pattern, tokenizer.digest, images_of(conversation))
 
     messages = conversation.messages
@@ -255,7 +279,10 @@ def _render(tokenizer: LocalTokenizer, conversation: Conversation) -> _Rendered:
 
 
 def _find_cached_turn(table: ScopeTable, rendered: _Rendered) -> _StoredTurn | None:
-    """Return the latest answer that `close_turn` has cached for this conversation and that has not been placed yet."""
+    """Return the conversation's latest turn in the cache if it is closed, and None if it is placed or there is none.
+
+    Any segment may have been the last one of an earlier prompt, so each is tried, from the end of the text backwards.
+    """
     segments, replies = rendered
     for prefix, start in zip(reversed(segments.prefixes), reversed(segments.bounds), strict=True):
         for digest in replies:
@@ -282,7 +309,8 @@ async def _place_turn(
     if index is None:
         return None
 
-    # Compare the generated ids with the template's rendering of that reply.
+    # Compare the generated ids with the template's rendering of that reply. `match` counts the leading generated ids
+    # that can be used, and the characters of `rest` that they replace.
     rest = segments.text[turn.text_length : turn.text_length + _MAX_ANSWER_CHARACTERS]
     rest = rest.partition(REFERENCE_START)[0]  # The model's ids never stand for an image.
     next_role = messages[index + 1].role if index + 1 < len(messages) else None

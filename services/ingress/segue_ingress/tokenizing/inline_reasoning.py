@@ -27,6 +27,11 @@ def extract_reasoning(conversation: Conversation, tokenizer: ModelTokenizer) -> 
 
 
 def _extract(message: Message, markers: ReasoningFormat, content_opening: str) -> Message:
+    """Return the message with its reasoning moved.
+
+    `content_opening` is markup that some formats write between the reasoning and the answer, and is dropped. A message
+    has `parts` only if it has images, and the reasoning must then be in the first part.
+    """
     if message.role != "assistant" or message.reasoning:
         return message
     first_part, *other_parts = message.parts or (message.content,)

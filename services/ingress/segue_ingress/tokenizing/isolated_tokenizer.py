@@ -157,13 +157,14 @@ class IsolatedTokenizer:
             writer.transport.abort()
 
         self.metadata, fork_server_bytes = await _unpickle(reply)
+        # The estimate adds the two step processes, and twice the size of the pickled metadata.
         self.memory_bytes = fork_server_bytes + 2 * (_STEP_PROCESS_BYTES + len(reply))
 
     async def _fork_step_process(self) -> _Connection:
         """Pass a new socket to the fork server, and wait for the empty message with which its child starts."""
         own_end, child_end = socket.socketpair()
         with child_end, suppress(OSError):  # If the fork server has ended, the read below fails too.
-            socket.send_fds(self._control, [b"+"], [child_end.fileno()])
+            socket.send_fds(self._control, [b"+"], [child_end.fileno()])  # A descriptor needs one byte to travel with.
         reader, writer = await asyncio.open_unix_connection(sock=own_end)
         try:
             async with silence_timeout(_FROZEN_S):
@@ -203,7 +204,7 @@ class _StepProcess:
         self._is_closed = False
 
     async def run(self, step: Callable[..., Any], arguments: tuple[object, ...], small: bool) -> Any:
-        """Do `IsolatedTokenizer.run` in this process."""
+        """Wait for one of the `max_pending` permits, send the step, and return its result or raise its error."""
         async with self._permits.hold(CURRENT_TENANT.get()):
             request = await offload(partial(pickle.dumps, (self._cpu_s, step, arguments)), inline=small)
             writer = self._writer or await self._connect()
@@ -219,7 +220,8 @@ class _StepProcess:
             try:
                 reply = await shield(pending)
             except asyncio.CancelledError:
-                # The step runs anyway, so a client that disconnects keeps its permit and cannot queue more steps.
+                # A step that was sent cannot be cancelled. Hold the permit until it ends, or a client could exceed
+                # `max_pending` by sending requests and disconnecting.
                 await asyncio.wait([pending], timeout=_STEP_END_TIMEOUT_S)
                 raise
         return await _unpickle(reply)
@@ -231,6 +233,7 @@ class _StepProcess:
             self._writer.transport.abort()
 
     def _restart_timer(self) -> None:
+        """Give the oldest pending step `_FROZEN_S` from now, or stop the timer if no step is pending."""
         if self._timer is not None:
             self._timer.cancel()
         self._timer = SilenceTimer(_FROZEN_S, self._on_frozen) if self._pending else None

@@ -23,14 +23,15 @@ model generated for "Hello" may be used instead of the tokenizer's:
 
 An image is a segment too: the text has a short reference to it, and its ids are `Image.placeholder_ids`.
 
-A `Piece` is some ids with the length of their text. The token cache holds three kinds:
+A `Piece` is some ids together with the `length` of their text in characters. The token cache holds three kinds:
 
-    Ids of                   Key                                   Why
-    a segment                the digest of its text                It may recur anywhere.
-    part of a long segment   the digest of the text around it      A template without special tokens has one segment,
-                                                                   which grows with every request.
-    a generated answer       the digest of the prefix to its end   The workers hold the KV cache of these ids, so they
-                                                                   take precedence.
+1. A whole segment. The key is the digest of its text, because a segment may recur anywhere.
+2. About 16,000 characters of a longer segment. The tokenizer encodes long text in such pieces, and a `Span` marks the
+   characters that are still left. The key is the digest of the text in and around the piece. This serves templates
+   without special tokens, whose only segment grows with every request.
+3. An answer, which is a run of whole segments that ends with ids that the model generated, such as `<model>Hello`. The
+   key is the chained digest of all text up to its end. The workers hold the KV cache of these ids, so an answer takes
+   precedence over the other two kinds.
 """
 
 from __future__ import annotations
@@ -60,7 +61,8 @@ class Segments:
 
     Attributes:
         text: The rendered prompt. Control tokens that a client wrote are escaped in it (`templates.control_tokens`).
-        bounds: The position at which each segment starts, and then the text's length.
+        bounds: The position at which each segment starts, and then the text's length. Segment `i` is therefore
+            `text[bounds[i] : bounds[i + 1]]`.
         digests: The digest of each segment.
         prefixes: For each of `bounds`, a digest of the tokenizer and of all text before it.
         images: The images, by the digests of their segments.
@@ -90,12 +92,13 @@ class Segments:
         return cls(text, bounds, digests, prefixes, images_by_digest)
 
     def span(self, index: int) -> Span:
-        """Return the characters of a segment."""
+        """Return the span of a whole segment. Its `origin` tells the tokenizer to ignore the text before it."""
         start = self.bounds[index]
-        return Span(start, start, self.bounds[index + 1])
+        return Span(origin=start, start=start, end=self.bounds[index + 1])
 
     def prefix_digest(self, length: int) -> bytes:
         """Return the digest that the first `length` characters had when they were a whole prompt."""
+        # That prompt had the same segments, except that its last one, at `index`, ended at `length`.
         index = max(bisect_left(self.bounds, length) - 1, 0)
         return link(self.prefixes[index], text_digest(self.text[self.bounds[index] : length]))
 
@@ -115,27 +118,21 @@ class JoinedIds:
     last_start: int
 
 
-class _Gap(NamedTuple):
-    """A segment that is not cached, by its indexes in `_Lookup.parts` and in `Segments.digests`."""
-
-    part: int
-    segment: int
-
-
 class _Lookup(NamedTuple):
-    """The cached ids of a text. The lists run backwards, from the end of the text.
+    """The ids of a text that are known without tokenizing.
 
     Attributes:
-        parts: The packed ids of each segment or answer. A gap is empty until it is filled.
-        text_gaps: The text that must be tokenized.
-        image_gaps: The images whose ids must be computed.
-        parts_after_answer: The number of parts that follow the last answer, which is all of them if there is none.
+        packed_ids: For each segment, its ids as bytes. The entry is empty if the segment is missing from the cache. An
+            answer has all of its ids in the entry of its last segment, and leaves those of its other segments empty.
+        missing_texts: The indexes of the segments that must be tokenized, in descending order.
+        missing_images: The indexes of the images whose ids must be computed, in descending order.
+        answer_end_bound: The number of segments up to the end of the last answer, which is 0 if there is no answer.
     """
 
-    parts: list[bytes]
-    text_gaps: list[_Gap]
-    image_gaps: list[_Gap]
-    parts_after_answer: int
+    packed_ids: list[bytes]
+    missing_texts: list[int]
+    missing_images: list[int]
+    answer_end_bound: int
 
 
 def text_digest(text: str) -> bytes:
@@ -156,86 +153,94 @@ async def encode_segments(
     answers: Mapping[int, Piece],
     meter: PromptMeter | None,
 ) -> JoinedIds:
-    """Return the ids of a text. Only the parts that are neither in the cache nor in `answers` are tokenized.
+    """Return the ids of a text. Only the text that is neither in the cache nor in `answers` is tokenized.
 
     Args:
         tokenizer: The model's tokenizer.
         cache: The cache, which receives the new ids.
         scope: The tenant's partition of the cache.
         segments: The text.
-        answers: The model's own ids, by the index of the bound at which they end.
-        meter: Counts the ids before they are joined.
+        answers: Answers that the caller has found, by the index in `segments.bounds` at which each ends.
+        meter: Counts the ids as they are found, and raises an error as soon as they exceed the model's context.
 
     Raises:
         ApiError: As `ModelTokenizer.encode`.
     """
+    # 1. Take the answers and the whole segments that are cached.
     table = cache.table(scope)
     lookup = _look_up(table, segments, answers)
-    parts = lookup.parts
+    packed_ids = lookup.packed_ids
     if meter is not None:
-        meter.add(_count_ids(parts))
+        meter.add(_count_ids(packed_ids))
 
-    for gap in lookup.image_gaps:
+    # 2. Compute the ids of the missing images.
+    for index in lookup.missing_images:
         if tokenizer.image_rule is None:
             raise unavailable("The model's workers were replaced by ones that take only text: retry the request.")
-        digest = segments.digests[gap.segment]
+        digest = segments.digests[index]
         image_ids = _image_ids(tokenizer.image_rule, segments.images[digest], meter)
-        span = segments.span(gap.segment)
+        span = segments.span(index)
         cache.put(scope, digest, Piece(image_ids, length=span.end - span.start))
-        parts[gap.part] = image_ids.data
+        packed_ids[index] = image_ids.data
 
-    # A long segment may begin with cached pieces. The rest of all gaps is tokenized together.
-    gaps = lookup.text_gaps[::-1]
-    known = [_known_pieces(table, segments.text, segments.span(gap.segment), meter) for gap in gaps]
+    # 3. A missing segment that is long may still begin with cached pieces. Tokenize the rest of each missing segment.
+    missing_in_order = lookup.missing_texts[::-1]
+    known = [_known_pieces(table, segments.text, segments.span(index), meter) for index in missing_in_order]
     encoded = await tokenizer.encode_spans(segments.text, [rest for _, rest in known], meter)
-    for gap, (cached_pieces, rest), new_pieces in zip(gaps, known, encoded, strict=True):
-        pieces = cached_pieces + new_pieces
-        parts[gap.part] = b"".join(piece.ids.data for piece in pieces)
-        is_cached_in_pieces = len(pieces) > 1 and _put_pieces(cache, scope, segments.text, rest, new_pieces)
-        if not is_cached_in_pieces:
-            whole = Piece(TokenIds.from_bytes(parts[gap.part]), length=rest.end - rest.origin)
-            cache.put(scope, segments.digests[gap.segment], whole)
 
-    ids = TokenIds.from_bytes(b"".join(reversed(parts)))
-    return JoinedIds(
-        ids,
-        answer_end=len(ids) - _count_ids(parts[: lookup.parts_after_answer]),
-        last_start=len(ids) - _count_ids(parts[:1]),
-    )
+    # 4. Cache a segment piece by piece if it has several and all are cacheable, and otherwise as a whole.
+    for index, (cached_pieces, rest), new_pieces in zip(missing_in_order, known, encoded, strict=True):
+        pieces = cached_pieces + new_pieces
+        packed_ids[index] = b"".join(piece.ids.data for piece in pieces)
+        is_cached_in_pieces = False
+        if len(pieces) > 1:
+            is_cached_in_pieces = _put_pieces(cache, scope, segments.text, rest, new_pieces)
+        if not is_cached_in_pieces:
+            length = segments.bounds[index + 1] - segments.bounds[index]
+            cache.put(scope, segments.digests[index], Piece(TokenIds.from_bytes(packed_ids[index]), length))
+
+    ids = TokenIds.from_bytes(b"".join(packed_ids))
+    ids_after_answer = _count_ids(packed_ids[lookup.answer_end_bound :])
+    ids_of_last_segment = _count_ids(packed_ids[-1:])
+    return JoinedIds(ids, answer_end=len(ids) - ids_after_answer, last_start=len(ids) - ids_of_last_segment)
 
 
 def _look_up(table: ScopeTable, segments: Segments, answers: Mapping[int, Piece]) -> _Lookup:
     """Collect the ids that are in the cache or in `answers`.
 
-    The text is walked backwards, because an answer is keyed by its end and may cover several segments. This also makes
-    the start of the text the most recently used, so it is evicted last.
+    The text is walked backwards, because an answer is keyed by its end and may cover several segments. Each hit marks
+    its entry as recently used, so this order also makes the cache evict the start of the text last.
     """
     bounds = segments.bounds
-    parts: list[bytes] = []
-    text_gaps: list[_Gap] = []
-    image_gaps: list[_Gap] = []
-    parts_after_answer = 0
-    index = len(segments.digests)  # The bound at which the next part ends.
-    while index:
-        # The last segment is never taken from an answer, because the next answer is cached together with it.
-        if parts:
+    segment_count = len(segments.digests)
+    packed_ids = [b""] * segment_count
+    missing_texts: list[int] = []
+    missing_images: list[int] = []
+    answer_end_bound = 0
+
+    index = segment_count  # The segments before this index have not been looked up yet.
+    while index > 0:
+        # Look for an answer that ends at `bounds[index]`. No answer may cover the last segment, because the caller
+        # needs to know which ids are that segment's (`JoinedIds.last_start`) in order to cache the coming answer.
+        if index < segment_count:
             answer = answers.get(index) or table.get(segments.prefixes[index], Piece)
-            if answer:
-                parts_after_answer = parts_after_answer or len(parts)
-                parts.append(answer.ids.data)
-                index = bisect_left(bounds, bounds[index] - answer.length)
+            if answer is not None:
+                answer_end_bound = max(answer_end_bound, index)
+                packed_ids[index - 1] = answer.ids.data
+                index = bisect_left(bounds, bounds[index] - answer.length)  # The first segment that it covers.
                 continue
 
+        # Otherwise look for the single segment that ends there.
         index -= 1
         digest = segments.digests[index]
         piece = table.get(digest, Piece)
         if piece is not None:
-            parts.append(piece.ids.data)
-            continue
-        gaps = image_gaps if digest in segments.images else text_gaps
-        gaps.append(_Gap(len(parts), index))
-        parts.append(b"")
-    return _Lookup(parts, text_gaps, image_gaps, parts_after_answer or len(parts))
+            packed_ids[index] = piece.ids.data
+        elif digest in segments.images:
+            missing_images.append(index)
+        else:
+            missing_texts.append(index)
+    return _Lookup(packed_ids, missing_texts, missing_images, answer_end_bound)
 
 
 def _image_ids(rule: ImageRule, image: Image, meter: PromptMeter | None) -> TokenIds:
@@ -249,7 +254,7 @@ def _image_ids(rule: ImageRule, image: Image, meter: PromptMeter | None) -> Toke
 
 
 def _known_pieces(table: ScopeTable, text: str, span: Span, meter: PromptMeter | None) -> tuple[list[Piece], Span]:
-    """Return the cached pieces with which a segment begins, and the rest of it."""
+    """Return the cached pieces with which a segment's `span` begins, and the span that is left after them."""
     pieces = []
     while span.start < span.end and (piece := table.get(_piece_key(text, span), Piece)):
         if meter is not None:
@@ -260,7 +265,10 @@ def _known_pieces(table: ScopeTable, text: str, span: Span, meter: PromptMeter |
 
 
 def _put_pieces(cache: TokenCache, scope: CacheScope, text: str, span: Span, pieces: Iterable[Piece]) -> bool:
-    """Cache the pieces of a span. Stop and return False at a piece that is too long for its key to cover it."""
+    """Cache the consecutive pieces of a span, and return whether all were cached.
+
+    This stops at a piece that is longer than the text that `_piece_key` hashes, since its key would not determine it.
+    """
     for piece in pieces:
         if not piece.is_cacheable:
             return False
@@ -270,10 +278,14 @@ def _put_pieces(cache: TokenCache, scope: CacheScope, text: str, span: Span, pie
 
 
 def _piece_key(text: str, span: Span) -> bytes:
-    """Return the key of the piece that begins a span: the digest of the text around it, and its offset in that text."""
+    """Return the key of the piece that begins a span. It can be computed without knowing where that piece ends.
+
+    `surroundings` is all text that can affect such a piece: about 18,000 characters from the span's start, and a small
+    margin on both sides. The key is the digest of that text, and the piece's offset in it.
+    """
     first, last = span.surroundings()
     return text_digest(text[first:last]) + (span.start - first).to_bytes(2)
 
 
-def _count_ids(parts: Iterable[bytes]) -> int:
-    return sum(map(len, parts)) // TOKEN_BYTES
+def _count_ids(packed_ids: Iterable[bytes]) -> int:
+    return sum(map(len, packed_ids)) // TOKEN_BYTES

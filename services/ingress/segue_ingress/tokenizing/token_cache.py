@@ -25,7 +25,7 @@ _FULL_SCOPES = 2  # The whole cache is as large as this many full scopes.
 
 @dataclass(frozen=True)
 class CacheScope:
-    """A partition of the cache. Tenants, models and tokenizers never share entries."""
+    """A partition of the cache. Tenants, models and tokenizers never share entries. `tokenizer` is a digest."""
 
     tenant: str
     model: str
@@ -40,7 +40,7 @@ class ScopeTable:
         self.size_bytes = 0
 
     def get(self, key: bytes, kind: type[Entry]) -> Entry | None:
-        """Return an entry, and mark it as recently used."""
+        """Return the entry if there is one of this `kind`, and mark it as recently used."""
         entry = self.entries.get(key)
         if not isinstance(entry, kind):
             return None
@@ -67,7 +67,7 @@ class TokenCache:
         self._tables: OrderedDict[CacheScope, ScopeTable] = OrderedDict()
 
     def table(self, scope: CacheScope) -> ScopeTable:
-        """Return a scope's entries for reading, and mark the scope as recently used."""
+        """Return a scope's entries, and mark it as recently used. An unknown scope gets a temporary empty table."""
         if scope not in self._tables:
             return ScopeTable()
         self._tables.move_to_end(scope)

@@ -11,7 +11,11 @@ of about 16,000 characters, and only until it exceeds the context:
     piece 1   ... the quick brown
     piece 2           quick brown  fox jumps over ...     The ids of the overlap "quick brown" are dropped.
 
-The overlap is needed because some tokenizers prepend a space to their input.
+The overlap is needed because some tokenizers prepend a space to their input. A `Span` is a range of characters that is
+still to be encoded, and a `Piece` is the result for the first 16,000 or so of them.
+
+While it loads, `LocalTokenizer` also derives the stop ids, the BOS ids and the special tokens at which a text can be
+split, and tests where the chat template writes stop tokens.
 """
 
 from __future__ import annotations
@@ -41,6 +45,7 @@ T = TypeVar("T")
 # Some models list only EOS in their configuration, although their chat format ends a turn with one of these.
 _TURN_END_TOKENS = ("<end_of_turn>", "<|im_end|>", "<|eot_id|>", "<|eom_id|>")
 _MAX_BOS_IDS = 16
+_TAG_BRACKETS = ("<>", "[]", "｜｜")  # The first and the last character of a tag.
 
 _PIECE_CHARACTERS = 16_384  # A piece ends at the first safe word break after this length.
 _MAX_CACHED_PIECE_CHARACTERS = _PIECE_CHARACTERS + 2_048
@@ -48,8 +53,9 @@ _MAX_PIECE_BYTES = 256 << 10  # A text that has no word break for this long is r
 _OVERLAP_CHARACTERS = 256
 
 _SMALL_CHARACTERS = 8_192  # The size of a small step, which is about 2 ms of encoding.
-_SPAN_CHARACTERS = 64  # Starting on a span costs as much as encoding this many characters.
-_STEP_CHARACTERS = 131_072  # A large step costs about ten iterations of the event loop, so it encodes several pieces.
+_SPAN_CHARACTERS = 64  # The fixed cost of a span equals that of encoding this many characters.
+# The work of a large step. Sending one takes about ten iterations of the event loop, so it encodes several pieces.
+_STEP_CHARACTERS = 131_072
 
 # The ingress's own process compiles and matches the split pattern, so a tokenizer must not make either slow.
 _MAX_SPLIT_TOKEN_CHARACTERS = 64
@@ -66,12 +72,16 @@ class Piece(NamedTuple):
 
     @property
     def is_cacheable(self) -> bool:
-        """Whether the piece is so short that its cache key, the `Span.surroundings` of its start, determines it."""
+        """Whether the piece lies within the text that its cache key hashes, which is the default `surroundings`."""
         return self.length < _MAX_CACHED_PIECE_CHARACTERS
 
 
 class Span(NamedTuple):
-    """The characters from `start` to `end` of a text, which is tokenized as if it began at `origin`."""
+    """The characters from `start` to `end` of a text, which are still to be encoded.
+
+    The text is tokenized as if it began at `origin`. A new span has `origin == start`. As pieces are encoded, `start`
+    advances and `origin` stays, so the text between the two can serve as overlap.
+    """
 
     origin: int
     start: int
@@ -82,7 +92,13 @@ class Span(NamedTuple):
         return Span(self.origin, self.start + piece.length, self.end)
 
     def surroundings(self, length: int = _MAX_CACHED_PIECE_CHARACTERS) -> tuple[int, int]:
-        """Return the start and end of the text on which the pieces within the next `length` characters depend."""
+        """Return the start and end of the text on which the pieces within the next `length` characters depend.
+
+        That is those characters and 256 more on each side, but nothing before `origin` or after `end`:
+
+        >>> Span(origin=0, start=1_000, end=2_100).surroundings(length=1_000)
+        (744, 2100)
+        """
         first = self.start - _OVERLAP_CHARACTERS
         last = self.start + length + _OVERLAP_CHARACTERS
         return max(self.origin, first), min(self.end, last)
@@ -102,11 +118,12 @@ class ModelTokenizer:
         tag_ids: The ids of the tokens in angle or square brackets, such as `<tool_call>`.
         template_source: The Jinja source that is used when there are tools, or None without a chat template.
         call_format: The key of `CALL_FORMATS` by which answers are parsed.
-        format_reason: The reason for `call_format`.
+        format_reason: How `call_format` was chosen, for example "detected" in the template.
         bos_ids: The ids that begin a completion prompt.
         stop_ids: The ids that end a completion.
         chat_stop_ids: The ids that end a chat turn.
-        split_pattern: Matches the special tokens before which a text can be split without changing its token ids.
+        split_pattern: Matches the special tokens before which a text can be split without changing its token ids. It is
+            None if there are no such tokens.
         image_rule: The template's marker for an image and its number of tokens, or None if the model is text-only.
         text_only_reason: Why there is no `image_rule`, as a clause. It is empty if there is one.
         run_step: Implements `run`. It receives the function, its arguments and whether the step is small.
@@ -151,7 +168,7 @@ class ModelTokenizer:
         Raises:
             ApiError: If `meter` rejects more tokens, or the text cannot be cut into pieces (400).
         """
-        (pieces,) = await self.encode_spans(text, [Span(0, 0, len(text))], meter)
+        (pieces,) = await self.encode_spans(text, [Span(origin=0, start=0, end=len(text))], meter)
         return TokenIds.from_bytes(b"".join(piece.ids.data for piece in pieces))
 
     async def encode_spans(self, text: str, spans: Sequence[Span], meter: PromptMeter | None) -> list[list[Piece]]:
@@ -165,7 +182,8 @@ class ModelTokenizer:
         waiting = deque((span, found) for span, found in zip(spans, pieces, strict=True) if span.start < span.end)
         small = sum(span.end - span.start + _SPAN_CHARACTERS for span in spans) <= _SMALL_CHARACTERS
         while waiting:
-            # Send only the text that the step's pieces can reach.
+            # Send only the text that this step can reach. Its last piece may run on past `_STEP_CHARACTERS`. Each
+            # window is an excerpt of the text, and the offset in that excerpt at which the span starts.
             windows = []
             characters_left = _STEP_CHARACTERS
             for span, _ in waiting:
@@ -212,8 +230,9 @@ class LocalTokenizer(ModelTokenizer):
         backend: The tokenizer of the `tokenizers` library.
         control_tokens: The added tokens that only the chat template may write.
         template: The chat template, if the model has one.
-        roles_after_stop: The roles whose messages the template separates from the answer before them by a stop token.
-        stops_before_calls: Whether it also separates an answer's calls from the text before them by one.
+        roles_after_stop: Has "user" if the template writes a stop token between an answer and a user message after it,
+            and "tool" if it writes one between a call and its result.
+        stops_before_calls: Whether the template writes a stop token between an answer's text and its calls.
 
     Raises:
         BundleError: If the decoder, the vocabulary or the chat template is unusable.
@@ -243,7 +262,7 @@ class LocalTokenizer(ModelTokenizer):
             vocab_size=len(vocabulary),
             sampling_defaults=files.sampling_defaults,
             token_bytes=token_bytes,
-            tag_ids={text: i for text, i in vocabulary.items() if text[:1] + text[-1:] in ("<>", "[]", "｜｜")},
+            tag_ids={text: i for text, i in vocabulary.items() if text[:1] + text[-1:] in _TAG_BRACKETS},
             template_source=self.template.source if self.template else None,
             call_format=call_format,
             format_reason=self.template.format_reason if self.template else "generic",
@@ -256,7 +275,8 @@ class LocalTokenizer(ModelTokenizer):
             run_step=self._run_here,
         )
 
-        # `answers` needs to know where the template ends an answer, so it is tried on some short conversations.
+        # `answers.match_reply` takes a stop token for the end of a rendered answer. Render some short conversations to
+        # learn where this template writes one.
         call = ToolCall(id="123456789", name="probe", arguments='{"x": "probe-call"}')
         text_reply = Message("assistant", "probe-text")
         call_reply = Message("assistant", tool_calls=(call,))
@@ -328,9 +348,10 @@ class LocalTokenizer(ModelTokenizer):
         return len(text)
 
     def _probe_stop(self, reply: Message, following: Message, *, after: str, before: str) -> list[bool]:
-        """Return whether the template writes a stop token between two words of these messages.
+        """Return whether the template writes a stop token between the words `after` and `before` of these messages.
 
-        There is one result without tools and one with a tool, except where the template refuses the conversation.
+        The conversation is rendered without tools and then with a tool. The list has one result for each rendering that
+        the template does not refuse, so it may be empty.
         """
         if self.template is None or self.split_pattern is None:
             return [False]
@@ -346,6 +367,7 @@ class LocalTokenizer(ModelTokenizer):
 
     def _find_bos_ids(self, files: ModelFiles) -> list[int]:
         """Return the ids that the post-processor prepends, or the BOS token if only `add_bos_token` requests it."""
+        # If "a" is [64] without special tokens and [1, 64, 2] with them, the prefix is [1].
         bare = self.backend.encode("a", add_special_tokens=False).ids
         processed = self.backend.encode("a").ids
         prefix = next((processed[:i] for i in range(len(processed)) if processed[i : i + len(bare)] == bare), [])
@@ -388,9 +410,11 @@ def _split_pattern(added: Sequence[AddedToken]) -> re.Pattern[str] | None:
     """
     safe = [token.content for token in added if _matches_in_any_context(token)][:_MAX_SPLIT_TOKENS]
 
-    # An added token that contains a special token, or overlaps its start, could be matched in its place. The pattern's
-    # own tokens may overlap, as MiniMax's `[e~[` does with itself, because it too prefers the leftmost match.
-    # Each token that is removed for this reason may in turn hide others, so repeat until none is removed.
+    # A token is not safe after all if an excluded token can hide it from the library. For example, `<a>` is hidden by
+    # `x<a>y`, which contains it, and by `x<`, which overlaps its start. A token that is excluded for this reason may in
+    # turn hide others, so repeat until no more are excluded.
+    #
+    # Safe tokens may overlap each other, because the pattern prefers the leftmost match just as the library does.
     excluded = {token.content for token in added} - set(safe)
     while excluded:
         suffixes = {text[i:] for text in excluded for i in range(1, len(text))}

@@ -12,6 +12,9 @@ files again.
 
 Each message is a length and then the data. A reply is a pickled result or exception. Each process ends when its socket
 is closed.
+
+`limit_cpu(seconds)` makes the kernel end the process after that much further CPU time, and `limit_cpu(0)` lifts the
+limit.
 """
 
 from __future__ import annotations
@@ -45,13 +48,18 @@ _MAX_REPLY_BYTES = 96 << 20
 
 
 def _load(control: socket.socket, cpu_s: float) -> LocalTokenizer | None:
-    """Load the bundle, and reply with its metadata and this process's resident bytes, or with an error."""
+    """Load the bundle, and reply with its metadata and this process's resident bytes.
+
+    If loading fails, reply with the error and return None.
+    """
     _limit_memory(LOAD_MEMORY_BYTES)
     limit_cpu(cpu_s)
     try:
         tokenizer = LocalTokenizer(parse_model_files(unpack(_receive(control))))
         portability.release_freed_memory()  # Most of the memory held the parsed JSON.
-        reply = _dump((tokenizer.metadata(), portability.process_memory()[0]), _MAX_METADATA_BYTES)
+        metadata = tokenizer.metadata()
+        resident_bytes, _ = portability.process_memory()
+        reply = _dump((metadata, resident_bytes), _MAX_METADATA_BYTES)
     except BaseException as error:  # A panic in Rust is not an `Exception`.
         expected = isinstance(error, ModelError | BundleError)
         _send(control, pickle.dumps(BundleError(abbreviate(str(error) if expected else repr(error), 600))))
@@ -110,7 +118,8 @@ def _read_exactly(connection: socket.socket, length: int) -> bytearray:
 
 
 def _limit_memory(further_bytes: int) -> None:
-    portability.limit_memory(portability.process_memory()[1] + further_bytes)
+    _, allocated_bytes = portability.process_memory()
+    portability.limit_memory(allocated_bytes + further_bytes)
 
 
 def _main(load_cpu_s: float) -> None:
