@@ -50,14 +50,28 @@ A submitted assignment is a job. The engine reports on it through the sink that 
 
 `JobEnded` can come at any point. In between, `RangeCompleted` announces each full chunk that is ready for a checkpoint.
 
+Checkpoints
+-----------
+
+A `CheckpointRange` names one chunk or tail of a sequence by its hash and token positions. It does not keep the pages
+from being evicted. A range goes through three steps:
+
+1. The engine announces it, in a `RangeCompleted` event or in the result of `release` or `backfill`.
+2. The checkpointer calls `capture`, which copies it into objects in the RAM tier.
+3. The checkpointer settles it: `settle_checkpoint` tells the engine whether it was stored or dropped.
+
+Sparse layer groups are stored only at some boundaries. The engine sets `with_window` on the ranges for which it wants
+them stored.
+
 Sampling
 --------
 
 An engine honours every field of `Sampling` (see common.proto) or ends the job as invalid. In particular:
 
-- A request that is `resumed` counts its earlier output for penalties, `min_tokens` and the grammar. An engine that does
-  so only approximately or slowly lists the feature in `EngineInfo.non_preemptible_features`. The ingress then marks
-  such requests `non_preemptible`, so that they are resumed only when that cannot be avoided.
+- The tokens of a `resumed` request end with the output of earlier attempts. That output counts for penalties,
+  `min_tokens` and the grammar. An engine that resumes a feature only approximately or slowly lists it in
+  `EngineInfo.non_preemptible_features`. The ingress then marks requests that use the feature `non_preemptible`, so that
+  they are resumed only when that cannot be avoided.
 - A grammar is compiled and evaluated without stalling the event loop or other jobs. The request's stop tokens are
   allowed wherever the grammar may end. Before `min_tokens`, they are allowed only if no other token is.
 - A request for prompt logprobs (`scores_prompt`) reuses no KV cache, but later requests may reuse its KV cache.
@@ -138,7 +152,7 @@ def catalog_groups(layout: Layout) -> tuple[LayerGroup, ...]:
     groups = []
     for group in layout.groups:
         window = group.window or 0  # The catalog writes full attention as 0.
-        if isinstance(group, OpaqueGroup):
+        if isinstance(group, OpaqueGroup):  # Only the size of its pages is known, and not their tensors.
             converted = LayerGroup(
                 group.name, layers=(), window=window, page_tokens=group.page_tokens, page_bytes=group.page_bytes
             )
@@ -206,7 +220,7 @@ class Reservation:
 
     Attributes:
         cached_tokens: Length of the prompt prefix that is already on the device.
-        chunks_to_restore: The offered chunks that extend that prefix, in order.
+        chunks_to_restore: The stored chunks, out of the `chain` passed to `reserve`, that extend that prefix, in order.
         chunk_hashes: The hash of each full chunk of the input, so that the checkpointer need not compute them again.
             An engine that announces no checkpoints may leave it empty.
     """
@@ -569,7 +583,7 @@ class Engine(KVConnector, Protocol):
         ...
 
     def residency_since(self, version: int | None) -> ResidencyUpdate:
-        """Return prefix cache changes after `version`, or a snapshot if it is None or too old."""
+        """Return prefix cache changes after `version`, or all cached prefixes if `version` is None or too old."""
         ...
 
     def inflight_prefixes(self) -> Sequence[Resident]:

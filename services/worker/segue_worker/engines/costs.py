@@ -39,7 +39,7 @@ _MIN_PREFILL_FRACTION = 0.1  # At least this part of a step is charged to its pr
 _MAX_TOKEN_GAP_MS = 200.0  # The target for such a step's duration, which streams see as the gap between two tokens.
 _MIN_STEP_PREFILL_TOKENS = 48  # Matrix products over fewer tokens waste much of the device's throughput.
 
-# Warm-up repeats a long prompt until its last runs all take over `_WARMUP_IMPROVEMENT` times the best earlier run.
+# Warm-up repeats a long prompt until six runs in a row have failed to beat the best earlier run by 5%.
 _WARMUP_STABLE_RUNS = 6
 _WARMUP_IMPROVEMENT = 0.95
 _WARMUP_LONG_PROMPT = 300
@@ -50,12 +50,14 @@ WARMUP_NEW_TOKENS = 6
 
 @dataclass(frozen=True, slots=True)
 class Estimate:
-    """An exponential moving average of durations.
+    """An exponential moving average of durations, in which each sample has a weight: its significance.
+
+    A decode step has significance 1. A prefill step has less if it is small, such as 0.25 for 64 tokens.
 
     Attributes:
         ms: The current estimate.
         count: Number of samples so far.
-        significance: The sum of their significances, each decayed by the samples after it.
+        significance: The total weight behind `ms`. An old sample's part of it decays with each new sample.
     """
 
     ms: float = 0.0
@@ -65,9 +67,9 @@ class Estimate:
     def with_average(self, sample_ms: float, significance: float = 1.0) -> Estimate:
         """Blend in a sample whose significance is between 0 and 1."""
         capped_ms = min(sample_ms, _OUTLIER_FACTOR * self.ms) if self.count else sample_ms
-        history = self.significance * (1 - _SMOOTHING) ** significance
-        mean_ms = (history * self.ms + significance * capped_ms) / (history + significance)
-        return Estimate(mean_ms, self.count + 1, history + significance)
+        old_weight = self.significance * (1 - _SMOOTHING) ** significance
+        mean_ms = (old_weight * self.ms + significance * capped_ms) / (old_weight + significance)
+        return Estimate(mean_ms, self.count + 1, old_weight + significance)
 
     def with_minimum(self, sample_ms: float, significance: float) -> Estimate:
         """Keep the smaller of the estimate and a sample."""
@@ -134,7 +136,8 @@ class StepCosts:
             self._add_sample(self.decode, decodes, ms, significance=1.0)
             return
 
-        # Predictions add the decodes beside a prompt and its first token, so the prompt must not be charged for them.
+        # Subtract the cost of the step's decodes, and count a sampled first token as one more decode. Predictions add
+        # both separately, so they would otherwise count twice.
         sampling_sequences = decodes + 1 if first_token else decodes
         prefill_ms = max(ms - self.decode_ms(sampling_sequences), _MIN_PREFILL_FRACTION * ms)
 
@@ -144,6 +147,7 @@ class StepCosts:
         self._add_sample(table, context_bin, prefill_ms / prefill_tokens, significance)
 
     def _add_sample(self, table: dict[int, Estimate], key: int, ms: float, significance: float) -> None:
+        """Update one estimate. Early samples keep the minimum, so that a slow first step cannot inflate it."""
         old = table.get(key, Estimate())
         is_early_large_step = old.count < _INITIAL_SAMPLES and significance >= _LARGE_STEP_SIGNIFICANCE
         if self.warming_up or is_early_large_step:
@@ -159,8 +163,12 @@ class StepCosts:
         return self.decode[measured_size].ms
 
     def prefill_ms(self, start: int, end: int) -> float:
-        """Predict the time to prefill positions [start, end). Each step is charged by the bin in which it ends."""
-        estimates = self.mixed_prefill | self.prefill
+        """Predict the time to prefill positions [start, end). Each step is charged by the bin in which it ends.
+
+        With steps of 200 tokens, [100, 900) takes steps that end at 300, 500, 700 and 900. So [100, 500) is charged at
+        the rate of bin 512, and [500, 900) at the rate of bin 1,024. The result is 0 if nothing is measured.
+        """
+        estimates = self.mixed_prefill | self.prefill  # `prefill` wins where both have a bin.
         total_ms = 0.0
         position = start
         for context_bin in sorted(estimates):
@@ -177,6 +185,7 @@ class StepCosts:
         """Return how many prompt tokens from `position` can join a step of `decodes` streams without stalling them.
 
         The step should take at most `_MAX_TOKEN_GAP_MS`. That allows a GPU all of `step_tokens`, but a CPU far fewer.
+        If the decodes take 50 ms of those 200, and 512 prompt tokens take 1,000 ms, the result is 512 * 150 / 1,000.
         """
         full_step_ms = self.prefill_ms(position, position + self.step_tokens)
         decode_ms = self.decode_ms(decodes)
@@ -186,7 +195,16 @@ class StepCosts:
         return min(max(tokens, _MIN_STEP_PREFILL_TOKENS), self.step_tokens)
 
     def backlog_ms(self, backlog: Backlog) -> float:
-        """Predict the time to finish the current step and all earlier prompts, with the decodes that accompany them."""
+        """Predict the time to finish the current step and all earlier prompts, with the decodes that accompany them.
+
+        Suppose that a step has room for 100 prompt tokens. Two jobs decode, one has 150 prompt tokens left, a prompt of
+        120 waits, and the current step began 10 ms ago:
+
+              the prefill of 150 and of 120 tokens
+            + decode_ms(2)    for the current step, which computes 100 of those 270 tokens
+            + decode_ms(3)    for the one further step that the other 170 fill, with all three running jobs
+            - 10 ms
+        """
         prompts = [*backlog.prefilling, *backlog.waiting]
         batch_size = backlog.decoding + len(backlog.prefilling)
         step_tokens = backlog.prefill_budget or self.step_tokens
@@ -197,7 +215,8 @@ class StepCosts:
         if backlog.step_elapsed_ms:
             running_tokens = sum(map(len, backlog.prefilling))
             # Prompts that finish in the current step also sample a token in it.
-            total_ms += self.decode_ms(batch_size if running_tokens <= step_tokens else backlog.decoding)
+            prompts_finish = running_tokens <= step_tokens
+            total_ms += self.decode_ms(batch_size if prompts_finish else backlog.decoding)
             later_tokens -= min(running_tokens, step_tokens)
 
         # Add the decodes of each later step that these prompts fill. A new request could join a partly filled step.
@@ -209,6 +228,7 @@ class StepCosts:
         """Return the mean time per token of whole prompts, at two lengths per context bin, for heartbeats.
 
         A bin's own estimate would overcharge a long prompt up to twofold, because its early tokens are cheaper.
+        The lengths are the bin's middle and end: 768 and 1,024 for the bin that covers 513 to 1,024.
         """
         bins = self.mixed_prefill | self.prefill
         lengths = sorted(length for context_bin in bins for length in (context_bin * 3 // 4, context_bin))

@@ -8,8 +8,16 @@ come next:
     grammar.advance(token)                                    # Starts computing the next mask.
 
 llguidance limits the work to compile a grammar and to compute each mask, but a hostile grammar can still take a second
-to reach those limits. Both therefore run on a thread pool, and a step skips a job whose mask is late. vLLM's async
-scheduling and speculative decoding need a mask at once, and call `masks_after` on their own thread instead.
+to reach those limits. Compilation and masks therefore run on a thread pool, and a step skips a job whose mask is late.
+
+Three methods move a grammar past tokens, which llguidance calls consuming them:
+
+    method            runs on         result                       use
+    advance           the pool        a new future in `mask`       the usual case, as above
+    masks_after       the caller      one or more masks, at once   vLLM's async scheduling and speculative decoding
+    consume_allowed   the pool        how many tokens are valid    checking tokens that a remote server has sampled
+
+llguidance's `LLMatcher` is the parser state. It `is_accepting` where the output so far is complete and may end.
 """
 
 from __future__ import annotations
@@ -48,6 +56,8 @@ log = get_logger(__name__)
 def load_grammar_tokenizer(folder: Path, eos: Sequence[int], override: Path | None = None) -> LLTokenizer | None:
     """Index the tokens of `override` or the folder's tokenizer.json for llguidance. Return None if it is unusable.
 
+    If `eos` is empty, llguidance chooses the end-of-sequence token itself.
+
     Call this at startup: with a large vocabulary it holds the GIL for seconds, which would stop heartbeats.
     """
     try:
@@ -70,7 +80,7 @@ def validate_grammar(request: GenerationRequest, tokenizer: LLTokenizer | None) 
 
 
 def allows(mask: Mask, token: int) -> bool:
-    """Return whether the token's bit is set."""
+    """Return whether the token's bit is set. Token 10 is bit 2 of byte 1."""
     return bool(mask[token >> 3] >> (token & 7) & 1)
 
 
@@ -105,8 +115,9 @@ class Grammar:
         cpu_s: The CPU time of all the work so far.
     """
 
+    # Both are set by `_compile`, on the thread pool.
     _matcher: LLMatcher
-    _next_mask: Mask
+    _next_mask: Mask  # The latest mask. Unlike `mask`, it also follows the tokens that `masks_after` consumes.
 
     def __init__(self, request: GenerationRequest, tokenizer: LLTokenizer, vocab: int, executor: Executor) -> None:
         self._tokenizer = tokenizer
@@ -115,8 +126,10 @@ class Grammar:
         self._tokenizer_words = math.ceil(tokenizer.vocab_size / _WORD_BITS)  # The size of llguidance's own masks.
         self._empty_mask = bytes(math.ceil(vocab / _WORD_BITS) * _WORD_BYTES)  # It has the size of the final masks.
 
-        # Two kinds of token are cleared from llguidance's masks: the tokenizer's EOS, because the request decides which
-        # tokens end the output, and tokens that have no logit but fall into the mask's last word.
+        # Two kinds of token are cleared from llguidance's masks:
+        # - The tokenizer's EOS, because the request decides which tokens end the output.
+        # - Tokens that have no logit but fall into the mask's last word. With 100 logits and a tokenizer of 200 tokens,
+        #   the mask has 128 bits, of which 100 to 127 are cleared.
         without_logit = range(vocab, tokenizer.vocab_size)[:_WORD_BITS]
         mask_bits = 8 * len(self._empty_mask)
         self._forbidden = [token for token in (*tokenizer.eos_tokens, *without_logit) if token < mask_bits]
@@ -137,13 +150,15 @@ class Grammar:
         Raises:
             InvalidJobError: If the grammar fails before the first draft.
         """
-        self.mask.result()
+        self.mask.result()  # Waits for the thread pool to finish with the matcher, and raises its error.
         return self._timed(self._masks_along, tokens, drafts)
 
     def consume_allowed(self, tokens: Sequence[int]) -> Future[int]:
         """Start consuming tokens that were drawn without a mask, up to the first forbidden one, and count them.
 
-        Where the grammar forces some text, a mask allows only one tokenization of it, but this method accepts any.
+        Where the grammar forces some text, such as a JSON key, a mask allows only one tokenization of that text. This
+        method accepts any tokenization.
+
         It computes no mask, so call `advance` before reading `mask`.
         """
         return self.executor.submit(lambda: sum(1 for _ in takewhile(self._consume_if_allowed, tokens)))
@@ -171,7 +186,8 @@ class Grammar:
         masks = [self._consume(tokens) if tokens else self._next_mask]
         if not drafts:
             return masks
-        # llguidance cannot roll back an error, nor any token of a grammar that has `stop=` or `max_tokens=`.
+        # The drafts go to a copy, because llguidance cannot roll back an error, nor any token of a grammar that has
+        # `stop=` or `max_tokens=`.
         matcher = self._matcher.deep_copy()
         with suppress(InvalidJobError):
             for token in drafts:
@@ -188,14 +204,15 @@ class Grammar:
         return self._consume(request.tokens[request.output_start :])
 
     def _mask_after(self, matcher: LLMatcher, tokens: Sequence[int]) -> Mask:
+        """Advance `matcher` past `tokens`, and return the mask of the token after them."""
         for token in tokens:  # One call per token lets other threads take the GIL during a long replay.
             matcher.consume_token(token)
 
         # The buffer covers both the tokenizer and the logits. Padded logits have no token, and their bits stay zero.
         mask = bytearray(max(_WORD_BYTES * self._tokenizer_words, len(self._empty_mask)))
         fill_next_token_bitmask(matcher, np.ndarray((1, self._tokenizer_words), np.int32, mask))
-        may_force_a_token = np.count_nonzero(np.frombuffer(mask, np.uint8)) == 1
-        if may_force_a_token:
+        has_one_nonzero_byte = np.count_nonzero(np.frombuffer(mask, np.uint8)) == 1
+        if has_one_nonzero_byte:  # A cheap first test for a mask that allows only one token.
             self._correct_forced_token(matcher, mask)
 
         # Adapt the mask to the model's logits and the request's stop tokens.
@@ -218,13 +235,13 @@ class Grammar:
         """
         index = int(np.frombuffer(mask, np.uint8).argmax())
         byte = mask[index]
-        if byte.bit_count() != 1:
+        if byte.bit_count() != 1:  # Several tokens are allowed.
             return
         token = 8 * index + byte.bit_length() - 1
-        if matcher.validate_tokens([token]):
+        if matcher.validate_tokens([token]):  # The grammar accepts the token.
             return
 
-        forced_text = matcher.compute_ff_bytes()
+        forced_text = matcher.compute_ff_bytes()  # "ff" is llguidance's fast-forward.
         if forced_text:
             mask[index] = 0
             _allow(mask, self._tokenizer.tokenize_bytes(forced_text[:1]))

@@ -41,6 +41,7 @@ def validate_sampling(sampling: Sampling, vocab: int) -> None:
 
 def validate_prompt_logprobs(request: GenerationRequest) -> None:
     """Raise `InvalidJobError` if the prompt's logprobs would not fit in one message."""
-    values = request.output_start * request.sampling.prompt_logprobs
+    prompt_length = request.output_start
+    values = prompt_length * request.sampling.prompt_logprobs
     if values > MAX_PROMPT_LOGPROBS:
         raise InvalidJobError(f"{values} prompt logprobs were requested; ask for at most {MAX_PROMPT_LOGPROBS}")

@@ -2,6 +2,17 @@
 
 Demos, tests and benchmarks use it to run a cluster without a model. `PagedEngine` supplies admission and the prefix
 cache, and `model.py` the output tokens. This file adds the step loop, `_run`, which runs on the worker's event loop.
+
+Each iteration ends the cancelled jobs and lets `schedule` plan a `Batch`. The batch names the lanes that waiting jobs
+take (`newly_filled`), the lanes that compute one token (`decodes`), and the prompt tokens of the others (`prefills`).
+The loop then sleeps for the step's duration, and advances those lanes.
+
+A job reports its progress to the page pool through `job.pages`, exactly as a real engine would:
+
+    begin()         returns the position at which prefill starts, after the cached prefix
+    prepare(end)    maps pages up to `end`, before a step
+    computed(end)   lets other requests share those pages, after the step
+    max_end         is the end of the reservation; a job that reaches it pauses until the worker extends it
 """
 
 from __future__ import annotations
@@ -44,9 +55,10 @@ _VOCAB_SIZE = 262_144  # Large enough for the token ids of common tokenizers.
 
 @dataclass(slots=True)
 class _Lane(LaneView):
-    """A running job.
+    """A running job. The scheduler reads the inherited fields `lane`, `pending` and `admission_order`.
 
     Attributes:
+        pending: Tokens to compute before the next one is generated: the rest of the prompt, or 1 during decode.
         output: The tokens that it has yet to generate.
         start: The position at which its prefill began.
         computed: The position up to which its tokens count as computed.
@@ -138,7 +150,10 @@ class EchoEngine(PagedEngine):
         self._wakeup.set()
 
     def _estimate_queue_ms(self, upcoming: Sequence[int], upcoming_steps: Sequence[int] = ()) -> float:
-        """Add the time for all earlier prompts to the time until a lane is free."""
+        """Add the time for all earlier prompts to the time until a lane is free.
+
+        `upcoming` and `upcoming_steps` are the prefill and output lengths of admitted jobs that the loop lacks so far.
+        """
         lanes = self._lanes.values()
         prefill_tokens = sum(lane.pending for lane in lanes if not lane.generated)
         prefill_tokens += sum(job.prefill_tokens for job in self._waiting) + sum(upcoming)
@@ -167,6 +182,7 @@ class EchoEngine(PagedEngine):
 
             prompt_lengths = [len(job.request.tokens) for job in self._waiting]
             batch = schedule(self._lanes.values(), prompt_lengths, limits)
+            # A job that has used up its reservation keeps its lane, but sits out the step.
             batch = replace(batch, decodes=tuple(filter(self._has_capacity, batch.decodes)))
             if not batch.decodes and not batch.prefills:
                 self._wakeup.clear()
@@ -177,9 +193,11 @@ class EchoEngine(PagedEngine):
             self._emit(await self._step(batch))
 
     def _has_capacity(self, index: int) -> bool:
-        """Return whether a lane's reservation covers its next token. A job that is only now getting the lane does."""
+        """Return whether a lane's reservation covers its next token."""
         lane = self._lanes.get(index)
-        return lane is None or lane.computed < lane.job.pages.max_end
+        if lane is None:  # A waiting job is about to take this lane, and a reservation always covers the prompt.
+            return True
+        return lane.computed < lane.job.pages.max_end
 
     def _end_aborted_jobs(self) -> None:
         jobs = [*(lane.job for lane in self._lanes.values()), *self._waiting]
@@ -215,7 +233,8 @@ class EchoEngine(PagedEngine):
 
     async def _compute(self, tokens_by_lane: Mapping[int, int]) -> None:
         """Take as long as a step that computes these numbers of tokens."""
-        prefill_ms = decode_ms = 0.0
+        prefill_ms = 0.0
+        decode_ms = 0.0  # It is charged once, however many lanes decode.
         for index, tokens in tokens_by_lane.items():
             if self._lanes[index].generated:
                 decode_ms = self._decode_step_ms
@@ -247,7 +266,7 @@ class EchoEngine(PagedEngine):
         lane.generated += 1
 
         vocab = self._info.model.vocab_size
-        alternatives = request.sampling.logprobs - 1  # The request's number includes the chosen token.
+        alternatives = request.sampling.logprobs - 1  # That count includes the chosen token, and is 0 for none.
         logprobs = (echo_logprobs(token, alternatives, vocab),) if request.sampling.logprobs else ()
         prompt_logprobs = NO_PROMPT_LOGPROBS
         if is_first_token and request.scores_prompt:

@@ -53,10 +53,17 @@ def echo_tokens(request: GenerationRequest) -> Iterator[int]:
     >>> output = echo_tokens(GenerationRequest("id", "echo", prompt, output_start=3, max_new_tokens=4))
     >>> [next(output) for _ in range(4)]
     [5, 6, 7, 5]
+
+    A resumed request has its earlier output in `tokens` too, from index `output_start` on:
+
+    >>> next(echo_tokens(GenerationRequest("id", "echo", TokenIds((5, 6, 7, 5, 6)), output_start=3, max_new_tokens=2)))
+    7
     """
     prompt = np.frombuffer(TokenIds(request.tokens).data, np.uint32)[: request.output_start]
-    is_repeated = np.isin(prompt, request.stop_token_ids, invert=True, kind="sort")
-    cycle = prompt[is_repeated].data or [0]  # A prompt of only stop tokens yields zeros.
+    is_not_stop_token = np.isin(prompt, request.stop_token_ids, invert=True, kind="sort")
+    # An array's `data` is a memoryview, whose items are Python ints. A list would be slow to build for a long prompt.
+    repeated_tokens = prompt[is_not_stop_token].data
+    cycle = repeated_tokens if len(repeated_tokens) > 0 else [0]  # A prompt of only stop tokens yields zeros.
 
     earlier_output = len(request.tokens) - request.output_start
     offset = request.sampling.seed if request.sampling.temperature > 0 else 0
@@ -64,15 +71,22 @@ def echo_tokens(request: GenerationRequest) -> Iterator[int]:
 
 
 def echo_logprobs(token: int, alternatives: int, vocab_size: int) -> TokenLogprobs:
-    """Describe a distribution in which `token` is certain and the ids after it are ever less likely."""
+    """Describe a distribution in which `token` is certain and the ids after it are ever less likely.
+
+    >>> entry = echo_logprobs(token=7, alternatives=3, vocab_size=100)
+    >>> entry.logprob, entry.top_ids, entry.top_logprobs
+    (0.0, (7, 8, 9), (0.0, -100.0, -200.0))
+    """
     ranks = range(min(alternatives, vocab_size))
     top_ids = tuple((token + rank) % vocab_size for rank in ranks)
     return TokenLogprobs(0.0, top_ids, tuple(float(-100 * rank) for rank in ranks))
 
 
 def echo_prompt_logprobs(request: GenerationRequest, vocab_size: int) -> PromptLogprobs:
-    """Apply `echo_logprobs` to every prompt token but the first."""
-    entries = [echo_logprobs(token, request.sampling.prompt_logprobs - 1, vocab_size) for token in request.tokens[1:]]
+    """Apply `echo_logprobs` to every prompt token but the first, which no earlier token predicts."""
+    # `prompt_logprobs` is the number of values for each position: the prompt's own token, plus the alternatives.
+    alternatives = request.sampling.prompt_logprobs - 1
+    entries = [echo_logprobs(token, alternatives, vocab_size) for token in request.tokens[1:]]
     return PromptLogprobs(
         tuple(entry.logprob for entry in entries),
         tuple(token for entry in entries for token in entry.top_ids),

@@ -11,8 +11,13 @@ Copies run on other threads during forward passes. That is safe because a page h
 tokens never change. An object takes a few calls that release the GIL, however many layers it has.
 
 On a CPU each byte is copied once, by NumPy. PyTorch would start a second OpenMP thread pool, and two pools that spin on
-the same cores run ten times slower. On CUDA the bytes move by DMA between the pinned object and a scratch buffer, where
-a kernel gathers or scatters the pages. Each direction has its own buffer and low-priority stream.
+the same cores run ten times slower.
+
+On CUDA the bytes move by DMA between the object, whose memory is pinned (page-locked), and a scratch buffer on the GPU.
+A kernel gathers the pages into that buffer or scatters them from it. Each direction has its own buffer and low-priority
+stream.
+
+`_CpuLink` and `CudaLink` implement these two cases. Their `read` copies from the KV cache, and their `write` into it.
 """
 
 from __future__ import annotations
@@ -50,8 +55,8 @@ _MAX_LOAD_THREADS = 8  # More would only compete with decode for memory bandwidt
 
 _HostTokens = npt.NDArray[np.uint8]
 """A layer group's contiguous `[tensors, tokens, bytes per token]` in host memory, as in a stored object."""
-_Blocks = npt.NDArray[np.int64]
-"""The indices of the blocks to copy, in token order. A block is a page, or an equal part of a page (see `_blocks`)."""
+_Segments = npt.NDArray[np.int64]
+"""The indices of the segments to copy, in token order. A segment is a page, or an equal part of one (`_segments`)."""
 
 
 class PageCopier:
@@ -84,7 +89,7 @@ class PageCopier:
         """
         if (source.start, source.end) != (target.metadata.start, target.metadata.end):
             raise ValueError(f"range [{source.start}, {source.end}) is not that of object {target.metadata.hash}")
-        self._reader.read(source.group, self._blocks(source), _host_tokens(target))
+        self._reader.read(source.group, self._segments(source), _host_tokens(target))
 
     async def load(self, targets: Sequence[GroupPages], objects: Sequence[ObjectView]) -> None:
         """Copy each target's range from its object. If cancelled, wait for the object that is being copied.
@@ -97,6 +102,7 @@ class PageCopier:
         await run_to_completion(copy, on_cancel=abort.set)
 
     def _load(self, targets: Sequence[GroupPages], objects: Sequence[ObjectView], abort: threading.Event) -> None:
+        """Copy the objects on a transfer thread. `meter.reading` times the copy, and counts its `sample.bytes`."""
         with self.meter.reading() as sample:
             for target, view in zip(targets, objects, strict=True):
                 if abort.is_set():
@@ -106,7 +112,7 @@ class PageCopier:
                 if not start <= target.start < target.end <= end:
                     raise ValueError(f"range [{target.start}, {target.end}) does not fit an object of [{start}, {end})")
                 tokens = slice(target.start - start, target.end - start)
-                self._writer.write(target.group, self._blocks(target), _host_tokens(view), tokens)
+                self._writer.write(target.group, self._segments(target), _host_tokens(view), tokens)
                 sample.bytes += view.group.stored_bytes(target.end - target.start)
 
     async def probe(self) -> None:
@@ -121,7 +127,7 @@ class PageCopier:
         if self._kv.device.type == "cuda":
             pin_host_memory(memory, self._kv.device)
 
-        # Small copies show the latency, and a large copy shows the bandwidth.
+        # Small copies show the latency, and a large copy shows the bandwidth. Every page of a copy goes to page 0.
         for pages in (1, 1, max_pages):
             shape = (2 * len(group.layers), pages * page_size, group.tensor_bytes_per_token)
             zeros = np.frombuffer(memory, np.uint8, math.prod(shape)).reshape(shape)
@@ -134,11 +140,12 @@ class PageCopier:
         """Wait for the current loads and drop the queued ones. No page is written afterwards."""
         self._executor.shutdown(cancel_futures=True)
 
-    def _blocks(self, part: GroupPages) -> _Blocks:
-        """Describe a range as blocks of equal size, which one indexed copy can move.
+    def _segments(self, part: GroupPages) -> _Segments:
+        """Describe a range as segments of equal size, which one indexed copy can move.
 
-        Blocks are whole pages, unless the range ends inside a page. For example, 48 tokens on pages 7 and 2, of 32
-        tokens each, become the blocks 14, 15 and 4, of 16 tokens each.
+        Segments are whole pages, unless the range ends inside a page. For example, 48 tokens on pages 7 and 2, of 32
+        tokens each, need segments of 16 tokens. Page p then consists of the segments 2p and 2p + 1, so the result is
+        14, 15 and 4.
         """
         page_size = self._kv.page_size
         tokens = part.end - part.start
@@ -146,10 +153,10 @@ class PageCopier:
             raise ValueError(f"range [{part.start}, {part.end}) does not fit pages of {page_size} tokens")
         self._kv.check_range(part.group, part.pages, tokens)
 
-        block_tokens = math.gcd(page_size, tokens)
-        blocks_per_page = page_size // block_tokens
-        blocks = np.array(part.pages, np.int64)[:, None] * blocks_per_page + np.arange(blocks_per_page)
-        return blocks.reshape(-1)[: tokens // block_tokens]
+        segment_tokens = math.gcd(page_size, tokens)
+        segments_per_page = page_size // segment_tokens
+        segments = np.array(part.pages, np.int64)[:, None] * segments_per_page + np.arange(segments_per_page)
+        return segments.reshape(-1)[: tokens // segment_tokens]
 
 
 def _host_tokens(view: ObjectView) -> _HostTokens:
@@ -157,32 +164,33 @@ def _host_tokens(view: ObjectView) -> _HostTokens:
 
 
 class _CpuLink:
-    """Copies blocks of a KV cache that is itself in host memory. Any number of threads may use it at once."""
+    """Copies segments of a KV cache that is itself in host memory. Any number of threads may use it at once."""
 
     def __init__(self, kv: KVCache) -> None:
         self._arrays = {name: tensors.view(torch.uint8).numpy() for name, tensors in kv.groups.items()}
 
-    def read(self, group: str, blocks: _Blocks, host: _HostTokens) -> None:
-        """Gather blocks from the KV cache into all of `host`."""
+    def read(self, group: str, segments: _Segments, host: _HostTokens) -> None:
+        """Gather segments from the KV cache into all of `host`."""
         num_tensors = len(host)
-        target = host.reshape(num_tensors, len(blocks), -1)
-        block_bytes = target.shape[2]
-        cache = self._arrays[group].reshape(num_tensors, -1, block_bytes)
+        target = host.reshape(num_tensors, len(segments), -1)
+        segment_bytes = target.shape[2]
+        cache = self._arrays[group].reshape(num_tensors, -1, segment_bytes)
         # The ids are already checked, and the default mode would copy through a temporary array.
-        cache.take(blocks, axis=1, out=target, mode="clip")
+        cache.take(segments, axis=1, out=target, mode="clip")
 
-    def write(self, group: str, blocks: _Blocks, host: _HostTokens, tokens: slice) -> None:
-        """Scatter the `tokens` of `host` into blocks of the KV cache."""
+    def write(self, group: str, segments: _Segments, host: _HostTokens, tokens: slice) -> None:
+        """Scatter the `tokens` of `host` into segments of the KV cache."""
         num_tensors = len(host)
-        source = host[:, tokens].reshape(num_tensors, len(blocks), -1)
-        block_bytes = source.shape[2]
-        # One index for all tensors reads the source in order, which is a quarter faster than indexing the second axis.
-        all_blocks = self._arrays[group].reshape(-1, block_bytes)
-        tensor_starts = np.arange(0, len(all_blocks), len(all_blocks) // num_tensors)
-        all_blocks[tensor_starts[:, None] + blocks] = source
+        source = host[:, tokens].reshape(num_tensors, len(segments), -1)
+        segment_bytes = source.shape[2]
+        # This equals `cache[:, segments] = source`, but reads the source in order, which is a quarter faster. With 100
+        # segments in each tensor, segment 7 is at the rows 7, 107, 207 and so on of `all_segments`.
+        all_segments = self._arrays[group].reshape(-1, segment_bytes)
+        tensor_starts = np.arange(0, len(all_segments), len(all_segments) // num_tensors)
+        all_segments[tensor_starts[:, None] + segments] = source
 
 
-class _Piece(NamedTuple):
+class _TensorBatch(NamedTuple):
     """Consecutive tensors of a layer group that fit the scratch buffer together, in the three places of a copy.
 
     Attributes:
@@ -197,7 +205,7 @@ class _Piece(NamedTuple):
 
 
 class CudaLink:
-    """Copies blocks by DMA through `scratch_bytes` on the GPU, one object at a time. It allocates nothing later."""
+    """Copies segments by DMA through `scratch_bytes` on the GPU, one object at a time. It allocates nothing later."""
 
     def __init__(self, kv: KVCache, scratch_bytes: int) -> None:
         self._kv = kv
@@ -207,43 +215,43 @@ class CudaLink:
         self._scratch = torch.empty(scratch_bytes, dtype=torch.uint8, device=kv.device)
         self._index = torch.empty(CHUNK_TOKENS, dtype=torch.int64, device=kv.device)
 
-    def read(self, group: str, blocks: _Blocks, host: _HostTokens) -> None:
-        """Gather blocks from the KV cache into the scratch buffer, and download them into all of `host`."""
-        with self._copying(blocks) as index:
-            for cache, scratch, pinned in self._pieces(group, host):
-                gathered = scratch.view(cache.dtype).view(len(cache), len(blocks), -1)
-                block_elements = gathered.shape[2]
-                torch.index_select(cache.view(len(cache), -1, block_elements), 1, index, out=gathered)
+    def read(self, group: str, segments: _Segments, host: _HostTokens) -> None:
+        """Gather segments from the KV cache into the scratch buffer, and download them into all of `host`."""
+        with self._copying(segments) as index:
+            for cache, scratch, pinned in self._tensor_batches(group, host):
+                gathered = scratch.view(cache.dtype).view(len(cache), len(segments), -1)
+                segment_elements = gathered.shape[2]
+                torch.index_select(cache.view(len(cache), -1, segment_elements), 1, index, out=gathered)
                 pinned.copy_(scratch, non_blocking=True)
 
-    def write(self, group: str, blocks: _Blocks, host: _HostTokens, tokens: slice) -> None:
-        """Upload `host` into the scratch buffer, and scatter its `tokens` into blocks of the KV cache."""
-        with self._copying(blocks) as index:
-            for cache, scratch, pinned in self._pieces(group, host):
+    def write(self, group: str, segments: _Segments, host: _HostTokens, tokens: slice) -> None:
+        """Upload `host` into the scratch buffer, and scatter its `tokens` into segments of the KV cache."""
+        with self._copying(segments) as index:
+            for cache, scratch, pinned in self._tensor_batches(group, host):
                 # All tokens are uploaded, because PyTorch would copy a strided source on the host first.
                 scratch.copy_(pinned, non_blocking=True)
-                source = scratch.view(cache.dtype)[:, tokens].view(len(cache), len(blocks), -1)
-                block_elements = source.shape[2]
-                cache.view(len(cache), -1, block_elements).index_copy_(1, index, source)
+                source = scratch.view(cache.dtype)[:, tokens].view(len(cache), len(segments), -1)
+                segment_elements = source.shape[2]
+                cache.view(len(cache), -1, segment_elements).index_copy_(1, index, source)
 
-    def _pieces(self, group: str, host: _HostTokens) -> Iterator[_Piece]:
-        """Split a copy into pieces of as many tensors as fit the scratch buffer."""
+    def _tensor_batches(self, group: str, host: _HostTokens) -> Iterator[_TensorBatch]:
+        """Split a copy into batches of as many tensors as fit the scratch buffer."""
         count = len(self._scratch) // host[0].nbytes
         for first in range(0, len(host), count):
             pinned = torch.from_numpy(host[first : first + count])
             scratch = self._scratch[: pinned.nbytes].view(pinned.shape)
-            yield _Piece(self._kv.groups[group][first : first + count], scratch, pinned)
+            yield _TensorBatch(self._kv.groups[group][first : first + count], scratch, pinned)
 
     @contextmanager
-    def _copying(self, blocks: _Blocks) -> Iterator[Tensor]:
-        """Switch to this link's stream, and yield `blocks` as an int64 tensor on the GPU.
+    def _copying(self, segments: _Segments) -> Iterator[Tensor]:
+        """Switch to this link's stream, and yield `segments` as an int64 tensor on the GPU.
 
         On exit this waits for the stream, even after an error, so that no copy outlives its buffers.
         """
         with self._lock:
             try:
                 with torch.cuda.stream(self._stream):
-                    yield self._index[: len(blocks)].copy_(torch.from_numpy(blocks), non_blocking=True)
+                    yield self._index[: len(segments)].copy_(torch.from_numpy(segments), non_blocking=True)
             finally:
                 self._stream.synchronize()
 
@@ -261,7 +269,7 @@ def pin_host_memory(memory: mmap.mmap, device: torch.device) -> None:
             return int(runtime.cudaHostRegister(address, len(memory), 0))
 
     # CUDA keeps a thread's last error, and PyTorch would raise it after that thread's next kernel. PyTorch has no call
-    # that clears the error, so this thread does nothing else.
+    # that clears the error, so the registration gets a thread of its own, which then exits.
     with ThreadPoolExecutor(1, thread_name_prefix="pin") as executor:
         error = executor.submit(register).result()
     if error:

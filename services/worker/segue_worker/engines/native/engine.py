@@ -137,6 +137,7 @@ class NativeEngine(PagedEngine):
         ended: asyncio.Queue[JobEnded] = asyncio.Queue(size)
 
         def collect(events: Sequence[EngineEvent]) -> None:
+            """Stand in for the worker: drop each checkpoint, and release each ended job without caching its pages."""
             for event in events:
                 if isinstance(event, RangeCompleted):
                     self.settle_checkpoint(event.range, durable=False)
@@ -144,11 +145,12 @@ class NativeEngine(PagedEngine):
                     self._discard(event.assignment)
                     ended.put_nowait(event)
 
-        # A failed warm-up aborts startup. The sink then stays diverted, so the worker never sees a dummy job.
+        # Divert the events to `collect`. After an error the sink is deliberately not restored: startup is aborted, and
+        # the worker must not see the events of the remaining dummy jobs.
         worker_sink = self._sink
         self._sink = collect
 
-        assignments = [AssignmentId(f"warm-up {index}", 1) for index in range(size)]
+        assignments = [AssignmentId(f"warm-up {index}", attempt=1) for index in range(size)]
         for assignment in assignments:
             request = GenerationRequest(
                 request_id="warm-up",

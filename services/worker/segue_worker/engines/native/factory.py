@@ -43,7 +43,8 @@ async def load_native_engine(settings: WorkerSettings) -> NativeEngine:
     Raises:
         StartError: If the model cannot be loaded or its KV cache does not fit.
     """
-    # PyTorch's default is the machine's physical cores, whatever the container's CPU limit is.
+    # PyTorch's default is the machine's physical cores, whatever the container's CPU limit is. If the setting
+    # `threads` is 0 (automatic), lower that default to the usable cores.
     cores = machine.usable_cores()
     if not settings.threads and cores < torch.get_num_threads():
         settings = settings.model_copy(update={"threads": cores})
@@ -56,7 +57,7 @@ async def load_native_engine(settings: WorkerSettings) -> NativeEngine:
     loader = ThreadPoolExecutor(1, thread_name_prefix="load")
     try:
         device = await asyncio.wrap_future(loader.submit(choose_device, settings.device))
-        folder = await fetch_weights(await fetch_metadata(settings, require_family))
+        folder = await fetch_weights(await fetch_metadata(settings, check_model_type=require_family))
         with startup_phase("load weights"):
             model = await asyncio.wrap_future(loader.submit(_load_model, settings, folder, device))
         kv = await asyncio.wrap_future(loader.submit(allocate_kv_cache, settings, model))
@@ -69,7 +70,7 @@ async def load_native_engine(settings: WorkerSettings) -> NativeEngine:
 
 def build_native_engine(settings: WorkerSettings, folder: Path, model: LoadedModel, kv: KVCache) -> NativeEngine:
     """Build an engine around a model that is already loaded from `folder`, and its KV cache."""
-    limit_arenas()
+    limit_arenas()  # Keeps glibc's malloc from growing the process's memory under constant load.
     with explain_cuda_errors(model.device):
         context = _max_context(settings, model, kv)
         name = settings.model_name
@@ -129,7 +130,9 @@ def _max_context(settings: WorkerSettings, model: LoadedModel, kv: KVCache) -> i
         # A sliding-window group that has pages for its peak use recycles them, and so fits a sequence of any length.
         if group.window is None or pages < sizes.peak_window_pages(group.window):
             limiting_pages.append(pages)
-    capacity_tokens = min(limiting_pages or kv.pages.values()) * kv.page_size
+    if not limiting_pages:  # All groups recycle their pages. The smallest group is then taken as the limit.
+        limiting_pages = list(kv.pages.values())
+    capacity_tokens = min(limiting_pages) * kv.page_size
 
     model_limit = model.descriptor.max_context
     return min(settings.max_context or model_limit, model_limit, capacity_tokens)

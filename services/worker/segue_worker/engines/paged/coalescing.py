@@ -13,6 +13,9 @@ ends early, the first follower becomes the new leader. Whether a request can be 
 - Submitted: yes, and its followers wait without a limit.
 - Restoring the prefix: yes, but storage may be slow. Its followers wait at most as long as a prefill would take.
 - Waiting in the worker's queue for a lane: no. Its followers could fill every lane, and it would never start.
+
+The page pool finds the leaders. `PagePool.pending_prefix` returns a `PendingPrefix`: the `hash` and the length (`end`)
+of the longest prefix of a job that an earlier request is about to compute or restore. It returns None if there is none.
 """
 
 from __future__ import annotations
@@ -29,7 +32,12 @@ from segue_worker.paging.pool import PagePool
 
 @dataclass(slots=True)
 class _Follower:
-    """A job that waits for `prefix`. Once `timer` has fired, it no longer waits for a leader that is restoring."""
+    """A job that waits for `prefix`.
+
+    Attributes:
+        timer: Fires when the job could have prefilled the prefix itself.
+        timed_out: Whether `timer` has fired. The job then still waits for a submitted leader, but not for a restore.
+    """
 
     job: Job
     prefix: PendingPrefix
@@ -95,6 +103,7 @@ class PrefillCoalescer:
         """Start the followers that no longer need to wait. Call this after every step, restore and release."""
         if self._followers:
             prefixes = {assignment: follower.prefix for assignment, follower in self._followers.items()}
+            # The pool picks the followers whose prefix is cached, or whose leader will no longer supply it.
             for assignment in self._pool.followers_to_recheck(prefixes):
                 self._recheck(assignment)
 
@@ -104,7 +113,9 @@ class PrefillCoalescer:
 
     def _ineligible_leaders(self, *, timed_out: bool) -> Set[AssignmentId]:
         """Return the requests that a follower must not wait for."""
-        return self._unsubmitted if timed_out else self._unsubmitted - self._restoring
+        if timed_out:
+            return self._unsubmitted  # The requests that wait for a lane, and those that are restoring.
+        return self._unsubmitted - self._restoring  # Only the requests that wait for a lane.
 
     def _recheck(self, assignment: AssignmentId) -> None:
         """Start a follower, unless it still has a leader to wait for."""
@@ -116,7 +127,9 @@ class PrefillCoalescer:
 
         self.remove(assignment)
         job = follower.job
-        # A follower that gave up on a slow restore computes the prefix itself, and queue estimates must show that.
-        if not follower.timed_out or self._pool.is_cached(follower.prefix.hash):
+        # `cached_tokens` only feeds queue estimates. A follower that gave up on a slow restore will compute the prefix
+        # itself, so its value stays as it is.
+        gave_up = follower.timed_out and not self._pool.is_cached(follower.prefix.hash)
+        if not gave_up:
             job = replace(job, cached_tokens=max(job.cached_tokens, follower.prefix.end))
         self._start_job(job)

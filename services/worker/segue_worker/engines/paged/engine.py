@@ -10,6 +10,14 @@ prefix cache, but holds no tensors. A subclass has the tensors and the step loop
     capture   ->  the pool pins a chunk's pages while the subclass copies them out
     release   ->  the pages stay in the pool's prefix cache
 
+An assignment is in one of these states between `reserve` and `release`:
+
+    state        meaning                                                        listed in
+    restoring    stored chunks are being loaded into its pages                  `_unsubmitted` and `_restoring`
+    reserved     it has its pages, and waits for the worker to call `submit`    `_unsubmitted`
+    follower     it is submitted, and waits for another request's prefix        `_coalescer`
+    enqueued     the step loop has it, until `JobEnded`                         the subclass
+
 Everything runs on the event loop, except `capture` and `_emit`.
 """
 
@@ -93,7 +101,8 @@ class PagedEngine(Engine):
         self._info = info
         self._event_loop = asyncio.get_running_loop()
         self._prefilled_tokens = 0
-        # With a sliding window, the pool allows one capture of a sequence at a time.
+        # With a sliding window, the pool allows one capture of a sequence at a time, because a reservation has spare
+        # pages for only one chunk that a capture holds outside the window. Without a window, the locks do nothing.
         has_window = any(group.window for group in info.layout.groups)
         self._capture_locks: list[AbstractContextManager[object]] = [
             threading.Lock() if has_window else nullcontext() for _ in range(_CAPTURE_LOCKS)
@@ -102,6 +111,7 @@ class PagedEngine(Engine):
 
         self._reload_cost = ReloadCost(info.layout)
         self.pool = PagePool(
+            # The pool writes full attention as a window of 0.
             [GroupSpec(group.name, group.window or 0, num_pages[group.name]) for group in info.layout.groups],
             PageSizes(page=info.page_size, chunk=CHUNK_TOKENS, step=info.max_num_batched_tokens),
             self._reload_cost,
@@ -197,7 +207,7 @@ class PagedEngine(Engine):
             max_new_tokens=request.max_new_tokens if output_tokens is None else output_tokens,
             min_cached_tokens=min_cached_tokens,
             chain=tuple(chain),
-            recompute=request.scores_prompt,
+            recompute=request.scores_prompt,  # Prompt logprobs need the logits of every position.
         )
         try:
             reserved = self.pool.reserve(assignment, allocation, time.monotonic())
@@ -212,8 +222,10 @@ class PagedEngine(Engine):
             self._restoring.add(assignment)
             expected_cached_tokens = reserved.chunks_to_restore[-1].chunk.end
         else:
-            shared = self.pool.pending_prefix(assignment)
-            expected_cached_tokens = shared.end if shared else reserved.cached_tokens
+            # This is the prefix that an earlier request is about to compute, if any. Asking also registers this request
+            # with the earlier one, which then tries to keep that prefix's sliding-window pages.
+            pending = self.pool.pending_prefix(assignment)
+            expected_cached_tokens = pending.end if pending else reserved.cached_tokens
         self._unsubmitted[assignment] = len(request.tokens) - expected_cached_tokens
         return Reservation(reserved.cached_tokens, reserved.chunks_to_restore, reserved.chunk_hashes)
 
@@ -230,7 +242,8 @@ class PagedEngine(Engine):
         self._coalescer.submit(self._jobs[assignment])
 
     def cancel(self, assignment: AssignmentId) -> None:
-        if self._coalescer.remove(assignment):
+        was_follower = self._coalescer.remove(assignment)
+        if was_follower:  # The step loop has never seen the job.
             self._emit([JobEnded(assignment, cancelled=True)])
         else:
             self._abort(assignment)
@@ -269,7 +282,10 @@ class PagedEngine(Engine):
             self._event_loop.call_soon_threadsafe(self._deliver, events)
 
     def _deliver(self, events: Sequence[EngineEvent]) -> None:
-        """Pass a step's events to the sink, adding the chunks that it completed."""
+        """Pass a step's events to the sink, with a `RangeCompleted` for each chunk that the step has filled.
+
+        This also records the new tokens in the pool, and starts the followers whose prefix is now cached.
+        """
         batch: list[EngineEvent] = []
         for event in events:
             batch.append(event)
@@ -312,7 +328,7 @@ class PagedEngine(Engine):
     def capture(self, token_range: CheckpointRange, targets: Mapping[str, ObjectView]) -> Collection[str] | None:
         with self._capture_locks[token_range.sequence_id % _CAPTURE_LOCKS]:
             capture = self.pool.begin_capture(token_range)
-            if capture is None:
+            if capture is None:  # The range has been evicted, superseded or settled.
                 return None
             sources = [pages for pages in capture.groups if pages.group in targets]
             try:
@@ -366,7 +382,7 @@ class PagedEngine(Engine):
         prefixes = []
         for prefix in self.pool.inflight_prefixes():
             ms_per_token = prefill_ms_per_token(costs, prefix.end) if costs else _UNMEASURED_MS_PER_TOKEN
-            arrival_ms = prefix.remaining * ms_per_token
+            arrival_ms = prefix.remaining * ms_per_token  # `remaining` is its tokens that are not computed yet.
             prefixes.append(Resident(prefix.hash, prefix.end, Tier.INFLIGHT, prefix.fingerprint, arrival_ms))
         return prefixes
 

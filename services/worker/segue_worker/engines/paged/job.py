@@ -13,8 +13,8 @@ from segue_worker.paging.tables import JobStart
 class JobPages(Protocol):
     """The page tables of one job. The page pool owns them, and the step loop calls these methods on its own thread.
 
-    Full-attention groups are mapped as soon as they are reserved. Sliding-window groups are mapped step by step,
-    reusing the pages that have left the window.
+    To map a page is to enter its id in a table. The pages of full-attention layer groups are mapped as soon as they are
+    reserved. Those of sliding-window groups are mapped step by step, reusing the pages that have left the window.
 
     The loop calls `begin` once. It then calls `prepare` before each of the job's steps, and `computed` after it.
     """
@@ -30,7 +30,10 @@ class JobPages(Protocol):
         ...
 
     def begin(self) -> JobStart:
-        """Return the position where prefill starts, and the copy-on-write copies to make before that."""
+        """Return the position where prefill starts, and the copy-on-write copies to make before that.
+
+        A copy gives the job its own version of a cached page that it shares only in part, and will append to.
+        """
         ...
 
     def prepare(self, end: int) -> Sequence[str]:

@@ -27,7 +27,7 @@ class ReloadCost:
 
     def __call__(self, tokens: int, durable_tokens: int) -> float:
         """Return the milliseconds to restore or recompute a prefix whose first `durable_tokens` are stored."""
-        if not self._prefill:
+        if not self._prefill:  # Nothing is measured yet.
             return default_reload_cost(tokens, durable_tokens)
         ms_per_token = prefill_ms_per_token(self._prefill, tokens)
         recompute_ms = tokens * ms_per_token

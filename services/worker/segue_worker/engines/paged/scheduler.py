@@ -1,6 +1,6 @@
 """The continuous batching policy: which jobs run in the next step, and with how many tokens.
 
-The step loops of the native and echo engines call `schedule` before each step. A lane is a slot in the batch, which a
+The step loops of the native and echo engines call `schedule` before each step. A lane is a place in the batch, which a
 job keeps until it ends. The rules are:
 
 1. Waiting jobs take the free lanes in order of submission, which the worker has already made fair.
@@ -37,6 +37,7 @@ class BatchLimits:
     tokens: int
 
     def __post_init__(self) -> None:
+        # With several lanes, a step needs a token for each lane and one more.
         min_tokens = 1 if self.lanes == 1 else self.lanes + 1
         if self.lanes < 1 or self.tokens < min_tokens:
             raise ValueError(
@@ -130,6 +131,11 @@ def steps_until_free_lane(running: Sequence[int], waiting: Sequence[int], lanes:
         running: Predicted further tokens of each running job.
         waiting: Predicted output tokens of each queued job, oldest first.
         lanes: Number of lanes.
+
+    Here the queued job takes the first lane after 10 steps, and frees it 5 steps later:
+
+    >>> steps_until_free_lane(running=[10, 30], waiting=[5], lanes=2)
+    15
     """
     if len(running) + len(waiting) < lanes:
         return 0

@@ -15,6 +15,13 @@ the server's grammar, and so is a sampled answer whose random numbers depend onl
 
 A resumed presence penalty needs a similar check. A token that first appears in the current request is not penalized
 yet, so the request ends when that token is drawn a second time (see `penalties.py`).
+
+The job is a `GenerationRequest`, but in the prose here a request always means an HTTP request. The job is `resumed` if
+its tokens end with earlier output. The startup probes have found the server's `Capabilities`:
+
+    follows_grammars    It enforces a grammar from the first token.
+    draws_by_position   With a seed, a token's random numbers depend only on its position, even in another request.
+    takes_logit_bias    It accepts a logit bias, which is how the penalties of earlier output are sent.
 """
 
 from __future__ import annotations
@@ -98,8 +105,9 @@ class Answer:
         requested_at: When the latest request was sent, in seconds of `time.monotonic`.
         cached_tokens: The server's prefix cache hits for the first request, once reported. The hits of later requests
             are ignored, because the first request has computed those tokens.
-        is_delayed: Whether the answer is waiting for the grammar threads or in the server's queue, which each request
-            joins at the back. The watchdog must then not treat it as stalled while other answers advance.
+        is_delayed: Whether the answer is waiting in the server's queue or for the grammar threads. It is True from each
+            request until its first tokens, and while tokens are checked. The watchdog must then not treat the answer as
+            stalled, even though other answers advance.
         cancelled: Set this before cancelling `generate`. The HTTP client can swallow a cancellation as it connects.
     """
 
@@ -124,10 +132,16 @@ class Answer:
         self._server_follows_grammar = server.capabilities.follows_grammars
         # Whether the last request ended at a forbidden token, which has not been replaced yet.
         self._is_at_forbidden_token = False
-        self._finish_reason = FinishReason.UNSPECIFIED
+        self._finish_reason = FinishReason.UNSPECIFIED  # This value is falsy, and means that the answer goes on.
 
     async def generate(self, on_tokens: Callable[[CompletionEvent], None]) -> FinishReason:
         """Generate the answer. `on_tokens` is called with the tokens that have just been added to `output`.
+
+        Each round of the loop takes the first of these cases that applies:
+
+        1. The grammar allows only one token. It is emitted without a request.
+        2. A forbidden token must be replaced, and the server ignores grammars. A request for one token replaces it.
+        3. The rest of the answer is requested. The request ends early if a token fails a check.
 
         Raises:
             InvalidJobError: If the job is invalid, or the server cannot be made to follow its grammar.
@@ -154,8 +168,9 @@ class Answer:
         validate_grammar(request, server.grammar_tokenizer)
         assert server.grammar_tokenizer is not None
 
-        # A server that ignores grammars must refuse new requests for structured output or a forced tool call, which
-        # the ingress marks as non-preemptible. Strict tools alone are not marked, and run with the worker's checks.
+        # A new answer with structured output or a forced tool call needs the server's own grammar. The ingress marks
+        # such jobs as non-preemptible. A grammar that only checks the arguments of optional tool calls (strict tools)
+        # is not marked, and can run with the worker's checks alone.
         needs_server_grammar = request.non_preemptible and not request.resumed
         if needs_server_grammar and not self._server_follows_grammar:
             raise InvalidJobError(_GRAMMAR_IGNORED)
@@ -178,12 +193,12 @@ class Answer:
             # The server samples freely. If there is a grammar, only the worker's checks enforce it.
             completion.body.pop("structured_outputs", None)
             await self._receive(completion)
-        elif completion.remainder.resumed:
+        elif completion.remainder.resumed:  # There is output from an earlier attempt or an earlier request.
             # In the middle of an answer, the server can be restricted only for its first token.
             output_length = len(self.output)
             await self._restrict(completion, restrict_first_token)
             await self._receive(completion)
-            # A forbidden first token shows that the server has ignored the mask.
+            # If nothing was emitted, the first token was forbidden, so the server has ignored the mask.
             self._server_follows_grammar = len(self.output) > output_length
         else:
             # A new answer runs under the server's own grammar. It ends early only if the server ignores that grammar,
@@ -191,7 +206,8 @@ class Answer:
             await self._receive(completion, server_has_grammar=True)
             if not self._finish_reason:
                 self._server_follows_grammar = False
-                self._grammar.advance()  # The checks so far have computed no mask.
+                # Advancing by no tokens only computes the current mask, which the checks so far have not needed.
+                self._grammar.advance()
 
     async def _request_one_token(self) -> None:
         """Replace a forbidden token on a server that does not follow grammars."""
@@ -216,7 +232,8 @@ class Answer:
             if remainder.sampling.presence_penalty:
                 repeats = RepeatFinder(remainder, sampling)
 
-        # Unless its draws follow the position, a resumed answer would repeat the random numbers of its beginning.
+        # Unless it draws by position, a server restarts a seed's random numbers with each request. A resumed answer
+        # would then repeat the numbers of its beginning, so it is sent without a seed.
         seeded = capabilities.draws_by_position or not remainder.resumed
         body = request_body(replace(remainder, sampling=sampling), self._server.vocab, seeded=seeded)
         body["model"] = self._server.model
@@ -237,7 +254,10 @@ class Answer:
         completion.body = await asyncio.wrap_future(restricted)
 
     async def _receive(self, completion: _Completion, *, server_has_grammar: bool = False) -> None:
-        """Send one request and emit its tokens. Returning early closes the connection, which aborts the request."""
+        """Send one request and emit its tokens. Returning early closes the connection, which aborts the request.
+
+        `server_has_grammar` says that the body has the job's whole grammar, and not just a mask for the first token.
+        """
         self.requests += 1
         self.requested_at = time.monotonic()
         self.is_delayed = True
@@ -249,7 +269,7 @@ class Answer:
             async for data in stream:
                 if self.cancelled:
                     raise asyncio.CancelledError
-                event = read_event(data, completion.remainder, self._server.vocab, first=not received)
+                event = read_event(data, completion.remainder, self._server.vocab, may_echo_prompt=received == 0)
                 if event.cached_tokens is not None and self.requests == 1:
                     self.cached_tokens = event.cached_tokens
                 received += len(event.tokens)
@@ -259,13 +279,14 @@ class Answer:
                 if event.tokens:
                     self.is_delayed = True
                     kept = await self._check(event.tokens, completion.repeats, server_has_grammar)
-                    if kept is not None:
+                    if kept is not None:  # A check has failed. The caller continues with a new request.
                         self._emit(replace(event, tokens=event.tokens[:kept], logprobs=event.logprobs[:kept]))
                         return
                     self.is_delayed = False
 
                 if event.finish_reason:
-                    # It waits for the usage event, because a router completes the request once it has the last token.
+                    # Hold the last tokens back until the stream's usage event has given `cached_tokens`. A router
+                    # completes the answer as soon as it has its last token.
                     final = event
                 else:
                     self._emit(event)
@@ -285,14 +306,18 @@ class Answer:
     async def _check(self, tokens: Sequence[int], repeats: RepeatFinder | None, server_has_grammar: bool) -> int | None:
         """Check an event's tokens for a missing presence penalty, and against the grammar.
 
+        This also advances the grammar past the tokens to keep, and sets `_is_at_forbidden_token`.
+
         Returns:
             None if the request can go on. Otherwise, the number of tokens to keep before it ends.
         """
         repeat_index = repeats.find(tokens) if repeats else None
         if repeat_index is not None:
-            # The next request draws this position again, with the penalty, if it will use the same random numbers.
-            # With new random numbers the token would have to win two draws, which would make it far too rare. It is
-            # then kept instead.
+            # The token at this index was drawn without its presence penalty. There are two cases:
+            # - The next request will use the same random numbers. Drop the token, so that its position is drawn again
+            #   with the penalty.
+            # - It will use new random numbers. Keep the token, because having to win two independent draws would make
+            #   it far too rare.
             is_draw_repeatable = self._server.capabilities.draws_by_position or not self._request.sampling.temperature
             tokens = tokens[: repeat_index if is_draw_repeatable else repeat_index + 1]
 

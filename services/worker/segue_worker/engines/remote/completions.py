@@ -10,6 +10,9 @@ A resumed job's earlier output can only be sent as part of the prompt. The featu
     presence and frequency penalty    The server would forget the earlier output. `penalties.py` sends it as a bias.
     grammar                           The server would start it anew, so it is left out. `answer.py` checks each token,
                                       and uses the `restrict_*` functions here to replace a forbidden token.
+
+A job is a `GenerationRequest`. Its `tokens` are the prompt, followed from index `output_start` on by the earlier output
+if it is `resumed`. It `scores_prompt` if it must report the prompt's logprobs.
 """
 
 from __future__ import annotations
@@ -101,7 +104,8 @@ def request_body(request: GenerationRequest, vocab: int, *, seeded: bool) -> Jso
     if sampling.grammar and not request.resumed:
         body["structured_outputs"] = {"grammar": to_lark(sampling.grammar, stop_token_ids)}
 
-    # Segue counts the chosen token among a position's logprobs, and vLLM counts only the alternatives.
+    # Segue counts the chosen token among a position's logprobs, and vLLM counts only the alternatives. So Segue's 0
+    # means no logprobs, and its 1 is vLLM's 0.
     logprobs_per_token = max(sampling.logprobs, sampling.prompt_logprobs if request.scores_prompt else 0)
     if logprobs_per_token:
         body["logprobs"] = logprobs_per_token - 1
@@ -147,14 +151,17 @@ def _allowed_tokens(body: Json, mask: npt.NDArray[np.bool_]) -> _Restriction:
     return _Restriction(allowed, min_tokens=0)
 
 
-def read_event(event: Mapping[str, Any], request: GenerationRequest, vocab: int, *, first: bool) -> CompletionEvent:
+def read_event(
+    event: Mapping[str, Any], request: GenerationRequest, vocab: int, *, may_echo_prompt: bool
+) -> CompletionEvent:
     """Convert one event of a job's stream.
 
     Args:
         event: The event's JSON object.
         request: The job, as it was passed to `request_body`.
         vocab: The size of the model's vocabulary.
-        first: Whether no earlier event had tokens. The first event with tokens also has the echoed prompt, if any.
+        may_echo_prompt: True until an event of the stream has had tokens. If the job `scores_prompt`, the first event
+            with tokens starts with the prompt's. For other jobs the value is ignored.
 
     Raises:
         ServerError: If the server gave up on the request, or the event is malformed or has a token outside `vocab`.
@@ -163,7 +170,7 @@ def read_event(event: Mapping[str, Any], request: GenerationRequest, vocab: int,
         if not event["choices"]:
             return _read_usage(event["usage"], request)
         (choice,) = event["choices"]
-        result = _read_choice(choice, request, first=first)
+        result = _read_choice(choice, request, may_echo_prompt=may_echo_prompt)
     except (ValueError, LookupError, TypeError, AttributeError, OverflowError) as error:
         raise ServerError(f"the server's answer is not in vLLM's format ({type(error).__name__})") from None
 
@@ -185,16 +192,17 @@ def _read_usage(usage: Mapping[str, Any], request: GenerationRequest) -> Complet
     return CompletionEvent(cached_tokens=min(max(int(cached_tokens), 0), max_cached_tokens))
 
 
-def _read_choice(choice: Mapping[str, Any], request: GenerationRequest, *, first: bool) -> CompletionEvent:
+def _read_choice(choice: Mapping[str, Any], request: GenerationRequest, *, may_echo_prompt: bool) -> CompletionEvent:
     reason = _FINISH_REASONS.get(choice.get("finish_reason"))
-    if reason is None:
+    if reason is None:  # An unknown reason, such as "abort". An unfinished request has UNSPECIFIED.
         raise ServerError(f"the vLLM server ended the request with finish reason {choice['finish_reason']!r}")
 
     # With prompt logprobs, tokens come as names such as "token_id:42", and the first names repeat the prompt.
+    # For a prompt of 3 tokens `echoed` is 3: the indices 1 and 2 give its logprobs, and the output starts at index 3.
     echoed = 0
     if request.scores_prompt:
         names = choice["logprobs"]["tokens"] if choice["logprobs"] else ()
-        if first and names:
+        if may_echo_prompt and names:
             echoed = len(request.tokens)
         tokens = tuple(_token_id(name) for name in names[echoed:])
     else:

@@ -7,12 +7,20 @@ Everything runs on the worker's event loop. A `Job` (ranks.py) records one assig
     (tokens)   become engine events, and their timing feeds the cost estimates that routers use
     release    adds the answer's chunks to `RecentPrefixes`, so that the conversation's next turn is routed here
 
+A job's `rank`, `answer` and `task` are None until `submit`. It is then in `rank.jobs` until its task ends, and also in
+`rank.prefilling` until its first token. `job.expected_cached` is the guessed length of its cached prefix.
+
+A purge cannot delete anything in the server. Instead the engine appends a new random suffix to the tenant's cache salt,
+so that later requests match none of its old prefixes. A job keeps the `salt_suffix` that it got in `reserve`.
+
 The engine cannot see the server's KV cache, so it accepts every reservation, and the worker's `lanes` and
 `max_requests` are the only limits. The server queues or preempts whatever does not fit.
 
 A server that fails its health checks stops the worker, whose streams then continue on other workers. The restarted
-worker waits for the server and probes it again, because it may come back with another model or version. The server
-does not report when it starts a prefill, so the worker's crash report names every job that has no token yet.
+worker waits for the server and probes it again, because it may come back with another model or version.
+
+The server does not report when it starts a prefill. So `JobStarted` is emitted at once, and the worker's crash report
+names every job that has no token yet.
 """
 
 from __future__ import annotations
@@ -75,7 +83,10 @@ _DECODE_SAMPLE_TOKENS = 32  # Tokens arrive in bursts, so a step's time is taken
 _WARMUP_PROMPT_TOKENS = 512
 _WARMUP_RUNS = 2
 _EVENTS_PER_STEP = 256
-"""One core reads fewer than 10,000 events a second. With more streams than this, an event carries several tokens."""
+"""The most server-sent events to receive for each decode step, because one core reads fewer than 10,000 a second.
+
+With more streams, each event carries several tokens. For example, 600 streams get a `stream_interval` of 3.
+"""
 _MAX_REQUESTS_PER_RANK = 4_096  # The limit of the setting `max_requests`.
 _NO_TENANT_SALT = "0" * 64  # Used for a request that has no salt.
 
@@ -93,6 +104,7 @@ class _DelayedJobs:
         job = self.jobs.get(assignment) if isinstance(assignment, AssignmentId) else None
         if job is None or job.answer is None or job.rank is None:
             return False
+        # The job may be waiting in the server's queue or for its grammar, or the server may have preempted it.
         return job.answer.is_delayed or job.rank.may_be_preempted(job)
 
 
@@ -174,6 +186,7 @@ class RemoteEngine:
                 f"rank {rank.number} of the vLLM server cannot run a test prompt ({problem})", remedy="see its log"
             ) from error
 
+        # The time between the first and the last event is decode, and the time before the first event is prefill.
         self._costs.record(1e3 * (last_at - first_at) / (WARMUP_NEW_TOKENS - 1), decodes=1)
         self._costs.record(1e3 * (first_at - started_at), prefill_tokens=length, context=length, first_token=True)
 
@@ -206,14 +219,14 @@ class RemoteEngine:
         chain: Sequence[ChunkEntry] = (),
         shared_tokens: int = 0,
     ) -> Reservation:
-        # The server refuses a request that could outgrow its context. The worker preempts an answer that reaches the
-        # shortened limit, so that a server with a longer context can continue it.
+        # The server refuses a request that could outgrow its context, so `max_new_tokens` is lowered to fit. If the
+        # answer gets that far, the worker preempts it, so that a server with a longer context can continue it.
         remaining_context = max(1, self._info.model.max_context - len(request.tokens))
         request = replace(request, max_new_tokens=min(request.max_new_tokens, remaining_context))
 
         job = Job(assignment, request)
         self._jobs[assignment] = job
-        with suppress(IdentityError):
+        with suppress(IdentityError):  # For a malformed salt, `owner` stays empty.
             job.owner = tenancy.owner(request.tenant_salt or _NO_TENANT_SALT)
         job.salt_suffix = self._salt_suffixes.get(job.owner, "")
         job.chunks = self._chunks(request, request.tokens)
@@ -261,13 +274,14 @@ class RemoteEngine:
         return ()
 
     def purge(self, owner: str) -> Collection[AssignmentId]:
-        """Change the tenant's cache salt, which puts its blocks in the server out of this worker's reach."""
+        """Change the tenant's cache salt, so that this worker can no longer reach its KV cache in the server."""
         self._salt_suffixes[owner] = secrets.token_hex(8)
         self._prefixes.purge(owner)
         return [job.assignment for job in self._jobs.values() if job.owner == owner]
 
     def _expect_prefix(self, job: Job, cached_tokens: int) -> None:
         """Record the prefix that the server has probably cached for a job, and predict the prefill of the rest."""
+        # The last token is always computed, and so is the whole prompt if its logprobs are requested.
         max_reusable_tokens = max(0, job.request.max_cached_tokens)
         job.expected_cached = min(cached_tokens, max_reusable_tokens)
         job.prefill_ms = self._costs.prefill_ms(job.expected_cached, len(job.request.tokens))
@@ -284,10 +298,11 @@ class RemoteEngine:
         """Predict the wait on an average rank, because a request's prefix may tie it to any of them."""
         now = time.monotonic()
         ranks = self._ranks.all
-        waiting = [job for job in self._jobs.values() if job.task is None]
+        waiting = [job for job in self._jobs.values() if job.task is None]  # Reserved, but not submitted.
         prefill_ms = sum(rank.prefill_backlog_ms(now) for rank in ranks) + sum(job.prefill_ms for job in waiting)
 
-        # With n ranks, every n-th job stands for the average rank's jobs. Using thousands would slow each offer.
+        # Simulate one rank with its share of the jobs, because simulating thousands of jobs would slow each offer. With
+        # 4 ranks, that share is the jobs at the indices 3, 7, 11 and so on.
         every_nth = slice(len(ranks) - 1, None, len(ranks))
         running = [job for rank in ranks for job in rank.jobs]
         steps = steps_until_free_lane(
@@ -385,7 +400,7 @@ class RemoteEngine:
         rank.record_tokens(job, len(event.tokens))
         if job in rank.prefilling:
             self._on_first_token(job, rank)
-        elif answer.requests == 1:  # With several requests, the gaps between them would distort the step time.
+        elif answer.requests == 1:  # The gaps between several HTTP requests would distort the step time.
             self._sample_decode_rate(job)
         self._emit(TokensGenerated(job.assignment, event.tokens, event.logprobs, event.prompt_logprobs))
 
@@ -394,8 +409,11 @@ class RemoteEngine:
         now = time.monotonic()
         # The job counts as queued until the previous prompt on its rank got its first token.
         queued_ms = 1e3 * max(0.0, rank.last_prefill_end - job.submitted_at)
+        # Only the time of a job that waited for no other prompt can show the prefill rate (see `_record_prefill`).
         if job.has_no_prompt_ahead and not queued_ms:
             job.unqueued_prefill_ms = 1e3 * (now - job.submitted_at)
+
+        # Start the first measurement for `_sample_decode_rate`.
         job.decode_sample_started_at = now
         job.decode_sample_start = len(job.output)
         rank.finish_prefill(job, now)

@@ -1,6 +1,11 @@
 """Connect to the vLLM server that the worker's settings name, and build the remote engine around it.
 
-The worker's `server.py` calls `load_remote_engine` once at startup.
+The worker's `server.py` calls `load_remote_engine` once at startup. It takes four steps:
+
+1. Find the model on the server. A `ServedModel` has its `name` there, and the hub id or path of its files as `root`.
+2. Fetch the model's tokenizer and configuration, but not its weights.
+3. Probe the server's `Capabilities` with test requests.
+4. Derive the fingerprint and the engine's limits.
 """
 
 from __future__ import annotations
@@ -35,7 +40,7 @@ log = get_logger(__name__)
 
 _GRAMMAR_THREADS = 2
 _PAGE_TOKENS = 256
-LAYOUT = Layout((OpaqueGroup(None, _PAGE_TOKENS, page_bytes=1),))
+LAYOUT = Layout((OpaqueGroup(window=None, page_tokens=_PAGE_TOKENS, page_bytes=1),))
 """A placeholder, because the server's KV layout is unknown and nothing is stored. It sets routing's chunk length."""
 
 # The API does not reveal the server's limits. These are vLLM's on a large GPU.
@@ -79,9 +84,16 @@ async def load_remote_engine(settings: WorkerSettings) -> RemoteEngine:
     if not capabilities.reports_cached_tokens:
         log.warning("responses will report 0 cached tokens; start vLLM with --enable-prompt-tokens-details")
 
-    grammar_tokenizer = await asyncio.to_thread(load_grammar_tokenizer, folder, (), settings.tokenizer)
+    grammar_tokenizer = await asyncio.to_thread(load_grammar_tokenizer, folder, eos=(), override=settings.tokenizer)
     grammar_threads = ThreadPoolExecutor(_GRAMMAR_THREADS, thread_name_prefix="grammar")
-    server = Server(client, served.name, vocab, capabilities, grammar_tokenizer, grammar_threads)
+    server = Server(
+        client=client,
+        model=served.name,
+        vocab=vocab,
+        capabilities=capabilities,
+        grammar_tokenizer=grammar_tokenizer,
+        grammar_threads=grammar_threads,
+    )
     return RemoteEngine(info, server, settings.effective_engine_timeout_s)
 
 
@@ -128,6 +140,8 @@ def _describe(
     step_tokens = settings.max_num_batched_tokens if "max_num_batched_tokens" in given else _DEFAULT_STEP_TOKENS
     lanes_per_rank = settings.lanes if "lanes" in given else _DEFAULT_LANES
 
+    # Grammars and penalties resume only slowly or approximately. A seed resumes exactly if a token's random numbers
+    # depend only on its position.
     non_preemptible_features = [SamplingFeature.GRAMMAR, SamplingFeature.PENALTIES]
     if not capabilities.draws_by_position:
         non_preemptible_features.append(SamplingFeature.SEED)

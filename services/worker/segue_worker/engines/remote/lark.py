@@ -29,6 +29,16 @@ def to_lark(grammar: str, stop_token_ids: Sequence[int]) -> str:
 
     The server would otherwise end a grammar only with its tokenizer's EOS, which may not be the end of a chat turn.
 
+    >>> main = {"lark_grammar": 'start: "call" @args'}
+    >>> args = {"name": "args", "json_schema": {"type": "object"}}
+    >>> print(to_lark(json.dumps({"grammars": [main, args]}), stop_token_ids=[2]))
+    %llguidance {}
+    start: answer <[2]>?
+    answer: %lark {
+    start: "call" inlined_0
+    inlined_0: %json {"type": "object"}
+    }
+
     Raises:
         InvalidJobError: If the grammar is malformed.
     """
@@ -59,7 +69,8 @@ def mask_grammar(allowed: npt.NDArray[np.intp], vocab: int, stop_token_ids: Sequ
     %llguidance {}
     start: <[3-5,9-9]> <[0-99]>*
     """
-    # Consecutive ids are merged into ranges, which start after a gap and end before a gap.
+    # Consecutive ids are merged into ranges, which start after a gap and end before a gap. In the example, `is_gap` is
+    # [False, False, True], `firsts` is [3, 9] and `lasts` is [5, 9].
     is_gap = np.diff(allowed) > 1
     firsts = allowed[np.r_[True, is_gap]].tolist()
     lasts = allowed[np.r_[is_gap, True]].tolist()
@@ -67,7 +78,8 @@ def mask_grammar(allowed: npt.NDArray[np.intp], vocab: int, stop_token_ids: Sequ
 
     rule = f"<[{ranges}]> <[0-{vocab - 1}]>*"
     if np.isin(stop_token_ids, allowed).any():
-        rule = f"({rule})?"  # llguidance takes the tokenizer's EOS only where the grammar may end.
+        # The stop token may be the tokenizer's EOS, which llguidance allows only where the grammar may end.
+        rule = f"({rule})?"
     return f"{_SELECT_LLGUIDANCE}\nstart: {rule}"
 
 

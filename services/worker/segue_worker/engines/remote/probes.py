@@ -26,6 +26,7 @@ from segue_worker.engines.remote.client import Client
 from segue_worker.engines.remote.completions import CompletionEvent, ServerError, read_event, request_body
 from segue_worker.settings import WorkerSettings
 
+# The `vllm serve` option that makes a server follow grammars. Messages quote it when that probe has failed.
 GRAMMAR_FLAG = """--structured-outputs-config '{"backend": "guidance", "enable_in_reasoning": true}'"""
 
 _TOKENIZER_TEST_TEXT = "Seven wizards quickly judged 1984 boxes of frozen plums"
@@ -67,14 +68,26 @@ class Capabilities:
 
 
 async def find_model(client: Client, settings: WorkerSettings) -> ServedModel:
-    """Wait up to `startup_wait_s` for the server, and return the model that the settings name, or else its first.
+    """Wait up to `startup_wait_s` for the server, and choose one of the models that it lists.
+
+    Three settings can name the model:
+
+        engine_model        Its name on the server.
+        served_model_name   Its name in Segue's API.
+        model               The hub id or path of its files. Its default value is ignored here.
+
+    If `engine_model` is set, only a model with that name matches. Otherwise the choice is the first of these:
+
+    1. The model whose name is `served_model_name`.
+    2. If `model` was given, a model whose name or root has the same base name as `model` or as Segue's name for it.
+    3. If `model` was not given, the server's first model.
 
     Raises:
         StartError: If the server cannot be used, or does not serve that model.
     """
     models = await _list_models(client, settings.startup_wait_s)
 
-    # List the matches from the most to the least specific.
+    # `wanted` is only for the error message.
     if settings.engine_model:
         wanted = settings.engine_model
         matches = [model for model in models if model.name == settings.engine_model]
@@ -157,12 +170,13 @@ class Prober:
             if not health.is_success:
                 raise ServerError(f"/health answers with status {health.status_code}")
             await self._check_tokenizer()
-            greedy = await self._run(self._request(Sampling(), new_tokens=1))
+            events = await self._run(self._request(Sampling(), new_tokens=1))
+            usage_event = events[-1]
             return Capabilities(
                 version=await self._version(),
                 ranks=await self._count_ranks(),
                 cache_tokens=await self._cache_tokens(),
-                reports_cached_tokens=greedy[-1].cached_tokens is not None,
+                reports_cached_tokens=usage_event.cached_tokens is not None,
                 follows_grammars=await self._follows_grammars(),
                 draws_by_position=await self._draws_by_position(),
                 takes_logit_bias=await self._takes_logit_bias(),
@@ -192,7 +206,8 @@ class Prober:
         body = request_body(request, self._vocab, seeded=True) | {"model": self._model}
         async with asyncio.timeout(self._timeout_s):
             stream = self._client.complete(body)
-            events = [read_event(data, request, self._vocab, first=False) async for data in stream]
+            # No probe asks for prompt logprobs, so no event echoes the prompt.
+            events = [read_event(data, request, self._vocab, may_echo_prompt=False) async for data in stream]
         if not _tokens(events):
             raise ServerError("it generated no token")
         return events
@@ -219,10 +234,12 @@ class Prober:
     async def _follows_grammars(self) -> bool:
         """Return whether the server obeys a grammar that forces three arbitrary tokens.
 
-        It may not: a reasoning parser delays grammars, and on 0.32 an earlier request may have chosen another backend.
+        It may fail for two reasons. A reasoning parser applies a grammar only after the model's reasoning. And on vLLM
+        0.32, an earlier request may have chosen a grammar backend other than llguidance.
         """
         start = self._vocab // 2
         forced = (start + 2, start, start + 1)
+        # In llguidance's syntax, `<[7]>` matches the token with id 7.
         grammar = "start: " + " ".join(f"<[{token}]>" for token in forced)
         request = replace(self._request(Sampling(grammar=grammar), new_tokens=len(forced)), stop_token_ids=(start + 3,))
         try:
@@ -260,7 +277,11 @@ class Prober:
         return found[1] if found else ""
 
     async def _cache_tokens(self) -> int | None:
-        """Read the prefix cache's size from the labels of a Prometheus metric. 0 means that the cache is off."""
+        """Read the prefix cache's size from the labels of a Prometheus metric.
+
+        Returns:
+            The size in tokens, 0 if prefix caching is off, or None if the server does not report it.
+        """
         metrics = await self._client.get("/metrics")
         found = re.search(r"(?m)^vllm:cache_config_info\{(.*)\}", metrics.text)
         config = dict(re.findall(r'(\w+)="([^"]*)"', found[1] if found else ""))

@@ -10,8 +10,10 @@ When `RemoteEngine` submits a job, `Ranks.choose` takes the rank with the lowest
     + 4    * the time to prefill the part of the prompt that the rank has not cached
     + 0.25 * the time that prefilling all tokens of the rank's running jobs would take
 
-So a job with a cached prefix of 1,000 tokens leaves the rank that has it once that rank's jobs hold 16,000 tokens more
-than another rank's.
+For example, a cached prefix of 1,000 tokens is worth as much as 16,000 tokens of running jobs, because
+4 * 1,000 = 0.25 * 16,000. The job goes to the rank with its prefix, unless another rank is less loaded by that much.
+
+Each `Rank` also tells the worker's watchdog whether it has hung, and whether a job's silence has an explanation.
 """
 
 from __future__ import annotations
@@ -160,7 +162,11 @@ class Rank:
         self._next_token_call = None
 
     def prefill_backlog_ms(self, now: float) -> float:
-        """Predict the time until its prompts are computed. The server reports no progress, so time stands in for it."""
+        """Predict the time until its prompts are computed.
+
+        The server reports no progress. So this is the predicted time of all its prompts, minus the time since the
+        oldest of them could begin.
+        """
         if not self.prefilling:
             return 0.0
         oldest_job = next(iter(self.prefilling))
@@ -186,8 +192,11 @@ class Rank:
         """Return whether an engine preemption in the server could explain why a job gets no tokens.
 
         vLLM preempts its latest request first, and continues it before any later request. So the job cannot have been
-        preempted if a later request is still generating. That takes two events of the later request after the job's
-        last event, because the first may come from the same step as the job's.
+        preempted if a later request is still generating.
+
+        Suppose that the job's last event has the number 10. A later request's event 11 proves nothing, because it may
+        come from the same step. Once that request has a second event, such as 14, it has run a step without the job.
+        Its `previous_event` is then 11, which is above 10.
         """
         later_jobs = (other for other in self.jobs if other.requested_at > job.requested_at)
         return not any(other.previous_event > job.last_event for other in later_jobs)
@@ -238,7 +247,8 @@ class Ranks:
         prefill_ms = ms_per_token * (length - cached_tokens)
         context_ms = ms_per_token * rank.context_tokens
 
-        # Assume that all answers are as long as this job's. A lane then becomes free every `answer_ms / lanes`.
+        # Assume that all answers are as long as this job's. A lane then becomes free every `answer_ms / lanes`. With
+        # 8 lanes and 9 jobs, this job must wait for two lanes, which takes 2 / 8 of `answer_ms`.
         missing_lanes = max(0, len(rank.jobs) + 1 - self._lanes)
         answer_ms = job.predicted_tokens * self._costs.decode_ms(self._lanes * len(self.all))
         wait_ms = rank.prefill_backlog_ms(now) + answer_ms * missing_lanes / self._lanes

@@ -115,7 +115,7 @@ def test_an_echo_supplies_the_prompts_logprobs_with_their_own_number_of_alternat
         "top_logprobs": [None, {"token_id:6": -3.0} | best, {"token_id:7": None} | best, {"token_id:8": -4.0} | best],
     }
     event = {"choices": [{"token_ids": None, "logprobs": table}]}
-    result = read_event(event, replace(REQUEST, sampling=sampling), VOCAB, first=True)
+    result = read_event(event, replace(REQUEST, sampling=sampling), VOCAB, may_echo_prompt=True)
     assert result.tokens == (8,) and result.logprobs == (TokenLogprobs(-4.0, (20, 21), (-0.5, -1.0)),)
     assert result.prompt_logprobs == PromptLogprobs((-3.0, MIN_LOGPROB), (20, 20), (-0.5, -0.5))
 
@@ -129,7 +129,7 @@ def test_a_token_id_outside_the_vocabulary_is_the_servers_error(place: str, toke
         table = {"token_logprobs": [None, -1.0, -1.0, -1.0], "top_logprobs": [None, *top]}
         table["tokens"] = [f"token_id:{token}" for token in (5, 6, 7, ids["output"])]
         request = replace(REQUEST, sampling=Sampling(logprobs=2, prompt_logprobs=2))
-        read_event({"choices": [{"logprobs": table}]}, request, VOCAB, first=True)
+        read_event({"choices": [{"logprobs": table}]}, request, VOCAB, may_echo_prompt=True)
 
     read(VOCAB - 1)
     with pytest.raises(ServerError, match="outside the vocabulary of 100"):

@@ -25,6 +25,9 @@ def split_budget(
 ) -> dict[str, int]:
     """Divide the KV cache between layer groups so that they run out of pages at the same time.
 
+    With pages of 16 tokens and a slack of 1,024, a sequence of 4,096 tokens takes 256 pages with full attention, and 96
+    with a window of 512. Two such groups therefore get their pages in the ratio 256 to 96.
+
     Args:
         layout: The model's layer groups.
         kv_cache_bytes: The total size.
@@ -104,7 +107,10 @@ class KVCache:
             torch.cuda.current_stream(self.device).synchronize()
 
     def zero(self, group: str, table: Sequence[int], start: int, end: int) -> None:
-        """Zero a sequence's positions [start, end) in every layer of a group, and wait for the device to finish."""
+        """Zero a sequence's positions [start, end) in every layer of a group, and wait for the device to finish.
+
+        `table` is the sequence's page table in that group.
+        """
         positions = range(start, end)
         pages = [table[position // self.page_size] for position in positions]
         slots = [position % self.page_size for position in positions]

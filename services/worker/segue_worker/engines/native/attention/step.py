@@ -37,7 +37,7 @@ class AttentionBatch:
     """The step's tokens [start, end), which share one attention call: several decodes, or part of one prompt.
 
     Attributes:
-        pages: The page ids to gather, int64 `[sequences * width]`, where `width` is the longest context in pages.
+        pages: The page ids to gather, int64 `[sequences * width]`. `width` is the most pages that one sequence needs.
         bias: An additive mask of 0 and -inf in the model's dtype, `[sequences, 1, queries, width * page_size]`.
     """
 
@@ -101,8 +101,9 @@ class PageTables:
 
     Args:
         layout: The KV cache's layer groups.
-        windows: Each layer's attention window. It overrides the layout's, because a group may keep more tokens than
-            it attends to (see `Descriptor.layout`).
+        windows: Each layer's attention window. The layout's windows say how many tokens a group keeps, which may be
+            more than it attends to (see `Descriptor.layout`). `attention_groups` is the layout's groups with these
+            windows instead.
         lanes: Maximum sequences in one batch.
         max_context: Maximum tokens in one sequence.
         page_size: Tokens per page.
@@ -123,7 +124,8 @@ class PageTables:
         self.page_size = page_size
         self.device = device
         width = math.ceil(max_context / page_size)
-        # Filling a large tensor in PyTorch would start OpenMP threads on the event loop's thread (see `factory`).
+        # NumPy supplies the zeros. PyTorch would fill a large tensor with OpenMP threads, which would stay attached to
+        # the event loop's thread and slow decode down (see `factory`).
         self.tables = tuple(torch.from_numpy(np.zeros((lanes, width), np.int64)).to(device) for _ in layout.groups)
         self.group_of_layer = {layer: index for index, group in enumerate(layout.groups) for layer in group.layers}
 
@@ -160,6 +162,7 @@ def build_step(
     device = tables.device
     position_tensor = torch.tensor(positions, dtype=torch.int64, device=device)
     lane_tensor = torch.tensor(lanes, dtype=torch.int64, device=device)
+    # With pages of 16 tokens, position 35 is at offset 3 of the page at index 2 in its lane's table.
     table_indices = position_tensor // tables.page_size
     offsets = position_tensor - table_indices * tables.page_size
     groups = tuple(
@@ -196,6 +199,13 @@ def _decode_batches(
     """Group decoding sequences of similar length, and pad each batch to its longest context.
 
     `table` is the group's page tables, `[lanes, max pages]`. `lanes` and `positions` are the step's, int64 `[T]`.
+
+    With pages of 16 tokens and a window of 32, a query at position 70 sees the keys 39 to 70. It needs three pages, and
+    in a batch whose width is four it gets these:
+
+        page table index   2        3        4        4 (padding)
+        key positions      32..47   48..63   64..79   80..95
+        not masked         39..47   48..63   64..70   none
     """
     first_pages = [first_page(group, span.start, page_size) for span in decodes]
     # The number of pages that each sequence attends to.

@@ -3,6 +3,12 @@
 `load.py` calls `describe` at startup. The description is part of the fingerprint under which KV cache is stored.
 Hashing the config itself would invalidate that cache whenever a transformers release adds a field. Any feature that
 affects the model's results must therefore be either a field of `Descriptor` or refused in `families.py`.
+
+A `Family` (families.py) says how transformers reads the config of one architecture:
+
+    windowed_layers      The layers that `sliding_window` applies to: "none", "all", or those marked in "layer_types".
+    extra_fields         Further config fields that affect the results.
+    legacy_fingerprint   The family is exempt from two rules here, which would change its existing fingerprints.
 """
 
 from __future__ import annotations
@@ -102,9 +108,9 @@ class Descriptor:
     def layout(self, dtype: str) -> Layout[LayerGroup]:
         """Return the KV cache's layer groups for a dtype name such as "bfloat16".
 
-        A chunk can be stored only after its parent, and sliding-window pages may be recycled before their checkpoint.
-        If all layers had a window, one late checkpoint would keep the rest of a conversation from being stored. In
-        such a model, the first layer therefore keeps its whole history, although it still attends only to its window.
+        If all layers have a window, the first layer keeps its whole history, although it still attends only to its
+        window. Otherwise a late checkpoint could find all pages of a chunk recycled, and have nothing to store. A chunk
+        can be stored only after its parent, so the rest of that conversation could not be stored either.
         """
         kept = self.windows  # The tokens that each layer keeps in the KV cache, or None for all.
         all_layers_have_windows = None not in kept
@@ -200,10 +206,10 @@ def _rope_by_type(text_config: PreTrainedConfig, family: Family) -> dict[str, di
 
     # These types derive a missing factor from `max_position_embeddings`, which is not in the fingerprint. Writing the
     # factor out puts it there.
-    implicit_factor = () if family.legacy_fingerprint else ("longrope", "yarn")
+    types_with_implicit_factor = () if family.legacy_fingerprint else ("longrope", "yarn")
     for rope in by_type.values():
         check_rope(text_config, rope, family)
-        if rope["rope_type"] in implicit_factor and rope.get("factor") is None:
+        if rope["rope_type"] in types_with_implicit_factor and rope.get("factor") is None:
             rope["factor"] = text_config.max_position_embeddings / rope["original_max_position_embeddings"]
     return by_type
 

@@ -32,10 +32,11 @@ class Float32Linear(nn.Module):
 
     def __init__(self, linear: nn.Linear) -> None:
         super().__init__()
-        self._weight = torch.ops.mkldnn._reorder_linear_weight(linear.weight.data, None)
+        self._weight = torch.ops.mkldnn._reorder_linear_weight(linear.weight.data, None)  # No batch size hint.
         self._bias = None if linear.bias is None else linear.bias.data
 
     def forward(self, inputs: Tensor) -> Tensor:
+        # The last three arguments select no fused activation: its name, its scalars and its algorithm.
         return cast(
             Tensor, torch.ops.mkldnn._linear_pointwise.default(inputs, self._weight, self._bias, "none", [], "")
         )
@@ -73,7 +74,7 @@ def check_quantization(quantization: str, device: torch.device) -> None:
 def suits_float16(module: nn.Module, device: torch.device) -> bool:
     """Return whether the linear layers can be packed in float16 without loss.
 
-    That is usual for a checkpoint that was saved in 16 bits. Errors below float16's smallest value are ignored.
+    That is usual for a model that was saved in 16 bits. Errors below float16's smallest value are ignored.
     """
     if not _can_pack(device):
         return False

@@ -2,6 +2,9 @@
 
 The engine's factory calls `load` once at startup. The step loop then calls `LoadedModel.hidden` for all tokens of a
 step, and `LoadedModel.logits` for only the tokens that it samples from.
+
+Loading also derives the model's fingerprint, from the weights, the architecture (`Descriptor`) and the choices that
+affect rounding (`NumericVariant`), such as the device type and the dtype.
 """
 
 from __future__ import annotations
@@ -90,10 +93,10 @@ def resolve_device(device: str) -> torch.device:
 
 
 def resolve_dtype(dtype: str, device: torch.device, stored: torch.dtype | None) -> str:
-    """Choose the compute dtype.
+    """Choose the compute dtype, given the setting `dtype` and the dtype in which the weights are `stored`.
 
-    "auto" means float32 on a CPU, whatever the checkpoint holds. On CUDA it means 16 bits, also for float32
-    checkpoints.
+    "auto" means float32 on a CPU. On CUDA it means float16 for weights that are stored so, and otherwise bfloat16, or
+    float32 if the GPU lacks bfloat16.
 
     Raises:
         UnsupportedDeviceError: If the dtype is unknown or not supported on the device.

@@ -1,10 +1,14 @@
 """The state of one running job in the native engine: its tokens, its progress, its sampler and its grammar.
 
-`DeviceLoop` (loop.py) creates a `Lane` when a job gets a slot in the batch, and keeps it until the job ends. In each
+`DeviceLoop` (loop.py) creates a `Lane` when a job gets a place in the batch, and keeps it until the job ends. In each
 step it calls `next_span` for the tokens to compute, and `sample` once the lane has reached its last token:
 
     tokens   | cached prefix | computed by this job | pending |
              0               start                  computed  len(tokens)
+
+A lane sits out a step for two reasons. Its reservation may be used up: `job.pages.max_end` is the position up to which
+it may compute, until the worker extends it. Or its grammar's mask may be late: `grammar.mask` is a future for the
+allowed next tokens, which another thread starts to compute at each `grammar.advance`.
 """
 
 from __future__ import annotations
@@ -25,15 +29,17 @@ from segue_worker.engines.paged.scheduler import LaneView
 
 
 class Lane:
-    """A job in batch slot `index`.
+    """A running job, in the lane with the number `index`.
 
     Attributes:
         tokens: The prompt and the output so far.
         start: The position at which prefill started.
         computed: Number of tokens whose keys and values are in the KV cache.
         generated: Number of tokens sampled by this job.
-        tokens_ahead: Prompt tokens of earlier jobs that shared this job's prefill steps.
-        uploaded_end: The reservation's `max_end` when the job's page tables were last uploaded, or None before that.
+        tokens_ahead: Prompt tokens of earlier jobs that shared this job's prefill steps. The loop adds them up, to
+            report their time as queueing.
+        uploaded_end: The reservation's `max_end` when the loop last copied the job's page tables to the device. It is
+            None until the job's first step.
         grammar: The state of the request's grammar, if it has one.
         scorer: Collects the prompt's logprobs until the first token, if they were requested.
     """
@@ -53,7 +59,7 @@ class Lane:
         self.uploaded_end: int | None = None
         self.grammar = grammar
         request = job.request
-        alternatives = request.sampling.prompt_logprobs - 1  # The request's number includes the prompt's own token.
+        alternatives = request.sampling.prompt_logprobs - 1  # That count includes the prompt's own token.
         self.scorer = PromptScorer(request.tokens, alternatives) if request.scores_prompt else None
 
     @property
@@ -93,7 +99,7 @@ class Lane:
         assignment = self.job.assignment
         request = self.job.request
 
-        # Plain greedy decoding reuses the argmax, which the loop has computed for the whole batch at once.
+        # Greedy decoding without penalties or bias reuses the argmax, which the loop computes for the whole batch.
         allowed = self._allowed_tokens(len(logits))
         takes_argmax = sampler.takes_argmax and (allowed is None or allowed[argmax])
         token = argmax if takes_argmax else sampler.sample(logits, len(self.tokens), allowed)
@@ -101,7 +107,7 @@ class Lane:
         self.tokens.append(token)
         self.generated += 1
 
-        alternatives = request.sampling.logprobs - 1  # The request's number includes the chosen token.
+        alternatives = request.sampling.logprobs - 1  # That count includes the chosen token, and is 0 for none.
         logprobs = (token_logprobs(logits, token, alternatives),) if request.sampling.logprobs else ()
         prompt_logprobs = self.scorer.result() if self.scorer else NO_PROMPT_LOGPROBS
         self.scorer = None  # The prompt's logprobs go out only with the first token.
@@ -119,7 +125,7 @@ class Lane:
         """Return the bool `[vocab]` mask of the next token on the CPU, or None if every token is allowed."""
         request = self.job.request
         allowed = torch.from_numpy(unpack(self.grammar.mask.result(), vocab)) if self.grammar else None
-        output_length = len(self.tokens) - request.output_start
+        output_length = len(self.tokens) - request.output_start  # Including the output of earlier attempts.
         if output_length >= request.sampling.min_tokens:
             return allowed
 

@@ -13,9 +13,27 @@
 
 Every job ends with exactly one `JobEnded`, after which the loop no longer touches its pages.
 
-An error in a job's page tables, logits or grammar fails that job, and an error in the forward pass fails that batch.
-Unless the request was invalid, the loop then tests the device. If that test fails, or anything else raises, the loop
-cancels all jobs and crashes its thread, which stops the worker.
+The loop decides by these attributes of a `Lane`:
+
+    start          The position at which its prefill began, after the cached prefix.
+    computed       The number of its tokens that are in the KV cache.
+    pending        The number of its other tokens. It is 1 during decode, and more during prefill.
+    has_capacity   Its reservation covers the next token. If not, the job pauses until `wake`.
+    ready          It has capacity, and another thread has finished its grammar's mask, if it has a grammar.
+    has_started    It has been part of a step.
+
+And it uses these members of `job.pages`:
+
+    begin()        Returns `start`, and the cached pages to copy because the job will append to them.
+    prepare(end)   Assigns pages up to position `end`, and names the layer groups whose `tables` have changed.
+    computed(end)  Lets other requests share the positions below `end`.
+    max_end        The position up to which the reservation lets the job compute.
+
+Errors are handled in three stages:
+
+1. An error in a job's page tables, logits or grammar fails that job. An error in the forward pass fails its batch.
+2. Unless the request was invalid, the loop then tests the device.
+3. If that test fails, or anything else raises, the loop cancels all jobs and crashes its thread. That stops the worker.
 """
 
 from __future__ import annotations
@@ -124,7 +142,7 @@ class DeviceLoop:
         # With a thread per lane, one slow grammar does not delay the masks of other jobs.
         self._grammar_threads = ThreadPoolExecutor(limits.lanes, thread_name_prefix="grammar")
         self._thread = threading.Thread(target=self._run, name="device-loop", daemon=True)
-        self.layers_started = 0  # Over all forward passes. Any thread may read it.
+        self.layers_started = 0  # Over all forward passes. The watchdog reads it to tell a slow step from a hang.
 
         # Used only by the loop's thread.
         self._tables = PageTables(
@@ -187,7 +205,7 @@ class DeviceLoop:
             self._costs.warming_up = False
 
     def costs(self) -> StepCosts:
-        """Return a snapshot of the measured costs."""
+        """Return a copy of the measured costs."""
         with self._lock:
             return self._costs.copy()
 
@@ -204,9 +222,10 @@ class DeviceLoop:
             lanes = list(self._lanes.values())
             waiting = [entry.job for entry in self._waiting.values()]
 
+        # Each prompt is described by the range of positions that it has yet to compute.
         running_prompts = [range(lane.computed, len(lane.tokens)) for lane in lanes if lane.pending > 1]
         waiting_prompts = [range(job.cached_tokens, len(job.request.tokens)) for job in waiting]
-        waiting_prompts += map(range, upcoming)
+        waiting_prompts += [range(length) for length in upcoming]
         decoding = len(lanes) - len(running_prompts)
         backlog = Backlog(
             decoding=decoding,
@@ -245,6 +264,7 @@ class DeviceLoop:
         vocab = self._model.descriptor.vocab
         if not 0 <= job.cached_tokens < length:
             raise JobRejectedError(f"{job.cached_tokens} of {length} tokens are cached; the last must be computed")
+        # The last output token is never computed, so the reservation is for `max_end + 1` tokens.
         if request.max_new_tokens < 1 or job.pages.max_end >= self._max_context:
             raise JobRejectedError(
                 f"max_new_tokens={request.max_new_tokens} must be positive, and the {job.pages.max_end + 1} reserved "
@@ -254,6 +274,7 @@ class DeviceLoop:
             raise JobRejectedError(f"output_start={request.output_start} is outside the {length} tokens")
         validate_tokens(request.tokens, vocab)
 
+        # Full-attention groups must already have all their pages. Sliding-window groups get theirs step by step.
         needed = math.ceil(job.pages.max_end / self._kv.page_size)
         for group in self._kv.layout.groups:
             mapped = len(job.pages.tables.get(group.name, ()))
@@ -373,7 +394,11 @@ class DeviceLoop:
         return JobEnded.from_error(job.assignment, error)
 
     def _fail_with_nan(self, lane: Lane, span: TokenSpan) -> JobEnded:
-        # Attention multiplies unused slots by zero, so the NaN would spread to the pages' next users.
+        """Zero the KV cache that the span has written, and fail its job.
+
+        Attention reads whole pages and multiplies their unused slots by zero. NaN times zero is NaN, so a value that
+        stayed in a page would spread to the page's next user.
+        """
         for group in self._kv.layout.groups:
             self._kv.zero(group.name, lane.job.pages.tables[group.name], span.start, span.end)
         return self._fail(lane.job, NotFiniteError(NAN_ERROR))
@@ -391,7 +416,7 @@ class DeviceLoop:
         batch = self._next_batch()
         with self._lock:
             self._step_started_s = time.perf_counter()
-        token_counts = dict.fromkeys(batch.decodes, 1) | dict(batch.prefills)
+        token_counts = dict.fromkeys(batch.decodes, 1) | dict(batch.prefills)  # By lane index.
         lanes = [self._lanes[index] for index in token_counts]
 
         # This is sent before the forward pass, because the worker measures queue time up to this event.
@@ -437,10 +462,12 @@ class DeviceLoop:
         # A table changes when the reservation grows, or when its sliding window moves to other pages.
         max_end = lane.job.pages.max_end
         changed_groups = lane.job.pages.prepare(span.end)
+        is_new_or_grown = lane.uploaded_end != max_end
         for group in self._kv.layout.groups:
-            if lane.uploaded_end == max_end and group.name not in changed_groups:
+            if not is_new_or_grown and group.name not in changed_groups:
                 continue
-            # On CUDA an index out of range would break the whole process, so the ids are checked on the host.
+            # On CUDA an index out of range would break the whole process, so the ids are checked on the host. Only the
+            # pages that the span attends to are checked, because those before a sliding window may be unmapped.
             table = lane.job.pages.tables[group.name]
             first = first_page(group, span.start, page_size)
             stop = math.ceil(span.end / page_size)
@@ -487,6 +514,7 @@ class DeviceLoop:
         self._score_prompts(spans, hidden)
 
         # Each `tolist` waits for the device, so it is called on the whole batch and not for each span.
+        # There is one entry of (logits, largest logit, argmax) for each span that `needs_logits`, in the same order.
         last_tokens: list[tuple[Tensor, float, int]] = []
         if len(step.logits_indices):
             logits = self._model.logits(hidden.index_select(0, step.logits_indices))  # [spans that sample, vocab]
@@ -502,7 +530,7 @@ class DeviceLoop:
             offset += len(span.tokens)
             if span.needs_logits:
                 span_logits, max_logit, argmax = next(remaining_last_tokens)
-                outputs.append(_SpanOutput(has_nan or math.isnan(max_logit), span_logits, argmax))
+                outputs.append(_SpanOutput(has_nan or math.isnan(max_logit), logits=span_logits, argmax=argmax))
             else:
                 outputs.append(_SpanOutput(has_nan))
         return outputs
@@ -520,6 +548,7 @@ class DeviceLoop:
             offset += len(span.tokens)
 
     def _sample(self, lane: Lane, logits: Tensor, argmax: int) -> list[EngineEvent]:
+        """Sample a lane's next token, and return its events. The first token also ends the prefill."""
         try:
             events = lane.sample(logits, argmax)
         except Exception as error:
@@ -560,6 +589,7 @@ class DeviceLoop:
     def _with_timings(self, event: PrefillFinished, lane: Lane) -> PrefillFinished:
         """Estimate how much of the prefill time went to the first token and to other jobs' prompts."""
         decoding = [other for other in self._lanes.values() if other.pending == 1]
+        # The other prompts' tokens are priced as if they were the last `tokens_ahead` tokens of this prompt.
         return replace(
             event,
             first_token_ms=self._costs.decode_ms(len(decoding)),
