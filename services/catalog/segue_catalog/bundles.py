@@ -1,7 +1,10 @@
 """Keep the bundles that workers publish (`segue.models.bundle`) in the bucket, as `models/<digest>`.
 
-The catalog checks a bundle's size and digest, and never parses it. A bundle stays while a served name refers to it, so
-a model can be tokenized when no worker is left. `gc/models.py` marks unused bundles in etcd and later deletes them.
+The catalog checks a bundle's size and digest, and never parses it. A bundle stays while a model name refers to it, so
+that ingresses can tokenize for that model even when no worker is left.
+
+Garbage collection (`gc/models.py`) gives an unused bundle a mark in etcd, whose value is the time at which it was found
+unused. A week later it changes the mark to `DELETING` and deletes the bundle, unless PutBundle has removed the mark.
 """
 
 from __future__ import annotations

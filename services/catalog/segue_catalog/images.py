@@ -1,6 +1,7 @@
 """Keep the images of prompts in the bucket, where workers read them (docs/cache.md, "Images").
 
-An ingress calls KeepImages before it sends a prompt with images to a router. An image is either of two kinds:
+An ingress calls KeepImages before it sends a prompt with images to a router. It may name an image by its digest alone,
+and the reply lists the images whose data it must send. An image is either of two kinds:
 
 - Pinned, if a stored response may refer to it. It stays for as long as such a response exists, and counts against the
   tenant's quota for responses.
@@ -41,7 +42,8 @@ MIN_COUNTED_BYTES = 64 << 10
 # An older temporary image is uploaded again, which leaves its requests hours before a collection can delete it.
 _RENEWAL_AGE_MS = 18 * MS_PER_HOUR
 _CLOCK_SKEW_MS = MS_PER_HOUR
-# Publications and responses need the other half of the bucket's threads, and one call may use only half of the rest.
+# Images may use half of the S3 client's 16 threads, so that publications and responses have the other half. One call
+# may use half of the images' share.
 _CONCURRENT_REQUESTS = 8
 _CONCURRENT_IMAGES_PER_CALL = 4
 _MAX_PENDING_BYTES = 64 << 20
@@ -107,11 +109,12 @@ class ImageStore:
         """Count, pin and store one image, as far as each is needed. Return False if the caller must send its data."""
         key = image_key(request.owner, image.digest)
         data = image.data
+        # `stored_within_s` is the time within which a response with the image will be stored, or 0 if none will be.
         response_bytes = self._response_bytes if request.stored_within_s else None
         needs_pin = response_bytes is not None
 
         # 1. Find out what the bucket has. Listing the pins is skipped if a fresh temporary copy is enough.
-        pinned_until_ms = 0
+        pinned_until_ms = 0  # It stays 0 if there is no pin, or if the pins are not listed.
         async with self._requests:
             stat = await self._store.stat(key)
             is_fresh = stat is not None and self._now_ms() < stat.modified_ms + _RENEWAL_AGE_MS
@@ -123,11 +126,12 @@ class ImageStore:
             return False
 
         # 2. Count a new or newly pinned image before it is written, so that a crash cannot leave the count too low.
-        counter = response_bytes or self._temporary_bytes
+        counter = self._temporary_bytes if response_bytes is None else response_bytes
         added_bytes = 0
         if stat is None or (needs_pin and not is_pinned):
-            # The limit is checked first. A recount would mistake each retry of a refused image for an upload.
-            used_bytes = await counter.add(request.owner, 0)
+            # The limit is checked before anything is added. Garbage collection treats every addition during its listing
+            # as stored bytes, even one that was undone, so the retries of a refused image would inflate the count.
+            used_bytes = await counter.read(request.owner)
             self._check_limit(request, used_bytes, needs_pin=needs_pin)
             added_bytes = max(stat.size if stat else len(data), MIN_COUNTED_BYTES)
             await counter.add(request.owner, added_bytes)

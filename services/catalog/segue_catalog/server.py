@@ -1,7 +1,10 @@
 """Assemble the catalog's components and start the service.
 
-`create_servicer` wires the components together, and `build` starts their tasks. Startup waits for etcd. It waits for
-the bucket only if this cluster has never used it, because workers and routers need the catalog to find each other.
+`create_servicer` wires the components together. `build` starts their tasks: the watch of the workers' endpoints, the
+checks of the bucket and of etcd's health, and the upkeep, which includes eviction and garbage collection.
+
+Startup waits for etcd. It waits out an outage of the object store only if this cluster has never used the bucket. A
+running cluster must not wait, because workers and routers need the catalog to find each other.
 """
 
 from __future__ import annotations
@@ -172,10 +175,11 @@ async def build(settings: CatalogSettings, service: Service) -> None:
     log.info("cache budget", bytes=settings.cache_budget_bytes.human_readable(), chunks=max_chunks)
 
     deadline = time.monotonic() + settings.startup_wait_s
-    # The probe reads one key, which works on a full etcd too.
+    # `was_claimed` serves only as a probe here. It reads one key, which works on a full etcd too.
     await _wait_for_dependency("etcd", catalog.upkeep.ownership.was_claimed, deadline, _ETCD_SETTINGS)
 
     async def claim_bucket() -> None:
+        """Create the bucket if that is allowed, and record in it that this cluster uses it (`gc/ownership.py`)."""
         try:
             await store.ensure_bucket(settings.s3_create_bucket)
             await catalog.upkeep.refresh_ownership()

@@ -41,7 +41,7 @@ CONSTANTS: dict[str, dict[str, dict[str, float]]] = {
         "segue.images": {"KEEP_IMAGES_INTERVAL_S": 3},
         "segue_catalog.facts.schema": {"MS_PER_HOUR": _DAY_MS // 24, "MS_PER_DAY": _DAY_MS},
         "segue_catalog.facts.leaseholders": {"_TOMBSTONE_TTL_S": DAY_S},
-        "segue_catalog.facts.tenant_bytes": {"_TOMBSTONE_TTL_S": DAY_S},
+        "segue_catalog.facts.tenant_bytes": {"_DELETION_MARKER_TTL_S": DAY_S},
         "segue_catalog.gc.workers": {"EPOCH_MS": _DAY_MS, "CONFIRMATION_MS": 2 * _DAY_MS},
         "segue_catalog.gc.orphans": {"ORPHAN_AGE_MS": 2 * _DAY_MS},  # It must exceed the timeouts of checkpoints.
         "segue_catalog.gc.eviction": {"_QUEUE_TTL_S": DAY_S},

@@ -199,8 +199,9 @@ class UsageCounter:
         """
         recorded = (await self.read(owner)).get(owner)
         if recorded is None:
-            # The tenant may have been emptied during the scan. Deltas that add up to zero are merged into no key at
-            # all, so the comparison below would not notice that change.
+            # The tenant has no usage, perhaps because all its chunks were removed during the scan. `counted` would then
+            # be outdated. The comparison below could not detect that, because it checks only existing keys, and merging
+            # deltas that add up to zero leaves no key.
             return
 
         if recorded != counted:

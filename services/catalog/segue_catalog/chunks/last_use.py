@@ -3,12 +3,17 @@
 Workers report the prompts that they admit, whichever tier had the KV cache. A report lists the short hash (the first
 8 bytes) of each chunk of a prompt. The stored chunks are a prefix of that list, so a binary search finds the last one.
 Only that chunk gets a new `used_ms`, because a chunk is kept for as long as any of its descendants.
+
+A report's `prompt_chunks` names the chunk, counted from 1, that has the sliding windows or recurrent state for the end
+of the client's prompt. Later chunks hold the answer so far. That chunk is flagged with `ends_prompt`, unless it is not
+stored. A value of 0 means that there is no such chunk.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from typing import Literal
 
 from segue.contracts.v1 import chunks_pb2
 from segue.protocol.catalog_facts import SHORT_HASH_DIGITS
@@ -24,6 +29,8 @@ _SHORT_HASH_BYTES = SHORT_HASH_DIGITS // 2
 @dataclass(slots=True)
 class _Search:
     """A binary search for the number of a prompt's chunks that are stored.
+
+    If 5 of 8 chunks are stored, it reads chunk 8 (missing), 4 (stored), 6 (missing) and 5 (stored).
 
     Attributes:
         use: The reported prompt.
@@ -82,15 +89,20 @@ class LastUseRecorder:
             await self._records.update(sorted(prompt_ends), _mark_prompt_end)
         return chunks_pb2.RecordUseResponse()
 
-    def _mark_used(self, record: Record) -> bool | None:
+    def _mark_used(self, record: Record) -> Literal[True] | None:
+        """Set a chunk's time of last use in memory. Return True to write the record, or None to skip it."""
         if not record.published:
             return None
         record.chunk.used_ms = max(record.chunk.used_ms, self._now_ms())
         return True
 
 
-def _mark_prompt_end(record: Record) -> bool | None:
-    """Flag the chunk at which a client's prompt ends, so that eviction keeps its sliding windows (`gc/ranking.py`)."""
+def _mark_prompt_end(record: Record) -> Literal[True] | None:
+    """Flag the chunk at which a client's prompt ends, so that eviction keeps its sliding windows (`gc/ranking.py`).
+
+    Returns:
+        True to write the record, or None to skip it.
+    """
     if not record.published or record.chunk.ends_prompt:
         return None
     record.chunk.ends_prompt = True

@@ -27,7 +27,8 @@ async def list_chunks(records: ChunkRecords, request: chunks_pb2.ListChunksReque
     token = request.page_token
     lowest_hash = request.hash_prefix.ljust(_HASH_DIGITS, "0")
     highest_hash = request.hash_prefix.ljust(_HASH_DIGITS, "f")
-    after_token = records.keys.chunk(token) + b"\0"  # Appending a zero byte gives the next possible key.
+    # A chunk's key ends with its owner id and hash, like the token. A further zero byte gives the next possible key.
+    after_token = records.keys.chunk(token) + b"\0"
 
     response = chunks_pb2.ListChunksResponse()
     remaining = request.page_size or MAX_CHUNKS_PER_PAGE
@@ -41,7 +42,7 @@ async def list_chunks(records: ChunkRecords, request: chunks_pb2.ListChunksReque
                 fingerprint = record.chunk.fingerprint.hex()
                 if record.published and request.fingerprint in ("", fingerprint):
                     listed = response.chunks.add(fingerprint=fingerprint, used_ms=record.chunk.used_ms)
-                    record.describe(records.bucket, listed.chunk)
+                    record.describe(records.bucket, listed.chunk)  # This fills in `listed.chunk`.
                 remaining -= 1
                 if not remaining:
                     response.next_page_token = owner + record.hash
@@ -50,7 +51,7 @@ async def list_chunks(records: ChunkRecords, request: chunks_pb2.ListChunksReque
         # Each tenant costs requests even if none of its chunks matches.
         tenants += 1
         if tenants == _MAX_TENANTS_PER_PAGE:
-            response.next_page_token = owner + "f" * _HASH_DIGITS
+            response.next_page_token = owner + "f" * _HASH_DIGITS  # The next page begins after this tenant.
             break
     return response
 

@@ -10,6 +10,10 @@ tokens. A chunk is published after its parent and collected before it, so the se
 
 Most lookups therefore take two round trips to etcd. A record that disagrees with the caller's tokens ends the prefix
 and is counted as a conflict.
+
+A request can start in the middle of a chain. Its `tokens` then begin at the position `start`, and `after` is the hash
+of the chunk that ends there. The parent of a chain's first chunk is the root, a hash of the fingerprint and the salt.
+A `Node` is the hash, parent and position that the tokens give a chunk, and a `Record` is what etcd has under that hash.
 """
 
 from __future__ import annotations
@@ -70,17 +74,17 @@ class PrefixLookup:
             parent = response.entries[-1].chunk.hash
 
         covered = len(response.entries) * chunking.chunk_tokens
-        tails = tails_after(parent, tokens[covered:], start + covered, chunking)[::-1]  # The longest comes first.
-        # A worker that is about to upload must know whether the chunk before its tokens is still published. A child
-        # that was found proves this. Otherwise the parent is read in the same round trip as the tails.
+        tails_longest_first = tails_after(parent, tokens[covered:], start + covered, chunking)[::-1]
+        # A worker sets `verify_objects` before an upload, and must then learn whether the chunk before its tokens is
+        # still published. Finding a child proves that. Otherwise the parent is read in one request with the tails.
         checks_parent = request.verify_objects and start > 0 and not response.entries
         hashes = [parent] if checks_parent else []
-        records = await self._read(owner, hashes + [tail.hash for tail in tails], response)
+        records = await self._read(owner, hashes + [tail.hash for tail in tails_longest_first], response)
         if checks_parent:
-            response.parent_missing = not next(records).published
-        for tail, record in zip(tails, records, strict=True):
+            response.parent_missing = not next(records).published  # This leaves only the tails in `records`.
+        for tail, record in zip(tails_longest_first, records, strict=True):
             if self._matches(tail, record):
-                record.describe(self._records.bucket, response.tail.chunk)
+                record.describe(self._records.bucket, response.tail.chunk)  # This fills in the response's tail.
                 break
         return response
 
@@ -97,11 +101,12 @@ class PrefixLookup:
 
     async def _read(self, owner: str, hashes: Sequence[str], response: chunks_pb2.LookupResponse) -> Iterator[Record]:
         """Return the chunks' records, and lower the response's revision to that of this read."""
-        if not hashes and response.revision:  # A first read is sent even if it is empty, to get a revision.
+        is_first_read = response.revision == 0
+        if not hashes and not is_first_read:  # A first read is sent even if it is empty, to get a revision.
             return iter(())
         keys = [self._records.keys.chunk(owner, chunk_hash) for chunk_hash in hashes]
         result = await self._records.etcd.read([Get(key) for key in keys])
-        response.revision = min(response.revision or result.revision, result.revision)
+        response.revision = result.revision if is_first_read else min(response.revision, result.revision)
         return (Record.decode(key, kvs[0] if kvs else None) for key, kvs in zip(keys, result.reads, strict=True))
 
     def _matches(self, node: Node, record: Record) -> bool:
@@ -135,7 +140,9 @@ def _checked_origin(request: chunks_pb2.LookupRequest, chunking: Chunking) -> tu
     check_hex("tenant_salt", request.tenant_salt)
     chain_root = root(request.fingerprint, request.tenant_salt, chunking)
     parent = after or chain_root
-    if (start == 0) != (parent == chain_root):
+    starts_at_zero = start == 0
+    follows_root = parent == chain_root
+    if starts_at_zero != follows_root:
         raise InvalidRequestError(
             "after", after, "expected the hash of the chunk that ends at `start`, or the tenant's root if `start` is 0"
         )

@@ -9,9 +9,14 @@ conditional on the records that were read. After a conflict the call starts over
 The first receipt of a group wins. Workers can compute slightly different bytes for the same tokens, so a later receipt
 with another content id is normal and is ignored. A receipt is replaced only if its object has been lost.
 
-Garbage collection can run at the same time. An object that it has marked for deletion is therefore refused, and each
-transaction is also conditional on the tenant's GC version, a key that garbage collection rewrites before it chooses
-what to remove. `records.py` explains both.
+A chunk's `Record` in etcd (`records.py`) lists its published objects in `chunk.objects`, and is `published` if there
+are any. Garbage collection (GC) can run at the same time as Publish, which takes two precautions:
+
+- GC moves an object to `chunk.deleting` before it deletes the object. A receipt for such an object is refused.
+- GC rewrites a key, the tenant's GC version, before it chooses what to remove. Each transaction is conditional on it.
+
+This module also serves a worker before and after its upload. `prepare_upload` finds the recorded objects that must be
+uploaded again, and `abandoned` collects the uploaded objects that will never be published.
 """
 
 from __future__ import annotations
@@ -131,6 +136,7 @@ class Publisher:
             CacheFullError: If the worker's uploads could not be published.
         """
         self._records.budget.check_space()
+        # If the lookup found no tail, `response.tail` is an empty message without receipts.
         chunks = [entry.chunk for entry in (*response.entries, response.tail)]
         receipts = [(chunk, receipt) for chunk in chunks for receipt in chunk.receipts]
         stats = await gather((self._store.stat(receipt.key) for _, receipt in receipts), limit=_CONCURRENT_STATS)
@@ -139,6 +145,7 @@ class Publisher:
                 chunk.receipts.remove(receipt)
 
     def _abandon(self, keys: Sequence[str]) -> None:
+        """Add object keys to `abandoned`, as far as it has room."""
         free_places = max(0, _MAX_ABANDONED - len(self.abandoned))
         try:
             self.abandoned.update(map(parse_key, keys[:free_places]))
@@ -206,6 +213,7 @@ class _PublishCall:
         return response
 
     async def _read_records(self) -> None:
+        """Begin an attempt: read the chunks, their parents and the GC versions, and forget the previous attempt."""
         keys = self._records.keys
         version_keys = {chunk.owner: keys.gc_version(chunk.owner) for chunk in self._chunks}
         chunk_keys = {keys.chunk(chunk.owner, name) for chunk in self._chunks for name in (chunk.hash, chunk.parent)}
@@ -242,8 +250,11 @@ class _PublishCall:
         await gather(map(verify, children.values()), limit=_CONCURRENT_STATS)
 
     async def _drop_lost_objects(self) -> None:
-        """Remove the recorded objects that are lost, so that this call's receipts can replace them."""
-        offered: dict[bytes, list[chunks_pb2.StoredObject]] = defaultdict(list)
+        """Remove lost objects from the records in memory, so that this call's receipts can replace them.
+
+        Only the recorded objects for which this call has no identical receipt are looked up in the bucket.
+        """
+        offered: dict[bytes, list[chunks_pb2.StoredObject]] = defaultdict(list)  # This call's receipts, by etcd key.
         for chunk in self._chunks:
             record = self._record(chunk)
             if record.published:
@@ -254,8 +265,9 @@ class _PublishCall:
             lost = await self._lost(record, others)
             if lost:
                 self.unused_keys += map(record.object_key, lost)
-                # Verifying the offered objects as if they were new keeps a catalog that is pointed at the wrong
-                # store from dropping good receipts.
+                # The offered objects are removed too, so that `_merge` adds them again and they are verified as new.
+                # If the catalog is pointed at the wrong store, where every object looks lost, that verification fails
+                # the call before any good receipt is dropped from etcd.
                 remove_objects(record.chunk.objects, lost + offered[record.key])
 
         await gather((drop(self._read[key]) for key in offered), limit=_CONCURRENT_STATS)
@@ -263,7 +275,7 @@ class _PublishCall:
     def _merge(self, requested: chunks_pb2.Chunk) -> None:
         """Add a requested chunk's receipts to its record in memory, unless their groups are recorded already."""
         record = self._record(requested)
-        is_new = record.chunk.end == 0
+        is_new = record.chunk.end == 0  # The record of an unpublished chunk has no position.
         if is_new:
             self._create(record, requested)
 
@@ -301,8 +313,8 @@ class _PublishCall:
             parent = self._parent(requested)
             if not parent.published or parent.chunk.tail or parent.chunk.end != requested.start:
                 raise MissingParentError(requested.hash, requested.parent, requested.start)
-            # A running collection may have seen the parent without children. It keeps records that are newer than the
-            # GC version, so the parent is rewritten unless it is newer already.
+            # A running collection may have chosen the parent while it had no children. The collection spares records
+            # that are newer than the GC version, so an older parent is written again, unchanged, to make it newer.
             if parent.revision <= self._gc_versions[requested.owner].mod_revision:
                 self._changed[parent.key] = parent
 

@@ -15,14 +15,18 @@ Deleting an object takes three steps, because etcd and the bucket cannot be chan
 2. Delete it from the bucket.
 3. Erase it from `deleting`. A record with neither list is deleted.
 
-The GC version is a key of which only the etcd revision matters. GC bumps it before it chooses what to remove from a
-tenant, and every Publish transaction is conditional on it. Tenants whose owner ids have the same first two digits share
-the key. It prevents two races:
+The GC version is a key of which only the etcd revision matters. GC bumps (rewrites) it before it chooses what to remove
+from a tenant, and every Publish transaction is conditional on it. Tenants whose owner ids have the same first two
+digits share the key. It prevents two races.
 
-- Publish finds an object in the bucket, and GC performs all three steps on it before Publish commits. The record is
-  absent before and after, so only the GC version shows the conflict.
-- GC finds a chunk without children, and Publish then adds a child. Publish rewrites a parent that is older than the
-  GC version, and eviction and idle expiry keep every record that is newer than the version which their scan wrote.
+In the first race, Publish finds an object in the bucket, and GC performs all three steps on it before Publish commits.
+The record is absent before and after, so only the GC version shows the conflict.
+
+In the second race, GC chooses a chunk that has no children, and Publish then adds a child. The parent must stay:
+
+1. GC bumps the version, say to revision 100, and reads the parent, which has revision 80.
+2. Publish sees that the parent is older than the version. It rewrites the parent with the child, at revision 101.
+3. GC reads the parent again to mark it. Eviction and idle expiry skip a record that is newer than their bump.
 """
 
 from __future__ import annotations
@@ -99,11 +103,16 @@ class Record:
         return bool(self.chunk.objects)
 
     @property
+    def was_in_etcd(self) -> bool:
+        """Whether the key existed when it was read. Writing the record does not change this."""
+        return self.revision > 0
+
+    @property
     def needs_erasing(self) -> bool:
         """Whether the record has objects that are marked for deletion, or exists in etcd without any object."""
         if self.chunk.deleting:
             return True
-        return self.revision > 0 and not self.chunk.objects
+        return self.was_in_etcd and not self.chunk.objects
 
     @property
     def usage(self) -> Usage:
@@ -120,7 +129,7 @@ class Record:
         chunk = self.chunk
         chunk.deleting.extend(list(objects))
         remove_objects(chunk.objects, chunk.deleting)
-        if not chunk.objects:
+        if not chunk.objects:  # Only the fields that are needed to build the objects' keys remain.
             self.chunk = chunks_pb2.StoredChunk(fingerprint=chunk.fingerprint, deleting=chunk.deleting)
 
     def write(self) -> Put | Delete:
@@ -193,7 +202,8 @@ class ChunkRecords:
         """Yield a tenant's records, or those in `[start, end)`, in non-empty pages, each read at the latest revision.
 
         etcd visits the whole range of a request, whatever its limit. Hashes are uniform, so the tenant's keys are cut
-        into ranges that hold a little less than a page each.
+        into ranges that hold a little less than a page each. For example, 3,200 chunks give four ranges of about 800,
+        with bounds at the hashes that begin with 40000000, 80000000 and c0000000.
         """
         prefix = self.keys.chunk(owner)
         chunks = (await self.usage_counter.read(owner)).get(owner, Usage()).chunks
@@ -207,6 +217,7 @@ class ChunkRecords:
         for stop in stops:
             while start < stop:
                 (page,) = (await self.etcd.read([GetRange(start, stop, _SCAN_PAGE_SIZE)])).reads
+                # After a full page, the range continues at the next possible key.
                 start = page[-1].key + b"\0" if len(page) == _SCAN_PAGE_SIZE else stop
                 if page:
                     yield page

@@ -1,8 +1,10 @@
 """An etcd v3 client for transactions, scans and leases.
 
-Every call has a deadline and raises an `EtcdError` on failure. Only `retrying` clients retry: a write whose response
-was lost may have been committed, and callers of a failed read would rather recompute a prefix than wait. The exception
-is a request rejected for a stale auth token: etcd has not executed it, so the client logs in again and resends it once.
+Every call has a deadline and raises an `EtcdError` on failure. By default a failed call is not retried. A write whose
+response was lost may have been committed, and a failed lookup of KV cache is cheaper to recompute than to wait for.
+Long jobs use the copy of the client that `retrying` returns, which does retry while etcd is unavailable.
+
+Any client resends a request once, after a new login, if etcd rejects its auth token as stale and thus has not run it.
 
 The client uses one member at a time, and moves to another if that one cannot reach a quorum (`segue.service.failover`).
 Leases, revisions and auth tokens belong to the cluster, so they stay valid.
@@ -187,7 +189,8 @@ class EtcdClient:
     ) -> TxnResult:
         """Atomically run `success` if every comparison holds, and `failure` otherwise.
 
-        A few unconditional reads succeed even on a full etcd.
+        An etcd that has reached its quota may reject even a transaction that only reads. If such a transaction is small
+        and has no comparisons, its reads are then sent one by one, so that it still succeeds.
 
         Raises:
             ValueError: If a list is longer than `MAX_OPERATIONS`.
@@ -281,7 +284,7 @@ class EtcdClient:
 
     async def _read_separately(self, requests: Sequence[Any]) -> TxnResult:
         """Send plain `RangeRequest`s, which a full etcd still answers. All see the revision of the first."""
-        revision = 0  # The latest.
+        revision = 0  # In the first request, 0 asks for the latest revision.
         reads = []
         for request in requests:
             request.revision = revision

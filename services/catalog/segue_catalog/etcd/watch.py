@@ -76,7 +76,8 @@ async def watch_prefix(client: EtcdClient, prefix: bytes) -> AsyncGenerator[Watc
             try:
                 server_revision = await _create_watch(client, call, prefix, next_revision)
                 if server_revision is None or server_revision + 1 < next_revision:
-                    # etcd has compacted the revision, or has gone back behind it, so the prefix is listed again.
+                    # etcd has compacted `next_revision` (None), or is behind a revision that was already delivered.
+                    # In both cases the prefix is listed again.
                     # The backoff gives a member that only lags behind its peers time to catch up.
                     next_revision = None
                     failures += 1

@@ -8,8 +8,11 @@ latest purge of each tenant, and the retention limits. A purge goes like this:
 3. Each worker deletes the tenant's chunks, and reports its progress to `confirm`.
 4. The Purge call polls `pending` until all running workers have finished.
 
-A purge's record is permanent, so a worker that starts on an old SSD volume still applies it. No clocks are compared.
-etcd's revisions order confirmations and purges, and the remaining time of an etcd lease measures a purge's age.
+A purge's record is permanent, so a worker that starts on an old SSD volume still applies it. The record has a random
+`serial`, by which a worker recognizes a purge that it has applied before.
+
+No clocks are compared. A confirmation is newer than a purge if its etcd revision is higher. To measure a purge's age,
+`order_purge` grants an etcd lease of 24 hours that is never renewed. If 23 hours remain, the purge is an hour old.
 """
 
 from __future__ import annotations
@@ -46,7 +49,10 @@ class Cleanup:
         self._age_leases: list[int] = []  # The lease of each purge in `_rules`, newest first.
 
     async def rules(self, known_version: str) -> cleanup_pb2.CleanupRules:
-        """Return the rules, or only their version if the caller has them."""
+        """Return the rules, or only their version if the caller has them.
+
+        A worker that has just started sends an empty `known_version`, and also gets the age of each purge.
+        """
         # The version is read first, so that a concurrent change makes the caller read the rules again.
         version = cleanup_version(await self._etcd.get(self._keys.cleanup_version))
         if version == known_version:
@@ -104,7 +110,10 @@ class Cleanup:
             await self._etcd.transact(compare=[unchanged], success=[Put(key, encode_proto(stored))])
 
     async def pending(self, owner: str) -> list[maintenance_pb2.PendingPurge]:
-        """Return the serving workers and the volumes that have not finished the owner's latest purge."""
+        """Return the serving workers and the SSD volumes that have not finished the owner's latest purge.
+
+        A worker is serving while routers may send it requests, which they do for a while after its lease has expired.
+        """
         keys = self._keys
         purges, confirmations = (await self._etcd.read([Get(keys.purge(owner)), GetPrefix(keys.confirmations)])).reads
         if not purges:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 from segue_catalog.etcd.client import EtcdClient
 from segue_catalog.etcd.transaction import MAX_OPERATIONS, Delete, Get, GetRange, KeyValue, Put, Unchanged
@@ -81,22 +81,25 @@ class DecisionIndex:
         return (await self._etcd.read([GetRange(self._keys.decisions, end, MAX_OPERATIONS - 1)])).reads[0]
 
     async def add(self, key: bytes, summary: BatchSummary) -> None:
-        await self._write([Put(key, summary.encode())], summary.size)
+        await self._write([Put(key, summary.encode())], added=summary.size)
 
     async def remove(self, entries: Sequence[KeyValue]) -> None:
-        await self._write([Delete(entry.key) for entry in entries], Size(index_bytes=0, object_bytes=0))
+        await self._write([Delete(entry.key) for entry in entries], added=Size(index_bytes=0, object_bytes=0))
 
     async def _write(self, writes: Sequence[Put | Delete], added: Size) -> None:
+        """Apply `writes` and update the total, which gains `added` and loses the entries that the writes replace."""
         size_key = self._keys.decisions_size
 
-        async def attempt() -> bool | None:
+        async def attempt() -> Literal[True] | None:
+            """Return True when done, or None after a conflicting write, which makes `retry_on_conflict` call again."""
             stored = (await self._etcd.read([Get(size_key), *(Get(write.key) for write in writes)])).by_key()
             unchanged = Unchanged.since_read(size_key, stored.get(size_key))
             total = _decode_size(stored.pop(size_key, None)).plus(added)
             for replaced in stored.values():  # These entries are deleted, or overwritten by a retried append.
                 total = total.minus(BatchSummary.decode(replaced.value).size)
             new_total = Put(size_key, _SIZE.pack(*total))
-            return (await self._etcd.transact(compare=[unchanged], success=[*writes, new_total])).succeeded or None
+            result = await self._etcd.transact(compare=[unchanged], success=[*writes, new_total])
+            return True if result.succeeded else None
 
         await retry_on_conflict("the index of routing decisions", attempt)
 

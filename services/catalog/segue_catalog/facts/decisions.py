@@ -3,7 +3,10 @@
 Each batch is an immutable object, `decisions/<day>/<batch>`, with a zlib-compressed `AppendDecisionsRequest`. The batch
 name consists of its last timestamp and a content hash, so names sort by time and a retry writes the same object.
 
-After the object, a `BatchSummary` is written to etcd. Queries use the summaries to skip batches that cannot match.
+After the object, a `BatchSummary` is written to the index in etcd (`decision_index.py`). Queries use these entries to
+skip the batches that cannot match. An entry has the batch's time range, its number of records, and its tags. A term is
+a filter such as `model=qwen`, a tag is a 4-byte hash of a term, and a batch has the tags of all terms that it matches.
+
 An append first frees space by deleting the oldest batches, so the limits hold without garbage collection.
 """
 
@@ -110,8 +113,9 @@ class DecisionLog:
             try:
                 await self._store.remove_many([batch_object_key(self._keys, entry.key) for entry in evicted])
             except StoreError as error:
-                # A store that deletes nothing must stop the appends, or the batches would grow without limit. One
-                # refused object does not show that, even if it was the only object in the request.
+                # If the store deletes nothing, the append must fail, or the batches would grow without limit. The
+                # append continues if the store has refused only some objects. It also continues if the store has
+                # refused the only object in the request, because one refusal says little about other batches.
                 refused = len(error.undeleted_keys)
                 is_isolated_refusal = refused == 1 or 0 < refused < len(evicted)
                 if not is_isolated_refusal:
@@ -122,7 +126,13 @@ class DecisionLog:
     async def list_page(self, query: decisions_pb2.ListDecisionsRequest) -> decisions_pb2.ListDecisionsResponse:
         """Return one page of matching records, newest first.
 
-        A page token has the form `<day>/<batch>:<n>` and continues in that batch after its first `n` matches.
+        A page token has the form `<day>/<batch>:<n>` and continues in that batch after its `n` newest matches. A page
+        ends in one of four ways:
+
+        1. It is full. The token points after its last record.
+        2. `_BATCHES_PER_PAGE` batches have been searched, and more may match. The token points after the last of them.
+        3. The index entries that were read are used up, but etcd may have more. The token skips the last entry read.
+        4. No entries are left. The token is empty.
         """
         page_size = min(query.page_size or DEFAULT_PAGE_SIZE, _MAX_PAGE_SIZE)
         resume_batch, _, resume_offset = query.page_token.partition(":")
@@ -133,29 +143,32 @@ class DecisionLog:
 
         # Read the next summaries, newest first, and keep the batches that may have a match.
         prefix = self._keys.decisions
+        # The range ends just after the batch of the token, so that it includes that batch and all older ones.
         end = prefix + resume_batch.encode() + b"\0" if resume_batch else prefix_end(prefix)
         # etcd loads the whole range in order to reverse it, so the range leaves out the batches that are too old.
-        start = self._batch_key(min(day_of(query.from_ms), day_of(self._now_ms())), query.from_ms, "")
+        start = self._batch_key(min(day_of(query.from_ms), day_of(self._now_ms())), query.from_ms, content_hash="")
         may_skip_batches = bool(query.until_ms or _query_terms(query))
         limit = _SUMMARIES_PER_READ if may_skip_batches else _BATCHES_PER_PAGE
-        (read,) = (await self._etcd.read([GetRange(start, end, limit, descending=True)])).reads
-        entries = [entry for entry in read if batch_may_match(BatchSummary.decode(entry.value), query)]
+        (all_entries,) = (await self._etcd.read([GetRange(start, end, limit, descending=True)])).reads
+        entries = [entry for entry in all_entries if batch_may_match(BatchSummary.decode(entry.value), query)]
 
         response = decisions_pb2.ListDecisionsResponse()
         async for entry, records in self._search_lazily(entries[:_BATCHES_PER_PAGE], query, page_size):
             batch = entry.key.removeprefix(prefix).decode()
             offset = int(resume_offset) if batch == resume_batch else 0
-            taken = records[::-1][offset : offset + page_size - len(response.records)]
+            newest_first = records[::-1]
+            room = page_size - len(response.records)
+            taken = newest_first[offset : offset + room]
             response.records.extend(taken)
             response.next_page_token = f"{batch}:{offset + len(taken)}"
-            if len(response.records) == page_size:
+            if len(response.records) == page_size:  # Case 1.
                 return response
 
-        if len(entries) <= _BATCHES_PER_PAGE:  # Every batch that was read has been searched.
-            if len(read) == limit:  # etcd may have more. The next page skips all records of the last batch read.
-                last_batch = read[-1].key.removeprefix(prefix).decode()
+        if len(entries) <= _BATCHES_PER_PAGE:  # Otherwise this is case 2, for which the loop has set the token.
+            if len(all_entries) == limit:  # Case 3. No batch has more than `MAX_RECORDS`, so this offset skips it.
+                last_batch = all_entries[-1].key.removeprefix(prefix).decode()
                 response.next_page_token = f"{last_batch}:{MAX_RECORDS}"
-            else:
+            else:  # Case 4.
                 response.next_page_token = ""
         return response
 
@@ -172,7 +185,7 @@ class DecisionLog:
         records: list[decisions_pb2.DecisionRecord] = []
         async for entries in self._etcd.scan(self._keys.decisions, page_size=_SUMMARIES_PER_READ):
             for entry in entries:
-                if tag in entry.value:
+                if tag in entry.value:  # The encoded summary includes the tags, so it need not be decoded.
                     records += await self._search_batch(entry, query)
         if not records:
             raise UnknownDecisionError(request_id)

@@ -8,7 +8,10 @@ called `holder` in the code and the protos. `responses/background.py` changes th
     background/held/<holder>/<id>       the record of a running response, found by its leaseholder
     background/responses/<owner>/<id>   the same record, found by its response; both copies change together
 
-The pointer and the records outlive the lease, so that another ingress can claim the responses and continue them.
+A journal is an object in the bucket with the recent tokens of all responses of one leaseholder. It is never changed.
+Instead, a new journal is uploaded and then committed, which means that the pointer is changed to name it.
+
+The pointer and the records outlive the lease, so that another ingress can claim (take over) the responses.
 
 Deleting a response replaces its record with a tombstone, an empty value under the last key. The tombstone hides the
 response if a late write of its result brings the deleted object back.
@@ -94,6 +97,9 @@ class Located:
 
     journal_keys: dict[ResponseRef, str]
     deleted: set[ResponseRef]
+
+    def is_running(self, response: ResponseRef) -> bool:
+        return response in self.journal_keys
 
 
 class Leaseholders:
@@ -195,7 +201,12 @@ class Leaseholders:
         await self._etcd.transact(success=[Delete(state.pointer.key)])
 
     async def holder_of(self, owner: str, response_id: str, *, caller: str) -> str | None:
-        """Return the id of a response's leaseholder, "" if the response has a tombstone, or None if it has no record.
+        """Return a response's leaseholder. `caller` is the id of the leaseholder that is asking.
+
+        Returns:
+            - The leaseholder's id, if the response is running.
+            - "" if the response was deleted and has a tombstone.
+            - None if it has ended or never existed.
 
         Raises:
             BackgroundLeaseLostError: If the lease of `caller` has ended.
@@ -220,7 +231,7 @@ class Leaseholders:
         """Ask the present or next leaseholder to cancel a response, if it is running."""
         for _attempt in range(_MAX_ATTEMPTS):
             stored = await self._etcd.get(self._keys.running_response(owner, response_id))
-            if stored is None or not stored.value:
+            if stored is None or not stored.value:  # The response has ended, or has a tombstone.
                 return
             response = RunningResponse.FromString(stored.value)
             response.cancelled = True
@@ -231,8 +242,11 @@ class Leaseholders:
     async def mark_deleted(self, owner: str, response_id: str) -> None:
         """Write a response's tombstone, and take the response away from its leaseholder.
 
-        A tombstone lasts three hours. If the response was running, that time starts only with `expire_tombstones`,
-        because a catalog process may still store the result and die before it has deleted that object again.
+        The tombstone of a response that has ended gets an etcd lease of three hours.
+
+        The tombstone of a running response gets no lease yet. A catalog process may still store that response's result,
+        and die before it has deleted the object again. Garbage collection therefore deletes the object once more, and
+        only then starts the three hours with `expire_tombstones`.
         """
         key = self._keys.running_response(owner, response_id)
         lease, _ = await self._etcd.grant_lease(_TOMBSTONE_TTL_S)
@@ -253,7 +267,7 @@ class Leaseholders:
         """Call `mark_deleted` for each running response of a tenant."""
         async for page in self._etcd.scan(self._keys.running_responses(owner)):
             for stored in page:
-                if stored.value:
+                if stored.value:  # It is a record, and not a tombstone.
                     await self.mark_deleted(owner, last_part(stored.key))
 
     async def scan_deleted(self) -> AsyncIterator[dict[ResponseRef, KeyValue]]:
@@ -288,7 +302,7 @@ class Leaseholders:
         for response, records in zip(responses, found, strict=True):
             if records and records[0].value:
                 located.journal_keys[response] = journal_keys[RunningResponse.FromString(records[0].value).holder]
-            elif records:
+            elif records:  # The value is empty, so it is a tombstone.
                 located.deleted.add(response)
 
     def _lease_key(self, holder: str) -> bytes:

@@ -1,8 +1,10 @@
 """Model variants, identified by fingerprint, and the served names that map to them.
 
-A served name lists fingerprints in order of preference. Registering a worker appends to the list, and SetName
-replaces it. Of a model's fields, only `max_context` and `weights_hash` may change after its first registration. The
-weights hash covers all of config.json, so an edit that does not affect the results changes it, but not the fingerprint.
+A `Model` message describes one variant. A served name is the model name that clients request, and lists fingerprints in
+order of preference. Registering a worker appends to the list, and SetName replaces it.
+
+Of a model's fields, only `max_context` and `weights_hash` may change after its first registration. An edit of
+config.json that does not affect the results changes the weights hash, but not the fingerprint.
 
 The tokenizer and chat template belong to a name's workers and not to a fingerprint, because they do not affect the KV
 cache of given token ids. Each worker's endpoint names its bundle.
@@ -40,10 +42,13 @@ def check_model(model: registration_pb2.Model) -> None:
     if len(set(names)) != len(names) or not all(names):
         raise InvalidRequestError("groups", names, "expected distinct, non-empty group names")
     for group in model.groups:
+        # A group with opaque pages stores the engine's pages as raw bytes. Its name must spell out their sizes, as in
+        # `full-raw-p784-b51380224` for full attention with 784 tokens and 51,380,224 bytes per page.
         has_opaque_pages = bool(group.page_tokens or group.page_bytes)
         if has_opaque_pages and not _name_matches_pages(group):
             raise InvalidRequestError("groups", group.name, "expected the name to match the window and the page sizes")
 
+    # A group's page size determines its chunk length. A model without groups has the default length.
     lengths = {group.chunking.chunk_tokens for group in from_proto(Model, model).groups} or {CHUNK_TOKENS}
     if len(lengths) > 1:
         raise InvalidRequestError("groups", names, "expected groups with one chunk length")
@@ -55,7 +60,8 @@ def _name_matches_pages(group: registration_pb2.LayerGroup) -> bool:
     """Return whether a group's name implies the same pages as its fields. Stored objects carry only the name."""
     if not group.page_tokens or not group.page_bytes:
         return False
-    return group.name == OpaqueGroup(group.window or None, group.page_tokens, group.page_bytes).name
+    window = group.window or None  # Full attention is 0 in the message, and None in an `OpaqueGroup`.
+    return group.name == OpaqueGroup(window, group.page_tokens, group.page_bytes).name
 
 
 def decode_model(stored: KeyValue) -> Model:
@@ -211,13 +217,19 @@ def _describe_name(
 ) -> registration_pb2.ServedName:
     """Return a served name with the bundles that an ingress may use for it.
 
+    The bundles come from the first of these sources that exists:
+
+    1. The workers that have registered under this name.
+    2. The name's last worker, if it served one of the name's current variants.
+    3. The workers that serve the same variants under another name. Their aliases, which are further names for the
+       model, are left out.
+
     Args:
         name: The served name.
         fingerprints: Its variants.
         workers: The registered workers that serve any of these variants, under whichever name.
         last_worker: The name's `bundle_value`, from the worker that last registered or deregistered under it.
     """
-    # The bundles come from the name's own workers, or else from its last worker if that served a current variant.
     own_workers = [worker for worker in workers if name in worker.names]
     if not own_workers and last_worker and set(last_worker.models) & set(fingerprints):
         own_workers = [last_worker]
@@ -225,7 +237,7 @@ def _describe_name(
     if own_workers:
         bundles = _rank_bundles(own_workers)
     else:
-        # SetName has pointed this name at another name's variants. It shares their bundles, but not their aliases.
+        # SetName has pointed this name at another name's variants.
         bundles = _rank_bundles(workers)
         for bundle in bundles:
             bundle.ClearField("aliases")

@@ -31,7 +31,7 @@ _MAX_ACCOUNTS = 10_000
 # Without a backoff after a failure, every response would wait for etcd's timeout.
 _OUTAGE_BACKOFF_S = 10.0
 # This exceeds the time that a deletion can take.
-_TOMBSTONE_TTL_S = 300
+_DELETION_MARKER_TTL_S = 300
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,14 +59,17 @@ class Count:
 class _Account:
     """This process's view of one tenant's count, which is `others + own`.
 
+    Suppose that this process has added 130 bytes, of which it has written 100 to etcd, and that etcd has a count of
+    1,000. Then `own` is 130, `recorded` is 100 and `others` is 900, so this process sees a count of 1,030.
+
     Attributes:
         own: The sum of this process's changes, in bytes.
         recorded: The part of `own` that is in etcd.
         others: The count in etcd without `recorded`, when it was last read.
         calls: The number of changes so far.
-        synced_calls: The number of changes that preceded the start of the last exchange with etcd. A change that
-            such an exchange has covered needs none of its own.
-        lock: Allows one exchange with etcd at a time.
+        synced_calls: The value of `calls` when the last `_sync` began. If changes 5, 6 and 7 wait for the lock, the
+            `_sync` of change 5 writes all three and sets this to 7, so that changes 6 and 7 skip their own.
+        lock: Allows one `_sync` at a time.
     """
 
     own: int = 0
@@ -100,20 +103,23 @@ class TenantBytes:
 
         async with account.lock:
             if account.synced_calls < call and time.monotonic() >= self._backoff_until:
-                # A transaction that was abandoned halfway could be applied twice.
+                # If `_sync` were cancelled after etcd had committed, `recorded` would miss the change, and the next
+                # call would write it again.
                 await run_to_completion(self._sync(owner, account))
             return max(0, account.others + own_before)
 
+    async def read(self, owner: str) -> int:
+        """Return a tenant's count. Like `add`, this also writes the changes that etcd does not have yet."""
+        return await self.add(owner, 0)
+
     async def subtract_deleted(self, owner: str, response_id: str, size: int) -> None:
-        """Subtract a deleted response only once: of several concurrent calls, only one can create its tombstone."""
+        """Subtract a deleted response only once: of several concurrent calls, only one can create its marker key."""
         if time.monotonic() < self._backoff_until:
             return
-        tombstone = self._keys.deleted_response(owner, response_id)
+        marker = self._keys.deleted_response(owner, response_id)
         try:
-            lease, _ = await self._etcd.grant_lease(_TOMBSTONE_TTL_S)
-            result = await self._etcd.transact(
-                compare=[Unchanged.absent(tombstone)], success=[Put(tombstone, b"", lease)]
-            )
+            lease, _ = await self._etcd.grant_lease(_DELETION_MARKER_TTL_S)
+            result = await self._etcd.transact(compare=[Unchanged.absent(marker)], success=[Put(marker, b"", lease)])
         except EtcdError as error:
             self._back_off(error)
             return
@@ -141,7 +147,7 @@ class TenantBytes:
                 if result.succeeded:
                     account.recorded += change
                     break
-                stored = next(iter(result.reads[0]), None)
+                stored = next(iter(result.reads[0]), None)  # The failed transaction has read the new value.
         except EtcdError as error:
             self._back_off(error)
         account.synced_calls = calls

@@ -6,6 +6,9 @@ if etcd is restored from a backup or garbage collection has deleted the epoch.
 
 An expired lease removes only the endpoint. The process can register again under its epoch unless a newer one exists.
 
+Registration also records the worker's variants and its served names, the model names that clients request
+(`models.py`). Each name keeps a fallback bundle, so that ingresses can still tokenize while the name has no worker.
+
 Routers go on using a worker for up to `MAX_UNLISTED_S` after its lease has expired, so a purge must still wait for its
 confirmation. Each worker therefore also has a key under `serving/`, whose lease is longer by that time.
 """
@@ -79,10 +82,11 @@ class WorkerRegistrar:
         stored = (await self._etcd.read([Get(key) for key in read_keys])).by_key()
 
         stored_epoch = int(stored[epoch_key].value) if epoch_key in stored else 0
+        is_new_process = request.epoch == 0  # A process that has lost its lease registers again with its epoch.
         # A stored epoch below the caller's is accepted: it means that etcd was restored from a backup.
-        if request.epoch and stored_epoch > request.epoch:
+        if not is_new_process and stored_epoch > request.epoch:
             raise DuplicateWorkerError(worker, request.epoch, stored_epoch)
-        epoch = request.epoch or max(stored_epoch + 1, self._now_ms())
+        epoch = max(stored_epoch + 1, self._now_ms()) if is_new_process else request.epoch
 
         values = {epoch_key: encode_json(epoch)}
         for model in request.models:
@@ -95,6 +99,7 @@ class WorkerRegistrar:
         # Rewriting unchanged values would make workers of the same model conflict with each other.
         writes = [Put(key, value) for key, value in values.items() if key not in stored or stored[key].value != value]
         if any(write.key.startswith(keys.names) for write in writes):
+            # Rewriting this key stops a running garbage collection from deleting a model that a name has just gained.
             writes.append(Put(keys.names_version, b""))
 
         endpoint = registration_pb2.Endpoint()
@@ -105,7 +110,7 @@ class WorkerRegistrar:
         writes.append(Put(keys.endpoint(worker), encode_proto(endpoint), lease))
         serving = registration_pb2.Endpoint(worker=worker, epoch=epoch, volume_id=endpoint.volume_id)
         writes.append(Put(keys.serving_worker(worker), encode_proto(serving), serving_lease))
-        writes += self._keep_bundles(endpoint)
+        writes += self._fallback_bundle_writes(endpoint)
 
         compare = [Unchanged.since_read(key, stored.get(key)) for key in read_keys]
         result = await self._etcd.transact(compare=compare, success=writes)
@@ -123,7 +128,7 @@ class WorkerRegistrar:
         return name_value(name, added, stored, in_use)
 
     async def keep_alive(self, request: registration_pb2.KeepAliveRequest) -> registration_pb2.KeepAliveResponse:
-        """Extend a worker's lease.
+        """Extend both leases of a worker. The reply's `cleanup_version` tells it whether there are new purges to fetch.
 
         A process that has been replaced gets a normal response, whose larger `latest_epoch` tells it to exit.
 
@@ -171,7 +176,8 @@ class WorkerRegistrar:
             staying = [
                 other for other in await read_endpoints(self._etcd, self._keys) if other.worker != request.worker
             ]
-            writes: list[Put | Delete] = [Delete(key), Delete(serving_key), *self._keep_bundles(endpoint, staying)]
+            bundle_writes = self._fallback_bundle_writes(endpoint, preferred=staying)
+            writes: list[Put | Delete] = [Delete(key), Delete(serving_key), *bundle_writes]
             result = await self._etcd.transact(compare=[Unchanged.since_read(key, stored)], success=writes)
             return registration_pb2.DeregisterResponse() if result.succeeded else None
 
@@ -184,7 +190,7 @@ class WorkerRegistrar:
         if stored is not None and registration_pb2.Endpoint.FromString(stored.value).epoch == epoch:
             await self._etcd.transact(compare=[Unchanged.since_read(key, stored)], success=[Delete(key)])
 
-    def _keep_bundles(
+    def _fallback_bundle_writes(
         self, endpoint: registration_pb2.Endpoint, preferred: Sequence[registration_pb2.Endpoint] = ()
     ) -> list[Put]:
         """Return the writes that store a fallback bundle for each of a worker's names, for use when it has no workers.

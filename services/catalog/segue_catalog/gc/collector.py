@@ -1,8 +1,19 @@
-"""Run eviction, garbage collection, purge, repair and rebuild phase by phase, and stream their progress.
+"""Run the catalog's maintenance jobs phase by phase, and stream their progress.
+
+    Job                  What it does
+    eviction             Deletes chunks while the cache is over its budget, which limits its bytes and its chunks.
+    garbage collection   Deletes everything that has expired, and the leftovers of crashes.
+    purge                Deletes all data of one tenant.
+    repair               Removes the records of chunks whose objects are lost.
+    rebuild              Recreates the records of chunks from the objects in the bucket.
 
 Operators start these jobs through the gRPC API, and `upkeep.py` starts eviction and garbage collection periodically.
-Each job gets a `Run`, which holds its clients and totals. A phase is an async generator that does its work while it
-is iterated, and yields whenever a progress message is due. `_collection_phases` and `_purge_phases` give the order.
+
+Each job gets a `Run`, which holds its clients and totals. `run.failure` is an error that the job has continued past,
+and `run.raise_failure()` raises it at the end. `run.take_reported()` returns the items removed since its last call.
+
+A `Phase` is an async generator that does its work while it is iterated. Its bare `yield` means that a progress message
+is due. `_collection_phases` and `_purge_phases` give the order of the phases.
 """
 
 from __future__ import annotations
@@ -51,8 +62,8 @@ from segue_catalog.metrics import CatalogMetrics
 _MAX_PURGE_PASSES = 10
 _MAX_PURGE_WAIT_MS = 600_000
 _PENDING_POLL_S = 0.2
-# A month can leave millions of stored responses, and listing them is costly. After a listing, periodic collections skip
-# the next ones for an hour per this many responses.
+# A month can leave millions of stored responses, and listing them is costly. Periodic collections therefore wait one
+# hour per this many objects in the last listing. After listing 350,000, they list none for three hours.
 _LISTED_RESPONSES_PER_HOUR = 100_000
 _MAX_LISTING_INTERVAL_HOURS = 24
 
@@ -60,8 +71,10 @@ _MAX_LISTING_INTERVAL_HOURS = 24
 class Collector:
     """Implements CollectGarbage, Purge, Repair and Rebuild, and their periodic forms.
 
-    Each job yields progress messages, the last of which has `done` set. Every job except a purge can raise
-    `BucketNotOwnedError`. If the store refuses to delete some objects, a job does the rest of its work and then fails.
+    Each job yields progress messages, the last of which has `done` set. If the store refuses to delete some objects, a
+    job does the rest of its work and then fails.
+
+    Every job except a purge can raise `BucketNotOwnedError`, which means that etcd may not describe this bucket.
 
     Attributes:
         evictor: Runs the periodic eviction, and keeps its ranked chunks from one pass to the next.
@@ -96,12 +109,13 @@ class Collector:
         """Evict the chunks that are over the budget, and return whether any object was deleted."""
         run = await self._start_run()
         await _run_silently(run, self.evictor.evict(run))
-        if not run.has_deleted:  # One object that cannot be deleted must not delay an eviction that makes progress.
+        # The caller backs off after an error. One undeletable object must not delay an eviction that makes progress.
+        if not run.has_deleted:
             run.raise_failure()
         return run.has_deleted
 
     async def evict_images(self) -> None:
-        """Evict the oldest temporary images of the tenants that are near their limit."""
+        """Evict the oldest images that no stored response needs, from the tenants that are near their limit."""
         run = await self._start_run()
         await _run_silently(run, evict_images(run))
         run.raise_failure()
@@ -117,7 +131,7 @@ class Collector:
         self, request: maintenance_pb2.CollectGarbageRequest
     ) -> AsyncGenerator[maintenance_pb2.CollectGarbageResponse]:
         """Remove everything that has expired or is over the budget."""
-        run = await self._start_run(request.dry_run)
+        run = await self._start_run(dry_run=request.dry_run)
         for name, phase in self._collection_phases(run, OrphanSearch(), manual=True):
             async for _ in phase:
                 yield maintenance_pb2.CollectGarbageResponse(
@@ -151,8 +165,9 @@ class Collector:
         yield "models", remove_unused_bundles(run)
         yield "models", remove_unused_models(run)
 
-        # 4. Stored responses precede their images, because the remaining responses decide which pinned images stay.
-        #    Without a listing of the responses, only temporary images can expire.
+        # 4. An image of a prompt is pinned if a stored response may refer to it, and is otherwise temporary. Responses
+        #    go first, because those that remain decide which pinned images stay. Without a listing of the responses,
+        #    only temporary images can expire.
         was_listed_recently = self._responses_listed_ms <= run.now_ms < self._next_listing_ms
         if manual or not was_listed_recently:
             yield "responses", self._remove_responses_and_images(run)
@@ -161,7 +176,7 @@ class Collector:
         yield "responses", remove_deleted_responses(run)
         yield "responses", remove_unused_journals(run)
 
-        # 5. The records of departed workers are only in etcd.
+        # 5. Departed workers leave their purge confirmations and epochs behind in etcd.
         yield "confirmations", remove_old_confirmations(run)
         yield "epochs", remove_old_epochs(run)
 
@@ -182,9 +197,10 @@ class Collector:
             self._next_listing_ms = run.now_ms + hours * MS_PER_HOUR
 
     async def _remove_expired_chunks(self, run: Run) -> Phase:
+        """Remove the chunks that are past their tenant's retention limits on idle time and age."""
         overrides = await self._retentions.read_overrides()
         remover = Remover(run)
-        for owner in await run.records.usage_counter.read():
+        for owner in await run.records.usage_counter.read():  # Every tenant that has chunks.
             limits = overrides.get(owner, self._retentions.default)
             revision, expired = await remover.scan(owner, partial(_find_expired, limits, run.now_ms))
             for reason, short_hashes in expired.items():
@@ -200,7 +216,7 @@ class Collector:
         check_owner(request.owner)
         check_at_most("wait_ms", request.wait_ms, _MAX_PURGE_WAIT_MS)
         result = maintenance_pb2.PurgeResponse(done=True)
-        run = await self._start_run(request.dry_run, needs_ownership=False)
+        run = await self._start_run(dry_run=request.dry_run, needs_ownership=False)
         if not run.dry_run:
             # Background responses stop first, because a takeover by another ingress would be a new request, which
             # stores the tenant's chunks again.
@@ -245,6 +261,7 @@ class Collector:
         deadline = time.monotonic() + (0 if run.dry_run else request.wait_ms / 1e3)
         while True:
             pending = await self._cleanup.pending(request.owner)
+            # A stopped worker whose SSD still has the tenant's chunks is reported, but waiting for it would be useless.
             only_down = all(item.reason == maintenance_pb2.PENDING_REASON_WORKER_DOWN for item in pending)
             if only_down or time.monotonic() >= deadline:
                 result.pending.extend(pending)
@@ -255,7 +272,7 @@ class Collector:
     async def repair(self, request: maintenance_pb2.RepairRequest) -> AsyncGenerator[maintenance_pb2.RepairResponse]:
         """Remove chunks whose objects are missing or corrupt, together with their descendants."""
         check_filters(request.fingerprint, request.owner)
-        run = await self._start_run(request.dry_run)
+        run = await self._start_run(dry_run=request.dry_run)
         corrupt_keys = frozenset(request.corrupt_keys)
         for owner in await run.records.usage_counter.read(request.owner):
             async for phase, missing in repair_tenant(run, owner, request.fingerprint, corrupt_keys):
@@ -268,13 +285,12 @@ class Collector:
 
     async def rebuild(self, request: maintenance_pb2.RebuildRequest) -> AsyncGenerator[maintenance_pb2.RebuildResponse]:
         """Recreate the records from the bucket."""
-        run = await self._start_run(request.dry_run, needs_ownership=False)
-        async for message in Rebuild(run, self._ownership, RegisteredModels(run.etcd, run.keys)).run(
-            adopt=request.adopt
-        ):
+        run = await self._start_run(dry_run=request.dry_run, needs_ownership=False)
+        rebuild = Rebuild(run, self._ownership, RegisteredModels(run.etcd, run.keys))
+        async for message in rebuild.execute(adopt=request.adopt):
             yield message
 
-    async def _start_run(self, dry_run: bool = False, *, needs_ownership: bool = True) -> Run:
+    async def _start_run(self, *, dry_run: bool = False, needs_ownership: bool = True) -> Run:
         ownership = self._ownership if needs_ownership else None
         run = Run(
             records=self._records,
@@ -312,7 +328,7 @@ def _cutoff_ms(now_ms: int, limit_hours: int) -> int:
 
 
 async def _notify_workers(run: Run) -> None:
-    """Make the workers check again which of their chunks are durable or expired."""
+    """Change the cleanup version, which makes workers check again which of their chunks are durable or expired."""
     if not run.dry_run:
         await run.write([], [new_cleanup_version(run.keys)])
 
@@ -321,5 +337,5 @@ def _purge_bucket(run: Run, owner: str) -> Iterator[tuple[str, Phase]]:
     """Yield one pass over an owner's data. Chunks go first, so that all their remaining objects are orphans."""
     yield "chunks", Remover(run).purge(owner)
     yield "objects", purge_orphans(run, owner)
-    yield "responses", remove_responses(run, owner)
+    yield "responses", remove_responses(run, purged_owner=owner)
     yield "responses", purge_journals(run, owner)

@@ -2,6 +2,10 @@
 
 The counts enforce quotas, and a crash can leave them too high (`facts/tenant_bytes.py`). A collection calls
 `read_counts` before it lists the objects, and `recount` afterwards.
+
+A `Count` has two numbers. `used` is the bytes in the bucket, and `written` is a running total of all increases. Suppose
+that `written` grows from 900 to 950 during a listing that finds 400 bytes. The listing may have missed those 50 bytes,
+so `used` is set to 450.
 """
 
 from __future__ import annotations

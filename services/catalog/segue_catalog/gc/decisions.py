@@ -1,4 +1,7 @@
-"""Delete old batches of routing decisions. Each batch is an object in the bucket with an index entry in etcd."""
+"""Delete old batches of routing decisions. Each batch is an object in the bucket with an index entry in etcd.
+
+A `Phase` is an async generator whose bare `yield` lets the caller send a progress message.
+"""
 
 from __future__ import annotations
 
@@ -18,12 +21,13 @@ async def remove_expired_decisions(run: Run) -> Phase:
     first batch that stays.
     """
     first_kept_day = max(0, day_of(run.now_ms) - run.policy.decision_days)
-    first_kept = run.keys.decision(sortable_day(first_kept_day), "")
+    # With an empty batch name, this etcd key sorts before all batches of that day.
+    first_kept = run.keys.decision(sortable_day(first_kept_day), batch="")
 
     # The index entries go first, so that no query is sent to a deleted object.
     if not run.dry_run:
         index = DecisionIndex(run.etcd, run.keys)
-        while entries := await index.oldest(first_kept):
+        while entries := await index.oldest(end=first_kept):
             await index.remove(entries)
             yield
 

@@ -1,6 +1,6 @@
-"""Keep the chunks in the bucket within the cache's budget. `upkeep.py` starts a pass whenever the budget is exceeded.
+"""Keep the chunks in the bucket within the cache's budget, which limits both their bytes and their number.
 
-A pass takes these steps:
+`upkeep.py` starts a pass whenever the budget is exceeded. A pass takes these steps:
 
 1. Decide how much each tenant loses (`fair_cuts`). This is max-min fairness: the largest tenants are cut to one common
    level, so a tenant can use whatever the others leave, and never loses a chunk to a tenant that has more.
@@ -11,6 +11,9 @@ A pass takes these steps:
 3. Remove chunks from the queue until the tenant is at its level (`removal.py`).
 4. Keep the rest of the queue for the next pass, because a scan reads all of a tenant's records. A queued chunk that is
    used in the meantime is skipped.
+
+A pass is a `Phase`: an async generator whose bare `yield` lets the caller send a progress message. Removal first marks
+objects for deletion in etcd, and `remover.flush()` then deletes them from the bucket.
 """
 
 from __future__ import annotations
@@ -80,7 +83,11 @@ def fair_cuts(amounts: Mapping[str, int], limit: int) -> dict[str, int]:
 
 
 def _cuts_of_one_pass(amounts: Mapping[str, int], limit: int) -> dict[str, int]:
-    """Return the `fair_cuts` of at most `_MAX_TENANTS_PER_PASS` tenants, largest first."""
+    """Return the `fair_cuts` of at most `_MAX_TENANTS_PER_PASS` tenants, largest first.
+
+    With amounts of 104, 103 and 102 and a limit of 300, the fair cuts are 4, 3 and 2. If a pass could cut only two
+    tenants, the two largest would lose 5 and 4 instead.
+    """
     cuts = fair_cuts(amounts, limit)
     largest = sorted(cuts, key=cuts.__getitem__, reverse=True)[:_MAX_TENANTS_PER_PASS]
     if len(largest) == len(cuts):
@@ -109,7 +116,7 @@ class Evictor:
         usage = await run.records.usage_counter.read()
         budget = run.records.budget
         budget.set_total(sum(usage.values(), Usage()))
-        if budget.ratio <= 1:
+        if budget.ratio <= 1:  # Neither limit is exceeded.
             return
 
         # A pass enforces only one of the two limits, because a cut for either also lowers the other.
@@ -128,7 +135,7 @@ class Evictor:
         except BaseException:
             self.forget_queues()
             raise
-        if run.failure and not run.has_deleted:
+        if run.failure and not run.has_deleted:  # The store has refused every deletion.
             self.forget_queues()
 
     async def _evict_from(
@@ -137,7 +144,7 @@ class Evictor:
         """Free `excess` bytes or chunks of one tenant, which brings it down to `level`."""
         # A queue is out of the cache while it is in use, so that no other run shares it.
         queue = self._queues.pop(owner, None)
-        excess_at_scan = None
+        excess_at_scan = None  # The excess right after this call's latest scan, or None before its first scan.
         while excess > 0:
             if queue is not None and not queue.is_empty:
                 freed = await remover.remove_next(queue, enough=Usage(**{resource: excess}))
@@ -149,7 +156,8 @@ class Evictor:
             else:
                 revision, ranking = await remover.scan(owner, partial(_rank, resource, level))
                 queue = RemovalQueue(owner, revision, ranking.reason, ranking.short_hashes)
-                # Objects that another run has marked for deletion are about to free their part of the excess.
+                # The scan's excess can be smaller, because it leaves out the objects that are marked for deletion.
+                # Those objects are about to be freed, so no other chunks need to go in their place.
                 excess = min(excess, ranking.excess)
                 excess_at_scan = excess
             yield
@@ -159,7 +167,7 @@ class Evictor:
 
 
 def _rank(resource: _Resource, level: int, forest: ChunkForest) -> _Ranking:
-    """Choose the windows or chunks that a tenant loses next."""
+    """Choose the windows or chunks that a tenant loses next. `forest` has all of the tenant's published chunks."""
     amount = forest.size if resource == "bytes" else len(forest)
     excess = amount - level
 

@@ -9,8 +9,13 @@ objects beside it. A pin covers the responses that are written between its creat
 A pinned image is deleted with its pins once they have ended and no response from their time remains. An image without
 pins is temporary. It is deleted after a day, or earlier if its tenant is near `temporary_image_bytes`.
 
-No object is read. An image is deleted right after the page that lists it, so only an upload or a pin in that moment
-can be lost. The ingress then uploads the image again, as it does for any lost image.
+etcd has two byte counts for each tenant. This module corrects the count of temporary images itself. Pinned images are
+counted together with stored responses, so their size is returned to `gc/responses.py` in `pinned_bytes`.
+
+Deletions go by the listing alone, and each page is processed as soon as it is listed. An image that is uploaded again
+or pinned in that short time can be deleted by mistake. The ingress then uploads it again, as it does any lost image.
+
+A `Phase` is an async generator whose bare `yield` lets the caller send a progress message.
 """
 
 from __future__ import annotations
@@ -31,6 +36,7 @@ from segue_catalog.gc.counts import read_counts, recount
 from segue_catalog.gc.run import Phase, Run
 from segue_catalog.images import MIN_COUNTED_BYTES, PIN_PERIOD_MS, PINS, TEMPORARY_LIFETIME_MS
 
+# This matches an image or a pin. `PINS` is the text "_holds/", which only the key of a pin contains.
 _KEY = re.compile(rf"{IMAGES_PREFIX}[0-9a-f]{{32}}/[0-9a-f]{{{2 * DIGEST_BYTES}}}({PINS}[0-9]+)?")
 # Fractions of `temporary_image_bytes`. An eviction starts early, because uploads continue while it runs. It frees
 # a lot, because it takes two listings and should be rare.
@@ -43,8 +49,9 @@ async def remove_images(run: Run, response_periods: Mapping[str, Set[int]] | Non
 
     Args:
         run: The collection.
-        response_periods: By owner id, the times at which its responses were written, in units of `PIN_PERIOD_MS`. If
-            it is None, all pins stay, and only the tenants that have temporary images are listed.
+        response_periods: By owner id, the periods in which its stored responses were written. A period is a Unix time
+            divided by `PIN_PERIOD_MS` (six hours). None means that the responses have not been listed. All pins then
+            stay, and only the tenants that have temporary images are visited.
         pinned_bytes: Receives the result. The size of each owner's remaining pinned images is added to it.
     """
     overrides = await Retentions(run.etcd, run.keys, run.policy.retention).read_overrides()
@@ -74,7 +81,7 @@ async def evict_images(run: Run) -> Phase:
         if count.used < _EVICTION_START * limit:
             continue
 
-        # The first listing only measures, because no image is as old as its cutoff.
+        # No image is as old as a cutoff of 0, so this first sweep deletes nothing and only measures the images.
         survey = _Sweep(run, owner, cutoff_ms=0)
         async for _ in survey.remove():
             yield
@@ -139,7 +146,10 @@ class _Sweep:
         await recount(run, key, self.temporary_bytes.total(), before)
 
     async def delete(self, objects: list[ListedObject], reason: maintenance_pb2.CollectReason) -> None:
-        """Delete objects and report the images among them. An image that the store fails to delete is counted."""
+        """Delete objects and report the images among them.
+
+        An image that the store refuses to delete is added to `pinned_bytes` or `temporary_bytes`, as it still exists.
+        """
         refused = await self.run.delete([listed.key for listed in objects])
         still_pinned = {_image_of(listed) for listed in objects if PINS in listed.key and listed.key in refused}
         for image in (listed for listed in objects if PINS not in listed.key):
@@ -155,14 +165,17 @@ class _Sweep:
         """Yield the tenant's objects in pages that never separate an image from its pins."""
         carried: list[ListedObject] = []  # The last image of a page, whose pins may continue on the next page.
         async for page in self.run.store.list(image_key(self.owner, "")):
-            self.run.responses_listed += len(page)
+            self.run.responses_listed += len(page)  # Images add to the cost that delays the next listing of responses.
             objects = carried + [listed for listed in page if _KEY.fullmatch(listed.key)]
             carried = [listed for listed in objects if _image_of(listed) == _image_of(objects[-1])]
             yield objects[: len(objects) - len(carried)]
         yield carried
 
     def _expired_objects(self, objects: list[ListedObject]) -> list[ListedObject]:
-        """Given one image and its pins, return the objects to delete. Count the image if it stays."""
+        """Given one image and its pins, return the objects to delete.
+
+        An image that stays is added to `pinned_bytes` or `temporary_bytes`, with at least `MIN_COUNTED_BYTES`.
+        """
         pins = [listed for listed in objects if PINS in listed.key]
         expired_pins = [pin for pin in pins if not self._is_needed(pin)]
         image = next((listed for listed in objects if PINS not in listed.key), None)
@@ -170,7 +183,8 @@ class _Sweep:
             return expired_pins
 
         counted_bytes = max(image.size, MIN_COUNTED_BYTES)
-        if len(expired_pins) < len(pins):
+        has_needed_pin = len(expired_pins) < len(pins)
+        if has_needed_pin:
             self.pinned_bytes += counted_bytes
             return expired_pins
         if pins or image.modified_ms <= self.cutoff_ms:  # All its pins have expired, or it is temporary and old.
@@ -190,6 +204,7 @@ class _Sweep:
             last_copied_period = (pin.modified_ms + MS_PER_DAY) // PIN_PERIOD_MS
             return any(period <= last_copied_period for period in self.response_periods)
 
+        # A pin that was created at 07:00 and ended at 18:00 covers the periods 06:00-12:00 and 12:00-18:00.
         covered_periods = range(pin.modified_ms // PIN_PERIOD_MS, end_ms // PIN_PERIOD_MS)
         return not self.response_periods.isdisjoint(covered_periods)
 

@@ -1,12 +1,15 @@
 """Delete the bundles and the model records that neither a served name nor a registered worker refers to.
 
-Both are phases of garbage collection (`collector.py`). A bundle is deleted in steps, which its mark, the etcd key
-`unused-bundles/<digest>`, records:
+A served name is the model name that clients request. It lists the fingerprints of its variants, and keeps the bundle of
+its last worker. Both functions are phases of garbage collection (`collector.py`): async generators whose bare `yield`
+lets the caller send a progress message.
+
+A bundle is deleted in steps. Its mark, the etcd key `unused-bundles/<digest>`, records the current step:
 
     no mark  --found unused-->  the Unix time  --a week later-->  DELETING  --object deleted-->  no mark
 
-A worker's PutBundle removes a mark that is a time, which protects the bundle until that worker has registered. It fails
-while the mark is DELETING, so that the deletion cannot hit a new upload.
+A worker calls PutBundle before it registers. If the mark is a time, that call removes it, so that the bundle is not
+deleted before the registration. If the mark is DELETING, the call fails, so that the deletion cannot hit a new upload.
 """
 
 from __future__ import annotations
@@ -72,7 +75,8 @@ async def _delete_bundle(run: Run, digest: str, mark: KeyValue) -> None:
 async def remove_unused_models(run: Run) -> Phase:
     """Delete the records of unused models, except for the newest `KEPT_UNUSED_MODELS`."""
     keys = run.keys
-    # This is read first, so that a name which gains a model during the scans makes the deletions fail.
+    # `names_version` is rewritten whenever a served name gains a model. It is read before the scans, so that such a
+    # change during them makes the deletions fail.
     names_unchanged = Unchanged.since_read(keys.names_version, await run.etcd.get(keys.names_version))
     used = {model async for page in run.etcd.scan(keys.names) for kv in page for model in json.loads(kv.value)}
     used |= {model for endpoint in await read_endpoints(run.etcd, keys) for model in endpoint.models}

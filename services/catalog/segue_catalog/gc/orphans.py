@@ -2,6 +2,11 @@
 
 These are phases of garbage collection and of a purge (`collector.py`). Both kinds are rare. A worker reports the
 objects that it has uploaded but will not publish, so only a crash leaves any behind.
+
+A `Remover` deletes orphans in two steps. `discard` marks the objects that no chunk refers to in etcd, so that workers
+cannot publish them any more, and `flush` deletes the marked objects from the bucket.
+
+A `Phase` is an async generator whose bare `yield` lets the caller send a progress message.
 """
 
 from __future__ import annotations
@@ -48,8 +53,8 @@ class OrphanSearch:
                 old = [listed for listed in page if listed.modified_ms + ORPHAN_AGE_MS <= run.now_ms]
                 sizes = _chunk_object_sizes(run, old)
 
-                # Ownership is checked before the objects are marked for deletion in etcd. Wrong marks would stay
-                # there, and be carried out once this cluster has adopted the bucket.
+                # If etcd does not describe this bucket, as after a loss of data, every object looks like an orphan.
+                # That is ruled out before marking, because wrong marks would stay in etcd and be carried out later.
                 await run.require_ownership()
                 await remover.discard(sizes, maintenance_pb2.COLLECT_REASON_ORPHANED)
                 await remover.flush()
@@ -133,7 +138,7 @@ def _chunk_object_sizes(run: Run, objects: Iterable[ListedObject]) -> dict[Objec
 
 
 def _parse_chunk_key(run: Run, key: str) -> ObjectKey | None:
-    """Parse the key of a chunk object. Count any other key as foreign and return `None` for it."""
+    """Parse the key of a chunk object. For a key of any other form, add to `foreign_objects` and return `None`."""
     try:
         return parse_key(key)
     except IdentityError:

@@ -22,7 +22,7 @@ import json
 import secrets
 from contextlib import aclosing
 from functools import partial
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 from segue.continuation.keys import KEY_VERSION
 from segue.s3.async_client import AsyncS3Client
@@ -67,7 +67,7 @@ class BucketOwnership:
         self._keys = keys
         self._store = store
         self._key = keys.ownership(store.config.bucket)
-        # The reads from which this process last wrote the metadata backup. None forces a new backup.
+        # What `refresh` had read from etcd when this process last wrote the metadata backup. None forces a new backup.
         self._saved_state: tuple[tuple[KeyValue, ...], ...] | None = None
 
     async def require(self) -> KeyValue:
@@ -82,7 +82,7 @@ class BucketOwnership:
         if in_bucket is not None:
             return self._compare(in_bucket, in_etcd)
         if in_etcd is None and await self._has_data():
-            # The data is not this cluster's, so the comparison raises. Only an operator may adopt such a bucket.
+            # The data is not this cluster's, and only an operator may adopt it. Without records, this call raises.
             return self._compare(in_bucket, in_etcd)
 
         # Several processes can start at once. Both writes are conditional, so all end up with the first record.
@@ -105,9 +105,8 @@ class BucketOwnership:
             advance: Whether to advance the counter in any case, because chunks have been published.
         """
         keys = self._keys
-        # Everything is read before the claim, so that an etcd that is lost just now cannot overwrite the backup.
-        # The cleanup version changes with every retention limit, so the many limits are read only after a change.
-        # It also changes with a purge, which thus advances the counter.
+        # The cleanup version is a key that changes with every retention limit. It stands in for the many limits, which
+        # are read only after a change. A purge changes that key too, and thus advances the counter.
         reads: list[Read] = [Get(keys.cleanup_version), *map(GetPrefix, (keys.models, keys.names, keys.bundles))]
         state = (await self._etcd.read(reads)).reads
         _version, models, names, bundles = state
@@ -116,6 +115,8 @@ class BucketOwnership:
         if is_changed:
             metadata += [kv async for page in self._etcd.scan(keys.retentions) for kv in page]
 
+        # Ownership is checked after the reads. If etcd had lost its data before them, the check raises, and the empty
+        # result does not overwrite the backup.
         in_etcd = await self.claim()
         if advance or is_changed:
             await self._advance_counter(in_etcd)
@@ -149,8 +150,14 @@ class BucketOwnership:
         await self._etcd.transact(success=[Put(self._key, record)])
         await self._store.put(OWNERSHIP_KEY, record)
 
-    async def _restore(self, key: bytes, value: bytes) -> bool | None:
-        """Write one key of the backup, but keep the models that workers have added since. None means a conflict."""
+    async def _restore(self, key: bytes, value: bytes) -> Literal[True] | None:
+        """Write one key of the backup to etcd, but keep what workers have registered since the loss.
+
+        A model that is in etcd stays as it is, and a served name gets the fingerprints from both sources.
+
+        Returns:
+            True when done, or None after a conflicting write, which makes `retry_on_conflict` call again.
+        """
         stored = await self._etcd.get(key)
         if stored is not None and key.startswith(self._keys.models):
             return True
@@ -158,9 +165,10 @@ class BucketOwnership:
             fingerprints = list(dict.fromkeys(json.loads(value) + json.loads(stored.value)))
             value = encode_json(fingerprints[-MAX_MODELS_PER_NAME:])
         result = await self._etcd.transact(compare=[Unchanged.since_read(key, stored)], success=[Put(key, value)])
-        return result.succeeded or None
+        return True if result.succeeded else None
 
     async def _has_data(self) -> bool:
+        """Return whether the bucket has any chunk objects or stored responses."""
         for prefix in (f"{KEY_VERSION}/", RESPONSES_PREFIX):
             async with aclosing(self._store.list(prefix)) as pages:
                 if await anext(pages, None):

@@ -13,8 +13,11 @@ parents, so that stopping midway leaves no chunk without its parent.
 A tenant can have millions of chunks, so they are kept in arrays, and each is identified by its short hash: the first 8
 bytes of its hash, as an integer.
 
-A "window" here is a chunk's objects for the layer groups with a sliding window or recurrent state. A restore needs the
-window only at the end of its prefix, so an old window can be removed while its chunk stays.
+A chunk's window objects are its objects for the layer groups with a sliding window or recurrent state. A restore needs
+them only at the end of its prefix, so old window objects can be removed while their chunk stays. A window is the window
+objects that one restore reads. It can span several consecutive chunks, if the sliding window is longer than a chunk.
+
+A turn is one prompt and its answer. The next turn's prompt repeats both, so a conversation is a path in a tree.
 """
 
 from __future__ import annotations
@@ -38,7 +41,7 @@ _RECENT_TURNS = 2
 _WINDOWS_PER_TURN = 2
 """A turn leaves a window after its prompt and one after its answer. A long answer leaves further ones."""
 _USE_DELAY_MS = 60_000
-"""A worker reports a prompt within this time, which may be after the conversation's next turn."""
+"""A chunk's `used_ms` can be this much later than the actual use, because workers report uses with a delay."""
 
 
 def short_hash(raw_hash: bytes) -> int:
@@ -66,8 +69,8 @@ class ChunkForest:
         self._parent_hashes = array("Q")
         self._starts = array("I")
         self._created_ms = array("q")
-        self._used_ms = array("q")
-        self._ends_prompt = array("b")
+        self._used_ms = array("q")  # The publication, or the last prompt whose stored prefix ended with this chunk.
+        self._ends_prompt = array("b")  # Whether the chunk has the window for the end of a client's prompt.
         self._window_bytes = array("q")  # The size of the chunk's window objects, or 0.
         self._window_chunks = array("I")  # The number of consecutive chunks that one whole window spans, or 0.
 
@@ -84,12 +87,14 @@ class ChunkForest:
         self._ends_prompt.append(chunk.ends_prompt)
         for stored in chunk.objects:
             self.size += stored.size
+        # This maps each group with windows to the number of chunks that its window spans.
         sparse = sparse_groups([stored.group for stored in chunk.objects]) if len(chunk.objects) > 1 else {}
         self._window_bytes.append(sum(stored.size for stored in windows_of(chunk)) if sparse else 0)
         self._window_chunks.append(max(sparse.values(), default=0))
 
     def least_recently_used(self, count: int) -> ShortHashes:
         """Return the `count` chunks that have gone longest without a use of themselves or of a descendant."""
+        # The sort is stable, so a child stays ahead of a parent with the same last use.
         by_use = np.argsort(self._last_use_ms[self._deepest_first], kind="stable")[:count]
         return np.asarray(self._hashes)[self._deepest_first[by_use]]
 
@@ -124,8 +129,12 @@ class ChunkForest:
             window    P   A   P   A   P   A   P   A
             stays     no  no  no  no  yes yes yes yes
 
-        Two kinds of window stay however many follow: the windows after the last two prompts, which long answers would
-        otherwise displace, and the window at the end of a prefix that several conversations share.
+        A window stays, however many follow, if a later request is likely to restore at its end. Such boundaries are:
+
+        - The ends of the last two prompts. The many windows of a long answer would otherwise displace their windows.
+        - The end of a prefix that several conversations share.
+        - The last window of each branch. If it spans several chunks, the first of them may also belong to another
+          branch, on which many windows follow.
         """
         spans = np.asarray(self._window_chunks, np.int32)
         has_window = spans > 0
@@ -141,13 +150,19 @@ class ChunkForest:
         ends_prompt = np.asarray(self._ends_prompt, np.bool_)
         prompts_after = self._sum_below(ends_prompt.astype(np.float64))
         ends_recent_prompt = ends_prompt & (prompts_after < _RECENT_TURNS)
-        ends_shared_prefix = self._is_shared_end(windows_after + window_fractions >= _WINDOWS_PER_TURN)
-        ends_branch = has_window & (windows_after == 0)  # Its window may reach back into chunks of an older branch.
+        has_whole_turn = windows_after + window_fractions >= _WINDOWS_PER_TURN
+        ends_shared_prefix = self._is_shared_end(has_whole_turn)
+        ends_branch = has_window & (windows_after == 0)
         is_boundary = ends_recent_prompt | ends_shared_prefix | ends_branch
 
         # A restore at a boundary reads the windows of the last `spans` chunks before it. The distance from a chunk to
-        # the nearest boundary at or after it counts only the chunks that have a window.
-        no_boundary = len(self) + spans.max()
+        # the nearest boundary at or after it counts only the chunks that have window objects. With a span of 3, and a
+        # boundary at the end of chunk D:
+        #
+        #     chunk       A     B     C     D
+        #     distance    3     2     1     0
+        #     is_needed   no    yes   yes   yes
+        no_boundary = len(self) + spans.max()  # It stands for an infinite distance.
         distance = np.where(is_boundary, 0, no_boundary)
         for children, parents in self._upwards():
             np.minimum.at(distance, parents, distance[children] + has_window[children])
@@ -167,8 +182,12 @@ class ChunkForest:
     def _is_shared_end(self, has_whole_turn: NDArray[np.bool_]) -> NDArray[np.bool_]:
         """Return for each chunk whether it ends a prefix that several conversations share, such as a system prompt.
 
-        That is so if one conversation had continued past the chunk, and another prompt later branched off or ended
-        there. An earlier branch does not count. It is usually an answer that the next turn has rewritten.
+        That is so if one conversation had continued past the chunk by a whole turn, and another prompt later branched
+        off or ended there. Here are three children of a chunk S, with the times of their publication:
+
+            S --+-- X (8:59)                 Does not count. It is usually an answer that the next turn has rewritten.
+                +-- Y (9:00) -- ... -- ...   The first branch with a whole turn. It continued past S at 9:00.
+                +-- Z (9:30)                 A later branch, which makes S the end of a shared prefix.
 
         Args:
             has_whole_turn: For each chunk, whether it and its descendants have the windows of at least one turn.
@@ -185,6 +204,7 @@ class ChunkForest:
         # The branches since that time include the continuing conversation itself.
         is_late_child = created_ms[children] >= continued_ms[parents]
         branches = np.bincount(parents[is_late_child], minlength=len(self))
+        # A prompt that ends at the chunk adds no branch, but it updates the chunk's `used_ms`.
         was_used_later = np.asarray(self._used_ms) - _USE_DELAY_MS > continued_ms
         is_shared: NDArray[np.bool_] = (branches > 1) | was_used_later
         return is_shared

@@ -6,8 +6,15 @@ the chunk hash in the key, which exposes misplaced objects. Only the header and 
 The bucket is read one page at a time, so a chunk can be recorded before its parent. Recorded objects are not read
 again, so a rebuild continues where an earlier one failed. It can run beside live workers.
 
-An operator starts it with `segue cache rebuild`. With `--adopt`, it also takes over a bucket that this cluster does not
-own (`ownership.py`): it restores the metadata backup first, and takes ownership once every object has been read.
+An operator starts a rebuild with `segue cache rebuild`. A cluster owns the bucket if its etcd is known to describe that
+bucket (`ownership.py`), which is no longer so after a loss of data. With `--adopt`, a rebuild takes such a bucket over:
+
+1. Restore the models, served names and retention limits from their backup in the bucket.
+2. Record the chunks.
+3. Take ownership, unless the store has failed to return some object.
+
+A chunk's `Record` (`chunks/records.py`) lists its published objects in `chunk.objects`, and the objects that garbage
+collection has marked for deletion in `chunk.deleting`. The chunk is `published` if the first list is not empty.
 """
 
 from __future__ import annotations
@@ -52,18 +59,26 @@ class _Rejection(NamedTuple):
 
 
 class Rebuild:
-    """One Rebuild call."""
+    """One Rebuild call.
+
+    Args:
+        run: The clients, the start time and the dry-run flag of this maintenance job.
+        ownership: Checks and takes ownership of the bucket.
+        models: The registered variants, which tell the layer groups that a chunk must have.
+    """
 
     def __init__(self, run: Run, ownership: BucketOwnership, models: RegisteredModels) -> None:
         self._run = run
         self._store = run.store
+        # This process's conditions for publishing chunks, among them space in etcd and ownership of the bucket.
+        self._budget = run.records.budget
         self._ownership = ownership
         self._models = models
         self._progress = maintenance_pb2.RebuildResponse()
         self._is_complete = True  # False once the store has failed to return an object that may be intact.
         self._failures_in_a_row = 0
 
-    async def run(self, *, adopt: bool) -> AsyncGenerator[maintenance_pb2.RebuildResponse]:
+    async def execute(self, *, adopt: bool) -> AsyncGenerator[maintenance_pb2.RebuildResponse]:
         """Rebuild, and yield progress messages.
 
         Raises:
@@ -83,14 +98,14 @@ class Rebuild:
         if is_adopting:  # The models tell which layer groups a chunk must have.
             await self._ownership.restore_metadata()
         async for chunks in self._list_chunks():
-            self._run.records.budget.check_etcd()
+            self._budget.check_etcd()
             await self._record(chunks)
             yield self._take_progress()
 
         if is_adopting and self._is_complete:
             # Every usable object has a record now, so garbage collection may treat the rest as orphans.
             await self._ownership.adopt()
-            self._run.records.budget.owns_bucket = True
+            self._budget.owns_bucket = True  # Workers may publish again at once.
             is_owned = True
         self._progress.owns_bucket = is_owned
         self._progress.done = True
@@ -108,7 +123,9 @@ class Rebuild:
                     self._reject(listed.key, "invalid_key", str(error))
                 else:
                     chunks[self._run.keys.chunk(key.owner, key.hash)][key] = listed
-            for batch in batched(list(chunks)[:-1], _CHUNKS_PER_STEP):  # The last may continue on the next page.
+            # A chunk's objects are adjacent in the listing, so only the last chunk may have more on the next page.
+            complete_keys = list(chunks)[:-1]
+            for batch in batched(complete_keys, _CHUNKS_PER_STEP):
                 yield {record_key: chunks.pop(record_key) for record_key in batch}
         yield chunks
 
@@ -127,13 +144,14 @@ class Rebuild:
         fingerprints = {key.fingerprint for key in usable}
         required = {fingerprint: await self._required_groups(fingerprint) for fingerprint in fingerprints}
 
-        # A merge is repeated after a conflict, so its rejections are collected by key and reported afterwards.
+        # `update` reads each record, calls `merge` on it and writes it, and starts over after a conflicting write. The
+        # rejections are therefore collected by key, so that each is reported once.
         rejected: dict[str, _Rejection] = {}
         merge = partial(self._merge, chunks, usable, required, rejected)
         written = await records.update(list(chunks), merge, dry_run=self._run.dry_run)
         for object_key, rejection in rejected.items():
             self._reject(object_key, rejection.reason, rejection.detail)
-        new_records = [record for record, _ in written if record.revision == 0]
+        new_records = [record for record, _ in written if not record.was_in_etcd]
         self._progress.published += len(new_records)
 
     def _merge(
@@ -143,8 +161,8 @@ class Rebuild:
         required: Mapping[str, Sequence[str]],
         rejected: dict[str, _Rejection],
         record: Record,
-    ) -> bool | None:
-        """Add a chunk's usable objects to its record in memory. Return True to write the record, or None to skip it.
+    ) -> list[ObjectKey] | None:
+        """Add a chunk's usable objects to its record in memory.
 
         If a layer group has several objects, the first is used.
 
@@ -154,6 +172,10 @@ class Rebuild:
             required: The full-attention groups of each model, by fingerprint.
             rejected: Receives the objects that cannot be recorded, by object key.
             record: The record to change.
+
+        Returns:
+            The added objects, or None if the record must not be written, because it has gained nothing or still lacks
+            a full-attention group.
         """
         chunk = record.chunk
         added = dict[str, ObjectKey]()  # By layer group.
@@ -162,7 +184,8 @@ class Rebuild:
             if header is None or key.group in added:
                 continue
 
-            if not chunk.end:  # The record is new.
+            has_position = chunk.end > 0
+            if not has_position:  # The chunk is not published, so its first usable object supplies its identity.
                 chunk.fingerprint = chunk.fingerprint or bytes.fromhex(key.fingerprint)
                 chunk.parent = bytes.fromhex(header.parent)
                 chunk.tail = header.is_tail
@@ -177,7 +200,7 @@ class Rebuild:
                 rejected[key.text] = _Rejection("conflict", detail)
                 continue
 
-            # A recorded object of this group is no longer in the bucket, so the new object replaces it.
+            # If the record has an object of this group, that object is lost (see `_unrecorded`), so it is replaced.
             remove_objects(chunk.objects, [stored for stored in chunk.objects if stored.group == key.group])
             chunk.objects.append(stored_object(key, listed.size))
             added[key.group] = key
@@ -190,10 +213,12 @@ class Rebuild:
             for key in added.values():
                 rejected[key.text] = _Rejection("incomplete", detail)
             return None
-        return True
+        return list(added.values())
 
     async def _required_groups(self, fingerprint: str) -> list[str]:
-        with suppress(UnknownModelError):  # Its chunks are kept, because a worker may still register it.
+        """Return the names of a variant's full-attention groups, without which a chunk cannot be restored."""
+        # The chunks of an unknown variant are recorded without this check, because a worker may still register it.
+        with suppress(UnknownModelError):
             return [group.name for group in (await self._models.model(fingerprint)).groups if not group.window]
         return []
 
@@ -230,7 +255,7 @@ class Rebuild:
                 if getattr(metadata, name) != getattr(key, name):
                     raise SwappedObjectError(f"its {name} is {getattr(metadata, name)}")
 
-            # The token ids are often within the bytes that have been read already.
+            # A slot is the byte range of one tensor. The token ids are often within the bytes that were already read.
             slot = next(slot for slot in layout.slots if slot.name == TOKENS_TENSOR)
             token_bytes = head[slot.offset : slot.offset + slot.nbytes]
             if len(token_bytes) < slot.nbytes:
@@ -251,6 +276,7 @@ class Rebuild:
         self._progress.unusable.add(key=key, reason=reason, detail=detail[:_MAX_DETAIL_CHARS])
 
     def _take_progress(self) -> maintenance_pb2.RebuildResponse:
+        """Return the totals so far, with the objects that were rejected since the previous call."""
         message = maintenance_pb2.RebuildResponse()
         message.CopyFrom(self._progress)
         del self._progress.unusable[:]

@@ -1,16 +1,28 @@
 """Remove chunks and their objects while workers go on publishing and restoring.
 
+A chunk's `Record` in etcd (`chunks/records.py`) has two lists of objects in the bucket:
+
+    chunk.objects    The published objects. The chunk is `published` if there are any.
+    chunk.deleting   The objects that are marked for deletion. Lookups ignore them, and workers cannot publish them.
+
+A record `needs_erasing` if it has marked objects, or if it is stored without any object.
+
 Eviction, expiry, purge, repair and the search for orphans decide what to remove, and all use a `Remover` for it:
 
-1. `scan` bumps the tenant's GC version and reads its chunks, from which the caller builds a `RemovalQueue`. Publish
-   is conditional on that version, so a chunk that is used or gains a child later has a newer etcd revision.
-2. `remove_next` marks the queued objects for deletion in their records, and skips the chunks with a newer revision.
-   The mark comes first, so that no lookup returns an object that is gone.
+1. `scan` bumps the tenant's GC version (see below) and reads its chunks, from which the caller builds a `RemovalQueue`.
+2. `remove_next` marks the queued objects for deletion. Marking comes first, so that no lookup returns an object that
+   is gone.
 3. `flush` deletes the marked objects from the bucket, in large batches.
-4. `flush` then erases them from their records. This comes last, so that after a crash the next scan finds the marks
+4. `flush` then erases them from their records. Erasing comes last, so that after a crash the next scan finds the marks
    and finishes the work.
 
-`purge` and `discard` need no ranking, so they start at step 2. `chunks/records.py` describes the records.
+`purge` and `discard` need no queue. They mark their objects directly, and continue at step 3.
+
+The GC version is an etcd key, and bumping it means rewriting it. A worker's Publish call starts over if the key has
+changed since the call read it. Publish also rewrites the parent of a new chunk, if that parent is older than the key.
+A chunk that gains a child or is used after the bump thus has a newer etcd revision, and step 2 skips it.
+
+The methods that return a `Phase` are async generators, whose bare `yield` lets the caller send a progress message.
 """
 
 from __future__ import annotations
@@ -20,7 +32,7 @@ from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TypeVar
+from typing import Literal, TypeVar
 
 from segue.continuation.hashing import HASH_BYTES
 from segue.continuation.keys import ObjectKey
@@ -37,7 +49,7 @@ T = TypeVar("T")
 _RECORDS_PER_DELETION = 1_000
 _CONCURRENT_DELETIONS = 4  # The store takes seconds for each.
 _RECORDS_PER_STEP = 200
-# For these reasons, a chunk is removed even if it is in use.
+# A chunk that has reached its maximum age or lost an object is removed even if it is in use.
 _UNCONDITIONAL = frozenset({maintenance_pb2.COLLECT_REASON_AGE, maintenance_pb2.COLLECT_REASON_OBJECT_MISSING})
 
 
@@ -50,7 +62,7 @@ class RemovalQueue:
         revision: etcd's revision when the scan began. A chunk that was written later is kept, with its ancestors.
         reason: Why the chunks are removed. With SUPERSEDED, they lose only their windows: the objects of the layer
             groups with a sliding window or recurrent state.
-        short_hashes: The remaining chunks, children first, each as the first 8 bytes of its hash.
+        short_hashes: The remaining chunks, children first. A short hash is a hash's first 8 bytes, as an integer.
         has_kept_child: The short hashes of the chunks that must stay because one of their children has stayed.
     """
 
@@ -73,7 +85,11 @@ class RemovalQueue:
 
 
 class Remover:
-    """The removals of one run. Call `flush` at the end, or the objects stay until their tenant's next scan."""
+    """The removals of one maintenance job. Call `flush` at the end, or the objects stay until their tenant's next scan.
+
+    Records are changed with `ChunkRecords.update`. It reads each record, passes it to a callback, and writes it unless
+    the callback returns None. After a conflicting write it calls the callback again.
+    """
 
     def __init__(self, run: Run) -> None:
         self._run = run
@@ -86,7 +102,8 @@ class Remover:
     async def scan(self, owner: str, decide: Callable[[ChunkForest], T]) -> tuple[int, T]:
         """Bump a tenant's GC version, read all its chunks, and call `decide` on them in a thread.
 
-        The scan also corrects the tenant's usage, and picks up the deletions that an earlier run did not finish.
+        `decide` gets the published chunks as trees of parents and children. The scan also corrects the tenant's count
+        of bytes and chunks, and adds the deletions that an earlier run did not finish to the next `flush`.
 
         Returns:
             The etcd revision for a `RemovalQueue`, and the result of `decide`.
@@ -109,7 +126,8 @@ class Remover:
                         forest.add(kv.key[-HASH_BYTES:], chunk)
                     if chunk.deleting or not chunk.objects:  # An unfinished deletion, or a corrupt record.
                         self._to_flush[kv.key] = None
-                    if chunk.deleting:  # A chunk that is still published is already counted in the forest.
+                    # Marked objects still count as usage. So does their record, unless the forest has counted it.
+                    if chunk.deleting:
                         being_deleted += Usage(bytes=total_size(chunk.deleting), chunks=0 if chunk.objects else 1)
 
             if not run.dry_run:
@@ -138,8 +156,8 @@ class Remover:
             count = _count_to_free(enough.bytes, queue, await self._records.read(keys))
             keys = keys[:count]
 
-        # An unconditional removal also takes records that are newer than the GC version. Publish does not rewrite such
-        # a parent, so only another bump makes it notice that the parent is gone.
+        # An unconditional removal can take a parent that is newer than the GC version. A Publish call that is adding a
+        # child does not rewrite such a parent, so it would not notice the removal. Another bump makes it start over.
         written = await self._records.update(
             keys,
             partial(self._mark_queued, queue),
@@ -166,17 +184,21 @@ class Remover:
                 yield
         await self.flush()
 
-        # If the usage counter had lost deltas, an earlier pass of the purge has made it negative.
+        # A purge repeats this method until no record is left. The usage is then reset to zero: if it was too low before
+        # the purge, subtracting the removed chunks has made it negative.
         if is_empty and not self._run.dry_run:
             await self._records.usage_counter.correct(owner, Usage(), revision)
 
     async def discard(self, sizes: Mapping[ObjectKey, int], reason: maintenance_pb2.CollectReason) -> None:
         """Remove objects unless a chunk refers to them. `sizes` maps the key of each object to its size in bytes."""
         # An orphan is marked in the record of its chunk, which is created if necessary, so that Publish refuses it.
+        # The object keys are grouped by owner id, and then by the etcd key of their chunk.
         by_owner: dict[str, dict[bytes, list[ObjectKey]]] = defaultdict(lambda: defaultdict(list))
         for key in sizes:
             by_owner[key.owner][self._records.keys.chunk(key.owner, key.hash)].append(key)
-        misplaced: set[str] = set()  # Objects under another model than their chunk's. A record cannot name them.
+        # `mark` collects here the objects whose key has another fingerprint than their chunk's record. A record has
+        # only one fingerprint, so they cannot be marked in it, and are deleted directly.
+        misplaced: set[str] = set()
 
         def mark(record: Record) -> list[chunks_pb2.StoredObject] | None:
             chunk = record.chunk
@@ -218,7 +240,8 @@ class Remover:
             deleted[record_key] = [stored for key, stored in objects.items() if key not in refused]
             self._report(record_key, deleted[record_key], refused=refused.intersection(objects))
 
-        def erase(record: Record) -> bool | None:
+        def erase(record: Record) -> Literal[True] | None:
+            """Erase the marks of the deleted objects. Return True to write the record, or None to skip it."""
             if not record.needs_erasing:
                 return None
             remove_objects(record.chunk.deleting, deleted[record.key])
@@ -244,7 +267,8 @@ class Remover:
 
     def _mark_queued(self, queue: RemovalQueue, record: Record) -> list[chunks_pb2.StoredObject] | None:
         """Mark a queued chunk's objects as `_mark` does, unless the chunk has been used or continued since the scan."""
-        if not record.published:  # Another run has marked it, and may not finish the deletion.
+        if not record.published:
+            # Another run has marked the chunk, and may crash. Marking nothing still adds the record to the next flush.
             return self._mark(record, [])
 
         is_changed = record.revision > queue.revision
@@ -254,13 +278,17 @@ class Remover:
             return self._mark(record, queue.objects_to_remove(record))
 
         if is_changed:
-            self._run.totals.raced += 1
+            self._run.totals.raced += 1  # This counts the chunks that were spared because of a write since the scan.
         if not queue.only_windows:  # A child needs its parent, but not its parent's window.
             queue.has_kept_child.add(short_hash(record.chunk.parent))
         return None
 
     def _mark(self, record: Record, objects: Sequence[chunks_pb2.StoredObject]) -> list[chunks_pb2.StoredObject] | None:
-        """Mark objects for deletion in memory and return them. Without any, return None so that nothing is written."""
+        """Mark objects for deletion in memory, and add the record to the next `flush` if it needs erasing.
+
+        Returns:
+            The objects, or None if there are none, so that the record is not written.
+        """
         marked = list(objects)
         record.mark_for_deletion(marked)
         if record.needs_erasing:  # This includes the marks of an earlier transaction whose reply was lost.

@@ -26,10 +26,15 @@ _RECORDS_PER_STEP = 100
 async def repair_tenant(
     run: Run, owner: str, fingerprint: str, corrupt_keys: frozenset[str]
 ) -> AsyncIterator[tuple[str, list[maintenance_pb2.MissingObject]]]:
-    """Repair one tenant's chunks, of one model if `fingerprint` is set. Yield each step's phase and missing objects."""
+    """Repair one tenant's chunks, or only those of one variant if `fingerprint` is not empty.
+
+    Yields:
+        The content of each progress message: the name of the phase, and the objects just found to be missing.
+    """
     records = run.records
 
-    # 1. Check every recorded object in the bucket. Chunks are remembered by short hash, as there can be millions.
+    # 1. Check every recorded object in the bucket. There can be millions of chunks, so each is remembered by its short
+    #    hash, the first 8 bytes as an integer. That is enough to read its record again.
     possibly_lost = array("Q")
     async for page in records.scan(owner):
         for batch in batched(page, _RECORDS_PER_STEP):
@@ -48,12 +53,14 @@ async def repair_tenant(
         record_keys = [records.keys.chunk(owner) + number.to_bytes(SHORT_HASH_BYTES) for number in numbers]
         missing = await _find_missing(run, await records.read(record_keys), corrupt_keys)
         lost.extend(_short_hashes(missing))
-    # A bucket that disappeared during the search would have answered "not found" for every object.
+    # A bucket that disappeared during the search would have answered "not found" for every object. This check raises
+    # then, because the bucket's ownership record is gone too.
     await run.require_ownership()
 
     # 3. Remove the lost chunks with their descendants. The scan covers all models, so chunks that merely lack their
     #    parent are removed only if the repair is for all models too.
     remover = Remover(run)
+    # A chunk without a parent is removed if it was published by `before_ms`, so 0 spares all such chunks.
     before_ms = 0 if fingerprint else run.now_ms
     revision, unreachable = await remover.scan(owner, lambda forest: forest.unreachable(lost, before_ms))
     queue = RemovalQueue(owner, revision, maintenance_pb2.COLLECT_REASON_OBJECT_MISSING, unreachable)

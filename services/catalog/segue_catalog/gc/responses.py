@@ -1,15 +1,30 @@
 """Delete stored responses that are expired, deleted or purged, and the leftovers of background responses.
 
-These are phases of garbage collection and of a purge (`collector.py`). They work on three kinds of object:
+Each public function is a `Phase` of garbage collection or of a purge (`collector.py`): an async generator whose bare
+`yield` lets the caller send a progress message. `run.delete` returns the keys that the store refused to delete.
 
-    responses/<owner>/<id>                        a stored response (`responses/store.py`)
-    responses/<owner>/<id>.<random>               a spill: the older tokens of a running background response
-    journals/<leaseholder>/<revision>-<random>    a journal: the recent tokens of all responses that one ingress runs
+The phases work on three kinds of object in the bucket:
 
-An ingress that runs background responses is their leaseholder (`facts/leaseholders.py`). Its pointer, a key in etcd,
-names its current journal. To commit a new journal, it changes the pointer on condition that this still has the
-`<revision>` in the journal's key. A deleted background response leaves a tombstone in etcd, because a late write of
-its result can bring its object back.
+    responses/<owner>/<id>                   a stored response of `/v1/responses` (`responses/store.py`)
+    responses/<owner>/<id>.<random>          a spill: the older tokens of a running background response
+    journals/<holder>/<revision>-<random>    a journal: the recent tokens of all responses that one ingress runs
+
+An ingress that runs background responses is their leaseholder, with the id `<holder>` (`facts/leaseholders.py`). Its
+pointer is a key in etcd whose value is the object key of its current journal. A new journal is committed like this:
+
+1. Read the pointer. Suppose that its etcd revision is 41.
+2. Upload the journal as `journals/<holder>/41-<random>`.
+3. Write that object key to the pointer, on condition that the pointer still has revision 41.
+
+A journal that no pointer names is thus either garbage or between steps 2 and 3. To delete it safely, this module first
+rewrites the pointer with the same value. The revision is then no longer 41, so step 3 fails.
+
+Deleting a background response leaves a tombstone in etcd. A late write of the response's result can recreate its
+object, and the tombstone tells this module to delete the object again.
+
+`remove_responses` also deletes the images of prompts (`gc/images.py`). An image is pinned if a stored response may
+refer to it. The catalog cannot see those references, so it divides time into periods of `PIN_PERIOD_MS`, and keeps a
+pinned image while its tenant has any response from a period in which the image was used.
 """
 
 from __future__ import annotations
@@ -34,7 +49,7 @@ from segue_catalog.responses.journals import JOURNAL_KEY, JOURNALS_PREFIX, Journ
 from segue_catalog.responses.store import RESPONSE_KEY, RESPONSES_PREFIX, response_key
 
 # This exceeds the time that storing a finished response can take.
-_FINISH_MS = 300_000
+_MAX_FINISH_MS = 300_000
 
 
 class _ResponseObject(NamedTuple):
@@ -48,8 +63,9 @@ class _ResponseObject(NamedTuple):
 async def remove_responses(run: Run, purged_owner: str = "") -> Phase:
     """Delete the expired responses or, if `purged_owner` is given, all responses of that owner.
 
-    Images follow, because the remaining responses decide which pinned images stay. Both count against the same quota,
-    so each tenant's count is corrected last.
+    1. Delete the responses and spills, and note the periods in which each tenant's responses were written.
+    2. Delete the images. The periods decide which pinned images stay.
+    3. Correct each tenant's byte count in etcd, which enforces one quota for its responses and pinned images together.
     """
     reason = maintenance_pb2.COLLECT_REASON_PURGED if purged_owner else maintenance_pb2.COLLECT_REASON_OLD_RESPONSE
     leaseholders = Leaseholders(run.etcd, run.keys)
@@ -57,8 +73,9 @@ async def remove_responses(run: Run, purged_owner: str = "") -> Phase:
         await leaseholders.mark_all_deleted(purged_owner)
     counts_before = await read_counts(run, run.keys.response_count(purged_owner))
 
-    kept_bytes: Counter[str] = Counter()
-    periods: defaultdict[str, set[int]] = defaultdict(set)  # When each owner's responses were written.
+    # 1. Responses and spills.
+    kept_bytes: Counter[str] = Counter()  # By owner id.
+    periods: defaultdict[str, set[int]] = defaultdict(set)  # By owner id.
     async for page in run.store.list(f"{RESPONSES_PREFIX}{purged_owner}/" if purged_owner else RESPONSES_PREFIX):
         objects = _parse_page(page)
         run.responses_listed += len(objects)
@@ -71,7 +88,8 @@ async def remove_responses(run: Run, purged_owner: str = "") -> Phase:
         refused = await run.delete([item.listed.key for item in due])
         deleted_keys = {item.listed.key for item in due} - refused
         for listed, response, is_spill in objects:
-            # A deleted response keeps its images until the next run, since a request may have just inherited them.
+            # The period of a response that was just deleted counts too, so that its images stay until the next run.
+            # A new request may be continuing that response's conversation, and need the same images.
             periods[response.owner].add(listed.modified_ms // PIN_PERIOD_MS)
             if is_spill:  # Spills are neither reported nor counted.
                 continue
@@ -84,10 +102,12 @@ async def remove_responses(run: Run, purged_owner: str = "") -> Phase:
                 kept_bytes[response.owner] += listed.size
         yield
 
+    # 2. Images. Both functions add the size of the remaining pinned images to `kept_bytes`.
     images = purge_images(run, purged_owner, kept_bytes) if purged_owner else remove_images(run, periods, kept_bytes)
     async for _ in images:
         yield
 
+    # 3. Byte counts.
     owners_with_data = {owner for owner, size in kept_bytes.items() if size > 0}
     for owner in counts_before.keys() | owners_with_data:
         await recount(run, run.keys.response_count(owner), kept_bytes[owner], counts_before.get(owner, Count()))
@@ -107,14 +127,15 @@ def _parse_page(page: Sequence[ListedObject]) -> list[_ResponseObject]:
 
 async def _find_due(run: Run, leaseholders: Leaseholders, objects: list[_ResponseObject]) -> list[_ResponseObject]:
     """Return the expired objects, and the objects that a crash has left behind."""
-    # etcd is read after the listing. A response's record is older than its spills, so no running response is missed.
+    # A running response gets its record in etcd before its first spill, and etcd is read after the listing. A listed
+    # spill without such a record therefore belongs to a response that has ended.
     located = await leaseholders.locate([item.response for item in objects])
     due = []
     for item in objects:
-        is_unused_spill = item.is_spill and item.response not in located.journal_keys  # Its response has ended.
-        was_deleted = item.response in located.deleted
+        is_unused_spill = item.is_spill and not located.is_running(item.response)
+        has_tombstone = item.response in located.deleted
         is_expired = item.listed.modified_ms + run.policy.response_ms <= run.now_ms
-        if is_expired or is_unused_spill or was_deleted:
+        if is_expired or is_unused_spill or has_tombstone:
             due.append(item)
     return due
 
@@ -122,16 +143,20 @@ async def _find_due(run: Run, leaseholders: Leaseholders, objects: list[_Respons
 async def _prepare_purge(
     run: Run, leaseholders: Leaseholders, page: Sequence[ListedObject], objects: list[_ResponseObject]
 ) -> None:
-    """Delete the foreign objects in a page of a purged tenant, and write tombstones for its newest responses."""
+    """Do the additional work of a purge for one page of the tenant's listing, whose responses and spills are `objects`.
+
+    Any other object in the page is deleted, and the newest responses get tombstones.
+    """
     run.totals.objects_examined += len(page)
     await run.delete([listed.key for listed in page if not RESPONSE_KEY.fullmatch(listed.key)])
     if run.dry_run:
         return
 
-    # A background response may have just ended, while a former leaseholder's write of it is still under way.
+    # A background response may have just ended while a former leaseholder is still writing its result. That write would
+    # recreate the object after the purge, so each recent response needs a tombstone.
     # Ages are measured from the newest object, because the store's clock may disagree with the catalog's.
     newest_ms = max(listed.modified_ms for listed in page)
-    recent = {item.response for item in objects if newest_ms < item.listed.modified_ms + _FINISH_MS}
+    recent = {item.response for item in objects if newest_ms < item.listed.modified_ms + _MAX_FINISH_MS}
     await gather((leaseholders.mark_deleted(*response) for response in recent), limit=CONCURRENT_REQUESTS)
 
 
@@ -162,8 +187,8 @@ async def _remove_if_unused(run: Run, journal_key: re.Match[str], pointer: KeyVa
     if pointer is not None:
         if pointer.value.decode() == journal_key.string:
             return
-        # The commit of this journal may still be under way. It is made to fail, because waiting would not help: an
-        # idle leaseholder never changes its pointer.
+        # While the pointer has the revision in the journal's key, the commit may still be under way. The commit is made
+        # to fail, because waiting would not help: an idle leaseholder never changes its pointer.
         can_be_committed = pointer.mod_revision <= int(journal_key["revision"])
         if can_be_committed and not await _abort_pending_commits(run, pointer):
             return
@@ -171,10 +196,14 @@ async def _remove_if_unused(run: Run, journal_key: re.Match[str], pointer: KeyVa
 
 
 async def purge_journals(run: Run, owner: str) -> Phase:
-    """Remove a tenant's ended responses from the journals that tenants share, whether or not an ingress is running."""
+    """Remove a purged tenant's tokens from the journals, which also hold the responses of other tenants.
+
+    The purge has already stopped the tenant's responses. An ingress would drop them from its next journal, but it may
+    have crashed, so the journals are rewritten here.
+    """
     if run.dry_run:
         return
-    # A write that began before the responses were stopped still has their tokens.
+    # A journal that is being uploaded right now may still have the tenant's tokens, so it must never be committed.
     for pointer in [kv async for page in run.etcd.scan(run.keys.journals) for kv in page]:
         await _abort_pending_commits(run, pointer)
 
@@ -192,9 +221,9 @@ async def purge_journals(run: Run, owner: str) -> Phase:
 
 
 async def _abort_pending_commits(run: Run, pointer: KeyValue) -> bool:
-    """Give a journal's pointer a new revision, or return False if another write has changed the pointer.
+    """Rewrite a pointer with the same value. Return False if another write has changed it since it was read.
 
-    The commit of a journal that was written earlier then fails, and its leaseholder writes another.
+    The new revision makes the commits that are under way fail. The leaseholder then writes another journal.
     """
     result = await run.write([Unchanged(pointer.key, pointer.mod_revision)], [Put(pointer.key, pointer.value)])
     return result.succeeded
@@ -203,22 +232,32 @@ async def _abort_pending_commits(run: Run, pointer: KeyValue) -> bool:
 async def _replace_journal(
     run: Run, journals: JournalStore, holder: str, key: str, journal: background_pb2.Journal
 ) -> None:
-    """Delete a journal. If it is its leaseholder's current one, first commit a copy with only the running responses."""
+    """Delete the journal with the object key `key`, but keep the tokens of the responses that are still running."""
     unused_keys = {key}
     pointer = await run.etcd.get(run.keys.journal(holder))
     if pointer:
-        current_key = pointer.value.decode()
-        if current_key == key:
-            responses = [ResponseRef(entry.owner, response_id) for response_id, entry in journal.entries.items()]
-            running = (await Leaseholders(run.etcd, run.keys).locate(responses)).journal_keys
-            copy = background_pb2.Journal(entries={response.id: journal.entries[response.id] for response in running})
-            current_key = await journals.write(LeaseholderState(pointer, records=()), copy)
-            unused_keys.add(current_key)
-        await run.write([Unchanged(pointer.key, pointer.mod_revision)], [Put(pointer.key, current_key.encode())])
+        is_current = pointer.value.decode() == key
+        if is_current:  # A copy with only the running responses takes its place.
+            copy_key = await _upload_running_entries(run, journals, pointer, journal)
+            unused_keys.add(copy_key)
+            await run.write([Unchanged(pointer.key, pointer.mod_revision)], [Put(pointer.key, copy_key.encode())])
+        else:  # The journal is outdated, or is not committed yet.
+            await _abort_pending_commits(run, pointer)
 
-        # Whether this write or the leaseholder's has won, the pointer has a new revision. Neither journal can be
-        # committed from now on, so only the journal that the pointer names is needed.
-        pointer = await run.etcd.get(pointer.key)
-        if pointer:
-            unused_keys.discard(pointer.value.decode())
+        # Either write can lose to a commit by the leaseholder. The pointer has a new revision whichever write has won,
+        # so neither the journal nor its copy can be committed any more. Only the one that it names now must stay.
+        latest_pointer = await run.etcd.get(pointer.key)
+        if latest_pointer:
+            unused_keys.discard(latest_pointer.value.decode())
     await journals.remove(unused_keys)
+
+
+async def _upload_running_entries(
+    run: Run, journals: JournalStore, pointer: KeyValue, journal: background_pb2.Journal
+) -> str:
+    """Upload a copy of `journal` with only the running responses. Return its object key, or "" if it would be empty."""
+    responses = [ResponseRef(entry.owner, response_id) for response_id, entry in journal.entries.items()]
+    located = await Leaseholders(run.etcd, run.keys).locate(responses)
+    running_ids = [response.id for response in responses if located.is_running(response)]
+    copy = background_pb2.Journal(entries={response_id: journal.entries[response_id] for response_id in running_ids})
+    return await journals.write(LeaseholderState(pointer, records=()), copy)

@@ -105,7 +105,11 @@ class Run:
             await self.ownership.require()
 
     async def delete(self, object_keys: Sequence[str]) -> frozenset[str]:
-        """Delete objects, except in a dry run. Return the keys for which the store refuses that, and set `failure`."""
+        """Delete objects, except in a dry run.
+
+        Returns:
+            The keys that the store has refused to delete. If there are any, `failure` is set to the store's error.
+        """
         if self.dry_run or not object_keys:
             return frozenset()
         await self.require_ownership()  # etcd may have been replaced since the run began.

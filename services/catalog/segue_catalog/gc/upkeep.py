@@ -4,6 +4,14 @@ Every process measures etcd and the cache, checks that the cluster owns the buck
 have abandoned. Only the process with the collection lock (`lock.py`) evicts and collects garbage.
 
 Each step repeats in an asyncio task of its own, so that a hung object store or a long collection delays no other step.
+
+The steps store their findings in this process's `Budget` (`chunks/budget.py`), by which it accepts or refuses chunks:
+
+    total, limit   The bytes and chunks that are in the bucket, and the amounts above which eviction starts.
+    ratio          The larger of the two fractions `total / limit`.
+    exceeded       An event that is set whenever `ratio` is found to be above 1.
+    etcd_ratio     The used fraction of etcd's quota.
+    owns_bucket    Whether etcd is known to describe this bucket (`ownership.py`). If not, uploads and collection stop.
 """
 
 from __future__ import annotations
@@ -89,7 +97,8 @@ class Upkeep:
         self._metrics = metrics
         self._now_ms = now_ms
 
-        self._commits_at_refresh = 0  # `Publisher.commits` when the ownership record was last refreshed.
+        # `Publisher.commits` counts the Publish calls that wrote to etcd. This is its value at the last refresh.
+        self._commits_at_refresh = 0
         self._unsaved_cursor: str | None = None  # Where a failed collection has left the search for orphans.
 
         # The monotonic times until which each step backs off after a failure.
@@ -120,6 +129,7 @@ class Upkeep:
     async def measure_etcd(self) -> None:
         """Read etcd's size, and compact its history as the Kubernetes API server does."""
         used_bytes = await self._etcd.used_bytes()
+        # The size is None if etcd has raised its alarm for lack of space.
         ratio = 1.0 if used_bytes is None else used_bytes / self._settings.etcd_quota_bytes
         self._budget.etcd_ratio = ratio
         self._metrics.etcd_ratio.set(ratio)
@@ -129,9 +139,10 @@ class Upkeep:
         is_due = time.monotonic() >= self._compacted_at + _COMPACTION_INTERVAL_S
         if self._settings.etcd_compaction and (has_grown or is_due):
             current = await self._etcd.revision()  # It is lower than before if etcd has been restored.
-            # One interval of history normally stays, so that watches can resume. After fast growth, none stays.
+            # Compaction normally goes up to the revision that was current last time. That keeps one interval of
+            # history, from which watches can resume. After fast growth, all history is discarded.
             revision = current if has_grown else min(self._revision_to_compact, current)
-            if revision:
+            if revision:  # It is 0 in the first interval, when there is no earlier revision yet.
                 await self._etcd.compact(revision)
             self._compacted_at = time.monotonic()
             self._lowest_etcd_ratio = ratio
@@ -139,6 +150,7 @@ class Upkeep:
 
     async def measure_cache(self) -> None:
         """Read the total usage of all tenants, and how late the next collection is."""
+        # A tenant's usage is stored as many small changes. The process with the lock also merges them into one key.
         usage = await self._records.usage_counter.read(merge=self.lock.held.is_set())
         self._budget.set_total(sum(usage.values(), Usage()))
         total = self._budget.total
@@ -150,7 +162,11 @@ class Upkeep:
         self._metrics.collection_overdue.set(max(0.0, schedule.overdue_s))
 
     async def refresh_ownership(self) -> None:
-        """Check that this cluster owns the bucket. Advance the ownership record if chunks have been published."""
+        """Check that this cluster owns the bucket.
+
+        If chunks have been published, also advance a counter that is kept both in etcd and in the bucket. If etcd is
+        later restored from an older backup, its counter is then behind the bucket's, which reveals the restore.
+        """
         commits = self._publisher.commits
         try:
             await self.ownership.refresh(advance=commits != self._commits_at_refresh)
@@ -158,7 +174,8 @@ class Upkeep:
             if self._budget.owns_bucket:
                 log.error("uploads and garbage collection have stopped", error=str(error))
             self._budget.owns_bucket = False
-            self._collector.evictor.forget_queues()  # Their revisions mean nothing in another etcd.
+            # The chunks that are queued for eviction were chosen from etcd data that may have been replaced.
+            self._collector.evictor.forget_queues()
         else:
             self._budget.owns_bucket = True
             self._commits_at_refresh = commits
@@ -223,7 +240,7 @@ class Upkeep:
                 return
 
     async def evict_images(self) -> None:
-        """Keep each tenant's temporary images below their limit, if this process has the lock."""
+        """Keep each tenant's images outside stored responses below their limit, if this process has the lock."""
         if self._may_collect and time.monotonic() >= self._evict_images_after:
             try:
                 await self._collector.evict_images()
@@ -243,11 +260,11 @@ class Upkeep:
             return _Schedule(overdue_s=float("-inf"), orphan_cursor="")
         stored = await self._etcd.get(self._records.keys.last_collection)
         if stored is None:
-            await self._write_schedule("")
+            await self._write_schedule(cursor="")
             return _Schedule(overdue_s=-interval_s, orphan_cursor="")
 
         last = json.loads(stored.value)
-        # A time in the future comes from a wrong clock, which must not suspend retention.
+        # A time in the future comes from a wrong clock. `abs` keeps it from postponing the collections until then.
         elapsed_s = abs(self._now_ms() - last["finished_ms"]) / 1e3
         return _Schedule(overdue_s=elapsed_s - interval_s, orphan_cursor=last["orphan_cursor"])
 

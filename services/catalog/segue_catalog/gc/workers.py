@@ -2,6 +2,8 @@
 
 A Deployment gives every pod a new worker id, so these records would otherwise pile up. There are two kinds: a worker's
 latest epoch (`facts/workers.py`), and its confirmation of the purges that it has carried out (`facts/cleanup.py`).
+
+A `Phase` is an async generator whose bare `yield` lets the caller send a progress message.
 """
 
 from __future__ import annotations

@@ -1,15 +1,24 @@
 """The catalog's calls for background responses (docs/decisions/0009-background-responses.md).
 
-An ingress runs background responses under a lease, and is then their leaseholder (`facts/leaseholders.py`). It calls:
+A background response of `/v1/responses` keeps running without a connected client. An ingress runs such responses under
+a lease, and is then their leaseholder, with the id `holder`. This module works with the following state:
 
-1. `start`, which stores the queued response and records its leaseholder.
-2. `sync`, several times a second, with the new tokens of all its responses. They go into one new object, its journal.
-   Older tokens move to a spill, an object for each response (`journals.py`). The same call claims the responses of
-   ingresses whose lease has ended, which the caller then continues.
+    record    In etcd. It says which leaseholder runs a response (`facts/leaseholders.py`).
+    journal   In the bucket. It has an entry with the `recent` tokens of each response of one leaseholder.
+    spill     In the bucket. It has one response's older tokens, those before `recent.start` (`journals.py`).
+    pointer   In etcd. It names a leaseholder's current journal. Changing it to a new journal commits that journal.
+
+A `LeaseholderState` is one leaseholder's `pointer` and `records` as they were read. Its `responses` are the parsed
+records. The leaseholder calls:
+
+1. `start`, which stores the queued response and its record.
+2. `sync`, several times a second, with the new tokens of all its responses. This commits a new journal.
 3. `finish`, which stores the result and removes the record.
 
-Any ingress can `read` the tokens. A journal counts only once it is committed, by changing the leaseholder's pointer in
-etcd. One transaction commits the journal and moves the claimed responses, so tokens that were read never change.
+`sync` also claims responses: it moves them from an ingress whose lease has ended to the caller, which continues them.
+One transaction commits the journal and moves the claimed records, so tokens that were read never change.
+
+Any ingress can `read` the committed tokens, or `cancel` a response.
 """
 
 from __future__ import annotations
@@ -106,7 +115,7 @@ class BackgroundResponses:
         holder = await self._leaseholders.holder_of(owner, response_id, caller=request.holder)
         if holder == request.holder:  # This call is a repetition.
             return pb.StartBackgroundResponse(stored=True)
-        if holder is not None:
+        if holder is not None:  # It is another leaseholder's id, or "" for a deleted response.
             raise BackgroundConflictError
 
         stored = (await self._responses.put(request.response)).stored
@@ -139,10 +148,11 @@ class BackgroundResponses:
             self._journals.spill(held[response_id].owner, response_id, journal.entries[response_id], self._now_ms())
             for response_id in journals.due_for_spill(journal, self._now_ms())
         )
-        # This excludes the spills of claimed responses, which must survive a failed commit.
+        # `_commit` may delete these spills. They are listed before the claim, because the spills of claimed responses
+        # still belong to the expired leaseholder if the commit fails.
         own_spills = journals.spill_keys(previous) | journals.spill_keys(journal)
 
-        claimed = None
+        claimed = None  # The records that this call takes over, if any.
         claim = await self._find_claim(expired_pointers, request, list(held.values()))
         if claim:
             claimed = claim.state
@@ -154,7 +164,7 @@ class BackgroundResponses:
             await run_to_completion(self._commit(state, previous, journal, own_spills, claimed))
 
         for response in held.values():
-            response.ClearField("holder")
+            response.ClearField("holder")  # A leaseholder's id authorizes calls, so replies never include one.
         return pb.SyncBackgroundResponse(held=held.values())
 
     async def finish(self, request: pb.FinishBackgroundRequest) -> pb.FinishBackgroundResponse:
@@ -184,7 +194,7 @@ class BackgroundResponses:
         reply_bytes = 0
         in_spills: list[tuple[pb.OutputPosition, pb.JournalEntry]] = []
         for position, response in zip(request.positions, responses, strict=True):
-            if response not in located.journal_keys:
+            if not located.is_running(response):
                 ids = reply.deleted_ids if response in located.deleted else reply.ended_ids
                 ids.append(position.id)
                 continue
@@ -199,7 +209,7 @@ class BackgroundResponses:
             else:
                 await self._add_output(reply, position, entry)
 
-        # Only these readers need a further request to the bucket, so they are served concurrently.
+        # Each position that lies within a spill takes a further request to the bucket, so these run concurrently.
         for batch in batched(in_spills, journals.CONCURRENT_REQUESTS):
             await gather(self._add_output(reply, position, entry) for position, entry in batch)
         return reply
@@ -219,7 +229,7 @@ class BackgroundResponses:
             return journal
 
         # If the pointer has changed, another call has replaced the journal. Otherwise the object is lost and nothing
-        # can be appended to it, so the lease is ended.
+        # can be appended to it. The lease is then ended, so that a later `_find_claim` lets its responses fail.
         current, _ = await self._leaseholders.read(state.holder)
         if current.pointer == state.pointer:
             await self._leaseholders.release(state.holder)
@@ -231,7 +241,11 @@ class BackgroundResponses:
         request: pb.SyncBackgroundRequest,
         held: Sequence[pb.RunningResponse],
     ) -> _Claim | None:
-        """Choose responses to take over from one leaseholder whose lease has ended. Clean it up if it has none left."""
+        """Choose responses to take over from one leaseholder whose lease has ended, or return None.
+
+        This also cleans up after that leaseholder. If it has no responses left, its journals and pointer are deleted.
+        If its journal is lost, the records of the chosen responses are deleted.
+        """
         if not expired_pointers:
             return None
         # A random choice keeps the ingresses from all competing for the same responses.
@@ -249,7 +263,8 @@ class BackgroundResponses:
             return _Claim(chosen, journal)
 
         # Without their tokens the responses fail, because starting again could contradict what readers have seen.
-        # The drop fails if the journal is gone only because another ingress has claimed the responses.
+        # The journal may also be gone because another ingress has just claimed the responses. The records have then
+        # changed, so `drop` does nothing and returns False.
         if await self._leaseholders.drop(chosen):
             log.warning("a journal is missing or corrupt, so its responses fail", count=len(chosen.records))
         return None
@@ -264,7 +279,8 @@ class BackgroundResponses:
     ) -> None:
         """Write and commit `journal`, or raise `BackgroundConflictError`.
 
-        Afterwards, either `previous` or `journal` is unused. It is deleted, with the `own_spills` that only it needs.
+        A successful commit leaves `previous` unused, and a failed one leaves `journal` unused. The unused journal is
+        deleted, together with the `own_spills` that the other journal does not refer to.
         """
         key = await self._journals.write(state, journal)
         committed = await self._leaseholders.commit(state, key, claimed)
@@ -294,8 +310,11 @@ def _choose_claims(
 ) -> LeaseholderState:
     """Return the responses of an expired leaseholder for which the caller has capacity, cancelled responses first.
 
-    The last claim may cross `full_at_bytes`. New responses would otherwise take all capacity before a large one fits.
-    The sums come from the records, because the caller may have missed the reply with its previous claims.
+    The caller has capacity while the `memory_bytes` of its responses add up to less than `request.full_at_bytes`. The
+    last claim may cross that limit. If it had to fit, new responses could keep a large one from ever being claimed.
+
+    The sum is computed from the records in `held` rather than reported by the caller, which may have missed the reply
+    with its previous claims.
     """
     held_bytes = sum(response.memory_bytes for response in held)
     cancelled_bytes = sum(response.memory_bytes for response in held if response.cancelled)
@@ -309,7 +328,7 @@ def _choose_claims(
             break
         chosen.append(stored)
         held_bytes += response.memory_bytes
-        cancelled_bytes += response.memory_bytes
+        cancelled_bytes += response.memory_bytes  # Once a response is not cancelled, none of the later ones is.
     return LeaseholderState(expired.pointer, chosen)
 
 

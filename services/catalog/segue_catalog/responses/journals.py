@@ -38,12 +38,14 @@ _CACHED_JOURNALS = 32
 
 
 def stored_tokens(output: Output) -> int:
-    """Return the length of the whole output up to the end of this part."""
+    """Return the position after the last token of `output`, such as 530 for 30 tokens with a `start` of 500."""
     return output.start + len(output.tokens) // TOKEN_BYTES
 
 
 def append(journal: Journal, output: Output, now_ms: int) -> None:
     """Add the tokens of `output` that the journal does not have yet. An entry that has ended is never changed.
+
+    An output may repeat tokens. If the entry has tokens 0 to 529, an output with tokens 520 to 539 adds the last ten.
 
     Raises:
         InvalidRequestError: If the output does not continue the entry.
@@ -58,10 +60,10 @@ def append(journal: Journal, output: Output, now_ms: int) -> None:
         return
 
     recent.tokens += output.tokens[(known - output.start) * TOKEN_BYTES :]
-    if stored_tokens(output) > known:  # These fields describe the latest token, and `cached_tokens` the first.
+    if stored_tokens(output) > known:  # These two fields name the variant that generated the latest token.
         recent.fingerprint = output.fingerprint
         recent.weights_hash = output.weights_hash
-    if not known:
+    if not known:  # The number of cached prompt tokens is that of the attempt that generated the first token.
         recent.cached_tokens = output.cached_tokens
     if output.HasField("ending"):
         recent.ending.CopyFrom(output.ending)
@@ -107,7 +109,15 @@ class JournalStore:
         return journal
 
     async def write(self, replaced: LeaseholderState, journal: Journal) -> str:
-        """Store a journal under a new key, and return that key. The journal must not change afterwards."""
+        """Upload a journal without committing it. It is cached, so the caller must not change it afterwards.
+
+        Args:
+            replaced: The leaseholder, whose id and pointer revision go into the key.
+            journal: The journal that is to replace the leaseholder's current one.
+
+        Returns:
+            The new object key, or "" for an empty journal, which needs no object.
+        """
         if not journal.entries:
             return ""
         key = f"{JOURNALS_PREFIX}{replaced.holder}/{replaced.pointer.mod_revision}-{secrets.token_hex(8)}"
@@ -116,7 +126,7 @@ class JournalStore:
         return key
 
     async def read_output(self, entry: JournalEntry, start: int) -> Output | None:
-        """Return an entry's output from the token `start` on."""
+        """Return an entry's output from the token `start` on, or None if that needs its spill and the spill is gone."""
         output = Output()
         output.CopyFrom(entry.recent)
         if start < output.start:

@@ -4,9 +4,12 @@ Each response is one object, `responses/<owner>/<id>`, with two parts. A client 
 
     | length of part 1 (big-endian uint32) | part 1: the body's head | part 2: the rest of the body, and the job |
 
-Each part is a serialized `StoredResponse` after its BLAKE3-256 hash. The body and the job, which describes how to run a
-background response, are the ingress's data and are not interpreted here. Responses never refer to each other, and etcd
-holds only each tenant's total size, so they can be deleted in any order and survive the loss of etcd.
+Each part is a BLAKE3-256 hash followed by a serialized `StoredResponse`. The catalog does not interpret the contents:
+the body is the response with its conversation, its head is the first `head_bytes` of it as the ingress chooses, and the
+job describes how to run a background response.
+
+Responses never refer to each other, so they can be deleted in any order. etcd holds only each tenant's total size, so
+they survive the loss of etcd.
 
 A background response is written twice: when it is accepted, and when it has ended. The second write can undo a
 concurrent deletion, since MinIO ignores If-Match on a missing object. A deletion therefore leaves a tombstone in etcd
@@ -94,7 +97,7 @@ class ResponseStore:
         if not self._retention_ms:
             return responses_pb2.PutResponseResponse(stored=False)
         # Counting comes first, so that concurrent calls cannot all claim the same free space.
-        used_bytes = await self._bytes.add(request.owner, len(data))
+        used_bytes = await self._bytes.add(request.owner, len(data))  # This is the count before the addition.
         try:
             if request.quota_bytes and used_bytes >= request.quota_bytes:
                 raise QuotaExceededError(used_bytes, request.quota_bytes)
@@ -125,6 +128,7 @@ class ResponseStore:
         decoded = await self._decode(key, data, head_only=request.head_only)
         if decoded is None:
             raise UnknownResponseError(request.id)
+        # Only the second write of a background response can have recreated a deleted object.
         if decoded.replaced and await self._has_tombstone(ResponseRef(request.owner, request.id)):
             raise UnknownResponseError(request.id)
         return decoded.reply
@@ -158,7 +162,7 @@ class ResponseStore:
         """Return the bytes that count against a tenant's quota."""
         check_owner(request.owner)
         # While storing is disabled, leftover responses must not make the ingress refuse requests.
-        used_bytes = await self._bytes.add(request.owner, 0) if self._retention_ms else 0
+        used_bytes = await self._bytes.read(request.owner) if self._retention_ms else 0
         return responses_pb2.GetResponseUsageResponse(used_bytes=used_bytes)
 
     async def _encode(self, request: responses_pb2.PutResponseRequest, *, replaced: bool = False) -> tuple[str, bytes]:
@@ -175,7 +179,7 @@ class ResponseStore:
             rest = add_checksum(part(body=body[request.head_bytes :], job=job).SerializeToString())
             return b"".join((len(head).to_bytes(_LENGTH_BYTES), head, rest))
 
-        return key, await _run(len(body) + len(job), encode)
+        return key, await _call_inline_or_in_thread(len(body) + len(job), encode)
 
     async def _read_head(self, key: str) -> bytes | None:
         """Return enough of an object's first bytes to contain its first part, or None if the object is missing."""
@@ -213,7 +217,7 @@ class ResponseStore:
                 replaced = stored.replaced
             return _Decoded(reply, replaced)
 
-        return await _run(len(data), decode)
+        return await _call_inline_or_in_thread(len(data), decode)
 
 
 def _head_end(data: bytes) -> int:
@@ -221,7 +225,7 @@ def _head_end(data: bytes) -> int:
     return _LENGTH_BYTES + int.from_bytes(data[:_LENGTH_BYTES])
 
 
-async def _run(size: int, work: Callable[[], T]) -> T:
+async def _call_inline_or_in_thread(size: int, work: Callable[[], T]) -> T:
     """Call `work`, which processes `size` bytes. Large work runs in a thread, so that it does not delay lookups."""
     return await asyncio.to_thread(work) if size > _MAX_INLINE_BYTES else work()
 
