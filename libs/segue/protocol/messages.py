@@ -406,10 +406,10 @@ class StarvationReservation:
 class Load:
     """A worker's queue time, its assignment counts, and the page counts of its largest layer group."""
 
-    queue_ms: float = 0.0
-    active: int = 0
-    decoding: int = 0
-    waiting: int = 0
+    queue_ms: float = 0.0  # The predicted wait before a new assignment's prefill would start.
+    active: int = 0  # Accepted assignments that have not ended.
+    decoding: int = 0  # Active assignments that are past their prefill.
+    waiting: int = 0  # Active assignments that have no lane yet.
     pages: Pages = Pages()
     dominant_tenant: str = ""  # The `tenant_tag` of the tenant that holds the most, relative to its tenant weight.
     queue_full: bool = False

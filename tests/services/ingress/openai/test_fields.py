@@ -301,11 +301,12 @@ async def test_every_field_has_a_sample_and_may_be_null(harness: Harness, api: s
     tested += ["verbosity.", "web_search_options.", "messages.audio."]  # A header names them (http/test_omissions.py).
     honoured = [f"{path}." for path in samples(api, "honoured")]
     whole_objects = tuple(path for path in tested if not any(other.startswith(path) for other in honoured))
-    assert not [
+    without_sample = [
         path
         for path in paths | set(body.model_fields)
         if not path.startswith(whole_objects) and not any(other.startswith(f"{path}.") for other in tested)
     ]
+    assert not without_sample, "add a sample of each of these fields to SHARED"
     response, seen = await observe(harness, api, dict.fromkeys(body.model_fields) | BASE[api] | {"seed": 1})
     assert_valid(response)
     assert seen == (await observe(harness, api, {}))[1]
